@@ -27,7 +27,8 @@ _moved.install()
 def __getattr__(name: str) -> Any:
     if name not in _MODULE_OF:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = globals()[name] = getattr(_preload(f"{__name__}.{_MODULE_OF[name]}"), name)
+    value = getattr(_preload(f"{__name__}.{_MODULE_OF[name]}"), name)
+    globals()[name] = value  # later uses find it without this function
     return value
 
 

@@ -14,7 +14,7 @@ from .system.errors import ArgumentError
 # Biases and slopes up to this size keep scores finite in float32, at any distance.
 _LARGEST = 2.0**32
 _OFFSETS = Range(-(1 << 60), (1 << 60) + 1)
-_ALIGNS = "Nk - Nq aligns the last query with the last key."
+_OFFSET_ADVICE = "Nk - Nq aligns the last query with the last key."
 
 
 def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
@@ -54,13 +54,14 @@ def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
            [0.333, 0.667, 0.   ],
            [0.143, 0.286, 0.571]])
     """
-    found = as_floats(slopes, "slopes", _LARGEST)
-    if found.ndim > 1 or not found.size:
+    numbers = as_floats(slopes, "slopes", _LARGEST)
+    if numbers.ndim > 1 or not numbers.size:
         expected = "a number, or one for each head"
         remedy = "Pass an array of shape (heads,), such as slopes.ravel()."
-        raise ArgumentError("slopes", f"an array of shape {found.shape}", expected, remedy)
-    ends = np.repeat(-found.reshape(-1, 1), 2, axis=1)
-    return DistanceBias(np.pad(ends, ((0, 0), (0, 1))), as_whole(offset, "offset", _OFFSETS, _ALIGNS))
+        raise ArgumentError("slopes", f"an array of shape {numbers.shape}", expected, remedy)
+    # Each head has its slope on both sides, and a table with a single 0, at the distance ``offset``.
+    both_sides = np.repeat(-numbers.reshape(-1, 1), 2, axis=1)
+    return DistanceBias(np.pad(both_sides, ((0, 0), (0, 1))), as_whole(offset, "offset", _OFFSETS, _OFFSET_ADVICE))
 
 
 def relative_bias(table: Any, offset: int = 0) -> DistanceBias:
@@ -98,10 +99,10 @@ def relative_bias(table: Any, offset: int = 0) -> DistanceBias:
            [0.5  , 0.25 , 0.25 ],
            [0.25 , 0.5  , 0.25 ]])
     """
-    found = as_floats(table, "table", _LARGEST)
-    if found.ndim not in (1, 2) or not found.size or found.shape[-1] % 2 == 0:
+    numbers = as_floats(table, "table", _LARGEST)
+    if numbers.ndim not in (1, 2) or not numbers.size or numbers.shape[-1] % 2 == 0:
         expected = "2 r + 1 numbers, for the distances from -r to r, or as many for each head"
-        raise ArgumentError("table", f"an array of shape {found.shape}", expected, "Repeat an end to complete it.")
-    entries = np.atleast_2d(found)
-    first = as_whole(offset, "offset", _OFFSETS, _ALIGNS) - entries.shape[1] // 2
-    return DistanceBias(np.pad(entries, ((0, 0), (2, 0))), first)
+        raise ArgumentError("table", f"an array of shape {numbers.shape}", expected, "Repeat an end to complete it.")
+    entries = np.atleast_2d(numbers)
+    first = as_whole(offset, "offset", _OFFSETS, _OFFSET_ADVICE) - entries.shape[1] // 2
+    return DistanceBias(np.pad(entries, ((0, 0), (2, 0))), first)  # the slopes on both sides of the table are 0

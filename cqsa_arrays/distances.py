@@ -16,7 +16,8 @@ from .storage import as_floats
 from .system.errors import ArgumentError
 
 # Squares of 1 / bandwidth, and of differences of points of moderate size times it, stay finite in float64.
-_LEAST, _LARGEST = 2.0**-400, 2.0**400
+_MIN_BANDWIDTH = 2.0**-400
+_MAX_BANDWIDTH = 2.0**400
 _COVARIANCE = (
     "For a covariance C, multiply the points q and k by np.linalg.cholesky(np.linalg.inv(C)) from the right, and pass a"
     " bandwidth of 1."
@@ -96,21 +97,24 @@ def laplacian(bandwidth: Any) -> Distance:
 
 
 def _bandwidths(given: Any) -> tuple[float, ...]:
-    if type(given) is float and _LEAST <= given <= _LARGEST:  # loops make a score for each call
+    """Return one bandwidth, or one for each coordinate. Raises ArgumentError with advice for anything else."""
+    if type(given) is float and _MIN_BANDWIDTH <= given <= _MAX_BANDWIDTH:  # fast: a loop may make a score per call
         return (given,)
     expected = "positive numbers from 2^-400 to 2^400: one, or one for each coordinate"
-    if (remedy := _advice_for_rule(given)) is not None:
-        found_text = repr(given) if isinstance(given, str) else f"type {type(given).__name__}"
-        raise ArgumentError("bandwidth", found_text, expected, remedy)
-    found = as_floats(given, "bandwidth", np.inf)
-    if found.ndim > 1 or not found.size:
-        raise ArgumentError("bandwidth", f"an array of shape {found.shape}", expected, _advice_for_shape(found.shape))
-    if (wrong := found[(found < _LEAST) | (found > _LARGEST)]).size:
+    remedy = _advice_for_rule(given)
+    if remedy is not None:
+        found = repr(given) if isinstance(given, str) else f"type {type(given).__name__}"
+        raise ArgumentError("bandwidth", found, expected, remedy)
+    widths = as_floats(given, "bandwidth", np.inf)
+    if widths.ndim > 1 or not widths.size:
+        raise ArgumentError("bandwidth", f"an array of shape {widths.shape}", expected, _advice_for_shape(widths.shape))
+    out_of_range = widths[(widths < _MIN_BANDWIDTH) | (widths > _MAX_BANDWIDTH)]
+    if out_of_range.size:
         remedy = "It is in the units of the points."
-        if wrong[0] == 0 and found.size > 1:
+        if out_of_range[0] == 0 and widths.size > 1:
             remedy += " For a coordinate that does not vary, pass any positive number."
-        raise ArgumentError("bandwidth", f"{wrong[0]:.6g}", expected, remedy)
-    return tuple(map(float, found.reshape(-1)))
+        raise ArgumentError("bandwidth", f"{out_of_range[0]:.6g}", expected, remedy)
+    return tuple(map(float, widths.reshape(-1)))
 
 
 def _advice_for_rule(given: Any) -> str | None:
@@ -119,6 +123,7 @@ def _advice_for_rule(given: Any) -> str | None:
         return "Pass it in the unit of the points, such as bandwidth.total_seconds()."
     if hasattr(type(given), "covariance_factor"):
         return f"For an estimate of SciPy, C is its covariance. {_COVARIANCE}"
+    # A word such as "scott", not the name of a file or data set.
     is_word = isinstance(given, str) and not re.search(r"[/:]|\.[A-Za-z]", given) and not os.path.exists(given)
     if given is None or is_word or inspect.isroutine(given):
         return "Pass a number. Scott's rule for points k of shape (N, D) is k.std(axis=0) * N ** (-1 / (D + 4))."

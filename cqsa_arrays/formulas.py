@@ -1,4 +1,4 @@
-"""Masks by a function of one's own, and tables for such functions, of masks and of scores."""
+"""Masks that a user's function defines, and tables of numbers that functions of masks and scores can look up."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def table(values: Any) -> Table:
     >>> bool(np.allclose(out, cqsa.attention(q, k, v, bias=cqsa.alibi([0.5, 0.25]))))
     True
     """
-    found = read_whole(values, "values")
-    if found.dtype != bool:
-        found = as_floats(found, "values", _LARGEST)
-    if found.ndim != 1 or not found.size:
+    numbers = read_whole(values, "values")
+    if numbers.dtype != bool:
+        numbers = as_floats(numbers, "values", _LARGEST)
+    if numbers.ndim != 1 or not numbers.size:
         remedy = "Pass values.ravel() for one row or column. An array with an element for each pair is a mask or bias."
-        raise ArgumentError("values", f"an array of shape {found.shape}", "numbers in one axis", remedy)
-    return Table(found)
+        raise ArgumentError("values", f"an array of shape {numbers.shape}", "numbers in one axis", remedy)
+    return Table(numbers)
 
 
 def visible(function: Callable[..., Any]) -> Mask:

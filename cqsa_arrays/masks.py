@@ -63,7 +63,8 @@ def causal(offset: Any = 0) -> Mask:
            [3.]])
     """
     remedy = "0 is top-left, Nk - Nq is bottom-right."
-    return _of_each(lambda one: Causal(as_whole(one, "offset", Range(-FAR, FAR + 1), remedy)), offset=offset)
+    offsets = Range(-FAR, FAR + 1)
+    return _per_batch_entry(lambda shift: Causal(as_whole(shift, "offset", offsets, remedy)), offset=offset)
 
 
 def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
@@ -103,8 +104,11 @@ def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
     remedy = "None shows all keys on that side."
     before = None if left is None else as_whole(left, "left", _COUNTS, remedy)
     after = None if right is None else as_whole(right, "right", _COUNTS, remedy)
-    reach, remedy = Range(-MAX_REACH, MAX_REACH + 1), "Nk - Nq aligns the last query with the last key."
-    return _of_each(lambda one: Window(before, after, as_whole(one, "offset", reach, remedy)), offset=offset)
+    offsets = Range(-MAX_REACH, MAX_REACH + 1)
+    offset_remedy = "Nk - Nq aligns the last query with the last key."
+    return _per_batch_entry(
+        lambda shift: Window(before, after, as_whole(shift, "offset", offsets, offset_remedy)), offset=offset
+    )
 
 
 @keeps_labels(keys=("qb",), queries=("qb",))
@@ -143,11 +147,11 @@ def lengths(keys: Any, queries: Any = None) -> Mask:
     """
     remedy = "Pass the number of tokens before the padding."
 
-    def first(own_keys: Any, own_queries: Any) -> Mask:
-        counted = None if own_queries is None else as_whole(own_queries, "queries", _COUNTS, remedy)
-        return first_tokens(as_whole(own_keys, "keys", _COUNTS, remedy), counted)
+    def mask_of_entry(entry_keys: Any, entry_queries: Any) -> Mask:
+        query_count = None if entry_queries is None else as_whole(entry_queries, "queries", _COUNTS, remedy)
+        return first_tokens(as_whole(entry_keys, "keys", _COUNTS, remedy), query_count)
 
-    return _of_each(first, keys=keys, queries=queries)
+    return _per_batch_entry(mask_of_entry, keys=keys, queries=queries)
 
 
 @keeps_labels(query_ids=("qb", "qn"), key_ids=("qb", "kn"))
@@ -185,19 +189,21 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     """
     queries = _ids(query_ids, "query_ids")
     keys = queries if key_ids is None else _ids(key_ids, "key_ids")
-    batch = _batch(query_ids=queries, key_ids=keys)
+    batch = _batch_size(query_ids=queries, key_ids=keys)
     intervals, is_exact = per_head(
         lambda b, _: common_segments(queries[b % len(queries)], keys[b % len(keys)]), batch, 1
     )
     if is_exact:
         return intervals
-    every = np.union1d(queries, keys)
+    # The intervals also hold keys of other segments. A condition hides these, by comparing the ids of each pair.
+    all_ids = np.union1d(queries, keys)
 
-    def label(ids: NDArray[np.int64], token: str) -> Node:  # the rank of an id, which a float holds exactly
+    def segment_of(ids: NDArray[np.int64], token: str) -> Node:
+        """Return the formula that looks up the rank of a token's id. A float holds a rank exactly, but not every id."""
         index = token if len(ids) == 1 else ("add", token, ("multiply", "batch", float(ids.shape[1])))
-        return "table", index, Table(np.searchsorted(every, ids.ravel()))
+        return "table", index, Table(np.searchsorted(all_ids, ids.ravel()))
 
-    return Condition(("equal", label(queries, "query"), label(keys, "key")), intervals)
+    return Condition(("equal", segment_of(queries, "query"), segment_of(keys, "key")), intervals)
 
 
 @building_mask()
@@ -235,7 +241,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     sides = block if isinstance(block, tuple) and len(block) == 2 else (block, block)
     rows, columns = (as_whole(side, "block", Range(1, _COUNTS.stop), "128 is a good size.") for side in sides)
     check_open(blocks, "blocks")
-    if type(blocks).__module__.startswith("cupyx."):
+    if type(blocks).__module__.startswith("cupyx."):  # a sparse matrix on a GPU
         blocks = blocks.get()
     if hasattr(blocks, "tocsr") and blocks.ndim == 2:
         blocks = blocks.tocsr(copy=True)
@@ -243,17 +249,19 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
         blocks.eliminate_zeros()
     if hasattr(blocks, "indptr") and hasattr(blocks, "indices"):
         indptr, indices = (as_numpy(part, "blocks").astype(np.int64) for part in (blocks.indptr, blocks.indices))
-        where = np.repeat(np.arange(blocks.shape[0]), np.diff(indptr)), indices
-        return visible_blocks(where, blocks.shape, (rows, columns))
+        block_rows = np.repeat(np.arange(blocks.shape[0]), np.diff(indptr))
+        return visible_blocks((block_rows, indices), blocks.shape, (rows, columns))
     visible = read_whole(blocks, "blocks")
     if visible.dtype != bool or not 2 <= visible.ndim <= 4:
         found = f"{visible.dtype} of shape {visible.shape}"
         expected = "booleans of shape (query blocks, key blocks), with heads and batch before it or not"
         remedy = "Pass blocks != 0 for a matrix of numbers. Make pairs of indices a scipy.sparse.csr_array."
         raise ArgumentError("blocks", found, expected, remedy)
-    every = visible.reshape((1,) * (4 - visible.ndim) + visible.shape)
+    with_batch_and_heads = visible.reshape((1,) * (4 - visible.ndim) + visible.shape)
     shape = visible.shape[-2:]
-    return head_masks([[visible_blocks(np.nonzero(one), shape, (rows, columns)) for one in entry] for entry in every])
+    return head_masks(
+        [[visible_blocks(np.nonzero(head), shape, (rows, columns)) for head in entry] for entry in with_batch_and_heads]
+    )
 
 
 def global_tokens(count: int, *, offset: Any = 0) -> Mask:
@@ -284,17 +292,23 @@ def global_tokens(count: int, *, offset: Any = 0) -> Mask:
     >>> cqsa.attention(q, k, v, mask=cqsa.window(0, 0) | cqsa.global_tokens(1)).ravel()
     array([4., 2., 3., 4.])
     """
-    number = as_whole(count, "count", _COUNTS, "Pass the number of global tokens.")
+    global_keys = as_whole(count, "count", _COUNTS, "Pass the number of global tokens.")
 
-    def from_row(row: Any) -> Mask:
-        queries = max(number - as_whole(row, "offset", _COUNTS, "Pass Nk - Nq, as to the window."), 0)
-        return masks.piecewise(first_tokens(None, queries).table) | masks.piecewise(first_tokens(number, None).table)
+    def mask_of_entry(shift: Any) -> Mask:
+        first_query = as_whole(shift, "offset", _COUNTS, "Pass Nk - Nq, as to the window.")
+        global_queries = max(global_keys - first_query, 0)
+        global_rows = masks.piecewise(first_tokens(None, global_queries).table)
+        global_columns = masks.piecewise(first_tokens(global_keys, None).table)
+        return global_rows | global_columns
 
-    return _of_each(from_row, offset=offset)
+    return _per_batch_entry(mask_of_entry, offset=offset)
 
 
-def _of_each(build: Callable[..., Mask], **values: Any) -> Mask:
-    """Return the mask that ``build`` makes of ``values``, or of those of each batch entry if some are arrays."""
+def _per_batch_entry(build: Callable[..., Mask], **values: Any) -> Mask:
+    """Return ``build(*values)``. If some values are arrays, call it for each batch entry and join the masks.
+
+    The names of ``values`` are those of the caller's arguments, for error messages.
+    """
     if set(map(type, values.values())) <= {int, type(None)}:
         return build(*values.values())
     for name, value in values.items():
@@ -304,10 +318,14 @@ def _of_each(build: Callable[..., Mask], **values: Any) -> Mask:
         if array.ndim != 1 or not len(array):
             expected = "a whole number, or one for each batch entry"
             raise ArgumentError(name, f"an array of shape {array.shape}", expected, _COUNTS_ADVICE)
-    batch = _batch(**arrays) if arrays else 1
-    each = {name: array.tolist() * (batch // len(array)) for name, array in arrays.items()}
-    entries = ([each[name][b] if name in each else value for name, value in values.items()] for b in range(batch))
-    return head_masks([[build(*own)] for own in entries])
+    batch = _batch_size(**arrays) if arrays else 1
+    # An array with one element stands for all batch entries.
+    lists = {name: array.tolist() * (batch // len(array)) for name, array in arrays.items()}
+    entries = []
+    for b in range(batch):
+        arguments = [lists[name][b] if name in lists else value for name, value in values.items()]
+        entries.append([build(*arguments)])
+    return head_masks(entries)
 
 
 def _is_array(value: object) -> bool:
@@ -320,15 +338,15 @@ def _is_array(value: object) -> bool:
 def _ids(ids: Any, argument: str) -> NDArray[np.int64]:
     """Return ids as (batch, tokens)."""
     remedy = f"Number the labels: np.unique({argument}, return_inverse=True)[1], those of queries and keys together."
-    found = as_integers(ids, argument, remedy)
-    if found.ndim not in (1, 2) or not found.size:
+    array = as_integers(ids, argument, remedy)
+    if array.ndim not in (1, 2) or not array.size:
         expected = "the segment of each token, (tokens,) or (batch, tokens)"
-        raise ArgumentError(argument, f"an array of shape {found.shape}", expected, "Pass one id per token.")
-    return found if found.ndim == 2 else found[None]
+        raise ArgumentError(argument, f"an array of shape {array.shape}", expected, "Pass one id per token.")
+    return array if array.ndim == 2 else array[None]
 
 
-def _batch(**arrays: NDArray[Any]) -> int:
-    """Return the number of batch entries of ``arrays``; one entry is that of all."""
+def _batch_size(**arrays: NDArray[Any]) -> int:
+    """Return the number of batch entries of ``arrays``; an array with a single entry fits any number."""
     sizes = {name: len(array) for name, array in arrays.items()}
     if len(set(sizes.values()) - {1}) > 1:
         found = " and ".join(map(str, sizes.values()))

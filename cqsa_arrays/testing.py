@@ -1,6 +1,6 @@
-"""Checks for formats and array libraries: what passes them can be an input or the output of attention.
+"""Checks that a file format or an array library can be an input or the output of attention.
 
-They are the checks that the formats of this package pass, for tests of other packages. Each raises an AssertionError
+The formats of this package pass them, and other packages can call them in their tests. Each raises an AssertionError
 that says what is wrong.
 
 >>> import numpy as np
@@ -47,35 +47,45 @@ def check_input(
     for layout in layouts:
         for number, dtype in enumerate(dtypes):
             array = _normal(tuple(_AXES[axis] for axis in layout), dtype, seed=number)
-            given, what = save(array), f"{dtype} in layout {layout}"
+            given = save(array)
+            what = f"{dtype} in layout {layout}"
             with closing(as_source(named_array(given, "array", layout, Options()), "array", layout)) as source:
                 _check_source(source, Layout(layout).logical(array), what)
             expected = attention(array, array, array, layout=layout, device="cpu")
-            found = np.asarray(attention(given, given, given, layout=layout, device="cpu"))
-            assert np.array_equal(found, expected), f"{what}: attention differs from that of the NumPy array"
+            result = np.asarray(attention(given, given, given, layout=layout, device="cpu"))
+            assert np.array_equal(result, expected), f"{what}: attention differs from that of the NumPy array"
 
 
 def _check_source(source: TokenSource, array: np.ndarray, what: str) -> None:
+    """Check that ``source`` holds ``array``, by reading all of it and some random blocks."""
     assert source.shape == array.shape, f"{what}: the shape is {source.shape}, expected {array.shape}"
     assert source.dtype == array.dtype, f"{what}: the type is {source.dtype}"
-    rng, whole = np.random.default_rng(0), [Range(0, length) for length in array.shape[:3]]
-    parts = ([Range(*sorted(rng.choice(len(axis) + 1, 2, replace=False).tolist())) for axis in whole] for _ in range(8))
-    for batch, heads, tokens in (whole, *parts):
-        place = [batch, heads, tokens]
-        before, block = source.bytes_read, array[tuple(one.slice for one in place)]
-        out = np.full(block.shape, np.nan, compute_dtype(array.dtype))
+    rng = np.random.default_rng(0)
+    everything = [Range(0, length) for length in array.shape[:3]]
+    random_blocks = [[_random_range(rng, length) for length in array.shape[:3]] for _ in range(8)]
+    for place in (everything, *random_blocks):
+        batch, heads, tokens = place
+        expected = array[batch.slice, heads.slice, tokens.slice]
+        out = np.full(expected.shape, np.nan, compute_dtype(array.dtype))
+        read_before = source.bytes_read
         source.read(batch, heads, tokens, out)
-        assert np.array_equal(out, block), f"{what}: the elements of {place} differ"
-        read = source.bytes_read - before
-        assert place != whole or read == array.nbytes, f"{what}: {read} bytes were read of {array.nbytes}"
+        assert np.array_equal(out, expected), f"{what}: the elements of {place} differ"
+        read_bytes = source.bytes_read - read_before
+        if place == everything:
+            assert read_bytes == array.nbytes, f"{what}: {read_bytes} bytes were read of {array.nbytes}"
         for _ in source.prefetch(*place):
             pass
     with closing(as_source(np.ascontiguousarray(array), "array", "bhnd")) as plain:
         assert sampled_hash(source) == sampled_hash(plain), f"{what}: jobs would not know it again"
 
 
+def _random_range(rng: np.random.Generator, length: int) -> Range:
+    start, stop = sorted(rng.choice(length + 1, 2, replace=False).tolist())
+    return Range(start, stop)
+
+
 def check_output(path: str | os.PathLike[str], load: Callable[[str], Any]) -> None:
-    """Check that outputs are written to ``path``, also by a job that is stopped and goes on.
+    """Check that outputs are written to ``path``, also by a job that is stopped and resumed.
 
     ``load`` reads the output as users of the format do. The file must not exist yet.
     """

@@ -55,7 +55,8 @@ def write_windows(path: str | os.PathLike[str], noisy: np.ndarray) -> None:
     """Write /q and /k (n, WINDOW + 1) and /v (n, WINDOW), float32, for ``noisy`` (n,), block by block."""
     import h5py
 
-    pilot, samples = moving_average(noisy, PILOT_WIDTH), len(noisy)
+    pilot = moving_average(noisy, PILOT_WIDTH)
+    samples = len(noisy)
     with h5py.File(path, "w") as file:
         for name, dim in (("q", WINDOW + 1), ("k", WINDOW + 1), ("v", WINDOW)):
             file.create_dataset(name, (samples, dim), "f4").attrs["layout"] = "nd"
@@ -72,11 +73,14 @@ def overlap_average(averaged: np.ndarray | DiskArray, noisy: np.ndarray) -> np.n
 
     The mean of each window is added back. Each sample is the mean of its estimates from all windows that contain it.
     """
-    samples, half = len(noisy), WINDOW // 2
-    total, count = np.zeros(samples + WINDOW - 1), np.zeros(samples + WINDOW - 1)
+    samples = len(noisy)
+    total = np.zeros(samples + WINDOW - 1)
+    count = np.zeros(samples + WINDOW - 1)
     for block in Range(0, samples).split(_BLOCK_WINDOWS):
-        estimates = averaged[block.slice] + centred_windows(noisy, block)[1]
+        _, means = centred_windows(noisy, block)
+        estimates = averaged[block.slice] + means
         for j in range(WINDOW):
             total[block.start + j : block.stop + j] += estimates[:, j]
             count[block.start + j : block.stop + j] += 1
-    return (total / count)[half : half + samples]
+    padding = WINDOW // 2
+    return (total / count)[padding : padding + samples]

@@ -16,6 +16,9 @@ class PeakMemory:
 
     def increase_bytes(self) -> int | None:
         """Return the peak resident memory since creation, minus that at creation; None if it cannot be measured."""
-        if self._before is None or (peak := host.peak_memory_bytes()) is None:
+        if self._before is None:
+            return None
+        peak = host.peak_memory_bytes()
+        if peak is None:
             return None
         return max(0, peak - self._before)  # Linux counts resident pages only roughly

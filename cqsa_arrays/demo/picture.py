@@ -15,8 +15,11 @@ if TYPE_CHECKING:
 
     from .report import MemoryReport, SignalReport, Signals
 
-SHOWN_FROM_S, SHOWN_S = 45.0, 5.0
-"""Start and length in seconds of the part that is drawn, with normal and premature beats. Short signals start at 0."""
+SHOWN_FROM_S = 45.0
+"""Start in seconds of the part that is drawn, which has normal and premature beats. Short signals start at 0."""
+
+SHOWN_S = 5.0
+"""Length of that part in seconds."""
 
 
 def plot_demo(
@@ -42,7 +45,8 @@ def plot_demo(
 
 
 def _draw_traces(top: Axes, below: Axes, signals: Signals, report: SignalReport) -> None:
-    rate, samples = report.sampling_hz, report.samples
+    rate = report.sampling_hz
+    samples = report.samples
     first = int(SHOWN_FROM_S * rate) if samples >= (SHOWN_FROM_S + SHOWN_S) * rate else 0
     shown = slice(first, min(samples, first + int(SHOWN_S * rate)))
     seconds = np.arange(shown.start, shown.stop) / rate
@@ -71,12 +75,14 @@ def _draw_noise(axes: Axes, report: SignalReport) -> None:
 def _draw_memory(axes: Axes, report: MemoryReport) -> None:
     sizes = {"all scores": report.score_matrix_bytes, "budget": report.budget_bytes, "measured": report.peak_bytes}
     if report.peak_bytes is None:
-        sizes = {**sizes, "planned": report.planned_bytes}
-    found = {name: size for name, size in sizes.items() if size is not None}
-    texts = [format_bytes(size) for size in found.values()]
-    left = min(1.0, *(size / 2**21 for size in found.values() if size))
-    values = tuple(max(left, size / 2**20) for size in found.values())  # a run in reused memory measures 0 bytes
-    _draw_bars(axes, tuple(found), values, (SECOND, FAINT, ACCENT), texts)
+        sizes["planned"] = report.planned_bytes
+    shown = {name: size for name, size in sizes.items() if size is not None}
+    texts = [format_bytes(size) for size in shown.values()]
+    sizes_mib = [size / 2**20 for size in shown.values()]
+    # The logarithmic axis starts left of all bars. A run in reused memory measures 0 bytes, and gets an empty bar.
+    left = min(1.0, *(size / 2 for size in sizes_mib if size))
+    values = tuple(max(left, size) for size in sizes_mib)
+    _draw_bars(axes, tuple(shown), values, (SECOND, FAINT, ACCENT), texts)
     axes.set_xscale("log")
     axes.set_xlim(left, max(values) * 12)
     axes.set_xlabel("memory (MiB, logarithmic)", color=INK)

@@ -14,7 +14,8 @@ import numpy as np
 
 RECORDING = "ecg_mitdb_208.npz"
 SAMPLING_HZ = 360.0
-COUNTS_AT_ZERO, COUNTS_PER_MV = 1024, 200.0
+COUNTS_AT_ZERO = 1024
+COUNTS_PER_MV = 200.0
 
 
 def data_file(name: str) -> Traversable:

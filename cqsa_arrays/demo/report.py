@@ -129,22 +129,27 @@ class DemoReport:
         return json.dumps({"passed": self.passed, **asdict(self), "error": error})
 
     def __str__(self) -> str:
-        s, m = self.signal, self.memory
-        peak = "not measured here" if m.peak_bytes is None else f"{format_bytes(m.peak_bytes)} measured"
-        ratio = m.score_matrix_bytes / m.budget_bytes
+        signal = self.signal
+        memory = self.memory
+        peak = "not measured here" if memory.peak_bytes is None else f"{format_bytes(memory.peak_bytes)} measured"
+        ratio = memory.score_matrix_bytes / memory.budget_bytes
         times = f"{ratio:,.1f} times the budget" if ratio >= 1 else "less than the budget"
         heading = "passed" if self.error.passed else HEADINGS[self.error.verdict]
         judged = f"float64 over {counted(self.error.rows, 'row')}: {heading}"
         lines = [
-            f"Non-local means of an electrocardiogram: {s.samples:,} samples ({s.samples / s.sampling_hz:.0f} s),"
-            f" every window of {s.window} against every other",
-            f"  signal     {s.noisy_db:.1f} dB noisy, {s.denoised_db:.1f} dB denoised;"
-            f" the best moving average ({s.smoothed_width} samples) reaches {s.smoothed_db:.1f} dB",
-            f"  bandwidth  h = {s.bandwidth_mv:.3g} mV, from an estimated noise of {s.noise_mv:.3g} mV",
-            *([f"  cover      {self.cover}"] if self.cover else []),
+            f"Non-local means of an electrocardiogram: {signal.samples:,} samples"
+            f" ({signal.samples / signal.sampling_hz:.0f} s), every window of {signal.window} against every other",
+            f"  signal     {signal.noisy_db:.1f} dB noisy, {signal.denoised_db:.1f} dB denoised;"
+            f" the best moving average ({signal.smoothed_width} samples) reaches {signal.smoothed_db:.1f} dB",
+            f"  bandwidth  h = {signal.bandwidth_mv:.3g} mV, from an estimated noise of {signal.noise_mv:.3g} mV",
+        ]
+        if self.cover:
+            lines.append(f"  cover      {self.cover}")
+        lines += [
             f"  time       {format_seconds(self.elapsed_s)}, {self.flops / self.elapsed_s / 1e9:.0f} GFLOP/s",
-            f"  memory     {peak}, {format_bytes(m.planned_bytes)} planned, budget {format_bytes(m.budget_bytes)};"
-            f" the matrix of all scores would take {format_bytes(m.score_matrix_bytes)} ({times})",
+            f"  memory     {peak}, {format_bytes(memory.planned_bytes)} planned,"
+            f" budget {format_bytes(memory.budget_bytes)};"
+            f" the matrix of all scores would take {format_bytes(memory.score_matrix_bytes)} ({times})",
             f"  error      {self.error.frobenius:.2g} relative (tolerance {self.error.allowed}), against {judged}",
         ]
         if self.plot is not None:
@@ -154,10 +159,11 @@ class DemoReport:
         return "\n".join(lines)
 
     def __repr__(self) -> str:
-        s = self.signal
+        signal = self.signal
         passed = "PASSED" if self.passed else "FAILED"
         return (
-            f"<DemoReport {passed}: {s.samples:,} samples, {s.noisy_db:.1f} dB noisy, {s.denoised_db:.1f} dB denoised>"
+            f"<DemoReport {passed}: {signal.samples:,} samples,"
+            f" {signal.noisy_db:.1f} dB noisy, {signal.denoised_db:.1f} dB denoised>"
         )
 
     def _repr_html_(self) -> str:

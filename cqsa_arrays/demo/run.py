@@ -91,20 +91,25 @@ def run_demo(
         raise ArgumentError("samples", samples, f"{WINDOW} to {len(clean)}", "Leave it out for all of them.")
     clean = clean[:samples]
     noisy = recording.add_noise(clean, NOISE_DB, seed)
-    with nullcontext(directory) if keep else tempfile.TemporaryDirectory(prefix="cqsa_demo_", dir=directory) as folder:
-        inputs, output = Path(folder, "cqsa_demo_qkv.h5"), Path(folder, "cqsa_demo_out.h5")
+    workspace = nullcontext(directory) if keep else tempfile.TemporaryDirectory(prefix="cqsa_demo_", dir=directory)
+    with workspace as folder:
+        inputs = Path(folder, "cqsa_demo_qkv.h5")
+        output = Path(folder, "cqsa_demo_out.h5")
         write_windows(inputs, noisy)
         averaged, plan, elapsed_s, peak_bytes = _attend(inputs, output, bandwidth(noisy), memory, progress)
         denoised = overlap_average(averaged, noisy)
         del averaged  # Windows does not remove a mapped file
         error = verify(output, rows=256, seed=seed)
-    signals = Signals(clean, noisy, recording.moving_average(noisy, width := _best_width(clean, noisy)), denoised)
+    width = _best_width(clean, noisy)
+    signals = Signals(clean, noisy, recording.moving_average(noisy, width), denoised)
     signal_report = _signal_report(signals, width)
     memory_report = MemoryReport(
         budget_bytes=parse_bytes(memory, "memory"), planned_bytes=plan.memory_bytes, peak_bytes=peak_bytes,
         score_matrix_bytes=len(clean) ** 2 * np.dtype(np.float32).itemsize,
     )  # fmt: skip
-    path, notice = _plot(directory / PLOT_NAME, signals, signal_report, memory_report) if plot else (None, None)
+    path = notice = None
+    if plot:
+        path, notice = _plot(directory / PLOT_NAME, signals, signal_report, memory_report)
     return DemoReport(
         signal=signal_report, memory=memory_report, error=error, elapsed_s=elapsed_s, flops=plan.problem.flops,
         plot=path, notice=notice, cover=plan.cover_summary,
@@ -116,14 +121,17 @@ def _attend(
 ) -> tuple[DiskArray, Plan, float, int | None]:
     """Compute attention from file to file. Return the result, its plan, the seconds and the peak memory in bytes."""
     qkv = [f"{inputs}:/{name}" for name in "qkv"]
-    scale, options = 1 / h**2, Options(overwrite=True, progress=progress)
+    scale = 1 / h**2
+    options = Options(overwrite=True, progress=progress)
     plan_with = partial(api.plan, *qkv, scale=scale, memory=memory, out=output)
     with suppress(BudgetError):  # a smaller budget leaves the choice to the planner
-        plan_with(options=(quorums := replace(options, chunks=CHUNKS)))
-        options = quorums
+        with_cqs_cover = replace(options, chunks=CHUNKS)
+        plan_with(options=with_cqs_cover)
+        options = with_cqs_cover
     plan = plan_with(options=options)
     make_ready(plan)  # compiles before the measurement
-    start, peak = time.perf_counter(), PeakMemory()
+    start = time.perf_counter()
+    peak = PeakMemory()
     averaged = api.attention(*qkv, scale=scale, memory=memory, out=output, options=options)
     return averaged, plan, time.perf_counter() - start, peak.increase_bytes()
 

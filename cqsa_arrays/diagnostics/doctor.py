@@ -30,6 +30,7 @@ from .reading import disk_rates
 
 # Extras for users; the others are for work on the package itself.
 EXTRAS = {"plot": "pictures", "zarr": "Zarr stores", "dask": "Dask clusters", "ray": "Ray clusters"}
+# Instruction sets with fast kernels, and their names in the report.
 _FAST = {"avx512": "AVX-512", "avx2": "AVX2", "neon": "Neon"}
 
 
@@ -37,7 +38,7 @@ _FAST = {"avx512": "AVX-512", "avx2": "AVX2", "neon": "Neon"}
 class Finding:
     """What was found about a ``subject``, and what to do if that could be better.
 
-    ``number`` is the size in bytes, or the rate in operations a second, of those that have one.
+    ``number`` is a size in bytes or a rate in operations per second, if the finding has one.
     """
 
     subject: str
@@ -53,20 +54,25 @@ class MachineReport:
     findings: tuple[Finding, ...]
 
     def __str__(self) -> str:
-        width = max(len(one.subject) for one in self.findings) + 2
+        width = max(len(finding.subject) for finding in self.findings) + 2
         lines = []
-        for one in self.findings:
-            lines += [f"{one.subject:<{width}}{one.found}", *([f"{'':<{width}}-> {one.remedy}"] if one.remedy else [])]
+        for finding in self.findings:
+            lines.append(f"{finding.subject:<{width}}{finding.found}")
+            if finding.remedy:
+                lines.append(f"{'':<{width}}-> {finding.remedy}")
         return "\n".join(lines)
 
     def to_json(self) -> str:
         """Return the findings as JSON."""
-        return json.dumps({"findings": [asdict(one) for one in self.findings]})
+        return json.dumps({"findings": [asdict(finding) for finding in self.findings]})
 
 
 def examine(*, measure: bool = True) -> MachineReport:
     """Look at this machine. With ``measure``, short computations say how fast its devices are."""
-    return MachineReport((*_host(), *_devices(), *_packages(), *(_rates() if measure else ())))
+    findings = [*_host(), *_devices(), *_packages()]
+    if measure:
+        findings += _rates()
+    return MachineReport(tuple(findings))
 
 
 def _host() -> Iterator[Finding]:
@@ -78,13 +84,15 @@ def _host() -> Iterator[Finding]:
     yield Finding("processor", f"{title}, {cores} cores for this process", slow)
     room = room_bytes()
     free = "" if room is None else f", {format_bytes(room)} of it free"
-    memory, disk = machine_bytes(), shutil.disk_usage(".").free
+    memory = machine_bytes()
+    disk = shutil.disk_usage(".").free
     yield Finding("memory", f"{format_bytes(memory)} for this process{free}", number=memory)
     yield Finding("disk", f"{format_bytes(disk)} free in this folder", number=disk)
 
 
 def _devices() -> Iterator[Finding]:
-    if (obstacle := cupy_obstacle()) is not None:
+    obstacle = cupy_obstacle()
+    if obstacle is not None:
         yield Finding("GPU", f"none: {obstacle.cause}", obstacle.remedy)
         return
     import cupy
@@ -92,7 +100,8 @@ def _devices() -> Iterator[Finding]:
     compiler = f", NVRTC {nvrtc_version()}" if usable_gpus() else ""
     yield Finding("CUDA", f"CuPy {cupy.__version__}{compiler}, driver {driver_version()}")
     for gpu in gpus():
-        capability, obstacle = ".".join(map(str, gpu.capability)), kernel_obstacle(gpu.capability)
+        capability = ".".join(map(str, gpu.capability))
+        obstacle = kernel_obstacle(gpu.capability)
         remedy = "" if obstacle is None else f"It cannot be used: {obstacle.cause}. {obstacle.remedy}"
         yield Finding(
             gpu.name, f"{gpu.model}, {format_bytes(gpu.total_bytes)}, compute capability {capability}", remedy
@@ -102,13 +111,13 @@ def _devices() -> Iterator[Finding]:
 def _packages() -> Iterator[Finding]:
     """The optional packages by extra, as the metadata of this package lists them."""
     try:
-        wanted = requires("cqsa_arrays") or ()
+        requirements = requires("cqsa_arrays") or ()
     except PackageNotFoundError:
         yield Finding("installation", "a folder of sources that is not installed", "pip install . in that folder")
         return
     listed = set()
     for extra, purpose in EXTRAS.items():
-        for line in wanted:
+        for line in requirements:
             name = re.split(r"[^\w.-]", line)[0]
             if f'extra == "{extra}"' not in line or name in listed:
                 continue
@@ -120,19 +129,23 @@ def _packages() -> Iterator[Finding]:
 
 
 def _rates() -> Iterator[Finding]:
-    """Measure how fast the devices compute, and keep it: expected times are corrected by that from then on."""
-    shares, usable = {}, usable_gpus()
-    for gpu, dtypes in ((None, ("float32", "float64")), *((gpu, arguments.FLOATS) for gpu in usable)):
+    """Measure and store the rates of the devices and the disk. Later plans correct their expected times by them."""
+    shares = {}  # each measured rate over the rate that plans assume
+    for gpu in (None, *usable_gpus()):
+        device = "cpu" if gpu is None else gpu.name
+        dtypes = ("float32", "float64") if gpu is None else arguments.FLOATS
         for dtype in dtypes:
             rate, key, share = _rate(gpu, dtype)
             shares[key] = share
-            device = "cpu" if gpu is None else gpu.name
             text = f"{rate / 1e9:,.0f} GFLOP/s, {share:.0%} of what plans assume"
             yield Finding(f"{device}, {dtype}", text, number=rate)
-    if (disk := disk_rates(".")) is not None:
-        shares |= {DISK_READ: disk[0] / Rates().disk_read_bytes, DISK_WRITE: disk[1] / Rates().disk_write_bytes}
-        read, write = (format_bytes(int(rate)) for rate in disk)
-        yield Finding("disk speed", f"reads {read}/s and writes {write}/s in this folder")
+    disk = disk_rates(".")
+    if disk is not None:
+        read_rate, write_rate = disk
+        shares[DISK_READ] = read_rate / Rates().disk_read_bytes
+        shares[DISK_WRITE] = write_rate / Rates().disk_write_bytes
+        text = f"reads {format_bytes(int(read_rate))}/s and writes {format_bytes(int(write_rate))}/s in this folder"
+        yield Finding("disk speed", text)
     if remember(shares):
         yield Finding("rates", "kept: plans show the times that follow from them")
     else:
@@ -140,10 +153,14 @@ def _rates() -> Iterator[Finding]:
 
 
 def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, str, float]:
-    """Return the operations per second of a call with 8 heads, the best of a few, its ``speed_key`` and speed."""
+    """Time attention with 8 heads a few times, and take the fastest run.
+
+    Return its operations per second, its ``speed_key``, and its speed as a share of what plans assume.
+    """
     import ml_dtypes  # noqa: F401 - registers the name "bfloat16" with NumPy
 
-    tokens, device = (2048, "cpu") if gpu is None else (1 << 16, gpu.name)
+    tokens = 2048 if gpu is None else 1 << 16
+    device = "cpu" if gpu is None else gpu.name
     array: Any = np.random.default_rng(0).standard_normal((8, tokens, 64), "f4").astype(dtype)
     if gpu is not None:
         import cupy
@@ -151,5 +168,7 @@ def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, str, float]:
         with cupy.cuda.Device(gpu.index):
             array = cupy.asarray(array)
     with prepared(Request(q=array, k=array, v=array, device=device)) as job:
-        best = min((compute(job)[1] for _ in range(4 if gpu else 10)), key=lambda report: report.elapsed_s)
+        runs = 4 if gpu else 10
+        reports = (compute(job)[1] for _ in range(runs))
+        best = min(reports, key=lambda report: report.elapsed_s)
         return best.rate, speed_key(job.plan.problem, job.plan.chosen, gpu), speed_of(job.plan, gpu, best)

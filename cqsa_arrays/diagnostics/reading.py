@@ -1,4 +1,4 @@
-"""What the layout of an array costs: how long attention over it would read, beside how long it would compute."""
+"""The cost of an array's layout: how long attention over it would spend reading, and how long computing."""
 
 from __future__ import annotations
 
@@ -19,15 +19,18 @@ from ..system.errors import CqsaError, one_line
 from ..system.platforms import host
 from ..system.units import format_bytes, format_seconds
 
-# Blocks that are read, the bytes of each, and the time after which no other one is read.
-BLOCKS, BLOCK_BYTES, ENOUGH_S = 4, 8 << 20, 0.5
+# A rate is measured on this many blocks, of at most this size.
+BLOCKS = 4
+BLOCK_BYTES = 8 << 20
+# If a block takes longer than this, no further one is read.
+ENOUGH_S = 0.5
 DISK_TRIAL_BYTES = 64 << 20
 _BOUND = ". Reading takes longer: if the array is in chunks, cqsa convert makes a copy that is read faster"
 
 
 @dataclass(frozen=True, slots=True)
 class ReadingCost:
-    """The cost of reading the array ``name``, as a job does that has it as queries, keys and values.
+    """The cost of reading the array ``name``, for a job that uses it as queries, keys and values.
 
     ``bytes_per_s`` was measured on a few blocks. ``read_s`` is the time of all reads, and ``attend_s`` that of the job
     if it never waits for them, on ``device``.
@@ -54,10 +57,12 @@ class ReadingCost:
 
 def reading_cost(found: FileInfo, locking: Locking) -> ReadingCost | None:
     """Measure and estimate the cost of the array in ``found`` that is slowest to read; None if none can be attended."""
-    usable = [one for one in found.datasets if one.layout in LAYOUTS]
-    for one in sorted(usable, key=lambda one: (one.mapped, -one.stored_bytes)):
+    usable = [dataset for dataset in found.datasets if dataset.layout in LAYOUTS]
+    slowest_first = sorted(usable, key=lambda dataset: (dataset.mapped, -dataset.stored_bytes))
+    for dataset in slowest_first:
         with suppress(CqsaError):  # its vectors are too long, or a filter is missing: the table says so
-            return _cost_of(dataset_in(split_reference(found.path)[0], one.name, locking=locking))
+            path, _ = split_reference(found.path)
+            return _cost_of(dataset_in(path, dataset.name, locking=locking))
     return None
 
 
@@ -65,18 +70,18 @@ def _cost_of(array: DiskArray) -> ReadingCost:
     # The result goes to a file, which is not created: in memory, it might not fit.
     with prepared(Request(q=array, k=array, v=array, out="out.h5", dry_run=True)) as job:
         chosen = job.plan.chosen
-        rate = _measured(job.inputs.k, chosen.heads, chosen.residency.key_chunk)
+        rate = _read_rate(job.inputs.k, chosen.heads, chosen.residency.key_chunk)
         read_s = chosen.traffic.input_read_bytes / rate
         return ReadingCost(array.stored.label, job.plan.device, rate, read_s, job.plan.expected_s)
 
 
-def _measured(source: TokenSource, heads: int, tokens: int) -> float:
-    """Return the bytes per second that arrive if ``heads`` heads are read together, as many ``tokens`` at a time.
+def _read_rate(source: TokenSource, heads: int, tokens: int) -> float:
+    """Return the bytes per second of reads of ``heads`` heads and at most ``tokens`` tokens.
 
-    What a read decodes in vain, because its chunks also hold other heads, thus counts as time.
+    Chunks may also hold other heads. Decoding these adds to the time, but not to the bytes.
     """
-    head_bytes = source.shape[3] * source.dtype.itemsize * heads
-    length = max(1, min(tokens, source.shape[2], BLOCK_BYTES // head_bytes))
+    token_bytes = source.shape[3] * source.dtype.itemsize * heads
+    length = max(1, min(tokens, source.shape[2], BLOCK_BYTES // token_bytes))
     out = np.empty((1, heads, length, source.shape[3]), source.dtype)
     rates = []
     for block in range(BLOCKS):  # across the array, so that they are not all cached
@@ -95,7 +100,9 @@ def disk_rates(folder: str) -> tuple[float, float] | None:
     with suppress(OSError), tempfile.TemporaryFile(dir=folder) as unnamed:
         if shutil.disk_usage(folder).free < 16 * DISK_TRIAL_BYTES:  # running jobs may need the rest
             return None
-        file, read_s, write_s = RawFile.of_descriptor(unnamed.fileno(), folder), [], []
+        file = RawFile.of_descriptor(unnamed.fileno(), folder)
+        read_s = []
+        write_s = []
         for _ in range(2):
             began = time.perf_counter()
             for position in range(0, DISK_TRIAL_BYTES, len(block)):

@@ -18,14 +18,16 @@ from ..calls.plans import with_kernel
 from ..calls.prepare import Job, prepared
 from ..calls.request import Request
 from ..calls.run import compute
-from ..planner import DISK, HOST, MEMORY, Candidate, choices_of, choose, estimated_on, rivals, same_for
+from ..planner import DISK, HOST, MEMORY, Candidate, Machine, choices_of, choose, estimated_on, rivals, same_for
 from ..system.units import counted, format_seconds
 
 logger = logging.getLogger("cqsa_arrays")
-# So many plans are tried, and each of them at most so many times, in about so many seconds if they are short.
-MOST_PLANS, ROUNDS, ENOUGH_S = 4, 5, 10.0
-# Another plan is kept only if it saves more than measurements vary.
-LEAST_GAIN = 0.03
+MAX_PLANS = 4
+# Plans are run in at most this many rounds, and in fewer if all rounds would take longer than ``ENOUGH_S``.
+MAX_ROUNDS = 5
+ENOUGH_S = 10.0
+# Another plan is kept only if it saves this share of the time, which is more than measurements vary.
+MIN_GAIN = 0.03
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,13 +48,13 @@ class TuningReport:
     kept: bool
 
     def __str__(self) -> str:
-        width = max(len(one.plan) for one in self.tried)
+        width = max(len(trial.plan) for trial in self.tried)
         lines = [f"{'plan':<{width}}{'time':>12}{'expected':>12}"]
-        for one in self.tried:
-            times = f"{format_seconds(one.seconds):>12}{format_seconds(one.expected_s):>12}"
-            lines.append(f"{one.plan:<{width}}{times}{'  fastest' if one.fastest else ''}")
+        for trial in self.tried:
+            times = f"{format_seconds(trial.seconds):>12}{format_seconds(trial.expected_s):>12}"
+            lines.append(f"{trial.plan:<{width}}{times}{'  fastest' if trial.fastest else ''}")
         if self.tried[0].fastest:
-            lines.append(f"the usual plan stays: no other saves {LEAST_GAIN:.0%}")
+            lines.append(f"the usual plan stays: no other saves {MIN_GAIN:.0%}")
         else:
             lines.append("kept for problems like this one" if self.kept else "not kept: no folder can be written")
         return "\n".join(lines)
@@ -73,29 +75,37 @@ def try_plans(request: Request) -> TuningReport:
         TemporaryDirectory(prefix=".cqsa-tune-", dir=folder) as place,
         prepared(replace(request, out=os.path.join(place, "out.h5"), options=options)) as job,
     ):
-        problem, budget = job.plan.problem, job.plan.budget
         machine = replace(arguments.machine(options, job.gpu), threads=job.plan.chosen.residency.threads)
-        usual = choose(problem, budget, machine, cover="auto", chunks=None, device=job.plan.device, durable=True).chosen
-        others = (one for one in rivals(problem, budget, machine, MOST_PLANS) if same_for(one) != same_for(usual))
-        plans = [usual, *others][:MOST_PLANS]
-        if job.gpu is not None:
-            plans = [estimated_on(job.gpu, problem, plan, machine) for plan in plans]
-        taken = seconds_of(job, plans)
-        best = min(range(len(plans)), key=taken.__getitem__)
-        if taken[best] > (1 - LEAST_GAIN) * taken[0]:
+        plans = _plans_to_try(job, machine)
+        times_s = seconds_of(job, plans)
+        best = min(range(len(plans)), key=times_s.__getitem__)
+        if times_s[best] > (1 - MIN_GAIN) * times_s[0]:
             best = 0
-        kept = remember_choices(job.plan, machine, job.gpu, choices_of(plans[best]) if best else None)
+        choices = None if best == 0 else choices_of(plans[best])  # None drops the result of an earlier tuning
+        kept = remember_choices(job.plan, machine, job.gpu, choices)
         tried = (
-            Tried(_described(plan), seconds, plan.estimated_s, number == best)
-            for number, (plan, seconds) in enumerate(zip(plans, taken, strict=True))
+            Tried(_description(plan), seconds, plan.estimated_s, number == best)
+            for number, (plan, seconds) in enumerate(zip(plans, times_s, strict=True))
         )
         return TuningReport(tuple(tried), kept)
 
 
-def seconds_of(job: Job, plans: Sequence[Candidate]) -> list[float]:
-    """Return the seconds of each plan. The plans take turns, and are compared in each round: machines are not always
-    equally fast.
+def _plans_to_try(job: Job, machine: Machine) -> list[Candidate]:
+    """Return the planner's usual choice, and then its best rivals."""
+    problem = job.plan.problem
+    budget = job.plan.budget
+    usual = choose(problem, budget, machine, cover="auto", chunks=None, device=job.plan.device, durable=True).chosen
+    others = (rival for rival in rivals(problem, budget, machine, MAX_PLANS) if same_for(rival) != same_for(usual))
+    plans = [usual, *others][:MAX_PLANS]
+    if job.gpu is None:
+        return plans
+    return [estimated_on(job.gpu, problem, plan, machine) for plan in plans]
 
+
+def seconds_of(job: Job, plans: Sequence[Candidate]) -> list[float]:
+    """Return the seconds that each plan takes.
+
+    The speed of a machine varies. So the plans take turns, and each is compared with the mean of its round.
     The first run loads the kernels, and reads the files for the first time. It counts only if it takes long.
     """
 
@@ -109,13 +119,14 @@ def seconds_of(job: Job, plans: Sequence[Candidate]) -> list[float]:
     if first > ENOUGH_S:
         logger.info("a run takes %s; %d other plans are tried once", format_seconds(first), len(plans) - 1)
         return [first, *map(run, plans[1:])]
-    rounds = max(1, min(ROUNDS, int(ENOUGH_S / max(first, 1e-3) / len(plans))))
-    taken = np.array([[run(plan) for plan in plans] for _ in range(rounds)])
-    pace = taken.mean(1, keepdims=True)  # of the machine in each round
-    return [float(seconds) for seconds in np.median(taken / pace, 0) * np.median(pace)]
+    rounds = max(1, min(MAX_ROUNDS, int(ENOUGH_S / max(first, 1e-3) / len(plans))))
+    times_s = np.array([[run(plan) for plan in plans] for _ in range(rounds)])
+    round_means_s = times_s.mean(axis=1, keepdims=True)
+    relative = np.median(times_s / round_means_s, axis=0)
+    return [float(seconds) for seconds in relative * np.median(round_means_s)]
 
 
-def _described(plan: Candidate) -> str:
+def _description(plan: Candidate) -> str:
     parts = counted(plan.query_parts, "chunk")
     if plan.cover != "cqs":
         parts = f"{counted(plan.query_parts, 'query tile')}, {counted(plan.key_parts, 'key block')}"

@@ -27,7 +27,9 @@ def draw_cover(path: str | os.PathLike[str], *, chunks: int = 13, mask: Mask | N
     if Matplotlib is missing.
     """
     figure = new_figure(10, 5.4)
-    cut, mask = Cut(chunks, chunks, 1), Full() if mask is None else mask
+    cut = Cut(chunks, chunks, 1)
+    if mask is None:
+        mask = Full()
     covers: tuple[Cover, ...] = (CqsCover(cut, cut, mask), RectangularCover(cut, cut, mask))
     for axes, cover in zip(figure.subplots(1, 2), covers, strict=True):
         _draw_grid(axes, cover, task)
@@ -53,6 +55,7 @@ def owners(cover: Cover) -> np.ndarray:
 
 
 def _draw_grid(axes: Axes, cover: Cover, task: int) -> None:
+    """Draw each pair with the colour and number of its task, and mark the chunks of ``task`` along the edges."""
     grid = owners(cover)
     for owner in range(cover.task_count):
         fill(axes, np.argwhere(grid == owner), INK if owner == task else _pale(owner / cover.task_count))
@@ -69,9 +72,9 @@ def _draw_grid(axes: Axes, cover: Cover, task: int) -> None:
     _label_grid(axes, cover, _title(cover, task, len(rows), len(columns), len({*rows, *columns})))
 
 
-def _title(cover: Cover, task: int, rows: int, columns: int, both: int) -> str:
+def _title(cover: Cover, task: int, rows: int, columns: int, distinct_chunks: int) -> str:
     if cover.name == "cqs":
-        return f"CQS: task {task} holds {both} of {len(cover.keys)} chunks,\nand pairs them with each other"
+        return f"CQS: task {task} holds {distinct_chunks} of {len(cover.keys)} chunks,\nand pairs them with each other"
     return f"Rectangular: task {task} holds {rows} query chunk,\nand reads {columns} of {len(cover.keys)} key chunks"
 
 
@@ -111,8 +114,8 @@ def main(arguments: list[str]) -> int:
     except (PlotError, OSError) as error:
         print(f"{parser.prog}: {error}", file=sys.stderr)
         return 2
-    except SystemExit as left:  # raised by argparse
-        return int(left.code or 0)
+    except SystemExit as parser_exit:  # raised by argparse
+        return int(parser_exit.code or 0)
     return 0
 
 

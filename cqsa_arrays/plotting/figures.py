@@ -12,7 +12,10 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-INK, FAINT, ACCENT, SECOND = "#1f2933", "#b8c0c8", "#0f766e", "#c2703d"
+INK = "#1f2933"
+FAINT = "#b8c0c8"
+ACCENT = "#0f766e"
+SECOND = "#c2703d"
 
 SUFFIXES = (".svg", ".png", ".pdf")
 """File formats of the cover picture."""

@@ -21,7 +21,8 @@ def draw_lanes(path: str | os.PathLike[str], *, chunks: int = 13) -> None:
 
     As SVG, PNG or PDF by the suffix of ``path``. Raises PlotError if Matplotlib is missing.
     """
-    lanes, cut = len(COLORS), Cut(chunks, chunks, 1)
+    lanes = len(COLORS)
+    cut = Cut(chunks, chunks, 1)
     tasks = owners(CqsCover(cut, cut, Full()))
     lane_of = np.array(
         [next(lane for lane in range(lanes) if task in LaneTasks(chunks, lanes, lane)) for task in range(chunks)]
@@ -34,9 +35,9 @@ def draw_lanes(path: str | os.PathLike[str], *, chunks: int = 13) -> None:
         axes.set_title(title, color=INK, fontsize=11)
         axes.spines[:].set_visible(False)
     for lane, color in enumerate(COLORS):
-        own = lane_of[tasks] == lane
-        fill(pairs, np.argwhere(own), color)
-        fill(states, [(row, lane) for row in np.flatnonzero(own.any(axis=1))], color)
+        in_lane = lane_of[tasks] == lane
+        fill(pairs, np.argwhere(in_lane), color)
+        fill(states, [(row, lane) for row in np.flatnonzero(in_lane.any(axis=1))], color)
         first, stop = lane * chunks // lanes, (lane + 1) * chunks // lanes
         fill(output, [(row, 0) for row in range(first, stop)], INK if lane % 2 else "#6b7680")
         output.text(1.3, (first + stop) / 2, f"part {lane}", va="center", color=INK, fontsize=10)

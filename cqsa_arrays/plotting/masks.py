@@ -1,4 +1,4 @@
-"""Pictures of masks, which keys each query sees, and of biases."""
+"""Pictures of masks and biases."""
 
 from __future__ import annotations
 
@@ -18,15 +18,12 @@ _HIDDEN = "#eef1f3"
 
 
 def draw_masks(path: str | os.PathLike[str], masks: Mapping[str, Mask], *, queries: int = 32, keys: int = 32) -> None:
-    """Draw what the first batch entry and head of each mask shows, beside each other, with its title above it.
+    """Draw the masks side by side, each below its title: the keys that the first batch entry and head sees.
 
     The suffix of ``path`` chooses SVG, PNG or PDF. Raises PlotError if Matplotlib is missing.
     """
-    _draw(
-        path,
-        {title: shown(mask, Range(0, queries), np.arange(keys)) for title, mask in masks.items()},
-        [_HIDDEN, ACCENT],
-    )
+    images = {title: shown(mask, Range(0, queries), np.arange(keys)) for title, mask in masks.items()}
+    _draw(path, images, [_HIDDEN, ACCENT])
 
 
 def draw_biases(path: str | os.PathLike[str], biases: Mapping[str, DistanceBias], *, tokens: int = 32) -> None:
@@ -42,14 +39,15 @@ def shown(mask: Mask, queries: Range, keys: np.ndarray) -> np.ndarray:
     >>> shown(Causal(), Range(0, 2), np.arange(3)).astype(int).tolist()
     [[1, 0, 0], [1, 1, 0]]
     """
-    found = np.zeros((len(queries), len(keys)), bool)
-    for layer in mask.of(0, 0).layers:
+    first_head = mask.of(0, 0)
+    visible = np.zeros((len(queries), len(keys)), bool)
+    for layer in first_head.layers:
         low, high = layer.bounds(queries)[..., None]
-        found |= (low <= keys) & (keys < high)
-    if isinstance(own := mask.of(0, 0), Condition) and not own.arrays:
+        visible |= (low <= keys) & (keys < high)
+    if isinstance(first_head, Condition) and not first_head.arrays:  # its formula hides more than its intervals
         for column, key in enumerate(keys.tolist()):
-            found[:, column : column + 1] &= values(own.node, queries, Range(key, key + 1)) != 0
-    return found
+            visible[:, column : column + 1] &= values(first_head.node, queries, Range(key, key + 1)) != 0
+    return visible
 
 
 def _draw(path: str | os.PathLike[str], images: Mapping[str, np.ndarray], colors: list[str]) -> None:

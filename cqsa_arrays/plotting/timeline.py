@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-# Colors of the kinds of spans, in the order in which they take most time.
+# Colors of the kinds of events, from the kind that takes most time. Further kinds are grey, and not in the legend.
 _COLORS = (ACCENT, SECOND, "#4c6fa5", "#9a6fb0", "#b8a03a", "#a34d4d", "#6b7785", "#2f2f2f")
 # Queries and keys of the picture of a mask.
 _CELLS = 48
@@ -35,8 +35,8 @@ def plot_file(source: str | os.PathLike[str], out: str | os.PathLike[str]) -> No
         remedy = f"Name it like {Path(out).stem}{SUFFIXES[0]}."
         raise ArgumentError("out", repr(os.fspath(out)), f"a file ending in {', '.join(SUFFIXES)}", remedy)
     try:
-        found = json.loads(Path(source).read_text(encoding="utf-8"))
-        figure = draw_timeline(found) if "traceEvents" in found else draw_plan(found.get("plan", found))
+        content = json.loads(Path(source).read_text(encoding="utf-8"))
+        figure = draw_timeline(content) if "traceEvents" in content else draw_plan(content.get("plan", content))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         remedy = "Pass the timeline of a run, or a plan as JSON."
         raise ArgumentError("path", repr(os.fspath(source)), "a timeline or a plan", remedy) from error
@@ -45,6 +45,7 @@ def plot_file(source: str | os.PathLike[str], out: str | os.PathLike[str]) -> No
 
 def draw_timeline(trace: Mapping[str, Any]) -> Figure:
     """Draw a row for each thread, and what it did when. Raises PlotError if Matplotlib is missing."""
+    # In Chrome's trace format, "X" marks an event with a duration, "M" the name of a thread.
     events = [event for event in trace["traceEvents"] if event["ph"] == "X"]
     names = {event["tid"]: event["args"]["name"] for event in trace["traceEvents"] if event["ph"] == "M"}
     total = defaultdict[str, float](float)
@@ -54,10 +55,11 @@ def draw_timeline(trace: Mapping[str, Any]) -> Figure:
     rows = {thread: row for row, thread in enumerate(names)}
     figure = new_figure(10, 1.6 + 0.42 * len(rows))
     axes = figure.subplots()
-    for kind, color in (*zip(kinds, _COLORS, strict=False), *((kind, FAINT) for kind in kinds[len(_COLORS) :])):
+    for rank, kind in enumerate(kinds):
+        color = _COLORS[rank] if rank < len(_COLORS) else FAINT
         for thread, row in rows.items():
-            own = [event for event in events if event["name"] == kind and event["tid"] == thread]
-            times = [(event["ts"] / 1e6, event["dur"] / 1e6) for event in own]
+            of_row = [event for event in events if event["name"] == kind and event["tid"] == thread]
+            times = [(event["ts"] / 1e6, event["dur"] / 1e6) for event in of_row]
             axes.broken_barh(times, (row - 0.35, 0.7), color=color, linewidth=0)
         if color != FAINT:
             axes.plot([], [], color=color, linewidth=6, label=f"{kind}, {format_seconds(total[kind])}")
@@ -90,11 +92,14 @@ def draw_plan(plan: Mapping[str, Any]) -> Figure:
 
 
 def _draw_mask(axes: Axes, mask: Mask, problem: Mapping[str, Any]) -> None:
-    """Draw which keys evenly spaced queries of the first head see, of evenly spaced keys."""
-    queries, keys = problem["q"]["shape"][2], problem["k"]["shape"][2]
+    """Draw the mask of the first head, at evenly spaced queries and keys."""
+    queries = problem["q"]["shape"][2]
+    keys = problem["k"]["shape"][2]
     axes.set(xlabel="keys", ylabel="queries", title="what the first head sees")
     axes.set(xlim=(0, keys), ylim=(queries, 0))
-    if "mask1" in problem or (problem.get("bias") or {}).get("dtype") == "bool":
+    bias = problem.get("bias") or {}
+    has_mask_array = "mask1" in problem or bias.get("dtype") == "bool"
+    if has_mask_array:
         axes.text(keys / 2, queries / 2, "an array, which is\nnot in the plan", ha="center", va="center", color=INK)
         return
     rows, columns = (np.linspace(0, n - 1, min(n, _CELLS)).astype(int) for n in (queries, keys))
