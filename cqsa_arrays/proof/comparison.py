@@ -53,6 +53,7 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
 
     Examples
     --------
+    >>> import numpy as np
     >>> reference = np.linspace(1, 2, 12).reshape(3, 4)
     >>> compare((reference * (1 + 1e-7)).astype(np.float32), reference).passed
     True
