@@ -112,7 +112,7 @@ NAMES = {
     "plotting.cover": {"FAINT": "plotting.figures", "SECOND": "plotting.figures", "plot_demo": "demo.picture"},
     "proof.comparison": {
         "compare_rows": "proof.attention_rows",
-        "RowError": "proof.error_report",
+        **dict.fromkeys(("ElementError", "RowError"), "proof.error_report"),
         **dict.fromkeys(("HEADINGS", "TOLERANCES", "Verdict", "worst_verdict"), "proof.tolerance"),
     },
     "proof.partial": dict.fromkeys(("PartialReport", "PlaceReport"), "proof.attention_partial"),

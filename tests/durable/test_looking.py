@@ -26,7 +26,7 @@ from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import saved, status
-from cqsa_arrays.proof import partial
+from cqsa_arrays.proof import attention_partial, lane_sampler
 from cqsa_arrays.proof.partial import verify_partial
 
 # Every kind of job with several commits; a single commit for both covers; a job that died halfway.
@@ -61,14 +61,14 @@ def test_large_scores_and_rows_that_are_not_determined(here, monkeypatch, dtype)
     report = verify_partial("out.h5")
     assert report.passed, report
     assert not verify_partial("out.h5", tolerance=1e-9).passed
-    usual = partial.reference_rows
+    usual = attention_partial.reference_rows
 
     def unknown(*arguments, **options):
         """Every row as if its scores were too large."""
         rows = usual(*arguments, **options)
         return replace(rows, rounding=replace(rows.rounding, out=np.full(rows.lse.shape, np.inf)))
 
-    monkeypatch.setattr(partial, "reference_rows", unknown)
+    monkeypatch.setattr(attention_partial, "reference_rows", unknown)
     report = verify_partial("out.h5")
     assert (report.verdict, report.passed) == ("undetermined", False)
     assert json.loads(report.to_json())["verdict"] == "undetermined"
@@ -163,7 +163,7 @@ def test_nothing_committed_is_nothing_to_verify(here) -> None:
 
 
 def test_of_many_lanes_some_are_looked_at_and_that_is_said(here, monkeypatch) -> None:
-    monkeypatch.setattr(partial, "MAX_LANES", 1)
+    monkeypatch.setattr(lane_sampler, "MAX_LANES", 1)
     case = CASES[4]
     make(case)
     assert run(command(case), KilledAtCommit(12)) == -signal.SIGKILL
