@@ -52,8 +52,8 @@ static_assert(ROW_TILES * 16 * WARPS == BLOCK_ROWS && BLOCK_KEYS % 16 == 0, "who
 // Split x and y. A high part is the number rounded to float16, and a low part is the remainder, rounded again.
 // The parts of x go to the lower halves of `high` and `low`, and those of y to the upper halves.
 __device__ __forceinline__ void split(uint32& high, uint32& low, float x, float y) {
-    high = packed<FLOAT16>(x, y);
-    low = packed<FLOAT16>(x - half_to_float(uint16(high)), y - half_to_float(uint16(high >> 16)));
+    high = pack_pair<FLOAT16>(x, y);
+    low = pack_pair<FLOAT16>(x - half_to_float(uint16(high)), y - half_to_float(uint16(high >> 16)));
 }
 
 // Return a weight if it is small, and 0 otherwise.

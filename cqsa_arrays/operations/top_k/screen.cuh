@@ -57,7 +57,7 @@ struct Screen {
                         if constexpr (DISTANCES) v[j] = (v[j] - centre[j]) * f[j];
                         square = fmaf(v[j], v[j], square);
                     }
-                    return {packed<FLOAT16>(v[0] * scale, v[1] * scale), packed<FLOAT16>(v[2] * scale, v[3] * scale)};
+                    return {pack_pair<FLOAT16>(v[0] * scale, v[1] * scale), pack_pair<FLOAT16>(v[2] * scale, v[3] * scale)};
                 };
                 const uint2 upper = load_rounded(rows + row_of(0) * PITCH<HEAD_DIM>, row_scales[0], row_squares[0]);
                 const uint2 lower = load_rounded(rows + row_of(1) * PITCH<HEAD_DIM>, row_scales[1], row_squares[1]);
