@@ -11,15 +11,17 @@ import numpy as np
 
 Numbers = TypeVar("Numbers", int, np.ndarray)
 # The values of ``Plan.deal``. Jobs of formats 1 and 3 keep the cyclic one: task t of group g goes to lane t + g.
-BALANCED, CYCLIC = "balanced", "cyclic"
+BALANCED = "balanced"
+CYCLIC = "cyclic"
 
 
 @dataclass(frozen=True, slots=True)
 class LaneTasks(Sequence[int]):
-    """The numbers below ``total`` that one of ``lanes`` gets, ascending, if they are assigned in zigzag order.
+    """The task numbers below ``total`` that the lane at position ``place`` gets, in ascending order.
 
-    In zigzag, because the later query tiles of a group see more keys under a causal mask. ``skipped`` numbers of the
-    lane are left out. A ``cyclic`` assignment is round-robin instead.
+    In each turn, each of the ``lanes`` gets one task. Every second turn runs backward, because the later query tiles
+    of a group see more keys under a causal mask. A ``cyclic`` assignment is round-robin instead. The lane's first
+    ``skipped`` tasks are left out.
 
     >>> [list(LaneTasks(10, 4, place)) for place in range(4)]
     [[0, 7, 8], [1, 6, 9], [2, 5], [3, 4]]
@@ -32,11 +34,16 @@ class LaneTasks(Sequence[int]):
     cyclic: bool = False
 
     def _number(self, turn: int) -> int:
-        return turn * self.lanes + (self.lanes - 1 - self.place if turn % 2 and not self.cyclic else self.place)
+        """Return the task that the lane gets in this ``turn``."""
+        is_backward = turn % 2 == 1 and not self.cyclic
+        offset = self.lanes - 1 - self.place if is_backward else self.place
+        return turn * self.lanes + offset
 
     def __len__(self) -> int:
-        turns = self.total // self.lanes  # whole ones; there may be another
-        return max(0, turns + (self._number(turns) < self.total) - self.skipped)
+        turns = self.total // self.lanes
+        if self._number(turns) < self.total:  # an incomplete last turn reaches this lane
+            turns += 1
+        return max(0, turns - self.skipped)
 
     @overload
     def __getitem__(self, index: int) -> int: ...
@@ -51,9 +58,11 @@ class LaneTasks(Sequence[int]):
         return isinstance(number, int) and number < self.total and self._number(number // self.lanes) == number
 
     def since(self, number: int) -> LaneTasks:
-        """Return those from ``number`` on."""
+        """Return the lane's tasks from ``number`` on."""
         turn = number // self.lanes
-        return replace(self, skipped=turn + (self._number(turn) < number))
+        if self._number(turn) < number:
+            turn += 1
+        return replace(self, skipped=turn)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +78,7 @@ class Assignment:
 
     @property
     def cycle(self) -> int:
-        """The number of groups after which equal tasks would go to the same lanes again; then a lane is skipped.
+        """The number of groups after which the same tasks would go to the same lanes again. A lane is skipped then.
 
         Otherwise a lane could get the last query tile of every group, which sees the most keys under a causal mask.
         """
@@ -77,11 +86,17 @@ class Assignment:
 
     def first_lane(self, group: Numbers) -> Numbers:
         """Return the lane that gets the first task of group number ``group``."""
-        return (group if self.cyclic else group * self.tasks + group // self.cycle) % self.lanes
+        if self.cyclic:
+            return group % self.lanes
+        skipped_lanes = group // self.cycle
+        return (group * self.tasks + skipped_lanes) % self.lanes
 
     def groups_until(self, group: int, shift: int) -> int:
-        """Return at most the number of groups after ``group`` until the first lane has moved on by ``shift``."""
-        return shift if self.cyclic else min(-(-shift // self.tasks), self.cycle - group % self.cycle)
+        """Return a lower bound on the number of groups after ``group`` until the first lane has moved by ``shift``."""
+        if self.cyclic:
+            return shift
+        until_skipped_lane = self.cycle - group % self.cycle
+        return min(-(-shift // self.tasks), until_skipped_lane)
 
     def work_of_lanes(self, task_work: np.ndarray, group_heads: np.ndarray) -> np.ndarray:
         """Return the work of each lane, from that of each task for one head and the number of heads in each group.
@@ -90,8 +105,8 @@ class Assignment:
         [10.0, 17.0]
         """
         turn, place = np.divmod(np.arange(self.tasks), self.lanes)
-        by_place = np.bincount(np.where(turn % 2, self.lanes - 1 - place, place), task_work, self.lanes)
-        by_first = np.bincount(self.first_lane(np.arange(len(group_heads))), group_heads, self.lanes)
+        work_by_place = np.bincount(np.where(turn % 2, self.lanes - 1 - place, place), task_work, self.lanes)
+        heads_by_first_lane = np.bincount(self.first_lane(np.arange(len(group_heads))), group_heads, self.lanes)
         # A cyclic convolution. Plain sums round alike on all machines, which must choose the same plan.
-        sparse, dense = sorted((by_place, by_first), key=np.count_nonzero)
+        sparse, dense = sorted((work_by_place, heads_by_first_lane), key=np.count_nonzero)
         return sum((sparse[shift] * np.roll(dense, shift) for shift in np.flatnonzero(sparse)), np.zeros(self.lanes))

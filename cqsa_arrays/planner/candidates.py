@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from math import ceil
+from typing import NamedTuple
 
 from ..cover import Cover, CqsCover, RectangularCover, set_size
 from ..scoring.ranges import Cut, Range
@@ -18,20 +19,23 @@ from .protocols import Blocked, OnGpu
 from .sizes import CHUNK_TABLE_BYTES, DISK, MEMORY, Buffer, Residency
 from .streaming import SAMPLED_TILES, key_passes, sampled_tiles, writes_behind
 
-# State slots on a GPU whose other states wait elsewhere: one is copied in, one is updated, one is copied out.
+# State slots on a GPU that keeps its other states elsewhere: one is copied in, one is updated, one is copied out.
 STREAMED_STATE_SLOTS = 3
-# With resident keys on a GPU: slots for query tiles, as many as launches are queued, and for key blocks of the next
-# heads.
+# A GPU with resident keys has this many slots for query tiles, one for each queued launch. It has at most as many
+# extra slots for the key blocks of the next heads.
 TILES_IN_FLIGHT = 4
 # A step runs in parts of about this many seconds. A run may be saved or stopped between parts, on a GPU after the few
 # parts that are already launched.
-HOST_PART_S, DEVICE_PART_S = 0.9, 0.3
+HOST_PART_S = 0.9
+DEVICE_PART_S = 0.3
 # Parts are multiples of this many rows. Smaller ones would waste registers of a CPU, or leave multiprocessors of a GPU
 # idle. On a GPU they are whole row blocks of every kernel, which rescales 32 rows together.
-HOST_PART_ROWS, DEVICE_PART_ROWS = 48, 384
-# Likewise on a GPU for a reduction that has tiles of its own.
+HOST_PART_ROWS = 48
+DEVICE_PART_ROWS = 384
+# If a reduction has its own tiles, its parts on a GPU are multiples of this many tiles.
 DEVICE_PART_TILES = 16
-# Three tiles take longer: their launches are issued too late and do not fill the device.
+# Query tiles of the first and the last group on a GPU. Three tiles take longer: their launches are issued too late and
+# do not fill the device.
 EDGE_TILES = 2
 
 
@@ -51,7 +55,7 @@ class Candidate:
     run that is slower than planned makes parts shorter, in multiples of ``part_unit`` rows. ``keys_stay``: all key
     blocks of a group are resident together. The first and the last group are cut into ``edge_tiles`` query tiles.
 
-    A step has at most ``step_keys`` keys. ``pair_s`` is the estimated time of a pair on the GPU at hand, or 0.
+    A step has at most ``step_keys`` keys. ``pair_s`` is the estimated time of a pair on the GPU in use, or 0.
     """
 
     cover: str
@@ -104,61 +108,113 @@ class Candidate:
 
 def _key_heads(problem: Problem, group: tuple[int, int]) -> int:
     """Return the number of key heads that the query heads of a group use."""
-    return group[0] * -(-group[1] // problem.heads_per_key) * problem.heads_per_row
+    batches, heads = group
+    return batches * -(-heads // problem.heads_per_key) * problem.heads_per_row
+
+
+def _query_heads(group: tuple[int, int]) -> int:
+    """Return the number of query heads in a group, over all its batch entries."""
+    batches, heads = group
+    return batches * heads
 
 
 def _visible_blocks(problem: Problem, machine: Machine, query_parts: int, key_parts: int) -> float:
     """Return how many key blocks a query tile sees, as the mean over at most ``SAMPLED_TILES`` tiles."""
-    queries, keys = (
-        Cut(tokens, parts, machine.tile_tokens)
-        for tokens, parts in ((problem.query_tokens, query_parts), (problem.key_tokens, key_parts))
-    )
-    samples, seen = min(query_parts, SAMPLED_TILES), 0
+    queries = Cut(problem.query_tokens, query_parts, machine.tile_tokens)
+    keys = Cut(problem.key_tokens, key_parts, machine.tile_tokens)
+    blocks = 0
     for rows in sampled_tiles(queries):
-        for run in problem.attention.mask.runs(rows) if len(rows) else ():
+        if len(rows) == 0:
+            continue
+        for run in problem.attention.mask.runs(rows):
             start, stop = max(run.start, 0), min(run.stop, keys.tokens)
-            seen += keys.index_of(stop - 1) - keys.index_of(start) + 1 if start < stop else 0
-    return seen / samples
+            if start < stop:
+                blocks += keys.index_of(stop - 1) - keys.index_of(start) + 1
+    return blocks / min(query_parts, SAMPLED_TILES)
+
+
+class _Slots(NamedTuple):
+    """Numbers of slots for chunks."""
+
+    keys: int
+    queries: int
+    states: int
+
+
+def _cqs_device_slots(problem: Problem, group_heads: int, states: str, chunks: int) -> _Slots:
+    """Return the slots with which a GPU copies the next chunks of CQS Divide while it computes."""
+    all_heads = problem.batch * problem.query_heads
+    if chunks <= 2 and all_heads > 2 * group_heads:
+        # Groups of one or two launches are short: two are computed at a time while the next is copied in.
+        return _Slots(keys=chunks + 2, queries=chunks + 2, states=chunks + 2)
+
+    has_several_groups = group_heads < all_heads
+    key_slots = query_slots = 1
+    if chunks > 1 or has_several_groups:
+        # The chunks of the next task are copied during the current one; two tasks have one chunk in common.
+        key_slots = max(2, 2 * set_size(chunks) - 1)
+        query_slots = 2
+    if not has_several_groups:
+        key_slots = min(key_slots, chunks)
+
+    if states != MEMORY:
+        state_slots = min(STREAMED_STATE_SLOTS, chunks)
+    elif has_several_groups:  # the rows of one group are copied out while the next group starts
+        state_slots = chunks + 1
+    else:
+        state_slots = chunks
+    return _Slots(keys=key_slots, queries=query_slots, states=state_slots)
 
 
 def cqs_residency(problem: Problem, machine: Machine, group: tuple[int, int], states: str, chunks: int) -> Residency:
     """Return the block sizes for ``chunks`` chunks: a quorum's key chunks are resident, query chunks are streamed."""
-    size = set_size(chunks)
-    queries, keys = (Cut(n, chunks, machine.tile_tokens) for n in (problem.query_tokens, problem.key_tokens))
-    in_memory, on_disk = states == MEMORY, states == DISK and not machine.gpu
-    state: StateLayout | None = problem.state_beside_result if in_memory else problem.state
-    several = group[0] * group[1] < problem.batch * problem.query_heads
-    key_slots, query_slots, state_slots = size, 1, chunks
+    queries = Cut(problem.query_tokens, chunks, machine.tile_tokens)
+    keys = Cut(problem.key_tokens, chunks, machine.tile_tokens)
+    group_heads = _query_heads(group)
+    state: StateLayout | None = problem.state_beside_result if states == MEMORY else problem.state
+    state_rows = problem.query_tokens
     if machine.gpu:
-        if chunks > 1 or several:
-            # The chunks of the next task are copied during the current one; two tasks have one chunk in common.
-            key_slots, query_slots = max(2, 2 * size - 1), 2
-            key_slots = key_slots if several else min(key_slots, chunks)
-        # The rows of a group of heads are copied out while the next group starts.
-        state_slots = chunks + several if in_memory else min(STREAMED_STATE_SLOTS, chunks)
-        if chunks <= 2 and problem.batch * problem.query_heads > 2 * group[0] * group[1]:
-            # Groups of one or two launches are short: two are computed at a time while the next is copied in.
-            key_slots = query_slots = state_slots = chunks + 2
-        state = None if chunks == 1 and OnGpu.of(problem.reduction).finishes_in_one_launch(problem) else state
+        slots = _cqs_device_slots(problem, group_heads, states, chunks)
+        if chunks == 1 and OnGpu.of(problem.reduction).finishes_in_one_launch(problem):
+            state = None
+    else:
+        slots = _Slots(keys=set_size(chunks), queries=1, states=chunks)
+        if states == DISK:
+            state_rows = queries.longest
     return Residency(
-        group[0] * group[1], _key_heads(problem, group), queries.longest, keys.longest, key_slots,
-        queries.longest if on_disk else problem.query_tokens, state, chunks * CHUNK_TABLE_BYTES, machine.threads,
-        query_slots, state_slots, machine.lean_scratch, cqs_chunks=chunks,
-    )  # fmt: skip
+        query_heads=group_heads,
+        key_heads=_key_heads(problem, group),
+        query_chunk=queries.longest,
+        key_chunk=keys.longest,
+        key_slots=slots.keys,
+        state_rows=state_rows,
+        state=state,
+        cover_bytes=chunks * CHUNK_TABLE_BYTES,
+        threads=machine.threads,
+        query_slots=slots.queries,
+        state_slots=slots.states,
+        lean_scratch=machine.lean_scratch,
+        cqs_chunks=chunks,
+    )
 
 
 def cqs_candidate(problem: Problem, machine: Machine, group: tuple[int, int], states: str, chunks: int) -> Candidate:
     """Return the candidate for CQS Divide with ``chunks`` chunks."""
-    heads, size = group[0] * group[1], set_size(chunks)
     residency = cqs_residency(problem, machine, group, states, chunks)
     # On average a task has as many live chunk pairs as a chunk sees chunks; under a narrow mask that is less than the
     # quorum size.
-    loads = float(max(1, min(size, ceil(_visible_blocks(problem, machine, chunks, chunks)))))
-    moves = 0.0 if states == MEMORY else loads
-    groups = problem.batch * problem.query_heads / heads
-    steps = ceil(groups * chunks * loads)
-    access = AccessPattern(loads, loads, moves, steps, residency.query_chunk, residency.key_chunk)
-    return _estimated("cqs", problem, machine, group, (chunks, chunks), states, residency, access)
+    visible_chunks = ceil(_visible_blocks(problem, machine, chunks, chunks))
+    loads = float(max(1, min(set_size(chunks), visible_chunks)))
+    groups = problem.batch * problem.query_heads / residency.query_heads
+    access = AccessPattern(
+        query_loads=loads,
+        key_loads=loads,
+        state_moves=0.0 if states == MEMORY else loads,
+        steps=ceil(groups * chunks * loads),
+        rows_per_step=residency.query_chunk,
+        first_keys=residency.key_chunk,
+    )
+    return _build_candidate("cqs", problem, machine, group, (chunks, chunks), states, residency, access)
 
 
 def rectangular_residency(
@@ -174,24 +230,42 @@ def rectangular_residency(
     key_parts = -(-problem.key_tokens // key_block)
     queries = Cut(problem.query_tokens, query_parts, machine.tile_tokens)
     keys = Cut(problem.key_tokens, key_parts, machine.tile_tokens)
-    state: StateLayout | None = problem.state
-    groups = problem.batch * problem.query_heads / (group[0] * group[1])
-    key_slots = query_slots = 1
-    if machine.gpu:
-        # During compute, the next blocks are copied in and finished rows are copied out.
-        key_slots, query_slots = min(3, int(key_parts * groups)), min(2, int(query_parts * groups))
-        if (keys_stay or key_parts == 1) and OnGpu.of(problem.reduction).finishes_in_one_launch(problem):
-            state = None
-    if keys_stay:
-        key_slots = key_parts + (min(key_parts, TILES_IN_FLIGHT) if machine.gpu and groups > 1 else 0)
-        query_slots = min(TILES_IN_FLIGHT, int(query_parts * groups)) if machine.gpu else 1
-    has_spare_state = writes_behind(problem, machine, group[0] * group[1], query_parts)
+    group_heads = _query_heads(group)
+    groups = problem.batch * problem.query_heads / group_heads
+
+    if not machine.gpu:
+        key_slots = key_parts if keys_stay else 1
+        query_slots = 1
+    elif keys_stay:
+        next_group_slots = min(key_parts, TILES_IN_FLIGHT) if groups > 1 else 0
+        key_slots = key_parts + next_group_slots
+        query_slots = min(TILES_IN_FLIGHT, int(query_parts * groups))
+    else:  # during compute, the next blocks are copied in and finished rows are copied out
+        key_slots = min(3, int(key_parts * groups))
+        query_slots = min(2, int(query_parts * groups))
+    has_spare_state = writes_behind(problem, machine, group_heads, query_parts)
     if has_spare_state and Blocked.of(problem.reduction).queues_parts:
         query_slots = 2
+
+    state: StateLayout | None = problem.state
+    step_has_all_keys = keys_stay or key_parts == 1
+    if machine.gpu and step_has_all_keys and OnGpu.of(problem.reduction).finishes_in_one_launch(problem):
+        state = None
     return Residency(
-        group[0] * group[1], _key_heads(problem, group), queries.longest, keys.longest, key_slots, queries.longest,
-        state, 0, machine.threads, query_slots, query_slots, machine.lean_scratch, has_spare_state,
-    )  # fmt: skip
+        query_heads=group_heads,
+        key_heads=_key_heads(problem, group),
+        query_chunk=queries.longest,
+        key_chunk=keys.longest,
+        key_slots=key_slots,
+        state_rows=queries.longest,
+        state=state,
+        cover_bytes=0,
+        threads=machine.threads,
+        query_slots=query_slots,
+        state_slots=query_slots,
+        lean_scratch=machine.lean_scratch,
+        writes_behind=has_spare_state,
+    )
 
 
 def rectangular_candidate(
@@ -207,27 +281,37 @@ def rectangular_candidate(
 
     With ``keys_stay`` the key blocks of a group stay resident, and a tile uses all of them in one step.
     """
-    parts = (query_parts, -(-problem.key_tokens // key_block))
+    key_parts = -(-problem.key_tokens // key_block)
     residency = rectangular_residency(problem, machine, group, key_block, query_parts, keys_stay=keys_stay)
     groups = problem.batch * problem.query_heads / residency.query_heads
-    passes, blocks, first = 1.0, 1.0, residency.key_chunk
-    if keys_stay:
+    key_loads = 1.0
+    steps_per_tile = 1.0
+    first_keys = residency.key_chunk
+    if keys_stay:  # the first step needs the keys that the first tile sees, rounded up to whole blocks
         runs = problem.attention.mask.runs(Range(0, residency.query_chunk))
-        seen = sum(len(run & Range(0, problem.key_tokens)) for run in runs)
-        first = -(-max(seen, 1) // first) * first
-    elif parts[1] > 1:
-        blocks = max(1.0, _visible_blocks(problem, machine, *parts))
-        passes = query_parts * blocks / parts[1] if machine.gpu else key_passes(problem, machine, *parts)
-    same_rows = parts[1] > 1 and not keys_stay
-    steps = ceil(groups * query_parts * blocks)
+        visible_keys = sum(len(run & Range(0, problem.key_tokens)) for run in runs)
+        first_keys = -(-max(visible_keys, 1) // residency.key_chunk) * residency.key_chunk
+    elif key_parts > 1:
+        steps_per_tile = max(1.0, _visible_blocks(problem, machine, query_parts, key_parts))
+        if machine.gpu:
+            key_loads = query_parts * steps_per_tile / key_parts
+        else:
+            key_loads = key_passes(problem, machine, query_parts, key_parts)
     access = AccessPattern(
-        1.0, passes, 0.0, steps, residency.query_chunk, first, same_rows=same_rows, keys_stay=keys_stay,
+        query_loads=1.0,
+        key_loads=key_loads,
+        state_moves=0.0,
+        steps=ceil(groups * query_parts * steps_per_tile),
+        rows_per_step=residency.query_chunk,
+        first_keys=first_keys,
+        same_rows=key_parts > 1 and not keys_stay,
+        keys_stay=keys_stay,
         rows_are_keys=residency.writes_behind and residency.is_square,
-    )  # fmt: skip
-    return _estimated("rectangular", problem, machine, group, parts, MEMORY, residency, access)
+    )
+    return _build_candidate("rectangular", problem, machine, group, (query_parts, key_parts), MEMORY, residency, access)
 
 
-def _estimated(
+def _build_candidate(
     cover: str,
     problem: Problem,
     machine: Machine,
@@ -237,34 +321,62 @@ def _estimated(
     residency: Residency,
     access: AccessPattern,
 ) -> Candidate:
+    """Return the candidate for these choices, with its buffers, memory table, traffic and estimated time."""
+    query_parts, key_parts = parts
+    batches, heads = group
     buffers = all_buffers(problem, residency, states, gpu=machine.gpu)
-    scratch_bytes = sum(buffer.size_bytes for buffer in buffers if buffer.place == DISK)
-    terms = terms_of(problem, residency, buffers, gpu=machine.gpu)
     moved = traffic(problem, access, residency.query_heads)
-    chunks_at_once = set_size(parts[0]) if cover == "cqs" else parts[1] if access.keys_stay else 1
-    keys_at_once = min(residency.key_chunk * chunks_at_once, problem.key_tokens)
-    part_rows, part_s, part_unit = _part_size(problem, machine, residency, keys_at_once)
+
+    if cover == "cqs":
+        step_chunks = set_size(query_parts)
+    elif access.keys_stay:
+        step_chunks = key_parts
+    else:
+        step_chunks = 1
+    step_keys = min(residency.key_chunk * step_chunks, problem.key_tokens)
+    part_rows, part_s, part_unit = _part_size(problem, machine, residency, step_keys)
+
     if machine.gpu:
         seconds = estimate_device_s(problem, residency, access, moved, machine, states)
-        of_host, tiles = host_terms(problem, residency, buffers), edge_tiles(problem, residency, parts, machine.rates)
     else:
-        seconds, of_host, tiles = estimate_s(problem, residency, access, moved, machine), (), 1
+        seconds = estimate_s(problem, residency, access, moved, machine)
     return Candidate(
-        cover, *parts, *group, states, residency, buffers, terms, moved, scratch_bytes, seconds, machine.tile_tokens,
-        of_host, part_rows, part_s, part_unit, access.keys_stay, tiles, keys_at_once,
-    )  # fmt: skip
+        cover=cover,
+        query_parts=query_parts,
+        key_parts=key_parts,
+        batches=batches,
+        heads=heads,
+        states=states,
+        residency=residency,
+        buffers=buffers,
+        terms=terms_of(problem, residency, buffers, gpu=machine.gpu),
+        traffic=moved,
+        scratch_bytes=sum(buffer.size_bytes for buffer in buffers if buffer.place == DISK),
+        estimated_s=seconds,
+        tile_tokens=machine.tile_tokens,
+        host_terms=host_terms(problem, residency, buffers) if machine.gpu else (),
+        part_rows=part_rows,
+        part_s=part_s,
+        part_unit=part_unit,
+        keys_stay=access.keys_stay,
+        edge_tiles=edge_tiles(problem, residency, parts, machine.rates) if machine.gpu else 1,
+        step_keys=step_keys,
+    )
 
 
 def edge_tiles(problem: Problem, residency: Residency, parts: tuple[int, int], rates: Rates) -> int:
-    """Return the query tiles of the first and the last group on a GPU, if others have ``parts`` query and key chunks.
+    """Return the number of query tiles of the first and the last group on a GPU.
 
-    With several, compute starts when the first tile has arrived, and at the end only few rows remain to be copied.
-    That pays if each group is one launch that finishes its rows, and takes the GPU longer than it takes Python.
+    The other groups have ``parts`` query and key chunks. With several tiles, compute starts when the first one has
+    arrived, and at the end only few rows remain to be copied. That pays if each group is one launch that finishes its
+    rows, and takes the GPU longer than it takes Python.
     """
     groups = problem.batch * problem.key_heads / residency.key_heads
     group_s = problem.pairs / groups * rates.device_s(problem.rows.dtype, problem.flops_per_pair)
     rows_are_copied = residency.state is None and not problem.result.on_device
-    return EDGE_TILES if rows_are_copied and parts == (1, 1) and groups > 2 and group_s > rates.tile_s else 1
+    if rows_are_copied and parts == (1, 1) and groups > 2 and group_s > rates.tile_s:
+        return EDGE_TILES
+    return 1
 
 
 def mean_visible_keys(problem: Problem) -> float:
@@ -273,24 +385,37 @@ def mean_visible_keys(problem: Problem) -> float:
 
 
 def _part_size(problem: Problem, machine: Machine, residency: Residency, keys: int) -> tuple[int, float, int]:
-    """Return the query rows of a part of a step against ``keys`` keys, its seconds, and the unit of its rows.
+    """Return ``part_rows``, ``part_s`` and ``part_unit`` of a candidate whose steps have ``keys`` keys.
 
-    For a GPU they are those of the fixed rates. ``gpu_rates.estimated_on`` replaces them once a plan is chosen.
+    For a GPU they follow from the fixed rates. ``gpu_rates.estimated_on`` replaces them once a plan is chosen.
     """
-    rates, per_pair, heads = machine.rates, problem.flops_per_pair, residency.query_heads
-    if machine.gpu:
-        pair_s, most_s = rates.device_s(problem.rows.dtype, per_pair), DEVICE_PART_S
-        unit = -(-rates.device_wave_rows // (heads * DEVICE_PART_ROWS)) * DEVICE_PART_ROWS
-    else:
-        pair_s, most_s = rates.cpu_s(problem.compute_dtype, per_pair, machine.threads), HOST_PART_S
-        unit = -(-machine.threads // heads) * HOST_PART_ROWS
-    if block_rows := Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu):
-        unit = residency.block_tokens(block_rows) * (1 if machine.gpu else machine.threads)
+    if Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu):  # each row has one column
         keys = 1
-    if not machine.gpu:  # under a causal mask, the last rows see twice the mean
+    if machine.gpu:
+        pair_s = machine.rates.device_s(problem.rows.dtype, problem.flops_per_pair)
+        target_s = DEVICE_PART_S
+    else:
+        pair_s = machine.rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, machine.threads)
+        target_s = HOST_PART_S
+        # Under a causal mask, the last rows see twice the mean.
         keys = min(keys, 2 * int(mean_visible_keys(problem)) + TILE_TOKENS)
-    if tile := Blocked.of(problem.reduction).tile_rows:
-        unit = tile * (DEVICE_PART_TILES if machine.gpu else -(-machine.threads // residency.key_heads))
-    row_s = heads * keys * pair_s
-    rows = min(max(unit, int(most_s / row_s) // unit * unit), residency.query_chunk)
+    unit = _part_unit(problem, machine, residency)
+    row_s = residency.query_heads * keys * pair_s
+    units = max(1, int(target_s / row_s) // unit)
+    rows = min(units * unit, residency.query_chunk)
     return rows, rows * row_s, unit
+
+
+def _part_unit(problem: Problem, machine: Machine, residency: Residency) -> int:
+    """Return the rows of the smallest part that keeps the device busy. Parts are multiples of it."""
+    blocked = Blocked.of(problem.reduction)
+    if blocked.tile_rows:
+        tiles = DEVICE_PART_TILES if machine.gpu else -(-machine.threads // residency.key_heads)
+        return tiles * blocked.tile_rows
+    block_rows = blocked.block_rows(problem, gpu=machine.gpu)
+    if block_rows:
+        blocks = 1 if machine.gpu else machine.threads
+        return blocks * residency.block_tokens(block_rows)
+    if machine.gpu:
+        return -(-machine.rates.device_wave_rows // (residency.query_heads * DEVICE_PART_ROWS)) * DEVICE_PART_ROWS
+    return -(-machine.threads // residency.query_heads) * HOST_PART_ROWS

@@ -27,18 +27,21 @@ from .symmetry import is_symmetric
 from .whole import whole_candidate
 
 COVERS = ("auto", "cqs", "rectangular")
-# What distinguishes the candidates of a problem.
+# The fields that distinguish the candidates of a problem.
 CHOICES = ("cover", "query_parts", "key_parts", "batches", "heads", "states", "tile_tokens", "keys_stay")
-# CQS Divide is the default. The rectangular cover is chosen instead if CQS would take this many times as long, write
-# states of this many times the size of the output,
+
+# CQS Divide is the default cover. These limits say when the rectangular cover is chosen instead.
+# CQS may take at most this many times as long as the rectangular cover.
 MAX_SLOWDOWN = 1.05
-MAX_STATE_WRITES = 2.0
-# (unless tiles would take this many times as long),
-MAX_DETOUR = 1.5
-# or allow a durable job to be saved only at longer intervals than this, or than its caller asks for.
-MAX_INTERVAL_S = 900.0
-# Several lanes are there for speed, and their costs differ mostly by work that is counted, not estimated.
+# The same limit for several lanes. They are there for speed, and their costs differ mostly by work that is counted,
+# not estimated.
 MAX_SLOWDOWN_OF_LANES = 1.01
+# CQS may write states of at most this many times the size of the output.
+MAX_STATE_WRITES = 2.0
+# CQS may write more than that if the rectangular cover would take at least this many times as long.
+MAX_DETOUR = 1.5
+# CQS must let a durable job commit at least this often, or as often as its caller asks.
+MAX_INTERVAL_S = 900.0
 
 
 @plan_cache(maxsize=64)  # the search takes 4 ms, and a call of several passes plans each twice
@@ -59,64 +62,91 @@ def choose(
     ``cover`` is one of ``COVERS``. ``durable``: the run will be saved, every ``interval_s`` seconds if that is given.
     ``lanes`` share its work. Raises ArgumentError for an invalid number of ``chunks``, BudgetError if no plan fits.
     """
-    if chunks is not None and not 1 <= chunks <= MAX_CHUNKS:
-        remedy = "Leave it out to let the planner choose."
-        raise ArgumentError("chunks", chunks, f"a number from 1 to {MAX_CHUNKS}", remedy)
-    if chunks is not None and cover == "rectangular":
-        expected = Phrase.of("no number of chunks with ", Choice("cover", cover))
-        raise ArgumentError("chunks", chunks, expected, "Leave one of them out.")
     if chunks is not None:
+        _check_chunks(chunks, cover)
         cover = "cqs"
-    machine = replace(machine, tile=(blocked := Blocked.of(problem.reduction)).tile_rows or machine.tile)
-    whole = whole_candidate(problem, machine) if cover == "auto" and lanes == 1 else None
-    if whole is not None and fits_budget(whole, budget):
-        other = next(iter(rectangular_candidates(problem, machine, budget.memory_bytes)), None)  # plans show its time
-        return Plan(problem, device, budget, whole, other, "the whole problem fits the budget")
-    rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes, lanes))
+    blocked = Blocked.of(problem.reduction)
+    machine = replace(machine, tile=blocked.tile_rows or machine.tile)
+
+    if cover == "auto" and lanes == 1:
+        whole = whole_candidate(problem, machine)
+        if whole is not None and fits_budget(whole, budget):
+            # A plan shows the time of an alternative.
+            alternative = next(rectangular_candidates(problem, machine, budget.memory_bytes), None)
+            return Plan(problem, device, budget, whole, alternative, "the whole problem fits the budget")
+
     cost = partial(_cost, problem, lanes, machine, cover=cover)
 
     def best(candidates: Iterable[Candidate]) -> Candidate | None:
-        return min((one for one in candidates if _fits_host(one, budget)), key=cost, default=None)
+        return min((candidate for candidate in candidates if _fits_host(candidate, budget)), key=cost, default=None)
 
-    tiles = best(rectangular)
-    is_streamed = problem.rows.file_bytes or not problem.result.holds_states
-    if cover == "auto" and tiles is not None and is_streamed and blocked.block_rows(problem, gpu=False):
-        return Plan(problem, device, budget, tiles, None, "each row is read once, so that short chunks suffice")
-    is_cut_only_for_time = problem.max_step_keys is not None and problem.keys_in_place and lanes == 1
-    if cover == "auto" and tiles is not None and is_cut_only_for_time:
-        return Plan(problem, device, budget, tiles, None, "the keys are on the GPU, and are cut to keep launches short")
+    rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes, lanes))
+    best_rectangular = best(rectangular)
+    if cover == "auto" and best_rectangular is not None:
+        reason = _reason_to_skip_cqs(problem, lanes)
+        if reason is not None:
+            return Plan(problem, device, budget, best_rectangular, None, reason)
+
     cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
-    chosen, reason = _select(quorums := best(cqs), tiles, cover, cost, lanes)
-    if durable and cover == "auto" and chosen is not None and tiles is not None:
-        shortest_s = partial(min_interval_s, problem, rates=machine.rates)
-        limit_s = max(MAX_INTERVAL_S if interval_s is None else interval_s, shortest_s(tiles))
-        if (cqs_interval_s := shortest_s(chosen)) > limit_s:  # smaller groups of heads have fewer states to save
-            chosen, reason = _select(best(c for c in cqs if shortest_s(c) <= limit_s), tiles, cover, cost, lanes)
-            if chosen is tiles:
+    best_cqs = best(cqs)
+    chosen, reason = _select(best_cqs, best_rectangular, cover, cost, lanes)
+    if durable and cover == "auto" and chosen is not None and best_rectangular is not None:
+        shortest_interval_s = partial(min_interval_s, problem, rates=machine.rates)
+        wanted_s = MAX_INTERVAL_S if interval_s is None else interval_s
+        limit_s = max(wanted_s, shortest_interval_s(best_rectangular))
+        cqs_interval_s = shortest_interval_s(chosen)
+        if cqs_interval_s > limit_s:  # smaller groups of heads have fewer states to save
+            saved_in_time = [candidate for candidate in cqs if shortest_interval_s(candidate) <= limit_s]
+            chosen, reason = _select(best(saved_in_time), best_rectangular, cover, cost, lanes)
+            if chosen is best_rectangular:
                 reason = f"cqs could be saved only every {format_seconds(cqs_interval_s)}"
     if chosen is not None:
-        return Plan(problem, device, budget, chosen, tiles if chosen.cover == "cqs" else quorums, reason)
+        alternative = best_rectangular if chosen.cover == "cqs" else best_cqs
+        return Plan(problem, device, budget, chosen, alternative, reason)
+
+    # Nothing fits. Try again in ways that need less memory, or say which budget is too small.
     choose_again = partial(
         choose, cover=cover, chunks=chunks, device=device, durable=durable, lanes=lanes, interval_s=interval_s
     )
-    if problem.max_step_keys is not None:  # short steps need states, for which the least budgets have no room
+    if problem.max_step_keys is not None:  # short steps need states, for which the smallest budgets have no room
         return choose_again(replace(problem, max_step_keys=None), budget, machine)
-    if too_large := {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular):
-        raise _host_budget_error(too_large, budget)
-    if (lean := _lean(problem, machine)) == machine:
+    too_large_for_host = {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular)
+    if too_large_for_host:
+        raise _host_budget_error(too_large_for_host, budget)
+    lean_machine = _lean(problem, machine)
+    if lean_machine == machine:
         raise _budget_error(problem, budget, machine, cover, chunks)
-    return choose_again(problem, budget, lean)
+    return choose_again(problem, budget, lean_machine)
+
+
+def _check_chunks(chunks: int, cover: str) -> None:
+    if not 1 <= chunks <= MAX_CHUNKS:
+        remedy = "Leave it out to let the planner choose."
+        raise ArgumentError("chunks", chunks, f"a number from 1 to {MAX_CHUNKS}", remedy)
+    if cover == "rectangular":
+        expected = Phrase.of("no number of chunks with ", Choice("cover", cover))
+        raise ArgumentError("chunks", chunks, expected, "Leave one of them out.")
+
+
+def _reason_to_skip_cqs(problem: Problem, lanes: int) -> str | None:
+    """Return why the rectangular cover is taken without a comparison, or None if the covers must be compared."""
+    is_streamed = problem.rows.file_bytes or not problem.result.holds_states
+    if is_streamed and Blocked.of(problem.reduction).block_rows(problem, gpu=False):
+        return "each row is read once, so that short chunks suffice"
+    if problem.max_step_keys is not None and problem.keys_in_place and lanes == 1:
+        return "the keys are on the GPU, and are cut to keep launches short"
+    return None
 
 
 def _lean(problem: Problem, machine: Machine) -> Machine:
-    """Return ``machine`` as it computes in the least memory."""
+    """Return ``machine`` with the settings that need the least memory."""
     if machine.gpu and is_computed(problem.attention.mask):  # shorter chunks make room for its tile
         machine = replace(machine, tile=machine.tile or DEVICE_TILE_TOKENS // 2)
     return replace(machine, lean_scratch=True)
 
 
 class Cost(NamedTuple):
-    """What the chosen plan has least of, the first counting most."""
+    """The key by which candidates are ranked: the lowest wins, and earlier fields count first."""
 
     missing_lanes: int
     writes_too_much: bool
@@ -126,13 +156,20 @@ class Cost(NamedTuple):
 
 def _cost(problem: Problem, lanes: int, machine: Machine, candidate: Candidate, cover: str = "auto") -> Cost:
     """Return the cost of a candidate whose work ``lanes`` share, if the caller has asked for ``cover``."""
-    missing = lanes - lanes_of(problem, candidate, lanes)
-    spilled = candidate.traffic.state_written_bytes if candidate.states_on_disk else 0
-    written = spilled + shared_rows(problem, candidate, lanes) * candidate.residency.state_row_bytes
-    # Equal lanes of CQS Divide leave states. Whoever asks for that cover accepts these, and only their time counts.
-    too_much = (spilled if cover == "cqs" else written) > MAX_STATE_WRITES * candidate.traffic.output_written_bytes
-    too_much &= machine.gpu or not is_symmetric(problem, candidate.residency)  # its states are short, and save time
-    return Cost(missing, too_much, shared_s(problem, candidate, lanes, machine), written)
+    spilled_bytes = candidate.traffic.state_written_bytes if candidate.states_on_disk else 0
+    written_bytes = spilled_bytes + shared_rows(problem, candidate, lanes) * candidate.residency.state_row_bytes
+    # Lanes of CQS Divide write the states of shared rows. A caller who asks for that cover accepts these writes, so
+    # only their time counts.
+    counted_bytes = spilled_bytes if cover == "cqs" else written_bytes
+    writes_too_much = counted_bytes > MAX_STATE_WRITES * candidate.traffic.output_written_bytes
+    if not machine.gpu and is_symmetric(problem, candidate.residency):  # its states are short, and it saves time
+        writes_too_much = False
+    return Cost(
+        missing_lanes=lanes - lanes_of(problem, candidate, lanes),
+        writes_too_much=writes_too_much,
+        seconds=shared_s(problem, candidate, lanes, machine),
+        written_bytes=written_bytes,
+    )
 
 
 def choices_of(candidate: Candidate) -> dict[str, Any]:
@@ -141,35 +178,37 @@ def choices_of(candidate: Candidate) -> dict[str, Any]:
 
 
 def same_for(candidate: Candidate) -> tuple[Any, ...]:
-    """Return what is the same for candidates that do the same: with one part, the cover does not matter."""
-    whole = candidate.query_parts == candidate.key_parts == 1
-    return tuple((choices_of(candidate) | ({"cover": "any"} if whole else {})).values())
+    """Return a key that is equal for candidates that do the same work. With one chunk, the cover does not matter."""
+    choices = choices_of(candidate)
+    if candidate.query_parts == candidate.key_parts == 1:
+        choices["cover"] = "any"
+    return tuple(choices.values())
 
 
 def rivals(problem: Problem, budget: Budget, machine: Machine, most: int) -> list[Candidate]:
-    """Return the fastest candidates by their estimates, at most so many, that fit ``budget`` and differ.
+    """Return up to ``most`` different candidates that fit ``budget``, with the shortest estimated time first.
 
     Plans that write too much, or can be saved only at long intervals, are left out, as in ``choose``.
     """
-    every = (
+    candidates = (
         *cqs_candidates(problem, machine, budget.memory_bytes, None),
         *rectangular_candidates(problem, machine, budget.memory_bytes),
     )
-    different = {
-        same_for(one): one
-        for one in every
-        if _fits_host(one, budget)
-        and not _cost(problem, 1, machine, one).writes_too_much
-        and min_interval_s(problem, one, machine.rates) <= MAX_INTERVAL_S
+    distinct = {
+        same_for(candidate): candidate
+        for candidate in candidates
+        if _fits_host(candidate, budget)
+        and not _cost(problem, 1, machine, candidate).writes_too_much
+        and min_interval_s(problem, candidate, machine.rates) <= MAX_INTERVAL_S
     }
-    return sorted(different.values(), key=lambda one: one.estimated_s)[:most]
+    return sorted(distinct.values(), key=lambda candidate: candidate.estimated_s)[:most]
 
 
 def adopt_plan(
     problem: Problem, budget: Budget, machine: Machine, device: str, stored: Mapping[str, Any],
     reason: str = "as the job was begun", *, allowance_bytes: int = 0,
 ) -> Plan:  # fmt: skip
-    """Adopt the plan of an unfinished job, maybe of another machine: ``stored`` has the fields of its candidate.
+    """Adopt the plan of an unfinished job, perhaps from another machine. ``stored`` has the fields of its candidate.
 
     Raises BudgetError if the plan exceeds ``budget`` by more than ``allowance_bytes``.
     """
@@ -189,13 +228,16 @@ def adopt_plan(
 
 def candidate_like(problem: Problem, machine: Machine, stored: Mapping[str, Any]) -> Candidate:
     """Return the candidate with the choices of ``stored``, as ``machine`` computes it."""
-    machine, group = replace(machine, tile=stored["tile_tokens"]), (stored["batches"], stored["heads"])
+    machine = replace(machine, tile=stored["tile_tokens"])
+    group = (stored["batches"], stored["heads"])
     if stored["cover"] == "cqs":
-        states = stored["states"] if machine.gpu or stored["states"] != HOST else MEMORY
+        states = stored["states"]
+        if states == HOST and not machine.gpu:
+            states = MEMORY
         return cqs_candidate(problem, machine, group, states, stored["query_parts"])
     key_block = -(-problem.key_tokens // stored["key_parts"])
-    parts, stay = stored["query_parts"], stored.get("keys_stay", False)  # not in older jobs
-    return rectangular_candidate(problem, machine, group, key_block, parts, keys_stay=stay)
+    keys_stay = stored.get("keys_stay", False)  # older jobs lack this field
+    return rectangular_candidate(problem, machine, group, key_block, stored["query_parts"], keys_stay=keys_stay)
 
 
 @plan_cache(maxsize=64)
@@ -213,18 +255,19 @@ def _fits_host(candidate: Candidate, budget: Budget) -> bool:
 
 
 def fits_budget(candidate: Candidate, budget: Budget) -> bool:
-    """Whether it fits the computing device and, for a GPU, its host."""
+    """Whether ``candidate`` fits the computing device and, for a GPU, its host."""
     return candidate.memory_bytes <= budget.memory_bytes and _fits_host(candidate, budget)
 
 
 def _host_budget_error(too_large: list[Candidate], budget: Budget) -> BudgetError:
     """Return the error for plans that fit the GPU but not its host."""
     assert budget.host_bytes is not None
-    least = min(too_large, key=lambda c: c.host_bytes)
-    largest = max(for_devices(least.host_terms, budget.devices), key=lambda term: term.size_bytes)
-    needed, fed = _host_bytes(least, budget), counted(budget.devices, "device")
+    smallest = min(too_large, key=lambda candidate: candidate.host_bytes)
+    largest = max(for_devices(smallest.host_terms, budget.devices), key=lambda term: term.size_bytes)
+    needed = _host_bytes(smallest, budget)
+    devices = counted(budget.devices, "device")
     return BudgetError(
-        Choice("host_memory"), f": {needed} bytes are needed to feed {fed}, the budget is"
+        Choice("host_memory"), f": {needed} bytes are needed to feed {devices}, the budget is"
         f' {format_bytes(budget.host_bytes)}; largest term "{largest.name}" {format_bytes(largest.size_bytes)}. Pass ',
         Choice("host_memory", needed, rare=True), " or more.",
     )  # fmt: skip
@@ -233,29 +276,36 @@ def _host_budget_error(too_large: list[Candidate], budget: Budget) -> BudgetErro
 def _select(
     cqs: Candidate | None, rectangular: Candidate | None, cover: str, cost: Callable[[Candidate], Cost], lanes: int
 ) -> tuple[Candidate | None, str]:
+    """Choose between the best candidates of the two covers. Return the choice, if any fits, and the reason for it."""
     if cover != "auto":
-        return cqs if cover == "cqs" else rectangular, "asked for"
+        chosen = cqs if cover == "cqs" else rectangular
+        return chosen, "asked for"
     if cqs is None or rectangular is None:
-        return (cqs or rectangular), "the only cover that fits the budget"
-    if rectangular.residency.writes_behind and not cost(rectangular).missing_lanes:
+        chosen = rectangular if cqs is None else cqs
+        return chosen, "the only cover that fits the budget"
+
+    rectangular_cost = cost(rectangular)
+    if rectangular.residency.writes_behind and not rectangular_cost.missing_lanes:
         return rectangular, "rows see few keys, so that short tiles suffice"
-    of_cqs, of_tiles = cost(cqs), cost(rectangular)
-    if of_cqs.missing_lanes != of_tiles.missing_lanes:
-        more = cqs if of_cqs.missing_lanes < of_tiles.missing_lanes else rectangular
-        return more, "the cover that gives the most lanes"
-    if of_cqs.writes_too_much and of_tiles.seconds < MAX_DETOUR * of_cqs.seconds:
-        written, output = map(format_bytes, (of_cqs.written_bytes, cqs.traffic.output_written_bytes))
+    cqs_cost = cost(cqs)
+    if cqs_cost.missing_lanes != rectangular_cost.missing_lanes:
+        chosen = cqs if cqs_cost.missing_lanes < rectangular_cost.missing_lanes else rectangular
+        return chosen, "the cover that gives the most lanes"
+    if cqs_cost.writes_too_much and rectangular_cost.seconds < MAX_DETOUR * cqs_cost.seconds:
+        written = format_bytes(cqs_cost.written_bytes)
+        output = format_bytes(cqs.traffic.output_written_bytes)
         return rectangular, f"cqs would write {written} of states for {output} of output"
-    slowdown = MAX_SLOWDOWN if lanes == 1 else MAX_SLOWDOWN_OF_LANES
-    if (ratio := of_cqs.seconds / of_tiles.seconds) > slowdown:
+    max_slowdown = MAX_SLOWDOWN if lanes == 1 else MAX_SLOWDOWN_OF_LANES
+    ratio = cqs_cost.seconds / rectangular_cost.seconds
+    if ratio > max_slowdown:
         slower = f"{ratio - 1:.0%} slower" if ratio < 2 else f"{ratio:.3g} times as slow"
         return rectangular, f"cqs is estimated to be {slower}"
-    return cqs, f"the default; the other would save less than {100 * (slowdown - 1):.0f} %"
+    return cqs, f"the default; the other would save less than {100 * (max_slowdown - 1):.0f} %"
 
 
 def _budget_error(problem: Problem, budget: Budget, machine: Machine, cover: str, chunks: int | None) -> BudgetError:
     """Return an error that names the largest term of the smallest plan and the smallest budget that works."""
-    smallest = min(_smallest(problem, machine, cover, chunks), key=lambda c: c.memory_bytes)
+    smallest = min(_smallest(problem, machine, cover, chunks), key=lambda candidate: candidate.memory_bytes)
     largest = max(smallest.terms, key=lambda term: term.size_bytes)
     error = BudgetError(
         Choice("memory"), f": this problem does not fit {format_bytes(budget.memory_bytes)} (", budget.origin,
@@ -269,15 +319,25 @@ def _budget_error(problem: Problem, budget: Budget, machine: Machine, cover: str
 
 
 def _smallest(problem: Problem, machine: Machine, cover: str, chunks: int | None) -> list[Candidate]:
-    """Return the candidates that may need the least memory: blocks of one tile, or so long that fewer are held."""
-    found, groups = [], head_groups(problem, gpu=machine.gpu)
+    """Return the candidates that may need the least memory.
+
+    Their blocks are one tile long, or so long that one or two blocks hold everything and need fewer slots.
+    """
+    candidates = []
+    groups = head_groups(problem, gpu=machine.gpu)
     if cover != "rectangular":
         counts = chunk_counts(problem, machine) if chunks is None else [chunks]
-        places = (MEMORY, DISK)
-        found += [cqs_candidate(problem, machine, *each) for each in product(groups, places, counts)]
+        for group, states, count in product(groups, (MEMORY, DISK), counts):
+            candidates.append(cqs_candidate(problem, machine, group, states, count))
     if cover != "cqs":
-        key_tiles, query_tiles = machine.tiles(problem.key_tokens), machine.tiles(problem.query_tokens)
-        blocks = {key_tiles} if problem.keys_in_place else {1, -(-key_tiles // 2), key_tiles} if machine.gpu else {1}
-        for group, block, parts in product(groups, blocks, {1, -(-query_tiles // 2), query_tiles}):
-            found.append(rectangular_candidate(problem, machine, group, block * machine.tile_tokens, parts))
-    return found
+        key_tiles = machine.tiles(problem.key_tokens)
+        query_tiles = machine.tiles(problem.query_tokens)
+        if problem.keys_in_place:
+            block_tiles = {key_tiles}
+        elif machine.gpu:
+            block_tiles = {1, -(-key_tiles // 2), key_tiles}
+        else:
+            block_tiles = {1}
+        for group, tiles, query_parts in product(groups, block_tiles, {1, -(-query_tiles // 2), query_tiles}):
+            candidates.append(rectangular_candidate(problem, machine, group, tiles * machine.tile_tokens, query_parts))
+    return candidates

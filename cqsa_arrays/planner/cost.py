@@ -19,10 +19,11 @@ from .symmetry import TIME_SHARE, is_symmetric
 KEY_FETCH_ROWS = 6
 # The logarithm of a row, and the hidden pairs at the ends of its keys, take as long as merging this many bytes.
 ROW_OVERHEAD_BYTES = 100
-# The time of the Numba kernel beside that of the vector kernel in float64.
+# The Numba kernel takes this many times as long as the vector kernel in float64.
 NUMBA_SLOWDOWN = 6
-# With values, a panel of longer vectors leaves the second-level cache, and pairs take this much longer.
-WIDE_ROW_BYTES, WIDE_SLOWDOWN = 16 << 10, 1.5
+# If a key and its value are larger than this, a panel leaves the second-level cache, and pairs take longer.
+WIDE_ROW_BYTES = 16 << 10
+WIDE_SLOWDOWN = 1.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,14 +59,18 @@ class AccessPattern:
 def traffic(problem: Problem, access: AccessPattern, query_heads: int) -> Traffic:
     """Return the bytes moved. ``access`` already leaves out blocks that the mask hides.
 
-    A bias or mask that ``query_heads`` heads share is read for each group of as many heads.
+    A bias or mask that several groups share is read once for each group. A group has ``query_heads`` heads.
     """
-    query_bytes, key_bytes = map(problem.distinct_bytes, (ROWS, COLUMNS))
+    query_bytes = problem.distinct_bytes(ROWS)
+    key_bytes = problem.distinct_bytes(COLUMNS)
     if access.rows_are_keys:
         key_bytes = problem.distinct_bytes(ROWS, COLUMNS) - query_bytes
-    for shared in (operand for name, operand in problem.along(ROWS).items() if name in PAIRS):
-        own, groups = math.prod(shared.shape[:2]), problem.batch * problem.query_heads / query_heads
-        query_bytes += int(shared.file_bytes * (max(1.0, groups * min(query_heads, own) / own) - 1))
+    groups = problem.batch * problem.query_heads / query_heads
+    for name, operand in problem.along(ROWS).items():
+        if name in PAIRS:
+            stored_heads = math.prod(operand.shape[:2])
+            reads = max(1.0, groups * min(query_heads, stored_heads) / stored_heads)
+            query_bytes += int(operand.file_bytes * (reads - 1))
     state_bytes = problem.batch * problem.query_heads * problem.query_tokens * problem.state.row_bytes
     moved_bytes = max(0.0, access.state_moves) * state_bytes
     if not problem.columns_in_result and access.first_keys < problem.key_tokens:
@@ -82,38 +87,63 @@ def traffic(problem: Problem, access: AccessPattern, query_heads: int) -> Traffi
 def estimate_s(
     problem: Problem, residency: Residency, access: AccessPattern, moved: Traffic, machine: Machine
 ) -> float:
-    """Return the seconds of a run on the CPU: arithmetic overlaps with the disk; first loads, copies and calls add."""
-    rates, cache_bytes, once = machine.rates, machine.cache_bytes, problem.distinct_bytes(ROWS, COLUMNS, WHOLE)
-    # Inputs that fit the page cache are read from disk once.
-    disk_read = min(once, moved.input_read_bytes) if once <= cache_bytes else moved.input_read_bytes
-    disk_s = disk_read / rates.disk_read_bytes + moved.output_written_bytes / rates.disk_write_bytes
+    """Return the seconds of a run on the CPU.
+
+    Arithmetic overlaps with the disk. Copies, the first loads and the overhead of calls add to that.
+    """
+    rates = machine.rates
+    input_bytes = problem.distinct_bytes(ROWS, COLUMNS, WHOLE)
     state_bytes = moved.state_read_bytes + moved.state_written_bytes
-    if state_bytes and 2 * once > cache_bytes:
-        disk_s += moved.state_read_bytes / rates.disk_read_bytes + moved.state_written_bytes / rates.disk_write_bytes
-    copies_s = (moved.input_read_bytes + state_bytes) / rates.cached_bytes
-    items = residency.query_heads * max(1, -(-access.rows_per_step // Compiled.of(problem.reduction).item_rows))
-    items *= max(1, min(problem.key_tokens // LEAST_KEYS, MOST_ITEMS // items))  # few rows divide the keys
-    if symmetric := is_symmetric(problem, residency):
-        items = residency.query_heads * -(-access.rows_per_step // SYMMETRIC_TILE_TOKENS)
-    idle = -(-items // residency.threads) * residency.threads / items
-    rows = access.steps * residency.query_heads * min(access.rows_per_step, problem.query_tokens)
-    rows = min(rows, problem.batch * problem.query_heads * problem.query_tokens + problem.pairs // residency.key_chunk)
-    compute_s = kernel_s(problem, rates, residency.threads, rows) * idle * (TIME_SHARE if symmetric else 1)
+    disk_read_bytes = moved.input_read_bytes
+    if input_bytes <= machine.cache_bytes:  # inputs that fit the page cache are read from disk once
+        disk_read_bytes = min(input_bytes, disk_read_bytes)
+    disk_s = disk_read_bytes / rates.disk_read_bytes + moved.output_written_bytes / rates.disk_write_bytes
+    if state_bytes and 2 * input_bytes > machine.cache_bytes:
+        disk_s += _state_file_s(moved, rates)
+
+    compute_s = _host_compute_s(problem, residency, access, rates)
     compute_s += moved.output_written_bytes / rates.finished_bytes / residency.threads
-    first_rows = residency.key_heads * residency.key_chunk * residency.key_slots * problem.compute_itemsize
-    first_s = first_rows * problem.column_dim / rates.disk_read_bytes if once else 0.0
-    return max(compute_s, disk_s) + copies_s + first_s + access.steps * rates.step_s + rates.run_s
+
+    copies_s = (moved.input_read_bytes + state_bytes) / rates.cached_bytes
+    resident_keys = residency.key_heads * residency.key_chunk * residency.key_slots
+    first_load_bytes = resident_keys * problem.compute_itemsize * problem.column_dim
+    first_load_s = first_load_bytes / rates.disk_read_bytes if input_bytes else 0.0
+    return max(compute_s, disk_s) + copies_s + first_load_s + access.steps * rates.step_s + rates.run_s
+
+
+def _state_file_s(moved: Traffic, rates: Rates) -> float:
+    """Return the seconds that the disk takes to read and write states."""
+    return moved.state_read_bytes / rates.disk_read_bytes + moved.state_written_bytes / rates.disk_write_bytes
+
+
+def _host_compute_s(problem: Problem, residency: Residency, access: AccessPattern, rates: Rates) -> float:
+    """Return the seconds in the CPU kernel, including those in which threads wait for the last work item of a step."""
+    if is_symmetric(problem, residency):
+        items = residency.query_heads * -(-access.rows_per_step // SYMMETRIC_TILE_TOKENS)
+        time_share = TIME_SHARE
+    else:
+        items = residency.query_heads * max(1, -(-access.rows_per_step // Compiled.of(problem.reduction).item_rows))
+        items *= max(1, min(problem.key_tokens // LEAST_KEYS, MOST_ITEMS // items))  # few rows divide the keys
+        time_share = 1.0
+    rounds = -(-items // residency.threads)
+    imbalance = rounds * residency.threads / items
+
+    rows_of_steps = access.steps * residency.query_heads * min(access.rows_per_step, problem.query_tokens)
+    all_rows = problem.batch * problem.query_heads * problem.query_tokens
+    merged_rows = min(rows_of_steps, all_rows + problem.pairs // residency.key_chunk)
+    return kernel_s(problem, rates, residency.threads, merged_rows) * imbalance * time_share
 
 
 def kernel_s(problem: Problem, rates: Rates, threads: int, merged_rows: int) -> float:
     """Return the seconds in the CPU kernel. ``merged_rows`` counts a row once for each step in which it sees a key."""
     pairs = problem.pairs * (1 + KEY_FETCH_ROWS / problem.query_tokens)
     merge_s = merged_rows * (problem.state.row_bytes + ROW_OVERHEAD_BYTES) / rates.merged_bytes / threads
-    if Compiled.of(problem.reduction).uses_numba:
+    compiled = Compiled.of(problem.reduction)
+    if compiled.uses_numba:
         return NUMBA_SLOWDOWN * pairs * rates.cpu_s("float64", problem.flops_per_pair, threads) + merge_s
-    if Compiled.of(problem.reduction).cpu_kernels and problem.value_dim:
-        is_wide = (problem.head_dim + problem.value_dim) * problem.compute_itemsize > WIDE_ROW_BYTES
-        pairs *= WIDE_SLOWDOWN if is_wide else 1
+    is_wide = (problem.head_dim + problem.value_dim) * problem.compute_itemsize > WIDE_ROW_BYTES
+    if compiled.cpu_kernels and problem.value_dim and is_wide:
+        pairs *= WIDE_SLOWDOWN
     return pairs * rates.cpu_s(problem.compute_dtype, problem.flops_per_pair, threads) + merge_s
 
 
@@ -125,46 +155,70 @@ def estimate_device_s(
     Copying the first blocks to the device and the last rows from it adds to that, and so do multiprocessors that idle
     in launches of few row blocks.
     """
-    rates, from_disk = machine.rates, problem.on_disk_bytes / max(1, problem.file_bytes)
-    once, moved_in = from_disk * problem.file_bytes, from_disk * moved.input_read_bytes
-    disk_read = min(once, moved_in) if once <= machine.cache_bytes else moved_in
-    disk_s = disk_read / rates.disk_read_bytes + moved.output_written_bytes / rates.disk_write_bytes
-    state_s = {
-        HOST: max(moved.state_read_bytes, moved.state_written_bytes) / rates.transfer_bytes,  # both ways at once
-        DISK: moved.state_read_bytes / rates.disk_read_bytes + moved.state_written_bytes / rates.disk_write_bytes,
-    }.get(states, 0.0)
+    rates = machine.rates
+    disk_share = problem.on_disk_bytes / max(1, problem.file_bytes)
+    one_pass_bytes = disk_share * problem.file_bytes
+    disk_read_bytes = disk_share * moved.input_read_bytes
+    if one_pass_bytes <= machine.cache_bytes:  # inputs that fit the page cache are read from disk once
+        disk_read_bytes = min(one_pass_bytes, disk_read_bytes)
+    disk_s = disk_read_bytes / rates.disk_read_bytes + moved.output_written_bytes / rates.disk_write_bytes
+
     output_bytes = 0 if problem.result.on_device else problem.output_bytes
-    link_s = (moved.input_read_bytes + output_bytes) / rates.transfer_bytes
+    transfer_s = (moved.input_read_bytes + output_bytes) / rates.transfer_bytes
+    if states == HOST:  # states move both ways at once
+        transfer_s += max(moved.state_read_bytes, moved.state_written_bytes) / rates.transfer_bytes
+    elif states == DISK:
+        transfer_s += _state_file_s(moved, rates)
+    staging_s = moved.input_read_bytes / rates.copied_bytes
+
     rows = residency.query_heads * min(access.rows_per_step, problem.query_tokens)
     pair_s = rates.device_s(problem.rows.dtype, problem.flops_per_pair)
     compute_s = problem.pairs * pair_s * (1 + _idle_share(rows, access, rates))
     compute_s += access.steps * rows * rates.row_launch_s
+
     groups = problem.batch * problem.key_heads / residency.key_heads
     tiles = groups * -(-problem.query_tokens // residency.query_chunk)
     host_s = access.steps * rates.launch_s + tiles * rates.tile_s
-    copied_s = moved.input_read_bytes / rates.copied_bytes
-    first_bytes = sum(
-        operand.file_bytes / (problem.batch * operand.shape[1] * operand.shape[2]) * heads * first_tokens
-        * problem.tokens_per_row[name]
-        for along, heads, first_tokens in (
-            (ROWS, residency.query_heads, residency.query_chunk),
-            (COLUMNS, residency.key_heads, access.first_keys),
-        )
-        for name, operand in problem.along(along).items()
-    )  # fmt: skip
-    last_bytes = output_bytes / (problem.batch * problem.query_heads * problem.query_tokens)
-    last_bytes *= residency.query_heads * residency.state_rows
-    input_byte_s = (1 - from_disk) / rates.copied_bytes + from_disk / rates.disk_read_bytes
-    output_byte_s = 1 / rates.copied_bytes + (problem.result.place == "file") / rates.disk_write_bytes
-    read_s = once / groups / rates.disk_read_bytes
+
+    # The first group waits for the disk.
+    group_read_s = one_pass_bytes / groups / rates.disk_read_bytes
     if access.keys_stay and access.first_keys < problem.key_tokens:  # keys are needed in the order in which they arrive
         even = evenness(problem)
         compute_s = _compute_and_launch_s(compute_s, host_s, even)
-        wait_s = _disk_wait_s(read_s, compute_s / groups, even)
+        wait_s = _disk_wait_s(group_read_s, compute_s / groups, even)
     else:  # nearly all keys are needed in about the first third of a group's time
-        wait_s = max(0.0, read_s - compute_s / groups / 3)
-    ends_s = first_bytes * input_byte_s + last_bytes * output_byte_s + wait_s
-    return max(compute_s, disk_s, link_s + state_s, host_s, copied_s) + ends_s
+        wait_s = max(0.0, group_read_s - compute_s / groups / 3)
+
+    first_s = _first_upload_s(problem, residency, access, rates, disk_share)
+    last_s = _last_download_s(problem, residency, rates, output_bytes)
+    exposed_s = first_s + last_s + wait_s
+    return max(compute_s, disk_s, transfer_s, host_s, staging_s) + exposed_s
+
+
+def _first_upload_s(
+    problem: Problem, residency: Residency, access: AccessPattern, rates: Rates, disk_share: float
+) -> float:
+    """Return the seconds until the blocks of the first launch arrive. ``disk_share`` of the inputs come from disk."""
+    block_bytes = []
+    for along, heads, tokens in (
+        (ROWS, residency.query_heads, residency.query_chunk),
+        (COLUMNS, residency.key_heads, access.first_keys),
+    ):
+        for name, operand in problem.along(along).items():
+            vector_bytes = operand.file_bytes / (problem.batch * operand.shape[1] * operand.shape[2])
+            block_bytes.append(vector_bytes * heads * tokens * problem.tokens_per_row[name])
+    byte_s = (1 - disk_share) / rates.copied_bytes + disk_share / rates.disk_read_bytes
+    return sum(block_bytes) * byte_s
+
+
+def _last_download_s(problem: Problem, residency: Residency, rates: Rates, output_bytes: int) -> float:
+    """Return the seconds to copy and write the last rows, if the whole run copies ``output_bytes`` off the device."""
+    row_bytes = output_bytes / (problem.batch * problem.query_heads * problem.query_tokens)
+    rows = residency.query_heads * residency.state_rows
+    byte_s = 1 / rates.copied_bytes
+    if problem.result.place == "file":
+        byte_s += 1 / rates.disk_write_bytes
+    return row_bytes * rows * byte_s
 
 
 def evenness(problem: Problem) -> float:
@@ -172,9 +226,10 @@ def evenness(problem: Problem) -> float:
 
     The model is that the work of a row grows linearly from ``even`` to ``2 - even`` times the average.
     """
-    queries, keys = problem.query_tokens, Range(0, problem.key_tokens)
-    whole = max(1, problem.attention.work(Range(0, queries), keys))
-    return min(1.0, max(0.0, 4 * problem.attention.work(Range(0, queries // 2), keys) / whole - 1))
+    keys = Range(0, problem.key_tokens)
+    all_work = max(1, problem.attention.work(Range(0, problem.query_tokens), keys))
+    first_half_work = problem.attention.work(Range(0, problem.query_tokens // 2), keys)
+    return min(1.0, max(0.0, 4 * first_half_work / all_work - 1))
 
 
 def _compute_and_launch_s(compute_s: float, host_s: float, even: float) -> float:
@@ -206,5 +261,7 @@ def _idle_share(rows: int, access: AccessPattern, rates: Rates) -> float:
     overlap and fill each other's last wave.
     """
     waves = rows / rates.device_wave_rows
-    alone = math.ceil(waves) / waves - 1
-    return alone if access.same_rows else max(0.1 * alone, 0.5 / waves - 1)
+    idle_share = math.ceil(waves) / waves - 1
+    if access.same_rows:
+        return idle_share
+    return max(0.1 * idle_share, 0.5 / waves - 1)

@@ -40,9 +40,9 @@ class Durability:
 
 def saved_bytes(problem: Problem, chosen: Candidate) -> int:
     """Return the largest size of the states that a commit writes: those in memory; others are already in a file."""
-    tiles = chosen.cover == "rectangular"
-    whole = problem.query_tokens if not (tiles or chosen.states_on_disk) else chosen.residency.query_chunk
-    return whole * chosen.residency.state_row_bytes
+    holds_one_chunk = chosen.cover == "rectangular" or chosen.states_on_disk
+    rows = chosen.residency.query_chunk if holds_one_chunk else problem.query_tokens
+    return rows * chosen.residency.state_row_bytes
 
 
 def min_interval_s(problem: Problem, chosen: Candidate, rates: Rates) -> float:
@@ -57,8 +57,14 @@ def state_rows(problem: Problem, chosen: Candidate) -> int:
 
 def durability(problem: Problem, chosen: Candidate, rates: Rates, lanes: int, interval_s: float | None) -> Durability:
     """Return how a job of ``lanes`` lanes is saved: every ``interval_s`` seconds or as ``MAX_COMMIT_SHARE`` allows."""
-    rows = shared_rows(problem, chosen, lanes) or state_rows(problem, chosen)
-    disk = 2 * rows * chosen.residency.state_row_bytes
+    rows = shared_rows(problem, chosen, lanes)
+    if rows == 0:
+        rows = state_rows(problem, chosen)
     if interval_s is None:
         interval_s = min_interval_s(problem, chosen, rates)
-    return Durability(interval_s, saved_bytes(problem, chosen), disk, chosen.part_s)
+    return Durability(
+        interval_s=interval_s,
+        checkpoint_bytes=saved_bytes(problem, chosen),
+        disk_bytes=2 * rows * chosen.residency.state_row_bytes,
+        part_s=chosen.part_s,
+    )

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice, product
 from math import gcd
+from typing import NamedTuple
 
 from ..cover import perfect_sizes, set_size
 from ..scoring.masking.condition import is_computed
@@ -25,13 +26,15 @@ MAX_CHUNKS = 1 << 20
 # Number of fitting block sizes that are compared if smaller blocks can be faster: a GPU waits for its first ones, and
 # several lanes need as many tasks.
 CHOICES = 6
-# Tasks of several lanes have at least so many tiles of tokens: smaller ones compute more slowly.
-TASK_TILES, DEVICE_TASK_TILES = 2, 8
+# With several lanes, a task has at least this many tiles of tokens: smaller tasks compute more slowly.
+TASK_TILES = 2
+DEVICE_TASK_TILES = 8
 # Longest key block of the rectangular cover.
 KEY_BLOCK_TOKENS = 1 << 20
-# On a CPU it is twice as long if all rows take fewer operations for a key: a step would last only milliseconds.
+# On a CPU that limit doubles if all rows together take fewer operations than this for one key. A step would otherwise
+# last only milliseconds.
 LIGHT_KEY_FLOPS = 2048
-# Most key blocks of which all are resident on a GPU.
+# A GPU keeps all key blocks resident only if there are at most this many.
 MAX_RESIDENT_BLOCKS = 64
 # Tiles of a streamed chunk on a GPU, each for a thread block: enough to fill it, and few enough to overlap the copies.
 DEVICE_CHUNK_TILES = 256
@@ -52,12 +55,15 @@ def head_groups(problem: Problem, *, gpu: bool = False) -> list[tuple[int, int]]
     by_head = mask.by_head or any(shape[1] > 1 for shape in shapes)
     if by_head and not mixes_masks:
         return [(1, 1)]
-    groups = _whole_key_heads(problem, 1 if by_batch and not mixes_masks else problem.batch)
-    return list(dict.fromkeys([*groups, (1, 1)])) if by_head else groups
+    max_batches = 1 if by_batch and not mixes_masks else problem.batch
+    groups = _whole_key_heads(problem, max_batches)
+    if by_head and (1, 1) not in groups:
+        groups.append((1, 1))
+    return groups
 
 
 def _whole_key_heads(problem: Problem, batches: int) -> list[tuple[int, int]]:
-    """Return the sizes of groups that have all query heads of their key heads, and at most so many ``batches``."""
+    """Return the sizes of groups that have all query heads of their key heads, and at most ``batches`` entries."""
     heads = min(problem.query_heads, problem.key_heads)
     groups = [(batches, heads)]
     while batches > 1:
@@ -70,7 +76,7 @@ def _whole_key_heads(problem: Problem, batches: int) -> list[tuple[int, int]]:
 
 
 def allows_step(problem: Problem, keys: int) -> bool:
-    """Whether a step may have so many keys."""
+    """Whether a step may have this many keys."""
     return problem.max_step_keys is None or min(keys, problem.key_tokens) <= problem.max_step_keys
 
 
@@ -103,41 +109,68 @@ def cqs_candidates(
     def fitting(*places: str) -> Iterator[Candidate]:
         for group, states in product(head_groups(problem, gpu=machine.gpu), places):
             # No bisection: if chunks are only a few tiles long, more of them can need more memory.
-            most, fit = CHOICES if machine.gpu and states == MEMORY else 1, partial(fits, group, states)
-            chosen = set(islice(filter(fit, counts), most))
+            fits_count = partial(fits, group, states)
+            max_choices = CHOICES if machine.gpu and states == MEMORY else 1
+            chosen = set(islice(filter(fits_count, counts), max_choices))
             if lanes > 1:
                 suitable = _chunks_of_lanes(problem, machine, group, counts, lanes, min(chosen, default=1))
-                chosen |= set(islice(filter(fit, suitable), CHOICES))
-            yield from (cqs_candidate(problem, machine, group, states, count) for count in sorted(chosen))
+                chosen |= set(islice(filter(fits_count, suitable), CHOICES))
+            for count in sorted(chosen):
+                yield cqs_candidate(problem, machine, group, states, count)
 
-    yield from (list(fitting(MEMORY)) or fitting(HOST, DISK)) if machine.gpu else fitting(MEMORY, DISK)
+    if not machine.gpu:
+        yield from fitting(MEMORY, DISK)
+        return
+    with_states_on_gpu = list(fitting(MEMORY))
+    if with_states_on_gpu:
+        yield from with_states_on_gpu
+    else:
+        yield from fitting(HOST, DISK)
 
 
-def _parts_of_lanes(problem: Problem, machine: Machine, group: tuple[int, int], lanes: int, least: int) -> list[int]:
-    """Return the numbers of parts of each group that give all lanes about as much work, from ``least`` on.
+def _parts_of_lanes(problem: Problem, machine: Machine, group: tuple[int, int], lanes: int, minimum: int) -> list[int]:
+    """Return numbers of tasks per group, at least ``minimum``, that give all lanes about equal work.
 
-    Parts are not so small that computing them would take much longer. Then there are fewer lanes.
+    Tasks are never so small that they would compute much more slowly. The plan then has fewer lanes instead.
     """
     if lanes == 1:
         return []
     groups = group_count(problem, *group)
-    most = max(1, machine.tiles(problem.query_tokens) // (DEVICE_TASK_TILES if machine.gpu else TASK_TILES))
-    turns = max(1, -(-least * groups // lanes))  # tasks of each lane
-    exact = [-(-lanes * turns // groups), lanes * turns // groups, lanes * (turns + 1) // groups]
-    # As many tasks for each lane; and as many early as late tiles, which differ under a causal mask.
-    exact += [-(-least // unit) * unit for unit in (lanes // gcd(lanes, groups), 2 * lanes)]
-    return sorted({min(most, count) for count in exact if min(most, count) >= least})
+    min_task_tiles = DEVICE_TASK_TILES if machine.gpu else TASK_TILES
+    maximum = max(1, machine.tiles(problem.query_tokens) // min_task_tiles)
+    tasks_per_lane = max(1, -(-minimum * groups // lanes))
+    counts = [
+        -(-lanes * tasks_per_lane // groups),
+        lanes * tasks_per_lane // groups,
+        lanes * (tasks_per_lane + 1) // groups,
+    ]
+    # Multiples of the first unit give each lane equally many tasks. Multiples of the second give it as many early as
+    # late tiles, whose work differs under a causal mask.
+    for unit in (lanes // gcd(lanes, groups), 2 * lanes):
+        counts.append(-(-minimum // unit) * unit)
+    capped = {min(maximum, count) for count in counts}
+    return sorted(count for count in capped if count >= minimum)
 
 
 def _chunks_of_lanes(
-    problem: Problem, machine: Machine, group: tuple[int, int], counts: Sequence[int], lanes: int, least: int
+    problem: Problem, machine: Machine, group: tuple[int, int], counts: Sequence[int], lanes: int, minimum: int
 ) -> list[int]:
-    """Return the numbers of chunks that suit ``lanes``: as many tasks for each, and some larger perfect numbers."""
-    exact = _parts_of_lanes(problem, machine, group, lanes, least) if len(counts) > 1 else []
-    enough, most = -(-lanes // group_count(problem, *group)), max(exact, default=0)
-    # Under a causal mask, half of an even number of tasks are larger. With four for each lane, each gets two of these.
-    exact += _parts_of_lanes(problem, machine, group, lanes, max(least, 4 * lanes))[:1] if exact else []
-    return sorted({*exact, *(count for count in counts if enough <= count <= 2 * most)})
+    """Return the numbers of chunks that suit ``lanes``: balanced ones, and those of ``counts`` that are near them."""
+    balanced = _parts_of_lanes(problem, machine, group, lanes, minimum) if len(counts) > 1 else []
+    low = -(-lanes // group_count(problem, *group))  # gives each lane a task
+    high = 2 * max(balanced, default=0)
+    if balanced:
+        # Under a causal mask, half of an even number of tasks are larger. With four tasks per lane, each lane gets two
+        # of the larger ones.
+        balanced += _parts_of_lanes(problem, machine, group, lanes, max(minimum, 4 * lanes))[:1]
+    return sorted({*balanced, *(count for count in counts if low <= count <= high)})
+
+
+class _Tiling(NamedTuple):
+    """The sizes of a rectangular cover."""
+
+    key_block: int  # tokens
+    query_parts: int
 
 
 def rectangular_candidates(
@@ -148,76 +181,91 @@ def rectangular_candidates(
     For several ``lanes`` also smaller tiles, of which each lane has some. For a GPU also a tile as long as the key
     block, which arrives sooner, and such tiles with all key blocks resident.
     """
-    groups, query_tiles = head_groups(problem, gpu=machine.gpu), machine.tiles(problem.query_tokens)
+    groups = head_groups(problem, gpu=machine.gpu)
+    query_tiles = machine.tiles(problem.query_tokens)
 
-    def fits(group: tuple[int, int], key_block: int, count: int, keys_stay: bool = False) -> bool:
-        residency = rectangular_residency(problem, machine, group, key_block, count, keys_stay=keys_stay)
+    def fits(group: tuple[int, int], key_block: int, query_parts: int, keys_stay: bool = False) -> bool:
+        residency = rectangular_residency(problem, machine, group, key_block, query_parts, keys_stay=keys_stay)
         return needed_bytes(problem, residency, gpu=machine.gpu) <= budget_bytes
 
     for group in groups:
-        if streamed := _streamed(problem, machine, budget_bytes, group, lanes):
-            yield streamed
+        with_short_tiles = _short_tile_candidate(problem, machine, budget_bytes, group, lanes)
+        if with_short_tiles is not None:
+            yield with_short_tiles
             continue
-        passing, staying = [], []  # each has the tokens of a key block and the number of query tiles
-        for tiles in _key_blocks(problem, machine, budget_bytes):
-            fit = partial(fits, group, block := tiles * machine.tile_tokens)
-            fewest = _first_fitting(range(min_parts(problem, machine, group), query_tiles + 1), fit)
-            square = -(-query_tiles // tiles)
-            if fewest is not None:
-                of_lanes = filter(fit, _parts_of_lanes(problem, machine, group, lanes, fewest))
-                passing += [(block, count) for count in dict.fromkeys((fewest, *of_lanes))]
+        # Only the smallest group may keep its keys resident: with more heads at once, that measured 5 to 10 % slower.
+        keys_may_stay = machine.gpu and group == groups[-1] and allows_step(problem, problem.key_tokens)
+        streamed_keys: list[_Tiling] = []
+        resident_keys: list[_Tiling] = []
+        for block_tiles in _key_blocks(problem, machine, budget_bytes):
+            key_block = block_tiles * machine.tile_tokens
+            fits_parts = partial(fits, group, key_block)
+            fewest_parts = _first_fitting(range(min_parts(problem, machine, group), query_tiles + 1), fits_parts)
+            square_parts = -(-query_tiles // block_tiles)  # makes query tiles as long as the key block
+            if fewest_parts is not None:
+                for_lanes = filter(fits_parts, _parts_of_lanes(problem, machine, group, lanes, fewest_parts))
+                streamed_keys += [_Tiling(key_block, count) for count in dict.fromkeys((fewest_parts, *for_lanes))]
                 if not machine.gpu:
                     break
-                passing += [(block, square)] if square > fewest else []
-            key_parts = -(-problem.key_tokens // block)
-            # Resident keys only for the smallest group: with more heads at once they take 5 to 10 % longer, measured.
-            # And only if streamed blocks fit too, because the smallest possible budget is computed for those.
-            may_stay = machine.gpu and group == groups[-1] and allows_step(problem, problem.key_tokens)
-            if may_stay and 1 < key_parts <= MAX_RESIDENT_BLOCKS and fit(square):
-                counts = sorted({square, *_parts_of_lanes(problem, machine, group, lanes, square)})
-                staying += [(block, count) for count in counts if fit(count, keys_stay=True)]
-        yield from (rectangular_candidate(problem, machine, group, *sizes) for sizes in passing[: 2 * CHOICES])
-        yield from (rectangular_candidate(problem, machine, group, *sizes, keys_stay=True) for sizes in staying)
+                if square_parts > fewest_parts:
+                    streamed_keys.append(_Tiling(key_block, square_parts))
+            key_parts = -(-problem.key_tokens // key_block)
+            # Streamed blocks must fit too, because the smallest possible budget is computed for those.
+            if keys_may_stay and 1 < key_parts <= MAX_RESIDENT_BLOCKS and fits_parts(square_parts):
+                counts = sorted({square_parts, *_parts_of_lanes(problem, machine, group, lanes, square_parts)})
+                resident_keys += [_Tiling(key_block, count) for count in counts if fits_parts(count, keys_stay=True)]
+        for tiling in streamed_keys[: 2 * CHOICES]:
+            yield rectangular_candidate(problem, machine, group, tiling.key_block, tiling.query_parts)
+        for tiling in resident_keys:
+            yield rectangular_candidate(problem, machine, group, tiling.key_block, tiling.query_parts, keys_stay=True)
 
 
 def min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> int:
-    """Return the fewest query tiles to try. Without columns short ones are faster, because they stay in the cache."""
-    if (block_rows := Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu)) is None:
+    """Return the fewest query tiles to try. Without columns, short tiles are faster, because they stay in the cache."""
+    blocked = Blocked.of(problem.reduction)
+    block_rows = blocked.block_rows(problem, gpu=machine.gpu)
+    if block_rows is None:
         return 1
+    batches, heads = group
     blocks = _chunk_blocks(problem, machine)
-    tiles = max(1, blocks * (block_rows // (group[0] * group[1])) // machine.tile_tokens)
-    if Blocked.of(problem.reduction).tile_rows:  # a block is a tile of one key head
-        tiles = -(-blocks * problem.heads_per_key // (group[0] * group[1]))
-    return -(-machine.tiles(problem.query_tokens) // tiles)
+    if blocked.tile_rows:  # a block is a tile of one key head
+        chunk_tiles = -(-blocks * problem.heads_per_key // (batches * heads))
+    else:
+        block_tokens = block_rows // (batches * heads)
+        chunk_tiles = max(1, blocks * block_tokens // machine.tile_tokens)
+    return -(-machine.tiles(problem.query_tokens) // chunk_tiles)
 
 
 def _chunk_blocks(problem: Problem, machine: Machine) -> int:
-    """Return the most blocks of a chunk. A GPU launches all its tiles at once, and is limited only by copies."""
+    """Return the most blocks in a chunk. A GPU launches all tiles of a chunk at once, so only copies limit them."""
     blocked = Blocked.of(problem.reduction)
     if machine.gpu and blocked.tile_rows:
         return sys.maxsize if problem.result.on_device and not problem.file_bytes else DEVICE_CHUNK_TILES
     return max(blocked.chunk_blocks, 1 if machine.gpu else machine.threads)
 
 
-def _streamed(
+def _short_tile_candidate(
     problem: Problem, machine: Machine, budget_bytes: int, group: tuple[int, int], lanes: int
 ) -> Candidate | None:
-    """Return short query tiles and as many key blocks, if the mask is narrow, they fit and each lane gets some."""
+    """Return the candidate with short query tiles; None unless the mask is narrow, it fits and each lane gets tiles."""
     if Blocked.of(problem.reduction).tile_rows and not problem.keys_in_place and lanes == 1:
         return _equal_blocks(problem, machine, budget_bytes, group)
-    parts = short_tiles(problem, machine, group[0] * group[1])
-    if parts is None or (lanes > 1 and parts < MIN_SHORT_TILES_PER_LANE * lanes):
+    batches, heads = group
+    query_parts = short_tiles(problem, machine, batches * heads)
+    if query_parts is None or (lanes > 1 and query_parts < MIN_SHORT_TILES_PER_LANE * lanes):
         return None
-    key_block = -(-problem.key_tokens // (1 if problem.keys_in_place or has_few_keys(problem, parts) else parts))
-    candidate = rectangular_candidate(problem, machine, group, key_block, parts)
+    key_parts = 1 if problem.keys_in_place or has_few_keys(problem, query_parts) else query_parts
+    key_block = -(-problem.key_tokens // key_parts)
+    candidate = rectangular_candidate(problem, machine, group, key_block, query_parts)
     return candidate if candidate.memory_bytes <= budget_bytes else None
 
 
 def _equal_blocks(problem: Problem, machine: Machine, budget_bytes: int, group: tuple[int, int]) -> Candidate | None:
-    """Return query tiles and key blocks of one length. Unequal ones meet in steps that leave threads idle."""
+    """Return a candidate whose query tiles and key blocks have one length. Unequal ones would leave threads idle."""
     tiles = machine.tiles(problem.query_tokens)
     longest = -(-tiles // min_parts(problem, machine, group))
-    for length in (longest >> shift for shift in range(longest.bit_length())):
+    for halvings in range(longest.bit_length()):
+        length = longest >> halvings
         candidate = rectangular_candidate(problem, machine, group, length * machine.tile_tokens, -(-tiles // length))
         if candidate.memory_bytes <= budget_bytes:
             return candidate
@@ -235,17 +283,20 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
         return [min(tiles, max_tiles)]
     itemsize = problem.rows.itemsize if machine.gpu else problem.compute_itemsize
     tile_bytes = machine.tile_tokens * problem.column_dim * itemsize
-    tile_bytes += 0 if problem.columns_in_result else machine.tile_tokens * problem.column_state.row_bytes
+    if not problem.columns_in_result:
+        tile_bytes += machine.tile_tokens * problem.column_state.row_bytes
     is_light = not machine.gpu and problem.query_tokens * problem.flops_per_pair < LIGHT_KEY_FLOPS
-    longest = min(tiles, (KEY_BLOCK_TOKENS << is_light) // machine.tile_tokens, max(1, budget_bytes // 8 // tile_bytes))
-    longest = min(longest, max_tiles)
+    max_block_tokens = 2 * KEY_BLOCK_TOKENS if is_light else KEY_BLOCK_TOKENS
+    affordable_tiles = max(1, budget_bytes // 8 // tile_bytes)
+    longest = min(tiles, max_tiles, affordable_tiles, max_block_tokens // machine.tile_tokens)
     if Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu):
         longest = min(longest, _chunk_blocks(problem, machine))
     lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]
     # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the
     # least memory.
-    few = [tiles, -(-tiles // 2)] if machine.gpu and tiles * machine.tile_tokens <= KEY_BLOCK_TOKENS else []
-    return [length for length in dict.fromkeys(few + lengths) if length <= max_tiles]
+    if machine.gpu and tiles * machine.tile_tokens <= KEY_BLOCK_TOKENS:
+        lengths = [tiles, -(-tiles // 2), *lengths]
+    return [length for length in dict.fromkeys(lengths) if length <= max_tiles]
 
 
 def _first_fitting(parts: Sequence[int], fits: Callable[[int], bool]) -> int | None:

@@ -33,15 +33,19 @@ MEASURED = {
     "half.cu": ("mma", 358.0),
     "split_wide.cu": ("mma", 37.5),
 }
-# Kernels that were never timed count as one with the same arithmetic.
+# A kernel that was never timed counts as the measured one with the same arithmetic.
 UNMEASURED = {FEW: "half.cu", FEW_PLAIN: "fma.cuh", ROWS: "fma.cuh"}
-# Assumed shares of a peak: of the memory bandwidth, and of tensor cores, by major compute capability, where their full
-# rate takes newer instructions than ``mma.sync``.
-BANDWIDTH_SHARE, MMA_SHARE = 0.8, {9: 0.62, 10: 0.31}
+# The share of the peak memory bandwidth that kernels are assumed to reach.
+BANDWIDTH_SHARE = 0.8
+# The assumed share of the tensor cores' peak that ``mma.sync`` reaches, by major compute capability. These GPUs need
+# newer instructions for their full rate.
+MMA_SHARE = {9: 0.62, 10: 0.31}
 # An exponential in float64 is a polynomial, which takes about this many operations.
 FLOAT64_EXP_FLOPS = 40
-# Kernels rescale so many rows together, so a part is a multiple of them. They count the rows of a launch in 32 bits.
-ROW_GROUP, MAX_PART_ROWS = 32, 1 << 29
+# Kernels rescale this many rows together, so a part is a multiple of it.
+ROW_GROUP = 32
+# Kernels count the rows of a launch in 32 bits.
+MAX_PART_ROWS = 1 << 29
 
 
 def kernel_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> GpuCode | Variant:
@@ -56,40 +60,49 @@ def _timed_source(kernel: GpuCode | Variant) -> str:
 
 
 def _peak_flops(model: GpuModel, units: str, dtype: str = "float32") -> float:
-    """Return the operations a second of some ``units``; that of "loads" means something only beside another model's."""
+    """Return the peak operations per second of some ``units``. That of "loads" serves only to compare models."""
     tflops = {
         "wgmma": model.tensor_tflops,
         "mma": model.tensor_tflops * MMA_SHARE.get(model.capability[0], 1.0),
         "float64 mma": model.float64_tflops,
         "plain": min(model.float64_tflops, model.float32_tflops / 2) if dtype == "float64" else model.float32_tflops,
-        # Loads and exponentials go by multiprocessors and clock. Those up to 8.0 have half as many float32 units.
+        # Loads and exponentials scale with multiprocessors and clock. Up to 8.0, these have half as many float32 units.
         "loads": model.float32_tflops * (2 if model.capability <= (8, 0) else 1),
     }
     return 1e12 * tflops[units]
 
 
 def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
-    """Return the seconds of a (query, key) pair on a busy ``gpu``: of its products, its exponential, or its reads."""
-    kernel, model = kernel_of(problem, candidate, gpu), gpu.rates
-    (units, tflops), dtype = MEASURED[_timed_source(kernel)], problem.compute_dtype
+    """Return the seconds of a (query, key) pair on a busy ``gpu``.
+
+    The slowest of three things decides: the pair's products, its exponential, and its reads from memory.
+    """
+    kernel = kernel_of(problem, candidate, gpu)
+    model = gpu.rates
+    dtype = problem.compute_dtype
+    units, tflops = MEASURED[_timed_source(kernel)]
     rate = 1e12 * tflops * _peak_flops(model, units, dtype) / _peak_flops(REFERENCE, units)
     bandwidth = BANDWIDTH_SHARE * 1e9 * model.bandwidth_gb
     if isinstance(kernel, GpuCode):
         return max(kernel.work * problem.flops_per_pair / rate, kernel.pair_bytes / bandwidth)
+
     # Kernels compute their padding too, and all scores again for each slice of long values.
-    head_dim, value_dim = -(-problem.head_dim // kernel.head_dim) * kernel.head_dim, kernel.value_dim
+    head_dim = -(-problem.head_dim // kernel.head_dim) * kernel.head_dim
+    value_dim = kernel.value_dim
     slices = -(-problem.value_dim // value_dim) if problem.value_dim else 1
-    if scores_of_launch(problem, candidate.residency):  # the first slice computes them for all
+    if scores_of_launch(problem, candidate.residency):  # the first slice computes the scores for all slices
         head_dim //= slices
     rows = max(1, candidate.residency.rows_per_key_head)
     padding = -(-rows // kernel.block_rows) * kernel.block_rows / rows
+
     plain_rate = _peak_flops(model, "plain", dtype)
     score_s = problem.attention.score.extra_flops(head_dim) / (rate if units == "plain" else plain_rate)
     if dtype == "float64":
         exp_s = FLOAT64_EXP_FLOPS / plain_rate
     else:
         exp_s = Rates().device_pair_s * _peak_flops(REFERENCE, "loads") / _peak_flops(model, "loads")
-    compute_s = slices * padding * max(2 * (head_dim + value_dim) / rate + score_s, exp_s)
+    products_s = 2 * (head_dim + value_dim) / rate + score_s
+    compute_s = slices * padding * max(products_s, exp_s)
     read_bytes = (problem.head_dim + problem.value_dim) * problem.k.itemsize / rows
     return max(compute_s, read_bytes / bandwidth)
 
@@ -140,7 +153,8 @@ def _with_parts(problem: Problem, candidate: Candidate, gpu: Gpu, pair_s: float)
 def rate_source(kernel: GpuCode | Variant, gpu: Gpu) -> str:
     """Say what the estimated rate of ``kernel`` on ``gpu`` is derived from."""
     model = gpu.rates
-    source = f"{'a similar' if kernel.source not in MEASURED else 'this'} kernel on an H200"
+    which = "this" if kernel.source in MEASURED else "a similar"
+    source = f"{which} kernel on an H200"
     if model_key(gpu.model) is not None:
         return source if model is REFERENCE else f"{source} and the data sheet of the {model.title}"
     if gpu.attributes is None:

@@ -12,7 +12,9 @@ from ..scoring.ranges import Range
 
 # The axes along which inputs are cut into blocks. In attention, and in most names here, rows are queries and columns
 # are keys. An input that is WHOLE is not cut.
-ROWS, COLUMNS, WHOLE = "rows", "columns", "whole"
+ROWS = "rows"
+COLUMNS = "columns"
+WHOLE = "whole"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,27 +37,29 @@ class Group:
     def block_of(self, along: str | None, tokens: Range, shape: tuple[int, ...]) -> tuple[Range, Range, Range]:
         """Return the batch entries, heads and tokens of a block of an input ``along`` that axis, of this ``shape``.
 
-        An axis of length 1 is the same for all.
+        An axis of length 1 is broadcast.
         """
         if along == WHOLE:
             return Range(0, shape[0]), Range(0, shape[1]), Range(0, shape[2])
-        batch, heads, part = (
+        batch, heads, tokens = (
             Range(0, 1) if length == 1 else wanted & Range(0, length)
             for length, wanted in zip(shape, (self.batch, self.heads_of(along), tokens), strict=False)
         )
-        return batch, Range(0, shape[1]) if self.all_heads else heads, part
+        if self.all_heads:
+            heads = Range(0, shape[1])
+        return batch, heads, tokens
 
     def part_of(self, array: Any, along: str) -> Any:
-        """Return its batch entries and heads of a whole ``array`` along that axis."""
+        """Return the group's batch entries and heads of a complete ``array`` that lies ``along`` that axis."""
         batch, heads, _ = self.block_of(along, Range(0, 0), array.shape)
         return array[batch.slice, heads.slice]
 
     def share(self, attention: Attention) -> Attention:
-        """Return the attention of its heads. Only in a plan for a GPU may their masks differ."""
+        """Return the attention of the group's heads. Their masks may differ only in a plan for a GPU."""
         return attention.among(self.batch, self.query_heads)
 
     def by_mask(self, mask: Mask) -> Iterator[Group]:
-        """Yield the largest parts of it in which all heads have the same ``mask``."""
+        """Yield the largest subgroups in which all heads have the same ``mask``."""
         queries, keys = self.query_heads, self.key_heads
         for batch in self.batch.split(1 if mask.by_batch else len(self.batch)):
             for heads in queries.split(1 if mask.by_head else len(queries)):
@@ -76,7 +80,7 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Groups(Sequence[Group]):
-    """``batch`` x ``heads`` query heads cut into groups of at most ``batches`` x ``together``, in the order they run.
+    """``batch`` x ``heads`` query heads, cut into groups of at most ``batches`` x ``together``, in the order they run.
 
     Each key head is used by ``heads_per_key`` query heads, or each head of rows sums ``heads_per_row`` heads of
     columns. Groups are computed from their index, never listed: there may be millions.
@@ -91,10 +95,10 @@ class Groups(Sequence[Group]):
     all_heads: bool = False
 
     def __len__(self) -> int:
-        return -(-self.batch // self.batches) * self._across
+        return -(-self.batch // self.batches) * self._groups_per_batch
 
     @property
-    def _across(self) -> int:
+    def _groups_per_batch(self) -> int:
         return -(-self.heads // self.together)
 
     @overload
@@ -106,8 +110,11 @@ class Groups(Sequence[Group]):
             return tuple(map(self.__getitem__, range(*index.indices(len(self)))))
         if not 0 <= index < len(self):
             raise IndexError(index)
-        batch, head = (index // self._across) * self.batches, (index % self._across) * self.together
-        queries = Range(head, min(head + self.together, self.heads))
-        first, last = queries.start // self.heads_per_key, -(-queries.stop // self.heads_per_key)
-        keys = Range(first * self.heads_per_row, last * self.heads_per_row)
-        return Group(Range(batch, min(batch + self.batches, self.batch)), queries, keys, index, self.all_heads)
+        batch_index, head_index = divmod(index, self._groups_per_batch)
+        first_entry = batch_index * self.batches
+        batch = Range(first_entry, min(first_entry + self.batches, self.batch))
+        first_head = head_index * self.together
+        queries = Range(first_head, min(first_head + self.together, self.heads))
+        start, stop = queries.start // self.heads_per_key, -(-queries.stop // self.heads_per_key)
+        keys = Range(start * self.heads_per_row, stop * self.heads_per_row)
+        return Group(batch=batch, query_heads=queries, key_heads=keys, index=index, all_heads=self.all_heads)

@@ -17,8 +17,9 @@ from .groups import Group
 # Returns the slots of a buffer of ``Reduction.workspace``, by its name.
 Slots = Callable[[str], Sequence[Any]]
 # The kernels of the CPU.
-VECTOR, NUMBA = "vector", "numba"
-# In the ``arithmetic`` of a plan, it marks the kernel that a GPU takes because the specialised one does not work.
+VECTOR = "vector"
+NUMBA = "numba"
+# In the ``arithmetic`` of a plan, this marks the kernel that a GPU uses because the specialised one does not work.
 GENERAL = "general-"
 
 
@@ -39,7 +40,7 @@ class Block:
 
     @property
     def key_block(self) -> KeyBlock:
-        """Its keys and values. Without values, their vectors have no elements."""
+        """The block's keys and values. If there are no values, their vectors have no elements."""
         return KeyBlock(self.tokens.start, self["k"], self.arrays.get("v", self["k"][..., :0]))
 
     def part(self, tokens: Range, tokens_per_row: Callable[[str], int | Fraction] = lambda name: 1) -> Block:
@@ -48,14 +49,18 @@ class Block:
             return self
         arrays = {}
         for name, array in self.arrays.items():
-            at = tokens.scaled(factor := tokens_per_row(name)).within(self.tokens.scaled(factor))
-            arrays[name] = array[:, :, at] if array.shape[2] > 1 else array
+            factor = tokens_per_row(name)
+            index = tokens.scaled(factor).within(self.tokens.scaled(factor))
+            arrays[name] = array[:, :, index] if array.shape[2] > 1 else array
         return Block(tokens, arrays)
 
     def of_heads(self, batch: slice, heads: slice) -> Block:
-        """Return the block of some batch entries and heads, which are broadcast likewise."""
-        arrays = {name: one[batch] if len(one) > 1 else one for name, one in self.arrays.items()}
-        return Block(self.tokens, {name: one[:, heads] if one.shape[1] > 1 else one for name, one in arrays.items()})
+        """Return the block of some batch entries and heads. An axis of length 1 is broadcast, and stays."""
+        arrays = {}
+        for name, array in self.arrays.items():
+            entries = array[batch] if len(array) > 1 else array
+            arrays[name] = entries[:, heads] if entries.shape[1] > 1 else entries
+        return Block(self.tokens, arrays)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,15 +114,15 @@ class StreamingKernel(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class GpuCode:
-    """What plans know of a CUDA kernel that was never timed. It is as fast as the ``similar`` one of attention."""
+    """What plans know of a CUDA kernel that was never timed. It counts as the ``similar`` kernel of attention."""
 
     source: str
     description: str
     similar: str
     block_rows: int
-    work: float = 1.0  # the operations that it does for each one of the problem
+    work: float = 1.0  # operations of the kernel for each operation of the problem
     key_parts: int = 1  # thread blocks that may share the keys of a row
-    pair_bytes: float = 0  # of the GPU's memory that a pair reads and writes, if that may take longer
+    pair_bytes: float = 0  # GPU memory that a pair reads and writes, if that may take longer than its arithmetic
 
     def __str__(self) -> str:
         return self.description

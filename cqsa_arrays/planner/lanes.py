@@ -15,9 +15,9 @@ from .machine import Machine
 from .problem import Problem
 
 MAX_LANES = 1 << 16
-# Several lanes for each worker: those that are faster take more of them, and all end together.
+# Each worker gets several lanes: faster workers take more of them, so that all end together.
 LANES_OF_WORKER = 4
-# Workers read while they compute, but for this share of the shorter of both.
+# Workers read while they compute. This share of the shorter of the two times does not overlap.
 NOT_HIDDEN = 0.1
 # The work of each lane is summed unless that takes more additions than this. Then all tasks count as equal.
 MOST_ADDITIONS = 1 << 18
@@ -37,53 +37,61 @@ def shared_rows(problem: Problem, chosen: Candidate, lanes: int) -> int:
     """Return how many rows' states ``lanes`` leave to be merged, over all groups; 0 if they share no rows."""
     if lanes == 1 or chosen.cover != "cqs" or chosen.query_parts == 1:
         return 0
-    tasks = -(-chosen.query_parts // lanes)
-    touched = min(chosen.query_parts, tasks * set_size(chosen.query_parts)) * chosen.residency.query_chunk
-    return lanes * group_count(problem, chosen.batches, chosen.heads) * min(problem.query_tokens, touched)
+    tasks_per_lane = -(-chosen.query_parts // lanes)
+    chunks_per_lane = min(chosen.query_parts, tasks_per_lane * set_size(chosen.query_parts))
+    rows_per_lane = min(problem.query_tokens, chunks_per_lane * chosen.residency.query_chunk)
+    return lanes * group_count(problem, chosen.batches, chosen.heads) * rows_per_lane
 
 
 def longest_lane(problem: Problem, chosen: Candidate, lanes: int) -> float:
-    """Return the work of the busiest of ``lanes`` beside that of an average one.
-
-    The last group of a batch entry may have fewer heads.
-    """
-    tasks, groups = chosen.query_parts, group_count(problem, chosen.batches, chosen.heads)
-    if lanes == 1 or max(tasks, groups, min(tasks, groups, lanes) * lanes) > MOST_ADDITIONS:
+    """Return the work of the busiest of ``lanes``, relative to the average."""
+    tasks = chosen.query_parts
+    groups = group_count(problem, chosen.batches, chosen.heads)
+    additions = max(tasks, groups, min(tasks, groups, lanes) * lanes)
+    if lanes == 1 or additions > MOST_ADDITIONS:
         return lanes * -(-tasks * groups // lanes) / (tasks * groups)
+    # The last group of a batch entry may have fewer heads.
     heads = np.minimum(chosen.heads, np.arange(problem.query_heads, 0, -chosen.heads))
-    work = Assignment(tasks, lanes).work_of_lanes(_task_work(problem, chosen), np.tile(heads, groups // len(heads)))
+    group_heads = np.tile(heads, groups // len(heads))
+    work = Assignment(tasks, lanes).work_of_lanes(_task_work(problem, chosen), group_heads)
     return round(float(work.max()) * lanes / math.fsum(work), 6)
 
 
 def _task_work(problem: Problem, chosen: Candidate) -> np.ndarray:
-    """Return the work of each task beside the average. Under a causal mask, later rows see more keys."""
-    tasks, slope = chosen.query_parts, 1 - evenness(problem)
+    """Return the work of each task, relative to the average. Under a causal mask, later rows see more keys."""
+    tasks = chosen.query_parts
+    slope = 1 - evenness(problem)
     if chosen.cover == "rectangular":
         return 1 + slope * ((2 * np.arange(tasks) + 1) / tasks - 1)
     if tasks % 2:
         return np.ones(tasks)
     # A task of CQS Divide has both directions of its pairs of chunks, except for the pair that is half a cycle apart.
-    marks, half = np.array(difference_set(tasks)), tasks // 2
-    query_chunks = (np.arange(tasks) + marks[np.isin((marks + half) % tasks, marks)][0]) % tasks
+    # So its work depends on whether the query chunk of that pair lies in the first or the second half.
+    marks = np.array(difference_set(tasks))
+    half = tasks // 2
+    opposite_marks = marks[np.isin((marks + half) % tasks, marks)]
+    query_chunks = (np.arange(tasks) + opposite_marks[0]) % tasks
     return 1 + slope * np.where(query_chunks < half, -1, 1) / tasks
 
 
 def lanes_read_bytes(problem: Problem, chosen: Candidate, lanes: int) -> int:
     """Return the bytes of inputs that all ``lanes`` read at most. Each lane loads resident keys for itself."""
-    resident = chosen.cover == "rectangular" and (chosen.keys_stay or chosen.key_parts == 1)
-    again = min(lanes, chosen.query_parts) - 1 if resident else 0
-    return chosen.traffic.input_read_bytes + again * sum(one.file_bytes for one in problem.along(COLUMNS).values())
+    keys_are_resident = chosen.cover == "rectangular" and (chosen.keys_stay or chosen.key_parts == 1)
+    extra_loads = min(lanes, chosen.query_parts) - 1 if keys_are_resident else 0
+    key_bytes = sum(operand.file_bytes for operand in problem.along(COLUMNS).values())
+    return chosen.traffic.input_read_bytes + extra_loads * key_bytes
 
 
 def shared_s(problem: Problem, chosen: Candidate, lanes: int, machine: Machine) -> float:
     """Return the seconds until ``lanes`` are done and merged, if each worker computes ``LANES_OF_WORKER`` of them.
 
-    It is what plans for several lanes are chosen by. One disk serves all workers, but each keeps inputs that fit its
-    page cache.
+    Plans for several lanes are ranked by this time. One disk serves all workers, but each worker keeps inputs that fit
+    its page cache.
     """
     if lanes == 1:
         return chosen.estimated_s
-    rates, workers = machine.rates, max(1, lanes // LANES_OF_WORKER)
+    rates = machine.rates
+    workers = max(1, lanes // LANES_OF_WORKER)
     compute_s = chosen.estimated_s * longest_lane(problem, chosen, lanes) / workers
     cached = problem.file_bytes <= machine.cache_bytes
     read_rate = workers * rates.cached_bytes if cached else rates.disk_read_bytes

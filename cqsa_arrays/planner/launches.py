@@ -4,7 +4,7 @@ A thread block takes all keys of a step for its rows. So however few rows a laun
 which each multiprocessor computes one block.
 
 - Cuts of keys, and of the rows of cuBLAS, change bits. They follow the slowest GPU of the compute capability.
-- Cuts of rows and of heads change no bit. They follow the GPU at hand.
+- Cuts of rows and of heads change no bit. They follow the GPU in use.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from .sizes import MEMORY
 
 # A launch has a part of ``DEVICE_PART_S`` and perhaps one more wave, which is partly empty.
 MAX_WAVE_S = 0.2
-_ANY_GPU = Machine(1, 0, Rates(), gpu=True)
+_ANY_GPU = Machine(threads=1, cache_bytes=0, rates=Rates(), gpu=True)
 
 
 def _slowest(gpu: Gpu) -> Gpu:
@@ -38,6 +38,7 @@ def _slowest(gpu: Gpu) -> Gpu:
 
 
 def _as_one_step(problem: Problem) -> Candidate:
+    """Return the candidate that computes the largest group of heads in a single step."""
     machine = replace(_ANY_GPU, tile=Blocked.of(problem.reduction).tile_rows)
     return cqs_candidate(problem, machine, head_groups(problem, gpu=True)[0], MEMORY, 1)
 
@@ -92,8 +93,9 @@ def launch_load(problem: Problem, gpu: Gpu) -> float:
 
 
 def with_short_parts(plan: Plan, machine: Machine, gpu: Gpu) -> Plan:
-    """Return ``plan`` with fewer heads in a group, if even one block of rows for each would keep ``gpu`` too long."""
-    problem, chosen = plan.problem, plan.chosen
+    """Return ``plan`` with fewer heads in a group, if even one block of rows per head would take ``gpu`` too long."""
+    problem = plan.problem
+    chosen = plan.chosen
     if problem.max_block_rows is not None:  # its blocks are short already, and their bits depend on the heads
         return plan
     for batches, heads in _smaller_groups(problem, chosen):

@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 
 from ..kernels.cpu.tiles import BLOCK_KEYS
 
-# Chunk borders are multiples of this many tokens, so that chunks are whole query panels and key blocks of every CPU
-# kernel,
+# On a CPU, chunk borders are multiples of this many tokens, so that chunks are whole query panels and key blocks of
+# every kernel.
 TILE_TOKENS = BLOCK_KEYS
-# or whole row blocks and key tiles of every CUDA kernel.
+# The same on a GPU, where chunks are whole row blocks and key tiles of every kernel.
 DEVICE_TILE_TOKENS = 128
 
 
@@ -19,7 +19,7 @@ class Rates:
 
     float32_flops_per_thread: float = 190e9
     float64_flops_per_thread: float = 90e9
-    # The softmax of a pair takes as long as this many operations, however short its vectors are.
+    # The softmax of a pair takes as long as this many operations, whatever the length of its vectors.
     float32_softmax_flops: int = 52
     float64_softmax_flops: int = 60
     disk_read_bytes: float = 1.9e9
@@ -27,9 +27,10 @@ class Rates:
     cached_bytes: float = 8e9
     # States of a job: written, read back, checked and flushed to disk.
     saved_bytes: float = 0.7e9
-    # A run on the CPU, a call of its kernel, and the states that a thread merges in each call.
+    # Overhead of a run on the CPU, and of one call of its kernel.
     run_s: float = 1.8e-3
     step_s: float = 3e-4
+    # States that a thread merges in calls of the kernel.
     merged_bytes: float = 3.2e9
     # Output that a thread finalizes, converts and writes to the page cache.
     finished_bytes: float = 0.9e9
@@ -44,8 +45,9 @@ class Rates:
     device_wave_rows: int = 132 * 192
     # Overhead of each row of a launch: its query is loaded, its state is read and written.
     row_launch_s: float = 0.65e-9
-    # Between host and GPU; the host's copies to and from page-locked memory.
+    # Transfers between host and GPU.
     transfer_bytes: float = 50e9
+    # The host's copies to and from page-locked memory.
     copied_bytes: float = 25e9
     # Time of Python and the driver, while the device computes: for a launch, and for copying a query tile in and out.
     launch_s: float = 1e-3
@@ -54,13 +56,17 @@ class Rates:
     def computing(self, share: float) -> Rates:
         """Return the rates of a machine that computes ``share`` times as fast; disks and copies stay as they are."""
         return replace(
-            self, float32_flops_per_thread=self.float32_flops_per_thread * share,
+            self,
+            float32_flops_per_thread=self.float32_flops_per_thread * share,
             float64_flops_per_thread=self.float64_flops_per_thread * share,
             device_flops=tuple((dtype, rate * share) for dtype, rate in self.device_flops),
-            device_pair_s=self.device_pair_s / share, row_launch_s=self.row_launch_s / share,
-            run_s=self.run_s / share, step_s=self.step_s / share, merged_bytes=self.merged_bytes * share,
+            device_pair_s=self.device_pair_s / share,
+            row_launch_s=self.row_launch_s / share,
+            run_s=self.run_s / share,
+            step_s=self.step_s / share,
+            merged_bytes=self.merged_bytes * share,
             finished_bytes=self.finished_bytes * share,
-        )  # fmt: skip
+        )
 
     def cpu_s(self, dtype: str, flops_per_pair: int, threads: int) -> float:
         """Return the seconds that ``threads`` threads take for one (query, key) pair."""

@@ -14,7 +14,7 @@ from .sizes import HOST, MEMORY, Buffer, Residency, aligned
 READER_THREADS = 6
 # Rows are finished (divided, and converted to the output's type) in pieces whose float arrays are about this large.
 OUTPUT_PIECE_BYTES = 1 << 19
-# Under a narrow mask, Python's time for each piece counts.
+# Pieces are larger under a narrow mask, where Python's time for each piece matters.
 STREAMED_PIECE_BYTES = 2 << 20
 # Stack and heap touched by each thread that we start: for the kernel, for the output, and one that reads ahead.
 THREAD_BYTES = 256 << 10
@@ -45,44 +45,46 @@ def output_block_rows(problem: Problem, residency: Residency) -> int:
     return max(1, piece_bytes // (heads * max(field.row_bytes for field in problem.state.fields)))
 
 
-def terms_of(problem: Problem, r: Residency, buffers: Iterable[Buffer], *, gpu: bool) -> tuple[MemoryTerm, ...]:
+def terms_of(problem: Problem, sizes: Residency, buffers: Iterable[Buffer], *, gpu: bool) -> tuple[MemoryTerm, ...]:
     """Return the memory table of the computing device."""
-    own = [buffer for buffer in buffers if buffer.place == MEMORY]
+    resident = [buffer for buffer in buffers if buffer.place == MEMORY]
     if gpu:
-        terms = [MemoryTerm(buffer.term, aligned(buffer.size_bytes)) for buffer in own]
+        terms = [MemoryTerm(buffer.term, aligned(buffer.size_bytes)) for buffer in resident]
         return _table(*terms, MemoryTerm("earlier passes", problem.result.earlier_device_bytes))
-    piece = min(r.query_heads, problem.query_heads) * min(output_block_rows(problem, r), r.query_chunk)
-    copied = problem.state.without_first if finishes_in_place(problem, r) else problem.state
-    tile_bytes = r.threads * _tile_bytes(mask_tile_bytes(problem, r, HOST_TILE_ROWS), 0)
+    piece_rows = min(sizes.query_heads, problem.query_heads) * min(output_block_rows(problem, sizes), sizes.query_chunk)
+    copied_fields = problem.state.without_first if finishes_in_place(problem, sizes) else problem.state
+    tile_bytes = sizes.threads * _tile_bytes(mask_tile_bytes(problem, sizes, HOST_TILE_ROWS), copies=0)
     return _table(
-        *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in own),
-        MemoryTerm("output pieces", r.threads * piece * copied.row_bytes),
-        *_process_terms(problem, r, tile_bytes, readers=1, writers=r.threads, threads=2 * r.threads + 1),
+        *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in resident),
+        MemoryTerm("output pieces", sizes.threads * piece_rows * copied_fields.row_bytes),
+        *_process_terms(problem, sizes, tile_bytes, readers=1, writers=sizes.threads, threads=2 * sizes.threads + 1),
     )
 
 
-def host_terms(problem: Problem, r: Residency, buffers: Sequence[Buffer]) -> tuple[MemoryTerm, ...]:
+def host_terms(problem: Problem, sizes: Residency, buffers: Sequence[Buffer]) -> tuple[MemoryTerm, ...]:
     """Return the memory table of the host, for a run on a GPU."""
-    tile_bytes = _tile_bytes(sum(one.size_bytes for one in buffers if one.name == "mask tiles"), 2 * len(problem.masks))
+    device_tile_bytes = sum(buffer.size_bytes for buffer in buffers if buffer.name == "mask tiles")
+    tile_bytes = _tile_bytes(device_tile_bytes, copies=2 * len(problem.masks))
     threads = READER_THREADS + OUTPUT_SLOTS + 1
     return _table(
         *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in buffers if buffer.place == HOST),
         MemoryTerm("bounds of the rows", _bounds_bytes(problem, buffers)),
-        *_process_terms(problem, r, tile_bytes, readers=READER_THREADS, writers=OUTPUT_SLOTS, threads=threads),
+        *_process_terms(problem, sizes, tile_bytes, readers=READER_THREADS, writers=OUTPUT_SLOTS, threads=threads),
     )
 
 
 def _bounds_bytes(problem: Problem, buffers: Sequence[Buffer]) -> int:
-    """Return the bounds that the host keeps for the launches in flight, if these have several masks."""
+    """Return the size of the bounds that the host keeps for the launches in flight, if these have several masks."""
     slot_bytes = sum(buffer.slot_bytes for buffer in buffers if buffer.name == "bounds" and buffer.shape[1] > 1)
     return (BOUND_SLOTS + 1) * len(problem.attention.mask.layers) * slot_bytes
 
 
 def _process_terms(
-    problem: Problem, r: Residency, tile_bytes: int, *, readers: int, writers: int, threads: int
+    problem: Problem, sizes: Residency, tile_bytes: int, *, readers: int, writers: int, threads: int
 ) -> tuple[MemoryTerm, ...]:
     """Return the host memory besides buffers. HDF5 serves one thread at a time, and reuses the memory of chunks."""
-    operands, result = problem.operands, problem.result
+    operands = problem.operands
+    result = problem.result
     staging_bytes = readers * max(operand.staging_bytes for operand in operands) + writers * result.staging_bytes
     return (
         MemoryTerm("read and write staging", staging_bytes),
@@ -92,7 +94,7 @@ def _process_terms(
         MemoryTerm("caches of the inputs", sum(operand.held_bytes for operand in operands)),
         MemoryTerm("chunks touched by a read", max(operand.touched_bytes for operand in operands)),
         MemoryTerm("mask tiles", tile_bytes),
-        MemoryTerm("cover", r.cover_bytes),
+        MemoryTerm("cover", sizes.cover_bytes),
         MemoryTerm("result", problem.output_bytes if result.place == "new array" and not result.on_device else 0),
     )
 
@@ -104,7 +106,7 @@ def for_devices(terms: Iterable[MemoryTerm], devices: int) -> tuple[MemoryTerm, 
 
 def needed_bytes(problem: Problem, residency: Residency, *, gpu: bool) -> int:
     """Return the memory that a run takes on the computing device."""
-    buffers = (device_buffers if gpu else cpu_buffers)(problem, residency)
+    buffers = device_buffers(problem, residency) if gpu else cpu_buffers(problem, residency)
     return total_bytes(terms_of(problem, residency, buffers, gpu=gpu))
 
 
@@ -114,7 +116,7 @@ def _table(*terms: MemoryTerm) -> tuple[MemoryTerm, ...]:
 
 
 def _tile_bytes(size: int, copies: int) -> int:
-    """Return the memory of a thread that computes tiles of a mask, and holds so many ``copies`` of tiles of arrays."""
+    """Return the memory of a thread that computes mask tiles of ``size`` bytes, and holds ``copies`` more of them."""
     in_thread_bytes = LEAN_TILE_BYTES + temporary_bytes(LEAN_TILE_BYTES)  # THREAD_BYTES has room for a lean tile
     return max(0, (1 + copies) * size + temporary_bytes(size) - in_thread_bytes)
 

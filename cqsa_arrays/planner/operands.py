@@ -28,8 +28,9 @@ class Operand:
     on_disk: bool = True
     touched_bytes: int = 0
     same_as: str = ""  # an earlier input with the same elements
-    # For contiguous data in a file: the size of a window of its map (0 if it has none), and what speaks against a map.
+    # For contiguous data in a file: the size of a window of its memory map, or 0 if it has none.
     window_bytes: int = 0
+    # For such data: the reason against a memory map, if there is one.
     map_obstacle: str = ""
 
     @property

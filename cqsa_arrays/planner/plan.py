@@ -87,7 +87,7 @@ class Plan:
     cpu_arithmetic: str = ""
     # How tasks are assigned to lanes; see ``planner.assignment``.
     deal: str = BALANCED
-    # What the rate of arithmetic behind ``expected_s`` comes from.
+    # The origin of the compute rate on which ``expected_s`` rests.
     rate_source: str = "a typical server core"
     # Why ``device="auto"`` has not looked for a GPU.
     device_reason: str = ""
@@ -131,7 +131,8 @@ class Plan:
     @property
     def lane_states(self) -> Buffer:
         """Scratch file for the states of rows that lanes share. A run that is not saved has two of this size."""
-        layout, rows = self.problem.state, 2 * len(self.groups) * self.problem.query_tokens
+        layout = self.problem.state
+        rows = 2 * len(self.groups) * self.problem.query_tokens
         shape = (rows, self.chosen.residency.query_heads * layout.row_elements)
         return Buffer("states of lanes", "disk space", DISK, shape, layout.dtype)
 
@@ -147,13 +148,14 @@ class Plan:
     @property
     def cover_summary(self) -> str:
         """The cover and its tasks, for people."""
-        c = self.chosen
-        if c.cover == "cqs":
-            size = set_size(c.query_parts)
-            share = f"{size / c.query_parts:.1%} of the tokens"
-            return f"cqs: {counted(c.query_parts, 'task')} of {counted(size, 'chunk')} ({share})"
-        stay = ", which stay resident" if c.keys_stay else ""
-        tiles, blocks = counted(c.query_parts, "query tile"), counted(c.key_parts, "key block")
+        chosen = self.chosen
+        if chosen.cover == "cqs":
+            size = set_size(chosen.query_parts)
+            share = f"{size / chosen.query_parts:.1%} of the tokens"
+            return f"cqs: {counted(chosen.query_parts, 'task')} of {counted(size, 'chunk')} ({share})"
+        stay = ", which stay resident" if chosen.keys_stay else ""
+        tiles = counted(chosen.query_parts, "query tile")
+        blocks = counted(chosen.key_parts, "key block")
         return f"rectangular: {tiles}, each against {blocks}{stay}"
 
     @property
@@ -179,9 +181,16 @@ class Plan:
     @property
     def groups(self) -> Groups:
         """The groups of heads in the order they run."""
-        p, c = self.problem, self.chosen
-        all_heads = Reshaping.of(p.reduction).mixed_heads is not None
-        return Groups(p.batch, c.batches, p.query_heads, c.heads, p.heads_per_key, p.heads_per_row, all_heads)
+        problem = self.problem
+        return Groups(
+            batch=problem.batch,
+            batches=self.chosen.batches,
+            heads=problem.query_heads,
+            together=self.chosen.heads,
+            heads_per_key=problem.heads_per_key,
+            heads_per_row=problem.heads_per_row,
+            all_heads=Reshaping.of(problem.reduction).mixed_heads is not None,
+        )
 
     def build_cover(self) -> Cover:
         """Return the cover of one group of heads."""
@@ -192,39 +201,51 @@ class Plan:
 
         The last group begins with its last tile, which under a causal mask takes longest.
         """
-        p, tiles, tile_tokens = self.problem, self.chosen.edge_tiles, self.chosen.tile_tokens
+        tiles = self.chosen.edge_tiles
         if tiles == 1:
             return None
-        queries, keys = (Cut(tokens, tiles, tile_tokens) for tokens in (p.query_tokens, p.key_tokens))
-        first = RectangularCover(queries, keys, p.attention.mask, at_once=True)
-        return first, replace(first, keys=Cut(p.key_tokens, 1, tile_tokens), descending=True)
+        problem = self.problem
+        tile_tokens = self.chosen.tile_tokens
+        queries = Cut(problem.query_tokens, tiles, tile_tokens)
+        keys = Cut(problem.key_tokens, tiles, tile_tokens)
+        first = RectangularCover(queries, keys, problem.attention.mask, at_once=True)
+        last = replace(first, keys=Cut(problem.key_tokens, 1, tile_tokens), descending=True)
+        return first, last
 
     @property
     def identity(self) -> str:
         """Short hash of everything that decides the bits of the result, and of nothing else."""
-        p, c = self.problem, self.chosen
+        problem = self.problem
+        chosen = self.chosen
         facts: dict[str, object] = {
-            "inputs": [[list(operand.shape), operand.dtype] for operand in p.operands],
-            "result": p.result.dtype,
-            "state": p.compute_dtype,
-            "attention": p.facts,
-            "cover": [c.cover, c.query_parts, c.key_parts, c.tile_tokens, c.keys_stay, c.edge_tiles],
-            "heads": [c.batches, c.heads],
+            "inputs": [[list(operand.shape), operand.dtype] for operand in problem.operands],
+            "result": problem.result.dtype,
+            "state": problem.compute_dtype,
+            "attention": problem.facts,
+            "cover": [
+                chosen.cover,
+                chosen.query_parts,
+                chosen.key_parts,
+                chosen.tile_tokens,
+                chosen.keys_stay,
+                chosen.edge_tiles,
+            ],
+            "heads": [chosen.batches, chosen.heads],
             "lanes": self.lanes,
             "finished at once": self.no_states,  # from registers, not from a state, which has fewer digits
             "arithmetic": self.arithmetic,
         }
         if self.lanes > 1 and self.deal != CYCLIC:  # stored jobs of the cyclic assignment keep their identity
             facts["deal"] = self.deal
-        if p.skipping is not None:
-            facts["skipping"] = p.skipping.to_dict()
+        if problem.skipping is not None:
+            facts["skipping"] = problem.skipping.to_dict()
         if self.cpu_lanes:
             facts["lanes for processors"] = [self.cpu_lanes, self.cpu_arithmetic]
         return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()[:16]
 
     def to_dict(self) -> dict[str, object]:
         """Return the plan as JSON-compatible values."""
-        return {
+        values: dict[str, object] = {
             "identity": self.identity,
             "device": self.device,
             "device_reason": self.device_reason,
@@ -240,60 +261,77 @@ class Plan:
             "alternative": _candidate_dict(self.alternative) if self.alternative else None,
             "lanes": self.lanes,
             "durability": {**asdict(self.durability), "lanes": self.lanes} if self.durability else None,
-            **({"skipped": self.problem.skipping.to_dict()} if self.problem.skipping else {}),
-            **({"may_skip": self.may_skip} if self.may_skip else {}),
-            **({"why_all_pairs": self.why_all_pairs} if self.why_all_pairs else {}),
         }
+        if self.problem.skipping:
+            values["skipped"] = self.problem.skipping.to_dict()
+        if self.may_skip:
+            values["may_skip"] = self.may_skip
+        if self.why_all_pairs:
+            values["why_all_pairs"] = self.why_all_pairs
+        return values
 
     def to_json(self) -> str:
         """Return the plan as JSON text."""
-        rate = {"rate_is_estimate": self.rate_is_estimate, "rate_source": self.rate_source}
-        reads = {name: asdict(method) for name, method in self.read_methods.items()}
-        disk = {"skipping_disk_bytes": self.skipping_disk_bytes} if self.skipping_disk_bytes else {}
-        return json.dumps({**self.to_dict(), **disk, "reads": reads, "expected_s": self.expected_s, **rate}, indent=1)
+        values = self.to_dict()
+        if self.skipping_disk_bytes:
+            values["skipping_disk_bytes"] = self.skipping_disk_bytes
+        values["reads"] = {name: asdict(method) for name, method in self.read_methods.items()}
+        values["expected_s"] = self.expected_s
+        values["rate_is_estimate"] = self.rate_is_estimate
+        values["rate_source"] = self.rate_source
+        return json.dumps(values, indent=1)
 
     def __str__(self) -> str:
         lines = [*self._problem_lines(), "", *self._cover_lines(), "", *self._memory_lines(), "", *self._cost_lines()]
         return "\n".join(lines)
 
     def __repr__(self) -> str:
-        c = self.chosen
         memory = f"{format_bytes(self.memory_bytes)} of {format_bytes(self.budget.memory_bytes)}"
         bound = "at most" if self.may_skip else "about"
-        return (
-            f"<Plan {self.identity}: {c.cover} on {self.device}, {memory}, {bound} {format_seconds(self.expected_s)}>"
-        )
+        time = f"{bound} {format_seconds(self.expected_s)}"
+        return f"<Plan {self.identity}: {self.chosen.cover} on {self.device}, {memory}, {time}>"
 
     def _repr_html_(self) -> str:
         return html_of_text(str(self))
 
     def _problem_lines(self) -> list[str]:
-        p, methods = self.problem, {name: f", {method}" for name, method in self.read_methods.items()}
+        problem = self.problem
         threads = f", {counted(self.chosen.residency.threads, 'thread')}" if self.device == "cpu" else ""
-        return [
-            f"plan {self.identity} on {self.device}{threads}",
-            *self._model_lines(),
-            *([f"  device       the CPU: {self.device_reason}"] if self.device_reason else []),
-            f"  reduction    {p.reduction}",
-            self._shapes_line(),
-            f"  arithmetic   {p.rows.dtype} -> {p.compute_dtype}, {p.flops:.3g} floating-point operations",
-            *([f"  skipped      {p.skipping}"] if p.skipping else []),
-            *([f"  may skip     {self.may_skip}"] if self.may_skip else []),
-            *([f"  all pairs    {self.why_all_pairs}"] if self.why_all_pairs else []),
-            *([f"  kernel       {self.kernel}"] if self.kernel else []),
-            *(f"  {name:<12} {one_line(one.description)}{methods.get(name, '')}" for name, one in p.named.items()),
-            f"  output       {one_line(p.result.description)}, {p.result.dtype}, {format_bytes(p.output_bytes)}",
-        ]
+        lines = [f"plan {self.identity} on {self.device}{threads}", *self._model_lines()]
+        if self.device_reason:
+            lines.append(f"  device       the CPU: {self.device_reason}")
+        lines.append(f"  reduction    {problem.reduction}")
+        lines.append(self._shapes_line())
+        types = f"{problem.rows.dtype} -> {problem.compute_dtype}"
+        lines.append(f"  arithmetic   {types}, {problem.flops:.3g} floating-point operations")
+        if problem.skipping:
+            lines.append(f"  skipped      {problem.skipping}")
+        if self.may_skip:
+            lines.append(f"  may skip     {self.may_skip}")
+        if self.why_all_pairs:
+            lines.append(f"  all pairs    {self.why_all_pairs}")
+        if self.kernel:
+            lines.append(f"  kernel       {self.kernel}")
+        methods = self.read_methods
+        for name, operand in problem.named.items():
+            method = f", {methods[name]}" if name in methods else ""
+            lines.append(f"  {name:<12} {one_line(operand.description)}{method}")
+        output = one_line(problem.result.description)
+        lines.append(f"  output       {output}, {problem.result.dtype}, {format_bytes(problem.output_bytes)}")
+        return lines
 
     def _shapes_line(self) -> str:
-        p = self.problem
-        if not p.named.keys() >= {"q", "k"}:
-            return f"  rows         batch {p.batch}, heads {p.query_heads}, tokens {p.query_tokens:,}, D {p.head_dim}"
-        (_, heads, queries, dim), (_, key_heads, keys, _) = p.q.shape, p.k.shape
-        grouped, values = f", key heads {key_heads}" * (key_heads < heads), f", Dv {p.value_dim}" * ("v" in p.named)
+        problem = self.problem
+        if "q" not in problem.named or "k" not in problem.named:
+            shape = f"heads {problem.query_heads}, tokens {problem.query_tokens:,}, D {problem.head_dim}"
+            return f"  rows         batch {problem.batch}, {shape}"
+        _, heads, queries, dim = problem.q.shape
+        _, key_heads, keys, _ = problem.k.shape
+        grouped = f", key heads {key_heads}" if key_heads < heads else ""
+        values = f", Dv {problem.value_dim}" if "v" in problem.named else ""
         return (
-            f"  attention    batch {p.batch}, heads {heads}{grouped}, queries {queries:,}, keys {keys:,},"
-            f" D {dim}{values}, {p.asked}"
+            f"  attention    batch {problem.batch}, heads {heads}{grouped}, queries {queries:,}, keys {keys:,},"
+            f" D {dim}{values}, {problem.asked}"
         )
 
     def _model_lines(self) -> list[str]:
@@ -304,39 +342,51 @@ class Plan:
         return [f"  model        {model.title}, {format_bytes(model.total_bytes)}, not a GPU of this machine"]
 
     def _cover_lines(self) -> list[str]:
-        c, p = self.chosen, self.problem
+        chosen = self.chosen
         places = {
-            MEMORY: "in memory", HOST: "in page-locked memory of the host", DISK: "in a scratch file, two slots each",
-        }[c.states]  # fmt: skip
-        places = "none: each launch finishes its rows" if self.no_states else places
-        groups = counted(len(self.groups), "group")
-        together = f"{c.batches * c.heads} of {counted(p.batch * p.query_heads, 'head')} together, {groups}"
-        if c.edge_tiles > 1:
-            together += f", the first and the last in {c.edge_tiles} tiles"
-        return [
+            MEMORY: "in memory",
+            HOST: "in page-locked memory of the host",
+            DISK: "in a scratch file, two slots each",
+        }
+        states = "none: each launch finishes its rows" if self.no_states else places[chosen.states]
+        all_heads = counted(self.problem.batch * self.problem.query_heads, "head")
+        heads = f"{chosen.batches * chosen.heads} of {all_heads} together, {counted(len(self.groups), 'group')}"
+        if chosen.edge_tiles > 1:
+            heads += f", the first and the last in {chosen.edge_tiles} tiles"
+        lines = [
             f"  cover        {self.cover_summary}",
-            f"  chunks       {c.residency.query_chunk:,} query and {c.residency.key_chunk:,} key tokens",
-            f"  heads        {together}",
-            f"  states       {places}",
-            *([f"  lanes        {self._lanes_line()}"] if self.lanes > 1 else []),
-            *([f"  saved        {self.durability}"] if self.durability is not None else []),
-            f"  why          {self.reason}",
+            f"  chunks       {chosen.residency.query_chunk:,} query and {chosen.residency.key_chunk:,} key tokens",
+            f"  heads        {heads}",
+            f"  states       {states}",
         ]
+        if self.lanes > 1:
+            lines.append(f"  lanes        {self._lanes_line()}")
+        if self.durability is not None:
+            lines.append(f"  saved        {self.durability}")
+        lines.append(f"  why          {self.reason}")
+        return lines
 
     def _lanes_line(self) -> str:
-        more = longest_lane(self.problem, self.chosen, self.lanes) - 1
-        text = f"{self.lanes}" + (f", of which {self.cpu_lanes} for processors" if self.cpu_lanes else "")
-        return text + (f", the largest with {more:.0%} more work than the average" if more > 0.02 else "")
+        text = f"{self.lanes}"
+        if self.cpu_lanes:
+            text += f", of which {self.cpu_lanes} for processors"
+        extra_work = longest_lane(self.problem, self.chosen, self.lanes) - 1
+        if extra_work > 0.02:
+            text += f", the largest with {extra_work:.0%} more work than the average"
+        return text
 
-    def _lane_disk_bytes(self, c: Candidate) -> int:
-        """Disk space for the states of rows that lanes share: of a job, or of a run that merges each lane at once."""
-        if not (rows := shared_rows(self.problem, c, self.lanes)):
+    def _lane_disk_bytes(self, candidate: Candidate) -> int:
+        """Return the disk space for the states of rows that lanes share."""
+        rows = shared_rows(self.problem, candidate, self.lanes)
+        if rows == 0:
             return 0
         files = 1
-        if self.durability is None:
-            groups = group_count(self.problem, c.batches, c.heads)
-            rows, files = groups * self.problem.query_tokens, 2 + self.budget.devices * (self.budget.devices > 1)
-        return files * 2 * rows * c.residency.query_heads * self.problem.state.row_bytes
+        if self.durability is None:  # such a run merges each lane at once, in files that have all rows
+            rows = group_count(self.problem, candidate.batches, candidate.heads) * self.problem.query_tokens
+            files = 2
+            if self.budget.devices > 1:
+                files += self.budget.devices
+        return files * 2 * rows * candidate.residency.query_heads * self.problem.state.row_bytes
 
     def _memory_lines(self) -> list[str]:
         terms = [_term_line(term) for term in self.chosen.terms]
@@ -346,10 +396,11 @@ class Plan:
             *terms,
             f"    {'total':<24}{format_bytes(self.memory_bytes):>12}  of {budget}",
         ]
-        if host := for_devices(self.chosen.host_terms, self.budget.devices):
+        host = for_devices(self.chosen.host_terms, self.budget.devices)
+        if host:
             lines += ["  host memory", *(_term_line(term) for term in host)]
-            fed = f"  for {self.budget.devices} GPUs" if self.budget.devices > 1 else ""
-            lines.append(f"    {'total':<24}{format_bytes(total_bytes(host)):>12}{fed}")
+            gpus = f"  for {self.budget.devices} GPUs" if self.budget.devices > 1 else ""
+            lines.append(f"    {'total':<24}{format_bytes(total_bytes(host)):>12}{gpus}")
             lines.append("  besides      the CUDA context and the code of the kernels, once for each process")
         return lines
 
@@ -368,22 +419,27 @@ class Plan:
             rows.append(f"  rate         {basis} {self.rate_source}")
         return rows
 
-    def _cost_row(self, c: Candidate, seconds: float, remark: str) -> str:
-        t = c.traffic
-        disk = c.scratch_bytes + t.output_written_bytes + self._lane_disk_bytes(c) + self.skipping_disk_bytes
+    def _cost_row(self, candidate: Candidate, seconds: float, remark: str) -> str:
+        written_bytes = candidate.traffic.output_written_bytes
+        state_bytes = candidate.traffic.state_read_bytes + candidate.traffic.state_written_bytes
+        temporary_bytes = candidate.scratch_bytes + self._lane_disk_bytes(candidate) + self.skipping_disk_bytes
         cells = (
-            f"{format_seconds(seconds):>12}", f"{format_bytes(lanes_read_bytes(self.problem, c, self.lanes)):>14}",
-            f"{format_bytes(t.state_read_bytes + t.state_written_bytes):>14}",
-            f"{format_bytes(t.output_written_bytes):>12}", f"{format_bytes(disk):>12}",
-        )  # fmt: skip
-        return f"    {c.cover:<14}{''.join(cells)}  {remark}"
+            f"{format_seconds(seconds):>12}",
+            f"{format_bytes(lanes_read_bytes(self.problem, candidate, self.lanes)):>14}",
+            f"{format_bytes(state_bytes):>14}",
+            f"{format_bytes(written_bytes):>12}",
+            f"{format_bytes(written_bytes + temporary_bytes):>12}",
+        )
+        return f"    {candidate.cover:<14}{''.join(cells)}  {remark}"
 
 
 def _candidate_dict(candidate: Candidate) -> dict[str, object]:
     """Return the fields of ``candidate``, with the keys that scripts for earlier releases may read."""
     sizes = candidate.residency
     released = {"heads": sizes.query_heads, "state_row_bytes": sizes.state_row_bytes}
-    state = sizes.state and {"value_dim": sizes.state.fields[0].width, "dtype": sizes.state.dtype}
+    state = None
+    if sizes.state is not None:
+        state = {"value_dim": sizes.state.fields[0].width, "dtype": sizes.state.dtype}
     return {**asdict(candidate), "residency": asdict(sizes) | released | {"state": state}}
 
 

@@ -42,7 +42,7 @@ class Problem:
     # If pairs are skipped, the mask of the definition shows only the others.
     skipping: Verdict | None = None
     q_is_k: bool = False  # known to have the same elements
-    general_kernel: bool = False  # a GPU takes it in place of the specialised one
+    general_kernel: bool = False  # a GPU uses its general kernel in place of the specialised one
     # Limits that keep the launches of a GPU short: on the columns of a step, and on the rows of a ``Blocked`` block.
     max_step_keys: int | None = None
     max_block_rows: int | None = None
@@ -81,7 +81,9 @@ class Problem:
 
     def distinct_bytes(self, *axes: str) -> int:
         """Bytes to read for one pass over the inputs along ``axes``, if those with the same elements are read once."""
-        sizes = {one.same_as or name: one.file_bytes for name, one in self.inputs if self.axes[name] in axes}
+        sizes = {
+            operand.same_as or name: operand.file_bytes for name, operand in self.inputs if self.axes[name] in axes
+        }
         return sum(sizes.values())
 
     def with_operands(self, **operands: Operand) -> Problem:
@@ -95,8 +97,10 @@ class Problem:
 
     @lazy_attribute
     def column_shape(self) -> tuple[int, int]:
-        """The numbers of heads and tokens of the columns."""
-        return next((operand.shape[1:3] for operand in self.along(COLUMNS).values()), (self.query_heads, 1))
+        """The numbers of heads and tokens of the columns. Without an input along them, each head has one column."""
+        for operand in self.along(COLUMNS).values():
+            return operand.shape[1:3]
+        return self.query_heads, 1
 
     @lazy_attribute
     def column_dim(self) -> int:
@@ -141,7 +145,7 @@ class Problem:
 
     @lazy_attribute
     def columns_in_result(self) -> bool:
-        """Whether these sums take no memory: there are none, or the result holds them."""
+        """Whether the sums of columns take no memory: there are none, or the result holds them."""
         result = self.result
         return not result.column_outputs or (result.holds_states and self.column_state.dtype == result.dtype)
 
@@ -218,7 +222,7 @@ class Problem:
 
     @property
     def flops_per_pair(self) -> int:
-        """Operations of a (query, key) pair by which its time is estimated: those of the score, too."""
+        """Operations of a (query, key) pair, including those of the score. Estimates of time use this number."""
         return self.reduction.flops_per_pair(self) + self.attention.score.extra_flops(self.head_dim)
 
     @property
@@ -276,7 +280,10 @@ class Problem:
 @plan_cache(maxsize=64)  # needed by every estimate of a problem
 def visible_pairs(mask: Mask, batch: int, heads: int, queries: int, keys: int) -> int:
     """Return the number of pairs in the intervals of ``mask``, of all heads."""
-    masks = batch if mask.by_batch else 1, heads if mask.by_head else 1
-    distinct = Counter(intervals_of(mask).of(*each) for each in product(*map(range, masks)))
-    visible = sum(count * one.work(Range(0, queries), Range(0, keys)) for one, count in distinct.items())
-    return batch * heads // (masks[0] * masks[1]) * visible
+    mask_batch = batch if mask.by_batch else 1
+    mask_heads = heads if mask.by_head else 1
+    positions = product(range(mask_batch), range(mask_heads))
+    distinct = Counter(intervals_of(mask).of(entry, head) for entry, head in positions)
+    pairs = sum(count * head_mask.work(Range(0, queries), Range(0, keys)) for head_mask, count in distinct.items())
+    heads_per_mask = batch * heads // (mask_batch * mask_heads)
+    return heads_per_mask * pairs

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Ability:
-    """A further base class, for the reductions that need it. Its defaults describe all others."""
+    """An optional base class of reductions. Its defaults describe the reductions that do not inherit from it."""
 
     @classmethod
     def of(cls, reduction: Reduction) -> Self:
@@ -33,11 +33,11 @@ class Ability:
 class Scored(Ability):
     """Adapts the mask and the score of attention, which a reduction with the inputs "q" and "k" takes."""
 
-    # A mask that hides all pairs is taken for a mistake.
+    # Whether a mask that hides all pairs is treated as a mistake.
     needs_pairs: ClassVar[bool] = True
 
     def oriented(self, problem: Problem) -> Attention:
-        """Return the attention of rows over columns, by whose mask the work is divided and counted."""
+        """Return the attention of rows over columns. The planner divides and counts the work by its mask."""
         return problem.definition
 
     @property
@@ -57,7 +57,7 @@ class Compiled(Ability):
     uses_numba: ClassVar[bool] = False
     # The rows that keep a thread busy, for estimates of time.
     item_rows: ClassVar[int] = 768
-    # Its runs measure the speed of the processor, for the estimates of all reductions.
+    # Whether its runs measure the speed of the processor, for the estimates of all reductions.
     calibrates: ClassVar[bool] = False
 
     def require_vector_kernel(self, problem: Problem) -> None:
@@ -117,7 +117,7 @@ class Blocked(Ability):
 
     @property
     def tile_rows(self) -> int | None:
-        """Chunks and parts begin at multiples of so many rows and columns. None leaves that to the device."""
+        """Chunks and parts begin at multiples of this many rows and columns. None leaves that to the device."""
         return None
 
 

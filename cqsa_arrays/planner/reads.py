@@ -13,11 +13,13 @@ from .operands import Operand
 from .problem import Problem
 
 READS = ("auto", "mapped", "positioned")
-# Beside the reference ``Rates``: copies from a map of the page cache, and mapping and releasing one window.
-MAPPED_BYTES_PER_S, WINDOW_S = 5e9, 15e-6
-# Maps are the default unless they would add more than this share to the time of a run,
+# These add to the reference ``Rates``: the rate of copies from a map of the page cache, and the time to map and
+# release one window.
+MAPPED_BYTES_PER_S = 5e9
+WINDOW_S = 15e-6
+# Maps are the default unless they would add more than this share to the time of a run.
 MAX_MAPPING_SHARE = 0.03
-# which for an output file includes at least this long for creating and publishing it.
+# The time of a run includes at least this long for creating and publishing an output file.
 MIN_FILE_S = 0.01
 # A GPU does not wait for readers that are busy for less than this share of its time.
 HIDDEN_SHARE = 0.5
@@ -39,8 +41,8 @@ def read_methods(problem: Problem, chosen: Candidate, asked: str, *, gpu: bool) 
 
     Windows take memory that every plan has for staging, so the choice changes neither a plan nor the smallest budget.
     """
-    files = {name: one for name, one in problem.inputs if one.window_bytes or one.map_obstacle}
-    mappable = {name: one for name, one in files.items() if one.window_bytes}
+    files = {name: operand for name, operand in problem.inputs if operand.window_bytes or operand.map_obstacle}
+    mappable = {name: operand for name, operand in files.items() if operand.window_bytes}
     share = _mapping_share(problem, chosen, mappable, gpu=gpu) if mappable and asked == "auto" else 0.0
 
     def method(operand: Operand) -> ReadMethod:
@@ -56,23 +58,30 @@ def read_methods(problem: Problem, chosen: Candidate, asked: str, *, gpu: bool) 
 
 
 def _mapping_share(problem: Problem, chosen: Candidate, mappable: dict[str, Operand], *, gpu: bool) -> float:
-    """Return the time that mapping these inputs adds to a run, as a share of it."""
-    rates, sizes, total_bytes = Rates(), chosen.residency, max(1, problem.file_bytes)
-    chunk_tokens = {ROWS: sizes.query_chunk, COLUMNS: sizes.key_chunk}
+    """Return the time that mapping these inputs adds to a run, as a share of the run's time."""
+    rates = Rates()
+    sizes = chosen.residency
+    total_bytes = max(1, problem.file_bytes)
+    chunk_tokens: dict[str | None, int] = {ROWS: sizes.query_chunk, COLUMNS: sizes.key_chunk}
     read_bytes = mapped_s = 0.0
     for name, operand in mappable.items():
         _, heads, tokens, dim = operand.shape
-        tokens = min(tokens, chunk_tokens.get(problem.axes[name] or "", tokens))
-        run_bytes = max(1, tokens * dim * operand.itemsize * (heads if operand.token_major else 1))
-        read_bytes += (own_bytes := chosen.traffic.input_read_bytes * operand.file_bytes / total_bytes)
-        mapped_s += own_bytes * (1 / MAPPED_BYTES_PER_S + WINDOW_S / min(run_bytes, operand.window_bytes))
-    # Estimates of whole runs assume a cold disk, behind which the copies would hide.
-    if gpu:  # it waits for the blocks that first fill its memory
+        tokens = min(tokens, chunk_tokens.get(problem.axes[name], tokens))
+        contiguous_heads = heads if operand.token_major else 1
+        contiguous_bytes = max(1, tokens * dim * operand.itemsize * contiguous_heads)
+        operand_bytes = chosen.traffic.input_read_bytes * operand.file_bytes / total_bytes
+        read_bytes += operand_bytes
+        mapped_s += operand_bytes * (1 / MAPPED_BYTES_PER_S + WINDOW_S / min(contiguous_bytes, operand.window_bytes))
+
+    # The plan's own estimate is of no use here: it assumes a cold disk, behind which the copies would hide.
+    if gpu:  # a GPU waits for the blocks that first fill its memory
         compute_s = problem.pairs * rates.device_s(problem.rows.dtype, problem.flops_per_pair)
         first_s = mapped_s * min(1.0, chosen.memory_bytes / max(1.0, read_bytes))
         extra_s = first_s + max(0.0, mapped_s - HIDDEN_SHARE * compute_s)
-    else:  # one thread copies from a map, where all share positioned reads
+        copies_s = read_bytes / rates.copied_bytes
+    else:  # one thread copies from a map, whereas all threads share positioned reads
         compute_s = kernel_s(problem, rates, sizes.threads, 0)
         extra_s = mapped_s - read_bytes / rates.cached_bytes / sizes.threads
-    copies_s = read_bytes / (rates.copied_bytes if gpu else rates.cached_bytes * sizes.threads)
-    return extra_s / (compute_s + copies_s + rates.run_s + MIN_FILE_S * (problem.result.place == "file"))
+        copies_s = read_bytes / (rates.cached_bytes * sizes.threads)
+    file_s = MIN_FILE_S if problem.result.place == "file" else 0.0
+    return extra_s / (compute_s + copies_s + rates.run_s + file_s)

@@ -27,18 +27,20 @@ _KINDS: dict[str, type[Reduction]] = {}
 
 @dataclass(frozen=True, slots=True)
 class Input:
-    """An input of logical shape (batch, heads, tokens, dim), whose tokens lie ``along`` ROWS or COLUMNS, or WHOLE.
+    """An input of logical shape (batch, heads, tokens, dim).
 
-    Inputs that are ``promoted`` get one common type. Others are converted to that of the arithmetic. With ``scalars``
-    it has no last axis, like a log-sum-exp. If the caller does not give it, an earlier pass computes it: it is the
-    output of the same name of ``made_by``. An input that is ``copied`` is also among the results; if it lies along
-    None, kernels do not get it. With ``layouts`` it has the one of its rank, whatever layout the call names.
-
-    ``tokens_per_row`` of its tokens belong to each row or column: several if that stands for a chunk of them, a
-    fraction if it has one entry for a chunk of rows or columns.
-
-    ``features`` names its last axes. Axes of one name are matched by their labels, to the first that has them. Beside
-    q, k and v, an input ``like_result`` is matched as if it were the result of attention.
+    - ``along``: its tokens lie along ROWS or COLUMNS, or it is WHOLE. With None, kernels do not get it.
+    - ``promoted``: it gets one common type with the other promoted inputs. Otherwise it is converted to the type of the
+      arithmetic.
+    - ``scalars``: it has no last axis, like a log-sum-exp.
+    - ``made_by``: if the caller does not give the input, an earlier pass computes it with this reduction, as the output
+      of the same name.
+    - ``copied``: it is also among the results.
+    - ``layouts``: it has the one of these that matches its rank, whatever layout the call names.
+    - ``tokens_per_row``: how many of its tokens belong to each row or column. That is several if a row stands for a
+      chunk of tokens, and a fraction if the input has one entry for a chunk of rows or columns.
+    - ``features``: the names of its last axes. Axes of one name are matched by their labels to the first that has them.
+    - ``like_result``: beside q, k and v, it is matched as if it were the result of attention.
     """
 
     name: str
@@ -56,7 +58,7 @@ class Input:
 class Core(ABC):
     """What every reduction defines. With the defaults, it sums its outputs over the columns."""
 
-    # Names it in records. Up to a dot, it is the name of its folder in ``operations``.
+    # Names the reduction in records. The part before a dot is the name of its folder in ``operations``.
     kind: ClassVar[str]
     # The outputs, computed or copied from inputs, that a call returns.
     returns: ClassVar[tuple[str, ...]] = ("out",)
@@ -68,7 +70,7 @@ class Core(ABC):
     @property
     @abstractmethod
     def inputs(self) -> tuple[Input, ...]:
-        """The first gives the rows, and the first along COLUMNS the columns. Without one, each row has one column."""
+        """The first input gives the rows, and the first along COLUMNS the columns. If none is, a row has one column."""
 
     def checked(self, inputs: Inputs) -> Inputs:
         """Return the open ``inputs`` as kernels read them. Raises ArgumentError if they do not fit together."""
@@ -84,8 +86,10 @@ class Core(ABC):
 
     def state(self, problem: Problem) -> tuple[Field, ...]:
         """Return the fields of a row's state."""
-        fields = problem.result.outputs
-        return tuple(replace(one, dtype=problem.compute_dtype) if "float" in one.dtype else one for one in fields)
+        return tuple(
+            replace(output, dtype=problem.compute_dtype) if "float" in output.dtype else output
+            for output in problem.result.outputs
+        )
 
     @abstractmethod
     def flops_per_pair(self, problem: Problem) -> int:
@@ -125,55 +129,65 @@ class Reduction(Core):
     def __init_subclass__(cls) -> None:
         if "kind" in vars(cls):
             _KINDS[cls.kind] = cls
-        for protocol in Ability.__subclasses__():  # else its members would be ignored
-            names = [name for name in vars(protocol) if name[0] != "_" and name in vars(cls)]
+        for protocol in Ability.__subclasses__():  # without the base class, its members would be ignored
+            names = [name for name in vars(protocol) if not name.startswith("_") and name in vars(cls)]
             if names and not issubclass(cls, protocol):
                 raise TypeError(f"{cls.__name__} defines {names[0]}, so it needs the base class {protocol.__name__}")
 
     @property
     def all_inputs(self) -> tuple[Input, ...]:
         """Its inputs, and those of the passes before it."""
-        earlier = (other for one in self.inputs if one.made_by for other in one.made_by.all_inputs)
-        return tuple({one.name: one for one in (*earlier, *self.inputs)}.values())
+        specs: list[Input] = []
+        for spec in self.inputs:
+            if spec.made_by is not None:
+                specs += spec.made_by.all_inputs
+        specs += self.inputs
+        return tuple({spec.name: spec for spec in specs}.values())
 
     def axis_of(self, name: str) -> str | None:
-        """Return the axis along which the input ``name`` lies."""
-        axes = {one.name: one.along for one in self.inputs}
+        """Return the axis along which the input ``name`` lies. Undeclared inputs, such as masks, lie like "q"."""
+        axes = {spec.name: spec.along for spec in self.inputs}
         return axes[name if name in axes else "q"]
 
     @property
     def parameters(self) -> dict[str, Any]:
         """The fields as JSON has them, without those that ``repr`` omits."""
-        values = {one.name: getattr(self, one.name) for one in fields(self) if one.repr}
+        values = {field.name: getattr(self, field.name) for field in fields(self) if field.repr}
         return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}
 
     def tokens_per_row(self, name: str) -> int | Fraction:
         """Return how many tokens of the input ``name`` belong to each row or column."""
-        return next((one.tokens_per_row for one in self.inputs if one.name == name), 1)
+        return next((spec.tokens_per_row for spec in self.inputs if spec.name == name), 1)
 
     def row_count(self, tokens: int) -> int:
-        """Return the number of rows, if the first input has so many ``tokens``."""
+        """Return the number of rows, if the first input has this many ``tokens``."""
         return -(-tokens // self.inputs[0].tokens_per_row)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the entry of plans, records and outputs that names it. Those of attention have none."""
+        """Return the entry that names the reduction in plans, records and outputs. Attention has no such entry."""
         return {} if self.kind == "attention" else {"reduction": {"kind": self.kind, **self.parameters}}
 
     @staticmethod
     def from_dict(stored: Mapping[str, Any]) -> Reduction:
         """Return the reduction that ``to_dict`` described; ``stored`` may have other entries. Raises ValueError."""
-        match entry := stored.get("reduction", {"kind": "attention"}):
-            case {"kind": str(kind), **parameters} if (folder := kind.partition(".")[0]).isidentifier():
-                if kind not in _KINDS and find_spec(package := f"cqsa_arrays.operations.{folder}"):
-                    preload(f"{package}.reduction")
-                values = {str(name): tuple(one) if isinstance(one, list) else one for name, one in parameters.items()}
-                try:
-                    return _KINDS[kind](**values)
-                except (KeyError, TypeError):
-                    pass
+        entry = stored.get("reduction", {"kind": "attention"})
+        match entry:
+            case {"kind": str(kind), **parameters}:
+                folder = kind.partition(".")[0]
+                if folder.isidentifier():
+                    package = f"cqsa_arrays.operations.{folder}"
+                    if kind not in _KINDS and find_spec(package):
+                        preload(f"{package}.reduction")  # registers its kinds
+                    values = {
+                        str(name): tuple(value) if isinstance(value, list) else value
+                        for name, value in parameters.items()
+                    }
+                    try:
+                        return _KINDS[kind](**values)
+                    except (KeyError, TypeError):
+                        pass
         raise ValueError(f"an unknown reduction: {entry!a:.80}")
 
     def __str__(self) -> str:
-        return ", ".join(
-            [self.kind, *(f"{name} {value!s:.60}" for name, value in self.parameters.items() if value is not None)]
-        )
+        parameters = [f"{name} {value!s:.60}" for name, value in self.parameters.items() if value is not None]
+        return ", ".join([self.kind, *parameters])

@@ -15,8 +15,9 @@ from ..storage.inputs import Inputs
 class Expected:
     """The exact ``values`` of the ``rows`` (R,) of an output, (batch, heads, R, width), and what errors they may have.
 
-    ``allowed`` (batch, heads, R) bounds the norm of a row's error by the arithmetic. Rounding to the type of the output
-    is allowed besides. ``may_be_nan`` marks infinite values that are NaN in a kernel that takes a tiny weight for 0.
+    ``allowed`` (batch, heads, R) bounds the norm of the error that the arithmetic causes in a row. Rounding to the type
+    of the output is allowed in addition. ``may_be_nan`` marks infinite values that become NaN in a kernel that rounds a
+    tiny weight to 0.
     """
 
     rows: np.ndarray
@@ -29,8 +30,8 @@ class Expected:
 class Sample:
     """What a reference needs: the caller's ``inputs``, the ``outputs`` under test, and the ``attention`` of the call.
 
-    ``rows(tokens)`` returns the rows to check of so many. ``arithmetic`` is the narrowest type in which the device has
-    multiplied. ``progress(share)`` reports how much is done, from 0 to 1.
+    ``rows(tokens)`` returns which of ``tokens`` rows to check. ``arithmetic`` is the narrowest type in which the device
+    has multiplied. ``progress(share)`` reports how much is done, from 0 to 1.
     """
 
     inputs: Inputs

@@ -16,7 +16,9 @@ DEVICE_ALIGNMENT = 512
 CHUNK_TABLE_BYTES = 80
 # The place of a buffer, and of partial states between tasks: memory of the computing device, host memory of a run on a
 # GPU, or a file.
-MEMORY, HOST, DISK = "memory", "host", "disk"
+MEMORY = "memory"
+HOST = "host"
+DISK = "disk"
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,9 +83,10 @@ class Residency:
         return min(self.query_chunk, max(1, block_rows // self.query_heads))
 
     def block_tokens(self, block_rows: int) -> int:
-        """Return the tokens of a block. A chunk has a power of two of equal ones, which threads can share evenly."""
-        blocks = -(-self.query_chunk // self.max_block_tokens(block_rows))
-        return -(-self.query_chunk // (1 << (blocks - 1).bit_length()))
+        """Return the tokens of a block. A chunk has a power of two of equal blocks, which threads can share evenly."""
+        min_blocks = -(-self.query_chunk // self.max_block_tokens(block_rows))
+        blocks = 1 << (min_blocks - 1).bit_length()
+        return -(-self.query_chunk // blocks)
 
     @property
     def state_row_bytes(self) -> int:

@@ -17,8 +17,10 @@ from .protocols import Blocked
 MARGIN_KEYS = 512
 # Number of evenly spaced query tiles that are sampled to estimate what a tile sees.
 SAMPLED_TILES = 5
-# The inputs and states of a short tile. Smaller ones would spend their time in Python, larger ones leave the cache.
-TILE_BYTES, MIN_TILE_TOKENS = 32 << 20, 1 << 13
+# Size of the inputs and states of a short tile. Smaller tiles would spend their time in Python, and larger ones would
+# leave the cache.
+TILE_BYTES = 32 << 20
+MIN_TILE_TOKENS = 1 << 13
 # Short tiles may read the keys this many times.
 MAX_KEY_PASSES = 1.5
 
@@ -27,11 +29,15 @@ def read_parts(mask: Mask, rows: Range, blocks: Sequence[Range]) -> Sequence[Ran
     """Return the part of each key block that is read for ``rows``: from its first visible key to its last."""
     if all(len(block) <= 2 * MARGIN_KEYS for block in blocks):
         return blocks
-    runs, parts = mask.runs(rows), []
+    runs = mask.runs(rows)
+    parts = []
     for block in blocks:
         first = bisect_right(runs, block.start, key=lambda run: run.stop)
-        seen = runs[first : bisect_left(runs, block.stop, key=lambda run: run.start)] or (block,)
-        parts.append(block & Range(seen[0].start - MARGIN_KEYS, seen[-1].stop + MARGIN_KEYS))
+        stop = bisect_left(runs, block.stop, key=lambda run: run.start)
+        if first < stop:
+            parts.append(block & Range(runs[first].start - MARGIN_KEYS, runs[stop - 1].stop + MARGIN_KEYS))
+        else:  # no run meets the block
+            parts.append(block)
     return parts
 
 
@@ -43,16 +49,25 @@ def sampled_tiles(queries: Cut) -> Iterator[Range]:
 
 def key_passes(problem: Problem, machine: Machine, query_parts: int, key_parts: int) -> float:
     """Estimate how often each key is read if no block stays resident between query tiles."""
-    keys, total = Cut(problem.key_tokens, key_parts, machine.tile_tokens), 0
-    for rows in filter(len, sampled_tiles(Cut(problem.query_tokens, query_parts, machine.tile_tokens))):
-        end = 0
-        for run in filter(len, (run & Range(0, keys.tokens) for run in problem.attention.mask.runs(rows))):
-            first, last = (keys[keys.index_of(token)] for token in (run.start, run.stop - 1))
-            margin = MARGIN_KEYS if keys.longest > 2 * MARGIN_KEYS else keys.longest
-            start = end if end > first.start else max(first.start, run.start - margin)
-            end = min(last.stop, run.stop + margin)
-            total += end - start
-    return total * query_parts / (min(query_parts, SAMPLED_TILES) * keys.tokens)
+    queries = Cut(problem.query_tokens, query_parts, machine.tile_tokens)
+    keys = Cut(problem.key_tokens, key_parts, machine.tile_tokens)
+    margin = MARGIN_KEYS if keys.longest > 2 * MARGIN_KEYS else keys.longest  # short blocks are read completely
+    keys_read = 0
+    for rows in sampled_tiles(queries):
+        if len(rows) == 0:
+            continue
+        end = 0  # of the keys that are read for these rows so far
+        for run in problem.attention.mask.runs(rows):
+            visible = run & Range(0, keys.tokens)
+            if len(visible) == 0:
+                continue
+            first_block = keys[keys.index_of(visible.start)]
+            last_block = keys[keys.index_of(visible.stop - 1)]
+            # The gap between two runs in one block is read too.
+            start = end if end > first_block.start else max(first_block.start, visible.start - margin)
+            end = min(last_block.stop, visible.stop + margin)
+            keys_read += end - start
+    return keys_read * query_parts / (min(query_parts, SAMPLED_TILES) * keys.tokens)
 
 
 @plan_cache(maxsize=64)
@@ -77,7 +92,7 @@ def has_few_keys(problem: Problem, query_parts: int) -> bool:
 
 
 def writes_behind(problem: Problem, machine: Machine, heads: int, query_parts: int) -> bool:
-    """Whether writing a tile takes long enough, beside computing it, to be worth the memory of a second state."""
+    """Whether writing a tile takes long enough, relative to computing it, to be worth the memory of a second state."""
     if machine.gpu or machine.lean_scratch or query_parts == 1:
         return False
     if Blocked.of(problem.reduction).block_rows(problem, gpu=False):

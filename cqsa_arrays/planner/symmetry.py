@@ -10,11 +10,12 @@ from .problem import Problem
 from .protocols import Compiled
 from .sizes import Residency
 
-# Its name among the ``cpu_kernels`` of a reduction, and in the ``arithmetic`` of a plan.
+# The name of this mode among the ``cpu_kernels`` of a reduction, and in the ``arithmetic`` of a plan.
 SYMMETRIC = "symmetric"
-# It gains less than 1.3 times with fewer points, and with long values, which each direction multiplies for itself.
-MIN_TOKENS, MIN_CHUNK_TOKENS = 6144, 1536
-# Its time, as a share of that for the same keys in another order.
+# With fewer points than these, the mode is less than 1.3 times as fast.
+MIN_TOKENS = 6144
+MIN_CHUNK_TOKENS = 1536
+# The time of this mode, as a share of the time for the same keys in another order.
 TIME_SHARE = 0.65
 
 
@@ -26,27 +27,32 @@ def q_is_k(inputs: Inputs) -> bool:
 
 def gains_by_symmetry(attention: Attention, shape: tuple[int, ...], value_dim: int) -> bool:
     """Whether symmetric mode is right and faster for this attention of points of ``shape`` over themselves."""
-    score, (_, _, tokens, dim) = attention.score, shape
+    score = attention.score
     if not isinstance(score, Distance) or score.formula is not None:
         return False
+    if type(attention.mask) is not Full or attention.bias is not None:
+        return False
+    _, _, tokens, dim = shape
+    # Long values also leave a gain of less than 1.3 times, because each direction multiplies them separately.
     max_value_dim = max(4, min(dim, 64), min(dim // 2, 256))
-    return (
-        type(attention.mask) is Full and attention.bias is None and tokens >= MIN_TOKENS and value_dim <= max_value_dim
-    )
+    return tokens >= MIN_TOKENS and value_dim <= max_value_dim
 
 
 def may_be_symmetric(problem: Problem) -> bool:
     """Whether some plans of ``problem`` are symmetric."""
-    if (
-        not problem.q_is_k
-        or SYMMETRIC not in (compiled := Compiled.of(problem.reduction)).cpu_kernels
-        or compiled.uses_numba
-    ):
+    if not problem.q_is_k:
+        return False
+    compiled = Compiled.of(problem.reduction)
+    if SYMMETRIC not in compiled.cpu_kernels or compiled.uses_numba:
         return False
     return problem.bias is None and gains_by_symmetry(problem.attention, problem.q.shape, problem.value_dim)
 
 
 def is_symmetric(problem: Problem, sizes: Residency) -> bool:
-    """Whether this plan is: each task must have (b, a) with (a, b). An even number of chunks has pairs without."""
+    """Whether a plan with these ``sizes`` is symmetric.
+
+    A task that has the chunk pair (a, b) must also have (b, a). With an even number of chunks, some tasks do not.
+    """
     has_quorums = sizes.cqs_chunks % 2 == 1 and sizes.key_chunk >= MIN_CHUNK_TOKENS
-    return may_be_symmetric(problem) and (has_quorums or min(sizes.query_chunk, sizes.key_chunk) >= problem.key_tokens)
+    is_one_chunk = min(sizes.query_chunk, sizes.key_chunk) >= problem.key_tokens
+    return may_be_symmetric(problem) and (has_quorums or is_one_chunk)

@@ -32,16 +32,23 @@ def fit_threads(plan_on: Callable[[Machine], Plan], machine: Machine, lanes: int
         except BudgetError:
             return None
 
-    if (best := attempt(machine.threads)) is None:
-        most = bisect_left(range(1, machine.threads), True, key=lambda threads: attempt(threads) is None)
-        best = plan_on(replace(machine, threads=max(1, most)))
+    best = attempt(machine.threads)
+    if best is None:
+        max_threads = bisect_left(range(1, machine.threads), True, key=lambda threads: attempt(threads) is None)
+        best = plan_on(replace(machine, threads=max(1, max_threads)))
     if _thread_bytes(best) <= MAX_THREAD_SHARE * best.budget.memory_bytes:
         return best
-    plans, threads = [best], best.chosen.residency.threads
+
+    # Try ever fewer threads. Take the most threads that lose no lane and are nearly as fast as the fastest plan.
+    plans = [best]
+    threads = best.chosen.residency.threads
     while threads > 1:
-        plans += filter(None, [attempt(threads := threads * 3 // 4)])
-    least_lanes = lanes_of(best.problem, best.chosen, lanes)
-    plans = [plan for plan in plans if lanes_of(plan.problem, plan.chosen, lanes) >= least_lanes]
+        threads = threads * 3 // 4
+        with_fewer = attempt(threads)
+        if with_fewer is not None:
+            plans.append(with_fewer)
+    min_lanes = lanes_of(best.problem, best.chosen, lanes)
+    plans = [plan for plan in plans if lanes_of(plan.problem, plan.chosen, lanes) >= min_lanes]
     fastest_s = min(plan.chosen.estimated_s for plan in plans)
     return next(plan for plan in plans if plan.chosen.estimated_s <= MIN_SPEEDUP * fastest_s)
 

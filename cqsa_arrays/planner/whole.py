@@ -30,7 +30,7 @@ class WholeKernel(Protocol):
 
 
 class Stateless:
-    """A reduction with a ``WholeKernel`` of its own. It needs no ``Problem``, which takes as long as a small call."""
+    """A reduction with its own ``WholeKernel``. That needs no ``Problem``; making one takes as long as a small call."""
 
     def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
         """Return the number of pairs if all were visible, and ``Problem.flops_per_pair``."""
@@ -42,26 +42,29 @@ class Stateless:
 
 
 def whole_candidate(problem: Problem, machine: Machine) -> Candidate | None:
-    """Return that candidate, whatever its memory; None if data has to be streamed, or is faster so."""
-    copied = sum(math.prod(operand.shape) for operand in problem.operands if not operand.in_place)
+    """Return the candidate with one chunk, whatever its memory; None if data must be streamed, or that is faster."""
+    copied_elements = sum(math.prod(operand.shape) for operand in problem.operands if not operand.in_place)
     if machine.gpu:
-        is_streamed = copied > 0 or not problem.result.on_device
+        is_streamed = copied_elements > 0 or not problem.result.on_device
     else:
-        is_streamed = copied > MAX_COPIED_ELEMENTS or problem.on_disk_bytes > 0 or problem.result.place == "file"
-    group = head_groups(problem, gpu=machine.gpu)[0]
-    if not allows_step(problem, problem.key_tokens):
+        uses_files = problem.on_disk_bytes > 0 or problem.result.place == "file"
+        is_streamed = copied_elements > MAX_COPIED_ELEMENTS or uses_files
+    if is_streamed or not allows_step(problem, problem.key_tokens):
         return None
-    if is_streamed or ((copied or not problem.result.holds_states) and min_parts(problem, machine, group) > 1):
+    group = head_groups(problem, gpu=machine.gpu)[0]
+    needs_buffers = copied_elements > 0 or not problem.result.holds_states
+    if needs_buffers and min_parts(problem, machine, group) > 1:
         return None
     return cqs_candidate(problem, machine, group, MEMORY, 1)
 
 
 def overhead_bytes(dtype: str, shape: tuple[int, ...], value_dim: int, threads: int) -> int:
-    """Return a bound on its memory for attention on the CPU, without copies of inputs and the result.
+    """Return a bound on the memory of the whole plan of attention on the CPU, without copies of inputs and the result.
 
-    ``shape`` is that of the queries. The exact memory table takes longer than a small call.
+    ``shape`` is that of the queries. The exact memory table takes longer to compute than a small call.
     """
-    (batch, heads, rows, head_dim), itemsize = shape, 8 if dtype == "float64" else 4
+    batch, heads, rows, head_dim = shape
+    itemsize = 8 if dtype == "float64" else 4
     token_bytes = heads * (value_dim + 2) * itemsize
     piece_bytes = min(rows * token_bytes, 3 * OUTPUT_PIECE_BYTES + token_bytes)
     scratch_bytes = largest_scratch_bytes(dtype, 1 << rows.bit_length(), head_dim, value_dim)
