@@ -31,7 +31,9 @@ class ReadAhead:
     """
 
     def __init__(self, works: Iterator[Work], reads: Reads, distance_bytes: int | None) -> None:
-        self._works, self._reads, self._distance_bytes = works, reads, distance_bytes
+        self._works = works
+        self._reads = reads
+        self._distance_bytes = distance_bytes
         self._upcoming: deque[Work] = deque()
         self._requests: deque[int] = deque()  # bytes requested for each of the first items of _upcoming
         self._requested_bytes = 0
@@ -46,33 +48,39 @@ class ReadAhead:
             work = self._upcoming.popleft()
             if self._requests:
                 self._requested_bytes -= self._requests.popleft()
-            yield work, self._upcoming[0] if self._has_upcoming(0) else None
+            following = self._upcoming[0] if self._has_upcoming(0) else None
+            yield work, following
 
     def request(self) -> None:
         """Request the blocks of upcoming steps that have not been requested yet."""
         if self._distance_bytes is None:
             return
-        if self._pending is not None and self._pending.done():
+        if self._pending is not None:
+            if not self._pending.done():
+                return
             self._pending.result()
             self._pending = None
-        if self._pending is not None:
-            return
         wanted: list[Block] = []
-        while not self._requests or (self._requested_bytes < self._distance_bytes and len(self._requests) < MAX_STEPS):
-            if not self._has_upcoming(len(self._requests)):
-                break
-            new = self._new_blocks(self._upcoming[len(self._requests)])
-            self._requests.append(sum(new.values()))
-            self._requested_bytes += self._requests[-1]
-            wanted += new
+        while not self._is_far_enough(self._distance_bytes) and self._has_upcoming(len(self._requests)):
+            new_blocks = self._new_blocks(self._upcoming[len(self._requests)])
+            size_bytes = sum(new_blocks.values())
+            self._requests.append(size_bytes)
+            self._requested_bytes += size_bytes
+            wanted += new_blocks
         if wanted:
             self._pending = self._pool.submit(self._prefetch, wanted)
+
+    def _is_far_enough(self, distance_bytes: int) -> bool:
+        """Whether enough upcoming steps have been requested. The next step is always needed."""
+        if not self._requests:
+            return False
+        return self._requested_bytes >= distance_bytes or len(self._requests) >= MAX_STEPS
 
     def _new_blocks(self, work: Work) -> dict[Block, int]:
         """The blocks that ``work`` needs and that are neither in memory nor recently requested, with their bytes."""
         if self._distance_bytes is None or work.step is None or not work.begins_step:
             return {}
-        found = {}
+        new_blocks = {}
         for blocks, tokens in self._reads(work):
             block = (blocks, work.group, tokens)
             if blocks.holds(work.group, tokens):
@@ -80,11 +88,14 @@ class ReadAhead:
             if block in self._recent:
                 self._recent.move_to_end(block)
             else:
-                found[block] = self._recent[block] = blocks.size_bytes(work.group, tokens)
-                self._recent_bytes += found[block]
+                size_bytes = blocks.size_bytes(work.group, tokens)
+                new_blocks[block] = size_bytes
+                self._recent[block] = size_bytes
+                self._recent_bytes += size_bytes
         while self._recent_bytes > self._distance_bytes:
-            self._recent_bytes -= self._recent.popitem(last=False)[1]
-        return found
+            _, oldest_bytes = self._recent.popitem(last=False)
+            self._recent_bytes -= oldest_bytes
+        return new_blocks
 
     def _prefetch(self, wanted: list[Block]) -> None:
         for blocks, group, tokens in wanted:

@@ -43,18 +43,19 @@ def make_ready(plan: Plan) -> None:
 
     On a GPU, load and test the kernels instead. Raises DeviceError.
     """
-    problem, size = plan.problem, plan.chosen.residency
+    problem = plan.problem
+    sizes = plan.chosen.residency
     if plan.device == "cpu":
-        problem.reduction.load(problem, size, gpu=False)
+        problem.reduction.load(problem, sizes, gpu=False)
         load_conversions()
         load_reader(plan)
-        threads = 2 * size.threads + 3  # kernel and output; read-ahead, progress bar, commits
+        threads = 2 * sizes.threads + 3  # kernel and output; read-ahead, progress bar, commits
         maps.allocate(plan.memory_bytes + threads * stack_bytes() + HEAP_BYTES, np.uint8)
     else:
         first, *_ = plan.device.split(",")  # the others are of the same model
         with gpu_scope(int(first.removeprefix("cuda:"))):
             cuda_arena.make_room(plan.memory_bytes)
-            problem.reduction.load(problem, size, gpu=True)
+            problem.reduction.load(problem, sizes, gpu=True)
 
 
 def allocate(

@@ -29,7 +29,7 @@ from .schedule import Schedule, Work
 class RunReport:
     """How long a run took, how much it computed and how many bytes it moved.
 
-    ``computed_pairs`` (query, key) pairs took ``busy_s``, the time in which some were computed.
+    ``computed_pairs`` (query, key) pairs took ``busy_s`` seconds, counting only the time in which work was pending.
     """
 
     elapsed_s: float
@@ -46,10 +46,13 @@ class RunReport:
 
     def __add__(self, other: RunReport) -> RunReport:
         return RunReport(
-            self.elapsed_s + other.elapsed_s, self.flops + other.flops,
-            self.input_read_bytes + other.input_read_bytes, self.state_moved_bytes + other.state_moved_bytes,
-            self.computed_pairs + other.computed_pairs, self.busy_s + other.busy_s,
-        )  # fmt: skip
+            elapsed_s=self.elapsed_s + other.elapsed_s,
+            flops=self.flops + other.flops,
+            input_read_bytes=self.input_read_bytes + other.input_read_bytes,
+            state_moved_bytes=self.state_moved_bytes + other.state_moved_bytes,
+            computed_pairs=self.computed_pairs + other.computed_pairs,
+            busy_s=self.busy_s + other.busy_s,
+        )
 
 
 def run(
@@ -65,9 +68,10 @@ def run(
     If several lanes see keys of the same rows (``plan.lanes_share_rows``), the states stay in the file of
     ``checkpoint`` instead, to be merged later.
     """
-    if (order := plan.problem.order) is not None:
-        inputs = order.inputs
-    start, before = time.perf_counter(), inputs.bytes_read
+    if plan.problem.order is not None:  # read the inputs that are sorted in space
+        inputs = plan.problem.order.inputs
+    start_s = time.perf_counter()
+    bytes_read_before = inputs.bytes_read
     schedule = Schedule.of(plan, lane)
     with ExitStack() as stack:
         first = next(schedule.works(checkpoint.start), None)
@@ -75,11 +79,13 @@ def run(
         resident = allocate(plan, inputs.updated(**maps), results, checkpoint.states, first, stack)
         works = schedule.works(checkpoint.start)
         ahead = stack.enter_context(closing(ReadAhead(works, resident.reads, resident.read_ahead_bytes)))
-        current, pace = None, Pace(plan)
+        pace = Pace(plan)
+        current_group = None
         for work, upcoming in parts(ahead, pace.rows):
             checkpoint.reached(work.position, resident)
-            if work.group != current:
-                resident.begin(current := work.group)
+            if work.group != current_group:
+                current_group = work.group
+                resident.begin(work.group)
             if work.step is not None:
                 with span("load blocks"):
                     part = resident.load(work, _progress_callback(plan, work, pace, progress))
@@ -102,9 +108,16 @@ def run(
         checkpoint.reached(schedule.end, resident)
         with span("finish"):
             resident.finish()
-        moved = resident.states.moved_bytes if resident.states else 0
-    read = inputs.bytes_read - before
-    return RunReport(time.perf_counter() - start, plan.problem.flops, read, moved, *pace.whole)
+        state_moved_bytes = resident.states.moved_bytes if resident.states else 0
+    computed_pairs, busy_s = pace.whole
+    return RunReport(
+        elapsed_s=time.perf_counter() - start_s,
+        flops=plan.problem.flops,
+        input_read_bytes=inputs.bytes_read - bytes_read_before,
+        state_moved_bytes=state_moved_bytes,
+        computed_pairs=computed_pairs,
+        busy_s=busy_s,
+    )
 
 
 def _progress_callback(plan: Plan, work: Work, pace: Pace, progress: Progress) -> Callable[[Range], None]:
@@ -113,7 +126,8 @@ def _progress_callback(plan: Plan, work: Work, pace: Pace, progress: Progress) -
     reports = itertools.count()
 
     def done(rows: Range) -> None:
-        # Heads with different masks report together, and share the remainder of their mean.
+        # Each head counts an equal share of the pairs of all heads, whose masks may differ. The heads report together,
+        # so the counter spreads the remainder of the division over them.
         pairs = (work.pairs_of(plan.problem.attention, rows) + next(reports) % heads) // heads
         pace.done(pairs)
         progress.advance(pairs)

@@ -16,6 +16,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from queue import SimpleQueue
+from typing import NamedTuple
 
 import numpy as np
 
@@ -41,7 +42,8 @@ class _Lane(NoCheckpoint):
     """A checkpoint that provides the file in which a lane leaves its states, if any, and ends it on request."""
 
     def __init__(self, states: StateFile | None, cancelled: threading.Event) -> None:
-        self.states, self._cancelled = states, cancelled
+        self.states = states
+        self._cancelled = cancelled
 
     def reached(self, position: Position, resident: Resident) -> None:
         if self._cancelled.is_set():
@@ -53,48 +55,59 @@ def run_lanes(plan: Plan, inputs: Inputs, results: OutputResults, progress: Prog
 
     Each device of the plan computes one lane at a time, in a thread of its own if there are several.
     """
-    start, before, devices = time.perf_counter(), inputs.bytes_read, plan.device.split(",")
-    cancelled, free, files = threading.Event(), SimpleQueue[str](), dict[int, StateFile]()
+    start_s = time.perf_counter()
+    bytes_read_before = inputs.bytes_read
+    devices = plan.device.split(",")
+    free_devices: SimpleQueue[str] = SimpleQueue()
     for device in devices:
-        free.put(device)
+        free_devices.put(device)
+    cancelled = threading.Event()
+    lane_files: dict[int, StateFile] = {}  # the states of lanes that are not merged yet
 
     def run_lane(lane: int) -> RunReport:
         if cancelled.is_set():
             raise CancelledError
         if plan.lanes_share_rows:
-            files[lane] = _scratch_states(plan)
-        device = free.get()
+            lane_files[lane] = _scratch_states(plan)
+        device = free_devices.get()
         try:
-            return run(replace(plan, device=device), inputs, results, progress, _Lane(files.get(lane), cancelled), lane)
+            checkpoint = _Lane(lane_files.get(lane), cancelled)
+            return run(replace(plan, device=device), inputs, results, progress, checkpoint, lane)
         finally:
-            free.put(device)
+            free_devices.put(device)
 
     with ExitStack() as stack:
-        stack.callback(_close_all, files)
-        total = stack.enter_context(closing(_scratch_states(plan))) if plan.lanes_share_rows else None
-        reports: Iterator[RunReport] = map(run_lane, range(plan.lanes))
+        stack.callback(_close_all, lane_files)
+        merged_file = stack.enter_context(closing(_scratch_states(plan))) if plan.lanes_share_rows else None
+        reports: Iterator[RunReport]
         if len(devices) > 1:
             pool = stack.enter_context(ThreadPoolExecutor(len(devices), "cqsa-device"))
             stack.callback(cancelled.set)  # after an error, the other devices stop soon
             reports = _in_order((pool.submit(run_lane, lane) for lane in range(plan.lanes)), len(devices))
-        summed = RunReport(0.0, 0, 0, 0)
+        else:
+            reports = map(run_lane, range(plan.lanes))
+        total = RunReport(elapsed_s=0.0, flops=0, input_read_bytes=0, state_moved_bytes=0)
         for lane, report in enumerate(reports):
-            summed += report
-            if total is not None:
-                with closing(files.pop(lane)) as own:
-                    _merge_lane(plan, total, own)
-        if total is not None:
-            merge_lanes(plan, partial(_states_of_file, total), results)
-    elapsed_s, read = time.perf_counter() - start, inputs.bytes_read - before
-    return replace(summed, elapsed_s=elapsed_s, flops=plan.problem.flops, input_read_bytes=read)
+            total += report
+            if merged_file is not None:
+                with closing(lane_files.pop(lane)) as lane_file:
+                    _merge_lane(plan, merged_file, lane_file)
+        if merged_file is not None:
+            merge_lanes(plan, partial(_states_of_file, merged_file), results)
+    return replace(
+        total,
+        elapsed_s=time.perf_counter() - start_s,
+        flops=plan.problem.flops,
+        input_read_bytes=inputs.bytes_read - bytes_read_before,
+    )
 
 
 def _in_order(futures: Iterator[Future[RunReport]], ahead: int) -> Iterator[RunReport]:
-    """Yield the result of each lane, while at most ``ahead`` later ones are begun: states of lanes may be large."""
-    begun = deque(islice(futures, ahead))
-    while begun:
-        begun.extend(islice(futures, 1))
-        yield begun.popleft().result()
+    """Yield the result of each lane in order. Start at most ``ahead`` later lanes meanwhile: states may be large."""
+    started = deque(islice(futures, ahead))
+    while started:
+        started.extend(islice(futures, 1))
+        yield started.popleft().result()
 
 
 def _close_all(files: dict[int, StateFile]) -> None:
@@ -108,14 +121,16 @@ def _scratch_states(plan: Plan) -> StateFile:
     return scratch_file(plan.budget.scratch, plan.lane_states, lambda group, start: group * rows + start)
 
 
-def _merge_lane(plan: Plan, total: StateFile, own: StateFile) -> None:
-    """Merge ``own``, the states of one lane, into ``total``, the merged states of the lanes before it."""
-    for (group, chunk, state, flat), (*_, merged, merged_flat) in zip(_chunks(plan), _chunks(plan), strict=True):
-        if _read_state(own, group, chunk, flat):
-            if _read_state(total, group, chunk, merged_flat):
-                for name, array in plan.problem.reduction.merge(merged, state).items():
-                    state[name][...] = array
-            total.write(chunk, (flat,))
+def _merge_lane(plan: Plan, merged_file: StateFile, lane_file: StateFile) -> None:
+    """Merge the states of one lane into ``merged_file``, which has the merged states of the lanes before it."""
+    # Both iterators yield the same chunks, each with its own memory.
+    for lane, earlier in zip(_chunks(plan), _chunks(plan), strict=True):
+        if not _read_state(lane_file, lane.group, lane.rows, lane.flat):
+            continue
+        if _read_state(merged_file, lane.group, lane.rows, earlier.flat):
+            for name, array in plan.problem.reduction.merge(earlier.state, lane.state).items():
+                lane.state[name][...] = array
+        merged_file.write(lane.rows, (lane.flat,))
 
 
 def merge_lanes(
@@ -138,17 +153,19 @@ def merge_lanes(
                 merged = {name: array.copy() for name, array in state.items()}
             else:
                 merged = plan.problem.reduction.merge(merged, state)
-        if merged is None:
+        if merged is None:  # no lane has a state for these rows
             plan.problem.state.clear(state, whole=True)
-        results.take(group, chunk, merged or state, in_place=False)
+            merged = state
+        results.take(group, chunk, merged, in_place=False)
 
 
 def _read_state(file: StateFile, group: Group, chunk: Range, flat: np.ndarray) -> bool:
     """Fill ``flat`` with the state of a chunk, and return whether ``file`` has one."""
     file.begin(group.index)
-    if has_state := bool(file.rows_of(chunk)):
-        file.read(chunk, flat)
-    return has_state
+    if not file.rows_of(chunk):
+        return False
+    file.read(chunk, flat)
+    return True
 
 
 def _states_of_file(file: StateFile, group: Group, chunk: Range, flat: np.ndarray) -> Iterator[None]:
@@ -157,17 +174,33 @@ def _states_of_file(file: StateFile, group: Group, chunk: Range, flat: np.ndarra
         yield
 
 
-def _chunks(plan: Plan, part: int | None = None) -> Iterator[tuple[Group, Range, State, np.ndarray]]:
+class _Chunk(NamedTuple):
+    """A query chunk of a group, with memory for its state: as fields, and as one ``flat`` array."""
+
+    group: Group
+    rows: Range
+    state: State
+    flat: np.ndarray
+
+
+def _chunks(plan: Plan, part: int | None = None) -> Iterator[_Chunk]:
     """Iterate over the query chunks of every group, or over those of one of ``plan.merge_parts`` equal shares.
 
-    Each comes with the same memory for its state, as fields and as one array.
+    All chunks use the same memory for their state.
     """
-    cut, groups, sizes, layout = plan.build_cover().queries, plan.groups, plan.chosen.residency, plan.problem.state
+    cut = plan.build_cover().queries
+    groups = plan.groups
+    sizes = plan.chosen.residency
+    layout = plan.problem.state
     memory = allocate(sizes.query_chunk * sizes.query_heads * layout.row_elements, layout.dtype)
-    every = range(len(groups) * len(cut))
+    count = len(groups) * len(cut)
+    numbers = range(count)
     if part is not None:
-        every = every[part * len(every) // plan.merge_parts : (part + 1) * len(every) // plan.merge_parts]
-    for number in every:
-        if len(chunk := cut[number % len(cut)]):
-            shape = (group := groups[number // len(cut)]).rows_shape(chunk)
-            yield group, chunk, layout.view(memory, shape), layout.flat(memory, shape)
+        numbers = numbers[part * count // plan.merge_parts : (part + 1) * count // plan.merge_parts]
+    for number in numbers:
+        group_index, chunk_index = divmod(number, len(cut))
+        rows = cut[chunk_index]
+        if len(rows):
+            group = groups[group_index]
+            shape = group.rows_shape(rows)
+            yield _Chunk(group, rows, layout.view(memory, shape), layout.flat(memory, shape))

@@ -19,7 +19,8 @@ from .schedule import Work
 # It is larger for GPUs, which are rarely slow and lose more time by waiting for the next launch. A CPU call that is not
 # a job starts with a full part: it cannot be stopped between parts (an interrupt ends it within one), and threads wait
 # for each other at the end of each part.
-HOST_FIRST, DEVICE_FIRST = 1 / 8, 1 / 2
+HOST_FIRST = 1 / 8
+DEVICE_FIRST = 1 / 2
 # On a GPU, the parts queued before the latest one should take at most this long: a save has to wait for all of them.
 MAX_QUEUED_S = 0.1
 # A CPU's speed is measured over at least this time: a step at the edge of a window has rows, but hardly any pairs.
@@ -33,27 +34,44 @@ class Pace:
     """
 
     def __init__(self, plan: Plan, clock: Callable[[], float] = time.perf_counter) -> None:
-        self._attention, self._max_rows = plan.problem.attention, plan.part_rows
-        self._unit = min(plan.chosen.part_unit, plan.part_rows)
-        problem, chosen, is_cpu = plan.problem, plan.chosen, plan.device == "cpu"
-        self._part_s, first = DEVICE_PART_S, DEVICE_FIRST
+        problem = plan.problem
+        chosen = plan.chosen
+        is_cpu = plan.device == "cpu"
+        self._attention = problem.attention
+        self._max_rows = plan.part_rows
+        self._unit = min(chosen.part_unit, plan.part_rows)
         # A GPU cannot interrupt a launch, so no measurement lets a part exceed what its estimate allows.
         self._max_pairs = DEVICE_PART_S / chosen.pair_s if chosen.pair_s else math.inf
-        self._first_pairs = first * DEVICE_PART_S / chosen.pair_s if chosen.pair_s else math.inf
+
+        # Until there is a measurement, estimates decide the size of a part.
         if is_cpu:
-            self._part_s, first = HOST_PART_S, HOST_FIRST if plan.durability else 1.0
+            self._part_s = HOST_PART_S
+            first_share = HOST_FIRST if plan.durability else 1.0
             pair_s = Rates().cpu_s(problem.compute_dtype, problem.flops_per_pair, chosen.residency.threads)
-            self._first_pairs = first * HOST_PART_S / pair_s
+        else:
+            self._part_s = DEVICE_PART_S
+            first_share = DEVICE_FIRST
+            pair_s = chosen.pair_s
+        first_part_s = first_share * self._part_s
         row_s = chosen.part_s / chosen.part_rows
-        self._first_rows = int(first * self._part_s / row_s) if row_s else self._max_rows
+        self._first_pairs = first_part_s / pair_s if pair_s else math.inf
+        self._first_rows = int(first_part_s / row_s) if row_s else self._max_rows
+
         self._keeps_steps = bool(problem.result.column_outputs)  # a cut would change the order of their sums
         self._is_pipelined = is_cpu and Blocked.of(problem.reduction).queues_parts  # all rows then take equally long
         self._min_busy_s = MIN_MEASURED_S if is_cpu and not self._is_pipelined else 0.0
-        self._clock, self._lock = clock, threading.Lock()
-        self._pending_pairs = self._done_pairs = self._last_part_pairs = 0
-        self._busy_s = self._last = 0.0
-        self._before = 0, 0.0  # pairs and seconds until the last measurement
-        self._rate: float | None = None
+
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._counted_until_s = 0.0
+        self._pending_pairs = 0
+        self._last_part_pairs = 0
+        # The measurement in progress, and the sums of the earlier ones.
+        self._done_pairs = 0
+        self._busy_s = 0.0
+        self._earlier_pairs = 0
+        self._earlier_s = 0.0
+        self._rate: float | None = None  # pairs per second in the latest measurement
 
     def submitted(self, pairs: int) -> None:
         """Record that a part with ``pairs`` pairs was submitted."""
@@ -72,42 +90,55 @@ class Pace:
     def _count_time(self) -> None:
         now = self._clock()
         if self._pending_pairs:
-            self._busy_s += now - self._last
-        self._last = now
+            self._busy_s += now - self._counted_until_s
+        self._counted_until_s = now
 
     @property
     def whole(self) -> tuple[int, float]:
-        """The pairs that are done, and the seconds in which some were computed."""
+        """The pairs that are done, and the seconds in which work was pending."""
         with self._lock:
-            return self._before[0] + self._done_pairs, self._before[1] + self._busy_s
+            return self._earlier_pairs + self._done_pairs, self._earlier_s + self._busy_s
 
     @property
     def queue_is_full(self) -> bool:
         """Whether a queued part should finish before another is submitted."""
         if self._is_pipelined:  # even the latest part counts: a job expects to stop within the time of one
             return self._pending_pairs > (self._rate or 0) * MAX_QUEUED_S
-        return self._rate is not None and self._pending_pairs - self._last_part_pairs > self._rate * MAX_QUEUED_S
+        if self._rate is None:
+            return False
+        return self._pending_pairs - self._last_part_pairs > self._rate * MAX_QUEUED_S
 
     def rows(self, work: Work) -> int:
         """Number of rows in the next part, which is the start of ``work``."""
         if self._keeps_steps:
             return len(work.rows)
-        with self._lock:
-            if self._done_pairs and self._busy_s > self._min_busy_s:
-                self._before = self._before[0] + self._done_pairs, self._before[1] + self._busy_s
-                self._rate, self._done_pairs, self._busy_s = self._done_pairs / self._busy_s, 0, 0.0
-            rate = self._rate
-        rows = wanted = min(len(work.rows), self._max_rows)
+        rate = self._measure()
+        rows = min(len(work.rows), self._max_rows)
         if rate is None:
-            wanted = self._first_rows
-        elif pairs := work.pairs(self._attention, rows):
-            wanted = int(rows * rate * self._part_s / pairs)
-        rows = rows if wanted >= rows else self._rounded(wanted)
+            wanted_rows = self._first_rows
+            wanted_pairs = self._first_pairs
+        else:
+            pairs = work.pairs(self._attention, rows)
+            wanted_rows = int(rows * rate * self._part_s / pairs) if pairs else rows
+            wanted_pairs = rate * self._part_s
+        if wanted_rows < rows:
+            rows = self._rounded(wanted_rows)
         # A few rows may have most of the pairs, like global tokens beside a window.
-        max_pairs = min(self._max_pairs, 2 * (self._first_pairs if rate is None else rate * self._part_s))
+        max_pairs = min(self._max_pairs, 2 * wanted_pairs)
         while rows > self._unit and work.pairs(self._attention, rows) > max_pairs:
             rows = self._rounded(rows // 2)
         return rows
+
+    def _measure(self) -> float | None:
+        """End the measurement in progress if it is long enough. Return the latest rate, or None if there is none."""
+        with self._lock:
+            if self._done_pairs and self._busy_s > self._min_busy_s:
+                self._rate = self._done_pairs / self._busy_s
+                self._earlier_pairs += self._done_pairs
+                self._earlier_s += self._busy_s
+                self._done_pairs = 0
+                self._busy_s = 0.0
+            return self._rate
 
     def _rounded(self, rows: int) -> int:
         return max(self._unit, rows // self._unit * self._unit)
@@ -117,8 +148,12 @@ def parts(
     works: Iterable[tuple[Work, Work | None]], rows_of: Callable[[Work], int]
 ) -> Iterator[tuple[Work, Work | None]]:
     """Split each work item lazily into parts. The last part comes with the item that follows, the others with None."""
-    for whole, upcoming in works:
-        rest: Work | None = whole
+    for work, upcoming in works:
+        if work.step is None:
+            yield work, upcoming
+            continue
+        part, rest = work.cut(rows_of(work))
         while rest is not None:
-            part, rest = rest.cut(rows_of(rest)) if rest.step is not None else (rest, None)
-            yield part, upcoming if rest is None else None
+            yield part, None
+            part, rest = rest.cut(rows_of(rest))
+        yield part, upcoming

@@ -35,7 +35,8 @@ class Blocks(ABC):
     """The resident blocks of ``source``, whose tokens lie ``along`` an axis, on the CPU or a GPU."""
 
     def __init__(self, source: TokenSource, along: str | None) -> None:
-        self._source, self._along = source, along
+        self._source = source
+        self._along = along
         self._group: Group | None = None
 
     def begin(self, group: Group) -> None:
@@ -102,53 +103,84 @@ class Pages(Blocks):
         batch, heads, tokens = self._place(self._current, tokens)
         if self._in_place:
             return self._source.view(batch, heads, tokens)
-        needed = tokens if needed is None else self._place(self._current, needed)[2]
-        if tokens not in self._resident:
-            self._resident[tokens] = self._free.pop() if self._free else self._resident.popitem(last=False)[1]
-            self._filled.pop(self._resident[tokens], None)
-        self._resident.move_to_end(tokens)
-        slot = self._resident[tokens]
+        if needed is None:
+            needed = tokens
+        else:
+            _, _, needed = self._place(self._current, needed)
+        slot = self._slot_of(tokens)
         block = self._block(self._slots[slot], len(batch), len(heads), len(tokens))
+        # The tokens that a slot has are one range. Extend it on both sides until it includes the needed ones.
         filled = self._filled.get(slot, Range(needed.start, needed.start))
-        hull = Range(min(filled.start, needed.start), max(filled.stop, needed.stop))
+        extended = Range(min(filled.start, needed.start), max(filled.stop, needed.stop))
         try:
-            for missing in filter(len, (Range(hull.start, filled.start), Range(filled.stop, hull.stop))):
-                self._read(batch, heads, missing, block[:, :, missing.within(tokens)])
+            for missing in (Range(extended.start, filled.start), Range(filled.stop, extended.stop)):
+                if len(missing):
+                    self._read(batch, heads, missing, block[:, :, missing.within(tokens)])
         except BaseException:
             self._free.append(self._resident.pop(tokens))  # incomplete: it must not count as resident
             raise
-        self._filled[slot] = hull
+        self._filled[slot] = extended
         return block
 
+    def _slot_of(self, tokens: Range) -> int:
+        """Return the slot of a block, and mark it as recently used. A new block gets an empty slot."""
+        if tokens not in self._resident:
+            if self._free:
+                slot = self._free.pop()
+            else:
+                _, slot = self._resident.popitem(last=False)
+            self._resident[tokens] = slot
+            self._filled.pop(slot, None)
+        self._resident.move_to_end(tokens)
+        return self._resident[tokens]
+
     def unread(self, tokens: Range) -> tuple[np.ndarray, StoredBlock] | None:
-        """Return an array like the block, and where that is stored; None unless each query head has a run of it."""
-        where = self._place(self._current, tokens)
-        if self.holds(self._current, tokens) or tuple(map(len, where)) != self._current.rows_shape(tokens):
+        """Describe a block for a kernel that reads it itself: return an array like it, and where it is stored.
+
+        Return None if the block is resident, or unless each query head has one contiguous run of it.
+        """
+        place = self._place(self._current, tokens)
+        shape = tuple(map(len, place))
+        if self.holds(self._current, tokens) or shape != self._current.rows_shape(tokens):
             return None
-        block = self._block(self._slots[0], *map(len, where))
-        if not block.flags.c_contiguous or (located := locate(self._source, where, block)) is None:
+        block = self._block(self._slots[0], *shape)
+        if not block.flags.c_contiguous:
             return None
-        heads = range(block.ctypes.data, block.ctypes.data + block.nbytes, block[0, 0].nbytes)
-        return (block, located[0]) if [target.ctypes.data for target in located[1]] == list(heads) else None
+        located = locate(self._source, place, block)
+        if located is None:
+            return None
+        stored, targets = located
+        head_addresses = range(block.ctypes.data, block.ctypes.data + block.nbytes, block[0, 0].nbytes)
+        if [target.ctypes.data for target in targets] != list(head_addresses):
+            return None
+        return block, stored
 
     def _read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         if not read_compiled(self._source, (batch, heads, tokens), out, self._threads):
             self._source.read(batch, heads, tokens, out)
 
     def holds(self, group: Group, tokens: Range) -> bool:
-        tokens, filled = self._place(group, tokens)[2], map(self._filled.__getitem__, self._resident.values())
-        return self._in_place or (group == self._group and any(one & tokens == tokens for one in filled))
+        if self._in_place:
+            return True
+        if group != self._group:
+            return False
+        _, _, tokens = self._place(group, tokens)
+        return any((self._filled[slot] & tokens) == tokens for slot in self._resident.values())
 
 
 def open_pages(plan: Plan, inputs: Inputs) -> dict[str, Pages]:
     """Return the pages of each input. Inputs with the same elements share them, if their blocks are alike."""
-    problem, pages = plan.problem, dict[str, Pages]()
-    # With a second slot, a block is read while the kernel computes: leave it some processors.
-    threads = max(1, plan.chosen.residency.threads // plan.chosen.residency.query_slots)
-    for names in problem.shared_inputs(across_axes=plan.chosen.residency.is_square):
-        buffer = plan.chosen.buffer(names[0])
-        slots = {problem.axes[name]: plan.chosen.buffer(name).shape[0] for name in names}
-        buffer = replace(buffer, shape=(sum(slots.values()), *buffer.shape[1:]))
-        shared = Pages(inputs[names[0]], buffer, problem.axes[names[0]], threads)
+    problem = plan.problem
+    sizes = plan.chosen.residency
+    # With a second slot, a block is read while the kernel computes: leave the kernel some processors.
+    threads = max(1, sizes.threads // sizes.query_slots)
+    pages: dict[str, Pages] = {}
+    for names in problem.shared_inputs(across_axes=sizes.is_square):
+        first = names[0]
+        # Inputs along one axis need the same blocks, so the slots of each axis count once.
+        slots_by_axis = {problem.axes[name]: plan.chosen.buffer(name).shape[0] for name in names}
+        buffer = plan.chosen.buffer(first)
+        buffer = replace(buffer, shape=(sum(slots_by_axis.values()), *buffer.shape[1:]))
+        shared = Pages(inputs[first], buffer, problem.axes[first], threads)
         pages |= dict.fromkeys(names, shared)
     return pages

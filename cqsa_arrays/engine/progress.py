@@ -64,26 +64,38 @@ def _bar_class() -> Any:
     return Bar
 
 
+def _disable_bar() -> bool | None:
+    """Return tqdm's argument ``disable``. With None, tqdm shows a bar only if standard error is a terminal."""
+    if sys.stderr is None:  # a daemon has no standard error that tqdm could ask
+        return True
+    return False if in_notebook() else None
+
+
 class ProgressBar:
-    """A progress bar on standard error, with rate and time left. The ``pairs`` are ``flops`` of the ``unit`` in all.
+    """A progress bar on standard error, with rate and time left. All ``pairs`` together are ``flops`` of ``unit``.
 
     If standard error is neither a terminal nor a notebook, a line is printed from time to time instead. Notebooks show
     the same text bar: widgets would need another package, and are not made for updates from worker threads.
     """
 
     def __init__(self, pairs: int, flops: int, done_pairs: int = 0, what: str = "attend", unit: str = "FLOP") -> None:
-        self._lock, self._done_pairs = threading.Lock(), done_pairs
+        self._lock = threading.Lock()
+        self._done_pairs = done_pairs
         self._flops_per_pair = flops / max(1, pairs)
-        form = "{l_bar}{bar}| {n_fmt}/{total_fmt}{unit} [{elapsed}<{remaining}, {rate_fmt}]"
         self._bar = _bar_class()(
-            total=flops, initial=int(done_pairs * self._flops_per_pair), desc=what, unit=unit, unit_scale=True,
-            # With None, tqdm asks standard error whether it is a terminal. Daemons have no standard error to ask.
-            disable=True if sys.stderr is None else False if in_notebook() else None, bar_format=form, smoothing=0.1,
-        )  # fmt: skip
+            total=flops,
+            initial=int(done_pairs * self._flops_per_pair),
+            desc=what,
+            unit=unit,
+            unit_scale=True,
+            disable=_disable_bar(),
+            bar_format="{l_bar}{bar}| {n_fmt}/{total_fmt}{unit} [{elapsed}<{remaining}, {rate_fmt}]",
+            smoothing=0.1,
+        )
         self._lines = ProgressLines(what, flops, done_pairs * self._flops_per_pair, f"{unit}/s")
 
     def reach(self, done_pairs: int) -> None:
-        """Advance to ``done_pairs`` in all, but never go back. For one thread."""
+        """Advance to a total of ``done_pairs``, but never go back. Only one thread may call this."""
         self.advance(max(0, done_pairs - self._done_pairs))
 
     def advance(self, pairs: int) -> None:
@@ -101,10 +113,12 @@ class ShareBar:
     """Like ``ProgressBar``, for work without a unit and for one thread. It is silent unless ``shown``."""
 
     def __init__(self, what: str, shown: bool) -> None:
-        self._share, self._lines, self._bar = 0.0, ProgressLines(what, 1, 0, ""), None
+        self._share = 0.0
+        self._lines = ProgressLines(what, total=1, done=0, rate_unit="")
+        self._bar = None
         if shown and sys.stderr is not None:
-            form = "{l_bar}{bar}| [{elapsed}<{remaining}]"
-            self._bar = _bar_class()(total=10_000, desc=what, disable=False if in_notebook() else None, bar_format=form)
+            bar_format = "{l_bar}{bar}| [{elapsed}<{remaining}]"
+            self._bar = _bar_class()(total=10_000, desc=what, disable=_disable_bar(), bar_format=bar_format)
 
     def reach(self, share: float) -> None:
         """Report that ``share`` of the work, from 0 to 1, is done."""
@@ -131,8 +145,10 @@ class ProgressLines:
     """
 
     def __init__(self, what: str, total: float, done: float, rate_unit: str) -> None:
-        self._what, self._rate_unit = what, rate_unit
-        self._total, self._done, self._before = max(1.0, total), done, done
+        self._what = what
+        self._rate_unit = rate_unit
+        self._total = max(1.0, total)
+        self._done = self._done_before = done
         self._started = self._last = time.monotonic()
 
     def advance(self, amount: float) -> None:
@@ -146,7 +162,8 @@ class ProgressLines:
                     print(self._line(now - self._started), file=sys.stderr, flush=True)
 
     def _line(self, elapsed_s: float) -> str:
-        rate = (self._done - self._before) / elapsed_s if elapsed_s else 0.0  # the clock of Windows is coarse
+        # The clock of Windows is coarse.
+        rate = (self._done - self._done_before) / elapsed_s if elapsed_s else 0.0
         left = f", {format_seconds(max(0.0, self._total - self._done) / rate)} left" if rate > 0 else ""
         speed = f", {rate / 1e9:.3g} G{self._rate_unit}" if self._rate_unit else ""
         return f"{self._what}: {self._done / self._total:.1%} done{speed}{left}"

@@ -23,11 +23,13 @@ if TYPE_CHECKING:
 else:
     reader = LazyModule("..kernels.cpu.reader", __package__)
 
-MIN_BLOCK_BYTES, MIN_RUN_BYTES = 1 << 20, 16 << 10
+# Compiled code reads only blocks of at least this size, whose contiguous runs have at least the second size.
+MIN_BLOCK_BYTES = 1 << 20
+MIN_RUN_BYTES = 16 << 10
 
 
 def load_reader(plan: Plan) -> None:
-    """Compile or load the code, if ``plan`` has large blocks."""
+    """Compile or load the reader, if ``plan`` has large blocks."""
     buffers = map(plan.chosen.buffer, plan.problem.named)
     if any(buffer.size_bytes and buffer.slot_bytes >= MIN_BLOCK_BYTES for buffer in buffers):
         _has_reader()
@@ -37,7 +39,7 @@ def load_reader(plan: Plan) -> None:
 def _has_reader() -> bool:
     try:
         reader.load()
-    except KernelError:  # the Numba kernel computes
+    except KernelError:  # the vector code is not available, and the Numba kernel computes
         return False
     return True
 
@@ -50,22 +52,35 @@ def locate(
         return None
     plain: PlainRuns | None = source.plain_runs(*where, out)
     widen: Any = load_conversions().get((source.dtype, out.dtype))
-    if plain is None or (widen is None and (source.dtype != out.dtype or plain.descriptor < 0)):
+    if plain is None:
+        return None
+    is_file = plain.descriptor >= 0
+    if widen is None and (source.dtype != out.dtype or not is_file):  # without a conversion, only files are read
         return None
     positions, targets = zip(*plain.runs, strict=True)
     if not all(target.flags.c_contiguous and target.nbytes >= MIN_RUN_BYTES for target in targets):
         return None
-    itemsize, address = source.dtype.itemsize, ctypes.cast(widen, ctypes.c_void_p).value or 0
-    count_read = partial(plain.count_read, out.size * itemsize)
-    file = host.native_file(plain.descriptor) if plain.descriptor >= 0 else -1
-    return StoredBlock(file, itemsize, address, np.array(positions, np.int64), count_read), list(targets)
+    stored = StoredBlock(
+        descriptor=host.native_file(plain.descriptor) if is_file else -1,
+        itemsize=source.dtype.itemsize,
+        widen=ctypes.cast(widen, ctypes.c_void_p).value or 0,
+        positions=np.array(positions, np.int64),
+        count_read=partial(plain.count_read, out.size * source.dtype.itemsize),
+    )
+    return stored, list(targets)
 
 
 def read_compiled(source: TokenSource, where: tuple[Range, Range, Range], out: np.ndarray, threads: int) -> bool:
-    """Do what ``source.read`` does, or return False; also after any failure, which ``read`` then explains."""
-    if (located := locate(source, where, out)) is None or not _has_reader():
+    """Do what ``source.read`` does, and return True.
+
+    Return False if compiled code cannot read the block, or fails. The caller then uses ``source.read``, whose errors
+    explain the failure.
+    """
+    located = locate(source, where, out)
+    if located is None or not _has_reader():
         return False
-    if not reader.read_runs(*located, threads):
+    stored, targets = located
+    if not reader.read_runs(stored, targets, threads):
         return False
-    located[0].count_read()
+    stored.count_read()
     return True

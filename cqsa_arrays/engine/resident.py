@@ -40,9 +40,15 @@ class Resident(ABC):
     def load(self, work: Work, done: Callable[[Range], None]) -> Part:
         """Return the blocks of ``work``. Those that are not resident are read."""
         assert work.step is not None
-        rows = self._block(work, ROWS, work.step.queries).part(work.rows, self.problem.tokens_per_row.__getitem__)
-        whole = self._block(work, WHOLE, work.rows).arrays
-        return Part(work.group, rows, self._columns(work), whole, work.group.share(self.problem.attention), done)
+        query_chunk = self._block(work, ROWS, work.step.queries)
+        return Part(
+            group=work.group,
+            rows=query_chunk.part(work.rows, self.problem.tokens_per_row.__getitem__),
+            whole=self._block(work, WHOLE, work.rows).arrays,
+            columns=self._columns(work),
+            attention=work.group.share(self.problem.attention),
+            done=done,
+        )
 
     @abstractmethod
     def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
@@ -78,9 +84,10 @@ class Resident(ABC):
         return sorted(blocks, key=lambda block: block.tokens.start)
 
     def _block(self, work: Work, axis: str, tokens: Range) -> Block:
-        arrays, factors = {}, self.problem.tokens_per_row
+        arrays = {}
         for name in self.problem.along(axis):
-            arrays[name] = self.pages[name].load(tokens.scaled(factors[name]), self._needed(work, name, tokens))
+            input_tokens = tokens.scaled(self.problem.tokens_per_row[name])
+            arrays[name] = self.pages[name].load(input_tokens, self._needed(work, name, tokens))
         return Block(tokens, arrays)
 
     def _needed(self, work: Work, name: str, tokens: Range) -> Range:

@@ -29,34 +29,40 @@ class OutputResults:
         self, problem: Problem, sink: Sink, block_rows: int, threads: int, accumulator: np.ndarray | None,
         overwrites: bool = False,
     ) -> None:  # fmt: skip
-        self.sink, self._block_rows, self.accumulator = sink, block_rows, accumulator
-        self._problem, self._overwrites = problem, overwrites
+        self.sink = sink
+        self.accumulator = accumulator
+        self._problem = problem
+        self._block_rows = block_rows
+        self._overwrites = overwrites
         self._workers = Workers(threads, "output")
 
     @classmethod
     def of_plan(cls, plan: Plan, sink: Sink, accumulator: np.ndarray | None = None) -> Self:
         """Return results that take the memory which ``plan`` counts for them."""
-        problem, sizes = plan.problem, plan.chosen.residency
-        block_rows, overwrites = output_block_rows(problem, sizes), finishes_in_place(problem, sizes)
-        return cls(problem, sink, block_rows, sizes.threads, accumulator, overwrites)
+        problem = plan.problem
+        sizes = plan.chosen.residency
+        block_rows = output_block_rows(problem, sizes)
+        return cls(problem, sink, block_rows, sizes.threads, accumulator, overwrites=finishes_in_place(problem, sizes))
 
     def take(self, group: Group, rows: Range, state: State, *, in_place: bool) -> None:
         """Write the finished ``state``, (batch, heads, rows). ``in_place``: its first field is in ``accumulator``."""
-        batches, pieces = enumerate(group.batch.split(1)), paged_pieces(rows, self._block_rows)
 
-        def write(item: tuple[tuple[int, Range], Range]) -> None:
-            (b, batch), tokens = item
-            finished = part_of_state(state, slice(b, b + 1), slice(None), tokens.within(rows))
+        def write(item: tuple[Range, Range]) -> None:
+            batch, tokens = item
+            finished = part_of_state(state, batch.within(group.batch), slice(None), tokens.within(rows))
             for number, output in enumerate(self._problem.result.outputs):
-                stays, replaces = (in_place, in_place or self._overwrites) if number == 0 else (False, False)
-                block = self._problem.reduction.finalize(finished, output.name, in_place=replaces)
-                if not stays:
+                # Only the first output can replace the first field of the state.
+                is_in_result = number == 0 and in_place
+                replaces_field = number == 0 and (in_place or self._overwrites)
+                block = self._problem.reduction.finalize(finished, output.name, in_place=replaces_field)
+                if not is_in_result:
                     self.sink.write(output.name, batch, group.query_heads, tokens, block)
 
+        items = product(group.batch.split(1), paged_pieces(rows, self._block_rows))
         if len(group.batch) * len(rows) > self._block_rows:
-            self._workers.run(product(batches, pieces), write)
+            self._workers.run(items, write)
             return
-        for item in product(batches, pieces):  # sooner done than a thread has started
+        for item in items:  # writing so few rows takes less time than starting a thread
             Context().run(write, item)  # as in a thread, without the caller's np.errstate
 
     def close(self) -> None:

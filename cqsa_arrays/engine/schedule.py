@@ -44,24 +44,24 @@ class Work:
     rows: Range
     ends_task: int | None
     ends_group: bool
-    # Short steps would spend much of their time on asking the mask again.
+    # Caches: short steps would otherwise spend much of their time on asking the mask again.
     _pairs: dict[Range, int] = field(default_factory=dict, init=False, compare=False, repr=False)
     _visible: dict[Range, Range] = field(default_factory=dict, init=False, compare=False, repr=False)
 
     def pairs(self, attention: Attention, rows: int | None = None) -> int:
         """Number of visible (query, key) pairs in the first ``rows`` rows (None: all rows), over all query heads."""
-        first = self.rows if rows is None else Range(self.rows.start, self.rows.start + rows)
-        return self.pairs_of(attention, first)
+        first_rows = self.rows if rows is None else Range(self.rows.start, self.rows.start + rows)
+        return self.pairs_of(attention, first_rows)
 
     def pairs_of(self, attention: Attention, rows: Range) -> int:
         """Number of visible pairs of some of its ``rows``, in all heads. ``attention`` is always that of the plan."""
         if rows not in self._pairs:
             blocks = self.step.keys if self.step is not None else ()
             mask = intervals_of(self.group.share(attention).mask)
-            work = mask.total_work if isinstance(mask, HeadMasks) else mask.work
+            count_pairs = mask.total_work if isinstance(mask, HeadMasks) else mask.work
             batches, heads, _ = self.group.rows_shape(rows)
             heads_per_mask = batches * heads // mask.count(batches, heads)
-            self._pairs[rows] = heads_per_mask * sum(work(rows, keys) for keys in blocks)
+            self._pairs[rows] = heads_per_mask * sum(count_pairs(rows, keys) for keys in blocks)
         return self._pairs[rows]
 
     def visible(self, attention: Attention, keys: Range) -> Range:
@@ -108,12 +108,24 @@ class Schedule:
     @classmethod
     def of(cls, plan: Plan, lane: int = 0) -> Self:
         """The schedule of one lane of ``plan``."""
-        return cls(plan.groups, plan.build_cover(), plan.lanes, lane, plan.build_edge_covers(), plan.deal)
+        return cls(
+            groups=plan.groups,
+            cover=plan.build_cover(),
+            lanes=plan.lanes,
+            lane=lane,
+            edges=plan.build_edge_covers(),
+            deal=plan.deal,
+        )
 
     def cover_of(self, group: int) -> Cover:
         """The cover of group number ``group``."""
-        middle = self.edges is None or 0 < group < len(self.groups) - 1
-        cover = self.cover if self.edges is None or middle else self.edges[group > 0]
+        cover = self.cover
+        if self.edges is not None:
+            first_cover, last_cover = self.edges
+            if group == 0:
+                cover = first_cover
+            elif group >= len(self.groups) - 1:
+                cover = last_cover
         heads = self.groups[group]
         return cover.under(cover.mask.among(heads.batch, heads.query_heads))
 
@@ -125,13 +137,15 @@ class Schedule:
     def works(self, start: Position = BEGIN) -> Iterator[Work]:
         """Iterate over the work items from ``start`` on."""
         for index in self.own_groups(start.group):
-            resumed, cover, tasks = index == start.group, self.cover_of(index), self.tasks(index)
-            if resumed:
+            cover = self.cover_of(index)
+            tasks = self.tasks(index)
+            is_start_group = index == start.group
+            if is_start_group:
                 tasks = tasks.since(start.task)
             for task, following in pairwise(chain(cover.tasks(tasks), (None,))):
                 assert task is not None
-                at = start if resumed and task.index == start.task else Position(index, task.index)
-                yield from self._works_of_task(at, task, following is None)
+                position = start if is_start_group and task.index == start.task else Position(index, task.index)
+                yield from self._works_of_task(position, task, is_last_task=following is None)
 
     def may_begin(self, position: Position) -> bool:
         """Whether this lane can start at ``position``: at a work item, at the start of a task, or at the end."""
@@ -142,33 +156,47 @@ class Schedule:
 
     def tasks(self, group: int) -> LaneTasks:
         """The tasks of group number ``group`` that belong to this lane. Some may have no work."""
-        return LaneTasks(self.cover_of(group).task_count, self.lanes, self._first(group), cyclic=self.deal == CYCLIC)
+        total = self.cover_of(group).task_count
+        return LaneTasks(total, self.lanes, place=self._first_task(group), cyclic=self.deal == CYCLIC)
 
     def own_groups(self, start: int = 0) -> Iterator[int]:
         """The groups from ``start`` on in which this lane may have tasks: few of them if there are many lanes."""
-        most = max(cover.task_count for cover in (self.cover, *(self.edges or ())))
-        while start < len(self.groups):
-            first = self._first(start)
-            if first < most:
-                yield start
-            start += max(1, self._assignment.groups_until(start, first - most + 1))
+        covers = (self.cover,) if self.edges is None else (self.cover, *self.edges)
+        max_tasks = max(cover.task_count for cover in covers)
+        group = start
+        while group < len(self.groups):
+            first_task = self._first_task(group)
+            if first_task < max_tasks:
+                yield group
+            # Skip the groups in which the lane's first task is still beyond the last task.
+            group += max(1, self._assignment.groups_until(group, first_task - max_tasks + 1))
 
-    def _first(self, group: int) -> int:
-        """The first task of group number ``group`` that belongs to this lane, whether the group has as many or not."""
+    def _first_task(self, group: int) -> int:
+        """The first task of group number ``group`` that belongs to this lane, even if the group has fewer tasks."""
         return (self.lane - self._assignment.first_lane(group)) % self.lanes
 
     @property
     def _assignment(self) -> Assignment:
-        return Assignment(self.cover.task_count, self.lanes, self.deal == CYCLIC)
+        return Assignment(self.cover.task_count, self.lanes, cyclic=self.deal == CYCLIC)
 
-    def _works_of_task(self, start: Position, task: Task, last: bool) -> Iterator[Work]:
-        group, step = self.groups[start.group], None
+    def _works_of_task(self, start: Position, task: Task, *, is_last_task: bool) -> Iterator[Work]:
+        """Yield a work item for each step of ``task`` from ``start`` on, or one without a step if there is none."""
+        group = self.groups[start.group]
         steps = islice(task.steps(), start.step, None)
+        has_steps = False
         for number, (step, following) in enumerate(pairwise(chain(steps, (None,))), start.step):
             assert step is not None
-            rows = Range(step.queries.start + (start.rows if number == start.step else 0), step.queries.stop)
-            position = Position(start.group, task.index, number, rows.start - step.queries.start)
-            ends = following is None
-            yield Work(position, group, step, rows, task.index if ends else None, ends and last)
-        if step is None:
-            yield Work(Position(start.group, task.index), group, None, Range(0, 0), task.index, last)
+            has_steps = True
+            done_rows = start.rows if number == start.step else 0
+            is_last_step = following is None
+            yield Work(
+                position=Position(start.group, task.index, number, done_rows),
+                group=group,
+                step=step,
+                rows=Range(step.queries.start + done_rows, step.queries.stop),
+                ends_task=task.index if is_last_step else None,
+                ends_group=is_last_step and is_last_task,
+            )
+        if not has_steps:
+            position = Position(start.group, task.index)
+            yield Work(position, group, step=None, rows=Range(0, 0), ends_task=task.index, ends_group=is_last_task)

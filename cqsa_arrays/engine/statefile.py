@@ -53,15 +53,19 @@ class StateFile:
     def __init__(
         self, file: RawFile, rows: int, row_bytes: int, place: Places = by_rows, *, all_groups: bool = False
     ) -> None:
-        self._file, self._rows, self._row_bytes = file, rows, row_bytes
-        self._place, self._all_groups = place, all_groups
+        self._file = file
+        self._rows = rows
+        self._row_bytes = row_bytes
+        self._place = place
+        self._all_groups = all_groups
         self._group = 0
         self._committed: dict[tuple[int, int], Version] = {}
         self._written: dict[tuple[int, int], Version] = {}
         self._sealed: dict[tuple[int, int], Version] = {}
         self._committed_slots: dict[int, int] = {}  # the committed slot of each place
         self._unverified: set[tuple[int, int]] = set()  # restored, and not read since
-        self._lock, self._commit_ended = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._commit_ended = threading.Event()
         self._commit_ended.set()
         self._failure: BaseException | None = None
         self.moved_bytes = 0
@@ -79,16 +83,18 @@ class StateFile:
 
     def where(self, versions: Versions) -> dict[tuple[int, int], int]:
         """The byte offset in the file of each of ``versions``."""
-        return {(group, start): self._offset(group, start, v.slot) for (group, start), v in versions.items()}
+        return {key: self._offset(*key, version.slot) for key, version in versions.items()}
 
     def copy_from(self, other: StateFile, versions: Versions) -> None:
         """Copy ``versions`` from another file. Raises StorageError if a checksum differs."""
         for (group, start), version in versions.items():
-            position, checksum = self._offset(group, start, version.slot), 0
+            source_offset = other._offset(group, start, version.slot)
+            target_offset = self._offset(group, start, version.slot)
+            checksum = 0
             for offset in range(0, version.size_bytes, COPY_BYTES):
                 piece = np.empty(min(COPY_BYTES, version.size_bytes - offset), np.uint8)
-                other._file.read_into(piece, other._offset(group, start, version.slot) + offset)
-                self._file.write_from(piece, position + offset)
+                other._file.read_into(piece, source_offset + offset)
+                self._file.write_from(piece, target_offset + offset)
                 checksum = zlib.crc32(piece.data, checksum)
             if checksum != version.checksum:
                 raise _damaged(other._file.label, start)
@@ -112,15 +118,21 @@ class StateFile:
             pass
 
     def pieces(self, chunk: Range, size_bytes: int, room: np.ndarray) -> Iterator[np.ndarray]:
-        """Read the chunk's state piece by piece into the bytes of ``room``, and yield each. Raises as ``read``."""
+        """Read the chunk's state piece by piece into the byte buffer ``room``, and yield each piece.
+
+        Raises StorageError if the state is damaged. A restored state is compared with its checksum when it is first
+        read, after its last piece.
+        """
         self._raise_failure()
         version = self._current(chunk)
         assert version is not None, "the file has no state for this chunk"
         if version.size_bytes != size_bytes:
             raise _damaged(self._file.label, chunk.start)
-        key, checksum = (self._group, chunk.start), 0
+        key = self._group, chunk.start
+        checksum = 0
         for start in range(0, size_bytes, max(1, room.size)):
-            self._file.read_into(piece := room[: size_bytes - start], self._offset(*key, version.slot) + start)
+            piece = room[: size_bytes - start]
+            self._file.read_into(piece, self._offset(*key, version.slot) + start)
             checksum = zlib.crc32(piece.data, checksum) if key in self._unverified else 0
             yield piece
         self.moved_bytes += size_bytes
@@ -134,7 +146,8 @@ class StateFile:
         if self._place(*key) in {self._place(*sealed) for sealed in self._sealed}:
             self._commit_ended.wait()  # both slots are in use until the pending commit is made
         self._raise_failure()
-        slot, size_bytes = self._next_slot(key), 0
+        slot = self._next_slot(key)
+        size_bytes = 0
         for piece in pieces:
             self._file.write_from(piece, self._offset(*key, slot) + size_bytes)
             size_bytes += piece.nbytes
@@ -149,15 +162,16 @@ class StateFile:
         ``committed`` or ``failed`` must follow. Meanwhile the run continues, and may switch to another group.
         """
         with self._lock:
-            self._sealed, self._written = self._written, {}
+            self._sealed = self._written
+            self._written = {}
             self._commit_ended.clear()
             return dict(self._sealed), self._not_replaced_by(self._sealed)
 
     def checked(self, versions: Versions) -> dict[tuple[int, int], Version]:
         """Return ``versions`` with checksums, computed from what the file returns."""
         return {
-            key: replace(v, checksum=self._file.checksum(self._offset(*key, v.slot), v.size_bytes))
-            for key, v in versions.items()
+            key: replace(version, checksum=self._file.checksum(self._offset(*key, version.slot), version.size_bytes))
+            for key, version in versions.items()
         }
 
     def failed(self, error: BaseException) -> None:
@@ -190,6 +204,7 @@ class StateFile:
         self._file.close()
 
     def _current(self, chunk: Range) -> Version | None:
+        """The newest version of the chunk's state: written, sealed or committed."""
         key = self._group, chunk.start
         return self._written.get(key) or self._sealed.get(key) or self._committed.get(key)
 
@@ -198,7 +213,9 @@ class StateFile:
         committed = self._committed_slots.get(self._place(*key))
         if committed is not None:
             return 1 - committed
-        return 1 - self._written[key].slot if key in self._written else 0
+        if key in self._written:
+            return 1 - self._written[key].slot
+        return 0
 
     def _offset(self, group: int, start: int, slot: int) -> int:
         return (slot * self._rows + self._place(group, start)) * self._row_bytes

@@ -24,11 +24,15 @@ class StateStore(ABC):
     """Holds the states of all query chunks of a cover, for one group of heads at a time.
 
     ``accumulator``, if given, is the output buffer, (B, H, Nq, Dv), which holds their first field. ``file`` is the
-    job's state file, or an unnamed scratch file; ``on_disk``: states wait there, because they do not fit in memory.
+    job's state file, or an unnamed scratch file. With ``on_disk``, states are kept there between tasks, because they do
+    not fit in memory.
     """
 
     def __init__(self, layout: StateLayout, accumulator: Any, file: StateFile | None, *, on_disk: bool) -> None:
-        self._layout, self._accumulator, self._file, self._on_disk = layout, accumulator, file, on_disk
+        self._layout = layout
+        self._accumulator = accumulator
+        self._file = file
+        self._on_disk = on_disk
         self._group: Group | None = None
         self._unsaved: set[Range] = set()  # the chunks whose state may differ from the file
         self._copied_bytes = 0  # between a GPU and its host
@@ -80,7 +84,8 @@ class HostStates(StateStore):
         file: StateFile | None = None, *, holds_all: bool = False, on_disk: bool = False,
     ) -> None:  # fmt: skip
         super().__init__(layout, accumulator, file, on_disk=on_disk)
-        self._blocks, self._holds_all = blocks, holds_all
+        self._blocks = blocks
+        self._holds_all = holds_all
         self._resident: dict[Range, np.ndarray] = {}
 
     def begin(self, group: Group) -> None:
@@ -93,7 +98,8 @@ class HostStates(StateStore):
             if not self._holds_all:
                 self._resident.clear()
                 self._unsaved.clear()
-            memory = self._blocks[0][chunk.start if self._holds_all else 0 :]
+            first_row = chunk.start if self._holds_all else 0
+            memory = self._blocks[0][first_row:]
             flat = self._layout.flat(memory, self._current.rows_shape(chunk))
             if self._file is not None and self._file.rows_of(chunk):
                 self._file.read(chunk, flat)
@@ -112,7 +118,7 @@ class HostStates(StateStore):
     def finished(self, chunk: Range) -> None:
         """Discard the state of rows that were passed to the results."""
         self._unsaved.discard(chunk)
-        self._blocks.reverse()
+        self._blocks.reverse()  # with two blocks, the next state takes the other one
 
     def _save(self, chunk: Range, file: StateFile) -> None:
         file.write(chunk, (self._resident[chunk],))
@@ -129,10 +135,16 @@ def scratch_file(directory: str | None, buffer: Buffer, places: Places | None = 
     try:
         with ExitStack() as undo:
             with tempfile.TemporaryFile(buffering=0, prefix="cqsa-states-", dir=directory) as unnamed:
-                undo.callback(os.close, descriptor := os.dup(unnamed.fileno()))
-            file, rows = RawFile.of_descriptor(descriptor, "scratch"), buffer.shape[0] // 2
-            made = StateFile(file, rows, buffer.slot_bytes, places or by_rows, all_groups=places is not None)
-            reserve(descriptor, 0, made.size_bytes)
+                descriptor = os.dup(unnamed.fileno())
+                undo.callback(os.close, descriptor)
+            state_file = StateFile(
+                RawFile.of_descriptor(descriptor, "scratch"),
+                rows=buffer.shape[0] // 2,
+                row_bytes=buffer.slot_bytes,
+                place=by_rows if places is None else places,
+                all_groups=places is not None,
+            )
+            reserve(descriptor, 0, state_file.size_bytes)
             undo.pop_all()
     except OSError as error:
         size = format_bytes(buffer.size_bytes)
@@ -143,7 +155,7 @@ def scratch_file(directory: str | None, buffer: Buffer, places: Places | None = 
             Choice("memory"),
             " so that the states fit in memory.",
         ) from error
-    return made
+    return state_file
 
 
 def _temporary_directory() -> str:

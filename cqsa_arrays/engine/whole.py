@@ -23,39 +23,51 @@ class HostStep:
     """The ``WholeKernel`` of any reduction on the CPU. It gives the bits of the executor for a plan of one step."""
 
     def __init__(self, plan: Plan) -> None:
-        self.plan, self.problem, self.groups = plan, plan.problem, list(plan.groups)
-        # ``finalize`` may copy the results.
-        self.size_bytes = plan.workspace_bytes + plan.problem.output_bytes * (not plan.no_states)
+        self.plan = plan
+        self.problem = plan.problem
+        self.groups = list(plan.groups)
+        self.size_bytes = plan.workspace_bytes
+        if not plan.no_states:  # ``finalize`` may copy the results
+            self.size_bytes += plan.problem.output_bytes
         self._buffers = {
-            one.name: (one.shape, np.dtype(one.dtype), aligned(one.slot_bytes)) for one in plan.chosen.buffers
+            buffer.name: (buffer.shape, np.dtype(buffer.dtype), aligned(buffer.slot_bytes))
+            for buffer in plan.chosen.buffers
         }
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
-        problem, reduction, sums = self.problem, self.problem.reduction, {}
-        for field in problem.column_state.fields if problem.result.column_outputs else ():
-            out = outputs[field.name]
-            sums[field.name] = out if problem.columns_in_result else np.empty(out.shape, field.dtype)
-            sums[field.name].fill(0)
-        finished = dict(sums)
-        with closing(reduction.host_kernel(problem, self.plan.chosen.residency, self._slots)) as kernel:
-            for part, own in self.parts(inputs, outputs, sums):
-                state = self.new_state(np, problem.state, part, own)
+        problem = self.problem
+        sums = self._column_sums(outputs)
+        with closing(problem.reduction.host_kernel(problem, self.plan.chosen.residency, self._slots)) as kernel:
+            for part, group_outputs in self.parts(inputs, outputs, sums):
+                state = self.new_state(np, problem.state, part, group_outputs)
                 problem.state.clear(state)
                 kernel.accumulate(part, state)
-                Context().run(self._finish, state, own)  # as in the engine, without the caller's np.errstate
-        for name, array in finished.items():
+                Context().run(self._finish, state, group_outputs)  # as in the engine, without the caller's np.errstate
+        for name, array in sums.items():
             if array is not outputs[name]:
                 Context().run(copy_elements, outputs[name], array)
 
+    def _column_sums(self, outputs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return an array of zeros for each output that is a sum for each column: the output itself, if possible."""
+        problem = self.problem
+        if not problem.result.column_outputs:
+            return {}
+        sums = {}
+        for field in problem.column_state.fields:
+            out = outputs[field.name]
+            sums[field.name] = out if problem.columns_in_result else np.empty(out.shape, field.dtype)
+            sums[field.name].fill(0)
+        return sums
+
     def _slots(self, name: str) -> list[np.ndarray]:
-        """The C heap reuses this memory in the next call; the page faults of a new map would take longer than that."""
+        """Return the slots of a buffer on the C heap. The next call reuses them, and saves the page faults of a map."""
         (count, *shape), dtype, stride = self._buffers[name]
         memory = heap_bytes(count * stride)
         return [np.ndarray(shape, dtype, memory, slot * stride) for slot in range(count)]
 
     def _finish(self, state: State, outputs: Mapping[str, Any]) -> None:
         for number, (name, out) in enumerate(outputs.items()):
-            in_place = not number and self.problem.result.holds_states
+            in_place = number == 0 and self.problem.result.holds_states
             block = self.problem.reduction.finalize(state, name, in_place=in_place)
             if not in_place:
                 copy_elements(out, block)
@@ -64,18 +76,23 @@ class HostStep:
         self, inputs: Mapping[str, Any], outputs: Mapping[str, Any], sums: Mapping[str, Any]
     ) -> Iterator[tuple[Part, dict[str, Any]]]:
         """Yield the work of each group of heads, and its share of the outputs along the rows."""
-        problem, of_rows = self.problem, {one.name: outputs[one.name] for one in self.problem.result.outputs}
-        rows, columns = Range(0, problem.query_tokens), Range(0, problem.key_tokens)
+        problem = self.problem
+        row_outputs = {output.name: outputs[output.name] for output in problem.result.outputs}
+        rows = Range(0, problem.query_tokens)
+        columns = Range(0, problem.key_tokens)
         along: dict[Any, dict[str, Any]] = {ROWS: {}, COLUMNS: dict(sums), WHOLE: {}}
         for name, axis in problem.axes.items():
             along[axis][name] = inputs[name]
         for group in self.groups:
             part = Part(
-                group, Block(rows, self._share(along[ROWS], group, ROWS)),
-                [Block(columns, self._share(along[COLUMNS], group, COLUMNS))], along[WHOLE],
-                group.share(problem.attention), lambda rows: None,
-            )  # fmt: skip
-            yield part, self._share(of_rows, group, ROWS)
+                group=group,
+                rows=Block(rows, self._share(along[ROWS], group, ROWS)),
+                columns=[Block(columns, self._share(along[COLUMNS], group, COLUMNS))],
+                whole=along[WHOLE],
+                attention=group.share(problem.attention),
+                done=lambda rows: None,
+            )
+            yield part, self._share(row_outputs, group, ROWS)
 
     def _share(self, arrays: dict[str, Any], group: Group, axis: str) -> dict[str, Any]:
         if len(self.groups) == 1:
@@ -84,10 +101,11 @@ class HostStep:
 
     def new_state(self, xp: Any, layout: StateLayout, part: Part, outputs: Mapping[str, Any]) -> State:
         """Return memory for the state of ``part``. The first of its ``outputs`` holds the first field if it can."""
-        shape, first = part.group.rows_shape(part.rows.tokens), next(iter(outputs.values()))
-        return {
-            field.name: xp.empty(shape + field.shape, field.dtype)
-            if number or not self.problem.result.holds_states
-            else first
-            for number, field in enumerate(layout.fields)
-        }
+        shape = part.group.rows_shape(part.rows.tokens)
+        state = {}
+        for number, field in enumerate(layout.fields):
+            if number == 0 and self.problem.result.holds_states:
+                state[field.name] = next(iter(outputs.values()))
+            else:
+                state[field.name] = xp.empty(shape + field.shape, field.dtype)
+        return state

@@ -34,7 +34,7 @@ def make_room(size_bytes: int) -> None:
 
 
 def _free_bytes() -> int:
-    """Return the free memory of the current device. Of RAM that it shares, CUDA counts the page cache as used."""
+    """Return the free memory of the current device. If it shares the RAM, CUDA counts the page cache as used."""
     free_bytes = int(cupy.cuda.runtime.memGetInfo()[0])
     if describe_gpu(cupy.cuda.runtime.getDevice()).shares_ram:
         return max(free_bytes, available_bytes())
@@ -50,8 +50,8 @@ def _pools() -> list[Any]:
 def allocate_device(size_bytes: int, purpose: str) -> cupy.cuda.MemoryPointer:
     """Return memory of the current device that any stream may use. Raises DeviceMemoryError, which names ``purpose``.
 
-    CuPy's pool would keep the memory after the run, so it is the last resort. It cannot return the idle part of a block
-    of which another part is in use.
+    CuPy's pool would keep the memory after the run, so it is the last resort. It may have room that ``make_room``
+    could not release: the idle part of a block of which another part is in use.
     """
     make_room(size_bytes)
     try:
@@ -60,15 +60,16 @@ def allocate_device(size_bytes: int, purpose: str) -> cupy.cuda.MemoryPointer:
         if not is_out_of_memory(error):
             raise
     pool = max(_pools(), key=lambda pool: pool.free_bytes())
-    if (idle := pool.free_bytes()) >= size_bytes:
+    idle_bytes = pool.free_bytes()
+    if idle_bytes >= size_bytes:
         with suppress(pool_error()):
             memory = pool.malloc(size_bytes)
             cupy.cuda.get_current_stream().synchronize()  # its previous owner may still have work there
             return memory
-        idle = size_bytes // 2  # it is in several pieces; a smaller plan may fit one
-    free = max(_free_bytes(), idle)
-    message = f"memory: {purpose} needs {format_bytes(size_bytes)}, the device has {format_bytes(free)} free."
-    raise DeviceMemoryError(message, free)
+        idle_bytes = size_bytes // 2  # the idle memory is fragmented, but a smaller plan may fit one piece
+    free_bytes = max(_free_bytes(), idle_bytes)
+    message = f"memory: {purpose} needs {format_bytes(size_bytes)}, the device has {format_bytes(free_bytes)} free."
+    raise DeviceMemoryError(message, free_bytes)
 
 
 class Arena:
@@ -79,6 +80,7 @@ class Arena:
     """
 
     def __init__(self) -> None:
+        # Every array refers to this list, which holds the allocation. Emptying the list frees the memory at once.
         self._owner: list[Any] = []
         self._size = self._used = 0
 
@@ -129,7 +131,8 @@ class StagingBuffer:
     def __init__(self, memory: np.ndarray) -> None:
         self.memory = memory
         self.done = tuple(cupy.cuda.Event(disable_timing=True) for _ in range(STAGING_SLOTS))
-        address, events = memory.ctypes.data, [event.ptr for event in self.done]
+        address = memory.ctypes.data
+        events = [event.ptr for event in self.done]
         self.receive_descriptor = np.array([address, memory.size // STAGING_SLOTS, *events], np.int64)
         self.send_descriptor = np.array([address, memory.size // 2, *events[:: STAGING_SLOTS // 2]], np.int64)
 
@@ -140,12 +143,12 @@ class StagingBuffer:
 
     @lazy_attribute
     def stream(self) -> cupy.cuda.Stream:
-        """Its stream for finished rows. Behind other launches, they would keep their states from the next rows."""
+        """Its high-priority stream for finished rows. Queued behind other launches, they would hold their states."""
         return cupy.cuda.Stream(non_blocking=True, priority=-1)
 
     @lazy_attribute
     def blocking_event(self) -> cupy.cuda.Event:
-        """A thread that waits for a kernel sleeps on it, and leaves its processor to the copy threads."""
+        """An event on which a thread sleeps while it waits for a kernel, leaving its processor to the copy threads."""
         return cupy.cuda.Event(block=True, disable_timing=True)
 
 
@@ -164,8 +167,10 @@ class StagingPool:
     """
 
     def __init__(self, count: int, buffer_bytes: int) -> None:
-        self.buffer_bytes, self._device = buffer_bytes, cupy.cuda.Device()
-        self._free, self._loans = queue.SimpleQueue[StagingBuffer](), threading.Semaphore(count)
+        self.buffer_bytes = buffer_bytes
+        self._device = cupy.cuda.Device()
+        self._free: queue.SimpleQueue[StagingBuffer] = queue.SimpleQueue()
+        self._loans = threading.Semaphore(count)
         self._spare = _SPARE[self._device.id] if buffer_bytes <= STAGING_BYTES else queue.LifoQueue()
 
     @contextmanager

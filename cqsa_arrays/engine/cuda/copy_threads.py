@@ -28,12 +28,14 @@ _WAIT_POLLS = 1_000_000
 class CopyThreads:
     """``size`` threads that wait for copy requests in compiled code, where they do not need Python's lock.
 
-    Threads that Python woke started one after the other, 0.1 ms apart, and delayed the thread that launches kernels.
-    A thread that waits for a request helps to copy it.
+    If Python woke them, they would start one after the other, 0.1 ms apart, and delay the thread that launches kernels.
+    A caller that waits for a request helps to copy it.
     """
 
     def __init__(self, transfers: Transfers, staging: StagingPool, copy_stream: cupy.cuda.Stream, size: int) -> None:
-        self._transfers, self._staging, self._copy_stream = transfers, staging, copy_stream
+        self._transfers = transfers
+        self._staging = staging
+        self._copy_stream = copy_stream
         self._ring = np.zeros(1 + _RING_SLOTS, np.int64)
         self._semaphores = [host.Semaphore() for _ in range(size)]
         self._handles = np.array([semaphore.handle for semaphore in self._semaphores], np.int64)
@@ -53,17 +55,19 @@ class CopyThreads:
             self._threads.append(workers.submit(self._serve, buffer.send_descriptor, semaphore.handle))
 
     def _serve(self, staging: np.ndarray, semaphore: int) -> None:
-        """A method, so that each thread keeps the semaphores alive."""
+        """Serve requests until ``end``. This is a method so that each thread keeps the semaphores alive."""
         transfers = self._transfers
         transfers.serve(transfers.functions, staging, self._ring, semaphore, self._copy_stream.ptr, _FIRST_POLLS)
 
     def send(self, request: CopyRequest) -> None:
         """Start to copy the blocks of ``request``; wait only if the ring is full."""
-        while self._in_flight and (len(self._in_flight) >= _RING_SLOTS or self._is_done(self._in_flight[0])):
+        while self._in_flight:
             if self._is_done(self._in_flight[0]):
                 self._in_flight.popleft()
-            else:
+            elif len(self._in_flight) >= _RING_SLOTS:
                 self._sleep()
+            else:
+                break
         self._in_flight.append(request)  # before it is posted: threads use its memory
         self._post(request.address)
 

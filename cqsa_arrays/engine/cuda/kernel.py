@@ -23,14 +23,14 @@ class QueuedKernel:
     A subclass defines ``launch``, or else ``accumulate`` and ``finalize`` if it needs no cleared states.
     """
 
-    # Whether it gets a single stream: its parts share a scratch, and cuBLAS guarantees the same bits only on one.
+    # Whether the kernel gets a single stream: its parts share a scratch, and cuBLAS guarantees the same bits only then.
     is_serial = False
 
     def __init__(self, problem: Problem) -> None:
         self.problem = problem
 
     def launch(self, part: Part, state: State) -> object:
-        """Merge ``part`` into ``state``. Return what must live until that is done, such as sources of copies.
+        """Merge ``part`` into ``state``. Return objects that must live until that is done, such as sources of copies.
 
         If the launch finishes its rows, ``state`` has the only output instead, in its own type and not cleared.
         """
@@ -39,13 +39,16 @@ class QueuedKernel:
     def accumulate(self, part: Part, state: DeviceState | None, out: Any, loaded: Callable[[], None]) -> object:
         """Like ``launch``. Without a ``state``, it finishes into ``out``. ``loaded`` waits for the blocks."""
         loaded()
-        return self.launch(part, {self.problem.result.outputs[0].name: out} if state is None else self._cleared(state))
+        if state is None:
+            return self.launch(part, {self.problem.result.outputs[0].name: out})
+        return self.launch(part, self._cleared(state))
 
     def finalize(self, state: DeviceState, outputs: Mapping[str, Any]) -> None:
-        """Write the ``outputs`` of finished rows. For any thread."""
+        """Write the ``outputs`` of finished rows. Any thread may call this."""
         fields = self._cleared(state)
         for name, out in outputs.items():
-            if (block := self.problem.reduction.finalize(fields, name)).data.ptr != out.data.ptr:
+            block = self.problem.reduction.finalize(fields, name)
+            if block.data.ptr != out.data.ptr:
                 out[...] = block
 
     def _cleared(self, state: DeviceState) -> State:

@@ -15,6 +15,8 @@ others. The loops call the driver, and the C library, by function address. Argum
 
 Row r is at ``address + r // inner count * outer stride + r % inner count * inner stride``; on the device rows are
 contiguous.
+
+Driver functions return 0 on success. So ``status = status or call_c(...)`` makes a call only if none has failed yet.
 """
 
 from __future__ import annotations
@@ -30,16 +32,22 @@ DRIVER_FUNCTIONS = (
     "cuCtxSetCurrent", "cuMemcpyHtoDAsync_v2", "cuMemcpyDtoHAsync_v2", "cuEventRecord", "cuEventSynchronize",
     "cuStreamWaitEvent",
 )  # fmt: skip
-# Indices into the vectors above.
+# Indices into ``functions``.
 _CONTEXT, _SET_CONTEXT, _TO_DEVICE, _TO_HOST, _RECORD, _SYNCHRONIZE, _STREAM_WAIT = range(7)
 _SEM_WAIT, _SEM_TRYWAIT, _SEM_POST, _MEMCPY = range(7, 11)
+# Indices into ``staging``.
+_MEMORY, _SLOT_BYTES, _FIRST_EVENT = range(3)
+# Indices into a ``block``, and its size.
 _ADDRESS, _INNER, _OUTER_STRIDE, _INNER_STRIDE, _ROW_BYTES, _BYTES, _DEVICE, _FIRST_SLICE = range(8)
 _BLOCK_BYTES = 8 * 8
-_BLOCKS, _AFTER, _ARRIVED, _SLICES, _NEXT_SLICE, _SLICES_DONE, _ERROR, _THREADS_DONE = 0, 2, 4, 6, 7, 8, 9, 10
+# Indices into a ``request``.
+_BLOCKS, _BLOCK_COUNT, _AFTER, _AFTER_COUNT, _ARRIVED, _ARRIVED_COUNT = range(6)
+_SLICES, _NEXT_SLICE, _SLICES_DONE, _ERROR, _THREADS_DONE = range(6, 11)
 # A slice index beyond the last slice of any request.
 _NO_MORE = 1 << 62
 _VECTOR = nb.int64[::1]
-_I64, _I32 = ir.IntType(64), ir.IntType(32)
+_I64 = ir.IntType(64)
+_I32 = ir.IntType(32)
 
 
 @intrinsic
@@ -54,7 +62,7 @@ def add_atomic(typing_context, address, number):
 
 @intrinsic
 def load_atomic(typing_context, address):
-    """The integer at ``address``, whoever has written it."""
+    """Return the integer at ``address``, which another thread may have written."""
 
     def codegen(context, builder, signature, values):
         return builder.load_atomic(builder.inttoptr(values[0], _I64.as_pointer()), "seq_cst", 8)
@@ -77,9 +85,10 @@ def call_c(typing_context, function, arguments):
     """Call the C function at the address ``function`` with a tuple of integers; return its int result."""
 
     def codegen(context, builder, signature, values):
-        given = [builder.extract_value(values[1], i) for i in range(len(arguments))]
-        kind = ir.FunctionType(_I32, [_I64] * len(given))
-        return builder.sext(builder.call(builder.inttoptr(values[0], kind.as_pointer()), given), _I64)
+        operands = [builder.extract_value(values[1], i) for i in range(len(arguments))]
+        function_type = ir.FunctionType(_I32, [_I64] * len(operands))
+        pointer = builder.inttoptr(values[0], function_type.as_pointer())
+        return builder.sext(builder.call(pointer, operands), _I64)
 
     return types.int64(types.int64, arguments), codegen
 
@@ -93,15 +102,18 @@ def _item(vector, index):
 @nb.njit
 def _copy_rows(functions, block, first, count, memory, to_block):
     """Copy bytes ``first`` .. ``first + count`` of the block's rows to ``memory``, or back if ``to_block``."""
-    end, row_bytes = first + count, _item(block, _ROW_BYTES)
-    address, inner_count = _item(block, _ADDRESS), _item(block, _INNER)
-    outer_stride, inner_stride = _item(block, _OUTER_STRIDE), _item(block, _INNER_STRIDE)
+    end = first + count
+    row_bytes = _item(block, _ROW_BYTES)
+    address = _item(block, _ADDRESS)
+    inner_count = _item(block, _INNER)
+    outer_stride = _item(block, _OUTER_STRIDE)
+    inner_stride = _item(block, _INNER_STRIDE)
     while first < end:
-        row, skipped = first // row_bytes, first % row_bytes
-        size = min(row_bytes - skipped, end - first)
+        row, offset = first // row_bytes, first % row_bytes
+        size = min(row_bytes - offset, end - first)
         outer, inner = row // inner_count, row % inner_count
-        at = address + outer * outer_stride + inner * inner_stride + skipped
-        call_c(functions[_MEMCPY], (at, memory, size) if to_block else (memory, at, size))
+        in_block = address + outer * outer_stride + inner * inner_stride + offset
+        call_c(functions[_MEMCPY], (in_block, memory, size) if to_block else (memory, in_block, size))
         memory += size
         first += size
 
@@ -112,29 +124,40 @@ def _send_slices(functions, staging, request, stream):
     if _item(request, _NEXT_SLICE) >= _item(request, _SLICES):
         return  # before any driver call: the driver has one lock for all threads
     status = call_c(functions[_SET_CONTEXT], (functions[_CONTEXT],))
-    for e in range(_item(request, _AFTER + 1)):
-        event = _item(_item(request, _AFTER), e)
+    for number in range(_item(request, _AFTER_COUNT)):
+        event = _item(_item(request, _AFTER), number)
         status = status or call_c(functions[_STREAM_WAIT], (stream, event, 0))
-    blocks, block_count = _item(request, _BLOCKS), _item(request, _BLOCKS + 1)
-    slot_bytes, slices, turn = staging[1], _item(request, _SLICES), 0
+    blocks = _item(request, _BLOCKS)
+    block_count = _item(request, _BLOCK_COUNT)
+    slot_bytes = staging[_SLOT_BYTES]
+    slices = _item(request, _SLICES)
+    turn = 0
     while status == 0:
-        index, block = add_atomic(request + 8 * _NEXT_SLICE, 1), blocks
+        # Claim the next slice, and find its block.
+        index = add_atomic(request + 8 * _NEXT_SLICE, 1)
         if index >= slices:
             break
-        last = blocks + _BLOCK_BYTES * (block_count - 1)
-        while block < last and _item(block + _BLOCK_BYTES, _FIRST_SLICE) <= index:
+        block = blocks
+        last_block = blocks + _BLOCK_BYTES * (block_count - 1)
+        while block < last_block and _item(block + _BLOCK_BYTES, _FIRST_SLICE) <= index:
             block += _BLOCK_BYTES
-        first, slot = (index - _item(block, _FIRST_SLICE)) * slot_bytes, turn % (len(staging) - 2)
-        memory, event = staging[0] + slot * slot_bytes, staging[2 + slot]
+        first = (index - _item(block, _FIRST_SLICE)) * slot_bytes
+
+        # Wait until the next staging slot is free, fill it, and queue its copy.
+        slot = turn % (len(staging) - _FIRST_EVENT)
+        memory = staging[_MEMORY] + slot * slot_bytes
+        event = staging[_FIRST_EVENT + slot]
         count = min(slot_bytes, _item(block, _BYTES) - first)
         status = call_c(functions[_SYNCHRONIZE], (event,))
         if status == 0:
             _copy_rows(functions, block, first, count, memory, False)
             status = call_c(functions[_TO_DEVICE], (_item(block, _DEVICE) + first, memory, count, stream))
             status = status or call_c(functions[_RECORD], (event, stream))
+
+        # The thread that completes the last slice records the events of the request, and counts once more.
         if status == 0 and add_atomic(request + 8 * _SLICES_DONE, 1) + 1 == slices:
-            for e in range(_item(request, _ARRIVED + 1)):
-                status = status or call_c(functions[_RECORD], (_item(_item(request, _ARRIVED), e), stream))
+            for number in range(_item(request, _ARRIVED_COUNT)):
+                status = status or call_c(functions[_RECORD], (_item(_item(request, _ARRIVED), number), stream))
             if status == 0:
                 add_atomic(request + 8 * _SLICES_DONE, 1)
         turn += 1
@@ -201,20 +224,26 @@ def receive(functions, staging, block, stream, ready, blocking_event):
         status = status or call_c(functions[_STREAM_WAIT], (stream, ready, 0))
         status = status or call_c(functions[_RECORD], (blocking_event, stream))
         status = status or call_c(functions[_SYNCHRONIZE], (blocking_event,))
-    slot_bytes, slots = staging[1], len(staging) - 2
+    slot_bytes = staging[_SLOT_BYTES]
+    slots = len(staging) - _FIRST_EVENT
     slices = (block[_BYTES] + slot_bytes - 1) // slot_bytes
+    # Each turn queues the copy of one slice to a slot, and empties the slot of the slice ``slots - 1`` before it.
     for index in range(slices + slots - 1):
         if index < slices and status == 0:
-            first, slot = index * slot_bytes, index % slots
-            memory, count = staging[0] + slot * slot_bytes, min(slot_bytes, block[_BYTES] - first)
+            first = index * slot_bytes
+            slot = index % slots
+            memory = staging[_MEMORY] + slot * slot_bytes
+            count = min(slot_bytes, block[_BYTES] - first)
             status = call_c(functions[_TO_HOST], (memory, block[_DEVICE] + first, count, stream))
-            status = status or call_c(functions[_RECORD], (staging[2 + slot], stream))
+            status = status or call_c(functions[_RECORD], (staging[_FIRST_EVENT + slot], stream))
         oldest = index - slots + 1
         if oldest >= 0 and status == 0:
-            first, slot = oldest * slot_bytes, oldest % slots
-            status = call_c(functions[_SYNCHRONIZE], (staging[2 + slot],))
+            first = oldest * slot_bytes
+            slot = oldest % slots
+            status = call_c(functions[_SYNCHRONIZE], (staging[_FIRST_EVENT + slot],))
             if status == 0:
-                memory, count = staging[0] + slot * slot_bytes, min(slot_bytes, block[_BYTES] - first)
+                memory = staging[_MEMORY] + slot * slot_bytes
+                count = min(slot_bytes, block[_BYTES] - first)
                 _copy_rows(functions, block.ctypes.data, first, count, memory, True)
     return status
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from dataclasses import dataclass, field
-from itertools import pairwise, starmap
+from itertools import pairwise
 from typing import Any
 
 from cupy.cuda import Event, runtime
@@ -45,22 +45,26 @@ class OutputWriter:
 
         The rows are finished at the event ``ready``, or already if it is None.
         """
-        batch, heads, tokens = place
-        if self.transfers is not None:
+        if self.transfers is not None:  # compiled code copies the bytes into the array
             assert isinstance(self.sink, ArraySink)
+            batch, heads, tokens = place
             [out] = outputs.values()
-            to = self.sink.first[batch.slice, heads.slice, tokens.slice]
-            for block in block_copies(in_stored_order(to, token_major=_is_token_major(out)), out.data.ptr):
+            target = self.sink.first[batch.slice, heads.slice, tokens.slice]
+            for block in block_copies(in_stored_order(target, token_major=_is_token_major(out)), out.data.ptr):
                 self.transfers.receive(block, buffer, buffer.stream.ptr, ready, buffer.blocking_event)
             return
+
         if ready is not None:
             buffer.stream.wait_event(ready)
             sleep_until_idle(buffer)
-        blocks, free, kind = {}, buffer.memory, runtime.memcpyDeviceToHost
+        blocks = {}
+        free = buffer.memory
         for name, out in outputs.items():
-            runtime.memcpyAsync(free.ctypes.data, out.data.ptr, out.nbytes, kind, buffer.stream.ptr)
+            runtime.memcpyAsync(
+                free.ctypes.data, out.data.ptr, out.nbytes, runtime.memcpyDeviceToHost, buffer.stream.ptr
+            )
             blocks[name] = unflattened(free[: out.nbytes].view(out.dtype), out.shape, token_major=_is_token_major(out))
-            free = free[-(-out.nbytes // 8) * 8 :]
+            free = free[-(-out.nbytes // 8) * 8 :]  # each output starts at a multiple of 8 bytes
         buffer.stream.synchronize()
         for name, rows in blocks.items():
             self.sink.write(name, *place, rows)
@@ -70,7 +74,10 @@ class OutputWriter:
         done: list[Future[None]] = []
         running: list[Future[None]] = []
         for future in self._in_flight:
-            (done if future.done() else running).append(future)
+            if future.done():
+                done.append(future)
+            else:
+                running.append(future)
         self._in_flight = running
         for future in done:
             future.result()
@@ -90,10 +97,13 @@ class OutputWriter:
 
 def slices_of(rows: Range, row_bytes: int, max_rows: int) -> list[Range]:
     """Cut ``rows`` into slices of at most ``max_rows``: equally many for each thread, unless that makes them small."""
-    fewest = -(-len(rows) // max_rows)
-    even = min(-(-fewest // OUTPUT_SLOTS) * OUTPUT_SLOTS, len(rows) * row_bytes // MIN_SLICE_BYTES)
-    count = min(len(rows), max(fewest, even))
-    return list(starmap(Range, pairwise(rows.start + len(rows) * number // count for number in range(count + 1))))
+    min_count = -(-len(rows) // max_rows)
+    balanced_count = -(-min_count // OUTPUT_SLOTS) * OUTPUT_SLOTS
+    large_slices = len(rows) * row_bytes // MIN_SLICE_BYTES
+    count = max(min_count, min(balanced_count, large_slices))
+    count = min(count, len(rows))
+    borders = (rows.start + len(rows) * number // count for number in range(count + 1))
+    return [Range(start, stop) for start, stop in pairwise(borders)]
 
 
 def sleep_until_idle(buffer: StagingBuffer) -> None:

@@ -67,7 +67,9 @@ class DevicePages(Blocks):
         along: str | None,
     ) -> None:
         super().__init__(source, along)
-        self._access, self._upload, self._in_place = access, upload, access is Access.IN_PLACE
+        self._access = access
+        self._upload = upload
+        self._in_place = access is Access.IN_PLACE
         self._resident: OrderedDict[Place, Slot] = OrderedDict()
         self._loaded: list[Slot] = []  # since the last release
         # Every block has the strides of the longest, because one launch takes several blocks.
@@ -79,12 +81,14 @@ class DevicePages(Blocks):
         place = self._place(self._current, tokens)
         if self._in_place and isinstance(self._source, DeviceSource):
             return self._source.view(*place)
-        if self._in_place:
+        if self._in_place:  # its vectors have no elements
             return cupy.empty((*map(len, place), 0), self._source.dtype)
         copied = self._copied_place(place)
         slot = self._make_resident(copied)
         self._loaded.append(slot)
-        return self._in_slot(slot, copied)[:, :, place[2].within(copied[2])]
+        _, _, wanted_tokens = place
+        _, _, copied_tokens = copied
+        return self._in_slot(slot, copied)[:, :, wanted_tokens.within(copied_tokens)]
 
     def _copied_place(self, place: Place) -> Place:
         """Return what is copied for a block: more tokens, if gaps in the slot would cut it into many short copies."""
@@ -113,7 +117,10 @@ class DevicePages(Blocks):
     def _make_resident(self, place: Place) -> Slot:
         slot = self._resident.pop(place, None)
         if slot is None:
-            slot = self._free.pop() if self._free else self._resident.popitem(last=False)[1]
+            if self._free:
+                slot = self._free.pop()
+            else:
+                _, slot = self._resident.popitem(last=False)
             assert slot not in self._loaded, "a launch needs more blocks than there are slots"
             self._fill(slot, place)
         self._resident[place] = slot
@@ -141,7 +148,8 @@ class DevicePages(Blocks):
     def _fill(self, slot: Slot, place: Place) -> None:
         """Start to copy a block to ``slot``."""
         slot.wait_enqueued()
-        used, slot.used = tuple(slot.used.values()), {}
+        used = tuple(slot.used.values())
+        slot.used = {}
         slot.waiting_streams.clear()
         upload = self._upload
         if self._access in (Access.PINNED, Access.PEER):
@@ -165,18 +173,21 @@ class DevicePages(Blocks):
         return block_copies(block, slot.memory.data.ptr + part.offset_bytes)
 
     def _read(self, slot: Slot, used: tuple[cupy.cuda.Event, ...], part: Part) -> None:
-        """Read a part into a staging buffer and copy it to ``slot`` after the events ``used``; for any thread."""
-        upload, source = self._upload, self._source
+        """Read a part into a staging buffer and copy it to ``slot`` after the events ``used``. Runs in any thread."""
+        upload = self._upload
+        source = self._source
         shape = len(part.batch), len(part.heads), len(part.tokens)
         size_bytes = math.prod(shape) * self._vector_bytes
         with upload.device, upload.staging.lent() as buffer:
             buffer.wait()
             block = self._block(buffer.memory[:size_bytes].view(source.dtype), *shape)
             source.read(part.batch, part.heads, part.tokens, block)
-            to, kind = slot.memory.data.ptr + part.offset_bytes, runtime.memcpyHostToDevice
+            target = slot.memory.data.ptr + part.offset_bytes
             for event in used:  # for every part, because any may be the first
                 upload.copy_stream.wait_event(event)
-            runtime.memcpyAsync(to, buffer.memory.ctypes.data, size_bytes, kind, upload.copy_stream.ptr)
+            runtime.memcpyAsync(
+                target, buffer.memory.ctypes.data, size_bytes, runtime.memcpyHostToDevice, upload.copy_stream.ptr
+            )
             buffer.done[0].record(upload.copy_stream)
 
     def _copy_directly(self, slot: Slot, place: Place) -> None:
@@ -184,17 +195,19 @@ class DevicePages(Blocks):
         source = self._source
         batch, heads, tokens = place
         in_slot = self._in_slot(slot, place)
-        for some in heads.split(1 if _repeats_on_gpu(source) else len(heads)):  # no stride leads through repeated heads
+        heads_per_copy = 1 if _repeats_on_gpu(source) else len(heads)  # no stride leads through repeated heads
+        for copied_heads in heads.split(heads_per_copy):
             if self._access is Access.PEER:
-                block = source.view(batch, some, tokens)
+                block = source.view(batch, copied_heads, tokens)
                 kind = runtime.memcpyDefault
             else:
                 assert isinstance(source, HostSource), "only arrays are page-locked"
-                block = source.array[batch.slice, some.slice, tokens.slice]
+                block = source.array[batch.slice, copied_heads.slice, tokens.slice]
                 kind = runtime.memcpyHostToDevice
-            target = in_stored_order(in_slot[:, some.within(heads)], token_major=source.token_major)
+            target = in_stored_order(in_slot[:, copied_heads.within(heads)], token_major=source.token_major)
             copy_strided(target, in_stored_order(block, token_major=source.token_major), kind, self._upload.copy_stream)
-            if isinstance(original := unconverted(source), (DeviceSource, HostSource)):
+            original = unconverted(source)
+            if isinstance(original, (DeviceSource, HostSource)):
                 original.bytes_read += block.nbytes
 
     def _parts(self, place: Place, max_bytes: int) -> Iterator[Part]:
@@ -231,8 +244,6 @@ def _page_locked(array: np.ndarray) -> bool:
     """Whether the device can copy from ``array``, (batch, heads, tokens, head_dim), directly."""
     if min(array.strides) < 0 or (array.shape[2] > 1 and array.strides[2] < array.shape[3] * array.itemsize):
         return False  # the device copies only rows that are in order and do not overlap
-    ends = (
-        array.ctypes.data,
-        array.ctypes.data + sum((n - 1) * s for n, s in zip(array.shape, array.strides, strict=True)),
-    )
-    return all(runtime.pointerGetAttributes(end).type == runtime.memoryTypeHost for end in ends)
+    first = array.ctypes.data
+    last = first + sum((length - 1) * stride for length, stride in zip(array.shape, array.strides, strict=True))
+    return all(runtime.pointerGetAttributes(address).type == runtime.memoryTypeHost for address in (first, last))

@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Collection
 from contextlib import ExitStack, closing
 from itertools import cycle
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import cupy
 import numpy as np
@@ -43,8 +43,17 @@ STREAMS = 2
 READ_AHEAD_BYTES = 1 << 30
 
 
+class _Launch(NamedTuple):
+    """A part that is queued on a stream. ``held`` must stay alive until the event ``finished``."""
+
+    finished: Event
+    part: Part
+    submitted: int  # the time for the trace
+    held: object
+
+
 class DeviceResident(Resident):
-    """Its methods put work on streams, and wait at most until copies are on their stream.
+    """The resources of a run on a GPU. Its methods queue work, and wait at most until copies are on their stream.
 
     It allocates the buffers of the plan and nothing else; ``stack`` releases them. Copies of the blocks of ``first``,
     the first work of the run, start before the rest is allocated. Its streams wait for no other stream: the inputs
@@ -60,15 +69,20 @@ class DeviceResident(Resident):
         def slots_of(name: str) -> list[Any]:
             return arena.take(chosen.buffer(name))
 
-        problem, chosen, pieces = plan.problem, plan.chosen, plan.chosen.buffer("pieces")
-        self.problem, self.read_ahead_bytes = problem, READ_AHEAD_BYTES if problem.on_disk_bytes else None
+        problem = plan.problem
+        chosen = plan.chosen
+        self.problem = problem
+        self.read_ahead_bytes = READ_AHEAD_BYTES if problem.on_disk_bytes else None
         self._device = device = stack.enter_context(gpu_scope(int(plan.device.removeprefix("cuda:"))))
         device.use()  # compiled code needs a CUDA context, which a thread has only once it has used a device
         if OnGpu.of(problem.reduction).uses_cublas:
             _ = device.cublas_handle  # takes its memory now, when a smaller plan can still make up for it
-        accesses = {name: access_to(inputs[name], in_place=one.in_place) for name, one in problem.inputs}
+
+        # Inputs.
+        accesses = {name: access_to(inputs[name], in_place=operand.in_place) for name, operand in problem.inputs}
         transfers = open_transfers() if needs_output_slots(problem) and _takes_bytes(sink) else None
         arena = stack.enter_context(Arena())
+        pieces = chosen.buffer("pieces")
         staging = stack.enter_context(closing(StagingPool(max(1, pieces.shape[0]), pieces.slot_bytes)))
         stack.callback(device.synchronize)  # even after an error, no memory is released while the device uses it
         self._upload = upload = _upload_pipeline(accesses.values(), staging, stack)
@@ -79,31 +93,38 @@ class DeviceResident(Resident):
         }
         self._preload(first)
 
+        # The kernel and its streams.
         self._kernel: QueuedKernel = OnGpu.of(problem.reduction).device_kernel(problem, chosen.residency, slots_of)
-        # A chunk keeps its stream until it is finished, so that the work on its state needs no other synchronization.
-        count = 1 if self._kernel.is_serial else min(STREAMS, chosen.query_parts * len(plan.groups))
-        streams = cycle([Stream(non_blocking=True) for _ in range(count)])
+        stream_count = 1 if self._kernel.is_serial else min(STREAMS, chosen.query_parts * len(plan.groups))
+        streams = cycle([Stream(non_blocking=True) for _ in range(stream_count)])
+        # A new chunk gets the next stream. It keeps that stream until it is finished, so that the work on its state
+        # needs no other synchronization.
         self._streams: dict[tuple[Group, Range], Stream] = defaultdict(streams.__next__)
-        self._in_flight: deque[tuple[Event, Part, int, object]] = deque()
+        self._in_flight: deque[_Launch] = deque()
 
+        # Outputs.
         self._writer: OutputWriter | None = None
-        self._results: DeviceResults = ResultArrays(cast("ArraySink", sink), self._kernel)
+        self._results: DeviceResults
         if needs_output_slots(problem):
             workers = stack.enter_context(reusable_workers(OUTPUT_SLOTS, "output"))
             buffers = StagingPool(OUTPUT_SLOTS, chosen.buffer("locked output").slot_bytes)
             self._writer = stack.enter_context(closing(OutputWriter(sink, transfers, workers, buffers)))
-            results = OutputTiles if plan.no_states else OutputSlices
-            self._results = results(plan, self._kernel, self._writer, slots_of("output"))
+            results_class = OutputTiles if plan.no_states else OutputSlices
+            self._results = results_class(plan, self._kernel, self._writer, slots_of("output"))
+        else:
+            self._results = ResultArrays(cast("ArraySink", sink), self._kernel)
 
+        # States.
         self.states = None
         if not plan.no_states:
             accumulator = cast("ArraySink", sink).first if plan.states_in_result else None
-            room = np.empty(0, np.uint8) if file is None else _file_staging(plan, staging, stack)
-            self.states = DeviceStates(plan, slots_of("states"), accumulator, file, room)
+            file_staging = np.empty(0, np.uint8) if file is None else _file_staging(plan, staging, stack)
+            self.states = DeviceStates(plan, slots_of("states"), accumulator, file, file_staging)
 
     def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
         assert work.step is not None
-        chunk, states = work.step.queries, self.states
+        chunk = work.step.queries
+        states = self.states
         self._upload.submit()
         self._preload(upcoming)
         stream = self._streams[work.group, chunk]
@@ -115,15 +136,16 @@ class DeviceResident(Resident):
                 pages.make_stream_wait(stream)
 
         with stream:
-            held, used = self._kernel.accumulate(part, state, out, loaded), Event(disable_timing=True)
+            held = self._kernel.accumulate(part, state, out, loaded)
+            used = Event(disable_timing=True)
         used.record(stream)
-        self._in_flight.append((used, part, now(), held))
-        # Enough to keep the device busy, and few enough for an interruption to take effect soon.
-        while self._in_flight and (len(self._in_flight) >= BOUND_SLOTS or self._in_flight[0][0].done):
+        self._in_flight.append(_Launch(finished=used, part=part, submitted=now(), held=held))
+        # Queue enough launches to keep the device busy, and few enough for an interruption to take effect soon.
+        while self._in_flight and (len(self._in_flight) >= BOUND_SLOTS or self._in_flight[0].finished.done):
             self.catch_up()
         for pages in self.pages.values():
             pages.release(stream, used)
-        self._preload(upcoming)  # the rest, in slots that this launch reads
+        self._preload(upcoming)  # the remaining blocks, into slots that this launch reads
         if states:
             states.store(chunk, work.rows, used)
             if upcoming is not None and upcoming.step is not None and upcoming.group == work.group:
@@ -139,17 +161,20 @@ class DeviceResident(Resident):
     def catch_up(self) -> bool:
         if not self._in_flight:
             return False
-        finished, part, submitted, _held = self._in_flight.popleft()
-        finished.synchronize()
-        add_span("launch, until it was seen to end", submitted, f"cuda:{self._device.id}")
-        part.report(part.rows.tokens)
+        launch = self._in_flight.popleft()
+        launch.finished.synchronize()
+        add_span("launch, until it was seen to end", launch.submitted, f"cuda:{self._device.id}")
+        launch.part.report(launch.part.rows.tokens)
         return True
 
     def take(self, group: Group, rows: Range) -> None:
-        stream = self._streams[group, rows]
+        stream = self._streams[group, rows]  # unlike pop(), this gives a stream to rows that had no launch
         del self._streams[group, rows]
-        state, release = self.states.finish(rows, stream) if self.states else (None, lambda after: None)
-        self._results.take(group, rows, stream, state, release)
+        if self.states:
+            state, release = self.states.finish(rows, stream)
+            self._results.take(group, rows, stream, state, release)
+        else:
+            self._results.take(group, rows, stream, None, lambda after: None)
 
     def synchronize(self) -> None:
         if self._writer is not None:
@@ -165,11 +190,15 @@ class DeviceResident(Resident):
 
 def _upload_pipeline(accesses: Collection[Access], staging: StagingPool, stack: ExitStack) -> UploadPipeline:
     """Return a pipeline with copy threads, reader threads or both, as the inputs need: at most ``READER_THREADS``."""
-    copies, reads = Access.COPIED in accesses, Access.READ in accesses
-    size, stream = max(1, READER_THREADS // 2) if copies and reads else READER_THREADS, Stream(non_blocking=True)
-    readers = stack.enter_context(reusable_workers(size, "reader")) if reads else None
-    threads = stack.enter_context(started(CopyThreads(open_transfers(), staging, stream, size))) if copies else None
-    return stack.enter_context(closing(UploadPipeline(cupy.cuda.Device(), staging, stream, threads, readers)))
+    has_copies = Access.COPIED in accesses
+    has_reads = Access.READ in accesses
+    thread_count = max(1, READER_THREADS // 2) if has_copies and has_reads else READER_THREADS
+    stream = Stream(non_blocking=True)
+    readers = stack.enter_context(reusable_workers(thread_count, "reader")) if has_reads else None
+    copy_threads = None
+    if has_copies:
+        copy_threads = stack.enter_context(started(CopyThreads(open_transfers(), staging, stream, thread_count)))
+    return stack.enter_context(closing(UploadPipeline(cupy.cuda.Device(), staging, stream, copy_threads, readers)))
 
 
 def _file_staging(plan: Plan, staging: StagingPool, stack: ExitStack) -> np.ndarray:

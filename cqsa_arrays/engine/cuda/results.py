@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from itertools import count, product
-from typing import Any
+from typing import Any, NamedTuple
 
 import cupy
 import numpy as np
@@ -25,7 +25,7 @@ from .kernel import DeviceState, QueuedKernel
 from .output_writer import OutputWriter, sleep_until_idle, slices_of
 from .strided import contiguous_places, copy_strided
 
-# Frees the memory of a state, for use after an event unless that is None.
+# Frees the memory of a state. It may be used again after the given event, or at once if that is None.
 Release = Callable[[Event | None], None]
 
 
@@ -45,7 +45,8 @@ class ResultArrays(DeviceResults):
     """Finishes rows on their stream: into arrays on the device, or within their state, and copies them to the host."""
 
     def __init__(self, sink: ArraySink, kernel: QueuedKernel) -> None:
-        self._sink, self._kernel = sink, kernel
+        self._sink = sink
+        self._kernel = kernel
         self._launched: set[tuple[Group, Range]] = set()
 
     def target(self, group: Group, chunk: Range, part: Range) -> Any:
@@ -53,7 +54,8 @@ class ResultArrays(DeviceResults):
         return self._sink.first[group.rows_index(part)]
 
     def take(self, group: Group, rows: Range, stream: Stream, state: DeviceState | None, release: Release) -> None:
-        problem, index = self._kernel.problem, group.rows_index(rows)
+        problem = self._kernel.problem
+        index = group.rows_index(rows)
         outputs = {name: array[index] for name, array in self._sink.arrays.items()}
         with stream:
             if state is None:
@@ -64,7 +66,8 @@ class ResultArrays(DeviceResults):
                 self._kernel.finalize(state, outputs)
             else:
                 field = StateOutputs.of(problem.reduction).finishes_in_field
-                self._kernel.finalize(state, finished := {name: state.fields[field or name] for name in outputs})
+                finished = {name: state.fields[field or name] for name in outputs}
+                self._kernel.finalize(state, finished)
                 for name, out in outputs.items():
                     copy_strided(out, finished[name], runtime.memcpyDeviceToHost, stream)
                 stream.synchronize()
@@ -75,8 +78,12 @@ class _WrittenResults(DeviceResults):
     """Rows pass through ``slots`` of device memory to the threads of a ``writer``."""
 
     def __init__(self, plan: Plan, kernel: QueuedKernel, writer: OutputWriter, slots: Iterable[Any]) -> None:
-        self._plan, self._kernel, self._writer, self._device = plan, kernel, writer, cupy.cuda.Device()
-        self._outputs, self._free = plan.problem.result.outputs, queue.SimpleQueue[Any]()
+        self._plan = plan
+        self._kernel = kernel
+        self._writer = writer
+        self._device = cupy.cuda.Device()
+        self._outputs = plan.problem.result.outputs
+        self._free: queue.SimpleQueue[Any] = queue.SimpleQueue()
         for slot in slots:
             self._free.put(slot)
 
@@ -87,11 +94,14 @@ class OutputSlices(_WrittenResults):
     def take(self, group: Group, rows: Range, stream: Stream, state: DeviceState | None, release: Release) -> None:
         assert state is not None, "these rows need a state"
         self._writer.raise_errors()
-        ready, (max_rows, slot_bytes) = stream.record(), output_slot(self._plan.problem, self._plan.chosen.residency)
+        ready = stream.record()
+        max_rows, slot_bytes = output_slot(self._plan.problem, self._plan.chosen.residency)
         row_bytes = slot_bytes // max_rows
-        entries = slices_of(group.batch, len(rows) * row_bytes, max(1, max_rows // len(rows)))
-        token_slices = [rows] if len(entries) < len(group.batch) else slices_of(rows, row_bytes, max_rows)
-        slices = list(product(entries, token_slices))
+        # A slice has either several batch entries with all rows, or some rows of one entry.
+        batch_slices = slices_of(group.batch, len(rows) * row_bytes, max(1, max_rows // len(rows)))
+        joins_entries = len(batch_slices) < len(group.batch)
+        token_slices = [rows] if joins_entries else slices_of(rows, row_bytes, max_rows)
+        slices = list(product(batch_slices, token_slices))
         was_read = _after_calls(len(slices), lambda: release(None))
         for batch, tokens in slices:
             fields = part_of_state(state.fields, batch.within(group.batch), slice(None), tokens.within(rows))
@@ -103,10 +113,12 @@ class OutputSlices(_WrittenResults):
             try:
                 stack.enter_context(self._device)
                 buffer = stack.enter_context(self._writer.staging.lent())
-                stack.callback(self._free.put, slot := self._free.get())
+                slot = self._free.get()
+                stack.callback(self._free.put, slot)
                 with buffer.stream:
                     buffer.stream.wait_event(ready)
-                    self._kernel.finalize(state, outputs := self._arrays(slot, tuple(map(len, place))))
+                    outputs = self._arrays(slot, tuple(map(len, place)))
+                    self._kernel.finalize(state, outputs)
                 sleep_until_idle(buffer)
             finally:
                 was_read()  # later rows may take the memory of the state while these are written
@@ -114,12 +126,20 @@ class OutputSlices(_WrittenResults):
 
     def _arrays(self, slot: Any, shape: tuple[int, ...]) -> dict[str, Any]:
         """Return the outputs of rows of ``shape`` in ``slot``, each at a multiple of 8 bytes."""
-        arrays, start = {}, 0
+        arrays = {}
+        start = 0
         for output in self._outputs:
             stop = start + math.prod(shape) * output.row_bytes
             arrays[output.name] = slot[start:stop].view(np.dtype(output.dtype)).reshape(*shape, *output.shape)
             start = -(-stop // 8) * 8
         return arrays
+
+
+class _Tile(NamedTuple):
+    """The bytes of a ``slot``, and the output rows of one query chunk that it holds."""
+
+    slot: Any
+    rows: Any
 
 
 class OutputTiles(_WrittenResults):
@@ -130,29 +150,36 @@ class OutputTiles(_WrittenResults):
 
     def __init__(self, plan: Plan, kernel: QueuedKernel, writer: OutputWriter, slots: Iterable[Any]) -> None:
         super().__init__(plan, kernel, writer, slots)
-        [self._output], self._token_major = self._outputs, plan.problem.token_major
-        self._tiles: dict[Range, tuple[Any, Any]] = {}  # slot and tile of each chunk of the current group
+        [self._output] = self._outputs
+        self._token_major = plan.problem.token_major
+        self._tiles: dict[Range, _Tile] = {}  # by chunk of the current group
 
     def target(self, group: Group, chunk: Range, part: Range) -> Any:
         if chunk not in self._tiles:
-            slot, shape = self._free.get(), group.rows_shape(chunk)
+            slot = self._free.get()
+            shape = group.rows_shape(chunk)
             flat = slot[: math.prod(shape) * self._output.row_bytes].view(np.dtype(self._output.dtype))
-            self._tiles[chunk] = slot, unflattened(flat, shape + self._output.shape, token_major=self._token_major)
-        return self._tiles[chunk][1][:, :, part.within(chunk)]
+            rows = unflattened(flat, shape + self._output.shape, token_major=self._token_major)
+            self._tiles[chunk] = _Tile(slot, rows)
+        return self._tiles[chunk].rows[:, :, part.within(chunk)]
 
     def take(self, group: Group, rows: Range, stream: Stream, state: DeviceState | None, release: Release) -> None:
         self._writer.raise_errors()
         if rows not in self._tiles:  # they see no key
             self.target(group, rows, rows)
             with stream:
-                self._tiles[rows][0][...] = 0  # bytes: zeros of every element type
-        (slot, tile), ready = self._tiles.pop(rows), stream.record()
+                self._tiles[rows].slot[...] = 0  # zero bytes are zeros of every element type
+        slot, tile = self._tiles.pop(rows)
+        ready = stream.record()
         places = list(
             contiguous_places(
-                (group.batch, group.query_heads, rows), self._output.row_bytes, self._writer.staging.buffer_bytes,
-                token_major=self._token_major, split=slices_of,
+                (group.batch, group.query_heads, rows),
+                vector_bytes=self._output.row_bytes,
+                max_bytes=self._writer.staging.buffer_bytes,
+                token_major=self._token_major,
+                split=slices_of,
             )
-        )  # fmt: skip
+        )
         was_written = _after_calls(len(places), lambda: self._free.put(slot))
         for batch, heads, tokens in places:
             out = tile[batch.within(group.batch), heads.within(group.query_heads), tokens.within(rows)]
@@ -167,6 +194,11 @@ class OutputTiles(_WrittenResults):
 
 
 def _after_calls(calls: int, then: Callable[[], None]) -> Callable[[], None]:
-    """Return a function, for any thread, that calls ``then`` when it has been called so many times."""
+    """Return a function that calls ``then`` at its call number ``calls``. Any thread may call it."""
     numbers = count(1)
-    return lambda: then() if next(numbers) == calls else None
+
+    def count_call() -> None:
+        if next(numbers) == calls:
+            then()
+
+    return count_call

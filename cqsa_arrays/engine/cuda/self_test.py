@@ -1,4 +1,4 @@
-"""Each kernel proves itself on the user's GPU: it computes its probe before it computes anything else.
+"""Tests each kernel on the user's GPU: it computes a probe, a small test problem, before it computes anything else.
 
 The verdict is cached beside the machine code, for that code, GPU model, driver and compiler.
 """
@@ -46,12 +46,21 @@ def checked_kernel(problem: Problem, size: Residency, slots_of: Callable[[str], 
     ``slots_of`` returns the device arrays for a buffer of the plan, by its name.
     """
     return CudaKernel(
-        problem.q.dtype, head_dim=problem.head_dim, value_dim=problem.value_dim, attention=problem.attention,
-        pairs=problem.bias_dtype, bounds=slots_of("bounds"), numbers=slots_of("numbers"), rows=size.rows_per_key_head,
-        part_keys=keys_of_block(problem, size), partial=slots_of("partial states"),
-        tiles=slots_of("mask tiles"), scores=slots_of("kept scores"), check=partial(require_sound, problem),
+        problem.q.dtype,
+        head_dim=problem.head_dim,
+        value_dim=problem.value_dim,
+        attention=problem.attention,
+        pairs=problem.bias_dtype,
+        bounds=slots_of("bounds"),
+        numbers=slots_of("numbers"),
+        rows=size.rows_per_key_head,
+        part_keys=keys_of_block(problem, size),
+        partial=slots_of("partial states"),
+        tiles=slots_of("mask tiles"),
+        scores=slots_of("kept scores"),
+        check=partial(require_sound, problem),
         general=problem.general_kernel,
-    )  # fmt: skip
+    )
 
 
 def require_sound(problem: Problem, variant: Variant, merged: bool) -> None:
@@ -64,16 +73,19 @@ def require_sound(problem: Problem, variant: Variant, merged: bool) -> None:
         probe, expected = make_probe(variant, *dims, problem.attention, problem.bias_dtype, divided=merged)
         return expected.mismatch(*_compute(probe, variant, merged)), expected.is_conclusive
 
-    require_passed(problem, (variant, merge_variant(variant.element)) if merged else (variant,), trial)
+    variants = (variant, merge_variant(variant.element)) if merged else (variant,)
+    require_passed(problem, variants, trial)
 
 
 def require_passed(problem: Problem, variants: tuple[Variant, ...], trial: Trial) -> None:
     """Raise GpuKernelError unless ``variants`` pass their ``trial`` on the current device, or have passed it before."""
     cache_key = cupy.cuda.runtime.getDevice(), variants, problem.head_dim, problem.value_dim
-    # A probe that is inconclusive with these numbers in the score does not speak for other numbers.
+    # An inconclusive probe clears the kernel only for this score and bias, whose numbers may be the cause.
     narrow_key = cache_key, problem.attention.score, problem.attention.bias
-    if cache_key not in _CLEARED and narrow_key not in _CLEARED:
-        _CLEARED.add(cache_key if _self_test(problem, variants, trial) else narrow_key)
+    if cache_key in _CLEARED or narrow_key in _CLEARED:
+        return
+    is_conclusive = _self_test(problem, variants, trial)
+    _CLEARED.add(cache_key if is_conclusive else narrow_key)
 
 
 def _self_test(problem: Problem, variants: tuple[Variant, ...], trial: Trial) -> bool:
@@ -131,28 +143,55 @@ def _run_trial(name: str, code: object, dims: tuple[int, ...], options: Sequence
 
 def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, np.ndarray]:
     """Return the output and the log-sum-exp that ``variant`` computes for ``probe``."""
-    (*rows, head_dim), value_dim = probe.q.shape, probe.v.shape[3]
+    *row_shape, head_dim = probe.q.shape
+    _, _, query_tokens = row_shape
+    key_tokens = probe.k.shape[2]
+    value_dim = probe.v.shape[3]
 
     def blank(*shape: int, dtype: np.dtype = probe.real) -> np.ndarray:
         return np.broadcast_to(np.array(np.nan, dtype), shape)  # what the kernel fails to write stays NaN
 
     q, k, v, bias, shown, bounds, numbers, parts, scores, out, lse, *state = upload(
-        probe.q, probe.k, probe.v, probe.bias, probe.shown, np.zeros((2, rows[2]), np.int64),
-        blank(1, layout_of(probe.attention, HEADS, head_dim).ends[-1]), blank(2 * HEADS * rows[2] * (value_dim + 2)),
-        blank(kept_scores(variant.element, head_dim, value_dim, HEADS, rows[2], probe.k.shape[2])),
-        blank(*rows, value_dim, dtype=probe.q.dtype), blank(*rows), blank(*rows, value_dim), blank(*rows), blank(*rows),
-    )  # fmt: skip
+        probe.q,
+        probe.k,
+        probe.v,
+        probe.bias,
+        probe.shown,
+        np.zeros((2, query_tokens), np.int64),  # bounds
+        blank(1, layout_of(probe.attention, HEADS, head_dim).ends[-1]),  # numbers
+        blank(2 * HEADS * query_tokens * (value_dim + 2)),  # parts
+        blank(kept_scores(variant.element, head_dim, value_dim, HEADS, query_tokens, key_tokens)),  # scores
+        blank(*row_shape, value_dim, dtype=probe.q.dtype),  # out
+        blank(*row_shape),  # lse
+        blank(*row_shape, value_dim),  # the three fields of the state
+        blank(*row_shape),
+        blank(*row_shape),
+    )
     kernel = CudaKernel(
-        variant.element, head_dim=head_dim, value_dim=value_dim, attention=probe.attention, variant=variant,
-        bounds=[bounds], numbers=[numbers], part_keys=PART_UNIT if merged else None, partial=[parts],
+        variant.element,
+        head_dim=head_dim,
+        value_dim=value_dim,
+        attention=probe.attention,
+        variant=variant,
+        bounds=[bounds],
+        numbers=[numbers],
+        part_keys=PART_UNIT if merged else None,
+        partial=[parts],
         scores=[scores] if scores.size else (),
-    )  # fmt: skip
+    )
     for keys, mask in probe.launches:
+        key_block = KeyBlock(keys.start, k[:, :, keys.slice], v[:, :, keys.slice])
         calls, _copied = kernel.calls(
-            q, 0, [KeyBlock(keys.start, k[:, :, keys.slice], v[:, :, keys.slice])], BlockStatistics(*state),
-            attention=replace(probe.attention, mask=mask), bias=bias, mask=shown, fresh=not keys.start,
-            finish=Finish(out, lse) if keys.stop == k.shape[2] else None,
-        )  # fmt: skip
+            q,
+            0,
+            [key_block],
+            BlockStatistics(*state),
+            attention=replace(probe.attention, mask=mask),
+            bias=bias,
+            mask=shown,
+            fresh=keys.start == 0,
+            finish=Finish(out, lse) if keys.stop == key_tokens else None,
+        )
         for call in calls:
             call["span_keys"] = SPAN_TILES * variant.block_keys
             for launch in kernel.launches(call):
@@ -164,7 +203,8 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
 def upload(*arrays: np.ndarray | None) -> list[Any]:
     """Return device copies of ``arrays``, in one allocation that is freed with them; None stays None."""
     sizes = [0 if array is None else aligned(array.nbytes) for array in arrays]
-    memory, copies = allocate_device(sum(sizes), "the kernel's self-test"), list[Any]()
+    memory = allocate_device(sum(sizes), "the kernel's self-test")
+    copies: list[Any] = []
     for array, size_bytes in zip(arrays, sizes, strict=True):
         copies.append(None if array is None else cupy.ndarray(array.shape, array.dtype, memptr=memory))
         if size_bytes:

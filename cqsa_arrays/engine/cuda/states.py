@@ -44,8 +44,8 @@ class StateSlot:
 class DeviceStates(StateStore):
     """The states of a group's query chunks, at most one in each of ``slots``.
 
-    If all slots are taken, the least recently used state moves to where the plan has states wait. If that is the
-    device, a new chunk waits until finished rows release a slot, which any thread may do.
+    If all slots are taken, the least recently used state spills to the host or the file, as the plan says. If the plan
+    keeps all states on the device, a new chunk waits until finished rows release a slot, which any thread may do.
 
     States pass through page-locked ``staging`` on their way to and from ``file``; the run waits for that.
     """
@@ -55,10 +55,14 @@ class DeviceStates(StateStore):
     ) -> None:
         assert plan.chosen.residency.state is not None
         super().__init__(plan.chosen.residency.state, accumulator, file, on_disk=plan.chosen.states_on_disk)
-        self._spills, self._staging = plan.chosen.states != MEMORY, staging
+        self._spills = plan.chosen.states != MEMORY
+        self._staging = staging
         self._row_bytes = plan.chosen.residency.state_row_bytes
-        self._to_host, self._to_device = (Stream(non_blocking=True) for _ in range(2))  # both directions at once
-        self._free, self._slot_count = queue.SimpleQueue[StateSlot](), len(slots)
+        # Two streams, so that states move in both directions at once.
+        self._to_host = Stream(non_blocking=True)
+        self._to_device = Stream(non_blocking=True)
+        self._free: queue.SimpleQueue[StateSlot] = queue.SimpleQueue()
+        self._slot_count = len(slots)
         for memory in slots:
             self._free.put(StateSlot(memory, memory.data.ptr))
         self._resident: OrderedDict[Range, StateSlot] = OrderedDict()
@@ -69,7 +73,8 @@ class DeviceStates(StateStore):
         for slot in *self._resident.values(), *self._on_host.values():  # states that other lanes continue were saved
             slot.rows = 0
         while self._resident:
-            self._free.put(self._resident.popitem(last=False)[1])
+            _, slot = self._resident.popitem(last=False)
+            self._free.put(slot)
 
     def load(self, chunk: Range, part: Range, stream: Stream) -> DeviceState:
         """Return the state of the rows ``part`` of a chunk, for work on ``stream``."""
@@ -81,7 +86,8 @@ class DeviceStates(StateStore):
     def store(self, chunk: Range, part: Range, used: Event) -> None:
         """Note that ``used`` follows the work on the state that ``load`` returned."""
         slot = self._resident[chunk]
-        slot.last_use, slot.rows = used, max(slot.rows, part.stop - chunk.start)
+        slot.last_use = used
+        slot.rows = max(slot.rows, part.stop - chunk.start)
         self._unsaved.add(chunk)
 
     def preload(self, chunk: Range) -> None:
@@ -94,11 +100,13 @@ class DeviceStates(StateStore):
         if self._is_spilled(chunk) and self._free.empty() and len(self._resident) < self._slot_count:
             # Wait for the slot of rows that are being written, rather than evict a state that is finished next.
             self._free.put(self._free.get())
-        state, slot = self.load(chunk, chunk, stream), self._resident.pop(chunk)
+        state = self.load(chunk, chunk, stream)
+        slot = self._resident.pop(chunk)
         self._unsaved.discard(chunk)
 
         def release(after: Event | None) -> None:
-            slot.rows, slot.last_use = 0, after
+            slot.rows = 0
+            slot.last_use = after
             self._free.put(slot)
 
         return state, release
@@ -126,6 +134,7 @@ class DeviceStates(StateStore):
         return self._resident[chunk]
 
     def _free_slot(self) -> StateSlot:
+        """Return an unused slot. If there is none, spill the least recently used state, or else wait for a release."""
         if not self._spills or not self._resident or not self._free.empty():
             assert len(self._resident) < self._slot_count, "no finished rows will release a slot"
             return self._free.get()
@@ -142,17 +151,20 @@ class DeviceStates(StateStore):
         self._move(chunk, slot, self._on_host[chunk], runtime.memcpyDeviceToHost, self._to_host)
         return slot
 
-    def _move(self, chunk: Range, source: StateSlot, to: StateSlot, kind: int, stream: Stream) -> None:
+    def _move(self, chunk: Range, source: StateSlot, target: StateSlot, kind: int, stream: Stream) -> None:
         """Queue the copy of a state between the device and the host."""
         source.make_stream_wait(stream)
-        to.make_stream_wait(stream)
-        runtime.memcpyAsync(to.address, source.address, self._size_bytes(chunk), kind, stream.ptr)
-        source.last_use = to.last_use = stream.record()
-        source.rows, to.rows = 0, source.rows
+        target.make_stream_wait(stream)
+        runtime.memcpyAsync(target.address, source.address, self._size_bytes(chunk), kind, stream.ptr)
+        source.last_use = target.last_use = stream.record()
+        target.rows = source.rows
+        source.rows = 0
         self._copied_bytes += self._size_bytes(chunk)
 
     def _write(self, slot: StateSlot, chunk: Range, file: StateFile) -> None:
-        stream, size_bytes = self._to_host, self._size_bytes(chunk)
+        """Copy a state from the device to ``file``, piece by piece through the staging memory."""
+        stream = self._to_host
+        size_bytes = self._size_bytes(chunk)
 
         def pieces() -> Iterator[np.ndarray]:
             for piece in Range(slot.address, slot.address + size_bytes).split(self._staging.size):
@@ -162,18 +174,20 @@ class DeviceStates(StateStore):
                 yield host
 
         slot.make_stream_wait(stream)
-        if slot.rows < len(chunk):  # the others are stored as rows that saw no key
+        if slot.rows < len(chunk):  # the uninitialised rows are stored as rows that saw no key
             with stream:
                 self._layout.clear(rows_of_state(self._view(slot.memory, chunk), slice(slot.rows, None)), whole=True)
         file.write(chunk, pieces(), slot.rows)
 
     def _read(self, slot: StateSlot, chunk: Range, file: StateFile) -> None:
-        stream, to = self._to_device, slot.address
+        """Copy a state from ``file`` to the device, piece by piece through the staging memory."""
+        stream = self._to_device
+        address = slot.address
         slot.make_stream_wait(stream)
         for piece in file.pieces(chunk, self._size_bytes(chunk), self._staging):
-            runtime.memcpyAsync(to, piece.ctypes.data, piece.size, runtime.memcpyHostToDevice, stream.ptr)
+            runtime.memcpyAsync(address, piece.ctypes.data, piece.size, runtime.memcpyHostToDevice, stream.ptr)
             stream.synchronize()
-            to += piece.size
+            address += piece.size
         slot.rows = file.rows_of(chunk)
 
     def _size_bytes(self, chunk: Range) -> int:

@@ -16,7 +16,7 @@ from ..pages import Place
 
 # CUDA refuses longer steps between the rows of a copy.
 MAX_PITCH_BYTES = (1 << 31) - 1
-# Cuts an axis, whose steps have so many bytes, into ranges of at most so many steps.
+# Cuts an axis into ranges. Its arguments are the axis, the bytes of one step along it, and the most steps in a range.
 Splitter = Callable[[Range, int, int], Iterable[Range]]
 
 
@@ -32,8 +32,8 @@ def joined_axes(*arrays: Any) -> tuple[list[Axis], int]:
 
     The arrays have one shape and type, and may be on the host or a GPU.
     """
-    row = Axis(arrays[0].itemsize, (1,) * len(arrays))
-    axes = [row]
+    # Start with the bytes of one element, and join each axis to the one inside it if their strides allow that.
+    axes = [Axis(arrays[0].itemsize, (1,) * len(arrays))]
     for number in reversed(range(arrays[0].ndim)):
         outer = Axis(arrays[0].shape[number], tuple(array.strides[number] for array in arrays))
         inner = axes[0]
@@ -43,7 +43,8 @@ def joined_axes(*arrays: Any) -> tuple[list[Axis], int]:
             axes[0] = Axis(outer.length * inner.length, inner.strides)
         else:
             axes.insert(0, outer)
-    return axes[:-1], axes[-1].length
+    *outer_axes, row = axes
+    return outer_axes, row.length
 
 
 def copy_strided(target: Any, source: Any, kind: int, stream: Stream) -> None:
@@ -53,12 +54,19 @@ def copy_strided(target: Any, source: Any, kind: int, stream: Stream) -> None:
     rows = max(pitched, key=lambda axis: axis.length, default=None)
     looped = [axis for axis in axes if axis is not rows]
     for index in np.ndindex(*(axis.length for axis in looped)):
-        to = _address(target) + sum(step * axis.strides[0] for step, axis in zip(index, looped, strict=True))
-        start = _address(source) + sum(step * axis.strides[1] for step, axis in zip(index, looped, strict=True))
+        target_address = _address(target)
+        source_address = _address(source)
+        for step, axis in zip(index, looped, strict=True):
+            target_stride, source_stride = axis.strides
+            target_address += step * target_stride
+            source_address += step * source_stride
         if rows is None:
-            runtime.memcpyAsync(to, start, row_bytes, kind, stream.ptr)
+            runtime.memcpyAsync(target_address, source_address, row_bytes, kind, stream.ptr)
         else:
-            runtime.memcpy2DAsync(to, rows.strides[0], start, rows.strides[1], row_bytes, rows.length, kind, stream.ptr)
+            target_pitch, source_pitch = rows.strides
+            runtime.memcpy2DAsync(
+                target_address, target_pitch, source_address, source_pitch, row_bytes, rows.length, kind, stream.ptr
+            )
 
 
 def _address(array: Any) -> int:
@@ -84,8 +92,9 @@ def contiguous_places(
 
     ``has_gaps``: the slot has room for more tokens than the block, so that a part ends with its tokens.
     """
-    order = (0, 2, 1) if token_major else (0, 1, 2)
+    order = (0, 2, 1) if token_major else (0, 1, 2)  # swaps heads and tokens, so it is its own inverse
     axes = [place[number] for number in order]
+    # A part has one index of each axis before ``cut``, a range of that axis, and all of the axes after it.
     cut = order.index(2) if has_gaps else 0
     while cut < 2 and _size(axes[cut + 1 :]) * vector_bytes > max_bytes:
         cut += 1
@@ -93,7 +102,8 @@ def contiguous_places(
     outer = [axis.split(1) for axis in axes[:cut]]
     for ranges in product(*outer, split(axes[cut], step_bytes, max(1, max_bytes // step_bytes))):
         part = *ranges, *axes[cut + 1 :]
-        yield part[0], part[order[1]], part[order[2]]
+        batch, heads, tokens = (part[number] for number in order)
+        yield batch, heads, tokens
 
 
 def _size(axes: Sequence[Range]) -> int:

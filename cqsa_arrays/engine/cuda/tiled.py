@@ -36,40 +36,53 @@ from .kernel import QueuedKernel
 class Launcher:
     """Puts launches of ``variant`` on one stream, whose order lets them share one slot of each buffer.
 
-    ``room`` has bytes for the states of parts of the columns or for what slices keep, or is None.
+    ``room`` is device memory or None. It holds the partial states if the columns are divided into parts, or the
+    weights that the first slice of long values keeps for the others.
     """
 
     def __init__(
         self, variant: TiledVariant, bounds: Iterable[Any], numbers: Iterable[Any], tiles: Iterable[Any], room: Any
     ) -> None:
-        self._variant, self._function = variant, load(variant, cupy.cuda.runtime.getDevice()).function
-        self._bounds, self._numbers, self._tiles = deque(bounds), deque(numbers), deque(tiles)
-        self.span_keys, self._room = variant.span_keys, room
+        self._variant = variant
+        self._function = load(variant, cupy.cuda.runtime.getDevice()).function
+        self._bounds = deque(bounds)
+        self._numbers = deque(numbers)
+        self._tiles = deque(tiles)
+        self._room = room
+        self.span_keys = variant.span_keys
 
     def accumulate(self, rows: Block, columns: Sequence[Block], state: Sequence[Any], attention: Attention) -> object:
         """Merge ``columns`` into the fields of ``state``. Return the host arrays that are being copied for that."""
         pieces = [block.part(tokens) for block in columns for tokens in block.tokens.split(PIECE_TOKENS)]
         if self._variant.divides_columns:  # parts count from the first piece
             pieces.sort(key=lambda piece: piece.tokens.start)
-        if isinstance(mask := attention.mask, Condition) and is_computed(mask):
-            for some in rows.tokens.split(DEVICE_TILE_ROWS):
-                fields = [field[:, :, some.within(rows.tokens)] for field in state]
-                self._by_tiles(rows.part(some), pieces, fields, attention, mask)
+        mask = attention.mask
+        if isinstance(mask, Condition) and is_computed(mask):
+            for tile_rows in rows.tokens.split(DEVICE_TILE_ROWS):
+                fields = [field[:, :, tile_rows.within(rows.tokens)] for field in state]
+                self._by_tiles(rows.part(tile_rows), pieces, fields, attention, mask)
             return None
-        at_once = 1 if pieces[0].masks or "bias" in pieces[0].arrays else TILED_PIECES  # a launch has one of each
-        return [self._launch(rows, pieces[at.slice], state, attention) for at in Range(0, len(pieces)).split(at_once)]
+        # A launch takes only one mask array and one bias array.
+        has_pair_arrays = pieces[0].masks or "bias" in pieces[0].arrays
+        pieces_per_launch = 1 if has_pair_arrays else TILED_PIECES
+        return [
+            self._launch(rows, pieces[indices.slice], state, attention)
+            for indices in Range(0, len(pieces)).split(pieces_per_launch)
+        ]
 
     def _by_tiles(
         self, rows: Block, pieces: Sequence[Block], state: Sequence[Any], attention: Attention, mask: Condition
     ) -> None:
         """Launch each tile of a computed mask. The host computes the next one meanwhile."""
-        stream, held = cupy.cuda.get_current_stream(), list[object]()
+        stream = cupy.cuda.get_current_stream()
+        held: list[object] = []  # keeps the host arrays of the latest launch alive
         for piece in pieces:
             arrays = [self._oriented(array, rows)[0, 0] for array in (*rows.masks, *piece.masks)]
-            first, to_host = (piece.tokens.start, lambda tile: download(tile.T).T) if piece.masks else (0, download)
-            for block, shown in computed_tiles(
-                mask, rows.tokens, [self._vectors(piece)], arrays, to_host, first_key=first
-            ):
+            # Mask arrays that come with the columns are transposed, and begin at the first token of the piece.
+            first_key = piece.tokens.start if piece.masks else 0
+            to_host = _download_transposed if piece.masks else download
+            tiles = computed_tiles(mask, rows.tokens, [self._vectors(piece)], arrays, to_host, first_key=first_key)
+            for block, shown in tiles:
                 slot = copy_to_next(self._tiles, shown.reshape(1, -1))[0, : shown.size].reshape(shown.shape)
                 stream.synchronize()  # the next tile overwrites this one on the host
                 held[:] = [self._launch(rows, [piece.part(block.tokens)], state, attention, slot)]
@@ -78,10 +91,11 @@ class Launcher:
     def _launch(
         self, rows: Block, columns: Sequence[Block], state: Sequence[Any], attention: Attention, tile: Any = None
     ) -> object:
-        """Launch each layer of the mask, whose array ``tile`` replaces."""
-        shape = max((self._vectors(block).keys.shape for block in (rows, columns[0])), key=lambda shape: shape[1])
-        numbers, copied = score_numbers(self._variant, attention, shape, self._numbers)
-        layers = live_bounds(attention.mask, rows.tokens, list(map(self._vectors, columns)))
+        """Launch each layer of the mask. A ``tile``, if given, replaces the mask's array."""
+        shapes = [self._vectors(block).keys.shape for block in (rows, columns[0])]
+        shape_with_most_heads = max(shapes, key=lambda shape: shape[1])
+        numbers, copied = score_numbers(self._variant, attention, shape_with_most_heads, self._numbers)
+        layers = live_bounds(attention.mask, rows.tokens, [self._vectors(block) for block in columns])
         for layer in layers:
             seen = on_device(layer, self._bounds)
             scoring = {"seen": seen, "scale": getattr(attention.score, "scale", 1.0), "numbers": numbers}
@@ -91,63 +105,102 @@ class Launcher:
     def _start(
         self, rows: Block, columns: Sequence[Block], state: Sequence[Any], tile: Any, scoring: dict[str, Any]
     ) -> None:
-        variant, own, blocks = self._variant, self._vectors(rows), list(map(self._vectors, columns))
-        (batches, heads, count, dim), column_heads = own.keys.shape, blocks[0].keys.shape[1]
-        pairs = batches, max(heads, column_heads), count
-        queries = [block.arrays for block in (columns if variant.transposed else [rows])]
-        bias, mask = (self._oriented(queries[0].get(name), rows) for name in ("bias", "mask1"))
-        bias, mask = (
-            None if array is None else cupy.broadcast_to(array, (*pairs, array.shape[-1]))
-            for array in (bias, mask if tile is None else tile)
-        )
+        """Pack the arguments of the kernel for one layer of the mask, and queue its launches."""
+        variant = self._variant
+        row_vectors = self._vectors(rows)
+        blocks = [self._vectors(block) for block in columns]
+        batches, heads, row_count, dim = row_vectors.keys.shape
+        column_heads = blocks[0].keys.shape[1]
+
+        # The bias and the mask come with the queries, which are the columns of a transposed kernel.
+        query_blocks = columns if variant.transposed else [rows]
+        queries = [block.arrays for block in query_blocks]
+        bias = self._oriented(queries[0].get("bias"), rows)
+        mask = self._oriented(queries[0].get("mask1"), rows)
+        if tile is not None:
+            mask = tile
+        leading_shape = batches, max(heads, column_heads), row_count
+        bias = _broadcast(bias, leading_shape)
+        mask = _broadcast(mask, leading_shape)
+
         call = pack_call(
-            own.keys, own.start, blocks, None, None, **scoring, span_keys=self.span_keys, fresh=False, regroup=False,
-            pairs=bias, mask=mask, mask_start=blocks[0].start if variant.transposed or tile is not None else 0,
-        )  # fmt: skip
-        call["aligned"] &= is_aligned(own.values)
+            row_vectors.keys,
+            row_vectors.start,
+            blocks,
+            state=None,
+            finish=None,
+            **scoring,
+            span_keys=self.span_keys,
+            fresh=False,
+            regroup=False,
+            pairs=bias,
+            mask=mask,
+            mask_start=blocks[0].start if variant.transposed or tile is not None else 0,
+        )
+        call["aligned"] &= is_aligned(row_vectors.values)
         if variant.transposed:
             _set_steps(call, bias, mask, blocks[0].tokens)
-        arrays = pack_arrays(state, own.values, rows.arrays.get("acc"), queries, column_heads)
-        grid, slices = batches * heads * -(-count // variant.block_rows), variant.slices(dim, own.values.shape[3])
+        arrays = pack_arrays(state, row_vectors.values, rows.arrays.get("acc"), queries, column_heads)
+
+        grid = batches * heads * -(-row_count // variant.block_rows)
+        slices = variant.slices(dim, row_vectors.values.shape[3])
         if self._room is not None and slices > 1:
             self._share_weights(call, arrays, grid, slices)
-        elif (parts := self._divide(call, grid, blocks, state)) > 1:
+            return
+        parts = self._divide(call, grid, blocks, state)
+        if parts > 1:  # a second launch merges the parts
             self._queue(grid * parts, call, arrays)
             call["merged"] = parts
-            self._queue(batches * heads * -(-count // variant.warps), call, arrays)
+            self._queue(batches * heads * -(-row_count // variant.warps), call, arrays)
         else:
             self._queue(grid * slices, call, arrays)
 
     def _share_weights(self, call: np.ndarray, arrays: np.ndarray, grid: int, slices: int) -> None:
-        """Launch the first slice of ``grid`` thread blocks, wave by wave, and the others with the weights it keeps."""
-        variant, heads = self._variant, int(arrays["heads_per_row"][0])
-        room = self._room.data.ptr, self._room.nbytes // variant.kept_tile_bytes
-        for some in in_waves(call, grid, resident_blocks(variant), variant.block_keys, *room, heads):
+        """Launch the ``grid`` thread blocks of each slice, wave by wave.
+
+        The first slice keeps its weights in ``room``, and the other slices load them from there.
+        """
+        variant = self._variant
+        heads = int(arrays["heads_per_row"][0])
+        room_tiles = self._room.nbytes // variant.kept_tile_bytes
+        waves = in_waves(
+            call, grid, resident_blocks(variant), variant.block_keys, self._room.data.ptr, room_tiles, heads
+        )
+        for wave in waves:
             # The blocks of consecutive slices follow each other only if a wave has all of them.
-            for share in Range(0, 1), *Range(1, slices).split(slices if len(some) == grid else 1):
-                call["first_block"], call["loads_scores"] = share.start * grid + some.start, share.start > 0
-                self._queue(len(share) * len(some), call, arrays)
+            slices_per_launch = slices if len(wave) == grid else 1
+            for launched in (Range(0, 1), *Range(1, slices).split(slices_per_launch)):
+                call["first_block"] = launched.start * grid + wave.start
+                call["loads_scores"] = launched.start > 0
+                self._queue(len(launched) * len(wave), call, arrays)
 
     def _queue(self, grid: int, *arguments: np.ndarray) -> None:
-        opaque = tuple(one.view((np.void, one.itemsize)) for one in arguments)
+        opaque = tuple(argument.view((np.void, argument.itemsize)) for argument in arguments)
         self._function((grid,), (self._variant.threads,), opaque, shared_mem=self._variant.shared_bytes)
 
     def _divide(self, call: np.ndarray, grid: int, blocks: Sequence[KeyBlock], state: Sequence[Any]) -> int:
         """Divide the columns of ``call`` until its ``grid`` fills the GPU, and return the number of parts."""
-        tile, columns = self._variant.block_keys, Range(blocks[0].start, blocks[-1].tokens.stop)
+        if self._room is None or not self._variant.divides_columns:
+            return 1
+        tile = self._variant.block_keys
+        columns = Range(blocks[0].start, blocks[-1].tokens.stop)
         # Tiles begin with their block. A part that ended within a tile would leave all of it to both neighbours.
-        if (
-            self._room is None
-            or not self._variant.divides_columns
-            or any((block.start - columns.start) % tile for block in blocks)
-        ):
+        if any((block.start - columns.start) % tile for block in blocks):
             return 1
-        parts = min(resident_blocks(self._variant) // grid, self._room.nbytes // sum(field.nbytes for field in state))
-        if (parts := min(parts, max_parts(len(columns), state[0].shape[3]))) < 2:
+        state_bytes = sum(field.nbytes for field in state)
+        wanted_parts = min(
+            resident_blocks(self._variant) // grid,
+            self._room.nbytes // state_bytes,
+            max_parts(len(columns), state[0].shape[3]),
+        )
+        if wanted_parts < 2:
             return 1
-        call["part_keys"] = keys = -(-len(columns) // parts // tile) * tile
-        call["parts"], call["partial"] = -(-len(columns) // keys), self._room.data.ptr
-        return -(-len(columns) // keys)
+        part_keys = -(-len(columns) // wanted_parts // tile) * tile  # rounded up to whole tiles
+        parts = -(-len(columns) // part_keys)
+        call["part_keys"] = part_keys
+        call["parts"] = parts
+        call["partial"] = self._room.data.ptr
+        return parts
 
     def _oriented(self, array: Any, rows: Block) -> Any:
         """Return a bias or mask array as a view (batch, heads, rows, columns); None stays None."""
@@ -157,8 +210,18 @@ class Launcher:
 
     @staticmethod
     def _vectors(block: Block) -> KeyBlock:
+        """Return the two arrays of a block as keys and values: q and the gradient of the output, or k and v."""
         first, second = ("q", "grad_output") if "q" in block.arrays else ("k", "v")
         return KeyBlock(block.tokens.start, block[first], block.arrays.get(second, block[first][..., :0]))
+
+
+def _download_transposed(tile: Any) -> np.ndarray:
+    return download(tile.T).T
+
+
+def _broadcast(array: Any, leading_shape: tuple[int, ...]) -> Any:
+    """Broadcast all axes of ``array`` but the last; None stays None."""
+    return None if array is None else cupy.broadcast_to(array, (*leading_shape, array.shape[-1]))
 
 
 def _set_steps(call: np.ndarray, bias: Any, mask: Any, columns: Range) -> None:
@@ -168,7 +231,8 @@ def _set_steps(call: np.ndarray, bias: Any, mask: Any, columns: Range) -> None:
     if bias is not None:  # its columns count from token 0
         stride = bias.strides[3] if bias.shape[3] > 1 else 0
         call["pairs"] = (bias.data.ptr - columns.start * stride) % 2**64
-        call["pair_step"], call["pair_keys"] = stride // bias.itemsize, columns.stop
+        call["pair_step"] = stride // bias.itemsize
+        call["pair_keys"] = columns.stop
 
 
 class TiledKernel(QueuedKernel):
@@ -182,33 +246,45 @@ class TiledKernel(QueuedKernel):
     ) -> None:
         super().__init__(problem)
         require_sound(problem, variant, attention)
-        self._variant, self._attention = variant, attention
+        self._variant = variant
+        self._attention = attention
         self._saves_bounds = saves_bounds
         self._slots = [list(slots_of(name)) for name in ("bounds", "numbers", "mask tiles", "room")]
         self._launchers: dict[int, Launcher] = {}  # by stream
 
     def launch(self, part: Part, state: State) -> object:
-        if (stream := cupy.cuda.get_current_stream().ptr) not in self._launchers:
-            (bounds, numbers, tiles, rooms), own = self._slots, slice(len(self._launchers), len(self._launchers) + 1)
-            self._launchers[stream] = Launcher(
-                self._variant, bounds[own], numbers[own], tiles, next(iter(rooms[own]), None)
-            )
-        fields, launcher = [state[field.name] for field in self.problem.state.fields], self._launchers[stream]
+        launcher = self._current_launcher()
+        fields = [state[field.name] for field in self.problem.state.fields]
         if not self._variant.transposed:
             return launcher.accumulate(part.rows, part.columns, fields, part.attention)
-        return [
-            launcher.accumulate(
-                part.rows.of_heads(batch, row_heads), [block.of_heads(batch, heads) for block in part.columns],
-                [field[batch, row_heads] for field in fields], attention,
-            )
-            for batch, row_heads, heads, attention in self._launch_shares(part)
-        ]  # fmt: skip
+        held = []
+        for batch, row_heads, column_heads, attention in self._launch_shares(part):
+            rows = part.rows.of_heads(batch, row_heads)
+            columns = [block.of_heads(batch, column_heads) for block in part.columns]
+            held.append(launcher.accumulate(rows, columns, [field[batch, row_heads] for field in fields], attention))
+        return held
+
+    def _current_launcher(self) -> Launcher:
+        """Return the launcher of the current stream. Each has its own slot of every buffer but the mask tiles."""
+        stream = cupy.cuda.get_current_stream().ptr
+        if stream not in self._launchers:
+            bounds, numbers, tiles, rooms = self._slots
+            index = len(self._launchers)
+            slot = slice(index, index + 1)  # empty for a buffer without slots
+            room = rooms[index] if index < len(rooms) else None
+            self._launchers[stream] = Launcher(self._variant, bounds[slot], numbers[slot], tiles, room)
+        return self._launchers[stream]
 
     def _launch_shares(self, part: Part) -> Iterator[tuple[slice, slice, slice, Attention]]:
-        """Yield the batch entries, key heads and query heads that are launched together, and their attention."""
-        group, mask, per_row = part.group, self._attention.mask, self.problem.heads_per_row
+        """Yield the batch entries, key heads and query heads that are launched together, and their attention.
+
+        The kernel is transposed: its rows are keys, and its columns are queries.
+        """
+        group = part.group
+        mask = self._attention.mask
         heads = group.heads_of(COLUMNS)
-        batch_step, head_step = len(group.batch), len(heads)
+        batch_step = len(group.batch)
+        head_step = len(heads)
         if not mask.shares_launches:
             shapes = [array.shape for array in self.problem.masks if is_computed(mask)]
             if mask.by_batch or any(shape[0] > 1 for shape in shapes):
@@ -220,10 +296,11 @@ class TiledKernel(QueuedKernel):
         is_single = len(group.batch) == len(group.query_heads) == 1
         if mask.by_head and is_single and (self._saves_bounds or len(mask.layers) > 1 or len(part.columns) > 1):
             head_step = 1
-        for batch, some in product(group.batch.split(batch_step), heads.split(head_step)):
-            at = some.within(heads)
-            row_heads = slice(at.start // per_row, -(-at.stop // per_row))
-            yield batch.within(group.batch), row_heads, at, self._attention.among(batch, some)
+        heads_per_row = self.problem.heads_per_row
+        for batch, launched_heads in product(group.batch.split(batch_step), heads.split(head_step)):
+            column_heads = launched_heads.within(heads)
+            row_heads = slice(column_heads.start // heads_per_row, -(-column_heads.stop // heads_per_row))
+            yield batch.within(group.batch), row_heads, column_heads, self._attention.among(batch, launched_heads)
 
 
 def require_sound(problem: Problem, variant: TiledVariant, attention: Attention) -> None:
@@ -232,22 +309,33 @@ def require_sound(problem: Problem, variant: TiledVariant, attention: Attention)
 
 
 def _trial(problem: Problem, variant: TiledVariant, attention: Attention) -> tuple[str, bool]:
-    dims, divided = (problem.head_dim, problem.value_dim), variant.divides_columns
-    probe, _ = make_probe(variant, *dims, attention, problem.bias_dtype, divided=divided)
-    case, numbers = variant.probe(probe), layout_of(probe.attention, HEADS, problem.head_dim).ends[-1]
-    pairs = resident_pairs(HEADS, probe.q.shape[2], probe.k.shape[2])
-    size_bytes = variant.kept_bytes(variant.element, dims, pairs, transposed=variant.transposed)
-    size_bytes += 2 * divided * sum(field.nbytes for field in case.state)
-    room = np.zeros(size_bytes, np.uint8) if size_bytes else None
-    slots = np.zeros((1, 2, probe.q.shape[2]), np.int64), np.zeros((1, 1, numbers), probe.real), room
-    copies = iter(self_test.upload(*slots, *case.queries.values(), *case.keys.values(), *case.state))
-    launcher = Launcher(variant, next(copies), next(copies), (), next(copies))
+    """Compute the probe of ``variant``. Return what is wrong, or "", and whether the probe is conclusive."""
+    dims = problem.head_dim, problem.value_dim
+    probe, _ = make_probe(variant, *dims, attention, problem.bias_dtype, divided=variant.divides_columns)
+    case = variant.probe(probe)
+    query_tokens = probe.q.shape[2]
+
+    pairs = resident_pairs(HEADS, query_tokens, probe.k.shape[2])
+    room_bytes = variant.kept_bytes(variant.element, dims, pairs, transposed=variant.transposed)
+    if variant.divides_columns:  # the states of two parts
+        room_bytes += 2 * sum(field.nbytes for field in case.state)
+    number_count = layout_of(probe.attention, HEADS, problem.head_dim).ends[-1]
+    bounds, numbers, room, *arrays = self_test.upload(
+        np.zeros((1, 2, query_tokens), np.int64),
+        np.zeros((1, 1, number_count), probe.real),
+        np.zeros(room_bytes, np.uint8) if room_bytes else None,
+        *case.queries.values(),
+        *case.keys.values(),
+        *case.state,
+    )
+    launcher = Launcher(variant, bounds, numbers, tiles=(), room=room)
     launcher.span_keys = 2 * variant.block_keys
-    sides = [
-        Block(Range(0, side[first].shape[2]), {name: next(copies) for name in side})
-        for first, side in (("q", case.queries), ("k", case.keys))
-    ]
-    (rows, columns), state = sides[:: -1 if variant.transposed else 1], list(copies)
+
+    copies = iter(arrays)
+    queries = Block(Range(0, case.queries["q"].shape[2]), {name: next(copies) for name in case.queries})
+    keys = Block(Range(0, case.keys["k"].shape[2]), {name: next(copies) for name in case.keys})
+    state = list(copies)
+    rows, columns = (keys, queries) if variant.transposed else (queries, keys)
     for tokens, mask in probe.launches:
         _copied = launcher.accumulate(rows, [columns.part(tokens)], state, replace(probe.attention, mask=mask))
         cupy.cuda.get_current_stream().synchronize()

@@ -1,7 +1,7 @@
 """Copies between host arrays and the device, each a single compiled call that releases Python's lock.
 
-A copy made of NumPy and CuPy calls released the lock ten times, and threads waited longer to get it back than they
-copied.
+A copy made of NumPy and CuPy calls would release the lock ten times, and threads would wait longer to get it back than
+they copy.
 """
 
 from __future__ import annotations
@@ -37,9 +37,15 @@ class BlockCopy:
         axes, row_bytes = joined_axes(self.block)
         outer, inner = [*axes, _NO_AXIS, _NO_AXIS][:2]
         return [
-            self.block.ctypes.data, inner.length, outer.strides[0], inner.strides[0], row_bytes, self.block.nbytes,
-            self.device_address, 0,
-        ]  # fmt: skip
+            self.block.ctypes.data,
+            inner.length,
+            outer.strides[0],
+            inner.strides[0],
+            row_bytes,
+            self.block.nbytes,
+            self.device_address,
+            0,  # the first slice, which ``CopyRequest`` fills in
+        ]
 
 
 def block_copies(block: np.ndarray, device_address: int) -> list[BlockCopy]:
@@ -50,8 +56,10 @@ def block_copies(block: np.ndarray, device_address: int) -> list[BlockCopy]:
     return [BlockCopy(entry, device_address + number * entry.nbytes) for number, entry in enumerate(block)]
 
 
-# Fields of a request's descriptor; see ``native``.
-_NEXT_SLICE, _SLICES_DONE, _ERROR, _THREADS_DONE = 7, 8, 9, 10
+# Fields of the descriptors of a block and of a request; see ``native``.
+_BYTES = 5
+_FIRST_SLICE = 7
+_NEXT_SLICE, _SLICES_DONE, _ERROR, _THREADS_DONE = range(7, 11)
 
 
 class CopyRequest:
@@ -61,12 +69,16 @@ class CopyRequest:
         """The copies wait for the events ``after``; the events ``arrived`` are recorded after the last copy."""
         self._events = (after, arrived)  # keeps them alive
         self._blocks = np.array([block.descriptor() for block in blocks], np.int64)
-        slices = -(-self._blocks[:, 5] // slice_bytes)
-        self._blocks[:, 7] = np.cumsum(slices) - slices
-        self._after, self._arrived = (np.array([event.ptr for event in some], np.int64) for some in self._events)
-        self._slice_bytes, self._slice_count = slice_bytes, int(slices.sum())
-        vectors = [n for v in (self._blocks, self._after, self._arrived) for n in (v.ctypes.data, len(v))]
-        self._descriptor = np.array([*vectors, self._slice_count, 0, 0, 0, 0], np.int64)
+        slices = -(-self._blocks[:, _BYTES] // slice_bytes)
+        self._blocks[:, _FIRST_SLICE] = np.cumsum(slices) - slices
+        self._after = np.array([event.ptr for event in after], np.int64)
+        self._arrived = np.array([event.ptr for event in arrived], np.int64)
+        self._slice_bytes = slice_bytes
+        self._slice_count = int(slices.sum())
+        fields = []
+        for array in (self._blocks, self._after, self._arrived):
+            fields += [array.ctypes.data, len(array)]
+        self._descriptor = np.array([*fields, self._slice_count, 0, 0, 0, 0], np.int64)
 
     @property
     def address(self) -> int:

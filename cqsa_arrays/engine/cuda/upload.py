@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import cupy
 
@@ -21,8 +21,8 @@ T = TypeVar("T")
 class Slot:
     """Device memory for one block, with the events that order copies to it and kernels that read it.
 
-    ``arrived`` is recorded after the block's last copy, once nothing is ``pending``. ``waiting_streams`` already wait
-    for it. ``used`` has, for each stream, the event after the last kernel that reads the slot.
+    ``arrived`` is recorded after the block's last copy, once nothing is ``pending``. The ``waiting_streams`` already
+    wait for it. ``used`` has, for each stream, the event after the last kernel that reads the slot.
     """
 
     memory: Any
@@ -45,9 +45,17 @@ class Slot:
             self.pending = None
 
 
+class _Upload(NamedTuple):
+    """The ``blocks`` that are copied to ``slot`` after the events ``after``."""
+
+    slot: Slot
+    after: tuple[cupy.cuda.Event, ...]
+    blocks: list[BlockCopy]
+
+
 @dataclass(slots=True)
 class UploadPipeline:
-    """Copies blocks to the device beside the caller.
+    """Copies blocks to the device while the caller continues.
 
     ``copy_threads`` copy blocks of arrays in memory: ``request`` collects them, and ``submit`` sends them together.
     ``readers`` read the blocks of other sources part by part.
@@ -58,26 +66,27 @@ class UploadPipeline:
     copy_stream: cupy.cuda.Stream
     copy_threads: CopyThreads | None
     readers: Workers | None
-    requested: list[tuple[Slot, tuple[cupy.cuda.Event, ...], list[BlockCopy]]] = field(default_factory=list)
+    requested: list[_Upload] = field(default_factory=list)
     reading: list[Batch] = field(default_factory=list)
 
     def request(self, slot: Slot, after: tuple[cupy.cuda.Event, ...], blocks: list[BlockCopy]) -> None:
         """Add ``blocks``, which go to ``slot`` after the events ``after``, to the next ``submit``."""
-        self.requested.append((slot, after, blocks))
+        self.requested.append(_Upload(slot, after, blocks))
 
     def submit(self) -> None:
         """Start to copy what was requested, after earlier requests."""
-        requested, self.requested = self.requested, []
-        if not requested:
+        uploads = self.requested
+        self.requested = []
+        if not uploads:
             return
         assert self.copy_threads is not None, "blocks of host arrays need copy threads"
-        blocks = [block for _, _, some in requested for block in some]
-        after = list({id(event): event for _, events, _ in requested for event in events}.values())
-        arrived = [slot.arrived for slot, _, _ in requested]
-        request = CopyRequest(blocks, after, arrived, self.staging.buffer_bytes // 2)
+        blocks = [block for upload in uploads for block in upload.blocks]
+        distinct_events = {id(event): event for upload in uploads for event in upload.after}
+        arrived = [upload.slot.arrived for upload in uploads]
+        request = CopyRequest(blocks, list(distinct_events.values()), arrived, self.staging.buffer_bytes // 2)
         self.copy_threads.send(request)
-        for slot, _, _ in requested:
-            slot.pending = partial(self.copy_threads.wait, request)
+        for upload in uploads:
+            upload.slot.pending = partial(self.copy_threads.wait, request)
 
     def read(self, slot: Slot, parts: Iterable[T], read_part: Callable[[T], None]) -> None:
         """Have readers call ``read_part`` for every part of a block; each call puts one copy on the copy stream."""

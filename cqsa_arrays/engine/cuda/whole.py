@@ -1,4 +1,4 @@
-"""A whole problem on a GPU as launches alone: on the caller's stream, with memory of CuPy's pool, without a wait."""
+"""Runs a whole problem on a GPU by launches alone: on the caller's stream, in CuPy's pool, and without waiting."""
 
 from __future__ import annotations
 
@@ -21,17 +21,19 @@ class DeviceStep(HostStep):
     """The ``WholeKernel`` of any reduction that defines ``QueuedKernel.launch``, on the current GPU."""
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
-        problem, sizes, held = self.problem, self.plan.chosen.residency, []
+        problem = self.problem
+        sizes = self.plan.chosen.residency
         problem.reduction.load(problem, sizes, gpu=True)
         kernel: QueuedKernel = OnGpu.of(problem.reduction).device_kernel(problem, sizes, self._slots)
+        held = []
         try:
-            for part, own in self.parts(inputs, outputs, {}):
+            for part, group_outputs in self.parts(inputs, outputs, {}):
                 if sizes.state is None:  # each launch finishes its rows
-                    held.append(kernel.launch(part, own))
+                    held.append(kernel.launch(part, group_outputs))
                     continue
-                state = self.new_state(cupy, problem.state, part, own)
+                state = self.new_state(cupy, problem.state, part, group_outputs)
                 held.append(kernel.accumulate(part, DeviceState(state, fresh=True), None, lambda: None))
-                kernel.finalize(DeviceState(state, fresh=False), own)
+                kernel.finalize(DeviceState(state, fresh=False), group_outputs)
         finally:
             keep_until_copied(held)
 
@@ -45,7 +47,10 @@ def keep_until_copied(arrays: list[Any]) -> None:
     event = cupy.cuda.Event(disable_timing=True)
     event.record()
     _COPIED.append((event, arrays))
+    # Drop the arrays whose copies are done. Other threads may do so too, so take an entry out before looking at it.
     with suppress(IndexError):
-        while (oldest := _COPIED.popleft())[0].done:
-            pass
-        _COPIED.appendleft(oldest)
+        while True:
+            oldest_event, oldest_arrays = _COPIED.popleft()
+            if not oldest_event.done:
+                _COPIED.appendleft((oldest_event, oldest_arrays))
+                break
