@@ -1,11 +1,14 @@
-"""Layers on a GPU: cuBLAS multiplies in the type of the inputs, and step.cu computes all that lies between."""
+"""Layers on a GPU: cuBLAS multiplies in the type of the inputs, and step.cu computes everything between the products.
+
+This module knows no particular layer. Each layer's ``launch`` method calls the steps that ``Launcher`` offers.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import cupy
 import numpy as np
@@ -18,189 +21,249 @@ from ...planner.sizes import Residency
 from ...scoring.state_layout import State, rows_of_state
 from ...system.cupy_internals import Matrices, multiply_transposed, without_tf32
 from ..blocks import ALIGNMENT, Scratch
-from .dense import Dense, FeedForward, Linear
-from .function import RowFunction
-from .layer import Layer
-from .norm import Norm
-from .rotation import Rotary
 from .step import ITEMSIZES, Rotation, Rows, Shape, pack_step, step_variant
 
-# Several matrices with fewer rows are multiplied more slowly than they are copied into one.
+if TYPE_CHECKING:
+    from .function import RowFunction
+    from .layer import Layer
+    from .rotation import Rotary
+
+# For a batch of matrices with fewer rows than this, it is faster to copy them into one matrix first.
 MIN_MATRIX_ROWS = 128
 _NAMES = {np.dtype(name): name for name in ("float16", "bfloat16", "float32", "float64")}  # dtype.name is slow
 
 
+class _Spacing(NamedTuple):
+    """The distances, in elements, between the rows of a matrix (``pitch``) and between matrices (``stride``)."""
+
+    pitch: int
+    stride: int
+
+
 class DeviceLayer(QueuedKernel):
-    """Computes one block of a part after the other."""
+    """Computes the blocks of a part, one after the other."""
 
     is_serial = True
 
     def __init__(self, layer: Layer, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
         super().__init__(problem)
-        self._layer, self._tokens = layer, sizes.block_tokens(layer.block_rows(problem, gpu=True))
+        self._layer = layer
+        self._block_tokens = sizes.block_tokens(layer.block_rows(problem, gpu=True))
         self._slice_tokens = sizes.block_tokens(layer.slice_rows(problem, sizes))
-        self._memory = [next(iter(slots_of(name)), None) for name in ("frequencies", "scratch")]
+        self._frequencies = next(iter(slots_of("frequencies")), None)
+        self._scratch = next(iter(slots_of("scratch")), None)
         self._launcher: Launcher | None = None
 
     def launch(self, part: Part, state: State) -> object:
-        self._launcher = self._launcher or Launcher(self._layer, part.whole, *self._memory)
-        for tokens in part.rows.tokens.split(self._tokens):
-            rows, out = part.rows.part(tokens), state["out"][:, :, tokens.within(part.rows.tokens)]
+        if self._launcher is None:
+            self._launcher = Launcher(self._layer, part.whole, self._frequencies, self._scratch)
+        for tokens in part.rows.tokens.split(self._block_tokens):
+            rows = part.rows.part(tokens)
+            out = state["out"][:, :, tokens.within(part.rows.tokens)]
             self._launcher.compute(rows["x"], rows.arrays.get("residual"), out, tokens.start, self._slice_tokens)
         return self._launcher.copied
 
 
 class Launcher:
-    """Puts blocks of ``layer`` on the current stream. ``whole`` has its weights, (1, 1, rows, width), on the device.
+    """Launches blocks of ``layer`` on the current stream. ``whole`` has its weights on the device, (1, 1, rows, width).
 
-    ``frequencies`` is device memory for those of rotary, and ``scratch`` for the ``device_widths`` of a slice.
+    ``frequencies`` is device memory for the rotary frequencies. ``scratch`` is device memory for the temporaries of a
+    slice, whose widths are the layer's ``device_widths``.
     """
 
     def __init__(self, layer: Layer, whole: Mapping[str, Any], frequencies: Any, scratch: Any) -> None:
-        self._layer, self._frequencies, self._scratch = layer, frequencies, scratch
-        self._whole = {name: _in_order(array) for name, array in whole.items()}
-        self._device, self.copied = cupy.cuda.runtime.getDevice(), np.empty(0)
+        self._layer = layer
+        self._frequencies = frequencies
+        self._scratch = scratch
+        self._whole = {name: _readable_by_cublas(array) for name, array in whole.items()}
+        self._device = cupy.cuda.runtime.getDevice()
+        self.copied = np.empty(0)  # the frequencies on the host, which must outlive their asynchronous copy
+        # These describe the current slice.
         self._shape: Shape = 0, 0, 0
-        self._element, self._used_bytes, self._position = "", 0, 0
+        self._input_dtype = ""
+        self._used_bytes = 0
+        self._first_token = 0
 
     def compute(self, x: Any, residual: Any, out: Any, first_token: int, slice_tokens: int) -> None:
         """Write the results of a block. Arrays are (batch, heads, tokens, dim); the ``residual`` may be None."""
-        layer, (batch, heads, tokens, _) = self._layer, x.shape
-        axes: tuple[int, int | None, int]
-        if layer.mixed_heads or isinstance(layer, Rotary):  # a row has all heads
-            axes, shape = (0, None, 2), (batch, 1, tokens)
+        layer = self._layer
+        batch, heads, tokens, _ = x.shape
+        axes: tuple[int, int | None, int]  # the axes of the arrays along which rows lie, from outer to inner
+        if layer.row_has_all_heads:
+            axes = 0, None, 2
+            shape = batch, 1, tokens
         elif x.strides[1] < x.strides[2]:
-            axes, shape = (0, 2, 1), (batch, tokens, heads)
+            axes = 0, 2, 1
+            shape = batch, tokens, heads
         else:
-            axes, shape = (0, 1, 2), (batch, heads, tokens)
-        self._element, self._shape, along = _NAMES[x.dtype], shape, axes.index(2)
-        added = None if residual is None else _rows_of(residual, axes, out.shape[1])
-        rows, target = _rows_of(x, axes, heads), _rows_of(out, axes, out.shape[1])
-        is_one_product = type(layer) is Linear and not layer.norm and self._writes(rows, target)
-        for start in range(0, tokens, step := tokens if is_one_product else slice_tokens):
-            count, self._used_bytes, self._position = min(step, tokens - start), 0, first_token + start
-            self._shape = (batch, count, heads) if along == 1 else (batch, shape[1], count)
-            self._slice(rows.moved(along, start), added and added.moved(along, start), target.moved(along, start))
+            axes = 0, 1, 2
+            shape = batch, heads, tokens
+        token_axis = axes.index(2)
+        self._input_dtype = _NAMES[x.dtype]
+        self._shape = shape
+        residual_rows = None if residual is None else _rows_of(residual, axes, out.shape[1])
+        x_rows = _rows_of(x, axes, heads)
+        out_rows = _rows_of(out, axes, out.shape[1])
+        if layer.is_single_product and self._can_multiply_into(x_rows, out_rows):
+            slice_tokens = tokens  # it needs no scratch
+        for start in range(0, tokens, slice_tokens):
+            count = min(slice_tokens, tokens - start)
+            self._shape = (batch, count, heads) if token_axis == 1 else (batch, shape[1], count)
+            self._used_bytes = 0
+            self._first_token = first_token + start
+            residual_slice = None if residual_rows is None else residual_rows.moved(token_axis, start)
+            layer.launch(self, x_rows.moved(token_axis, start), residual_slice, out_rows.moved(token_axis, start))
 
-    def _slice(self, x: Rows, residual: Rows | None, out: Rows) -> None:
-        if isinstance(layer := self._layer, Dense):
-            self._dense(layer, x, residual, out)
-        elif isinstance(layer, Norm):
-            self._norm(x, out, "", layer.centered, layer.eps, residual)
-        else:
-            self._finish(x, 0, residual, out)
-
-    def _writes(self, x: Rows, out: Rows) -> bool:
-        """Whether cuBLAS can write a product of ``x`` to ``out``."""
-        ways = self._matrices(x).keys() & self._matrices(out).keys()
-        return bool(ways) and out.dtype == _product_dtype(x, out)
-
-    def _dense(self, layer: Dense, x: Rows, residual: Rows | None, out: Rows) -> None:
-        if layer.norm:
-            self._norm(x, x := self._empty(x.width, x.dtype), "norm_", layer.norm == "layer", layer.eps or 0.0, None)
-        elif not self._matrices(x):
-            self._step("add", x, x := self._empty(x.width, x.dtype))
-        weight, bias = "weight", self._address("bias")
-        if isinstance(layer, FeedForward):
-            x, weight, bias = self._hidden(layer.activation, x), "down", self._address("down_bias")
-        if isinstance(layer, Rotary) or not self._writes(x, out):
-            product = self._empty(out.width, _product_dtype(x, out))
-            self._finish(self._multiply(x, weight, product), bias, residual, out)
-            return
-        if adds := bool(bias or residual):  # cuBLAS adds to them, which saves a pass
-            self._step("add", None, out, bias=bias, residual=residual)
-        self._multiply(x, weight, out, adds=adds)
-
-    def _hidden(self, activation: str, x: Rows) -> Rows:
-        names, width = [name for name in ("gate", "up") if name in self._whole], self._whole["up"].shape[2]
-        hidden, *up = (self._multiply(x, name, self._empty(width, x.dtype)) for name in names)
-        gated = {"up": up[0], "up_bias": self._address("up_bias")} if up else {}
-        self._step(activation, hidden, hidden, bias=self._address(f"{names[0]}_bias"), **gated)
-        return hidden
-
-    def _norm(self, x: Rows, out: Rows, prefix: str, centered: bool, eps: float, residual: Rows | None) -> None:
-        weight, bias = self._address(f"{prefix}weight"), self._address(f"{prefix}bias")
-        self._step("norm", x, out, weight=weight, bias=bias, centered=centered, eps=eps, residual=residual)
-
-    def _finish(self, x: Rows, bias: int, residual: Rows | None, out: Rows) -> None:
-        if not isinstance(layer := self._layer, Rotary):
-            self._step("add", x, out, bias=bias, residual=residual)
-            return
-        head_dim = out.dim if layer.split_heads else x.dim
-        if not self.copied.size:
-            self.copied, runtime = layer.frequencies_for(head_dim).astype(np.float64), cupy.cuda.runtime
-            places = self._frequencies.data.ptr, self.copied.ctypes.data, self.copied.nbytes
-            runtime.memcpyAsync(*places, runtime.memcpyHostToDevice, cupy.cuda.get_current_stream().ptr)
-        self._step(
-            "rotate", x, out, bias=bias, residual=residual, frequencies=self._frequencies.data.ptr,
-            position=layer.offset + self._position,
-            rotation=Rotation(head_dim, self.copied.size, layer.interleaved, layer.angle_dtype == "float32"),
-        )  # fmt: skip
-
-    def _step(self, step: str, x: Rows | None, out: Rows, **arguments: Any) -> None:
-        variant = step_variant(step, self._element, x.dtype if x else self._element, out.dtype)
-        blocks, argument = pack_step(variant, self._shape, x, out, **arguments)
-        load(variant, self._device).function((blocks,), (variant.threads,), (argument,))
-
-    def _multiply(self, x: Rows, name: str, out: Rows, *, adds: bool = False) -> Rows:
-        """Write or add the product of ``x`` and a transposed weight to ``out``, in the fewest matrices."""
-        weight, left, results = self._whole[name], self._matrices(x), self._matrices(out)
-        count, pitch = min(left.keys() & results.keys()), weight.strides[2] // weight.itemsize
-        right = Matrices(weight.data.ptr, x.dtype, pitch if out.width > 1 else x.width, 0)
-        rows = math.prod(self._shape) // count
-        a, c = Matrices(x.address, x.dtype, *left[count]), Matrices(out.address, out.dtype, *results[count])
-        multiply_transposed(a, right, c, (count, rows, x.width, out.width), adds=adds)
-        return out
-
-    def _matrices(self, rows: Rows) -> dict[int, tuple[int, int]]:
-        """Return the ways in which cuBLAS can take ``rows``: pitch and stride, by the number of matrices."""
-        is_cut = rows.dim < rows.width and rows.head_stride != rows.dim
-        return {} if is_cut else _matrices(self._shape, rows.strides, rows.width)
-
-    def _empty(self, width: int, dtype: str) -> Rows:
-        (_, middle, inner), itemsize, start = self._shape, ITEMSIZES[dtype], self._used_bytes
-        self._used_bytes += -(-math.prod(self._shape) * width * itemsize // ALIGNMENT) * ALIGNMENT
+    def empty(self, width: int, dtype: str) -> Rows:
+        """Take contiguous rows of the current slice's shape from the scratch."""
+        _, middle, inner = self._shape
+        start = self._used_bytes
+        size_bytes = math.prod(self._shape) * width * ITEMSIZES[dtype]
+        self._used_bytes += -(-size_bytes // ALIGNMENT) * ALIGNMENT
         assert self._used_bytes <= self._scratch.nbytes, "the plan has not counted this array"
         strides = middle * inner * width, inner * width, width
         return Rows(self._scratch.data.ptr + start, strides, 0, width, width, dtype)
 
+    def as_matrices(self, x: Rows) -> Rows:
+        """Return ``x`` if cuBLAS can read it, and otherwise a contiguous copy."""
+        if self._spacings(x):
+            return x
+        copy = self.empty(x.width, x.dtype)
+        self._step("add", x, copy)
+        return copy
+
+    def normalize(self, x: Rows, residual: Rows | None, out: Rows, *, centered: bool, eps: float, prefix: str) -> None:
+        """Write the norm of ``x`` plus the residual to ``out``. The names of weight and bias begin with ``prefix``."""
+        weight = self._address(f"{prefix}weight")
+        bias = self._address(f"{prefix}bias")
+        self._step("norm", x, out, weight=weight, bias=bias, centered=centered, eps=eps, residual=residual)
+
+    def product(self, x: Rows, weight_name: str, out: Rows) -> Rows:
+        """Return ``x @ weight.T`` in the scratch, for a later step that writes ``out``."""
+        return self._multiply(x, weight_name, self.empty(out.width, _product_dtype(x, out)))
+
+    def affine(self, x: Rows, weight_name: str, bias_name: str, residual: Rows | None, out: Rows) -> None:
+        """Write ``x @ weight.T + bias + residual`` to ``out``."""
+        bias = self._address(bias_name)
+        if not self._can_multiply_into(x, out):
+            self._step("add", self.product(x, weight_name, out), out, bias=bias, residual=residual)
+            return
+        adds = bias != 0 or residual is not None
+        if adds:  # write bias and residual first: cuBLAS adds the product to them, which saves a pass
+            self._step("add", None, out, bias=bias, residual=residual)
+        self._multiply(x, weight_name, out, adds=adds)
+
+    def hidden_activations(self, x: Rows, activation: str) -> Rows:
+        """Return ``activation(up(x))``, or with a gate ``activation(gate(x)) * up(x)``, in the scratch."""
+        width = self._whole["up"].shape[2]
+        if "gate" in self._whole:
+            hidden = self._multiply(x, "gate", self.empty(width, x.dtype))
+            up = self._multiply(x, "up", self.empty(width, x.dtype))
+            up_bias = self._address("up_bias")
+            self._step(activation, hidden, hidden, bias=self._address("gate_bias"), up=up, up_bias=up_bias)
+        else:
+            hidden = self._multiply(x, "up", self.empty(width, x.dtype))
+            self._step(activation, hidden, hidden, bias=self._address("up_bias"))
+        return hidden
+
+    def rotate(self, layer: Rotary, x: Rows, residual: Rows | None, out: Rows) -> None:
+        """Write the rotary embedding of ``x + bias``, plus the residual, to ``out``."""
+        head_dim = out.dim if layer.split_heads else x.dim
+        if not self.copied.size:
+            self._upload_frequencies(layer.frequencies_for(head_dim))
+        self._step(
+            "rotate", x, out, bias=self._address("bias"), residual=residual, frequencies=self._frequencies.data.ptr,
+            position=layer.offset + self._first_token,
+            rotation=Rotation(head_dim, self.copied.size, layer.interleaved, layer.angle_dtype == "float32"),
+        )  # fmt: skip
+
+    def _upload_frequencies(self, frequencies: np.ndarray) -> None:
+        runtime = cupy.cuda.runtime
+        self.copied = frequencies.astype(np.float64)
+        runtime.memcpyAsync(
+            self._frequencies.data.ptr, self.copied.ctypes.data, self.copied.nbytes, runtime.memcpyHostToDevice,
+            cupy.cuda.get_current_stream().ptr,
+        )  # fmt: skip
+
+    def _step(self, step: str, x: Rows | None, out: Rows, **arguments: Any) -> None:
+        """Launch step.cu."""
+        variant = step_variant(step, self._input_dtype, x.dtype if x else self._input_dtype, out.dtype)
+        blocks, argument = pack_step(variant, self._shape, x, out, **arguments)
+        load(variant, self._device).function((blocks,), (variant.threads,), (argument,))
+
+    def _multiply(self, x: Rows, name: str, out: Rows, *, adds: bool = False) -> Rows:
+        """Write or add the product of ``x`` and a transposed weight to ``out``, as a batch of the fewest matrices."""
+        weight = self._whole[name]
+        x_spacings = self._spacings(x)
+        out_spacings = self._spacings(out)
+        count = min(x_spacings.keys() & out_spacings.keys())
+        rows = math.prod(self._shape) // count
+        weight_pitch = weight.strides[2] // weight.itemsize if out.width > 1 else x.width
+        left = Matrices(x.address, x.dtype, *x_spacings[count])
+        right = Matrices(weight.data.ptr, x.dtype, weight_pitch, 0)
+        result = Matrices(out.address, out.dtype, *out_spacings[count])
+        multiply_transposed(left, right, result, (count, rows, x.width, out.width), adds=adds)
+        return out
+
+    def _can_multiply_into(self, x: Rows, out: Rows) -> bool:
+        """Whether cuBLAS can write a product of ``x`` directly to ``out``."""
+        common_counts = self._spacings(x).keys() & self._spacings(out).keys()
+        return bool(common_counts) and out.dtype == _product_dtype(x, out)
+
+    def _spacings(self, rows: Rows) -> dict[int, _Spacing]:
+        """Return the ways in which cuBLAS can take ``rows`` as a batch of matrices, by the number of matrices."""
+        has_gaps_between_heads = rows.dim < rows.width and rows.head_stride != rows.dim
+        return {} if has_gaps_between_heads else _spacings(self._shape, rows.strides, rows.width)
+
     def _address(self, name: str) -> int:
+        """Return the address of a weight, or 0 if the call has none of that name."""
         return self._whole[name].data.ptr if name in self._whole else 0
 
 
 def _rows_of(array: Any, axes: tuple[int | None, ...], heads: int) -> Rows:
-    """Return the rows of a block along these ``axes``; with None among them, each has all ``heads``."""
+    """Return the rows of a block along these ``axes``. If one of them is None, each row has all ``heads``."""
     dim = array.shape[3]
-    strides = [step // array.itemsize * (length > 1) for length, step in zip(array.shape, array.strides, strict=True)]
     width = dim * heads if None in axes else dim
-    along = tuple(0 if axis is None else strides[axis] for axis in axes)
-    return Rows(array.data.ptr, along, strides[1] * (width > dim), dim, width, _NAMES[array.dtype])
+    strides = [  # 0 broadcasts an axis of length 1
+        stride // array.itemsize if length > 1 else 0 for length, stride in zip(array.shape, array.strides, strict=True)
+    ]
+    row_strides = tuple(0 if axis is None else strides[axis] for axis in axes)
+    head_stride = strides[1] if width > dim else 0
+    return Rows(array.data.ptr, row_strides, head_stride, dim, width, _NAMES[array.dtype])
 
 
 def _product_dtype(x: Rows, out: Rows) -> str:
-    """cuBLAS gives the type of the factors, or that of the sums."""
+    """Return the type of a product for ``out``. cuBLAS writes either the type of the factors or that of the sums."""
     return x.dtype if x.dtype in (out.dtype, "float64") else "float32"
 
 
 @lru_cache(maxsize=64)
-def _matrices(shape: Shape, strides: tuple[int, ...], width: int) -> dict[int, tuple[int, int]]:
-    axes, ways = [pair for pair in zip(shape, strides, strict=True) if pair[0] > 1], {}
-    for cut in range(max(1, len(axes))):
-        (count, stride), (length, pitch) = _joined(axes[:cut], 0), _joined(axes[cut:], width)
-        if stride >= 0 and width <= pitch < 1 << 31 and (count == 1 or length >= MIN_MATRIX_ROWS):
-            ways[count] = pitch, stride
-    return ways
+def _spacings(shape: Shape, strides: tuple[int, ...], width: int) -> dict[int, _Spacing]:
+    """Try each split of the axes into outer ones, which count matrices, and inner ones, which count their rows."""
+    axes = [(length, stride) for length, stride in zip(shape, strides, strict=True) if length > 1]
+    spacings = {}
+    for split in range(max(1, len(axes))):
+        count, stride = _merged_axes(axes[:split], default_stride=0)
+        rows, pitch = _merged_axes(axes[split:], default_stride=width)
+        if stride >= 0 and width <= pitch < 1 << 31 and (count == 1 or rows >= MIN_MATRIX_ROWS):
+            spacings[count] = _Spacing(pitch, stride)
+    return spacings
 
 
-def _joined(axes: list[tuple[int, int]], stride: int) -> tuple[int, int]:
-    """Return the length and stride of several axes as one: -1 if there is none, and ``stride`` without axes."""
-    length, stride = 1, axes[-1][1] if axes else stride
-    for own_length, own_stride in reversed(axes):
-        length, stride = length * own_length, stride if own_stride == length * stride else -1
+def _merged_axes(axes: list[tuple[int, int]], default_stride: int) -> tuple[int, int]:
+    """Return the length and stride of several axes as one. The stride is -1 if the elements are not evenly spaced."""
+    if not axes:
+        return 1, default_stride
+    length = 1
+    _, stride = axes[-1]
+    for axis_length, axis_stride in reversed(axes):
+        if axis_stride != length * stride:
+            stride = -1
+        length *= axis_length
     return length, stride
 
 
-def _in_order(weight: Any) -> Any:
+def _readable_by_cublas(weight: Any) -> Any:
     """Return ``weight``, or a copy if its rows overlap or run backwards, which cuBLAS cannot read."""
     *_, rows, width = weight.shape
     return weight if rows == 1 or weight.strides[2] >= width * weight.itemsize else cupy.ascontiguousarray(weight)
@@ -213,12 +276,13 @@ class DeviceFunction(QueuedKernel):
 
     def __init__(self, reduction: RowFunction, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
         super().__init__(problem)
-        self._reduction, self._tokens = reduction, sizes.block_tokens(reduction.block_rows(problem, gpu=True))
+        self._reduction = reduction
+        self._block_tokens = sizes.block_tokens(reduction.block_rows(problem, gpu=True))
         self._memory = slots_of("scratch")[0]
 
     def launch(self, part: Part, state: State) -> None:
         with without_tf32():
-            for tokens in part.rows.tokens.split(self._tokens):
-                own = rows_of_state(state, tokens.within(part.rows.tokens))
+            for tokens in part.rows.tokens.split(self._block_tokens):
+                block_state = rows_of_state(state, tokens.within(part.rows.tokens))
                 scratch = Scratch(cupy, self._memory, self.problem.compute_dtype)
-                self._reduction.compute(part.rows.part(tokens), part.whole, own, scratch)
+                self._reduction.compute(part.rows.part(tokens), part.whole, block_state, scratch)

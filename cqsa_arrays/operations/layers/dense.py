@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
@@ -15,6 +15,10 @@ from .activations import ACTIVATIONS, TEMPORARIES
 from .layer import BLOCK_ELEMENTS, Layer, Rounding, Shaped
 from .norm import Norm
 from .rotation import Rotary
+from .step import Rows
+
+if TYPE_CHECKING:
+    from .cuda import Launcher
 
 # BLAS packs the weights again for each block, which takes as long as multiplying some tens of rows.
 PRODUCT_ROWS = 512
@@ -74,6 +78,14 @@ class Dense(Layer):
         self._norm.transform(x, out := scratch.empty(*x.shape), tokens, _of_norm(weights), scratch)
         return self.as_matrix(out)
 
+    def launch_normed(self, launcher: Launcher, x: Rows) -> Rows:
+        """Return the input of the first product on a GPU, in rows that cuBLAS can read."""
+        if self.norm is None:
+            return launcher.as_matrices(x)
+        normed = launcher.empty(x.width, x.dtype)
+        launcher.normalize(x, None, normed, centered=self.norm == "layer", eps=self.eps or 0.0, prefix="norm_")
+        return normed
+
     def exact_normed(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         """Return that matrix and its errors."""
         if self.norm is None:
@@ -110,6 +122,13 @@ class Linear(Dense):
         x = self.normed(x, tokens, weights, scratch)
         _affine(x, weights["weight"], weights.get("bias"), self.as_matrix(out))
 
+    def launch(self, launcher: Launcher, x: Rows, residual: Rows | None, out: Rows) -> None:
+        launcher.affine(self.launch_normed(launcher, x), "weight", "bias", residual, out)
+
+    @property
+    def is_single_product(self) -> bool:
+        return self.norm is None
+
     def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         normed = self.exact_normed(x, tokens, weights, rounding)
         return _exact_affine(*normed, weights["weight"], weights.get("bias", 0.0), rounding)
@@ -124,6 +143,14 @@ class RotatedLinear(Linear, Rotary):
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
         Linear.transform(self, x, out, tokens, weights, scratch)
         Rotary.transform(self, out, out, tokens, weights, scratch)
+
+    def launch(self, launcher: Launcher, x: Rows, residual: Rows | None, out: Rows) -> None:
+        product = launcher.product(self.launch_normed(launcher, x), "weight", out)
+        launcher.rotate(self, product, residual, out)  # this step also adds the bias
+
+    @property
+    def is_single_product(self) -> bool:
+        return False
 
     def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         product, errors = Linear.exact(self, x, tokens, weights, rounding)
@@ -172,6 +199,10 @@ class FeedForward(Dense):
         if "gate" in weights:
             hidden *= project("up", x, scratch.empty(*hidden.shape))
         project("down", hidden, out)
+
+    def launch(self, launcher: Launcher, x: Rows, residual: Rows | None, out: Rows) -> None:
+        hidden = launcher.hidden_activations(self.launch_normed(launcher, x), self.activation)
+        launcher.affine(hidden, "down", "down_bias", residual, out)
 
     def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         def project(name: str, rows: np.ndarray, errors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import ml_dtypes
@@ -25,7 +25,7 @@ from ...system.errors import ArgumentError
 from ...system.forks import LazyModule
 from ..blocks import ALIGNMENT, BlockReduction, Scratch
 from ..exact import read_tokens, unit_roundoff
-from .step import MAX_BLOCK_ELEMENTS
+from .step import MAX_BLOCK_ELEMENTS, Rows
 
 if TYPE_CHECKING:
     from . import cuda, self_test
@@ -55,6 +55,8 @@ class Layer(BlockReduction):
     matrices: ClassVar[tuple[str, ...]] = ()
     # What the axes of each weight stand for; see ``Input``.
     features: ClassVar[Mapping[str, tuple[str, ...]]] = dict.fromkeys(("weight", "bias"), ("in",))
+    # Whether the self-test on a GPU includes rows that are too wide for the registers.
+    probes_wide_rows: ClassVar[bool] = False
 
     given: tuple[str, ...] = ()
     split_heads: int | None = None
@@ -72,6 +74,24 @@ class Layer(BlockReduction):
     @abstractmethod
     def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         """Return the results of such an ``x`` in float64, and the errors that they may have, in units of roundoff."""
+
+    @abstractmethod
+    def launch(self, launcher: cuda.Launcher, x: Rows, residual: Rows | None, out: Rows) -> None:
+        """Launch the GPU steps that write the results of ``x``, plus the ``residual``, to ``out``."""
+
+    def for_self_test(self) -> Layer:
+        """Return a layer with the same GPU code, whose parameters suit the small arrays of the self-test."""
+        return replace(self, split_heads=2 if self.split_heads else None)
+
+    @property
+    def row_has_all_heads(self) -> bool:
+        """Whether a row on a GPU is a token with all its heads, rather than the vector of one head."""
+        return bool(self.mixed_heads)
+
+    @property
+    def is_single_product(self) -> bool:
+        """Whether the layer is one matrix product, which cuBLAS may write directly to the result."""
+        return False
 
     def as_matrix(self, block: Any) -> Any:
         """Return such an ``x`` or ``out`` as a matrix of the rows that the layer maps."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -13,6 +13,10 @@ from ...planner import Problem
 from ...scoring.ranges import Range
 from ..blocks import Scratch
 from .layer import Layer, Rounding, Shaped
+from .step import Rows
+
+if TYPE_CHECKING:
+    from .cuda import Launcher
 
 # In longer rows, the running sums of BLAS lose the small squares that follow a large one. NumPy sums in pairs.
 MAX_PRODUCT_WIDTH = 1024
@@ -23,6 +27,7 @@ class Norm(Layer):
     """Divides each row by its root mean square; if ``centered``, after its mean is subtracted."""
 
     kind = "layers.norm"
+    probes_wide_rows = True
     centered: bool
     eps: float
 
@@ -73,6 +78,9 @@ class Norm(Layer):
         if self.eps >= float(info.tiny):
             mean += np.multiply(np.square(np.reciprocal(unit, out=unit), out=unit), self.eps, out=unit)
         out *= np.reciprocal(np.sqrt(mean, out=mean), out=mean)
+
+    def launch(self, launcher: Launcher, x: Rows, residual: Rows | None, out: Rows) -> None:
+        launcher.normalize(x, residual, out, centered=self.centered, eps=self.eps, prefix="")
 
     def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         x = self.as_matrix(x)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -15,6 +15,10 @@ from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
 from ..blocks import Scratch
 from .layer import Layer, Rounding, Shaped
+from .step import Rows
+
+if TYPE_CHECKING:
+    from .cuda import Launcher
 
 # The positions of a block are made from a table of this many: arange would allocate.
 RAMP = 4096
@@ -98,6 +102,17 @@ class Rotary(Layer, Verified):
         swapped *= sin
         turned = np.multiply(x[..., :width], cos, out=out[..., :width])
         turned += swapped
+
+    def launch(self, launcher: Launcher, x: Rows, residual: Rows | None, out: Rows) -> None:
+        launcher.rotate(self, x, residual, out)
+
+    def for_self_test(self) -> Layer:
+        changes: dict[str, Any] = {"frequencies": (1.0, 0.3, 0.1) if self.frequencies else None, "offset": 1000}
+        return replace(super().for_self_test(), **changes)
+
+    @property
+    def row_has_all_heads(self) -> bool:
+        return True
 
     def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         if self.split_heads:

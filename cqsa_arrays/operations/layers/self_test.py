@@ -1,10 +1,9 @@
-"""The check at first use of a layer on a GPU: small square instances of it, against its float64 reference."""
+"""The self-test of a layer on a GPU: at first use, small square instances are compared with the float64 reference."""
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import cupy
 import numpy as np
@@ -13,57 +12,88 @@ from ...engine.cuda.self_test import require_cupy_passed, upload
 from ...kernels.cuda.cubin import load
 from ..exact import unit_roundoff
 from .cuda import Launcher
-from .layer import Layer
-from .norm import Norm
-from .rotation import Rotary
 from .step import step_variant
 
-# Tokens, width, and whether the rows are scattered. The first is large enough for cuBLAS to consider TF32. The second
-# is not aligned and has to be gathered. The third, for norms, needs several warps and exceeds their registers.
-PROBES = (128, 64, False), (9, 20, True), (2, 8328, False)
+if TYPE_CHECKING:
+    from .layer import Layer
+
+
+class Probe(NamedTuple):
+    """The shape of a test. Scattered rows run backwards and begin at the second element of wider rows."""
+
+    tokens: int
+    width: int
+    is_scattered: bool
+
+
+PROBES = (
+    Probe(128, 64, is_scattered=False),  # large enough for cuBLAS to consider TF32
+    Probe(9, 20, is_scattered=True),  # not aligned, so the rows must be gathered
+)
+# A row of this width needs several warps, and does not fit their registers.
+WIDE_PROBE = Probe(2, 8328, is_scattered=False)
 
 
 def require_sound(layer: Layer, dtype: str, result: str) -> None:
     """Raise DeviceError unless the current GPU computes ``layer`` from ``dtype`` to ``result`` within its bound."""
-    small, code = _small(layer), load(step_variant("add", dtype, dtype, dtype), cupy.cuda.runtime.getDevice()).digest
+    small_layer = _small_instance(layer)
+    code_digest = load(step_variant("add", dtype, dtype, dtype), cupy.cuda.runtime.getDevice()).digest
 
     def trial() -> str:
-        mismatches = (_mismatch(small, dtype, result, *probe) for probe in PROBES[: 2 + isinstance(layer, Norm)])
-        return next(filter(None, mismatches), "")
+        probes = (*PROBES, WIDE_PROBE) if layer.probes_wide_rows else PROBES
+        for probe in probes:
+            mismatch = _mismatch(small_layer, dtype, result, probe)
+            if mismatch:
+                return mismatch
+        return ""
 
-    require_cupy_passed(layer.kind, (small, dtype, result, code), trial)
+    require_cupy_passed(layer.kind, (small_layer, dtype, result, code_digest), trial)
 
 
 @lru_cache(maxsize=64)
-def _small(layer: Layer) -> Layer:
-    plain: dict[str, Any] = {"split_heads": layer.split_heads and 2}
-    if isinstance(layer, Rotary):
-        plain |= {"frequencies": layer.frequencies and (1.0, 0.3, 0.1), "offset": 1000}
-    return replace(layer, **plain)
+def _small_instance(layer: Layer) -> Layer:
+    return layer.for_self_test()
 
 
-def _mismatch(layer: Layer, dtype: str, result: str, tokens: int, width: int, is_scattered: bool) -> str:
-    rng, given_heads, heads = np.random.default_rng(0), 1 + layer.join_heads, layer.split_heads or 1
+def _random_arrays(layer: Layer, dtype: str, result: str, probe: Probe) -> dict[str, np.ndarray]:
+    """Return the weights, "x", "residual" and "out", which is NaN. Scattered rows have one more element."""
+    tokens, width, is_scattered = probe
+    in_heads = 2 if layer.join_heads else 1
+    out_heads = layer.split_heads or 1
     shapes = {name: (1, width if name in layer.matrices else 1, width) for name in layer.given}
-    shapes |= {"x": (given_heads, tokens, width // given_heads)}
-    shapes |= dict.fromkeys(("residual", "out"), (heads, tokens, width // heads))
+    shapes["x"] = in_heads, tokens, width // in_heads
+    shapes["residual"] = shapes["out"] = out_heads, tokens, width // out_heads
+    padding = 1 if is_scattered else 0
+    rng = np.random.default_rng(0)
     arrays = {
-        name: (rng.standard_normal((1, *shape[:2], shape[2] + is_scattered)) / 4).astype(dtype)
-        for name, shape in shapes.items()
+        name: (rng.standard_normal((1, heads, rows, dim + padding)) / 4).astype(dtype)
+        for name, (heads, rows, dim) in shapes.items()
     }
     arrays["out"] = np.full_like(arrays["out"], np.nan, result)
+    return arrays
+
+
+def _mismatch(layer: Layer, dtype: str, result: str, probe: Probe) -> str:
+    """Run one probe on the GPU. Return what is wrong, or "" if all rows are within their bounds."""
+    tokens, width, is_scattered = probe
+    arrays = _random_arrays(layer, dtype, result, probe)
+    views: dict[str, Any] = dict.fromkeys(arrays, np.s_[:, :, ::-1, 1:] if is_scattered else np.s_[:])
+    views |= dict.fromkeys(layer.matrices, np.s_[..., int(is_scattered) :])  # their rows keep their order
+    has_residual = "residual" in layer.given
+
     frequencies, scratch, *copies = upload(np.empty(width), np.empty((8, tokens, width)), *arrays.values())
-    at: dict[str, Any] = dict.fromkeys(arrays, np.s_[:, :, ::-1, 1:] if is_scattered else np.s_[:])
-    at |= dict.fromkeys(layer.matrices, np.s_[..., int(is_scattered) :])
-    device = {name: copy[at[name]] for name, copy in zip(arrays, copies, strict=True)}
+    uploaded = dict(zip(arrays, copies, strict=True))
+    device = {name: array[views[name]] for name, array in uploaded.items()}
     weights = {name: device[name] for name in layer.given if name != "residual"}
-    exact = {name: array[at[name]].astype(np.float64) for name, array in arrays.items()}
-    has_residual, launcher = "residual" in layer.given, Launcher(layer, weights, frequencies, scratch)
+    launcher = Launcher(layer, weights, frequencies, scratch)
     launcher.compute(device["x"], device["residual"] if has_residual else None, device["out"], 0, tokens)
-    values, allowed = layer.expected(
-        exact["x"], exact["residual"] * has_residual, np.arange(tokens), {name: exact[name][0, 0] for name in weights},
-        dtype,
-    )  # fmt: skip
-    errors = np.linalg.norm(copies[-1].get()[at["out"]].astype(np.float64) - values, axis=3)
-    share = (errors / (allowed + unit_roundoff(result) * np.linalg.norm(values, axis=3))).max()
-    return "" if share <= 1 else f"the error of a row is {share:.2g} times the allowed one"
+
+    exact = {name: array[views[name]].astype(np.float64) for name, array in arrays.items()}
+    exact_weights = {name: exact[name][0, 0] for name in weights}
+    residual = exact["residual"] if has_residual else np.zeros_like(exact["residual"])
+    values, allowed = layer.expected(exact["x"], residual, np.arange(tokens), exact_weights, dtype)
+
+    computed = uploaded["out"].get()[views["out"]].astype(np.float64)
+    errors = np.linalg.norm(computed - values, axis=3)
+    ratio = (errors / (allowed + unit_roundoff(result) * np.linalg.norm(values, axis=3))).max()
+    return "" if ratio <= 1 else f"the error of a row is {ratio:.2g} times the allowed one"
