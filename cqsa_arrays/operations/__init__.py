@@ -14,9 +14,9 @@ from ..system.forks import preload
 class Command:
     """A subcommand of ``cqsa`` that runs the public ``function`` on the data sets ``arrays``, as a durable job.
 
-    ``options`` has the keywords of ``add_argument`` for each flag of its own, which sets the argument of that name. A
-    "type" names a ``Kind`` of ``cli/values.py`` in lower case. The parser is built before NumPy may be imported, so
-    ``command.py`` and ``__init__.py`` of an operation import nothing but this class.
+    ``options`` has the keywords of ``add_argument`` for each flag that only this command has. A flag sets the
+    function's argument of the same name. A "type" names a ``Kind`` of ``cli/values.py`` in lower case. The parser is
+    built before NumPy may be imported, so ``command.py`` and ``__init__.py`` of an operation import only this class.
     """
 
     name: str
@@ -26,7 +26,7 @@ class Command:
     summary: str
     example: str
     options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    lacks: tuple[Literal["masks", "scores", "dtype"], ...] = ()  # groups of the options of ``cqsa attend``
+    lacks: tuple[Literal["masks", "scores", "dtype"], ...] = ()  # the groups of ``cqsa attend``'s options that it omits
 
 
 @dataclass(frozen=True, slots=True)

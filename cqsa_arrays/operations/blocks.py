@@ -24,9 +24,11 @@ from ..scoring.state_layout import State, rows_of_state
 from ..system.blas import BLAS_THREAD_BYTES, single_threaded_blas, single_threaded_blas_here
 from ..system.workers import Batch, Workers
 
-# Each array begins at a multiple of this, and a buffer has room to align so many.
-ALIGNMENT, MAX_ARRAYS = 256, 32
-# A task computes in a slot of scratch. Those of a part may run in any order.
+# Each array in the scratch begins at a multiple of this many bytes.
+ALIGNMENT = 256
+# The scratch has room for the padding of this many arrays.
+MAX_ARRAYS = 32
+# A task gets a slot of scratch to compute in. The tasks of a part may run in any order.
 Task = Callable[[Any], None]
 Tasks = Callable[[Part, State], Iterator[Task]]
 
@@ -42,7 +44,8 @@ class Scratch:
 
     def empty(self, *shape: int, dtype: str | None = None) -> Any:
         """Return an uninitialised array."""
-        element, start = np.dtype(dtype or self.dtype), -(-self.used_bytes // ALIGNMENT) * ALIGNMENT
+        element = np.dtype(dtype or self.dtype)
+        start = -(-self.used_bytes // ALIGNMENT) * ALIGNMENT
         self.used_bytes = start + math.prod(shape) * element.itemsize
         assert self.used_bytes <= len(self.memory), "the plan has not counted this array"
         return self.memory[start : self.used_bytes].view(element).reshape(shape)
@@ -81,55 +84,66 @@ class BlockReduction(Reduction, OnGpu, Blocked, Reshaping):
         """
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
-        block_rows, padding = self.block_rows(problem, gpu=gpu), ALIGNMENT * MAX_ARRAYS
+        block_rows = self.block_rows(problem, gpu=gpu)
         threads = 1 if gpu else min(sizes.threads, -(-sizes.query_chunk // sizes.block_tokens(block_rows)))
+        padding = ALIGNMENT * MAX_ARRAYS
         size_bytes = self.scratch_bytes(problem, sizes.query_heads, sizes.max_block_tokens(block_rows)) + padding
         scratch = Buffer("scratch", "scratch of the blocks", MEMORY, (threads, aligned(size_bytes)), "uint8")
         return scratch, Buffer("blas", "buffers of BLAS", MEMORY, (0 if gpu else threads, BLAS_THREAD_BYTES), "uint8")
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
-        constants, length = self.constants(problem), sizes.block_tokens(self.block_rows(problem, gpu=False))
+        constants = self.constants(problem)
+        block_tokens = sizes.block_tokens(self.block_rows(problem, gpu=False))
 
         def compute(part: Part, state: State, tokens: Range, slot: np.ndarray) -> None:
-            own, whole = rows_of_state(state, tokens.within(part.rows.tokens)), {**constants, **part.whole}
-            self.compute(part.rows.part(tokens), whole, own, Scratch(np, slot, problem.compute_dtype))
+            block_state = rows_of_state(state, tokens.within(part.rows.tokens))
+            whole = {**constants, **part.whole}
+            self.compute(part.rows.part(tokens), whole, block_state, Scratch(np, slot, problem.compute_dtype))
 
         def tasks(part: Part, state: State) -> Iterator[Task]:
-            return (partial(compute, part, state, tokens) for tokens in part.rows.tokens.split(length))
+            return (partial(compute, part, state, tokens) for tokens in part.rows.tokens.split(block_tokens))
 
         return HostTasks(tasks, slots_of("scratch"))
 
 
 class HostTasks:
-    """Computes the ``tasks`` of a part on a thread for each of the ``slots``, which calls BLAS on its own."""
+    """Computes the ``tasks`` of a part, with one thread for each of the ``slots``. Each calls single-threaded BLAS."""
 
     def __init__(self, tasks: Tasks, slots: Sequence[np.ndarray]) -> None:
-        self._tasks, self._slots, self._stack = tasks, SimpleQueue[np.ndarray](), ExitStack()
+        self._tasks = tasks
+        self._threads = len(slots)
+        self._batches: list[Batch] = []
+        self._slots = SimpleQueue[np.ndarray]()
         for slot in slots:
             self._slots.put(slot)
+        self._stack = ExitStack()
         self._stack.enter_context(single_threaded_blas())
         self._workers = self._stack.enter_context(closing(Workers(len(slots), "blocks")))
-        self._batches, self._threads = list[Batch](), len(slots)
 
     def accumulate(self, part: Part, state: State) -> None:
         if self._threads > 1:
-            self.submit(part, state)()
+            wait = self.submit(part, state)
+            wait()
             return
-        for task in self._tasks(part, state):  # without the caller's np.errstate, as in a thread of their own
-            Context().run(self._compute, task)
+        for task in self._tasks(part, state):
+            Context().run(self._compute, task)  # a new context drops the caller's np.errstate, as a thread would
         part.report(part.rows.tokens)
 
     def submit(self, part: Part, state: State) -> Callable[[], None]:
+        """Start the tasks of a part, and return a function that waits for them."""
+        batch = self._workers.start(self._tasks(part, state), self._compute)
+        self._batches.append(batch)
+
         def wait() -> None:
             batch.wait()
             self._batches.remove(batch)
             part.report(part.rows.tokens)
 
-        self._batches.append(batch := self._workers.start(self._tasks(part, state), self._compute))
         return wait
 
     def _compute(self, task: Task) -> None:
-        slot = self._slots.get()  # while the interpreter ends, each batch has threads of its own
+        # At interpreter shutdown each batch starts its own threads, so there may be more threads than slots.
+        slot = self._slots.get()
         try:
             with single_threaded_blas_here():
                 task(slot)

@@ -21,7 +21,7 @@ Array: TypeAlias = Any
 
 @dataclass(frozen=True, slots=True)
 class Call(Generic[Result]):
-    """A call that will return a ``Result``. ``result_of`` makes that from the output arrays, which it gets by name."""
+    """A call that will return a ``Result``. ``result_of`` builds it from the output arrays, which it gets by name."""
 
     request: Request
     result_of: Callable[[Mapping[str, Any]], Result] = returned

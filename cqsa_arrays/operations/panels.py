@@ -1,4 +1,4 @@
-"""What the kernels that are built on ``kernels/cpu/panels.py`` share: how a part becomes launches of compiled code."""
+"""Turns a part into launches of compiled code, for all kernels that are built on ``kernels/cpu/panels.py``."""
 
 from __future__ import annotations
 
@@ -31,8 +31,9 @@ UNTABULATED_ROWS = 1 << 13
 
 def score_variant(problem: Problem) -> Variant:
     """Return what the code of the scores of ``problem`` depends on."""
-    arrays = problem.bias is not None, isinstance(problem.definition.mask, Condition)
-    return variant_of(problem.compute_dtype, problem.definition, problem.head_dim, *arrays)
+    has_bias = problem.bias is not None
+    has_booleans = isinstance(problem.definition.mask, Condition)
+    return variant_of(problem.compute_dtype, problem.definition, problem.head_dim, has_bias, has_booleans)
 
 
 def has_tables(mask: Mask) -> bool:
@@ -43,8 +44,11 @@ def has_tables(mask: Mask) -> bool:
 def launches(
     queries: Block, blocks: Sequence[KeyBlock], attention: Attention, chunk_rows: int, by_rows: bool = False
 ) -> Iterator[Descriptor]:
-    """Describe the pairs in one launch or, if the mask is computed, in one for each tile, which all heads use."""
-    mask, tokens, q, bias = attention.mask, queries.tokens, queries["q"], queries.arrays.get("bias")
+    """Yield one launch for all pairs. For a computed mask, yield one for each tile of booleans; all heads share it."""
+    mask = attention.mask
+    tokens = queries.tokens
+    q = queries["q"]
+    bias = queries.arrays.get("bias")
     if not (isinstance(mask, Condition) and is_computed(mask)):
         yield Descriptor(q, tokens.start, blocks, attention, bias, next(iter(queries.masks), None), 0, by_rows)
         return
@@ -54,10 +58,12 @@ def launches(
 
 
 class PanelKernel(ABC):
-    """A HostKernel whose rows are queries, at most ``chunk_rows``, with a thread for each array of ``scratch``."""
+    """A HostKernel for at most ``chunk_rows`` queries at a time. It has one thread for each array of ``scratch``."""
 
     def __init__(self, scratch: Sequence[np.ndarray], chunk_rows: int) -> None:
-        self.scratch, self.chunk_rows, self._workers = list(scratch), chunk_rows, Workers(len(scratch), "condition")
+        self.scratch = list(scratch)
+        self.chunk_rows = chunk_rows
+        self._workers = Workers(len(scratch), "condition")
         self.addresses = np.array([array.ctypes.data for array in self.scratch])
 
     @abstractmethod
@@ -65,7 +71,8 @@ class PanelKernel(ABC):
         """Merge the ``launches`` of a part into its state, with a thread for the scratch at each of ``addresses``."""
 
     def accumulate(self, part: Part, state: State) -> None:
-        rows, mask = part.rows.tokens, part.attention.mask
+        rows = part.rows.tokens
+        mask = part.attention.mask
         if not (part.columns and len(rows)):
             part.report(rows)
         elif is_computed(mask):
@@ -75,21 +82,23 @@ class PanelKernel(ABC):
                 self.compute(*_of_rows(part, state, tokens), self.addresses, part.done)
 
     def accumulate_tiles(self, part: Part, state: State) -> None:
-        """Do that for a computed mask."""
+        """Accumulate a part whose mask is computed."""
         self.share([(part, state)], -(-len(part.rows.tokens) // len(self.scratch)))
 
     def share(self, parts: Sequence[tuple[Part, State]], max_rows: int) -> None:
-        """Compute parts with the same rows on Python's threads, because NumPy computes their booleans."""
-        free = deque(self.addresses[:, None])
+        """Compute parts that have the same rows. They run on Python threads, because NumPy computes their masks."""
+        free_addresses = deque(self.addresses[:, None])
 
         def work(item: tuple[Range, tuple[Part, State]]) -> None:
-            (tokens, (part, state)), address = item, free.popleft()
+            tokens, (part, state) = item
+            address = free_addresses.popleft()
             self.compute(*_of_rows(part, state, tokens), address, None)
-            free.append(address)
+            free_addresses.append(address)
             part.report(tokens)
 
+        first_part, _ = parts[0]
+        groups = first_part.rows.tokens.split(min(HOST_TILE_ROWS, max_rows))
         # Last rows first: under a causal mask they take longest, and a long item at the end would leave threads idle.
-        groups = parts[0][0].rows.tokens.split(min(HOST_TILE_ROWS, max_rows))
         self._workers.run(product(reversed(groups), parts), work)
 
     def close(self) -> None:

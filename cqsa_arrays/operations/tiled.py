@@ -55,45 +55,53 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
     cpu_kernels = (VECTOR,)
 
     def require_vector_kernel(self, problem: Problem) -> None:
-        """Test the kernel of attention, from whose parts those of these reductions are built."""
+        """Test the CPU kernel of attention, because the CPU kernels of these reductions are built from its parts."""
         self_test.require_sound(problem.compute_dtype)
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
-        attention, rows = _attention(problem), sizes.query_chunk
-        mask, streams = attention.mask, 2
+        attention = _attention(problem)
+        mask = attention.mask
+        rows = sizes.query_chunk
         heads = max(sizes.query_heads, sizes.key_heads)
-        if not mask.shares_launches or _saves_bounds(sizes):
-            heads = 1
-        bounds = slot_shape(mask, heads, max(problem.query_heads, problem.key_heads), rows)
-        numbers = layout_of(attention, max(sizes.query_heads, sizes.key_heads), problem.head_dim).ends[-1]
-        tile = min(rows, DEVICE_TILE_ROWS) * min(sizes.key_chunk, TILE_KEYS)
+        streams = 2  # each compute stream has its own slot
+
+        launch_heads = heads if mask.shares_launches and not _saves_bounds(sizes) else 1
+        bounds = slot_shape(mask, launch_heads, max(problem.query_heads, problem.key_heads), rows)
+        bound_slots = streams if bounded_layers(mask) else 0
+        numbers = layout_of(attention, heads, problem.head_dim).ends[-1]
+        number_slots = streams if numbers else 0
+        tile_pairs = min(rows, DEVICE_TILE_ROWS) * min(sizes.key_chunk, TILE_KEYS)
+        tile_slots = 1 if is_computed(mask) else 0
+
         kept_bytes = self._kept_bytes(problem, sizes)
-        room = aligned(kept_bytes or self._parts(problem, sizes) * sizes.query_heads * rows * problem.state.row_bytes)
-        term = "kept weights" if kept_bytes else "states of parts"
+        if kept_bytes:
+            room_term = "kept weights"
+            room_bytes = aligned(kept_bytes)
+        else:
+            room_term = "states of parts"
+            room_bytes = aligned(self._parts(problem, sizes) * sizes.query_heads * rows * problem.state.row_bytes)
         return (
-            Buffer("bounds", "bounds of the rows", MEMORY, (streams * bool(bounded_layers(mask)), *bounds), "int64"),
-            Buffer(
-                "numbers", "numbers of the scores", MEMORY, (streams * bool(numbers), 1, numbers), problem.compute_dtype
-            ),
-            Buffer("mask tiles", "mask tiles", MEMORY, (int(is_computed(mask)), 1, tile), "bool"),
-            Buffer("room", term, MEMORY, (streams * bool(room), room), "uint8"),
+            Buffer("bounds", "bounds of the rows", MEMORY, (bound_slots, *bounds), "int64"),
+            Buffer("numbers", "numbers of the scores", MEMORY, (number_slots, 1, numbers), problem.compute_dtype),
+            Buffer("mask tiles", "mask tiles", MEMORY, (tile_slots, 1, tile_pairs), "bool"),
+            Buffer("room", room_term, MEMORY, (streams if room_bytes else 0, room_bytes), "uint8"),
         )
 
     def _kept_bytes(self, problem: Problem, sizes: Residency) -> int:
-        """Return the bytes that the first slice of long vectors keeps for the others. They change no bit."""
-        keys, is_transposed = min(problem.key_tokens, sizes.key_chunk * sizes.key_slots), problem.axes["q"] == COLUMNS
-        pairs = resident_pairs(sizes.query_heads, sizes.query_chunk, keys) * max(
-            1, sizes.key_heads // sizes.query_heads
-        )
+        """Return the size of the weights that the first slice of long vectors stores for the other slices.
+
+        Results are the same with and without them.
+        """
+        if sizes.lean_scratch:
+            return 0
+        keys = min(problem.key_tokens, sizes.key_chunk * sizes.key_slots)
+        heads_per_row = max(1, sizes.key_heads // sizes.query_heads)
+        pairs = resident_pairs(sizes.query_heads, sizes.query_chunk, keys) * heads_per_row
         dims = problem.head_dim, problem.value_dim
-        return (
-            0
-            if sizes.lean_scratch
-            else self.cuda_family.kept_bytes(problem.q.dtype, dims, pairs, transposed=is_transposed)
-        )
+        return self.cuda_family.kept_bytes(problem.q.dtype, dims, pairs, transposed=problem.axes["q"] == COLUMNS)
 
     def _parts(self, problem: Problem, sizes: Residency) -> int:
-        """Return for how many parts of the columns a launch has states, or 0. Parts change no bit of the result."""
+        """Return into how many parts a launch may divide its columns, or 0. Results do not depend on this number."""
         if not self.cuda_family.divides_columns or sizes.lean_scratch:
             return 0
         rows = sizes.query_heads * sizes.query_chunk
@@ -101,7 +109,7 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         key_bytes = sizes.key_heads * keys * problem.head_dim * problem.k.itemsize
         room_bytes = key_bytes if problem.keys_in_place else key_bytes // 8  # copied keys compete for the budget
         fitting = room_bytes // (rows * problem.state.row_bytes)
-        wanted = 2 * MAX_MULTIPROCESSORS * 128 // max(128, rows)  # two blocks of 128 rows on each
+        wanted = 2 * MAX_MULTIPROCESSORS * 128 // max(128, rows)  # two blocks of 128 rows on each multiprocessor
         parts = min(wanted, max_parts(keys, problem.state.fields[0].width or 1), fitting)
         return parts if parts > 1 else 0
 
@@ -111,7 +119,8 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         variant = self._variant(problem, gpu)
         dims = problem.head_dim, problem.value_dim
-        repeats = 0 if self._kept_bytes(problem, sizes) else variant.slices(*dims) - 1  # of all scores
+        # Without kept weights, each further slice computes all scores again.
+        repeats = 0 if self._kept_bytes(problem, sizes) else variant.slices(*dims) - 1
         work = 1 + repeats * 2 * sum(dims) / problem.flops_per_pair
         parts = max(1, self._parts(problem, sizes))
         return GpuCode(variant.source, str(variant), variant.similar, variant.block_rows, work=work, key_parts=parts)

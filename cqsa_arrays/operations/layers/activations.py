@@ -12,9 +12,12 @@ from numpy.polynomial import Chebyshev, Polynomial
 
 # An activation may overwrite this many arrays of the shape of its argument.
 TEMPORARIES = 3
-_TANH_SCALE, _TANH_CUBIC = math.sqrt(2 / math.pi), 0.044715
-# The tail of the normal distribution is approximated in t = 1 / (a + _POLE). Beyond _MAX_TAIL it is 0 in every type.
-_POLE, _MAX_TAIL = 4.0, 40.0
+_TANH_SCALE = math.sqrt(2 / math.pi)
+_TANH_CUBIC = 0.044715
+# The tail Phi(-a) of the normal distribution is approximated with a polynomial in t = 1 / (a + _POLE).
+_POLE = 4.0
+# For a larger a, the tail is 0 in every type.
+_MAX_TAIL = 40.0
 
 
 @cache
@@ -25,8 +28,8 @@ def _tail_polynomial(itemsize: int) -> list[float]:
         z = (1 / t - _POLE) / math.sqrt(2)
         return math.erfc(z) * math.exp(z * z) / 2
 
-    degree, last = {4: (8, 10.0), 8: (19, 20.0)}[itemsize]
-    fit = Chebyshev.interpolate(np.vectorize(scaled_tail), degree, [1 / (last + _POLE), 1 / _POLE])
+    degree, max_a = {4: (8, 10.0), 8: (19, 20.0)}[itemsize]
+    fit = Chebyshev.interpolate(np.vectorize(scaled_tail), degree, [1 / (max_a + _POLE), 1 / _POLE])
     return fit.convert(kind=Polynomial).coef[::-1].tolist()
 
 
@@ -63,7 +66,7 @@ def _relu(x: Any, *_: Any) -> None:
 
 
 class Activation(NamedTuple):
-    """``apply(x, *temporaries)`` overwrites x. ``exact(x)`` returns the values of float64."""
+    """``apply(x, *temporaries)`` overwrites x. ``exact(x)`` returns the values in float64."""
 
     apply: Callable[..., None]
     exact: Callable[[np.ndarray], np.ndarray]

@@ -23,7 +23,7 @@ from .rotation import Rotary
 
 # Positions up to here are exact in float64, with room for the tokens.
 MAX_OFFSET = 1 << 52
-# What configurations of models call the same functions.
+# The names that model configurations use for the same functions.
 OTHER_NAMES = {
     "gelu_new": "gelu_tanh", "gelu_pytorch_tanh": "gelu_tanh", "gelu_fast": "gelu_tanh", "gelu_python": "gelu",
     "swish": "silu", "layernorm": "layer", "layer_norm": "layer", "rmsnorm": "rms", "rms_norm": "rms",
@@ -292,7 +292,8 @@ def rotary(
            [0.54 , 0.841]])
     """
     if frequencies is not None:
-        if (values := read_whole(frequencies, "frequencies")).ndim != 1 or not values.size:
+        values = read_whole(frequencies, "frequencies")
+        if values.ndim != 1 or not values.size:
             raise ArgumentError("frequencies", f"shape {values.shape}", "a vector", "Pass one number for each pair.")
         frequencies = tuple(_checked_number(value, "frequencies") for value in values.tolist())
     layer = Rotary(
@@ -371,7 +372,8 @@ def _rotated(keywords: Any, split_heads: int | None) -> Linear:
     """Return the layer for the argument ``rotary`` of ``linear``."""
     names = "base", "frequencies", "offset", "interleaved", "angle_dtype"
     if not isinstance(keywords, Mapping) or keywords.keys() - names:
-        expected, remedy = f"a dict with any of {', '.join(names)}", "Pass {} for the defaults."
+        expected = f"a dict with any of {', '.join(names)}"
+        remedy = "Pass {} for the defaults."
         if isinstance(keywords, Mapping | Real) and not isinstance(keywords, bool):
             remedy = "Pass rope_theta as {'base': value}, and a scaled or partial embedding as its 'frequencies'."
         raise ArgumentError("rotary", f"{keywords!a:.80}", expected, remedy)
@@ -400,7 +402,8 @@ def _layer_request(
         layer, given=given, split_heads=split_heads, join_heads=checked_flag(join_heads, "join_heads"),
         tokens_first=split_heads is not None and "nh" in (layout or ""),
     )  # fmt: skip
-    layout = None if split_heads and not join_heads else layout  # then it is that of the result alone
+    if split_heads and not join_heads:
+        layout = None  # x has no heads, so the layout describes only the result
     return Request(
         reduction=layer, layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options
     ).with_arrays(arrays)
@@ -410,15 +413,17 @@ def _checked_number(value: Any, argument: str, least: float = -math.inf) -> floa
     """Return a finite number of at least ``least``."""
     if isinstance(value, Real) and not isinstance(value, bool) and math.isfinite(value) and float(value) >= least:
         return float(value)
-    expected = "a finite number" + f", at least {least}" * math.isfinite(least)
+    expected = f"a finite number, at least {least}" if math.isfinite(least) else "a finite number"
     raise ArgumentError(argument, shown(value), expected, "Take it from the configuration of the model.")
 
 
 def _one_of(value: Any, argument: str, names: tuple[str, ...]) -> str:
-    """Return one of ``names``."""
+    """Return ``value`` if it is one of ``names``. Raises ArgumentError, which suggests our name for a known alias."""
     if not isinstance(value, str) or value not in names:
         remedy = "Choose one of these." if value is None or isinstance(value, str) else "Pass its name as text."
-        if (ours := OTHER_NAMES.get(str(value).lower(), str(value).lower())) in names:
-            remedy = f"Pass {ours!r}."
+        lower_case = str(value).lower()
+        suggestion = OTHER_NAMES.get(lower_case, lower_case)
+        if suggestion in names:
+            remedy = f"Pass {suggestion!r}."
         raise ArgumentError(argument, shown(value), f"one of {', '.join(map(repr, names))}", remedy)
     return value

@@ -62,7 +62,9 @@ class Dense(Layer):
         return _for_norm(self._norm.weight_shapes(named))
 
     def scratch_width(self, named: Shaped) -> int:
-        return super().scratch_width(named) + bool(self.norm) * (self.in_width(named) + self._norm.scratch_width(named))
+        if not self.norm:
+            return super().scratch_width(named)
+        return super().scratch_width(named) + self.in_width(named) + self._norm.scratch_width(named)
 
     def device_widths(self, named: Shaped) -> tuple[int, ...]:
         hidden = (named[name].shape[2] for name in ("gate", "up") if name in self.given)
@@ -72,10 +74,11 @@ class Dense(Layer):
         return super().constants(problem) | _for_norm(self._norm.constants(problem))
 
     def normed(self, x: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> Any:
-        """Return the matrix that is multiplied."""
+        """Return the input of the first product: ``x`` as a matrix, after the norm if there is one."""
         if self.norm is None:
             return self.as_matrix(x)
-        self._norm.transform(x, out := scratch.empty(*x.shape), tokens, _of_norm(weights), scratch)
+        out = scratch.empty(*x.shape)
+        self._norm.transform(x, out, tokens, _of_norm(weights), scratch)
         return self.as_matrix(out)
 
     def launch_normed(self, launcher: Launcher, x: Rows) -> Rows:
@@ -87,7 +90,7 @@ class Dense(Layer):
         return normed
 
     def exact_normed(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
-        """Return that matrix and its errors."""
+        """Return the input of the first product in float64, and its errors."""
         if self.norm is None:
             return self.as_matrix(x), self.as_matrix(np.zeros_like(x))
         normed, errors = self._norm.exact(x, tokens, _of_norm(weights), rounding)
@@ -106,7 +109,8 @@ def _of_norm(named: Mapping[str, Any]) -> dict[str, Any]:
 class Linear(Dense):
     """``x @ weight.T + bias``."""
 
-    kind, matrices = "layers.linear", ("weight",)
+    kind = "layers.linear"
+    matrices = ("weight",)
 
     def out_width(self, named: Shaped) -> int:
         return named["weight"].shape[2]
@@ -154,22 +158,24 @@ class RotatedLinear(Linear, Rotary):
 
     def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         product, errors = Linear.exact(self, x, tokens, weights, rounding)
-        values, own_errors = Rotary.exact(self, product.reshape(*x.shape[:2], -1), tokens, weights, rounding)
-        return values, own_errors + errors.reshape(values.shape)  # a rotation keeps their norm
+        values, rotary_errors = Rotary.exact(self, product.reshape(*x.shape[:2], -1), tokens, weights, rounding)
+        return values, rotary_errors + errors.reshape(values.shape)  # a rotation keeps the norm of earlier errors
 
 
 @dataclass(frozen=True, kw_only=True)
 class FeedForward(Dense):
     """``down(activation(up(x)))``, or with a gate ``down(activation(gate(x)) * up(x))``."""
 
-    kind, matrices = "layers.feed_forward", ("up", "gate", "down")
+    kind = "layers.feed_forward"
+    matrices = "up", "gate", "down"
     activation: str
 
     def out_width(self, named: Shaped) -> int:
         return named["down"].shape[2]
 
     def weight_shapes(self, named: Shaped) -> dict[str, tuple[int, ...]]:
-        hidden, width = named["up"].shape[2], self.in_width(named)
+        hidden = named["up"].shape[2]
+        width = self.in_width(named)
         shapes = {"up": (hidden, width), "gate": (hidden, width), "down": (self.out_width(named), hidden)}
         return {
             **shapes,
@@ -182,23 +188,30 @@ class FeedForward(Dense):
 
     def scratch_width(self, named: Shaped) -> int:
         hidden = named["up"].shape[2]
-        shared = max(hidden * ("gate" in self.given), TEMPORARIES * -(-hidden // SLICES))
-        return super().scratch_width(named) + hidden + shared
+        # The temporaries of the activation and the second product of a gated layer use the same memory in turn.
+        temporaries = TEMPORARIES * -(-hidden // SLICES)
+        second_product = hidden if "gate" in self.given else 0
+        return super().scratch_width(named) + hidden + max(temporaries, second_product)
 
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
         def project(name: str, rows: Any, to: Any) -> Any:
             return _affine(rows, weights[name], weights.get(f"{name}_bias"), to)
 
-        x, out = self.normed(x, tokens, weights, scratch), self.as_matrix(out)
+        x = self.normed(x, tokens, weights, scratch)
         hidden = project("gate" if "gate" in weights else "up", x, scratch.empty(len(x), len(weights["up"])))
-        step, used_bytes = -(-hidden.size // SLICES), scratch.used_bytes
-        flat, temporaries = hidden.reshape(-1), scratch.empty(TEMPORARIES, step)
-        for part in Range(0, hidden.size).split(step):
-            ACTIVATIONS[self.activation].apply(flat[part.slice], *temporaries[:, : len(part)])
-        scratch.used_bytes = used_bytes
+        self._activate(hidden.reshape(-1), scratch)
         if "gate" in weights:
             hidden *= project("up", x, scratch.empty(*hidden.shape))
-        project("down", hidden, out)
+        project("down", hidden, self.as_matrix(out))
+
+    def _activate(self, hidden: Any, scratch: Scratch) -> None:
+        """Apply the activation in place to the flat array ``hidden``, and give its temporaries back to the scratch."""
+        used_bytes = scratch.used_bytes
+        slice_size = -(-hidden.size // SLICES)
+        temporaries = scratch.empty(TEMPORARIES, slice_size)
+        for part in Range(0, hidden.size).split(slice_size):
+            ACTIVATIONS[self.activation].apply(hidden[part.slice], *temporaries[:, : len(part)])
+        scratch.used_bytes = used_bytes
 
     def launch(self, launcher: Launcher, x: Rows, residual: Rows | None, out: Rows) -> None:
         hidden = launcher.hidden_activations(self.launch_normed(launcher, x), self.activation)
@@ -210,8 +223,10 @@ class FeedForward(Dense):
 
         normed = self.exact_normed(x, tokens, weights, rounding)
         hidden, errors = project("gate" if "gate" in weights else "up", *normed)
-        hidden, errors = ACTIVATIONS[self.activation].exact(hidden), MAX_SLOPE * errors + 16 * np.abs(hidden)
+        errors = MAX_SLOPE * errors + 16 * np.abs(hidden)
+        hidden = ACTIVATIONS[self.activation].exact(hidden)
         if "gate" in weights:
             up, up_errors = project("up", *normed)
-            hidden, errors = hidden * up, errors * np.abs(up) + up_errors * np.abs(hidden)
+            errors = errors * np.abs(up) + up_errors * np.abs(hidden)
+            hidden = hidden * up
         return project("down", hidden, errors + rounding(hidden))

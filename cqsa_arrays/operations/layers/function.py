@@ -1,4 +1,4 @@
-"""A function of the caller as a layer. Records hold its name and a fingerprint, never the function."""
+"""The caller's function as a layer. Records hold its name and a fingerprint, never the function."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ else:
 
 # The function is tried on this many rows, to learn the shape and the type of its results.
 TRIAL_ROWS = 3
-# Another device may have so many times the error that NumPy has.
+# ``verify`` allows another device this multiple of NumPy's error.
 ERROR_FACTOR = 16
 
 
@@ -54,11 +54,14 @@ ERROR_FACTOR = 16
 class RowFunction(BlockReduction):
     """Calls ``function`` with at most ``rows`` rows of each of ``count`` arrays.
 
-    Each result has ``width`` numbers, or one without an axis, which are kept as ``dtype``. The ``arguments`` are the
-    type and the shape of a row of each array, as the function gets it.
+    The result of a row has ``width`` numbers of type ``dtype``, or is a scalar if ``width`` is None. ``arguments`` has,
+    for each array, the type and the shape of a row as the function receives it.
     """
 
-    kind, accumulates_in_output, new_axis, chunk_blocks = "layers.map_rows", True, "feature", 4
+    kind = "layers.map_rows"
+    accumulates_in_output = True
+    new_axis = "feature"
+    chunk_blocks = 4
     name: str
     count: int
     rows: int | None
@@ -89,15 +92,17 @@ class RowFunction(BlockReduction):
         return (Field("out", self.width, dtype, None),)
 
     def flops_per_pair(self, problem: Problem) -> int:
-        """Unknown; one for each element."""
-        return sum(one.shape[3] for one in problem.operands) + (self.width or 1)
+        """The cost of the function is unknown, so count one operation for each element."""
+        return sum(operand.shape[3] for operand in problem.operands) + (self.width or 1)
 
     def block_rows(self, problem: Problem, *, gpu: bool) -> int:
-        width = max(self.width or 1, *(one.shape[3] for one in problem.operands))
-        return self.rows or max(1, BLOCK_ELEMENTS // width) * (DEVICE_BLOCK_FACTOR if gpu else 1)
+        if self.rows:
+            return self.rows
+        width = max(self.width or 1, *(operand.shape[3] for operand in problem.operands))
+        return max(1, BLOCK_ELEMENTS // width) * (DEVICE_BLOCK_FACTOR if gpu else 1)
 
     def scratch_bytes(self, problem: Problem, heads: int, tokens: int) -> int:
-        """The arguments, a copy of the result, and room for the one that the function allocates."""
+        """Count the arguments, a copy of the result, and the result that the function allocates."""
         row_bytes = sum(np.dtype(dtype).itemsize * int(np.prod(shape)) for dtype, shape in self.arguments)
         return heads * tokens * (row_bytes + 2 * problem.state.row_bytes) + ALIGNMENT * self.count
 
@@ -109,38 +114,47 @@ class RowFunction(BlockReduction):
         return cuda.DeviceFunction(self, problem, sizes, slots_of)
 
     def compute(self, rows: Block, whole: Mapping[str, Any], state: State, scratch: Scratch) -> None:
-        target, arrays = state["out"], []
-        for one, (dtype, shape) in zip(self.inputs, self.arguments, strict=True):
-            _check_integers(one.name, rows[one.name], dtype)
-            copy = scratch.empty(*target.shape[:3], rows[one.name].shape[3], dtype=dtype)  # which it may overwrite
-            copy[...] = rows[one.name]
+        target = state["out"]
+        arrays = []
+        for declared, (dtype, shape) in zip(self.inputs, self.arguments, strict=True):
+            block = rows[declared.name]
+            _check_integers(declared.name, block, dtype)
+            copy = scratch.empty(*target.shape[:3], block.shape[3], dtype=dtype)  # the function may overwrite it
+            copy[...] = block
             arrays.append(copy.reshape(-1, *shape))
         out = target if target.flags.c_contiguous else scratch.empty(*target.shape, dtype=target.dtype.name)
         results = out.reshape(-1, *out.shape[3:])
-        for part in Range(0, len(results)).split(self.rows or len(results)):  # one token may have more heads
+        # A block has at least one token, whose heads alone may be more rows than a call may get.
+        for part in Range(0, len(results)).split(self.rows or len(results)):
             result = self.call([array[part.slice] for array in arrays], scratch.xp)
-            if result.shape[1:] != results.shape[1:] or (self.dtype not in FLOATS and result.dtype.kind not in "biu"):
-                found = f"rows of shape {result.shape[1:]} and type {result.dtype}"
-                expected = f"{results.shape[1:]} and {self.dtype}, as for the first rows"
-                raise ArgumentError("function", found, expected, "Return the same kind of rows for every block.")
+            self._check_like_trial(result, results.shape[1:])
             _check_range(result, self.dtype)
             results[part.slice] = result
         if out is not target:
             target[...] = out
 
+    def _check_like_trial(self, result: Any, row_shape: tuple[int, ...]) -> None:
+        """Raise ArgumentError if ``result`` has other rows than the trial had, or floats in place of integers."""
+        if result.shape[1:] != row_shape or (self.dtype not in FLOATS and result.dtype.kind not in "biu"):
+            actual = f"rows of shape {result.shape[1:]} and type {result.dtype}"
+            expected = f"{row_shape} and {self.dtype}, as for the first rows"
+            raise ArgumentError("function", actual, expected, "Return the same kind of rows for every block.")
+
     def call(self, arrays: list[Any], xp: Any) -> Any:
         """Return the result of the function. Raises ArgumentError unless it has numbers for each row."""
-        function = self.function and self.function()
+        function = None if self.function is None else self.function()
         assert function is not None, "the request keeps it alive"
-        result, rows = function(*arrays), len(arrays[0])
+        result = function(*arrays)
+        rows = len(arrays[0])
         remedy = "Compute each row from the same row of the arguments, and reduce only along axis=-1."
         if not isinstance(result, xp.ndarray) or np.ma.isMaskedArray(result):
-            found = f"a result of type {type(result).__name__}"
-            remedy = remedy if np.isscalar(result) else _conversion_advice(result, xp.__name__)
-            raise ArgumentError("function", found, f"a {xp.__name__} array", remedy)
+            actual = f"a result of type {type(result).__name__}"
+            if not np.isscalar(result):
+                remedy = _conversion_advice(result, xp.__name__)
+            raise ArgumentError("function", actual, f"a {xp.__name__} array", remedy)
         if result.ndim not in (1, 2) or len(result) != rows or not result.size:
-            found = f"a result of shape {result.shape} for {rows} rows"
-            raise ArgumentError("function", found, f"({rows},) or ({rows}, features)", remedy)
+            actual = f"a result of shape {result.shape} for {rows} rows"
+            raise ArgumentError("function", actual, f"({rows},) or ({rows}, features)", remedy)
         if result.dtype.name not in FLOATS and result.dtype.kind not in "biu":
             remedy = {
                 "c": "Return the real and imaginary parts as separate columns.",
@@ -152,54 +166,81 @@ class RowFunction(BlockReduction):
 
     @np.errstate(all="ignore")
     def reference(self, sample: Sample) -> dict[str, Expected]:
-        """Apply the function to NumPy arrays of float64. Its error in the call's own types shows what is allowed."""
+        """Apply the function in float64, and again in the call's own types. The difference sets the allowed error."""
         if self.function is None:
-            found, remedy = f"an output of map_rows({self.name})", "Apply the function to some rows, and use compare."
-            raise ArgumentError("path", found, "an output that needs no function: none is stored", remedy)
+            actual = f"an output of map_rows({self.name})"
+            remedy = "Apply the function to some rows, and use compare."
+            raise ArgumentError("path", actual, "an output that needs no function: none is stored", remedy)
         batch, heads, tokens, _ = sample.inputs["array0"].shape
-        rows, exact, rounded = sample.rows(tokens), [], []
-        for one, (dtype, shape) in zip(self.inputs, self.arguments, strict=True):
-            read = [read_tokens(sample.inputs[one.name], b, h, rows) for b, h in np.ndindex(batch, heads)]
-            rounded.append(np.reshape(read, (-1, *shape)).astype(dtype))
-            exact.append(rounded[-1].astype(np.float64 if dtype in FLOATS else dtype))
-        values, plain = (self.call(x, np).astype("f8").reshape(batch, heads, len(rows), -1) for x in (exact, rounded))
+        rows = sample.rows(tokens)
+        call_arguments = []
+        wide_arguments = []
+        for declared, (dtype, shape) in zip(self.inputs, self.arguments, strict=True):
+            by_head = [read_tokens(sample.inputs[declared.name], b, h, rows) for b, h in np.ndindex(batch, heads)]
+            argument = np.reshape(by_head, (-1, *shape)).astype(dtype)
+            call_arguments.append(argument)
+            wide_arguments.append(argument.astype(np.float64 if dtype in FLOATS else dtype))
+
+        def apply(arguments: list[np.ndarray]) -> np.ndarray:
+            return self.call(arguments, np).astype("f8").reshape(batch, heads, len(rows), -1)
+
+        exact = apply(wide_arguments)
+        rounded = apply(call_arguments)
         if self.dtype not in FLOATS:
-            return {"out": Expected(rows, plain, np.zeros(plain.shape[:3]))}
-        errors, sizes = (
-            np.hypot.reduce(np.nan_to_num(x, posinf=0, neginf=0), axis=3) for x in (plain - values, values)
-        )
+            return {"out": Expected(rows, rounded, np.zeros(rounded.shape[:3]))}
+        errors = _finite_norms(rounded - exact)
+        sizes = _finite_norms(exact)
         unit = unit_roundoff("float64" if self.dtype == sample.arithmetic == "float64" else "float32")
         allowed = ERROR_FACTOR * (errors + errors.mean() + unit * (sizes + sizes.mean()))
-        return {"out": Expected(rows, values, allowed)}
+        return {"out": Expected(rows, exact, allowed)}
+
+
+def _finite_norms(rows: np.ndarray) -> np.ndarray:
+    """Return the norm of the finite elements of each row."""
+    return np.hypot.reduce(np.nan_to_num(rows, posinf=0, neginf=0), axis=3)
 
 
 def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows: int | None, **call: Any) -> Request:
     """Return the request of ``map_rows``, after a trial of the function on the device that will compute."""
-    held, name = partial(function), getattr(function, "__name__", type(function).__name__)
-    reduction = RowFunction(name=name, count=len(arrays), rows=rows, function=weakref.ref(held))
-    others = {one.name: array for one, array in zip(reduction.inputs, arrays, strict=True)}
-    request = Request(reduction=reduction, others=others, keeps_alive=held, **call)
+    wrapper = partial(function)  # the request keeps it alive, and the reduction refers to it weakly
+    name = getattr(function, "__name__", type(function).__name__)
+    reduction = RowFunction(name=name, count=len(arrays), rows=rows, function=weakref.ref(wrapper))
+    others = {declared.name: array for declared, array in zip(reduction.inputs, arrays, strict=True)}
+    request = Request(reduction=reduction, others=others, keeps_alive=wrapper, **call)
     out = next(iter(given_arrays(request.out)), None)
     if request.device == "auto" and not any(map(is_on_gpu, (*arrays, out))):  # the function may need NumPy
         request = replace(request, device="cpu")
+
     with ExitStack() as stack:
-        inputs = open_inputs(checked_request(merged_batches(request)[0]), stack)[1]
+        merged_request, _ = merged_batches(request)
+        _, inputs, _ = open_inputs(checked_request(merged_request), stack)
         gpus = resolve_devices(request.device, gpu_of_arrays(inputs, out), planned=True)
-        gpu = gpus[0].index if gpus else None
         samples = _trial_rows(inputs, min(TRIAL_ROWS, rows or TRIAL_ROWS))
-        xp = np if gpu is None else preload("cupy")
-        with single_threaded_blas(), single_threaded_blas_here(), nullcontext() if gpu is None else gpu_scope(gpu):
-            result = to_host(reduction.call(list(map(xp.asarray, samples)), xp))
+        result = _trial_result(reduction, samples, gpus[0].index if gpus else None)
+
     dtype = compute_dtype(result.dtype) if result.dtype.name in FLOATS else "float64"
-    if (integers := _integer_dtype(request, out, result)) is not None:
-        request, dtype = replace(request, dtype=None), integers
+    integer_dtype = _integer_dtype(request, out, result)
+    if integer_dtype is not None:
+        request = replace(request, dtype=None)
+        dtype = integer_dtype
     elif request.dtype is None and out is None and result.dtype != compute_dtype(inputs["array0"].dtype):
         request = replace(request, dtype=result.dtype)
-    text = _code_text(getattr(function, "__code__", None)).encode() + result.tobytes()
-    return replace(request, reduction=replace(
-        reduction, fingerprint=sha256(text).hexdigest()[:16], width=result.shape[1] if result.ndim == 2 else None,
-        dtype=dtype, arguments=tuple((sample.dtype.name, sample.shape[1:]) for sample in samples),
-    ))  # fmt: skip
+    code_and_result = _code_text(getattr(function, "__code__", None)).encode() + result.tobytes()
+    reduction = replace(
+        reduction,
+        fingerprint=sha256(code_and_result).hexdigest()[:16],
+        width=result.shape[1] if result.ndim == 2 else None,
+        dtype=dtype,
+        arguments=tuple((sample.dtype.name, sample.shape[1:]) for sample in samples),
+    )
+    return replace(request, reduction=reduction)
+
+
+def _trial_result(reduction: RowFunction, samples: list[np.ndarray], gpu: int | None) -> np.ndarray:
+    """Call the function on ``samples``, on the GPU with this index or else on the CPU."""
+    xp = np if gpu is None else preload("cupy")
+    with single_threaded_blas(), single_threaded_blas_here(), nullcontext() if gpu is None else gpu_scope(gpu):
+        return to_host(reduction.call(list(map(xp.asarray, samples)), xp))
 
 
 def _conversion_advice(result: object, library: str) -> str:
@@ -213,7 +254,7 @@ def _conversion_advice(result: object, library: str) -> str:
 
 
 def _trial_rows(inputs: Inputs, count: int) -> list[np.ndarray]:
-    """Return the first rows of each input. Each has its own type, but floats of 16 bits are widened."""
+    """Return the first rows of each input, in its stored type. 16-bit floats are widened to float32."""
     samples = []
     for name, source in inputs.named.items():
         stored = np.dtype(unconverted(source).dtype.name)
@@ -225,25 +266,26 @@ def _trial_rows(inputs: Inputs, count: int) -> list[np.ndarray]:
 
 
 def _check_integers(name: str, rows: Any, dtype: str) -> None:
-    """Raise ArgumentError if ``rows`` were integers of ``dtype`` that have been rounded: the engine reads floats."""
+    """Raise ArgumentError if ``rows`` may have lost digits: the engine reads integers of ``dtype`` as floats."""
     if dtype.endswith("int64") and max(rows.max(), -rows.min()) >= 2**53:
         raise ArgumentError(name, "integers that float64 cannot hold", "less than 2**53", "Subtract an origin first.")
 
 
 def _integer_dtype(request: Request, out: Any, result: np.ndarray) -> str | None:
     """Return the type of results that are integers or booleans; None if they are floats, or are wanted as floats."""
-    wanted, name = request.dtype if out is None else getattr(out, "dtype", ""), ""
+    wanted = request.dtype if out is None else getattr(out, "dtype", "")
     if wanted is None:
         if result.dtype == np.bool_ and not _continues_int64(request):
             return "bool"
         return None if result.dtype.name in FLOATS else "int64"
-    with suppress(TypeError, ValueError, SyntaxError):  # reported with the other arguments
+    name = ""
+    with suppress(TypeError, ValueError, SyntaxError):  # an invalid dtype is reported with the other arguments
         name = np.dtype(wanted).name
     return name if name in (*INTEGERS, "bool") and result.dtype.name not in FLOATS else None
 
 
 def _continues_int64(request: Request) -> bool:
-    """Whether the call continues a job of int64, which version 0.2.0 also began for booleans."""
+    """Whether the call continues an int64 job. Version 0.2.0 stored boolean results as int64."""
     record = unfinished_job(request)
     return record is not None and record.request.get("reduction", {}).get("dtype") == "int64"
 

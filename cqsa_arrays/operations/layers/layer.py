@@ -33,25 +33,33 @@ else:
     cuda = LazyModule(".cuda", __package__)
     self_test = LazyModule(".self_test", __package__)
 
-# Elements of a block that is computed element by element: it stays in the cache, and its calls cost little.
+# The size of a block for element-wise work: small enough for the cache, and large enough to repay the NumPy calls.
 BLOCK_ELEMENTS = 1 << 18
 # Blocks of a GPU are this many times as large, because Python launches each of their steps.
 DEVICE_BLOCK_FACTOR = 16
-# Rows that are on a GPU already make blocks of up to so many operations. Those that need scratch are cut again: into
-# slices of about so many bytes of it, but no fewer rows than keep cuBLAS fast.
-RESIDENT_FLOPS, RESIDENT_SCRATCH_BYTES, MIN_RESIDENT_ROWS = 1 << 41, 60 << 20, 2048
+# Resident rows, which are already on the GPU, form blocks of at most this many operations.
+RESIDENT_FLOPS = 1 << 41
+# If such a block needs scratch, it is cut into slices that need about this much.
+RESIDENT_SCRATCH_BYTES = 60 << 20
+# cuBLAS is slow for blocks and slices with fewer rows.
+MIN_RESIDENT_ROWS = 2048
 # The operands of a problem or the open inputs, by name: both have a logical ``shape``.
 Shaped = Mapping[str, Any]
-# Returns the errors, in units of roundoff, with which a device stores these intermediate results.
+# Returns the errors, in units of roundoff, that a device adds when it stores an intermediate result.
 Rounding = Callable[[Any], Any]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Layer(BlockReduction):
-    """A function of the rows of "x". ``given`` names its other inputs. ``tokens_first`` is for split heads."""
+    """A function of the rows of "x". ``given`` names its other inputs.
 
-    accumulates_in_output, new_axis, chunk_blocks = True, "feature", 4
-    # The weights that have two axes. Others have one.
+    With ``tokens_first``, a result with split heads has the token axis before the head axis.
+    """
+
+    accumulates_in_output = True
+    new_axis = "feature"
+    chunk_blocks = 4
+    # The names of the weights that are matrices. The others are vectors.
     matrices: ClassVar[tuple[str, ...]] = ()
     # What the axes of each weight stand for; see ``Input``.
     features: ClassVar[Mapping[str, tuple[str, ...]]] = dict.fromkeys(("weight", "bias"), ("in",))
@@ -73,7 +81,10 @@ class Layer(BlockReduction):
 
     @abstractmethod
     def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
-        """Return the results of such an ``x`` in float64, and the errors that they may have, in units of roundoff."""
+        """Return the results of ``x`` in float64, and their allowed errors in units of roundoff.
+
+        ``x`` has the same shape as in ``transform``.
+        """
 
     @abstractmethod
     def launch(self, launcher: cuda.Launcher, x: Rows, residual: Rows | None, out: Rows) -> None:
@@ -94,7 +105,7 @@ class Layer(BlockReduction):
         return False
 
     def as_matrix(self, block: Any) -> Any:
-        """Return such an ``x`` or ``out`` as a matrix of the rows that the layer maps."""
+        """Return the ``x`` or ``out`` of ``transform`` as a matrix of the rows that the layer maps."""
         return block.reshape(-1, block.shape[3] * (block.shape[2] if self.mixed_heads else 1))
 
     def scratch_width(self, named: Shaped) -> int:
@@ -123,41 +134,52 @@ class Layer(BlockReduction):
     def inputs(self) -> tuple[Input, ...]:
         layouts = ("nd", "bnd") if self.split_heads and not self.join_heads else ()
         x = Input("x", ROWS, layouts=layouts, features=() if self.join_heads else ("in",))
-        results = () if self.split_heads else ("out" if self.matrices else "in",)
-        return x, *(
-            Input(name, ROWS, layouts=self._result_layouts, features=results)
-            if name == "residual"
-            else Input(name, WHOLE, layouts=("nd" if name in self.matrices else "d",), features=self.features[name])
-            for name in self.given
-        )
+        return x, *map(self._given_input, self.given)
+
+    def _given_input(self, name: str) -> Input:
+        """Describe a weight or the residual."""
+        if name != "residual":
+            layout = "nd" if name in self.matrices else "d"
+            return Input(name, WHOLE, layouts=(layout,), features=self.features[name])
+        feature = "out" if self.matrices else "in"
+        return Input(name, ROWS, layouts=self._result_layouts, features=() if self.split_heads else (feature,))
 
     @property
     def _result_layouts(self) -> tuple[str, ...]:
-        """The layouts without and with a batch, if the heads are not those of x."""
-        name = ("nhd" if self.tokens_first else "hnd") if self.split_heads else "nd"
-        return (name, f"b{name}") if self.mixed_heads else ()
+        """The layouts of the result without and with a batch axis; none if the result has the heads of x."""
+        if self.split_heads:
+            return ("nhd", "bnhd") if self.tokens_first else ("hnd", "bhnd")
+        return ("nd", "bnd") if self.join_heads else ()
 
     @property
     def mixed_heads(self) -> int | None:
-        return self.split_heads or (1 if self.join_heads else None)
+        """The number of heads of the result if the layer splits or joins heads, and otherwise None."""
+        if self.split_heads:
+            return self.split_heads
+        return 1 if self.join_heads else None
 
     def result_layout(self, layout: Layout) -> Layout:
-        return Layout(self._result_layouts["b" in layout.name]) if self.mixed_heads else layout.of_result
+        if not self.mixed_heads:
+            return layout.of_result
+        without_batch, with_batch = self._result_layouts
+        return Layout(with_batch if "b" in layout.name else without_batch)
 
     def labelled_like(self, output: str) -> tuple[str, str]:
         return "x", "" if self.mixed_heads or self.matrices else "x"
 
     def checked(self, inputs: Inputs) -> Inputs:
-        x, width = inputs["x"], self.out_width(inputs.named)
+        x = inputs["x"]
+        width = self.out_width(inputs.named)
         refuse_empty(inputs)
         if "d" not in x.layout.name:
             raise ArgumentError("x", "1 dimension", "(..., tokens, features)", "For a single row, pass x[None].")
         for name, shape in self.weight_shapes(inputs.named).items():
-            if name in self.given and (own := stored_shape(inputs[name])) != shape:
+            if name in self.given and stored_shape(inputs[name]) != shape:
                 remedy = "Matrices are (out, in), as PyTorch stores them; vectors have a number for each output."
                 expected = f"{shape}, for rows of {self.in_width(inputs.named)} features"
-                raise ArgumentError(name, f"shape {own}", expected, remedy)
-        if width % (heads := self.split_heads or 1):
+                raise ArgumentError(name, f"shape {stored_shape(inputs[name])}", expected, remedy)
+        heads = self.split_heads or 1
+        if width % heads:
             raise ArgumentError("split_heads", heads, f"a divisor of the {width} features", "Pass the number of heads.")
         if "residual" in self.given:
             shape = x.shape[0], self.mixed_heads or x.shape[1], x.shape[2], width // heads
@@ -171,8 +193,9 @@ class Layer(BlockReduction):
         return (Field("out", problem.result.outputs[0].width, problem.compute_dtype, None),)
 
     def flops_per_pair(self, problem: Problem) -> int:
-        elements = sum(int(np.prod(problem.named[name].shape)) for name in self.matrices if name in self.given)
-        return (2 * elements or 6 * self.in_width(problem.named)) // (self.split_heads or 1)
+        weight_count = sum(int(np.prod(problem.named[name].shape)) for name in self.matrices if name in self.given)
+        row_flops = 2 * weight_count if weight_count else 6 * self.in_width(problem.named)
+        return row_flops // (self.split_heads or 1)
 
     def block_rows(self, problem: Problem, *, gpu: bool) -> int:
         rows = self.matrix_rows(problem.named) * (DEVICE_BLOCK_FACTOR if gpu else 1)
@@ -186,16 +209,22 @@ class Layer(BlockReduction):
         return rows * heads
 
     def slice_rows(self, problem: Problem, sizes: Residency) -> int:
-        """Return the rows of a block for which a GPU has scratch."""
-        rows, row_bytes = self.block_rows(problem, gpu=True), self._device_row_bytes(problem, sizes)
+        """Return how many rows of a block a GPU computes at once, which is the number that its scratch holds."""
+        rows = self.block_rows(problem, gpu=True)
+        row_bytes = self._device_row_bytes(problem, sizes)
         if _is_resident(problem) and row_bytes:
-            return min(rows, max(MIN_RESIDENT_ROWS, RESIDENT_SCRATCH_BYTES // row_bytes) * (self.split_heads or 1))
+            fitting_rows = max(MIN_RESIDENT_ROWS, RESIDENT_SCRATCH_BYTES // row_bytes)
+            return min(rows, fitting_rows * (self.split_heads or 1))
         return rows
 
     def _device_row_bytes(self, problem: Problem, sizes: Residency) -> int:
-        widths, itemsize = self.device_widths(problem.named), problem.rows.itemsize
-        is_widened = _written_dtype(problem, sizes) != problem.rows.dtype
-        return sum(widths) * itemsize + is_widened * sum(widths[-1:]) * (problem.compute_itemsize - itemsize)
+        """Return the scratch of one row on a GPU."""
+        widths = self.device_widths(problem.named)
+        itemsize = problem.rows.itemsize
+        row_bytes = sum(widths) * itemsize
+        if widths and _written_dtype(problem, sizes) != problem.rows.dtype:
+            row_bytes += widths[-1] * (problem.compute_itemsize - itemsize)  # the results are in the compute type
+        return row_bytes
 
     def scratch_bytes(self, problem: Problem, heads: int, tokens: int) -> int:
         width = self.in_width(problem.named) + self.out_width(problem.named) + self.scratch_width(problem.named)
@@ -221,7 +250,12 @@ class Layer(BlockReduction):
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         dtype = problem.rows.dtype
         has_tensor_cores = dtype == "float16" or (dtype == "bfloat16" and gpu.capability >= (8, 0))
-        similar = "double.cu" if dtype == "float64" else "hopper.cu" if has_tensor_cores else "fma.cuh"
+        if dtype == "float64":
+            similar = "double.cu"
+        elif has_tensor_cores:
+            similar = "hopper.cu"
+        else:
+            similar = "fma.cuh"
         products = f", and products of {dtype} by cuBLAS" if self.matrices else ""
         # Hidden activations are written and read twice.
         elements = self.in_width(problem.named) + 4 * sum(self.device_widths(problem.named)[1:-1])
@@ -251,8 +285,9 @@ class Layer(BlockReduction):
     @np.errstate(all="ignore")
     def reference(self, sample: Sample) -> dict[str, Expected]:
         inputs = self.checked(sample.inputs)
-        rows, whole = sample.rows(inputs["x"].shape[2]), [one.name for one in self.inputs if one.along == WHOLE]
-        weights = {name: read_tokens(inputs[name], 0, 0, np.arange(inputs[name].shape[2])) for name in whole}
+        rows = sample.rows(inputs["x"].shape[2])
+        weight_names = [declared.name for declared in self.inputs if declared.along == WHOLE]
+        weights = {name: read_tokens(inputs[name], 0, 0, np.arange(inputs[name].shape[2])) for name in weight_names}
         residual = _read_rows(inputs["residual"], rows) if "residual" in self.given else 0.0
         values, allowed = self.expected(_read_rows(inputs["x"], rows), residual, rows, weights, sample.arithmetic)
         shape = values.shape
@@ -265,22 +300,24 @@ class Layer(BlockReduction):
     ) -> tuple[np.ndarray, np.ndarray]:
         """Return the results of ``x``, (batch, heads, tokens, dim) in float64, and the allowed error of each row."""
         unit = unit_roundoff("float64" if arithmetic == "float64" else "float32")
-        # Products of 16 bits have operands and results of 16 bits. Twice the bound covers sums of few such errors.
-        ratio = 2 * unit_roundoff(arithmetic) / unit if self.matrices and unit_roundoff(arithmetic) > unit else 0
+        # 16-bit products round their operands and results to 16 bits. Twice that bound covers a sum of a few errors.
+        has_16_bit_products = bool(self.matrices) and unit_roundoff(arithmetic) > unit
 
         def rounding(stored: Any) -> Any:
-            return ratio and ratio * (np.abs(stored) + float(ml_dtypes.finfo(arithmetic).tiny))
+            if not has_16_bit_products:
+                return 0
+            return 2 * unit_roundoff(arithmetic) / unit * (np.abs(stored) + float(ml_dtypes.finfo(arithmetic).tiny))
 
-        values, errors = (
-            array.reshape(len(x), len(tokens), self.mixed_heads or x.shape[1], -1).swapaxes(1, 2)
-            for array in self.exact(x.swapaxes(1, 2), tokens, weights, rounding)
-        )
-        values = values + residual
+        values, errors = self.exact(x.swapaxes(1, 2), tokens, weights, rounding)
+        shape = len(x), len(tokens), self.mixed_heads or x.shape[1], -1
+        values = values.reshape(shape).swapaxes(1, 2) + residual
+        errors = errors.reshape(shape).swapaxes(1, 2)
         errors = np.nan_to_num(errors + rounding(residual) + 2 * np.abs(values), posinf=0)
         return values, np.hypot.reduce(unit * errors, axis=3)
 
 
 def _is_resident(problem: Problem) -> bool:
+    """Whether both the rows and the result are used in place on a GPU."""
     return problem.result.on_device and problem.rows.in_place
 
 
@@ -307,7 +344,7 @@ def refuse_empty(inputs: Inputs) -> None:
 
 
 def check_rows(name: str, source: TokenSource, shape: tuple[int, ...], layout: Layout) -> None:
-    """Raise ArgumentError unless ``source`` has this logical ``shape``, but for batch and heads that are broadcast."""
+    """Raise ArgumentError unless ``source`` has this logical ``shape``. Batch and heads may be broadcast."""
     batch, heads, tokens, dim = shape
     if source.shape[0] not in (1, batch) or source.shape[1] not in (1, heads) or source.shape[2:] != (tokens, dim):
         expected = f"{layout.order((batch, heads, tokens, dim))}, which is {layout.axes}"

@@ -35,7 +35,7 @@ class Norm(Layer):
         return dict.fromkeys(("weight", "bias"), (self.in_width(named),))
 
     def scratch_width(self, named: Shaped) -> int:
-        return 1 + self.centered * self.in_width(named)
+        return 1 + self.in_width(named) if self.centered else 1
 
     def constants(self, problem: Problem) -> dict[str, np.ndarray]:
         # A product sums rows several times as fast as np.sum.
@@ -43,9 +43,11 @@ class Norm(Layer):
         return {"averaging": np.full((width, 1), 1 / width, problem.compute_dtype)}
 
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
-        x, out = self.as_matrix(x), self.as_matrix(out)
-        averaging, half = weights["averaging"], -(-len(x) // 2)
-        column = scratch.empty(2 * half, 1)
+        x = self.as_matrix(x)
+        out = self.as_matrix(out)
+        averaging = weights["averaging"]
+        half = -(-len(x) // 2)
+        column = scratch.empty(2 * half, 1)  # one number for each row
         mean = column[: len(x)]
         work = scratch.empty(*x.shape) if self.centered else out
         if self.centered:
@@ -58,21 +60,26 @@ class Norm(Layer):
         if _is_in_range(mean):
             np.multiply(x, np.reciprocal(np.sqrt(mean, out=mean), out=mean), out=out)
         else:
-            for rows in Range(0, len(x)).split(half):  # each needs two numbers, and the plan counts one
-                columns = column[: len(rows)], column[half : half + len(rows)]
-                self._scale_and_divide(x[rows.slice], out[rows.slice], work[rows.slice], averaging, *columns)
+            # Here a row needs two numbers, and the plan counts one. So take half of the rows at a time.
+            for rows in Range(0, len(x)).split(half):
+                means = column[: len(rows)]
+                units = column[half : half + len(rows)]
+                self._scale_and_divide(x[rows.slice], out[rows.slice], work[rows.slice], averaging, means, units)
         if "weight" in weights:
             out *= weights["weight"]
         if "bias" in weights:
             out += weights["bias"]
 
     def _scale_and_divide(self, x: Any, out: Any, work: Any, averaging: Any, mean: Any, unit: Any) -> None:
-        """Divide rows by their root mean square, in a ``unit`` near their size. A power of two changes no digit."""
+        """Divide rows by their root mean square, where the squares would overflow or underflow.
+
+        Each row is first divided by a power of two near its size, which is exact. ``unit`` receives these powers.
+        """
         info = np.finfo(unit.dtype)
         np.matmul(np.abs(x, out=work), averaging, out=unit)
         np.clip(unit, max(float(info.tiny), math.sqrt(self.eps)), float(info.max), out=unit)
         bits = unit.view(f"i{unit.itemsize}")
-        bits &= -1 << info.nmant
+        bits &= -1 << info.nmant  # clear the mantissa, which rounds down to a power of two
         _mean_squares(np.divide(x, unit, out=work), averaging, work, mean)
         np.divide(x, unit, out=out)
         if self.eps >= float(info.tiny):

@@ -20,7 +20,7 @@ from .step import Rows
 if TYPE_CHECKING:
     from .cuda import Launcher
 
-# The positions of a block are made from a table of this many: arange would allocate.
+# Positions are computed from a table of this many consecutive numbers, because np.arange would allocate.
 RAMP = 4096
 
 
@@ -46,16 +46,22 @@ class Rotary(Layer, Verified):
         return replace(self, offset=self.offset + rows.start)
 
     def _pairs(self, count: int) -> tuple[slice, slice]:
+        """Return the first and the second features of ``count`` pairs."""
         if self.interleaved:
             return slice(0, 2 * count, 2), slice(1, 2 * count, 2)
         return slice(0, count), slice(count, 2 * count)
 
     def _head_dim(self, named: Shaped) -> int:
-        return self.out_width(named) // (self.split_heads or (named["x"].shape[1] if self.join_heads else 1))
+        if self.split_heads:
+            return self.out_width(named) // self.split_heads
+        if self.join_heads:
+            return self.out_width(named) // named["x"].shape[1]
+        return self.out_width(named)
 
     def checked(self, inputs: Inputs) -> Inputs:
         dim = self._head_dim(super().checked(inputs).named)
-        if (count := len(self.frequencies_for(dim))) > dim // 2:
+        count = len(self.frequencies_for(dim))
+        if count > dim // 2:
             remedy = f"Each frequency turns two features. Pass at most {dim // 2} as frequencies."
             raise ArgumentError("x", f"head_dim {dim}", f"at least {2 * count}", remedy)
         return inputs
@@ -67,13 +73,15 @@ class Rotary(Layer, Verified):
         return self.out_width(named)
 
     def scratch_bytes(self, problem: Problem, heads: int, tokens: int) -> int:
-        tables = 8 + self._head_dim(problem.named) * (12 + 3 * problem.compute_itemsize)
-        return super().scratch_bytes(problem, heads, tokens) + tokens * tables
+        # A token has a position, and rows of angles, turns, sines and cosines.
+        token_bytes = 8 + self._head_dim(problem.named) * (12 + 3 * problem.compute_itemsize)
+        return super().scratch_bytes(problem, heads, tokens) + tokens * token_bytes
 
     def constants(self, problem: Problem) -> dict[str, np.ndarray]:
         return {"frequencies": self.frequencies_for(self._head_dim(problem.named)), "ramp": np.arange(float(RAMP))}
 
     def _angles(self, tokens: Range, tables: Mapping[str, Any], scratch: Scratch) -> Any:
+        """Return the angles, (tokens, pairs), in the type of the arithmetic."""
         positions = scratch.empty(len(tokens), dtype="float64")
         for part in tokens.split(RAMP):
             np.add(tables["ramp"][: len(part)], self.offset + part.start, out=positions[part.within(tokens)])
@@ -81,24 +89,28 @@ class Rotary(Layer, Verified):
         np.multiply(positions[:, None], tables["frequencies"], out=angles)
         if scratch.dtype == "float64":
             return scratch.contiguous(angles)
-        # The sine of float32 is many times faster, and exact enough once the whole turns are removed.
-        turns, whole = scratch.empty(2, *angles.shape, dtype="float64")
+        # A float32 sine is many times faster, and exact enough once the full turns are removed.
+        turns, full_turns = scratch.empty(2, *angles.shape, dtype="float64")
         np.divide(angles, np.float64(2 * np.pi), out=turns)
-        turns -= np.rint(turns, out=whole)
+        turns -= np.rint(turns, out=full_turns)
         return np.multiply(turns, 2 * np.pi, out=scratch.empty(*angles.shape))
 
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
         angles = self._angles(tokens, weights, scratch)
         if self.split_heads:
             x = x.reshape(out.shape)
-        out, width, (first, second) = out.reshape(x.shape), 2 * angles.shape[1], self._pairs(angles.shape[1])
-        # Tables for whole vectors: NumPy's loops over half a vector are too short to be fast.
+        out = out.reshape(x.shape)
+        width = 2 * angles.shape[1]  # the features that turn
+        first, second = self._pairs(angles.shape[1])
+        # out = x * cos + swapped * sin, with tables for all these features: NumPy's loops over half of them are slow.
         cos, sin = scratch.empty(2, len(tokens), 1, width)
         cos[:, 0, first] = cos[:, 0, second] = np.cos(angles, out=scratch.empty(*angles.shape))
         sin[:, 0, second] = np.sin(angles, out=angles)
         sin[:, 0, first] = np.negative(angles, out=angles)
         swapped = scratch.empty(*x.shape[:3], width)
-        swapped[..., first], swapped[..., second], out[..., width:] = x[..., second], x[..., first], x[..., width:]
+        swapped[..., first] = x[..., second]
+        swapped[..., second] = x[..., first]
+        out[..., width:] = x[..., width:]
         swapped *= sin
         turned = np.multiply(x[..., :width], cos, out=out[..., :width])
         turned += swapped
@@ -119,8 +131,12 @@ class Rotary(Layer, Verified):
             x = x.reshape(*x.shape[:2], self.split_heads, -1)
         frequencies = self.frequencies_for(x.shape[3])
         angles = np.outer(self.offset + tokens, frequencies).astype(self.angle_dtype).astype(np.float64)[:, None]
-        (first, second), values, errors = self._pairs(len(frequencies)), x.copy(), np.zeros_like(x)
-        a, b, cos, sin = x[..., first], x[..., second], np.cos(angles), np.sin(angles)
-        values[..., first], values[..., second] = a * cos - b * sin, a * sin + b * cos
+        cos, sin = np.cos(angles), np.sin(angles)
+        first, second = self._pairs(len(frequencies))
+        a, b = x[..., first], x[..., second]
+        values = x.copy()
+        values[..., first] = a * cos - b * sin
+        values[..., second] = a * sin + b * cos
+        errors = np.zeros_like(x)
         errors[..., first] = errors[..., second] = (8 + np.abs(angles) * 2.0**-28) * np.hypot(a, b)
         return values, errors

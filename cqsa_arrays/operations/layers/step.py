@@ -12,10 +12,12 @@ import numpy as np
 from ...kernels.cuda.call import ELEMENT_KINDS
 from ...kernels.cuda.variant import Variant
 
-THREADS, KEPT_PACKS = 256, 4
+# ``THREADS`` and ``KEPT`` of step.cu: the threads of a block, and the packs that each keeps in registers.
+THREADS = 256
+KEPT_PACKS = 4
 # The kernel counts rows and threads in 32 bits.
 MAX_BLOCK_ELEMENTS = 1 << 30
-# Heads that a thread of rotary turns by the same angles. More would leave too few threads.
+# A rotary thread turns this many heads by the same angles. More would leave too few threads.
 HEADS_TOGETHER = 8
 ITEMSIZES = {"float16": 2, "bfloat16": 2, "float32": 4, "float64": 8}
 _ARGUMENTS = struct.Struct("=" + "Q5q" * 4 + "4Qqd12I")
@@ -65,11 +67,12 @@ class Rows(NamedTuple):
 
     def is_aligned(self, pack: int) -> bool:
         outer, middle, inner = self.strides
-        return not (self.address % 16 or (outer | middle | inner | self.head_stride | self.dim) % pack)
+        combined_strides = outer | middle | inner | self.head_stride | self.dim
+        return self.address % 16 == 0 and combined_strides % pack == 0
 
 
 class Rotation(NamedTuple):
-    """The last fields of ``struct Arguments``, for heads of ``head_dim`` with so many ``pairs`` that turn."""
+    """The last fields of ``struct Arguments``. ``pairs`` is the number of pairs of features that turn in each head."""
 
     head_dim: int = 0
     pairs: int = 0
@@ -82,17 +85,30 @@ def pack_step(
     residual: Rows | None = None, weight: int = 0, bias: int = 0, up_bias: int = 0, frequencies: int = 0,
     position: int = 0, eps: float = 0.0, centered: bool = False, rotation: Rotation | None = None,
 ) -> tuple[int, Any]:  # fmt: skip
-    """Return the thread blocks and the argument of a launch. Vectors are given by their addresses."""
-    pack, arrays = 4 if variant.element in ("float32", "float64") else 8, (x, up, residual, out)
-    head_dim, pairs, *_ = rotation = rotation or Rotation()
-    aligned = not ((weight | bias | up_bias) % 16 or (head_dim | pairs) % pack)
-    aligned = aligned and all(rows.is_aligned(pack) for rows in arrays if rows)
-    threads = lanes = min(THREADS, 1 << ((out.width - 1) // (pack * KEPT_PACKS)).bit_length())
-    if head_dim:
-        places = -(-pairs // pack) + -(-(head_dim - 2 * pairs) // (2 * pack))
-        threads = places * -(-out.width // (HEADS_TOGETHER * head_dim))
+    """Return the number of thread blocks and the argument of a launch. Vectors are given by their addresses."""
+    rotation = rotation or Rotation()
+    arrays = x, up, residual, out
+    pack = 4 if variant.element in ("float32", "float64") else 8  # the elements that a thread reads at once
+    is_aligned = (
+        (weight | bias | up_bias) % 16 == 0
+        and (rotation.head_dim | rotation.pairs) % pack == 0
+        and all(rows.is_aligned(pack) for rows in arrays if rows)
+    )
+    # The threads that share a row: the smallest power of two that keeps it in registers, up to a whole block.
+    lanes = min(THREADS, 1 << ((out.width - 1) // (pack * KEPT_PACKS)).bit_length())
+    row_threads = _rotary_threads(rotation, out.width, pack) if rotation.head_dim else lanes
+    array_fields = [field for rows in arrays for field in (rows.fields if rows else _ABSENT)]
     packed = _ARGUMENTS.pack(
-        *(field for rows in arrays for field in (rows.fields if rows else _ABSENT)), weight, bias, up_bias, frequencies,
-        position, eps**0.5, *shape, out.width, lanes, aligned, centered, *rotation, HEADS_TOGETHER,
+        *array_fields, weight, bias, up_bias, frequencies, position, eps**0.5, *shape, out.width, lanes, is_aligned,
+        centered, *rotation, HEADS_TOGETHER,
     )  # fmt: skip
-    return -(-shape[0] * shape[1] * shape[2] * threads // THREADS), np.frombuffer(packed, _RECORD)
+    threads = shape[0] * shape[1] * shape[2] * row_threads
+    return -(-threads // THREADS), np.frombuffer(packed, _RECORD)
+
+
+def _rotary_threads(rotation: Rotation, width: int, pack: int) -> int:
+    """Return the threads of a row. Each takes two packs in each of ``HEADS_TOGETHER`` heads."""
+    turning_threads = -(-rotation.pairs // pack)
+    copying_threads = -(-(rotation.head_dim - 2 * rotation.pairs) // (2 * pack))
+    head_groups = -(-width // (HEADS_TOGETHER * rotation.head_dim))
+    return (turning_threads + copying_threads) * head_groups
