@@ -1,4 +1,4 @@
-"""Attention by the vector kernel: of the parts of a plan, and of a whole problem in memory.
+"""Attention with the vector kernel, both for the parts of a plan and for a whole call in memory.
 
 The arithmetic of a row depends on the key blocks alone, not on its work item, so the result is the same for any number
 of threads.
@@ -34,12 +34,12 @@ from ...scoring.state_layout import State
 from ...storage import copy_elements
 from ..panels import PanelKernel, launches, score_variant
 
-# An interrupt waits for the work items that have begun. One of this many multiply-adds takes about half a second.
+# An interrupt waits for the work items that have begun. An item of this many multiply-adds takes about half a second.
 MAX_ITEM_PRODUCTS = 1 << 34
 
 
 def by_rows(problem: Problem, needs_panels: bool) -> bool:
-    """Whether single rows are computed, not panels of them."""
+    """Whether the kernel computes single rows instead of panels of rows."""
     shape = problem.query_tokens, problem.head_dim, problem.value_dim, problem.key_tokens
     is_possible = not needs_panels and problem.attention.score.is_product
     return is_possible and suits(problem.compute_dtype, *shape, score_variant(problem).is_biased)
@@ -47,7 +47,9 @@ def by_rows(problem: Problem, needs_panels: bool) -> bool:
 
 def load_kernel(problem: Problem, needs_panels: bool) -> None:
     """Compile or load the code that ``problem`` needs. Raises MemoryError."""
-    dtype, variant, single_rows = problem.compute_dtype, score_variant(problem), by_rows(problem, needs_panels)
+    dtype = problem.compute_dtype
+    variant = score_variant(problem)
+    single_rows = by_rows(problem, needs_panels)
     load_queue()
     driver.load_item_code(dtype, single_rows, variant.is_biased)
     address_of(finalize_rows, dtype)
@@ -82,28 +84,36 @@ class HostAttention(PanelKernel):
     def __init__(
         self, dtype: str, shape: tuple[int, int, int], scratch: Sequence[np.ndarray], key_tokens: int, by_rows: bool
     ) -> None:
-        super().__init__(scratch, shape[0])
-        self._tile, self._key_tokens, self._by_rows = host_tile(dtype), key_tokens, by_rows
+        chunk_rows, _, _ = shape
+        super().__init__(scratch, chunk_rows)
+        self._tile = host_tile(dtype)
+        self._key_tokens = key_tokens
+        self._by_rows = by_rows
         is_lean = scratch[0].nbytes < self._tile.scratch_bytes(*shape)
-        self._max_panels = (group_panels if is_lean else room_panels)(self._tile, *shape)
+        self._max_panels = group_panels(self._tile, *shape) if is_lean else room_panels(self._tile, *shape)
 
     def compute(
         self, part: Part, state: State, addresses: np.ndarray, done: driver.Done, stream: KeyStream | None = None
     ) -> None:
-        whole = (0, 0) if is_computed(part.attention.mask) else (self.chunk_rows, self._key_tokens)
-        targets, blocks = (state["acc"], state["m"], state["l"]), [block.key_block for block in part.columns]
+        # The driver divides keys into segments by this shape. For a computed mask, ``accumulate_tiles`` has done so.
+        step_shape = (0, 0) if is_computed(part.attention.mask) else (self.chunk_rows, self._key_tokens)
+        targets = state["acc"], state["m"], state["l"]
+        blocks = [block.key_block for block in part.columns]
         for inputs in launches(part.rows, blocks, part.attention, self.chunk_rows, self._by_rows):
-            driver.compute(inputs, targets, len(addresses), whole, done, self._max_panels, addresses, stream)
+            driver.compute(inputs, targets, len(addresses), step_shape, done, self._max_panels, addresses, stream)
 
     def accumulate_tiles(self, part: Part, state: State) -> None:
-        (batches, heads, rows, value_dim), tile = state["acc"].shape, self._tile
+        """Share the rows among the threads. If the keys form several segments, compute each alone and join them."""
+        batches, heads, rows, value_dim = state["acc"].shape
+        tile = self._tile
         step_keys = sum(len(block.tokens) for block in part.columns)
         keys = segment_keys(tile, batches * heads, self.chunk_rows, value_dim, self._key_tokens, step_keys)
-        max_rows = tile.rows * min(self._max_panels, -(-rows // (tile.rows * len(self.scratch))))
+        panels_per_thread = -(-rows // (tile.rows * len(self.scratch)))
+        max_rows = tile.rows * min(self._max_panels, panels_per_thread)
         if keys >= step_keys:
             self.share([(part, state)], max_rows)
             return
-        segments = [replace(part, columns=blocks, done=lambda _: None) for blocks in _divided(part.columns, keys)]
+        segments = [replace(part, columns=blocks, done=lambda _: None) for blocks in _segments(part.columns, keys)]
         sums = BlockStatistics.empty((len(segments), batches, heads, rows), value_dim, tile.dtype)
         states = ({"acc": sums.acc[i], "m": sums.m[i], "l": sums.l[i]} for i in range(len(segments)))
         self.share(list(zip(segments, states, strict=True)), max_rows)
@@ -125,15 +135,15 @@ class HostAttention(PanelKernel):
         return True
 
 
-def _divided(blocks: Sequence[Block], keys: int) -> list[list[Block]]:
+def _segments(blocks: Sequence[Block], keys: int) -> list[list[Block]]:
     """Return the blocks of each segment of ``keys`` keys, as ``records.key_blocks`` finds them in compiled code."""
     segments: dict[int, list[Block]] = {}
-    before = 0
+    keys_before = 0
     for block in blocks:
-        for number in range(before // keys, -(-(before + len(block.tokens)) // keys)):
-            start = block.tokens.start + number * keys - before
+        for number in range(keys_before // keys, -(-(keys_before + len(block.tokens)) // keys)):
+            start = block.tokens.start + number * keys - keys_before
             segments.setdefault(number, []).append(block.part(block.tokens & Range(start, start + keys)))
-        before += len(block.tokens)
+        keys_before += len(block.tokens)
     return list(segments.values())
 
 
@@ -163,50 +173,75 @@ class HostWhole:
     size_bytes: int
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
-        q, mask, result = inputs["q"], self.attention.mask, outputs.get("out", outputs.get("lse"))
+        q = inputs["q"]
+        mask = self.attention.mask
+        result = outputs.get("out", outputs.get("lse"))
         if 0 in q.shape[:3]:
             return
         if (mask.by_batch or mask.by_head) and (inputs["k"].shape[2] >= LEAST_KEYS or type(mask) is Condition):
             self._run_each_mask(inputs, outputs)
-        elif result is None:  # the state itself
+        elif result is None:  # the outputs are the state itself
             for name, array in outputs.items():
                 array.fill(-np.inf if name == "m" else 0)
             self._launch(inputs, outputs.get("acc"), outputs["m"], outputs["l"])
         elif result.dtype == q.dtype and result.flags.aligned:
             self._launch(inputs, outputs.get("out"), outputs.get("lse"), None)
         else:
-            self.run(inputs, computed := {name: np.empty(result.shape, q.dtype) for name in outputs})
+            computed = {name: np.empty(result.shape, q.dtype) for name in outputs}
+            self.run(inputs, computed)
             Context().run(copy_elements, result, *computed.values())  # as in the engine, without np.errstate
 
     def _run_each_mask(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
-        """Launch each group of heads of a plan: segments of keys, and so the bits, depend on the heads of a launch."""
-        (batches, heads), by_head = inputs["q"].shape[:2], self.attention.mask.by_head
+        """Launch the same groups of heads as a plan would: they decide the segments of the keys, and so the bits."""
+        batches, heads = inputs["q"].shape[:2]
+        by_head = self.attention.mask.by_head
 
-        def part(array: np.ndarray, b: int, h: int) -> np.ndarray:
-            b, h = b * array.shape[0] // batches, h * array.shape[1] // heads
-            return array[b : b + 1, h : h + 1 if by_head else None]
+        def of_group(array: np.ndarray, b: int, h: int) -> np.ndarray:
+            b = b * array.shape[0] // batches
+            h = h * array.shape[1] // heads
+            return array[b : b + 1, h : h + 1] if by_head else array[b : b + 1]
 
         for b, h in np.ndindex(batches, heads if by_head else 1):
-            own = replace(self, attention=self.attention.of(b, Range(h, h + 1 if by_head else heads)))
-            own.run(*({name: part(array, b, h) for name, array in arrays.items()} for arrays in (inputs, outputs)))
+            group_heads = Range(h, h + 1) if by_head else Range(0, heads)
+            group_inputs = {name: of_group(array, b, h) for name, array in inputs.items()}
+            group_outputs = {name: of_group(array, b, h) for name, array in outputs.items()}
+            replace(self, attention=self.attention.of(b, group_heads)).run(group_inputs, group_outputs)
 
     def _launch(self, inputs: Mapping[str, Any], out: Any, m: np.ndarray | None, normalizer: np.ndarray | None) -> None:
         """Write the ``driver.Targets``. Arrays whose last axis is not contiguous are copied."""
-        q, k, attention = inputs["q"], inputs["k"], self.attention
-        v, out = (k[..., :0], q[..., :0]) if out is None else (inputs["v"], out)
-        (_, _, rows, head_dim), (_, _, keys, value_dim), acc = q.shape, v.shape, out
+        attention = self.attention
+        q = inputs["q"]
+        k = inputs["k"]
+        if out is None:  # attention without values
+            v = k[..., :0]
+            out = q[..., :0]
+        else:
+            v = inputs["v"]
+        _, _, rows, head_dim = q.shape
+        _, _, keys, value_dim = v.shape
+        acc = out
         if not q.strides[3] == k.strides[3] == v.strides[3] == out.strides[3] == q.itemsize:
-            q, k, v, acc = (x if x.shape[3] < 2 or x.strides[3] == x.itemsize else x.copy() for x in (q, k, v, out))
-        dtype, max_panels, bias, booleans = DTYPE_NAMES[q.dtype], 0, inputs.get("bias"), inputs.get("mask1")
+            q, k, v, acc = map(_with_contiguous_rows, (q, k, v, out))
+
+        dtype = DTYPE_NAMES[q.dtype]
+        bias = inputs.get("bias")
+        booleans = inputs.get("mask1")
         variant = variant_of(dtype, attention, head_dim, bias is not None, booleans is not None)
-        is_possible = not self.needs_panels and attention.score.is_product
-        single_rows = is_possible and suits(dtype, rows, head_dim, value_dim, keys, variant.is_biased)
+        allows_single_rows = not self.needs_panels and attention.score.is_product
+        single_rows = allows_single_rows and suits(dtype, rows, head_dim, value_dim, keys, variant.is_biased)
         self_test.require_sound(dtype, single_rows, variant)  # first, because it remembers a failure to compile
         launch = Descriptor(q, 0, ((0, k, v),), attention, bias, booleans, 0, single_rows)
+
+        max_panels = 0  # the driver chooses
         if rows * keys * (head_dim + value_dim) > GROUP_PANELS * MAX_ITEM_PRODUCTS:
-            tile, row_keys = host_tile(dtype), 1 + attention.work(Range(0, rows), Range(0, keys)) // rows
-            max_panels = 1 + MAX_ITEM_PRODUCTS // (tile.rows * row_keys * (head_dim + value_dim))
+            tile = host_tile(dtype)
+            keys_per_row = 1 + attention.work(Range(0, rows), Range(0, keys)) // rows
+            max_panels = 1 + MAX_ITEM_PRODUCTS // (tile.rows * keys_per_row * (head_dim + value_dim))
             max_panels = min(max_panels, room_panels(tile, rows, head_dim, value_dim))
         driver.compute(launch, (acc, m, normalizer), self.threads, (rows, keys), None, max_panels)
         if acc is not out:
             out[...] = acc
+
+
+def _with_contiguous_rows(array: np.ndarray) -> np.ndarray:
+    return array if array.shape[3] < 2 or array.strides[3] == array.itemsize else array.copy()

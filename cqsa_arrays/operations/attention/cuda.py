@@ -22,14 +22,15 @@ def check_ahead(problem: Problem, sizes: Residency) -> None:
 
 
 class DeviceAttention(QueuedKernel):
-    """Its kernels initialise states themselves, which saves a launch."""
+    """The device kernel of attention. The CUDA code initialises fresh states itself, which saves a launch."""
 
     def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
         super().__init__(problem)
         self._kernel = checked_kernel(problem, sizes, slots_of)
 
     def accumulate(self, part: Part, state: DeviceState | None, out: Any, loaded: Callable[[], None]) -> object:
-        rows, statistics = part.rows, None if state is None else BlockStatistics(**state.fields)
+        rows = part.rows
+        statistics = None if state is None else BlockStatistics(**state.fields)
         blocks = [block.key_block for block in part.columns]
         return self._kernel.accumulate(
             rows["q"], rows.tokens.start, blocks, statistics, attention=part.attention,
@@ -38,12 +39,13 @@ class DeviceAttention(QueuedKernel):
         )  # fmt: skip
 
     def finalize(self, state: DeviceState, outputs: Mapping[str, Any]) -> None:
-        if "m" in outputs:  # the state itself
+        if "m" in outputs:  # the outputs are the state itself
             for name, array in outputs.items():
                 if state.fresh:
                     array[...] = -float("inf") if name == "m" else 0
                 elif array.data.ptr != state.fields[name].data.ptr:
                     array[...] = state.fields[name]
             return
-        out = outputs["out"] if "out" in outputs else outputs["lse"][..., None]  # gets no element
+        # Without values, nothing is written to ``out``, so any array will do.
+        out = outputs["out"] if "out" in outputs else outputs["lse"][..., None]
         self._kernel.finish(BlockStatistics(**state.fields), Finish(out, outputs.get("lse")), fresh=state.fresh)

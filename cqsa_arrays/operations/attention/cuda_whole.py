@@ -1,4 +1,4 @@
-"""Attention of arrays on a GPU as launches alone, which need no plan."""
+"""Attention of arrays that are on a GPU: launches without a plan."""
 
 from __future__ import annotations
 
@@ -27,53 +27,55 @@ class DeviceWhole:
     """The ``WholeKernel`` of attention on a GPU: the launches that the executor would make."""
 
     def __init__(self, inputs: Inputs, attention: Attention, *, keeps_state: bool) -> None:
-        (batch, heads, rows, self.head_dim), (_, key_heads, keys, _) = inputs.q.shape, inputs.k.shape
-        self.attention, self.value_dim = attention, inputs.v.shape[3] if "v" in inputs.named else 0
-        self.bias_dtype, mask = None if inputs.bias is None else dtype_name(inputs.bias.dtype), attention.mask
-        self._dtype = dtype = dtype_name(inputs.q.dtype)
-        self._keys, layers = keys, len(mask.layers)
-        self._bounds = bounded_layers(mask)
+        batch, heads, rows, self.head_dim = inputs.q.shape
+        _, key_heads, keys, _ = inputs.k.shape
+        mask = attention.mask
+        dtype = dtype_name(inputs.q.dtype)
+        self.attention = attention
+        self.value_dim = inputs.v.shape[3] if "v" in inputs.named else 0
+        self.bias_dtype = None if inputs.bias is None else dtype_name(inputs.bias.dtype)
+        self._dtype = dtype
+        self._real = "f8" if dtype == "float64" else "f4"
+        self._keys = keys
+        self._rows_per_key_head = rows * heads // key_heads
+        self._keeps_state = keeps_state or len(mask.layers) > 1
+        self._part_keys = part_keys(batch * key_heads, self._rows_per_key_head, keys)
+
+        # The sizes of the workspace, in elements.
+        self._bounded_layers = bounded_layers(mask)
         self._bounds_shape = slot_shape(mask, batch * heads, heads, rows)
         is_plain = attention.bias is None and attention.score.is_product
-        self._numbers = 0 if is_plain else layout_of(attention, batch * heads, self.head_dim).ends[-1]
-        self._rows, self._keeps_state = rows * heads // key_heads, keeps_state or layers > 1
-        self._part_keys = part_keys(batch * key_heads, self._rows, keys)
-        state = batch * heads * rows * (self.value_dim + 2)
+        self._numbers_size = 0 if is_plain else layout_of(attention, batch * heads, self.head_dim).ends[-1]
+        state_size = batch * heads * rows * (self.value_dim + 2)
         is_merged = self._part_keys or (self._keeps_state and self.value_dim > value_slice(dtype, self.head_dim))
-        self._partial = -(-keys // (self._part_keys or keys)) * state if is_merged else 0
-        self._real, itemsize = ("f8", 8) if dtype == "float64" else ("f4", 4)
-        self._scores = kept_scores(dtype, self.head_dim, self.value_dim, batch * heads, rows, keys)
-        numbers = 2 * (self._partial + self._scores) + 3 * state * self._keeps_state + BOUND_SLOTS * self._numbers
+        parts = -(-keys // (self._part_keys or keys)) if is_merged else 0
+        self._partial_size = parts * state_size
+        self._scores_size = kept_scores(dtype, self.head_dim, self.value_dim, batch * heads, rows, keys)
+
+        reals = 2 * (self._partial_size + self._scores_size) + BOUND_SLOTS * self._numbers_size
+        if self._keeps_state:
+            reals += 3 * state_size
         masks, bounds = self._bounds_shape
-        bounds_bytes = BOUND_SLOTS * self._bounds * masks * aligned(8 * bounds)
-        self.size_bytes = numbers * itemsize + bounds_bytes + 5 * DEVICE_ALIGNMENT
+        bounds_bytes = BOUND_SLOTS * self._bounded_layers * masks * aligned(8 * bounds)
+        self.size_bytes = reals * (8 if dtype == "float64" else 4) + bounds_bytes + 5 * DEVICE_ALIGNMENT
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         q, k = inputs["q"], inputs["k"]
         out: Any = outputs.get("out")
         lse = outputs.get("lse")
-        fields = []
-        if k.shape[2] != self._keys:  # of a cached call
+        if k.shape[2] != self._keys:  # a cached call is repeated with another number of keys
             return DeviceWhole(Inputs(**inputs), self.attention, keeps_state=out is None).run(inputs, outputs)
+        fields = []  # acc, m and l, if the call needs a state
         if "m" in outputs:
             acc = outputs["acc"] if "acc" in outputs else outputs["m"][..., None][..., :0]
             fields = [acc, outputs["m"], outputs["l"]]
         elif lse is not None:
-            out = lse[..., None]  # gets no element
-        problem: Any = self  # the self-test reads the dimensions, the attention and the type of the bias
-        # Launches of one stream follow each other, so they share one slot of each kind.
-        kernel = CudaKernel(
-            self._dtype, head_dim=self.head_dim, value_dim=self.value_dim, attention=self.attention,
-            pairs=self.bias_dtype, rows=self._rows, part_keys=self._part_keys, check=partial(require_sound, problem),
-            bounds=list(cupy.empty((self._bounds, *self._bounds_shape), "i8")) if self._bounds else (),
-            numbers=[cupy.empty((1, self._numbers), self._real)] if self._numbers else (),
-            partial=[cupy.empty(self._partial, self._real)] if self._partial else (),
-            scores=[cupy.empty(self._scores, self._real)] if self._scores else (),
-        )  # fmt: skip
+            out = lse[..., None]  # a placeholder: without values, nothing is written to it
+        kernel = self._kernel_with_workspace()
         v = inputs["v"] if "v" in inputs else k[..., :0]
         if self._keeps_state and not fields:
-            in_out = lse is None and out.dtype == self._real
-            acc = out if in_out else cupy.empty((*q.shape[:3], self.value_dim), self._real)
+            accumulates_in_out = lse is None and out.dtype == self._real
+            acc = out if accumulates_in_out else cupy.empty((*q.shape[:3], self.value_dim), self._real)
             fields = [acc, *cupy.empty((2, *q.shape[:3]), self._real)]
         state = BlockStatistics(*fields) if fields else None
         copied = kernel.accumulate(
@@ -81,7 +83,20 @@ class DeviceWhole:
             masks=[inputs["mask1"]] if "mask1" in inputs else [], fresh=True,
             finish=None if fields else Finish(out, None),
         )  # fmt: skip
-        if self._bounds or self._numbers:
+        if self._bounded_layers or self._numbers_size:
             keep_until_copied([copied])
         if state is not None and out is not None:
             kernel.finish(state, Finish(out, lse), fresh=False)
+
+    def _kernel_with_workspace(self) -> CudaKernel:
+        """Allocate one slot of each kind, which is enough because the launches of a stream follow each other."""
+        problem: Any = self  # the self-test reads the dimensions, the attention and the type of the bias
+        return CudaKernel(
+            self._dtype, head_dim=self.head_dim, value_dim=self.value_dim, attention=self.attention,
+            pairs=self.bias_dtype, rows=self._rows_per_key_head, part_keys=self._part_keys,
+            check=partial(require_sound, problem),
+            bounds=list(cupy.empty((self._bounded_layers, *self._bounds_shape), "i8")) if self._bounded_layers else (),
+            numbers=[cupy.empty((1, self._numbers_size), self._real)] if self._numbers_size else (),
+            partial=[cupy.empty(self._partial_size, self._real)] if self._partial_size else (),
+            scores=[cupy.empty(self._scores_size, self._real)] if self._scores_size else (),
+        )  # fmt: skip

@@ -27,73 +27,91 @@ from ...system.workers import Workers
 
 
 class NumbaKernel:
-    """The HostKernel of attention by the plain loops. It computes in float64, and rounds once for each part."""
+    """The HostKernel of attention that uses the plain loops. It computes in float64, and rounds once for each part."""
 
     def __init__(self, threads: int) -> None:
         loops.load()
         self._workers = Workers(threads, "numba")
 
     def accumulate(self, part: Part, state: State) -> None:
-        (batches, heads, _, head_dim), all_rows = part.rows["q"].shape, part.rows.tokens
-        (height, width), bias = tile_shape(head_dim, state["acc"].shape[3]), part.rows.arrays.get("bias")
+        batches, heads, _, head_dim = part.rows["q"].shape
+        tile_rows, tile_keys = tile_shape(head_dim, state["acc"].shape[3])
 
-        @np.errstate(all="ignore")  # NaN and infinities follow the formula
         def work(item: tuple[Range, int, int]) -> None:
             rows, b, h = item
-
-            def of_head(array: np.ndarray) -> np.ndarray:
-                return array[b * len(array) // batches, h * array.shape[1] // heads]
-
-            at, own = rows.within(all_rows), part.attention.of(b, Range(h, h + 1))
-            rows_state = BlockStatistics(**part_of_state(state, b, h, at))
-            totals, vectors, runs = _Totals(rows_state), _float64(part.rows["q"][b, h, at]), own.mask.runs(rows)
-            bounds = np.stack([layer.bounds(rows) for layer in own.mask.layers], axis=1)
-            for block in part.columns:
-                for keys, _ in live_tiles(block.tokens, runs, width):
-                    arrays = [part_of(of_head(array), at, keys.slice) for array in part.rows.masks]
-                    visible, tile = _visible(own.mask, bounds, rows, keys, arrays), block.key_block.part(keys)
-                    scores = _scores(own, rows, keys, vectors, _float64(of_head(tile.keys)))
-                    if bias is not None:
-                        scores += (added := part_of(of_head(bias), at, keys.slice))
-                        visible &= added != -np.inf
-                    scores[~visible] = -np.inf
-                    totals.add(scores, visible, _float64(of_head(tile.values)))
-            totals.store(rows_state)
+            _accumulate_rows(part, state, rows, b, h, tile_keys)
             part.done(rows)
 
         # Last rows first: under a causal mask they take longest.
-        self._workers.run(product(all_rows.split(height)[::-1], range(batches), range(heads)), work)
+        self._workers.run(product(part.rows.tokens.split(tile_rows)[::-1], range(batches), range(heads)), work)
 
     def close(self) -> None:
         """Stop the threads."""
         self._workers.close()
 
 
+@np.errstate(all="ignore")  # NaN and infinities follow the formula
+def _accumulate_rows(part: Part, state: State, rows: Range, b: int, h: int, tile_keys: int) -> None:
+    """Merge all keys of a part into the state of some ``rows`` of batch entry ``b`` and head ``h``."""
+    batches, heads = part.rows["q"].shape[:2]
+
+    def of_head(array: np.ndarray) -> np.ndarray:
+        """Select the head in an array that may be broadcast, or have fewer heads."""
+        return array[b * len(array) // batches, h * array.shape[1] // heads]
+
+    row_slice = rows.within(part.rows.tokens)
+    attention = part.attention.of(b, Range(h, h + 1))
+    mask = attention.mask
+    bias = part.rows.arrays.get("bias")
+    statistics = BlockStatistics(**part_of_state(state, b, h, row_slice))
+    totals = _Totals(statistics)
+    queries = _float64(part.rows["q"][b, h, row_slice])
+    runs = mask.runs(rows)
+    bounds = np.stack([layer.bounds(rows) for layer in mask.layers], axis=1)
+    for block in part.columns:
+        for keys, _ in live_tiles(block.tokens, runs, tile_keys):
+            mask_arrays = [part_of(of_head(array), row_slice, keys.slice) for array in part.rows.masks]
+            visible = _visible(mask, bounds, rows, keys, mask_arrays)
+            tile = block.key_block.part(keys)
+            scores = _scores(attention, rows, keys, queries, _float64(of_head(tile.keys)))
+            if bias is not None:
+                tile_bias = part_of(of_head(bias), row_slice, keys.slice)
+                scores += tile_bias
+                visible &= tile_bias != -np.inf
+            scores[~visible] = -np.inf
+            totals.add(scores, visible, _float64(of_head(tile.values)))
+    totals.store(statistics)
+
+
 class _Totals:
     """The statistics of some rows in float64. They keep ``acc / l``, so that large values do not add up to infinity."""
 
     def __init__(self, state: BlockStatistics) -> None:
-        self.m, self.l = state.m.astype(np.float64), state.l.astype(np.float64)
+        self.m = state.m.astype(np.float64)
+        self.l = state.l.astype(np.float64)
         self.mean = np.where(state.saw_no_key[:, None], 0.0, state.acc / self.l[:, None])
         self.saw_keys = np.zeros(len(self.m), bool)
 
     def add(self, scores: np.ndarray, visible: np.ndarray, values: np.ndarray) -> None:
         """Merge a tile, whose ``scores`` are -inf where they are not ``visible``."""
-        largest, weights = np.fmax.reduce(scores, axis=1, initial=-np.inf), np.empty_like(scores)  # NaN reaches l
+        largest = np.fmax.reduce(scores, axis=1, initial=-np.inf)  # skips NaN, which reaches l through its weight
         m = np.maximum(self.m, largest)
-        base = np.where(m == -np.inf, 0.0, m)
-        earlier = self.l * np.exp(self.m - base)
-        self.m, self.l = m, earlier.copy()
-        loops.exponentials(scores, base, weights, self.l)
+        shift = np.where(m == -np.inf, 0.0, m)
+        earlier_l = self.l * np.exp(self.m - shift)
+        self.m = m
+        self.l = earlier_l.copy()
+        weights = np.empty_like(scores)
+        loops.exponentials(scores, shift, weights, self.l)
         divisor = np.where(self.l == 0, 1.0, self.l)[:, None]
         mean = _weighted_sum(weights, visible, values) / divisor
-        if not (is_finite := np.isfinite(mean)).all():  # perhaps only the sum has overflowed
+        is_finite = np.isfinite(mean)
+        if not is_finite.all():  # perhaps only the sum has overflowed, so divide first
             mean = np.where(is_finite, mean, _weighted_sum(weights / divisor, visible, values))
-        self.mean = self.mean * (earlier[:, None] / divisor) + mean
+        self.mean = self.mean * (earlier_l[:, None] / divisor) + mean
         self.saw_keys |= (largest != -np.inf) | np.isnan(self.l)
 
     def store(self, state: BlockStatistics) -> None:
-        """Round the rows that saw keys to ``state``, with l near 1. It makes up for the rounding of m."""
+        """Round the rows that saw keys, and write them to ``state``. l is near 1 and compensates the rounding of m."""
         dtype = state.m.dtype
         rounded = self.m.astype(dtype)
         largest = np.where(np.abs(self.m - rounded) > 1, rounded, self.m)  # l cannot make up for huge scores
@@ -101,7 +119,9 @@ class _Totals:
         l = (self.l * np.exp(largest - m)).astype(dtype)  # noqa: E741
         rows = self.saw_keys & ((m != -np.inf) | np.isnan(self.l))
         state.acc[state.saw_no_key] = 0
-        state.acc[rows], state.m[rows], state.l[rows] = (self.mean * l[:, None])[rows], m[rows], l[rows]
+        state.acc[rows] = (self.mean * l[:, None])[rows]
+        state.m[rows] = m[rows]
+        state.l[rows] = l[rows]
 
 
 def _weighted_sum(weights: np.ndarray, visible: np.ndarray, values: np.ndarray) -> np.ndarray:
@@ -113,9 +133,11 @@ def _weighted_sum(weights: np.ndarray, visible: np.ndarray, values: np.ndarray) 
 def _visible(mask: Mask, bounds: np.ndarray, rows: Range, keys: Range, arrays: Sequence[np.ndarray]) -> np.ndarray:
     """Return which pairs of a tile the ``mask`` shows. ``bounds`` (2, layers, rows) are those of its intervals."""
     low, high = (bounds - keys.start).clip(0, len(keys))
-    visible = np.full((len(rows), len(keys)), is_full := bool((high - low == len(keys)).any(axis=0).all()))
-    for layer, row in () if is_full else np.argwhere(low < high).tolist():
-        visible[row, low[layer, row] : high[layer, row]] = True
+    is_full = bool((high - low == len(keys)).any(axis=0).all())
+    visible = np.full((len(rows), len(keys)), is_full)
+    if not is_full:
+        for layer, row in np.argwhere(low < high).tolist():
+            visible[row, low[layer, row] : high[layer, row]] = True
     if isinstance(mask, Condition):
         visible &= condition_values(mask.node, rows, keys, arrays) != 0
     return visible
@@ -123,13 +145,15 @@ def _visible(mask: Mask, bounds: np.ndarray, rows: Range, keys: Range, arrays: S
 
 def _scores(attention: Attention, rows: Range, keys: Range, q: np.ndarray, k: np.ndarray) -> np.ndarray:
     """Return the scores of one head for the vectors ``q`` of ``rows`` and ``k`` of ``keys``."""
-    score, scores = attention.score, np.empty((len(rows), len(keys)))
+    score = attention.score
+    scores = np.empty((len(rows), len(keys)))
     if isinstance(score, DotProduct):
         loops.products(score.scale * q, k, scores)
     else:
         assert isinstance(score, Distance)
         loops.squared_distances(q, k, score.factors(k.shape[1]), scores)
-    query, key = np.arange(rows.start, rows.stop)[:, None], np.arange(keys.start, keys.stop)
+    query = np.arange(rows.start, rows.stop)[:, None]
+    key = np.arange(keys.start, keys.stop)
     if not score.is_product:
         scores[...] = _value(score.node, {score.variable: scores, "query": query, "key": key, "head": score.first_head})
     if attention.bias is not None:

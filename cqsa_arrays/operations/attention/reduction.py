@@ -49,7 +49,7 @@ else:
     numba_kernel = LazyModule(".numba_kernel", __package__)
     exact_rows = LazyModule(".reference.rows", __package__)
 
-# In a whole call, the kernel's threads keep their scratch afterwards. For longer vectors it has many megabytes.
+# Longer vectors need a plan. After a whole call the threads keep their scratch, which would be many megabytes.
 MAX_DIM = 1024
 # Other masks take memory for the bounds of each row.
 TABULATED_MASKS = frozenset((Full, Causal, Window, Pieces, Layers, HeadMasks))
@@ -99,7 +99,8 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
         if gpu:
             return workspace.device_workspace(problem, sizes)
-        dtype, dims = problem.compute_dtype, (problem.head_dim, problem.value_dim)
+        dtype = problem.compute_dtype
+        dims = problem.head_dim, problem.value_dim
         if self.uses_numba:
             size_bytes = aligned(thread_bytes(problem.definition, sizes.query_chunk, *dims))
             return (Buffer("temporaries", "tiles of the kernel", MEMORY, (sizes.threads, size_bytes), "uint8"),)
@@ -110,9 +111,8 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
                 Buffer("scratch", "kernel scratch", MEMORY, (sizes.threads, size_bytes), "uint8"),
                 Buffer("totals", "sums in float64", MEMORY, (1, *shape), "float64"),
             )
-        elements = (
-            largest_scratch_bytes(dtype, sizes.query_chunk, *dims, sizes.lean_scratch) // problem.compute_itemsize
-        )
+        size_bytes = largest_scratch_bytes(dtype, sizes.query_chunk, *dims, sizes.lean_scratch)
+        elements = size_bytes // problem.compute_itemsize
         return (Buffer("scratch", "kernel scratch", MEMORY, (sizes.threads, elements), dtype),)
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
@@ -135,11 +135,13 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
         return cpu.HostAttention(problem.compute_dtype, shape, slots_of("scratch"), problem.key_tokens, by_rows)
 
     def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
-        (batch, heads, rows, dim), value_dim = inputs.q.shape, inputs.v.shape[3] if "v" in inputs.named else 0
+        batch, heads, rows, dim = inputs.q.shape
+        value_dim = inputs.v.shape[3] if "v" in inputs.named else 0
         return batch * heads * rows * inputs.k.shape[2], 2 * (dim + value_dim) + attention.score.extra_flops(dim)
 
     def whole_kernel(self, inputs: Inputs, attention: Attention, threads: int, *, gpu: bool) -> WholeKernel | None:
-        q, mask = inputs.q, attention.mask
+        q = inputs.q
+        mask = attention.mask
         if is_computed(mask) or type(intervals_of(mask)) not in TABULATED_MASKS:
             return None
         if self.needs_pairs and not _shows_pairs(mask, q.shape, inputs.k.shape[2]):
@@ -147,8 +149,8 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
         if gpu:
             return cuda_whole.DeviceWhole(inputs, attention, keeps_state="out" not in self.returns)
         value_dim = inputs.v.shape[3] if "v" in inputs.named else 0
-        is_symmetric = gains_by_symmetry(attention, q.shape, value_dim) and q_is_k(inputs)  # that needs a plan
-        if is_symmetric or max(q.shape[3], value_dim) > MAX_DIM:
+        prefers_symmetric_plan = gains_by_symmetry(attention, q.shape, value_dim) and q_is_k(inputs)
+        if prefers_symmetric_plan or max(q.shape[3], value_dim) > MAX_DIM:
             return None
         size_bytes = overhead_bytes("float64" if q.dtype.itemsize == 8 else "float32", q.shape, value_dim, threads)
         return cpu.HostWhole(attention, threads, self.needs_panels, size_bytes)
@@ -191,7 +193,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Statele
 
 @dataclass(frozen=True)
 class Statistics(SoftmaxAttention):
-    """The state of attention itself. That of a part of the keys may be empty."""
+    """Returns the state of attention itself. No query needs to see a key, because the keys may be only a part."""
 
     kind = "attention.statistics"
     returns: ClassVar[tuple[str, ...]] = "acc", "m", "l"
@@ -213,7 +215,8 @@ class LogSumExp(SoftmaxAttention):
 
     kind = "attention.log_sum_exp"
     relevance = NORMALIZER
-    returns, finishes_in_field = ("lse",), "m"
+    returns = ("lse",)
+    finishes_in_field = "m"
     accumulates_in_output = keeps_library = needs_pairs = calibrates = False
 
     @property
@@ -228,7 +231,7 @@ class LogSumExp(SoftmaxAttention):
 
 
 def _shows_pairs(mask: Mask, shape: tuple[int, ...], keys: int) -> bool:
-    """Whether queries of ``shape`` see any key. Usually the very first does, which saves counting the pairs."""
+    """Whether queries of ``shape`` see any key. Usually the first query does, which saves counting the pairs."""
     if type(mask) is Full:
         return True
     layer: Any = intervals_of(mask).of(0, 0).layers[0]

@@ -11,27 +11,32 @@ from ...planner.buffers import keys_at_once, keys_of_block, mask_tile_bytes, sco
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 
 
-def device_workspace(problem: Problem, r: Residency) -> tuple[Buffer, ...]:
+def device_workspace(problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
     """Return all buffers. Those with two slots have one for each compute stream."""
-    mask, dtype, rows = problem.attention.mask, problem.compute_dtype, aligned(r.query_chunk * 2 * 8) // (2 * 8)
-    bounds = BOUND_SLOTS * bounded_layers(mask), *slot_shape(mask, r.query_heads, problem.query_heads, rows)
-    tile = mask_tile_bytes(problem, r, DEVICE_TILE_ROWS)  # only one: a kernel waits for its last launch
-    numbers = layout_of(problem.attention, r.query_heads, problem.head_dim).ends[-1]  # such as slopes and tables
-    scores = scores_of_launch(problem, r)  # which the slices of long values share
+    mask = problem.attention.mask
+    dtype = problem.compute_dtype
+    row_bytes = 2 * 8  # a lower and an upper bound
+    padded_rows = aligned(sizes.query_chunk * row_bytes) // row_bytes
+    bounds = BOUND_SLOTS * bounded_layers(mask), *slot_shape(mask, sizes.query_heads, problem.query_heads, padded_rows)
+    tile = mask_tile_bytes(problem, sizes, DEVICE_TILE_ROWS)  # one slot is enough: a kernel waits for its last launch
+    numbers = layout_of(problem.attention, sizes.query_heads, problem.head_dim).ends[-1]  # such as slopes and tables
+    scores = scores_of_launch(problem, sizes)  # the slices of long values share them
     return (
         Buffer("bounds", "bounds of the rows", MEMORY, bounds, "int64"),
         Buffer("mask tiles", "mask tiles", MEMORY, (1 if tile else 0, 1, tile), "bool"),
         Buffer("numbers", "numbers of the scores", MEMORY, (BOUND_SLOTS if numbers else 0, 1, numbers), dtype),
-        partial_buffer(problem, r),
+        partial_buffer(problem, sizes),
         Buffer("kept scores", "kept scores", MEMORY, (2 if scores else 0, scores), dtype),
     )
 
 
-def partial_buffer(problem: Problem, r: Residency) -> Buffer:
+def partial_buffer(problem: Problem, sizes: Residency) -> Buffer:
     """Return the buffer for states that a second launch merges: of parts of the keys, or of slices of long values."""
-    keys, size = keys_of_block(problem, r), 0
-    sliced = r.state is not None and problem.value_dim > value_slice(problem.q.dtype, problem.head_dim)
-    if keys is not None or sliced:
-        parts, rows = -(-keys_at_once(problem, r) // (keys or problem.key_tokens)), r.query_heads * r.query_chunk
+    part_keys = keys_of_block(problem, sizes)
+    is_sliced = sizes.state is not None and problem.value_dim > value_slice(problem.q.dtype, problem.head_dim)
+    size = 0
+    if part_keys is not None or is_sliced:
+        parts = -(-keys_at_once(problem, sizes) // (part_keys or problem.key_tokens))
+        rows = sizes.query_heads * sizes.query_chunk
         size = parts * rows * (problem.value_dim + 2)
     return Buffer("partial states", "states of parts", MEMORY, (2 if size else 0, size), problem.compute_dtype)

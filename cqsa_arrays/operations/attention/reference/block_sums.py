@@ -57,17 +57,20 @@ class BlockSums(threading.local):
     def sizes(self, score: Score, queries: np.ndarray, keys: np.ndarray, base: np.ndarray) -> np.ndarray:
         """Return the size of the numbers that are rounded on the way to ``base``, (g, R, n).
 
-        Of a dot product, these are its products and, D times, their running sum, which is measured after a quarter of
-        its terms, after half of them, and so on.
+        For a dot product, these are its D terms and the running sum after each term. The running sum is measured after
+        each quarter of the terms.
         """
         if not isinstance(score, DotProduct):
             factor = 1.5 if getattr(score, "kind", "") == "laplacian" else 1  # the root halves it
             return _ROUNDED_OF_DISTANCE * factor * np.abs(finite(base))
         queries = score.scale * queries
         query_unit, key_unit = (np.abs(finite(x)).max() or 1.0 for x in (queries, keys))  # squares stay in range
-        queries, keys = queries / query_unit, keys / key_unit
+        queries = queries / query_unit
+        keys = keys / key_unit
+        dim = keys.shape[1]
         products = np.square(queries) @ np.square(keys).T
-        dim, partial, squares = keys.shape[1], np.zeros(products.shape), np.square(base / key_unit / query_unit)
+        partial = np.zeros(products.shape)
+        squares = np.square(base / key_unit / query_unit)
         for part in np.array_split(np.arange(dim), PARTIAL_SUMS)[:-1]:  # the last sum is the score
             partial += queries[..., part] @ keys[:, part].T
             squares += np.square(partial)
@@ -75,7 +78,10 @@ class BlockSums(threading.local):
         return key_unit * query_unit * (np.sqrt(products) + sums)
 
     def sums(self, pairs: Scores, shift: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Return the weights ``exp(score - shift)``, their sums, and those of values (n / MEASURE_TOKENS, g, R, Dv)."""
+        """Return the weights ``exp(score - shift)``, their sums, and the weighted sums of the values.
+
+        There is one sum of values for every ``MEASURE_TOKENS`` keys: (n / MEASURE_TOKENS, g, R, Dv).
+        """
         weights = np.exp(np.subtract(pairs.scores, shift[..., None], order="C"))
         parts = [part.slice for part in Range(0, len(values)).split(MEASURE_TOKENS)]
         value_sums = np.stack([_weighted_sum(weights, values, pairs.visible, part) for part in parts])
@@ -95,9 +101,15 @@ class BlockSums(threading.local):
         return (mixed ^ (mixed >> np.uint64(32))) * np.uint64(HASH_MULTIPLIER)
 
     def has_repeats(self, hashes: np.ndarray, first: np.ndarray) -> bool:
-        """Whether a run of ``REPEAT_TOKENS`` hashes and the ``first`` ones, at most as many, hold a hash twice."""
-        runs = Range(0, max(1, len(hashes))).split(REPEAT_TOKENS)
-        return not all(np.diff(np.sort(np.concatenate([first, hashes[run.slice]]))).all() for run in runs)
+        """Whether any run of ``REPEAT_TOKENS`` hashes, together with ``first``, holds a hash twice.
+
+        ``first`` has at most ``REPEAT_TOKENS`` hashes.
+        """
+        for run in Range(0, max(1, len(hashes))).split(REPEAT_TOKENS):
+            ascending = np.sort(np.concatenate([first, hashes[run.slice]]))
+            if (np.diff(ascending) == 0).any():
+                return True
+        return False
 
 
 def _weighted_sum(weights: np.ndarray, values: np.ndarray, visible: np.ndarray | None, part: slice) -> np.ndarray:

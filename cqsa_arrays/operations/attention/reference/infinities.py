@@ -18,8 +18,8 @@ from .block_sums import Scores
 class Infinities:
     """What the visible values that are not finite add to each element of some rows. Arrays are (..., R, Dv).
 
-    ``sums`` are their plain sums: 0 without any, an infinity, or NaN. ``log_weights`` are the smallest logarithms of
-    their weights that rounded scores may give, and inf without any.
+    ``sums`` are the unweighted sums of these values: an infinity, NaN, or 0 if there are none. ``log_weights`` is the
+    logarithm of the smallest weight that rounded scores may give one of them, or inf if there are none.
     """
 
     sums: np.ndarray
@@ -27,12 +27,12 @@ class Infinities:
 
     @classmethod
     def none(cls, shape: tuple[int, ...]) -> Infinities:
-        """Return those of rows that see only finite values."""
+        """Return the record for rows that see only finite values."""
         return cls(np.zeros(shape), np.full(shape, np.inf))
 
     @classmethod
     def of_block(cls, pairs: Scores, shift: np.ndarray, values: np.ndarray, score_error: float) -> Infinities:
-        """Return those of ``values`` (n, Dv), whose weights are exp(score - ``shift``)."""
+        """Return the record for ``values`` (n, Dv), whose weights are exp(score - ``shift``)."""
         block = cls.none((*shift.shape, values.shape[1]))
         visible = np.broadcast_to(True if pairs.visible is None else pairs.visible, pairs.scores.shape)
         # Both the score and the largest score of its row may be off.
@@ -45,13 +45,13 @@ class Infinities:
             block.log_weights[..., column] = np.where(visible[..., keys], log_weights[..., keys], np.inf).min(axis=-1)
         return block
 
-    def merge(self, other: Infinities, at: tuple[int | slice | np.ndarray, ...]) -> None:
-        """Add the keys of ``other``, which has the rows ``at``."""
-        self.sums[at] += other.sums
-        self.log_weights[at] = np.minimum(self.log_weights[at], other.log_weights)
+    def merge(self, other: Infinities, rows: tuple[int | slice | np.ndarray, ...]) -> None:
+        """Add the keys of ``other``, which has only the ``rows`` that this index selects."""
+        self.sums[rows] += other.sums
+        self.log_weights[rows] = np.minimum(self.log_weights[rows], other.log_weights)
 
     def scaled(self, log_factors: np.ndarray) -> Infinities:
-        """Return these with the weights of each row multiplied by exp(``log_factors``), (..., R)."""
+        """Return a record in which the weights of each row are multiplied by exp(``log_factors``), (..., R)."""
         return Infinities(self.sums, self.log_weights + log_factors[..., None])
 
     def may_be_nan(self, min_weight: float) -> np.ndarray:

@@ -16,7 +16,8 @@ from ....system.compiled import cached_on_disk, compile_by_calling
 from .block_sums import HASH_MULTIPLIER, MEASURE_TOKENS, REPEAT_TOKENS, BlockSums, Scores, hash_factors
 from .rounding import GROUPS, PARTIAL_SUMS, ROUNDING, ScoreRounding
 
-_LARGEST, _TINY = sys.float_info.max, sys.float_info.min
+_LARGEST = sys.float_info.max
+_TINY = sys.float_info.min
 # Below this exponent, weights are 0.
 _MIN_EXPONENT = -746.0
 # The hash table has four slots for each key that it may hold.
@@ -52,11 +53,13 @@ class NumbaSums(BlockSums):
         return out.reshape(base.shape)
 
     def sums(self, pairs: Scores, shift: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        weights, visible = self.buffer("weights", shift.size, len(values)), np.ones(pairs.scores.shape, bool)
+        weights = self.buffer("weights", shift.size, len(values))
+        visible = np.ones(pairs.scores.shape, bool)
         if pairs.visible is not None:
             visible[...] = pairs.visible
         spans = -(-len(values) // SPAN)
-        weight_sum, acc = np.zeros(shift.shape), np.empty((spans, shift.size, values.shape[1]))
+        weight_sum = np.zeros(shift.shape)
+        acc = np.empty((spans, shift.size, values.shape[1]))
         loops.exponentials(_matrix(pairs.scores), shift.flatten(), weights, weight_sum.ravel())
         loops.weighted_sums(weights, visible.reshape(weights.shape), values, acc)
         value_sums = np.add.reduceat(acc, np.arange(0, spans, MEASURE_TOKENS // SPAN))
@@ -67,21 +70,28 @@ class NumbaSums(BlockSums):
     ) -> None:
         shift = rounding.largest[..., 0]
         sizes = pairs.sizes if np.shape(pairs.sizes) == weights.shape else np.broadcast_to(pairs.sizes, weights.shape)
-        dim, unit = values.shape[1], float(np.max([values.max(initial=0), -values.min(initial=0)]))
-        lse, sums = np.zeros(shift.shape), np.zeros((2, *shift.shape, dim + 2))
-        groups = np.zeros((2 * GROUPS * rounding.repeats, dim + 1, *shift.shape))
-        is_done = (unit == 0 or 1e-100 < unit < 1e100) and rounding_sums(
+        dim = values.shape[1]
+        largest_value = float(np.max([values.max(initial=0), -values.min(initial=0)]))
+        if not (largest_value == 0 or 1e-100 < largest_value < 1e100):  # NumPy scales values before it squares them
+            super().add_rounding(rounding, pairs, weights, buckets, values)
+            return
+        lse = np.zeros(shift.shape)
+        sums = np.zeros((2, *shift.shape, dim + 2))
+        groups = np.zeros((2 * GROUPS if rounding.repeats else 0, dim + 1, *shift.shape))  # one for each sign
+        is_first_order = rounding_sums(
             _matrix(pairs.scores), _matrix(sizes), _matrix(weights), shift.flatten(), values, buckets,
             rounding.score_error, lse.ravel(), sums.reshape(2, shift.size, -1),
             groups.reshape(len(groups), dim + 1, shift.size),
         )  # fmt: skip
-        if is_done:
-            rounding.add_sums(lse, sums, np.moveaxis(groups[::2] - groups[1::2], 1, -1), float(unit > 0))
-        else:  # the squares of the values need a unit, or errors are beyond first order
+        if is_first_order:
+            value_unit = 1.0 if largest_value > 0 else 0.0
+            rounding.add_sums(lse, sums, np.moveaxis(groups[::2] - groups[1::2], 1, -1), value_unit)
+        else:
             super().add_rounding(rounding, pairs, weights, buckets, values)
 
     def hashes(self, keys: np.ndarray) -> np.ndarray:
-        key_hashes(keys.view(np.uint64), hash_factors(keys.shape[1]), out := np.empty(len(keys), np.uint64))
+        out = np.empty(len(keys), np.uint64)
+        key_hashes(keys.view(np.uint64), hash_factors(keys.shape[1]), out)
         return out
 
     def has_repeats(self, hashes: np.ndarray, first: np.ndarray) -> bool:
@@ -96,13 +106,15 @@ def _matrix(array: np.ndarray) -> np.ndarray:
 @njit(nogil=True)
 def _normalized(vectors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return ``vectors`` as float32 (D, n) in units of their largest elements, and these units (n,)."""
-    out, units = np.empty((vectors.shape[1], len(vectors)), np.float32), np.empty(len(vectors))
+    out = np.empty((vectors.shape[1], len(vectors)), np.float32)
+    units = np.empty(len(vectors))
     factors = np.empty(len(vectors))
     for j in range(len(vectors)):
         unit = _TINY
         for d in range(len(out)):
             unit = max(unit, abs(vectors[j, d]))
-        units[j], factors[j] = unit, 1 / unit
+        units[j] = unit
+        factors[j] = 1 / unit
     for d in range(len(out)):
         for j in range(len(vectors)):
             out[d, j] = vectors[j, d] * factors[j]
@@ -112,14 +124,20 @@ def _normalized(vectors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 @cached_on_disk
 @njit(nogil=True, fastmath=FUSED)
 def product_sizes(queries: np.ndarray, keys: np.ndarray, out: np.ndarray) -> None:
-    """Write the sizes of what is rounded on the way to each product to ``out`` (R, n). A bound needs few digits."""
-    dim, (rows, row_units) = keys.shape[1], _normalized(queries)
-    sums, squares, squared_sums = np.empty(SPAN, np.float32), np.empty(SPAN, np.float32), np.empty(SPAN, np.float32)
+    """Write ``BlockSums.sizes`` of each dot product to ``out`` (R, n). A bound needs few digits, so it uses float32."""
+    dim = keys.shape[1]
+    rows, row_units = _normalized(queries)
+    # For each key of a span: the running product, the sum of its squared terms, and that of its squared partial sums.
+    sums = np.empty(SPAN, np.float32)
+    squares = np.empty(SPAN, np.float32)
+    squared_sums = np.empty(SPAN, np.float32)
     factor = np.float32(ROUNDING * math.sqrt(dim / PARTIAL_SUMS))
     for start in range(0, len(keys), SPAN):
         span, units = _normalized(keys[start : start + SPAN])
         for i in range(len(queries)):
-            row, row_unit, first = out[i, start : start + SPAN], row_units[i], 0
+            row = out[i, start : start + SPAN]
+            row_unit = row_units[i]
+            first = 0
             for j in range(SPAN):
                 sums[j] = squares[j] = squared_sums[j] = 0
             for part in range(PARTIAL_SUMS):
@@ -148,21 +166,27 @@ def rounding_sums(
     ``lse`` is (R,) and ``sums`` (2, R, Dv + 2). If keys repeat, each has one of the ``buckets`` of ``groups``
     (buckets, Dv + 1, R).
     """
-    changes, large_errors = np.empty((len(scores), SPAN)), 0
-    squared_changes, squared_weights = np.empty(SPAN), np.empty(SPAN)
+    large_errors = 0
+    changes = np.empty((len(scores), SPAN))
+    squared_changes = np.empty(SPAN)
+    squared_weights = np.empty(SPAN)
     for start in range(0, len(values), SPAN):
         columns = _columns(values[start : start + SPAN])
         count = columns.shape[1]
         for i in range(len(scores)):
-            score, size, weight = scores[i, start:], sizes[i, start:], weights[i, start:]
-            total, base = 0.0, largest[i]
+            score = scores[i, start:]
+            size = sizes[i, start:]
+            weight = weights[i, start:]
+            base = largest[i]
+            total = 0.0
             for j in range(count):
                 error = score_error * min(size[j] + abs(score[j]) + abs(base), _LARGEST)
                 large_errors += (error >= 0.5) & (score[j] + error >= base + _MIN_EXPONENT)
                 changes[i, j] = weight[j] * (1 + error) * error if weight[j] > 0 else 0.0
                 total += changes[i, j]
             for j in range(count):
-                squared_changes[j], squared_weights[j] = changes[i, j] * changes[i, j], weight[j] * weight[j]
+                squared_changes[j] = changes[i, j] * changes[i, j]
+                squared_weights[j] = weight[j] * weight[j]
             lse[i] += total
             for d in range(len(columns)):
                 of_changes = of_weights = 0.0
@@ -175,7 +199,8 @@ def rounding_sums(
             by_key = transposed(changes)
             for j in range(count):
                 for d in range(len(columns) - 1):
-                    group, factor = groups[buckets[start + j], d], columns[d, j]
+                    group = groups[buckets[start + j], d]
+                    factor = columns[d, j]
                     for i in range(len(group)):
                         group[i] += by_key[j, i] * factor
     return large_errors == 0
@@ -187,7 +212,8 @@ def _columns(values: np.ndarray) -> np.ndarray:
     dim = values.shape[1]
     out = np.empty((dim + 2, len(values)))
     for j in range(len(values)):
-        out[dim, j], out[dim + 1, j] = 1.0, 0.0
+        out[dim, j] = 1.0
+        out[dim + 1, j] = 0.0
     for d in range(dim):
         for j in range(len(values)):
             out[d, j] = values[j, d]
@@ -200,7 +226,8 @@ def _columns(values: np.ndarray) -> np.ndarray:
 @njit(nogil=True)
 def key_hashes(bits: np.ndarray, factors: np.ndarray, out: np.ndarray) -> None:
     """Write the hash of each key to ``out`` (n,). ``bits`` (n, D) are those of its float64 elements."""
-    half, minus_zero = np.uint64(32), np.uint64(1 << 63)
+    half = np.uint64(32)
+    minus_zero = np.uint64(1 << 63)
     for j in range(len(bits)):
         mixed = np.uint64(0)
         for d in range(bits.shape[1]):
@@ -224,6 +251,7 @@ def has_repeats(hashes: np.ndarray, first: np.ndarray) -> bool:
 
 @njit(nogil=True)
 def _inserted_twice(hashes: np.ndarray, table: np.ndarray) -> bool:
+    """Insert the ``hashes`` with linear probing. Return True at the first one that is already in the ``table``."""
     for j in range(len(hashes)):
         entry = hashes[j] | np.uint64(1)  # 0 marks a free slot
         slot = np.int64(entry >> np.uint64(64 - _TABLE_BITS))
@@ -236,9 +264,13 @@ def _inserted_twice(hashes: np.ndarray, table: np.ndarray) -> bool:
 
 
 def _call_all() -> None:
-    matrix, vector, bits = np.zeros((1, 1)), np.zeros(1), np.zeros((1, 1), np.uint64)
+    """Call each loop with tiny arrays, so that Numba compiles it."""
+    matrix = np.zeros((1, 1))
+    vector = np.zeros(1)
+    bits = np.zeros((1, 1), np.uint64)
+    sums = np.zeros((2, 1, 3))
+    buckets = np.zeros(0, np.int64)
     product_sizes(matrix, matrix, matrix)
-    sums, buckets = np.zeros((2, 1, 3)), np.zeros(0, np.int64)
     rounding_sums(matrix, matrix, matrix, vector, matrix, buckets, 0.0, vector, sums, sums)
     key_hashes(bits, bits[0], bits[0])
     has_repeats(bits[0], bits[0])

@@ -39,10 +39,14 @@ class ScoreRounding:
     """
 
     def __init__(self, largest: np.ndarray, value_dim: int, arithmetic: str, *, repeats: bool) -> None:
-        self.largest, self.score_error = largest[..., None], SCORE_ERROR[arithmetic]
-        self._value_unit = 0.0  # the first value that is not 0 sets it
-        self.repeats, shape = repeats, largest.shape
-        self._running, self._lse = np.zeros(shape), np.zeros(shape)
+        shape = largest.shape
+        self.largest = largest[..., None]
+        self.score_error = SCORE_ERROR[arithmetic]
+        self.repeats = repeats
+        # Values are divided by this unit before they are squared. The first values that are not all 0 set it.
+        self._value_unit = 0.0
+        self._running = np.zeros(shape)
+        self._lse = np.zeros(shape)
         # For each row, the sums of w^2 v, w^2 and w^2 |v|^2, where w is first the possible change of a weight, then the
         # weight itself.
         self._sums = np.zeros((2, *shape, value_dim + 2))
@@ -57,11 +61,14 @@ class ScoreRounding:
     def add_sums(
         self, lse: np.ndarray, sums: np.ndarray, groups: np.ndarray, unit: float, rows: np.ndarray | slice = _ALL
     ) -> None:
-        """Add sums like those of ``add``, of values that were divided by ``unit``. It is 0 if all values are."""
-        self._value_unit = self._value_unit or unit
-        if unit and (ratio := unit / self._value_unit) != 1:
+        """Add sums like those of ``add``, of values that were divided by ``unit``. The unit is 0 if all values are."""
+        if not self._value_unit:
+            self._value_unit = unit
+        ratio = unit / self._value_unit if unit else 1
+        if ratio != 1:
             factors = np.array([*[ratio] * (sums.shape[-1] - 2), 1.0, ratio * ratio])
-            sums, groups = sums * factors, groups * factors[:-1]
+            sums = sums * factors
+            groups = groups * factors[:-1]
         self._lse[:, rows] += lse
         self._sums[:, :, rows] += sums
         if self.repeats:
@@ -79,21 +86,23 @@ class ScoreRounding:
         # A bias of finfo(float64).min hides a key: an overflow here would make it count.
         sizes = np.minimum(sizes + np.abs(scores) + np.abs(self.largest), np.finfo(np.float64).max)
         error = np.where(seen, self.score_error * sizes, 0.0)
-        grown = weights * (1 + error)
-        if not error.max() < 0.5:  # also where it is NaN
-            grown = np.where(error < 0.5, grown, np.exp(np.minimum(scores - self.largest + error, 0.0)))
-        self._lse += (grown * error).sum(axis=2)
+        max_weights = weights * (1 + error)
+        if not error.max() < 0.5:  # also if it is NaN
+            max_weights = np.where(error < 0.5, max_weights, np.exp(np.minimum(scores - self.largest + error, 0.0)))
+        self._lse += (max_weights * error).sum(axis=2)
         values = finite(values)
-        self._value_unit = self._value_unit or float(np.abs(values).max())
+        if not self._value_unit:
+            self._value_unit = float(np.abs(values).max())
         values = values / (self._value_unit or 1.0)
         columns = np.column_stack([values, np.ones(len(values)), np.square(values).sum(axis=1)])
-        changes = grown * np.minimum(error, 1.0)
-        both = np.square(np.stack([changes, weights]))
-        self._sums += (both.reshape(-1, len(values)) @ columns).reshape(self._sums.shape)
+        changes = max_weights * np.minimum(error, 1.0)
+        squares = np.square(np.stack([changes, weights]))
+        self._sums += (squares.reshape(-1, len(values)) @ columns).reshape(self._sums.shape)
         # With random signs, the squares of these sums are on average the sum of squares over distinct keys.
         for number, sums in enumerate(self._groups):
-            own = buckets // 2 == number
-            sums += (changes[..., own] * (1 - 2 * (buckets[own] % 2))) @ columns[own, :-1]
+            in_group = buckets // 2 == number
+            signs = 1 - 2 * (buckets[in_group] % 2)
+            sums += (changes[..., in_group] * signs) @ columns[in_group, :-1]
 
     def result(self, out: np.ndarray, lse: np.ndarray, weight_sum: np.ndarray) -> np.ndarray:
         """Return the fields of the ``Rounding`` of these results, (4, g, R)."""
@@ -101,11 +110,12 @@ class ScoreRounding:
         # The finite elements of a row are rounded as usual, whatever its other elements hold.
         is_finite = np.isfinite(lse) & np.isfinite(out).any(axis=2)
         out = finite(out)
-        changed, whole = (_distance(sums, out / unit) for sums in self._sums)
+        out_error, spread = (_distance(sums, out / unit) for sums in self._sums)
         if len(self._groups):
             groups = norms(self._groups[..., :-1] - self._groups[..., -1:] * (out / unit))
-            changed = np.maximum(changed, norms(np.moveaxis(groups, 0, -1)))
-        return np.where(is_finite, np.array([unit * changed, self._lse, unit * whole, self._running]) / weight_sum, 0.0)
+            out_error = np.maximum(out_error, norms(np.moveaxis(groups, 0, -1)))
+        fields = np.array([unit * out_error, self._lse, unit * spread, self._running])
+        return np.where(is_finite, fields / weight_sum, 0.0)
 
 
 def _distance(sums: np.ndarray, out: np.ndarray) -> np.ndarray:

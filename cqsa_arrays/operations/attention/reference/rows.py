@@ -48,17 +48,23 @@ logger = logging.getLogger("cqsa_arrays")
 # Number of query rows, times query heads of a key head, that share the sweeps over the keys.
 _ROWS_AT_ONCE = 256
 
-# Long vectors take fewer rows and keys at once, with at most so many elements.
-_MAX_ROW_ELEMENTS, _MAX_KEY_ELEMENTS = 1 << 19, 1 << 23
+# With long vectors, fewer rows and keys are taken at once, so that they have at most this many elements.
+_MAX_ROW_ELEMENTS = 1 << 19
+_MAX_KEY_ELEMENTS = 1 << 23
 
 # Number of biases that are read at once, unless a single row has more.
 _BIASES_AT_ONCE = 1 << 22
 
-# Keys in a block. Long checks take more, up to this many elements and pairs, so that threads seldom need the GIL.
-_BLOCK_TOKENS, _LONG_BLOCK_TOKENS, _BLOCK_ELEMENTS, _BLOCK_PAIRS = 4096, 1 << 15, 1 << 20, 1 << 22
+# Number of keys in a block.
+_BLOCK_TOKENS = 4096
+
+# Long checks take larger blocks, so that threads seldom need the GIL. These limit their keys, elements and pairs.
+_LONG_BLOCK_TOKENS = 1 << 15
+_BLOCK_ELEMENTS = 1 << 20
+_BLOCK_PAIRS = 1 << 22
 
 LONG_PAIRS = 1 << 24
-"""From this many pairs on, threads repay their start."""
+"""Checks of at least this many pairs are worth starting threads for."""
 
 # With NUMBA_DISABLE_JIT the loops take minutes for more products than these, so NumPy computes them.
 _MAX_INTERPRETED_PRODUCTS = 1 << 22
@@ -171,33 +177,42 @@ def reference_rows(
     >>> class Ones:
     ...     shape = (1, 1, 4, 2)
     ...     def read(self, batch, heads, tokens, out): out[:] = 1.0
-    >>> found = reference_rows(Ones(), Ones(), Ones(), np.array([3]), attention=Attention(Causal(), DotProduct(0.5)))
-    >>> found.out.tolist(), found.lse.round(3).tolist()  # four equal scores of 1: 1 + log(4)
+    >>> exact = reference_rows(Ones(), Ones(), Ones(), np.array([3]), attention=Attention(Causal(), DotProduct(0.5)))
+    >>> exact.out.tolist(), exact.lse.round(3).tolist()  # four equal scores of 1: 1 + log(4)
     ([[[[1.0, 1.0]]]], [[[2.386]]])
     """
     _check_shapes(q.shape, k.shape, v.shape)
     rows = _checked_rows(rows, q.shape[2])
     if block_tokens is not None and block_tokens < 1:
         raise ArgumentError("block_tokens", block_tokens, "at least 1 token", "Leave it out for the default.")
-    shared, arrays = q.shape[1] // k.shape[1], [*masks, *([] if bias is None else [bias])]
-    whole = Group(Range(0, q.shape[0]), Range(0, q.shape[1]), Range(0, k.shape[1]))
-    group, keys = only or (whole, [Range(0, k.shape[2])])
+    all_keys = Range(0, k.shape[2])
+    if only is None:
+        only = Group(Range(0, q.shape[0]), Range(0, q.shape[1]), Range(0, k.shape[1])), [all_keys]
+    group, keys = only
+    keys = joined(wanted & all_keys for wanted in keys)
+    heads_per_key = q.shape[1] // k.shape[1]
+    dims = k.shape[3] + v.shape[3]
+
+    # A task is some rows of the query heads that share their keys and their mask.
+    has_head_masks = attention.mask.by_head or any(mask.shape[1] > 1 for mask in masks)
+    head_ranges = group.query_heads.split(1 if has_head_masks else heads_per_key)
+    pair_arrays = masks if bias is None else [*masks, bias]
+    parts = Range(0, len(rows)).split(_task_rows(pair_arrays, max(k.shape[3], v.shape[3]), heads_per_key))
+    tasks = list(product(range(group.batch.start, group.batch.stop), head_ranges, parts))
+
     out = np.empty((len(group.batch), len(group.query_heads), len(rows), v.shape[3]))
-    lse, keys = np.empty(out.shape[:3]), joined(some & Range(0, k.shape[2]) for some in keys)
-    dims, at_once = k.shape[3] + v.shape[3], _BIASES_AT_ONCE // max(1, sum(array.shape[3] for array in arrays))
-    at_once = max(1, min(at_once, _ROWS_AT_ONCE, _MAX_ROW_ELEMENTS // max(k.shape[3], v.shape[3])) // shared)
-    together = 1 if attention.mask.by_head or any(mask.shape[1] > 1 for mask in masks) else shared
-    batches, parts = range(group.batch.start, group.batch.stop), Range(0, len(rows)).split(at_once)
-    tasks = list(product(batches, group.query_heads.split(together), parts))
+    lse = np.empty(out.shape[:3])
+    errors = np.empty((4, *lse.shape))  # the fields of ``Rounding``
+    infinities: Infinities | None = None
     steps = _steps(lse.size * sum(map(len, keys)) * dims) if loops else BlockSums()
     is_contiguous = all(isinstance(unconverted(cast("Any", x)), ContiguousSource) for x in (k, v))
     lock = nullcontext() if is_contiguous else threading.Lock()
-    reached, errors = 0.0, np.empty((4, *lse.shape))
-    infinities: Infinities | None = None
+    tasks_done = 0.0
 
     def advance(share: float) -> None:
-        nonlocal reached
-        progress((reached := reached + share) / len(tasks))
+        nonlocal tasks_done
+        tasks_done += share
+        progress(tasks_done / len(tasks))
 
     def read(b: int, head: int, name: str, tokens: Range) -> np.ndarray:
         source = k if name == "k" else v
@@ -206,15 +221,17 @@ def reference_rows(
             source.read(Range(b, b + 1), Range(head, head + 1), tokens, vectors[None, None])
         return vectors
 
-    for done, (b, heads, part) in enumerate(tasks, 1):
+    for number, (b, heads, part) in enumerate(tasks, 1):
         seen = VisibleKeys(attention.mask, b, heads.start, rows[part.slice], keys)
         queries = np.broadcast_to(read_rows(q, b, heads, seen.rows), (len(heads), len(part), q.shape[3]))
-        tokens, threads = min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims), 1  # NumPy's products have threads of their own
+        tokens = min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims)
+        threads = 1  # NumPy's products start their own threads
         if type(steps) is not BlockSums and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
             tokens, threads = _long_blocks(seen, len(heads), dims)
         target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
         results = HeadReference(
-            queries=queries, batch=b, heads=heads, read=partial(read, b, heads.start // shared), value_dim=v.shape[3],
+            queries=queries, batch=b, heads=heads, value_dim=v.shape[3],
+            read=partial(read, b, heads.start // heads_per_key),
             masks=[read_rows(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
             bias=None if bias is None else read_rows(bias, b, heads, seen.rows),
             seen=seen, attention=attention, arithmetic=arithmetic, steps=steps,
@@ -227,18 +244,26 @@ def reference_rows(
             if infinities is None:
                 infinities = Infinities.none(out.shape)
             infinities.merge(results.infinities, target)
-        advance(done - reached)
+        advance(number - tasks_done)
     return ReferenceRows(rows, out, lse, None if arithmetic is None else Rounding(*errors), arithmetic, infinities)
 
 
 def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:
     """Return the reference of a ``sample``. Scores have the type of its log-sum-exp: a formula may need float64."""
-    inputs, is_wide = sample.inputs, sample.outputs.named.get("lse", sample.inputs.q).dtype == np.float64
+    inputs = sample.inputs
+    is_wide = sample.outputs.named.get("lse", inputs.q).dtype == np.float64
     exact = reference_rows(
         inputs.q, inputs.k, inputs.v, sample.rows(inputs.q.shape[2]), attention=sample.attention, bias=inputs.bias,
         masks=inputs.masks, arithmetic="float64" if is_wide else "float32", progress=sample.progress, loops=loops,
     )  # fmt: skip
     return ExpectedAttention(exact.rows, exact.out, cast("Rounding", exact.rounding).out, exact)
+
+
+def _task_rows(pair_arrays: Sequence[TokenBlocks], dim: int, heads_per_key: int) -> int:
+    """Return the number of rows in a task. It reads their entire rows of the mask and bias arrays."""
+    row_elements = max(1, sum(array.shape[3] for array in pair_arrays))
+    rows_of_all_heads = min(_BIASES_AT_ONCE // row_elements, _ROWS_AT_ONCE, _MAX_ROW_ELEMENTS // dim)
+    return max(1, rows_of_all_heads // heads_per_key)
 
 
 def _steps(products: int) -> BlockSums:
@@ -271,8 +296,10 @@ def _checked_rows(rows: np.ndarray, tokens: int) -> np.ndarray:
     rows = np.asarray(rows)
     valid = rows.ndim == 1 and rows.size > 0 and rows.dtype.kind in "iu"
     if not (valid and rows.min() >= 0 and rows.max() < tokens):
-        found = f"{rows.dtype} {rows.shape}" + (f" from {rows.min()} to {rows.max()}" if valid else "")
-        raise ArgumentError("rows", found, f"at least one integer from 0 to {tokens - 1}", "Use sample_rows.")
+        actual = f"{rows.dtype} {rows.shape}"
+        if valid:
+            actual += f" from {rows.min()} to {rows.max()}"
+        raise ArgumentError("rows", actual, f"at least one integer from 0 to {tokens - 1}", "Use sample_rows.")
     return rows.astype(np.int64)
 
 

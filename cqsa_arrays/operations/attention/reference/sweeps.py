@@ -30,8 +30,8 @@ class _Sums(NamedTuple):
     """What one block adds to the ``rows`` with these indices. ``infinities`` is None if all its sums are finite."""
 
     rows: np.ndarray
-    weights: np.ndarray
-    values: np.ndarray
+    weight_sums: np.ndarray
+    value_sums: np.ndarray
     rounding: ScoreRounding | None
     infinities: Infinities | None
 
@@ -57,8 +57,8 @@ class KeyBlock(NamedTuple):
 class HeadReference:
     """The attention of ``queries`` (g, R, D) of g ``heads``, which see the same keys.
 
-    ``read("k", tokens)`` returns their keys, and "v" their values. ``masks`` and ``bias`` hold these rows. ``advance``
-    gets shares of 1.
+    ``read("k", tokens)`` returns their keys, and ``read("v", tokens)`` their values. ``masks`` and ``bias`` hold only
+    these rows. ``advance`` is called with each fraction of the work that has been done; the fractions add up to 1.
     """
 
     queries: np.ndarray
@@ -80,35 +80,26 @@ class HeadReference:
         """Return the results, with their rounding if there is an ``arithmetic``."""
         largest, repeats = self._first_sweep()
         shift = np.where(largest == -np.inf, 0.0, largest)
-        weight_sum, value_sum = np.zeros(shift.shape), np.zeros((*shift.shape, self.value_dim))
+        weight_sum = np.zeros(shift.shape)
+        value_sum = np.zeros((*shift.shape, self.value_dim))
         rounding = self._rounding(shift, repeats)
         infinities = Infinities.none(value_sum.shape)
         score_error = SCORE_ERROR[self.arithmetic] if self.arithmetic else 0.0
 
         @np.errstate(all="ignore")
         def compute(block: KeyBlock) -> list[_Sums]:
-            keys, values = self.read("k", block.tokens), self.read("v", block.tokens)
-            buckets = (self.steps.hashes(keys) >> np.uint64(59) if repeats else np.empty(0)).astype(np.int64)
-            sums: list[_Sums] = []
-            for rows, pairs in self._scores(block, keys, score_error):
-                weights, of_weights, of_values = self.steps.sums(pairs, shift[:, rows], values)
-                if (own := self._rounding(shift[:, rows], repeats)) is not None:
-                    self.steps.add_rounding(own, pairs, weights, buckets, values)
-                special = None
-                if not np.isfinite(of_values).all():
-                    special = Infinities.of_block(pairs, shift[:, rows], values, score_error)
-                sums.append(_Sums(rows, of_weights, of_values, own, special))
-            return sums
+            return self._block_sums(block, shift, repeats, score_error)
 
-        def take(_block: KeyBlock, sums: list[_Sums]) -> None:
-            for rows, weights, values, own, special in sums:
-                running = value_sum[:, rows] + values.cumsum(axis=0)
+        def take(_block: KeyBlock, block_sums: list[_Sums]) -> None:
+            for sums in block_sums:
+                rows = sums.rows
+                running = value_sum[:, rows] + sums.value_sums.cumsum(axis=0)
                 value_sum[:, rows] = running[-1]
-                weight_sum[:, rows] += weights
-                if rounding is not None and own is not None:
-                    rounding.merge(own, rows, running)
-                if special is not None:
-                    infinities.merge(special, np.s_[:, rows])
+                weight_sum[:, rows] += sums.weight_sums
+                if rounding is not None and sums.rounding is not None:
+                    rounding.merge(sums.rounding, rows, running)
+                if sums.infinities is not None:
+                    infinities.merge(sums.infinities, np.s_[:, rows])
 
         in_order(self._blocks(first_sweep=False), compute, take, self.threads)
         out = np.where(weight_sum[..., None] == 0, 0.0, value_sum / weight_sum[..., None])
@@ -117,9 +108,29 @@ class HeadReference:
         infinities.sums[~np.isfinite(lse)] = 0.0  # such rows are NaN or 0, whatever their values
         return HeadResults(out, lse, errors, infinities.scaled(-np.log(weight_sum)))
 
+    def _block_sums(self, block: KeyBlock, shift: np.ndarray, repeats: bool, score_error: float) -> list[_Sums]:
+        """Return what one block adds in the second sweep, where the weights are ``exp(score - shift)``."""
+        keys = self.read("k", block.tokens)
+        values = self.read("v", block.tokens)
+        buckets = np.empty(0, np.int64)
+        if repeats:  # the top five bits of a key's hash choose its group and its sign
+            buckets = (self.steps.hashes(keys) >> np.uint64(59)).astype(np.int64)
+        sums = []
+        for rows, pairs in self._scores(block, keys, score_error):
+            weights, weight_sums, value_sums = self.steps.sums(pairs, shift[:, rows], values)
+            rounding = self._rounding(shift[:, rows], repeats)
+            if rounding is not None:
+                self.steps.add_rounding(rounding, pairs, weights, buckets, values)
+            infinities = None
+            if not np.isfinite(value_sums).all():
+                infinities = Infinities.of_block(pairs, shift[:, rows], values, score_error)
+            sums.append(_Sums(rows, weight_sums, value_sums, rounding, infinities))
+        return sums
+
     def _first_sweep(self) -> tuple[np.ndarray, bool]:
-        """Return each row's largest score, and whether keys repeat: near each other, or one of the first keys."""
-        largest, repeats = np.full(self.queries.shape[:2], -np.inf), False
+        """Return each row's largest score, and whether any key equals a nearby key or one of the first keys."""
+        largest = np.full(self.queries.shape[:2], -np.inf)
+        repeats = False
         first_hashes: np.ndarray | None = None
 
         @np.errstate(all="ignore")
@@ -147,36 +158,46 @@ class HeadReference:
         for tokens, rows, pairs in self.seen.blocks(self.block_tokens):
             if pairs == len(rows) * len(tokens) and not isinstance(self.attention.mask, Condition):
                 yield KeyBlock(tokens, rows, None)
-            elif (sees := (visible := self._visible(rows, tokens)).any(axis=1)).any():
-                yield KeyBlock(tokens, rows[sees], visible[sees])
+            else:
+                visible = self._visible(rows, tokens)
+                sees_keys = visible.any(axis=1)
+                if sees_keys.any():
+                    yield KeyBlock(tokens, rows[sees_keys], visible[sees_keys])
             self.advance((0.25 if first_sweep else 0.75) * pairs / self.seen.pairs)
 
     def _visible(self, rows: np.ndarray, tokens: Range) -> np.ndarray:
-        mask, keys = self.attention.mask, np.arange(tokens.start, tokens.stop)
+        mask = self.attention.mask
+        keys = np.arange(tokens.start, tokens.stop)
         visible = in_intervals(self.seen.intervals[..., rows], keys)
         if isinstance(mask, Condition):
             for part in Range(0, len(rows)).split(max(1, _CONDITION_PAIRS // len(tokens))):
-                some, head = rows[part.slice], self.heads.start
-                arrays = [_pairs_of(array, some, tokens) for array in self.masks]
-                visible[part.slice] &= meets_condition(mask, self.batch, head, self.seen.rows[some], keys, arrays)
+                part_rows = rows[part.slice]
+                queries = self.seen.rows[part_rows]
+                arrays = [_pairs_of(array, part_rows, tokens) for array in self.masks]
+                visible[part.slice] &= meets_condition(mask, self.batch, self.heads.start, queries, keys, arrays)
         return visible
 
     def _scores(self, block: KeyBlock, keys: np.ndarray, unit: float) -> Iterator[tuple[np.ndarray, Scores]]:
         """Yield the indices of a few rows at a time, and their scores. Without a ``unit``, sizes are not computed."""
+        score = self.attention.score
         tokens = np.arange(block.tokens.start, block.tokens.stop)
         for part in Range(0, len(block.rows)).split(max(1, self.steps.rows_at_once // len(self.queries))):
             rows = block.rows[part.slice]
-            score, queries = self.attention.score, self.queries[:, rows]
+            queries = self.queries[:, rows]
             base = self.steps.base(score, queries, keys)
             sizes = self.steps.sizes(score, queries, keys, base) if unit else np.zeros(1)
             scores, sizes = scores_of(self.attention, self.heads, base, sizes, self.seen.rows[rows], tokens, unit)
-            if unit and not score.is_product and (is_infinite := np.isinf(base)).any():
-                sizes = np.where(is_infinite, 0.0, sizes)  # a cap makes a finite score of it, and nothing was rounded
+            if unit and not score.is_product:
+                is_infinite = np.isinf(base)
+                if is_infinite.any():  # a cap turns an infinite base into a finite score, without rounding
+                    sizes = np.where(is_infinite, 0.0, sizes)
             visible = None if block.visible is None or block.visible[part.slice].all() else block.visible[part.slice]
             if self.bias is not None:
-                added = _pairs_of(self.bias, rows, block.tokens)
-                scores, sizes = scores + added, sizes + np.abs(added)
-                if not (shown := added != -np.inf).all():
+                bias = _pairs_of(self.bias, rows, block.tokens)
+                scores = scores + bias
+                sizes = sizes + np.abs(bias)
+                shown = bias != -np.inf
+                if not shown.all():
                     visible = shown if visible is None else visible & shown
             yield rows, Scores(scores if visible is None else np.where(visible, scores, -np.inf), sizes, visible)
 
@@ -185,6 +206,6 @@ class HeadReference:
 
 
 def _pairs_of(array: np.ndarray, rows: np.ndarray, tokens: Range) -> np.ndarray:
-    """Return a part of an array (..., R, keys). An axis of length 1 is broadcast, and stays."""
+    """Return a part of an array (..., R, keys). An axis of length 1 is broadcast, so it keeps that length."""
     array = array[..., tokens.slice] if array.shape[-1] > 1 else array
     return array[..., rows, :] if array.shape[-2] > 1 else array
