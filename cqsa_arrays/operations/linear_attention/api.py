@@ -30,9 +30,10 @@ from .products import SUMMED_KEYS
 from .reduction import LinearAttention
 from .segments import diagonal_offset, segments_of
 
-# Elements of a chunk of one head: enough to repay the calls of NumPy. Up to four times as many are faster, and are
-# taken if there are still so many chunks.
-CHUNK_ELEMENTS, MANY_CHUNKS = 1 << 16, 128
+# The usual size of a chunk of one head, which is large enough to repay the NumPy calls.
+CHUNK_ELEMENTS = 1 << 16
+# Chunks of up to four times that size are faster. They are used if that still leaves this many chunks.
+MANY_CHUNKS = 128
 
 
 @operation
@@ -111,18 +112,25 @@ def linear_attention(
         options=options,
     )  # fmt: skip
     with ExitStack() as stack:  # the passes depend on the shapes
-        opened, inputs, attention = open_inputs(checked_request(merged_batches(request)[0]), stack)
-        (batch, heads, queries, dim), (_, key_heads, keys, width) = inputs.q.shape, inputs.v.shape
+        merged_request, _ = merged_batches(request)
+        opened, inputs, attention = open_inputs(checked_request(merged_request), stack)
+        batch, heads, queries, dim = inputs.q.shape
+        _, key_heads, keys, width = inputs.v.shape
     segments_of(attention.mask, batch, queries, keys)  # refuses other masks
-    decays, stated = _decays(decay, heads, key_heads), (0,) if causal else causal_offsets(checked_mask(opened.mask))
-    offsets = (0,) if decay is None else _offsets(stated, attention.mask, batch, queries)
-    chunk, shape = chunk_tokens(keys, dim, width), (queries, keys, dim, width)
+    decays = _decays(decay, heads, key_heads)
+    stated_offsets = (0,) if causal else causal_offsets(checked_mask(opened.mask))
+    offsets = (0,) if decay is None else _offsets(stated_offsets, attention.mask, batch, queries)
+    chunk = chunk_tokens(keys, dim, width)
+    shape = queries, keys, dim, width
     reduction = LinearAttention(feature_map, decays, normalize, chunk, shape, offsets)
     return Call(replace(request, reduction=reduction))
 
 
 def chunk_tokens(keys: int, dim: int, width: int) -> int:
-    """Return a power of two for which the sums are small beside the keys, and pairs of chunks are linear in them."""
+    """Return the length of a chunk, a power of two.
+
+    It is long enough that the sums are small beside the keys, and that the pairs of chunks grow linearly with the keys.
+    """
     usual = CHUNK_ELEMENTS // max(8, dim, width)
     tokens = max(SUMMED_KEYS, usual, min(4 * usual, keys // MANY_CHUNKS), 4 * min(dim, width), math.isqrt(keys) // 2)
     return 1 << (tokens - 1).bit_length()
@@ -140,8 +148,13 @@ def _offsets(stated: tuple[int, ...], mask: Mask, batch: int, queries: int) -> t
 
 
 def _decays(decay: Any, heads: int, key_heads: int) -> tuple[float, ...]:
-    """Return one decay for all heads, for each key head or for each head: the fewest, because each has its own sums."""
-    decays = np.asarray(1.0 if decay is None else decay if isinstance(decay, Real) else read_whole(decay, "decay"))
+    """Return one decay for all heads, one for each key head, or one for each head. Raises ArgumentError.
+
+    The shortest of these forms is chosen, because each decay needs its own sums.
+    """
+    if decay is None:
+        decay = 1.0
+    decays = np.asarray(decay if isinstance(decay, Real) else read_whole(decay, "decay"))
     if decays.ndim > 1 or decays.size not in (1, heads, key_heads):
         expected = f"a number, or one for each of the {heads} heads"
         raise ArgumentError("decay", f"an array of shape {decays.shape}", expected, "Leave it out for none.")

@@ -22,7 +22,8 @@ from .segments import Segments
 from .variants import MAX_RUNS, RUN, ChunksVariant, prefixes_variant
 
 # ``struct Arguments`` of chunks.cu and of prefixes.cu.
-_CHUNKS, _PREFIXES = struct.Struct("=" + "Q3q" * 6 + "2Q8i"), struct.Struct("=" + "Q3q" * 2 + "QqQ8q")
+_CHUNKS = struct.Struct("=" + "Q3q" * 6 + "2Q8i")
+_PREFIXES = struct.Struct("=" + "Q3q" * 2 + "QqQ8q")
 _KINDS = {np.dtype(name): kind for name, kind in ELEMENT_KINDS.items()}
 
 
@@ -57,56 +58,65 @@ class Launcher:
         self, entries: Sequence[Segments], decays: np.ndarray, rows: Range, columns: Range, sums: Any, prefixes: Any,
         *, adds: bool,
     ) -> None:  # fmt: skip
-        """Write or add what the ``sums`` of the chunks ``columns`` give to the ``prefixes`` of the chunks ``rows``."""
-        firsts = np.arange(columns.start, max(columns.start, rows.stop)) * self.chunk
-        restarts = np.array([entry.starts_of(firsts + self.chunk) for entry in entries]) > firsts
-        variant, (batch, heads, _, width) = prefixes_variant(f"float{8 * sums.itemsize}"), sums.shape
-        stride = len(firsts) if len(entries) > 1 else 0
-        at_once = (self.table.nbytes - decays.nbytes) // stride if stride else batch
-        for some in Range(0, batch).split(at_once):
-            factors, flags = self._upload(decays**self.chunk, restarts[some.slice])
+        """Write or add the contribution of the chunks ``columns``, whose ``sums`` are given, to the chunks ``rows``."""
+        batch, heads, _, width = sums.shape
+        variant = prefixes_variant(f"float{8 * sums.itemsize}")
+        first_keys = np.arange(columns.start, max(columns.start, rows.stop)) * self.chunk
+        restarts = np.array([entry.starts_of(first_keys + self.chunk) for entry in entries]) > first_keys
+        flags_stride = len(first_keys) if len(entries) > 1 else 0  # 0 if all batch entries share their flags
+        entries_at_once = (self.table.nbytes - decays.nbytes) // flags_stride if flags_stride else batch
+        for part in Range(0, batch).split(entries_at_once):
+            factors_address, flags_address = self._upload(decays**self.chunk, restarts[part.slice])
             packed = _PREFIXES.pack(
-                *_fields(sums[some.slice]), *_fields(prefixes[some.slice]), flags, stride, factors, len(columns),
-                rows.start - columns.start, rows.stop - columns.start, len(some), heads, decays.shape[1],
-                width // decays.shape[1], adds,
+                *_fields(sums[part.slice]), *_fields(prefixes[part.slice]), flags_address, flags_stride,
+                factors_address, len(columns), rows.start - columns.start, rows.stop - columns.start, len(part), heads,
+                decays.shape[1], width // decays.shape[1], adds,
             )  # fmt: skip
-            _start(variant, -(-len(some) * heads * width // variant.threads), packed)
+            _start(variant, -(-len(part) * heads * width // variant.threads), packed)
 
     def outputs(
         self, runs: Sequence[np.ndarray], decays: np.ndarray, q: Any, k: Any, v: Any, prefixes: Any, out: Any
     ) -> None:
-        """Write the rows of ``out`` that are in ``runs``, results of ``runs_of``."""
+        """Write the rows of ``out`` that are in ``runs``, which come from ``runs_of``."""
         self._launch_runs(runs, decays, q.shape[1], q, k, v, prefixes, out)
 
     def _launch_runs(
         self, runs: Sequence[np.ndarray], decays: np.ndarray, heads: int, q: Any, k: Any, v: Any, sums: Any, out: Any
     ) -> None:
-        (batch, key_heads, _, dim), value_dim, variant = k.shape, v.shape[3], self.variant
+        """Launch chunks.cu for as many runs at a time as the table holds. Without ``q`` and ``out``, it writes sums."""
+        variant = self.variant
+        batch, key_heads, _, dim = k.shape
+        value_dim = v.shape[3]
         entries_per_run = batch // len(runs)
         all_runs = np.concatenate(runs)
         all_runs["batch"] = np.repeat(np.arange(len(runs)), list(map(len, runs)))
-        at_once = min(MAX_RUNS, (self.table.nbytes - decays.nbytes) // RUN.itemsize)
-        slices, rows = -(-value_dim // variant.value_dim), 0 if out is None else out.shape[2]
-        weights = 0 if self.weights is None else self.weights.data.ptr, heads * rows * slices, rows * slices, slices
+        runs_at_once = min(MAX_RUNS, (self.table.nbytes - decays.nbytes) // RUN.itemsize)
+        slices = -(-value_dim // variant.value_dim)
+        rows = 0 if out is None else out.shape[2]
+        out_kind = 0 if out is None else _KINDS[out.dtype]
+        weights_address = 0 if self.weights is None else self.weights.data.ptr
+        weights_fields = weights_address, heads * rows * slices, rows * slices, slices
         pack = 4 if k.itemsize > 2 else 8
-        aligned = all(is_aligned(array) and not array.shape[3] % pack for array in (q, k, v) if array is not None)
-        for some in Range(0, len(all_runs)).split(at_once):
-            of_heads, table = self._upload(decays, all_runs[some.slice])
+        aligned = all(is_aligned(array) and array.shape[3] % pack == 0 for array in (q, k, v) if array is not None)
+        for part in Range(0, len(all_runs)).split(runs_at_once):
+            decays_address, runs_address = self._upload(decays, all_runs[part.slice])
             packed = _CHUNKS.pack(
-                *(number for array in (q, k, v, sums, out) for number in _fields(array)), *weights, table, of_heads,
-                entries_per_run, heads, heads // key_heads, decays.shape[1], dim, value_dim, aligned,
-                0 if out is None else _KINDS[out.dtype],
+                *_fields(q), *_fields(k), *_fields(v), *_fields(sums), *_fields(out), *weights_fields, runs_address,
+                decays_address, entries_per_run, heads, heads // key_heads, decays.shape[1], dim, value_dim, aligned,
+                out_kind,
             )  # fmt: skip
-            _start(variant, len(some) * entries_per_run * heads * slices, packed)
+            _start(variant, len(part) * entries_per_run * heads * slices, packed)
 
     def _upload(self, numbers: np.ndarray, entries: np.ndarray) -> tuple[int, int]:
-        """Copy both to the table, after the launches that read it. Return their addresses."""
-        both, runtime = np.frombuffer(numbers.tobytes() + entries.tobytes(), np.uint8), cupy.cuda.runtime
-        assert both.nbytes <= self.table.nbytes, "the plan has not counted this table"
-        self.copied.append(both)
-        to, stream = self.table.data.ptr, cupy.cuda.get_current_stream().ptr
-        runtime.memcpyAsync(to, both.ctypes.data, both.nbytes, runtime.memcpyHostToDevice, stream)
-        return to, to + numbers.nbytes
+        """Copy both arrays to the table, and return their addresses. The copy follows all earlier launches."""
+        runtime = cupy.cuda.runtime
+        data = np.frombuffer(numbers.tobytes() + entries.tobytes(), np.uint8)
+        assert data.nbytes <= self.table.nbytes, "the plan has not counted this table"
+        self.copied.append(data)
+        address = self.table.data.ptr
+        stream = cupy.cuda.get_current_stream().ptr
+        runtime.memcpyAsync(address, data.ctypes.data, data.nbytes, runtime.memcpyHostToDevice, stream)
+        return address, address + numbers.nbytes
 
 
 @plan_cache(maxsize=4)  # listing them takes longer than a small launch
@@ -114,12 +124,12 @@ def runs_of(entry: Segments, chunk: int, offset: int, rows: Range, columns: Rang
     """Return the ``struct Run`` of those ``rows`` that end in ``columns``. None has more rows than a chunk."""
 
     def fields() -> Iterator[tuple[int, ...]]:
-        for own, keys, is_causal, continues in entry.runs(rows, columns, chunk):
-            key = keys.start - columns.start
-            for some in own.split(chunk):
-                gap = (some.stop if is_causal else some.start + 1) + offset - keys.stop
-                prefix = key // chunk if continues else -1
-                yield some.start - rows.start, len(some), key, len(keys), prefix, gap, is_causal, 0
+        for run in entry.runs(rows, columns, chunk):
+            key = run.keys.start - columns.start
+            prefix = key // chunk if run.continues else -1
+            for part in run.rows.split(chunk):
+                gap = run._replace(rows=part).gap(offset)
+                yield part.start - rows.start, len(part), key, len(run.keys), prefix, gap, run.is_causal, 0
 
     return np.fromiter(fields(), RUN)
 
@@ -130,7 +140,8 @@ def _fields(array: Any) -> tuple[int, ...]:
 
 
 def _start(variant: ChunksVariant, blocks: int, packed: bytes) -> None:
-    function, argument = load(variant, cupy.cuda.runtime.getDevice()).function, np.frombuffer(packed, f"V{len(packed)}")
+    function = load(variant, cupy.cuda.runtime.getDevice()).function
+    argument = np.frombuffer(packed, f"V{len(packed)}")
     function((blocks,), (variant.threads,), (argument,), shared_mem=variant.shared_bytes)
 
 
@@ -144,19 +155,26 @@ class DevicePass(QueuedKernel):
         offsets: Sequence[int], *, has_state: bool,
     ) -> None:  # fmt: skip
         super().__init__(problem)
-        self._launcher, self._entries, self._decays, self._offsets = launcher, entries, decays, offsets
+        self._launcher = launcher
+        self._entries = entries
+        self._decays = decays
+        self._offsets = offsets
         self._has_state = has_state
 
     def launch(self, part: Part, state: State) -> object:
-        [(name, result)], launcher, rows, batch = state.items(), self._launcher, part.rows, part.group.batch
-        decays, launcher.copied = self._decays[part.group.key_heads.slice], []
+        [(name, result)] = state.items()
+        launcher = self._launcher
+        launcher.copied = []
+        rows = part.rows
+        batch = part.group.batch
+        decays = self._decays[part.group.key_heads.slice]
         entries = self._entries[batch.slice] if self.problem.definition.mask.by_batch else self._entries[:1]
         if name == "sums":
             launcher.chunk_sums(entries, decays, rows.tokens, rows["k"], rows["v"], result)
         elif name == "prefixes":
             for block in part.columns:
-                arrays = block["earlier_sums"], result
-                launcher.prefix_sums(entries, decays, rows.tokens, block.tokens, *arrays, adds=self._has_state)
+                sums = block["earlier_sums"]
+                launcher.prefix_sums(entries, decays, rows.tokens, block.tokens, sums, result, adds=self._has_state)
         else:
             self._outputs(part, entries, decays, result)
         return launcher.copied
@@ -169,10 +187,10 @@ class DevicePass(QueuedKernel):
             ]
 
         chunk = self._launcher.chunk
-        of_blocks = [runs_in(block.tokens) for block in part.columns]
-        rows_with_keys = sum(of_entry["rows"].sum() for runs in of_blocks for of_entry in runs)
+        runs_by_block = [runs_in(block.tokens) for block in part.columns]
+        rows_with_keys = sum(entry_runs["rows"].sum() for runs in runs_by_block for entry_runs in runs)
         if not self._has_state and rows_with_keys < len(entries) * out.shape[2]:
-            out[...] = 0
-        for runs, block in zip(of_blocks, part.columns, strict=True):
+            out[...] = 0  # no launch writes the rows without keys
+        for runs, block in zip(runs_by_block, part.columns, strict=True):
             prefixes = block.arrays.get("prefixes")
             self._launcher.outputs(runs, decays, part.rows["q"], block["k"], block["v"], prefixes, out)

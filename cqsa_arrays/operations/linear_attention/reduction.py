@@ -46,7 +46,7 @@ else:
 class _Pass(Reduction, Scored, OnGpu, Blocked):
     """``shape`` is (queries, keys, D, Dv). ``decay`` has one number, or one for each key head or query head.
 
-    It counts query i as token ``i + offset``, with one of the ``offsets`` for all batch entries or for each.
+    For the decay, query i counts as token ``i + offset``. ``offsets`` has one number, or one for each batch entry.
     """
 
     feature_map: str
@@ -58,9 +58,12 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
 
     @property
     def _sum_shape(self) -> tuple[int, int]:
-        return self.shape[2], self.shape[3] + self.normalize
+        """The shape of one sum. To normalize, it has a further column for the weights."""
+        _, _, dim, value_dim = self.shape
+        return dim, value_dim + 1 if self.normalize else value_dim
 
     def _decays(self, key_heads: int) -> np.ndarray:
+        """Return the decays as (key heads, 1), or as (key heads, query heads of each) if they differ within a group."""
         return np.resize(self.decay, max(key_heads, len(self.decay))).reshape(key_heads, -1)
 
     @property
@@ -85,15 +88,21 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
         return scratch_elements(self.chunk, *self._sum_shape)
 
     def _device_workspace(self, problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
-        """A table has the decays, and runs or a flag for each chunk: of all batch entries, or to save memory of one."""
+        """The table holds the decays, and then either the runs or a flag for each chunk.
+
+        It has room for all batch entries of a group, or for only one if memory is short.
+        """
+        _, keys, dim, value_dim = self.shape
         batches = 1
         if problem.definition.mask.by_batch and not sizes.lean_scratch:
             batches = max(1, sizes.query_heads // problem.query_heads)
         runs = min(MAX_RUNS, batches * sizes.query_chunk)
-        entries_bytes = max(RUN.itemsize * runs, batches * -(-self.shape[1] // self.chunk))
-        table_bytes, weights = self._decays(problem.key_heads).nbytes + entries_bytes, 0
+        entries_bytes = max(RUN.itemsize * runs, batches * -(-keys // self.chunk))
+        table_bytes = self._decays(problem.key_heads).nbytes + entries_bytes
+        weights = 0
         if self.normalize and self._keeps_partial_rows(problem):
-            slices = -(-self.shape[3] // slice_dims(problem.rows.dtype, *self.shape[2:])[1])
+            _, slice_value_dim = slice_dims(problem.rows.dtype, dim, value_dim)
+            slices = -(-value_dim // slice_value_dim)
             weights = sizes.query_heads * sizes.query_chunk * slices
         return (
             Buffer("table", "table of runs", MEMORY, (1, table_bytes), "uint8"),
@@ -102,7 +111,9 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
 
     def _keeps_partial_rows(self, problem: Problem) -> bool:
         """Whether a GPU adds the rows of this pass up from several slices of the keys' vectors."""
-        return self.returns == ("out",) and self.shape[2] > slice_dims(problem.rows.dtype, *self.shape[2:])[0]
+        _, _, dim, value_dim = self.shape
+        slice_dim, _ = slice_dims(problem.rows.dtype, dim, value_dim)
+        return self.returns == ("out",) and dim > slice_dim
 
     def _segments(self, problem: Problem) -> list[Segments]:
         return segments_of(problem.definition.mask, problem.batch, *self.shape[:2])
@@ -112,15 +123,17 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
             self.feature_map, self.normalize, self._decays(problem.key_heads), self._segments(problem), self.chunk,
             max(self.shape[:2]), *self._sum_shape, self.offsets,
         )  # fmt: skip
-        [name], quiet = self.returns, np.errstate(all="ignore")
+        [name] = self.returns
         tasks = {"sums": chunks.chunk_sums, "prefixes": chunks.prefix_sums, "out": chunks.outputs}[name]
-        return HostTasks(lambda part, state: map(quiet, tasks(part, state[name])), slots_of("scratch"))
+        without_warnings = np.errstate(all="ignore")  # decorates each task
+        return HostTasks(lambda part, state: map(without_warnings, tasks(part, state[name])), slots_of("scratch"))
 
     def _variant(self, problem: Problem, gpu: Gpu | None = None) -> ChunksVariant:
         """Return the kernel of the chunks for ``gpu``, by default the current one."""
-        capability = (gpu or describe_gpu(cupy.cuda.runtime.getDevice())).capability
+        if gpu is None:
+            gpu = describe_gpu(cupy.cuda.runtime.getDevice())
         return chunks_variant(
-            problem.rows.dtype, *self.shape[2:], self.feature_map, self.normalize, capability,
+            problem.rows.dtype, *self.shape[2:], self.feature_map, self.normalize, gpu.capability,
             general=problem.general_kernel,
         )  # fmt: skip
 
@@ -134,10 +147,16 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
         variant = self._variant(problem, gpu)
-        similar = "double.cu" if variant.element == "float64" else "split.cu" if variant.tensor else "fma.cuh"
+        if variant.element == "float64":
+            similar = "double.cu"
+        elif variant.tensor:
+            similar = "split.cu"
+        else:
+            similar = "fma.cuh"
         method = "products on tensor cores" if variant.tensor else "plain arithmetic"
         description = "prefixes.cu, a scan in float64" if self.returns == ("prefixes",) else f"chunks.cu, {method}"
-        moved_bytes = problem.output_bytes + sum(math.prod(one.shape) * one.itemsize for one in problem.operands)
+        input_bytes = sum(math.prod(operand.shape) * operand.itemsize for operand in problem.operands)
+        moved_bytes = problem.output_bytes + input_bytes
         return GpuCode(self.kind, description, similar, self.tile_rows, pair_bytes=moved_bytes / max(1, problem.pairs))
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
@@ -151,6 +170,7 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
 
 @lru_cache(maxsize=16)  # a call asks for its inputs many times
 def _earlier(kind: type[_Pass], later: _Pass) -> _Pass:
+    """Return the pass of this ``kind`` with the parameters of a ``later`` pass."""
     return kind(*astuple(later))
 
 
@@ -225,7 +245,8 @@ class LinearAttention(_Pass, Verified):
 
     @property
     def inputs(self) -> tuple[Input, ...]:
-        given, earlier = (Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS)), _earlier(PrefixSums, self)
+        given = Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS)
+        earlier = _earlier(PrefixSums, self)
         prefixes = Input("prefixes", COLUMNS, promoted=False, made_by=earlier, tokens_per_row=Fraction(1, self.chunk))
         return (*given, prefixes) if self.shape[1] > self.chunk else given
 

@@ -18,12 +18,15 @@ from ...system.limits import processors
 from ...system.ordered import in_order
 from ..exact import read_tokens, unit_roundoff
 
-SPAN_ELEMENTS, MAX_THREADS = 1 << 17, 8
-# The error of a sum, in unit roundoffs of the sum of its absolute terms, besides one for every four features.
+# A span is the keys that a thread sums at once. Their keys or values have at most this many elements.
+SPAN_ELEMENTS = 1 << 17
+MAX_THREADS = 8
+# The allowed error of a sum is ``ROUNDINGS + D / 4`` unit roundoffs of the sum of its absolute terms.
 ROUNDINGS = 32
-# Tensor cores round both features and the sum to 16 bits. That changes each sum by so many unit roundoffs of itself,
-# and of the norm of its terms, whose errors add up like a random walk.
-SUM_ROUNDINGS, TERM_ROUNDINGS = 3, 2
+# Tensor cores round both features and the sum to 16 bits. That adds this many unit roundoffs of the sum itself,
+SUM_ROUNDINGS = 3
+# and this many of the norm of its terms, whose errors add up like a random walk.
+TERM_ROUNDINGS = 2
 FEATURE_MAPS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "elu": lambda x: np.exp(np.minimum(x, 0)) + np.maximum(x, 0),
     "relu": lambda x: np.maximum(x, 0),
@@ -38,53 +41,72 @@ def _features_of_halves(feature_map: str, dtype: np.dtype) -> np.ndarray:
 
 
 class _KeyHead:
-    """Sums the keys of one head with one decay. Sums are (2, D, Dv + 1): signed and absolute, with the weights last.
+    """Sums the keys of one head with one decay.
 
-    For arithmetic of 16 bits, the sums of the squared terms follow.
+    Sums are (2, D, Dv + 1): those of the signed terms, and those of the absolute terms. The last column is for the
+    weights. With 16-bit arithmetic, a third matrix has the sums of the squared terms.
     """
 
     def __init__(self, sample: Sample, batch: int, head: int, feature_map: str, decay: float) -> None:
-        self._k, self._v, self._feature_map, self._decay = sample.inputs.k, sample.inputs.v, feature_map, decay
-        self._place, self._lock = (Range(batch, batch + 1), Range(head, head + 1)), Lock()
+        self._k = sample.inputs.k
+        self._v = sample.inputs.v
+        self._batch = Range(batch, batch + 1)
+        self._head = Range(head, head + 1)
+        self._feature_map = feature_map
+        self._decay = decay
+        self._lock = Lock()
+        self._buffers = local()
         self._span = min(self._k.shape[2], SPAN_ELEMENTS // max(self._k.shape[3], self._v.shape[3]))
         self._powers = decay ** np.arange(self._span - 1.0, -1, -1)
-        self._buffers, self._has_squares = local(), _has_16_bits(sample)
-        self._exponents = np.array([1, 1, 2])[: 2 + self._has_squares, None, None]
+        self._has_squares = _has_16_bits(sample)
+        # Squared terms decay twice as fast.
+        self._exponents = np.array([1, 1, 2] if self._has_squares else [1, 1])[:, None, None]
 
     def sums(self, bounds: list[Range], take: Callable[[Range, np.ndarray], None]) -> None:
-        """Pass growing ranges of keys to ``take``, with their sums. The sorted ``bounds`` are among them."""
-        total, threads = np.zeros(()), min(MAX_THREADS, processors()) if self._k.shape[2] > self._span else 1
+        """Call ``take`` with growing ranges of keys and their sums. The sorted ``bounds`` are among these ranges."""
+        total = np.zeros(())
+
+        def compute(span: tuple[int, Range]) -> np.ndarray:
+            _, keys = span
+            return self._sum(keys)
 
         def add(span: tuple[int, Range], sums: np.ndarray) -> None:
             nonlocal total
-            low, keys = span
-            total = sums + (total * self._decay ** (self._exponents * len(keys)) if keys.start > low else 0)
-            take(Range(low, keys.stop), total)
+            segment_start, keys = span
+            earlier = total * self._decay ** (self._exponents * len(keys)) if keys.start > segment_start else 0
+            total = sums + earlier
+            take(Range(segment_start, keys.stop), total)
 
-        in_order(self._spans(bounds), lambda span: self._sum(span[1]), add, threads)
+        threads = min(MAX_THREADS, processors()) if self._k.shape[2] > self._span else 1
+        in_order(self._spans(bounds), compute, add, threads)
 
     def _spans(self, bounds: list[Range]) -> Iterator[tuple[int, Range]]:
-        reached = 0
+        """Yield each key of the ``bounds`` once, in spans. Each span follows the first key of its segment."""
+        stop = 0
         for keys in bounds:
-            for start in range(max(reached, keys.start), keys.stop, self._span):
-                yield keys.start, Range(start, reached := min(start + self._span, keys.stop))
+            for start in range(max(stop, keys.start), keys.stop, self._span):
+                stop = min(start + self._span, keys.stop)
+                yield keys.start, Range(start, stop)
 
     def _buffer(self, name: str, shape: tuple[int, ...], dtype: DTypeLike) -> np.ndarray:
         """Return an array of this thread. The page faults of a new one would cost more than the sums."""
-        if name not in (buffers := vars(self._buffers)):
+        buffers = vars(self._buffers)
+        if name not in buffers:
             buffers[name] = np.empty((self._span, shape[1]), dtype)
         return buffers[name][: shape[0]]
 
     @np.errstate(all="ignore")
     def _sum(self, keys: Range) -> np.ndarray:
+        """Return the sums of one span, decayed to its last key."""
         values = self._buffer("values", (len(keys), self._v.shape[3]), np.float64)
         k = self._buffer("keys", (len(keys), self._k.shape[3]), self._k.dtype)
         with self._lock:
-            self._v.read(*self._place, keys, values[None, None])
-            self._k.read(*self._place, keys, k[None, None])
+            self._v.read(self._batch, self._head, keys, values[None, None])
+            self._k.read(self._batch, self._head, keys, k[None, None])
         features = self._buffer("features", k.shape, np.float64)
         if k.itemsize == 2:
-            np.copyto(bits := self._buffer("bits", k.shape, np.intp), k.view(np.uint16))
+            bits = self._buffer("bits", k.shape, np.intp)
+            np.copyto(bits, k.view(np.uint16))
             _features_of_halves(self._feature_map, k.dtype).take(bits, out=features, mode="wrap")
         else:
             np.copyto(features, k)
@@ -92,10 +114,13 @@ class _KeyHead:
         powers = self._powers[-len(keys) :]
         if self._decay < 1:
             values *= powers[:, None]
-        products, weights = np.dot(features.T, values), np.dot(powers, features)
-        sizes = np.dot(powers, np.abs(features, out=features)) if self._feature_map == "identity" else weights
-        absolute = np.dot(features.T, np.abs(values, out=values))
-        sums = [(products, weights), (absolute, sizes)]
+        products = np.dot(features.T, values)
+        weights = np.dot(powers, features)
+        absolute_weights = weights
+        if self._feature_map == "identity":  # other features are never negative
+            absolute_weights = np.dot(powers, np.abs(features, out=features))
+        absolute_products = np.dot(features.T, np.abs(values, out=values))
+        sums = [(products, weights), (absolute_products, absolute_weights)]
         if self._has_squares:
             np.square(features, out=features)
             sums.append((np.dot(features.T, np.square(values, out=values)), np.dot(powers**2, features)))
@@ -111,38 +136,63 @@ def exact_rows(
     sample: Sample, feature_map: str, decays: np.ndarray, offsets: tuple[int, ...], normalize: bool
 ) -> Expected:
     """Return the output of the sampled queries. ``decays`` are (key heads, 1 or query heads of each)."""
-    (batch, heads, queries, dim), (_, _, tokens, width) = sample.inputs.q.shape, sample.inputs.v.shape
-    rows, mask, together = sample.rows(queries), sample.attention.mask, heads // decays.size
-    sums = np.zeros((2 + _has_16_bits(sample), batch, heads, len(rows), width + 1))
+    batch, heads, queries, _ = sample.inputs.q.shape
+    _, _, tokens, width = sample.inputs.v.shape
+    rows = sample.rows(queries)
+    has_16_bits = _has_16_bits(sample)
+    group_heads = heads // decays.size  # a group is the query heads that share a key head and a decay
+    # The signed sums, the absolute sums, and for 16 bits the error of tensor cores in unit roundoffs.
+    sums = np.zeros((3 if has_16_bits else 2, batch, heads, len(rows), width + 1))
 
-    def add_head(b: int, number: int, decay: float) -> None:
-        own, seeing = Range(number * together, (number + 1) * together), defaultdict(list)
-        intervals = key_intervals(mask, b, 0, rows).clip(0, tokens)
-        for layer, at in np.argwhere(intervals[0] < intervals[1]).tolist():
-            seeing[Range(*intervals[:, layer, at].tolist())].append(at)
-        q = np.array([read_tokens(sample.inputs.q, b, head, rows) for head in range(heads)[own.slice]])
-        features = np.array([q := FEATURE_MAPS[feature_map](q), np.abs(q), np.abs(q)][: len(sums)])
+    def add_group(b: int, group: int, decay: float) -> None:
+        query_heads = Range(group * group_heads, (group + 1) * group_heads)
+        rows_by_keys = _rows_by_keys(sample, b, rows)
+        q = np.array([read_tokens(sample.inputs.q, b, head, rows) for head in range(heads)[query_heads.slice]])
+        q = FEATURE_MAPS[feature_map](q)
+        features = np.array([q, np.abs(q), np.abs(q)][: len(sums)])
 
         def take(keys: Range, total: np.ndarray) -> None:
-            if places := seeing.get(keys):
-                if _has_16_bits(sample):
-                    total = np.array([*total[:2], SUM_ROUNDINGS * abs(total[0]) + TERM_ROUNDINGS * total[2] ** 0.5])
-                gaps = 0 if normalize else rows[places, None] + offsets[b % len(offsets)] + 1 - keys.stop
-                sums[:, b][:, own.slice, places] = features[:, :, places] @ total[:, None] * decay**gaps
-            sample.progress((b * decays.size + number + keys.stop / tokens) / (batch * decays.size))
+            indices = rows_by_keys.get(keys)
+            if indices:
+                if has_16_bits:
+                    signed, absolute, squares = total
+                    total = np.array([signed, absolute, SUM_ROUNDINGS * abs(signed) + TERM_ROUNDINGS * squares**0.5])
+                # The decay from the last key to the query cancels if rows are normalized.
+                gaps = 0 if normalize else rows[indices, None] + offsets[b % len(offsets)] + 1 - keys.stop
+                sums[:, b][:, query_heads.slice, indices] = features[:, :, indices] @ total[:, None] * decay**gaps
+            sample.progress((b * decays.size + group + keys.stop / tokens) / (batch * decays.size))
 
-        _KeyHead(sample, b, number // decays.shape[1], feature_map, decay).sums(sorted(seeing), take)
+        _KeyHead(sample, b, group // decays.shape[1], feature_map, decay).sums(sorted(rows_by_keys), take)
 
     with single_threaded_blas():
-        for b, number in np.ndindex(batch, decays.size):
-            add_head(b, number, decays.item(number))
-    arithmetic = "float64" if sample.arithmetic == "float64" else "float32"
-    errors = (ROUNDINGS + dim / 4) * unit_roundoff(arithmetic) * sums[1]
-    errors += np.sqrt(tokens) * unit_roundoff("float64") * sums[1] / 16  # of this reference
-    errors += float(np.finfo(arithmetic).tiny) * (sums[1] > 0)  # underflow
-    errors += unit_roundoff(sample.arithmetic) * sums[2:].sum(0)
-    values, allowed = np.where(np.isfinite(sums[0]), sums[0], np.nan), errors
+        for b, group in np.ndindex(batch, decays.size):
+            add_group(b, group, decays.item(group))
+    values = np.where(np.isfinite(sums[0]), sums[0], np.nan)
+    errors = _allowed_errors(sample, sums)
     if normalize:
-        values = values / (weights := np.where(values[..., -1:] == 0, np.inf, values[..., -1:]))
-        allowed = (errors + np.abs(values) * errors[..., -1:]) / np.abs(weights)
-    return Expected(rows, values[..., :-1], np.hypot.reduce(np.nan_to_num(allowed[..., :-1], posinf=0), axis=-1))
+        weights = np.where(values[..., -1:] == 0, np.inf, values[..., -1:])  # a row without weight gives zeros
+        values = values / weights
+        errors = (errors + np.abs(values) * errors[..., -1:]) / np.abs(weights)
+    return Expected(rows, values[..., :-1], np.hypot.reduce(np.nan_to_num(errors[..., :-1], posinf=0), axis=-1))
+
+
+def _rows_by_keys(sample: Sample, batch: int, rows: np.ndarray) -> dict[Range, list[int]]:
+    """Return the indices of the ``rows``, grouped by the range of keys that they see."""
+    intervals = key_intervals(sample.attention.mask, batch, 0, rows).clip(0, sample.inputs.v.shape[2])
+    groups = defaultdict(list)
+    for layer, index in np.argwhere(intervals[0] < intervals[1]).tolist():
+        groups[Range(*intervals[:, layer, index].tolist())].append(index)
+    return groups
+
+
+def _allowed_errors(sample: Sample, sums: np.ndarray) -> np.ndarray:
+    """Return the allowed error of each element before it is normalized, from the ``sums`` of ``exact_rows``."""
+    dim = sample.inputs.q.shape[3]
+    tokens = sample.inputs.v.shape[2]
+    arithmetic = "float64" if sample.arithmetic == "float64" else "float32"
+    absolute = sums[1]
+    errors = (ROUNDINGS + dim / 4) * unit_roundoff(arithmetic) * absolute
+    errors += np.sqrt(tokens) * unit_roundoff("float64") * absolute / 16  # the error of this reference
+    errors += float(np.finfo(arithmetic).tiny) * (absolute > 0)  # underflow
+    errors += unit_roundoff(sample.arithmetic) * sums[2:].sum(0)  # tensor cores
+    return errors

@@ -29,13 +29,23 @@ class Run(NamedTuple):
     is_causal: bool
     continues: bool
 
+    def gap(self, offset: int) -> int:
+        """Return how many tokens the first row lies after its last key, if query i counts as token ``i + offset``."""
+        if self.is_causal:  # all rows have the same gap
+            return self.rows.stop + offset - self.keys.stop
+        return self.rows.start + 1 + offset - self.keys.stop
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Segments:
-    """The mask of one batch entry: its ``table`` within the keys, and the sorted first keys of its segments."""
+    """The mask of one batch entry: its ``table`` within the keys, and the sorted first keys of its segments.
+
+    ``pieces`` is (5, n), with a column for each range of rows: its start and stop, the start and stop of the keys that
+    its last row sees, and 1 if it is causal or else 0.
+    """
 
     table: tables.Table
-    pieces: np.ndarray  # (5, n): first and stop of some rows, of the keys that the last one sees, and 1 if causal
+    pieces: np.ndarray
     starts: np.ndarray
 
     def start_of(self, key: int) -> int:
@@ -47,32 +57,46 @@ class Segments:
         return self.starts[self.starts.searchsorted(keys, "right") - 1]
 
     def runs(self, rows: Range, columns: Range, chunk: int) -> Iterator[Run]:
-        """Yield the runs of ``rows`` that end in ``columns``, which are whole chunks."""
-        inside = slice(self.pieces[1].searchsorted(rows.start, "right"), self.pieces[0].searchsorted(rows.stop))
-        for begin, end, low, reach, slope in map(np.ndarray.tolist, self.pieces.T[inside]):
-            first, stop = max(begin, rows.start), min(end, rows.stop)
-            high = reach - slope * (end - stop)
-            ends = Range(high - (stop - first if slope else 1), high) & columns
-            for start in range(ends.start // chunk * chunk, ends.stop, chunk) if len(ends) else ():
+        """Yield the runs of those ``rows`` whose last keys lie in ``columns``, which are whole chunks."""
+        row_starts, row_stops = self.pieces[:2]
+        overlapping = slice(row_stops.searchsorted(rows.start, "right"), row_starts.searchsorted(rows.stop))
+        for piece in self.pieces.T[overlapping]:
+            piece_start, piece_stop, low, piece_high, is_causal = piece.tolist()
+            first = max(piece_start, rows.start)
+            stop = min(piece_stop, rows.stop)
+            # Row ``stop - 1`` sees the keys from ``low`` to ``high``.
+            high = piece_high - (piece_stop - stop) if is_causal else piece_high
+            final_keys = Range(high - (stop - first if is_causal else 1), high) & columns  # the last key of each row
+            if not len(final_keys):
+                continue
+            for start in range(final_keys.start // chunk * chunk, final_keys.stop, chunk):
                 keys = Range(max(low, start), min(high, start + chunk))
-                own = Range(max(first, start + stop - high), keys.stop + stop - high) if slope else Range(first, stop)
-                yield Run(own, keys, bool(slope), low < start)
+                if is_causal:
+                    shift = stop - high  # from a row's last key to the row
+                    run_rows = Range(max(first, start + shift), keys.stop + shift)
+                else:
+                    run_rows = Range(first, stop)
+                yield Run(run_rows, keys, bool(is_causal), continues=low < start)
 
 
 @plan_cache(maxsize=2)  # each pass asks, also in a call that takes microseconds
 def segments_of(mask: Mask, batch: int, queries: int, keys: int) -> list[Segments]:
     """Return the segments of each batch entry. Raises ArgumentError for a mask that has none."""
     masks = [row[0] for row in mask.masks] if isinstance(mask, HeadMasks) and not mask.by_head else [mask]
-    return [_segments(one, queries, keys) for one in masks] * (batch // len(masks))
+    return [_segments(entry_mask, queries, keys) for entry_mask in masks] * (batch // len(masks))
 
 
 def _segments(mask: Mask, queries: int, keys: int) -> Segments:
     if isinstance(mask, PiecewiseMask):
-        table = _trimmed(tables.common(mask.table, np.array([[-tables.END, 0, 0, keys, 0]]).T), queries)
-        (first, stop), (low, high), (slides, slope) = tables.rectangles([table], Range(0, queries))
+        all_keys = np.array([[-tables.END, 0, 0, keys, 0]]).T
+        table = _trimmed(tables.common(mask.table, all_keys), queries)
+        (first, stop), (low, high), (low_slope, high_slope) = tables.rectangles([table], Range(0, queries))
         starts = tables.distinct(np.array([0, keys]), low)
-        if not (slides * (stop - first - 1)).any() and (high <= starts[starts.searchsorted(low, "right")]).all():
-            return Segments(table, np.stack([first, stop, low, high, slope]), starts)
+        has_sliding_start = (low_slope * (stop - first - 1)).any()  # as in a window
+        if not has_sliding_start:
+            segment_stops = starts[starts.searchsorted(low, "right")]
+            if (high <= segment_stops).all():
+                return Segments(table, np.stack([first, stop, low, high, high_slope]), starts)
     expected = "causal(), lengths(), segments() of consecutive keys, or their intersection, for all heads alike"
     remedy = (
         "Write padding at the end as lengths(n), and padding at the start as segments(ids) with an id of its own."
@@ -82,13 +106,19 @@ def _segments(mask: Mask, queries: int, keys: int) -> Segments:
 
 
 def _trimmed(table: tables.Table, queries: int) -> tables.Table:
-    """Return fewer pieces for the same queries. The last row of a causal segment often has one of its own."""
-    first, low, slides, high, slope = table = table[
-        :, table[0].searchsorted(0, "right") - 1 : table[0].searchsorted(queries)
-    ]
-    is_single = np.diff(first[1:], append=queries) == 1
-    is_in_line = (slope[:-1] > slope[1:]) & (high[:-1] + first[1:] == high[1:])
-    table = table[:, np.append(True, ~(is_single & is_in_line & (np.diff(low) == 0) & (np.diff(slides) == 0)))]
+    """Return a table with fewer pieces that gives these queries the same keys.
+
+    The last row of a causal segment often has a flat piece of its own. It is dropped if the piece before it, continued
+    by one row, shows the same keys.
+    """
+    first_rows = table[0]
+    table = table[:, first_rows.searchsorted(0, "right") - 1 : first_rows.searchsorted(queries)]
+    first, low, low_slope, high, high_slope = table
+    # These compare each piece but the first with the one before it.
+    is_single_row = np.diff(first[1:], append=queries) == 1
+    continues_diagonal = (high_slope[:-1] > high_slope[1:]) & (high[:-1] + first[1:] == high[1:])
+    has_same_low = (np.diff(low) == 0) & (np.diff(low_slope) == 0)
+    table = table[:, np.append(True, ~(is_single_row & continues_diagonal & has_same_low))]
     table[0, 0] = -tables.END
     return table
 
@@ -97,9 +127,10 @@ def diagonal_offset(mask: Mask, queries: int) -> int | None:
     """Return the offset of the diagonal that bounds the keys of one batch entry; None if there is none."""
     assert isinstance(mask, PiecewiseMask)
     (first, stop), (_, high), (_, slope) = tables.rectangles([mask.table], Range(0, queries))
-    ahead = high - np.where(slope, stop, first + 1)
+    ahead = high - np.where(slope, stop, first + 1)  # how far a row of each piece sees beyond its own token, at most
     offset = int(ahead[slope == 1].max(initial=0))
-    return offset if (slope.any() or not slope.size) and (ahead <= offset).all() else None
+    has_diagonal = slope.any() or not slope.size
+    return offset if has_diagonal and (ahead <= offset).all() else None
 
 
 def last_keys(entries: list[Segments], queries: int) -> Mask:

@@ -11,8 +11,9 @@ from ...kernels.cuda.capabilities import has_products
 from ...kernels.cuda.variant import Variant
 
 TILE_TOKENS = 32
-# The runs of one launch, and ``struct Run``.
+# A launch has at most this many runs.
 MAX_RUNS = 1024
+# ``struct Run`` of chunks.cu.
 RUN = np.dtype(
     [*((name, "i8") for name in ("row", "rows", "key", "keys", "sums", "gap")), ("is_causal", "i4"), ("batch", "i4")]
 )
@@ -35,10 +36,11 @@ class ChunksVariant(Variant):
 
 
 def slice_dims(element: str, dim: int, value_dim: int) -> tuple[int, int]:
-    """Return the coordinates of keys and of values whose sums a thread block has in registers."""
-    most, most_values = {"float64": (32, 32), "float32": (128, 64)}.get(element, (128, 128))
-    slices = -(-value_dim // most_values)
-    return min(most, max(16, 1 << (dim - 1).bit_length())), 16 * -(-value_dim // (16 * slices))
+    """Return the dimensions of keys and values in a slice, whose sums a thread block keeps in registers."""
+    max_dim, max_value_dim = {"float64": (32, 32), "float32": (128, 64)}.get(element, (128, 128))
+    slice_dim = min(max_dim, max(16, 1 << (dim - 1).bit_length()))
+    value_slices = -(-value_dim // max_value_dim)
+    return slice_dim, 16 * -(-value_dim // (16 * value_slices))
 
 
 @lru_cache(maxsize=64)
@@ -55,11 +57,14 @@ def chunks_variant(
     """Return the kernel of the first and the last pass. The ``general`` one uses no tensor cores."""
     dim, value_dim = slice_dims(element, dim, value_dim)
     tensor = has_products(element, capability) and not general
-    real, owners = max(4, np.dtype(element).itemsize), value_dim // 16 + normalize
-    operands = TILE_TOKENS * ((2 * dim + 16 * owners + TILE_TOKENS) * (2 if tensor else real) + 4 * 16)
+    real_bytes = max(4, np.dtype(element).itemsize)
+    operand_bytes = 2 if tensor else real_bytes
+    owner_warps = value_dim // 16 + (1 if normalize else 0)  # each owns 16 columns of the sum, or that of the weights
+    tile_bytes = TILE_TOKENS * ((2 * dim + 16 * owner_warps + TILE_TOKENS) * operand_bytes + 4 * 16)
+    shared_bytes = tile_bytes + 4 * (TILE_TOKENS + 1) * real_bytes
     variant = ChunksVariant(
-        "chunks.cu", element, dim, value_dim, TILE_TOKENS, TILE_TOKENS, max(_MIN_WARPS, owners),
-        operands + 4 * (TILE_TOKENS + 1) * real, feature_map=feature_map, normalize=normalize, tensor=tensor,
+        "chunks.cu", element, dim, value_dim, TILE_TOKENS, TILE_TOKENS, max(_MIN_WARPS, owner_warps), shared_bytes,
+        feature_map=feature_map, normalize=normalize, tensor=tensor,
     )  # fmt: skip
     # A second block computes while the first waits at a barrier.
     return replace(variant, blocks=2 if variant.warps <= 5 and dim <= 64 else 1)
