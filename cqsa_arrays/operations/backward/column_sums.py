@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 else:
     cpu = LazyModule(".cpu", __package__)
 
-# The scores that a thread may keep, in its caches and in the thread pool's memory.
+# A thread may keep this many bytes of scores. They must fit its caches, and stay in the thread pool's memory.
 MAX_KEPT_BYTES = 2 << 20
 
 
@@ -79,7 +79,8 @@ class ColumnSums(WeightedSums, Verified):
         return 2 * problem.head_dim
 
     def host_step(self, problem: Problem, sizes: Residency, plan_bytes: int) -> Any:
-        mask, keys = problem.definition.mask, problem.query_tokens
+        mask = problem.definition.mask
+        keys = problem.query_tokens  # keys own the rows
         if mask.by_batch or mask.by_head or is_computed(mask) or keys > SPAN_KEYS or problem.head_dim > MAX_DIM:
             return None
         blocks = -(-keys // BLOCK_KEYS) * len(mask.layers)

@@ -37,8 +37,10 @@ from ..panels import has_tables, launches, score_variant
 from .vector_ir import GradientCall, apply_slopes, gradient_panels
 from .workspace import ITEM_ROWS, host_workspace, item_rows, slice_keys
 
-# The queries of a launch, in whole work items. Under a mask without a table, their bounds take 40 bytes each.
-LAUNCH_ROWS, UNTABULATED_ROWS = 256 * ITEM_ROWS[-1], 16 * ITEM_ROWS[-1]
+# The queries of a launch, in whole work items.
+LAUNCH_ROWS = 256 * ITEM_ROWS[-1]
+# Under a mask without a table, a launch has fewer queries, because the bounds of each take 40 bytes.
+UNTABULATED_ROWS = 16 * ITEM_ROWS[-1]
 
 
 class Code:
@@ -46,21 +48,26 @@ class Code:
 
     def __init__(self, problem: Problem, keeps_scores: bool = False) -> None:
         load_queue()
-        dtype, score = problem.compute_dtype, problem.definition.score
+        dtype = problem.compute_dtype
+        score = problem.definition.score
         if "v" not in problem.named:
             self.function = address_of(sum_weights, dtype, keeps_scores)
             return
         assert isinstance(score, (Distance, DotProduct))
-        squares, slope, slopes = isinstance(score, Distance), derivative(score.node, score.variable), (0, 0)
-        if not isinstance(slope, float):
-            self._program, slope = program_of(slope, dtype), 1.0
-            slopes = (
-                address_of(apply_slopes, dtype, self._program.steps, squares),
-                bytes_address(self._program.parameters),
-            )
+        is_distance = isinstance(score, Distance)
+        slope = derivative(score.node, score.variable)
+        if isinstance(slope, float):  # a constant slope becomes part of the scales
+            constant_slope = slope
+            slope_fields = 0, 0
+        else:
+            constant_slope = 1.0
+            self._program = program_of(slope, dtype)
+            slope_function = address_of(apply_slopes, dtype, self._program.steps, is_distance)
+            slope_fields = slope_function, bytes_address(self._program.parameters)
         scales = 2 * score.factors(problem.head_dim) ** 2 if isinstance(score, Distance) else score.scale
-        self._scales = np.full(problem.head_dim, slope * scales, np.float64).tobytes()
-        self.function, self.fields = address_of(gradient_panels, dtype, squares), (bytes_address(self._scales), *slopes)
+        self._scales = np.full(problem.head_dim, constant_slope * scales, np.float64).tobytes()
+        self.function = address_of(gradient_panels, dtype, is_distance)
+        self.fields = bytes_address(self._scales), *slope_fields
 
 
 def load_kernel(problem: Problem) -> None:
@@ -73,78 +80,112 @@ class HostSums:
     """The HostKernel of all ``WeightedSums``. It computes the results that it finds among the arrays of its blocks."""
 
     def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots, *, keeps_scores: bool = False) -> None:
-        self._problem, self._sizes, self._code = problem, sizes, Code(problem, keeps_scores)
-        self._item_rows, self._scratch = item_rows(problem, sizes), slots_of("scratch")
+        self._problem = problem
+        self._sizes = sizes
+        self._code = Code(problem, keeps_scores)
+        self._item_rows = item_rows(problem, sizes)
+        self._scratch = slots_of("scratch")
         self._max_panels = min(GROUP_PANELS, self._item_rows // host_tile(problem.compute_dtype).rows)
         self._addresses: np.ndarray | int = np.array([array_fields(array)[0] for array in self._scratch])
         self._totals = () if problem.axes["q"] == ROWS else slots_of("totals")
 
     def accumulate(self, part: Part, state: State) -> None:
-        if not self._totals:
-            self._compute(_with(part.rows, state), part.columns, part.attention, part.done)
+        if not self._totals:  # queries own the rows
+            self._compute(_with_results(part.rows, state), part.columns, part.attention, part.done)
             return
+        # Keys own the rows. Sum a slice of them at a time in float64, and then add it to the state.
         layout = _wide_layout(self._problem.state)
         for tokens in part.rows.tokens.split(slice_keys(self._problem, self._sizes)):
-            layout.clear(totals := layout.view(self._totals[0], part.group.rows_shape(tokens)))
-            for queries, keys, attention in self._seeing(part, _with(part.rows.part(tokens), totals)):
+            totals = layout.view(self._totals[0], part.group.rows_shape(tokens))
+            layout.clear(totals)
+            for queries, keys, attention in self._queries_that_see(part, _with_results(part.rows.part(tokens), totals)):
                 self._compute(queries, [keys], attention, None)
             with np.errstate(all="ignore"):
                 for name, total in totals.items():
                     state[name][:, :, tokens.within(part.rows.tokens)] += total
             part.report(tokens)
 
-    def _seeing(self, part: Part, keys: Block) -> Iterator[tuple[Block, Block, Attention]]:
-        """Yield the queries that see ``keys``, for heads that share a mask, with their keys and attention."""
-        problem, group, unit = self._problem, part.group, ITEM_ROWS[-1]
-        mask, runs = problem.definition.mask, part.attention.mask.runs(keys.tokens)
-        apart = mask.by_head or (is_computed(mask) and any(array.shape[:2] != (1, 1) for array in problem.masks))
-        batches = group.batch.split(1 if apart or mask.by_batch else len(group.batch))
-        for batch, heads, block in product(
-            batches, group.key_heads.split(1) if apart else [group.key_heads], part.columns
-        ):
-            if seen := [common for run in runs if len(common := run & block.tokens)]:
-                # Work items begin and end at the same queries, whichever keys a part has.
-                first, stop, origin = seen[0].start, seen[-1].stop, block.tokens.start
-                tokens = Range(first - (first - origin) % unit, stop + (origin - stop) % unit) & block.tokens
-                b, h, sharing = batch.within(group.batch), heads.within(group.key_heads), problem.heads_per_row
-                own_keys = keys.of_heads(b, slice(h.start // sharing, -(-h.stop // sharing)))
-                yield block.part(tokens).of_heads(b, h), own_keys, problem.definition.of(batch.start, heads)
+    def _queries_that_see(self, part: Part, keys: Block) -> Iterator[tuple[Block, Block, Attention]]:
+        """Yield the queries that see ``keys``, with their keys and attention, for each set of heads that share a mask.
+
+        The columns of ``part`` are queries here, so the ``key_heads`` of its group are query heads.
+        """
+        problem = self._problem
+        group = part.group
+        mask = problem.definition.mask
+        query_runs = part.attention.mask.runs(keys.tokens)
+        has_arrays_by_head = is_computed(mask) and any(array.shape[:2] != (1, 1) for array in problem.masks)
+        separates_heads = mask.by_head or has_arrays_by_head
+        batches = group.batch.split(1 if separates_heads or mask.by_batch else len(group.batch))
+        head_ranges = group.key_heads.split(1) if separates_heads else [group.key_heads]
+        for batch, heads, block in product(batches, head_ranges, part.columns):
+            overlaps = [run & block.tokens for run in query_runs]
+            overlaps = [overlap for overlap in overlaps if len(overlap)]
+            if not overlaps:
+                continue
+            tokens = _in_whole_items(Range(overlaps[0].start, overlaps[-1].stop), block.tokens)
+            batch_slice = batch.within(group.batch)
+            head_slice = heads.within(group.key_heads)
+            heads_per_key = problem.heads_per_row
+            key_head_slice = slice(head_slice.start // heads_per_key, -(-head_slice.stop // heads_per_key))
+            yield (
+                block.part(tokens).of_heads(batch_slice, head_slice),
+                keys.of_heads(batch_slice, key_head_slice),
+                problem.definition.of(batch.start, heads),
+            )
 
     def _compute(self, queries: Block, keys: Sequence[Block], attention: Attention, done: Done) -> None:
         """Launch the last queries first, as threads do within a launch: the order of a sum is then always the same."""
-        by_tiles, chunk_rows = is_computed(attention.mask), self._sizes.query_chunk
-        launch_rows = HOST_TILE_ROWS if by_tiles else LAUNCH_ROWS if has_tables(attention.mask) else UNTABULATED_ROWS
-        for rows in map(queries.part, reversed(queries.tokens.split(launch_rows))):
-            for blocks in [[block] for block in keys] if by_tiles else [keys]:
-                for inputs in launches(rows, [block.key_block for block in blocks], attention, chunk_rows):
+        by_tiles = is_computed(attention.mask)
+        if by_tiles:
+            launch_rows = HOST_TILE_ROWS
+            block_groups: list[Sequence[Block]] = [[block] for block in keys]
+        else:
+            launch_rows = LAUNCH_ROWS if has_tables(attention.mask) else UNTABULATED_ROWS
+            block_groups = [keys]
+        for tokens in reversed(queries.tokens.split(launch_rows)):
+            rows = queries.part(tokens)
+            for blocks in block_groups:
+                key_blocks = [block.key_block for block in blocks]
+                for inputs in launches(rows, key_blocks, attention, self._sizes.query_chunk):
                     self._launch(inputs, rows, blocks, None if by_tiles else done)
             if by_tiles and done:
-                for _ in np.ndindex(rows["q"].shape[:2]):
+                for _ in np.ndindex(rows["q"].shape[:2]):  # once for each head
                     done(rows.tokens)
 
     def _launch(self, inputs: Descriptor, queries: Block, keys: Sequence[Block], done: Done) -> None:
-        def arrays(*names: str) -> list[int]:
-            return [n for name in names for n in (strided(queries[name]) if name in queries.arrays else NO_ARRAY)]
+        """Pack a ``GradientCall``, or a ``KeySumsCall`` if there are no values, and run its work items."""
 
-        (batches, heads, rows, head_dim, value_dim), groups = inputs.shape, -(-len(queries.tokens) // self._item_rows)
+        def array_of_queries(name: str) -> tuple[int, ...]:
+            return strided(queries[name]) if name in queries.arrays else NO_ARRAY
+
+        batches, heads, rows, head_dim, value_dim = inputs.shape
+        items_per_head = -(-len(queries.tokens) // self._item_rows)
         first, second = ("dk", "dv") if value_dim else ("sums", "sums")
-        sums = b"".join(
+        sum_records = b"".join(
             Keys.layout.pack(block.tokens.start, len(block.tokens), *strided(block[first]), *strided(block[second]))
             for block in keys
             if first in block.arrays
         )
-        passed = np.zeros((groups, batches * heads), np.int64)
-        fields = self._item_rows, self._max_panels, inputs.key_tokens, *inputs.fields, *arrays("m", "l")
-        fields += (bytes_address(sums), keys[0][first].itemsize == 8) if sums else (0, 0)
-        fields += passed.size, array_fields(passed)[0]
+        sums_address = bytes_address(sum_records) if sum_records else 0
+        is_wide = bool(sum_records) and keys[0][first].itemsize == 8
+        passed = np.zeros((items_per_head, batches * heads), np.int64)  # see ``KeySumsCall``
+        fields = [
+            self._item_rows, self._max_panels, inputs.key_tokens, *inputs.fields, *array_of_queries("m"),
+            *array_of_queries("l"), sums_address, is_wide, passed.size, array_fields(passed)[0],
+        ]  # fmt: skip
         if value_dim:
-            fields += *arrays("grad_output", "acc", "delta", "dq"), *self._code.fields
+            for name in ("grad_output", "acc", "delta", "dq"):
+                fields += array_of_queries(name)
+            call = GradientCall.layout.pack(*fields, *self._code.fields)
+        else:
+            call = KeySumsCall.layout.pack(*fields)
+        flops = batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS)
         progress = ItemProgress(done or (lambda _: None), inputs, self._item_rows)
         run_items(
-            self._code.function, (GradientCall if value_dim else KeySumsCall).layout.pack(*fields), passed.size,
-            self._sizes.threads, batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS),
-            LAYER_BYTES * inputs.layer_count, self._addresses, in_parts=False,
-            report=lambda finished: progress.report(finished.reshape(groups, -1).T),
+            self._code.function, call, passed.size, self._sizes.threads, flops, LAYER_BYTES * inputs.layer_count,
+            self._addresses, in_parts=False,
+            report=lambda finished: progress.report(finished.reshape(items_per_head, -1).T),
         )  # fmt: skip
         progress.finish()
 
@@ -159,15 +200,19 @@ class WholeSums(HostSums):
 
     def __init__(self, problem: Problem, sizes: Residency, plan_bytes: int, kept_bytes: int) -> None:
         super().__init__(problem, sizes, lambda _: (), keeps_scores=True)
-        self._tokens = Range(0, problem.key_tokens), Range(0, problem.query_tokens)
+        # Keys own the rows of this problem, so it calls them queries, and the reverse.
+        self._queries = Range(0, problem.key_tokens)
+        self._keys = Range(0, problem.query_tokens)
+        # A number in place of addresses asks the thread pool for this much scratch.
         self._addresses = host_workspace(problem, sizes)[0].slot_bytes + kept_bytes
-        self.size_bytes, self._variant = plan_bytes + sizes.threads * kept_bytes, score_variant(problem)
+        self._variant = score_variant(problem)
+        self.size_bytes = plan_bytes + sizes.threads * kept_bytes
 
     def run(self, inputs: Mapping[str, np.ndarray], outputs: Mapping[str, np.ndarray]) -> None:
         require_sound(self._problem.compute_dtype, False, self._variant)
         totals = np.zeros((*outputs["sums"].shape, 1))
-        keys = Block(self._tokens[1], {"k": inputs["k"], "sums": totals})
-        self._compute(Block(self._tokens[0], inputs), [keys], self._problem.definition, None)
+        keys = Block(self._keys, {"k": inputs["k"], "sums": totals})
+        self._compute(Block(self._queries, inputs), [keys], self._problem.definition, None)
         Context().run(outputs["sums"].__setitem__, ..., totals[..., 0])  # without the caller's np.errstate
 
 
@@ -176,6 +221,14 @@ def _wide_layout(layout: StateLayout) -> StateLayout:
     return StateLayout(tuple(replace(field, dtype="float64") for field in layout.fields), "float64")
 
 
-def _with(block: Block, results: State) -> Block:
+def _in_whole_items(tokens: Range, block: Range) -> Range:
+    """Widen ``tokens`` to whole work items of ``block``, so that items do not depend on the keys of a part."""
+    item_tokens = ITEM_ROWS[-1]
+    start = tokens.start - (tokens.start - block.start) % item_tokens
+    stop = tokens.stop + (block.start - tokens.stop) % item_tokens
+    return Range(start, stop) & block
+
+
+def _with_results(block: Block, results: State) -> Block:
     arrays = {name: array if array.ndim == 4 else array[..., None] for name, array in results.items()}
     return Block(block.tokens, {**block.arrays, **arrays})

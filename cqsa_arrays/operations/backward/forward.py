@@ -37,15 +37,17 @@ def with_forward(request: Request, forward: Any) -> Request:
     if not isinstance(forward, (BlockStatistics, DiskArray, str, os.PathLike)):
         raise ArgumentError("forward", shown(forward), "the result of statistics, or a file of attention", LEAVE_OUT)
     with ExitStack() as stack:
-        first = replace(checked_request(merged_batches(request)[0]), reduction=SavedStatistics())
-        _, inputs, attention = open_inputs(first, stack)
+        merged_request, _ = merged_batches(request)
+        forward_request = replace(checked_request(merged_request), reduction=SavedStatistics())
+        _, inputs, attention = open_inputs(forward_request, stack)
         if isinstance(forward, BlockStatistics):
             arrays: dict[str, Any] = {"acc": forward.acc, "m": forward.m, "l": forward.l}
         else:
             path = forward.stored.path if isinstance(forward, DiskArray) else split_reference(os.fspath(forward))[0]
             path = path.removesuffix(os.sep + os.path.join("out", zarr_output.METADATA))
             arrays = _file_arrays(path, request, inputs.updated(grad_output=None), attention)
-    dtype, acc = compute_dtype(inputs.q.dtype), arrays["acc"]
+    dtype = compute_dtype(inputs.q.dtype)
+    acc = arrays["acc"]
     if arrays["m"].dtype != dtype or acc.dtype.itemsize < np.dtype(dtype).itemsize:
         logger.warning("forward has %s, but the arithmetic is %s: the forward pass runs again", acc.dtype, dtype)
         return request
@@ -58,24 +60,27 @@ def with_forward(request: Request, forward: Any) -> Request:
 
 
 def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attention) -> dict[str, DiskArray]:
-    """Return /out and /lse of a file as acc and m. Raises ArgumentError unless it is this attention of these inputs."""
+    """Return /out and /lse of a file as acc and m. Raises ArgumentError unless the same attention call wrote it."""
     require_finished(path)
     attributes = describe(path, locking=request.locking).attributes
     try:
-        stored, facts = read_call(attributes)
-        records, facts = read_inputs(stored), Attention.from_dict(facts).to_dict()
+        stored_inputs, stored_attention = read_call(attributes)
+        records = read_inputs(stored_inputs)
+        stored_facts = Attention.from_dict(stored_attention).to_dict()
     except (KeyError, ValueError, RecursionError):
         records = {}
     if not records or "reduction" in attributes:
         raise ArgumentError("forward", path, "a file that attention has written", LEAVE_OUT)
-    own, full = attention.to_dict(), request.options.check_inputs == "full"
-    current = describe_inputs(inputs, path, given={}, full=full)
-    changed = [name for name in Attention.facts if facts.get(name) != own.get(name)]
+    facts = attention.to_dict()
+    current = describe_inputs(inputs, path, given={}, full=request.options.check_inputs == "full")
+    changed = [name for name in Attention.facts if stored_facts.get(name) != facts.get(name)]
     changed += sorted(records.keys() ^ current.keys())
-    changed += [name for name, one in current.items() if set(differences(records.get(name, one), one)) - {"size"}]
+    for name, record in current.items():
+        if set(differences(records.get(name, record), record)) - {"size"}:
+            changed.append(name)
     if changed:
-        found = f"{path}, which was computed with another {' and '.join(changed)}"
-        raise ArgumentError("forward", found, "the inputs and keywords of this call", LEAVE_OUT)
+        actual = f"{path}, which was computed with another {' and '.join(changed)}"
+        raise ArgumentError("forward", actual, "the inputs and keywords of this call", LEAVE_OUT)
     acc, m = (dataset_in(path, name, locking=request.locking, argument="forward") for name in ("/out", "/lse"))
     if m.stored.logical_shape != (*inputs.q.shape[:3], 1):
         raise ArgumentError("forward", f"/lse of shape {m.shape}", "one number for each query", LEAVE_OUT)
@@ -84,8 +89,11 @@ def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attenti
 
 def _has_large_numbers(lse: DiskArray) -> bool:
     with closing(lse.source()) as source:
-        for box in product(*(Range(0, n).split(step) for n, step in zip(source.shape, (1, 8, 8192), strict=False))):
-            source.read(box[0], box[1], box[2], block := np.empty((*map(len, box), 1), source.dtype))
+        batches, heads, tokens, _ = source.shape
+        blocks = product(Range(0, batches).split(1), Range(0, heads).split(8), Range(0, tokens).split(8192))
+        for batch, block_heads, block_tokens in blocks:
+            block = np.empty((len(batch), len(block_heads), len(block_tokens), 1), source.dtype)
+            source.read(batch, block_heads, block_tokens, block)
             if (np.isfinite(block) & (np.abs(block) > MAX_LSE)).any():
                 return True
     return False

@@ -6,6 +6,7 @@ gradient ``P * (grad_output . v - delta)``, where ``delta = grad_output . acc / 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
 from typing import TYPE_CHECKING, ClassVar
@@ -47,10 +48,12 @@ _GRADIENT = Input("grad_output", None, like_result=True)
 
 @dataclass(frozen=True)
 class SavedStatistics(Statistics):
-    """The forward pass. A rounded log-sum-exp would not do: beside a huge score it loses the number of keys."""
+    """The forward pass. It keeps m and l apart, because a rounded log-sum-exp loses log(l) beside a huge score."""
 
     kind = "backward.forward"
-    returns_state, needs_panels, cpu_kernels = False, True, (VECTOR,)
+    returns_state = False
+    needs_panels = True
+    cpu_kernels = (VECTOR,)
 
     @property
     def inputs(self) -> tuple[Input, ...]:
@@ -59,10 +62,10 @@ class SavedStatistics(Statistics):
 
 @dataclass(frozen=True)
 class WeightedSums(TiledReduction):
-    """Sums over pairs whose weights are known, of which queries or keys own the rows."""
+    """Sums over pairs whose weights are known. Either the queries or the keys own the rows."""
 
     needs_pairs = False
-    relevance = WEIGHTS  # kernels count the others as 0 also in the sums of a key
+    relevance = WEIGHTS  # kernels treat negligible weights as 0, also in the sums of a key
     item_rows = ITEM_ROWS[0]
 
     def oriented(self, problem: Problem) -> Attention:
@@ -87,8 +90,10 @@ class WeightedSums(TiledReduction):
 
     @np.errstate(all="ignore")
     def merge(self, state: State, other: State) -> State:
-        for name, array in state.items():  # each lane that has met a row has its whole delta
-            np.add(array, other[name], out=array, where=name != "delta" or array == 0)
+        for name, array in state.items():
+            # Each lane that has visited a row has its complete delta, so deltas only fill in the missing ones.
+            is_added = array == 0 if name == "delta" else True
+            np.add(array, other[name], out=array, where=is_added)
         return state
 
     def reference(self, sample: Sample) -> dict[str, Expected]:
@@ -98,18 +103,23 @@ class WeightedSums(TiledReduction):
 @plan_cache(maxsize=4)  # a call plans each pass more than once
 def _queries_of_keys(mask: Mask, group: int) -> Mask:
     """Return intervals with all queries that see a key, in any of the ``group`` heads that use it."""
-    if isinstance(mask := intervals_of(mask.transposed()), HeadMasks) and mask.by_head:
-        groups = [[dict.fromkeys(row[h : h + group]) for h in range(0, len(row), group)] for row in mask.masks]
-        return head_masks([[reduce(lambda a, b: intervals_of(a | b), own) for own in row] for row in groups])
-    return mask
+    transposed = intervals_of(mask.transposed())
+    if not (isinstance(transposed, HeadMasks) and transposed.by_head):
+        return transposed
+
+    def union(masks: Sequence[Mask]) -> Mask:
+        return reduce(lambda a, b: intervals_of(a | b), dict.fromkeys(masks))
+
+    return head_masks([[union(row[h : h + group]) for h in range(0, len(row), group)] for row in transposed.masks])
 
 
 @dataclass(frozen=True)
 class Gradients(WeightedSums, Fusing, Verified):
-    """A pass of the backward computation. ``normalized`` statistics, those of an output file, have no l: it is 1."""
+    """A pass of the backward computation. With ``normalized`` statistics, as from an output file, l is 1 and absent."""
 
     returns: ClassVar[tuple[str, ...]] = "dq", "dk", "dv"
-    cuda_family, operation = GradientsVariant, "backward"
+    cuda_family = GradientsVariant
+    operation = "backward"
     normalized: bool = False
 
     def statistics(self, along: str, *, copied: bool) -> tuple[Input, ...]:
@@ -118,9 +128,11 @@ class Gradients(WeightedSums, Fusing, Verified):
         return (m,) if self.normalized else (m, replace(m, name="l"))
 
     def checked(self, inputs: Inputs) -> Inputs:
-        expected, layout = (*inputs.q.shape[:3], inputs.v.shape[3]), inputs.q.layout.of_result
+        expected = *inputs.q.shape[:3], inputs.v.shape[3]
+        layout = inputs.q.layout.of_result
         for name, argument in (("grad_output", "grad_output"), ("acc", "forward")):
-            if (source := inputs.named.get(name)) is not None and source.shape != expected:
+            source = inputs.named.get(name)
+            if source is not None and source.shape != expected:
                 raise ArgumentError(
                     argument,
                     f"shape {source.layout.physical_shape(source.shape)}, layout {source.layout}",
@@ -130,7 +142,10 @@ class Gradients(WeightedSums, Fusing, Verified):
         return inputs
 
     def labelled_like(self, output: str) -> tuple[str, str]:
-        return (output[1], output[1]) if output in Gradients.returns else ("q", "")
+        if output not in Gradients.returns:
+            return "q", ""
+        name = output.removeprefix("d")
+        return name, name
 
     def row_owners(self) -> tuple[Reduction, ...]:
         return QueryGradients(), KeyGradients(self.normalized)
@@ -201,7 +216,8 @@ class FusedGradients(QueryGradients):
     returns = Gradients.returns
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
-        return super().outputs(inputs, dtype, compute, in_file=in_file)[: 2 if in_file else 1]
+        dq, delta = super().outputs(inputs, dtype, compute, in_file=in_file)
+        return (dq, delta) if in_file else (dq,)
 
     def column_outputs(self, inputs: Inputs, dtype: str) -> tuple[Field, ...]:
         return _key_fields(inputs, dtype)

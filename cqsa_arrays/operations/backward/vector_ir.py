@@ -15,6 +15,7 @@ NaN and infinities are 0, so that hidden pairs add exactly 0; visible ones have 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 import numpy as np
 from llvmlite import ir
@@ -35,11 +36,27 @@ M, FACTOR, DELTA = range(3)
 
 
 class GradientCall(KeySumsCall):
-    """With ``dq``, it adds to that and writes ``delta``. Without, it reads ``delta``."""
+    """If ``dq`` is set, the call adds to it and writes ``delta``. Otherwise it reads ``delta``."""
 
     grad_output, acc, delta, dq = (Field(Strided) for _ in range(4))
-    # The factor of each coordinate of dq and dk, and ``apply_slopes`` with its parameters unless the slope is constant.
-    scales, apply_slopes, slope_parameters = Field(POINTER), Field(POINTER), Field(POINTER)
+    scales = Field(POINTER)  # the factor of each coordinate of dq and dk, in float64
+    apply_slopes = Field(POINTER)  # the function of that name; null if the slope is constant
+    slope_parameters = Field(POINTER)
+
+
+class _Scalars(NamedTuple):
+    """The scalar operand of ``_add_tile``: element [i][j] is at ``pointer + i * term_stride + j * row_stride``."""
+
+    pointer: Value
+    term_stride: Value | int
+    row_stride: int
+
+
+class _Vectors(NamedTuple):
+    """Rows of consecutive vectors, ``stride`` bytes apart."""
+
+    pointer: Value
+    stride: Value | int
 
 
 def _layout(e: Emitter, call: GradientCall) -> Scratch:
@@ -47,9 +64,12 @@ def _layout(e: Emitter, call: GradientCall) -> Scratch:
 
 
 def gradient_panels(e: Emitter, call: GradientCall, work: Work, squares: bool) -> None:
-    """Compute one work item; ``squares``: of a score of the squared distance."""
-    ordered, layout, scratch, has_dq = OrderedItem(e, call, work), _layout(e, call), work.scratch, call.dq.data.is_set
-    keys, dk, dv, dscores = (scratch + at for at in (layout.keys, layout.dk, layout.dv, layout.dscores))
+    """Compute one work item. ``squares`` tells whether the score is a function of the squared distance."""
+    ordered = OrderedItem(e, call, work)
+    layout = _layout(e, call)
+    scratch = work.scratch  # it begins with the scores of a block, which become P
+    has_dq = call.dq.data.is_set
+    keys, dk, dv, dscores = (scratch + offset for offset in (layout.keys, layout.dk, layout.dv, layout.dscores))
 
     def begin(block: Block) -> None:
         _copy_finite(e, keys, layout.q_stride, block.keys, block.key_stride, block.tokens, call.head_dim)
@@ -70,7 +90,9 @@ def gradient_panels(e: Emitter, call: GradientCall, work: Work, squares: bool) -
                     with later:
                         _merge_span(e, call, panel)
                 panel.span = block.span
-            memory, count, at = panel.queries, block.count, block.offset * layout.q_stride
+            memory = panel.queries
+            count = block.count
+            key_offset = block.offset * layout.q_stride
             for width in e.widths(panel.vectors):
                 _value_products(e, block, memory + layout.grad, dscores, call.value_dim, width=width)
             _score_gradients(e, block, panel.vectors, memory + layout.numbers, dscores)
@@ -81,11 +103,11 @@ def gradient_panels(e: Emitter, call: GradientCall, work: Work, squares: bool) -
                     (scratch, layout.grad_rows, dv, layout.v_stride, call.value_dim, False),
                     (dscores, layout.q_rows, dk, layout.q_stride, call.head_dim, squares),
                 ):
-                    arrays = pairs, memory + rows, sums + block.offset * stride, keys + at
+                    arrays = pairs, memory + rows, sums + block.offset * stride, keys + key_offset
                     _key_products(e, *arrays, stride, count, panel.rows, dim, squares=of_differences)
             with e.when(has_dq):
                 for width in e.widths(panel.vectors):
-                    _query_products(e, call, memory, keys + at, dscores, count, width=width, squares=squares)
+                    _query_products(e, call, memory, keys + key_offset, dscores, count, width=width, squares=squares)
         with e.loop(group.size) as index, e.when(has_dq & (group.panels[index].span >= 0)):
             _finish(e, call, ordered.item, group.panels[index])
 
@@ -94,38 +116,52 @@ def apply_slopes(
     e: Emitter, call: GradientCall, item: Item, panel: Panel, block: Block, steps: Steps, squares: bool
 ) -> None:
     """Multiply dS by the derivative ``steps`` of the score, at products or distances that are computed again."""
-    layout, scratch, keys = _layout(e, call), block.scores, block.keys + block.offset * block.key_stride
-    block.scores = bases = scratch + layout.slopes
+    layout = _layout(e, call)
+    scratch = block.scores
+    keys = block.keys + block.offset * block.key_stride
+    # ``all_products`` writes to ``block.scores``, so point that at another array for a moment.
+    bases = scratch + layout.slopes
+    block.scores = bases
     all_products(e, call, block, panel.queries, keys, panel.vectors, squares=squares)
-    block.scores, query, first_key = scratch, call.query_start + panel.first_row, block.start + block.offset
+    query = call.query_start + panel.first_row
+    first_key = block.start + block.offset
+    block.scores = scratch
     with e.loop(panel.vectors) as v:
         slope = formula(e, steps, call.slope_parameters, call.first_head + item.head, query + v * e.lanes)
         with e.loop(block.count) as key:
-            gradient = (place := e.at(scratch + layout.dscores, key, v)).load(e.vector)
-            place.store(e.where(gradient == 0, 0, gradient * slope(e.load(bases, key, v), first_key + key)))
+            address = e.at(scratch + layout.dscores, key, v)
+            gradient = address.load(e.vector)
+            address.store(e.where(gradient == 0, 0, gradient * slope(e.load(bases, key, v), first_key + key)))
 
 
 @subroutine
 def _begin_panel(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> None:
-    """Fill the scratch of a panel."""
-    layout, memory, value_dim = _layout(e, call), panel.queries, call.value_dim
+    """Fill the scratch of a panel: grad_output, the numbers m, 1 / l and delta, and what dq, dk and dv need."""
+    layout = _layout(e, call)
+    memory = panel.queries
+    value_dim = call.value_dim
     with e.loop(panel.vectors) as v:
-        at, count = (item.batch, item.head, panel.first_row + v * e.lanes), panel.rows - v * e.lanes
-        grad, acc = e.at(memory + layout.grad, 0, v), e.at(memory + layout.grad_rows, 0, v)  # the rows come later
-        to_lanes(e, grad, call.grad_output.row(*at), call.grad_output.row_stride, count, e.itemsize, value_dim)
+        row = item.batch, item.head, panel.first_row + v * e.lanes
+        count = panel.rows - v * e.lanes
+        grad = e.at(memory + layout.grad, 0, v)
+        acc = e.at(memory + layout.grad_rows, 0, v)  # borrows this array, which is filled later
+        to_lanes(e, grad, call.grad_output.row(*row), call.grad_output.row_stride, count, e.itemsize, value_dim)
         m, normalizer = statistics_of(e, call, item, panel, v)
-        delta, factor = e.variable(0, e.vector), e.variable(e.splat(1) / normalizer)
+        delta = e.variable(0, e.vector)
+        factor = e.variable(e.splat(1) / normalizer)
         with e.either(call.dq.data.is_set) as (computed, given):
             with computed:
-                to_lanes(e, acc, call.acc.row(*at), call.acc.row_stride, count, e.itemsize, value_dim)
-                total = e.variable(0, e.wide)  # its error would be the same for all keys, and not average out
+                to_lanes(e, acc, call.acc.row(*row), call.acc.row_stride, count, e.itemsize, value_dim)
+                # Sum in float64: an error of delta would be the same for all keys, and not average out.
+                total = e.variable(0, e.wide)
                 with e.loop(value_dim) as d:
                     total.value = e.fma(e.load(acc, d, 0).astype(F64), e.load(grad, d, 0).astype(F64), total.value)
                 delta.value = (total.value / normalizer.astype(F64)).astype(e.scalar)
-                delta.value = e.where((m == -np.inf) & (normalizer == normalizer), 0, delta.value)
-                scatter(e, delta.value, call.delta.row(*at), call.delta.row_stride, count)
+                saw_no_key = (m == -np.inf) & (normalizer == normalizer)  # the second term excludes NaN
+                delta.value = e.where(saw_no_key, 0, delta.value)
+                scatter(e, delta.value, call.delta.row(*row), call.delta.row_stride, count)
             with given:
-                delta.value = gather(e, call.delta.row(*at), call.delta.row_stride, count)
+                delta.value = gather(e, call.delta.row(*row), call.delta.row_stride, count)
         with e.loop(value_dim) as d:  # the weights carry a NaN of grad_output to dv
             factor.value += e.load(grad, d, 0) * 0
         for index, numbers in ((M, m), (FACTOR, factor.value), (DELTA, delta.value)):
@@ -145,7 +181,8 @@ def _begin_panel(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> No
 def _merge_span(e: Emitter, call: GradientCall, panel: Panel) -> None:
     """Move dq of a span of keys to its totals in float64."""
     layout = _layout(e, call)
-    dq, totals = panel.queries + layout.dq, panel.queries + layout.totals
+    dq = panel.queries + layout.dq
+    totals = panel.queries + layout.totals
     with e.when(call.dq.data.is_set), e.loop(call.head_dim) as d:
         for v in range(e.tile.vectors):
             e.store(e.load(totals, d, v, e.wide) + e.load(dq, d, v).astype(F64), totals, d, v)
@@ -156,10 +193,12 @@ def _merge_span(e: Emitter, call: GradientCall, panel: Panel) -> None:
 def _finish(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> None:
     """Add the totals of a panel to dq."""
     _merge_span(e, call, panel)
-    layout, memory = _layout(e, call), panel.queries
+    layout = _layout(e, call)
+    memory = panel.queries
     with e.loop(panel.vectors) as v:
         rows = call.dq.row(item.batch, item.head, panel.first_row + v * e.lanes), call.dq.row_stride
-        dq, count = e.at(memory + layout.dq, 0, v), panel.rows - v * e.lanes
+        dq = e.at(memory + layout.dq, 0, v)
+        count = panel.rows - v * e.lanes
         m, delta = (e.load(memory + layout.numbers, index, v) for index in (M, DELTA))
         to_lanes(e, dq, *rows, count, e.itemsize, call.head_dim)
         with e.loop(call.head_dim) as d:
@@ -171,30 +210,40 @@ def _finish(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> None:
 
 @subroutine
 def _value_products(e: Emitter, block: Block, grad: Value, out: Value, dim: Value, *, width: int) -> None:
-    count, stride, scalars = block.count, block.value_stride, tile_scalars(e, width)
+    """Write dP = V @ dO^T for the keys of a block and ``width`` vectors of queries."""
+    count = block.count
+    stride = block.value_stride
+    scalars = tile_scalars(e, width)
     values = block.values + block.offset * stride
     with e.loop(dim, SEGMENT_DIM) as d, e.loop(count, scalars) as first:  # the rows of a segment stay in the cache
         length = e.minimum(dim - d, SEGMENT_DIM)
         pointers = e.following(values + d * e.itemsize, first, count, stride, scalars)
-        tile, row = multiply_tile(e, pointers, e.itemsize, e.at(grad, d), length, width), e.at(out, first)
-        with e.either(d == 0) as branches:
-            for add, branch in enumerate(branches):
-                with branch:
-                    for j, v in np.ndindex(scalars, width):
-                        e.store(e.load(row, j, v) + tile[j][v] if add else tile[j][v], row, j, v)
+        tile = multiply_tile(e, pointers, e.itemsize, e.at(grad, d), length, width)
+        row = e.at(out, first)
+        with e.either(d == 0) as (first_segment, later_segment):
+            with first_segment:
+                for j, v in np.ndindex(scalars, width):
+                    e.store(tile[j][v], row, j, v)
+            with later_segment:
+                for j, v in np.ndindex(scalars, width):
+                    e.store(e.load(row, j, v) + tile[j][v], row, j, v)
 
 
 def _tile_keys(e: Emitter) -> int:
-    """Keys of a register tile whose lanes are coordinates. It has two vectors, because D is mostly a power of 2."""
+    """Return the keys of a register tile whose lanes are coordinates.
+
+    Such a tile is two vectors wide, because D is mostly a power of 2.
+    """
     return e.tile.keys * e.tile.vectors // 2
 
 
 @subroutine
 def _score_gradients(e: Emitter, block: Block, vectors: Value, numbers: Value, dscores: Value) -> None:
-    """Turn the scores into P, and dP into dS. Zeros follow them, for the last register tile."""
+    """Turn the scores into P, and dP into dS. Pad both with zeros, which the last register tile reads."""
     with e.loop(vectors) as v:
         m, factor, delta = (e.load(numbers, index, v) for index in (M, FACTOR, DELTA))
-        weights, gradients = e.at(block.scores, 0, v), e.at(dscores, 0, v)
+        weights = e.at(block.scores, 0, v)
+        gradients = e.at(dscores, 0, v)
         for key, weight, is_hidden in weights_of(e, block, v, m, factor):
             e.store(e.where(is_hidden, 0, weight), weights, key, 0)
             e.store(e.where(is_hidden, 0, weight * (e.load(gradients, key, 0) - delta)), gradients, key, 0)
@@ -203,24 +252,27 @@ def _score_gradients(e: Emitter, block: Block, vectors: Value, numbers: Value, d
 
 
 def _add_tile(
-    e: Emitter, shape: tuple[int, int], count: Value, scalars: tuple[Value, Value | int, int],
-    vectors: tuple[Value, Value | int], out: tuple[Value, Value | int], factors: Callable[..., tuple[Value, Value]],
+    e: Emitter, shape: tuple[int, int], count: Value, scalars: _Scalars, vectors: _Vectors, out: _Vectors,
+    factors: Callable[..., tuple[Value, Value]],
 ) -> None:  # fmt: skip
     """Add to ``out[j][v]`` the sum over i < count of the product of ``factors(scalars[i][j], vectors[i][v], j, v)``.
 
-    Each array is a pointer with its strides.
+    The tile stays in registers. Its ``shape`` is the number of rows j and of vectors v.
     """
-    size, sums = e.lanes * e.itemsize, {at: e.variable(0, e.vector) for at in np.ndindex(shape)}
+    height, width = shape
+    vector_bytes = e.lanes * e.itemsize
+    sums = {index: e.variable(0, e.vector) for index in np.ndindex(shape)}
     with e.loop(count) as i:
-        first_scalar, first_vector = scalars[0] + i * scalars[1], vectors[0] + i * vectors[1]
-        rows = [(first_vector + v * size).load(e.vector) for v in range(shape[1])]
-        for j in range(shape[0]):
-            scalar = e.splat((first_scalar + j * scalars[2]).load(e.scalar))
+        first_scalar = scalars.pointer + i * scalars.term_stride
+        first_vector = vectors.pointer + i * vectors.stride
+        rows = [(first_vector + v * vector_bytes).load(e.vector) for v in range(width)]
+        for j in range(height):
+            scalar = e.splat((first_scalar + j * scalars.row_stride).load(e.scalar))
             for v, row in enumerate(rows):
                 sums[j, v].value = e.fma(*factors(scalar, row, j, v), sums[j, v].value)
     for (j, v), total in sums.items():
-        place = out[0] + out[1] * j + v * size
-        place.store(place.load(e.vector) + total.value)
+        address = out.pointer + out.stride * j + v * vector_bytes
+        address.store(address.load(e.vector) + total.value)
 
 
 @subroutine
@@ -235,14 +287,19 @@ def _query_products(
     width: int,
     squares: bool,
 ) -> None:
-    layout, row_bytes = _layout(e, call), e.tile.rows * e.itemsize
+    """Add K^T @ dS to the dq of a panel. For ``squares``, q - k takes the place of k."""
+    layout = _layout(e, call)
+    row_bytes = e.tile.rows * e.itemsize
     with e.loop(call.head_dim, e.tile.keys) as d:
 
         def factors(key: Value, gradient: Value, j: int, v: int) -> tuple[Value, Value]:
-            return e.load(e.at(panel, d), j, v) - key if squares else key, gradient
+            if squares:
+                return e.load(e.at(panel, d), j, v) - key, gradient
+            return key, gradient
 
-        scalars, out = (keys + d * e.itemsize, layout.q_stride, e.itemsize), (e.at(panel + layout.dq, d), row_bytes)
-        _add_tile(e, (e.tile.keys, width), count, scalars, (dscores, row_bytes), out, factors)
+        scalars = _Scalars(keys + d * e.itemsize, layout.q_stride, e.itemsize)
+        out = _Vectors(e.at(panel + layout.dq, d), row_bytes)
+        _add_tile(e, (e.tile.keys, width), count, scalars, _Vectors(dscores, row_bytes), out, factors)
 
 
 @subroutine
@@ -250,26 +307,35 @@ def _key_products(
     e: Emitter, pairs: Value, rows: Value, sums: Value, keys: Value, stride: Value, count: Value, queries: Value,
     dim: Value, *, squares: bool,
 ) -> None:  # fmt: skip
-    """Add ``pairs @ rows`` to ``sums``. These two and ``keys`` have the same ``stride``."""
+    """Add ``pairs @ rows`` to ``sums``. For ``squares``, key - row takes the place of each row.
+
+    ``rows``, ``sums`` and ``keys`` have the same ``stride``.
+    """
 
     def factors(pair: Value, row: Value, j: int, v: int) -> tuple[Value, Value]:
-        return pair, e.load(keys + at + stride * j, 0, v) - row if squares else row
+        if squares:
+            return pair, e.load(keys + offset + stride * j, 0, v) - row
+        return pair, row
 
     with e.loop(dim, SEGMENT_DIM) as first, e.loop(count, _tile_keys(e)) as key:
         length = e.minimum(dim - first, SEGMENT_DIM)
-        paired = first + ((length + (e.lanes - 1)) & -(2 * e.lanes))
-        scalars = e.at(pairs, key), e.itemsize, e.tile.rows * e.itemsize
-        for start, stop, width in ((first, paired, 2), (paired, first + length, 1)):
+        # Tiles are two vectors wide up to this coordinate, and one vector wide after it.
+        wide_stop = first + ((length + (e.lanes - 1)) & -(2 * e.lanes))
+        scalars = _Scalars(e.at(pairs, key), e.itemsize, e.tile.rows * e.itemsize)
+        for start, stop, width in ((first, wide_stop, 2), (wide_stop, first + length, 1)):
             with e.range(start, stop, width * e.lanes) as d:
-                at, vectors = key * stride + d * e.itemsize, (rows + d * e.itemsize, stride)
-                _add_tile(e, (_tile_keys(e), width), queries, scalars, vectors, (sums + at, stride), factors)
+                offset = key * stride + d * e.itemsize
+                vectors = _Vectors(rows + d * e.itemsize, stride)
+                out = _Vectors(sums + offset, stride)
+                _add_tile(e, (_tile_keys(e), width), queries, scalars, vectors, out, factors)
 
 
 def _coordinates(e: Emitter, dim: Value) -> Iterator[tuple[Value, ir.Type, ir.Type]]:
-    """Loop over whole vectors, then over scalars: yield the coordinate, the type, and the same in float64."""
-    with e.range(0, whole := dim & -e.lanes, e.lanes) as d:
+    """Loop over full vectors, then over single numbers. Yield the coordinate, its type, and that type in float64."""
+    vectors_stop = dim & -e.lanes
+    with e.range(0, vectors_stop, e.lanes) as d:
         yield d, e.vector, e.wide
-    with e.range(whole, dim) as d:
+    with e.range(vectors_stop, dim) as d:
         yield d, e.scalar, F64
 
 
@@ -277,8 +343,10 @@ def _coordinates(e: Emitter, dim: Value) -> Iterator[tuple[Value, ir.Type, ir.Ty
 def _copy_finite(
     e: Emitter, out: Value, stride: Value, rows: Value, row_stride: Value, count: Value, dim: Value
 ) -> None:
+    """Copy ``count`` rows, with 0 in place of NaN and infinities, and pad each with zeros to a full vector."""
     with e.loop(count) as i:
-        source, target = rows + i * row_stride, out + i * stride
+        source = rows + i * row_stride
+        target = out + i * stride
         (target + ((dim - 1) & -e.lanes) * e.itemsize).store(e.splat(0))
         for d, kind, _ in _coordinates(e, dim):
             x = (source + d * e.itemsize).load(kind)
@@ -289,11 +357,16 @@ def _copy_finite(
 def _add_rows(
     e: Emitter, call: GradientCall, out: Strided, rows: Value, stride: Value, count: Value, dim: Value, *, scaled: bool
 ) -> None:
+    """Add ``count`` rows to ``out``, which is float64 if ``call.is_wide``. If ``scaled``, apply ``call.scales``."""
     scales = call.scales
     for is_wide in (0, 1) if e.itemsize < 8 else (1,):
         with e.when(call.is_wide == is_wide), e.loop(count) as i:
-            source, target = rows + i * stride, out.data + i * out.row_stride
+            source = rows + i * stride
+            target = out.data + i * out.row_stride
             for d, kind, wide in _coordinates(e, dim):
-                x, place = (source + d * e.itemsize).load(kind), target + d * (8 if is_wide else 4)
-                x = (x.astype(F64) * (scales + d * 8).load(wide) if scaled else x).astype(F64 if is_wide else e.scalar)
-                place.store(place.load(x.type) + x)
+                x = (source + d * e.itemsize).load(kind)
+                address = target + d * (8 if is_wide else 4)
+                if scaled:
+                    x = x.astype(F64) * (scales + d * 8).load(wide)
+                x = x.astype(F64 if is_wide else e.scalar)
+                address.store(address.load(x.type) + x)
