@@ -30,11 +30,15 @@ from .pairs import score_rows
 from .search import search
 from .sizes import Scratch
 
-# In their own order, sorted keys would each beat the floor. Steps of the golden ratio spread segments most evenly.
-MAX_SEGMENTS, SEGMENT_STEP = 512, 0.618
-# ``pairs`` needs a whole vector of coordinates on any processor. With more queries, panels are faster.
-MIN_PAIR_DIM, MAX_SINGLE_ROWS = 16, 3
-# Threads that share the keys of a row each find a list of their own, so each takes this many keys for a place in it.
+# Keys are visited in scattered segments: in their given order, sorted keys would each beat the floor.
+MAX_SEGMENTS = 512
+# A step of this share of the segments, the golden ratio, spreads them most evenly.
+SEGMENT_STEP = 0.618
+# ``pairs`` needs a whole vector of coordinates on any processor.
+MIN_PAIR_DIM = 16
+# With more queries, panels are faster than single rows.
+MAX_SINGLE_ROWS = 3
+# Threads that share the keys of a row each build a full list, so each gets at least this many keys per place in it.
 MIN_KEYS_PER_PLACE = 64
 _SCORE_FIELD = (SearchCall.score_block.offset - SearchCall.batches.offset) // 8  # in ``Descriptor.fields``
 
@@ -53,12 +57,15 @@ def _by_products(attention: Attention) -> Attention:
 
 def load_kernel(problem: Problem, scratch: Scratch) -> Code:
     """Compile or load the code that ``problem`` needs."""
-    attention, score, dtype = problem.attention, problem.attention.score, problem.compute_dtype
+    attention = problem.attention
+    score = attention.score
+    dtype = problem.compute_dtype
     distance = score.kind if isinstance(score, Distance) and score.formula is None else ""
-    is_plain = (bool(distance) or score.is_product) and attention.bias is None and problem.bias is None
-    is_plain &= problem.head_dim >= MIN_PAIR_DIM
-    by_rows = is_plain and problem.query_tokens <= MAX_SINGLE_ROWS and not isinstance(attention.mask, Condition)
-    screened = distance if is_plain and not by_rows else ""
+    has_bias = attention.bias is not None or problem.bias is not None
+    # Both single rows and the screen need the code of ``pairs``, which has only plain scores.
+    suits_pairs = (bool(distance) or score.is_product) and not has_bias and problem.head_dim >= MIN_PAIR_DIM
+    by_rows = suits_pairs and problem.query_tokens <= MAX_SINGLE_ROWS and not isinstance(attention.mask, Condition)
+    screened = distance if suits_pairs and not by_rows else ""
     load_queue()
     if not by_rows:
         scored = replace(problem, definition=_by_products(attention)) if screened else problem
@@ -77,47 +84,65 @@ class HostTopK(PanelKernel):
 
     def __init__(self, problem: Problem, sizes: Residency, scratch: Scratch, memory: Sequence[np.ndarray]) -> None:
         super().__init__(memory, sizes.query_chunk)
-        self._scratch, self._code, self._order = scratch, load_kernel(problem, scratch), problem.order
-        self._tile, score = host_tile(problem.compute_dtype), problem.attention.score
+        self._scratch = scratch
+        self._code = load_kernel(problem, scratch)
+        self._order = problem.order
+        self._tile = host_tile(problem.compute_dtype)
+        score = problem.attention.score
         factors = score.factors(problem.head_dim) if isinstance(score, Distance) else cast(DotProduct, score).scale
         self._factors = np.full(problem.head_dim, factors, problem.compute_dtype)
 
     def compute(self, part: Part, state: State, addresses: np.ndarray, done: Done) -> None:
         attention = _by_products(part.attention) if self._code.screens else part.attention
-        group, order, masks = part.group, self._order, [attention.mask]
-        indices = NO_ARRAY if order is None else strided(order.keys[group.batch.slice, group.key_heads.slice, :, None])
-        if order is not None and isinstance(mask := attention.mask, Layers):
-            masks = [mask.layers[0], Layers(mask.layers[1:])]  # the first has the nearest keys, which raise the floors
-        blocks, by_rows = [block.key_block for block in part.columns], bool(self._code.score_rows)
-        for own in masks:
-            for inputs in launches(part.rows, blocks, replace(attention, mask=own), self.chunk_rows, by_rows):
-                self._search(inputs, state, indices, addresses, done if own is masks[-1] else None)
+        mask = attention.mask
+        masks = [mask]
+        key_indices: tuple[int, ...] = NO_ARRAY
+        if self._order is not None:  # the keys are sorted
+            key_indices = strided(self._order.keys[part.group.batch.slice, part.group.key_heads.slice, :, None])
+            if isinstance(mask, Layers):  # the first layer goes first: it has the nearest keys, which raise the floors
+                masks = [mask.layers[0], Layers(mask.layers[1:])]
+        blocks = [block.key_block for block in part.columns]
+        by_rows = bool(self._code.score_rows)
+        for launch_mask in masks:
+            for inputs in launches(part.rows, blocks, replace(attention, mask=launch_mask), self.chunk_rows, by_rows):
+                self._search(inputs, state, key_indices, addresses, done if launch_mask is masks[-1] else None)
 
     def _search(
         self, inputs: Descriptor, state: State, key_indices: tuple[int, ...], addresses: np.ndarray, done: Done
     ) -> None:
-        (batches, heads, rows, count), keys, threads = state["scores"].shape, inputs.key_tokens, len(addresses)
+        """Divide one launch into work items, pack its ``SearchCall``, and run it."""
+        batches, heads, rows, count = state["scores"].shape
+        _, _, _, head_dim, _ = inputs.shape
+        keys = inputs.key_tokens
+        threads = len(addresses)
         panels = min(GROUP_PANELS, -(-self._scratch.rows // self._tile.rows))
-        item_rows = min(self._scratch.rows, work_items(inputs.dtype, inputs.shape, threads, panels)[0])
-        items, segments = batches * heads * -(-rows // item_rows), _power_of_2(min(MAX_SEGMENTS, keys // BLOCK_KEYS))
-        if self._order is not None:  # most would be empty
-            segments = 1
-        # If there are few rows, each item takes a share of the segments.
-        shares = min(segments, keys // max(MIN_SEGMENT_KEYS, MIN_KEYS_PER_PLACE * count))
-        shares = _power_of_2(min(shares, ITEMS_PER_THREAD * (threads - 1) // items))
+        wanted_rows, _, _ = work_items(inputs.dtype, inputs.shape, threads, panels)
+        item_rows = min(self._scratch.rows, wanted_rows)
+        items = batches * heads * -(-rows // item_rows)
+
+        is_sorted = self._order is not None  # then most segments would be empty
+        segments = 1 if is_sorted else _power_of_2(min(MAX_SEGMENTS, keys // BLOCK_KEYS))
+        segment_keys = -(-keys // (segments * BLOCK_KEYS)) * BLOCK_KEYS
+        segment_step = int(segments * SEGMENT_STEP) | 1
+        # If there are few rows, several items have the same rows, and each takes a share of the segments.
+        max_shares = min(segments, keys // max(MIN_SEGMENT_KEYS, MIN_KEYS_PER_PLACE * count))
+        shares = _power_of_2(min(max_shares, ITEMS_PER_THREAD * (threads - 1) // items))
         mutex = np.zeros(1, np.int64)  # 1 while a thread holds it
+
         fields = list(inputs.fields)
-        fields[_SCORE_FIELD] = self._code.score_rows or fields[_SCORE_FIELD]
+        if self._code.score_rows:
+            fields[_SCORE_FIELD] = self._code.score_rows
         call = SearchCall.layout.pack(
-            item_rows, panels, -(-keys // (segments * BLOCK_KEYS)) * BLOCK_KEYS, *fields,
+            item_rows, panels, segment_keys, *fields,
             *strided(state["scores"]), *strided(state["indices"]), count, self._scratch.capacity,
-            segments, int(segments * SEGMENT_STEP) | 1, segments // shares, mutex.ctypes.data if shares > 1 else 0,
+            segments, segment_step, segments // shares, mutex.ctypes.data if shares > 1 else 0,
             self._factors.ctypes.data, *key_indices,
         )  # fmt: skip
+        flops = items * item_rows * keys * 2 * head_dim
         progress = ItemProgress(done or (lambda _: None), inputs, item_rows)
         run_items(
-            self._code.search, call, shares * items, threads, items * item_rows * keys * 2 * inputs.shape[3],
-            LAYER_BYTES * inputs.layer_count, addresses, in_parts=False,
+            self._code.search, call, shares * items, threads, flops, LAYER_BYTES * inputs.layer_count, addresses,
+            in_parts=False,
             report=lambda finished: progress.report(np.logical_and.reduce(finished.reshape(shares, items))),
         )  # fmt: skip
         progress.finish()

@@ -28,7 +28,7 @@ class TopKVariant(TiledVariant):
     probe_count = 37  # keys that the self-test keeps: more than a warp moves at once
 
     def refined(self, attention: Attention, pairs: str | None) -> TiledVariant:
-        """Screen float32 arithmetic, if a bound of the product or distance gives one of the score."""
+        """Choose the screen for plain float32 arithmetic, if a bound of the product or distance bounds the score."""
         score = attention.score
         is_monotonic = score.formula is None if isinstance(score, Distance) else score.is_product
         gains = not self.tensor and self.element != "float64" and self.head_dim >= MIN_SCREENED_DIM
@@ -41,9 +41,10 @@ class TopKVariant(TiledVariant):
 
     @np.errstate(all="ignore")
     def probe(self, probe: Probe) -> TiledProbe:
-        shape, scores = (*probe.q.shape[:3], self.probe_count), probe_scores(probe, Range(0, probe.q.shape[2]))
+        scores, errors = probe_scores(probe, Range(0, probe.q.shape[2]))
+        shape = *probe.q.shape[:3], self.probe_count
         state = [np.full(shape, -np.inf, probe.real), np.full(shape, -1, np.int64)]
-        return TiledProbe(*self.probe_inputs(probe), state, partial(_best_keys, *scores))
+        return TiledProbe(*self.probe_inputs(probe), state, partial(_best_keys, scores, errors))
 
 
 class ScreenedVariant(TopKVariant):
@@ -75,9 +76,16 @@ class ScreenedVariant(TopKVariant):
 @np.errstate(all="ignore")
 def _best_keys(scores: np.ndarray, errors: np.ndarray, state: Sequence[np.ndarray]) -> Expected:
     """Return the best scores and their keys. Of scores that rounding may swap, the kernel's choice is accepted."""
-    count = state[0].shape[3]
-    order, listed = np.argsort(-scores, axis=2, kind="stable")[..., :count], state[1][0].clip(0, scores.shape[2] - 1)
-    best, low, high = (-np.sort(-some, axis=2)[..., :count] for some in (scores, scores - errors, scores + errors))
+    _, indices = state
+    count = indices.shape[3]
+    order = np.argsort(-scores, axis=2, kind="stable")[..., :count]
+    listed = indices[0].clip(0, scores.shape[2] - 1)
+
+    def largest(values: np.ndarray) -> np.ndarray:
+        return -np.sort(-values, axis=2)[..., :count]
+
+    best = largest(scores)
+    low, high = largest(scores - errors), largest(scores + errors)
     allowed = np.where(best == -np.inf, 0, high - low)
     allowed[np.isnan(scores + errors).any(2)] = np.nan
     is_near = np.abs(np.take_along_axis(scores, listed, 2) - best) <= allowed + np.take_along_axis(errors, listed, 2)

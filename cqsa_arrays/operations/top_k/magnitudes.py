@@ -16,18 +16,21 @@ from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
 
 # Limits of the sample of each input. Its memory is freed before the job takes its own.
-MAX_BLOCKS, MAX_ELEMENTS = 16, 1 << 14
+MAX_BLOCKS = 16
+MAX_ELEMENTS = 1 << 14
 
 
 def needs_float64(inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
     """Whether typical scores overflow or underflow in float32. Raises ArgumentError if most do so in float64."""
     if inputs.q.dtype == np.float16 and isinstance(score, DotProduct) and 2.0**-40 < abs(score.scale) < 2.0**40:
         return False
-    dim, keys = inputs.k.shape[3], inputs.k.shape[2]
-    # Bits that the scores of the best keys may lie below and above a typical term: neighbours are closer than others.
-    below = min(48, 12 + 2 * math.log2(keys) / dim) if isinstance(score, Distance) else 12
-    exponents, single, double = _exponents(inputs, score, is_masked), np.finfo("f4"), np.finfo("f8")
-    lowest, highest = exponents.min(axis=1) - below, exponents.max(axis=1)
+    _, _, keys, dim = inputs.k.shape
+    single, double = np.finfo("f4"), np.finfo("f8")
+    # The best scores may lie this many bits below a typical term: neighbours are closer than other points.
+    bits_below = min(48, 12 + 2 * math.log2(keys) / dim) if isinstance(score, Distance) else 12
+    exponents = _exponents(inputs, score, is_masked)
+    lowest = exponents.min(axis=1) - bits_below
+    highest = exponents.max(axis=1)
     # Refuse only typical scores that overflow, or subnormal ones with fewer digits than float32 has.
     is_lost = (lowest < double.minexp - double.nmant + single.nmant) | (highest > double.maxexp)
     if is_lost.sum() > len(exponents) / 2:
@@ -39,19 +42,22 @@ def needs_float64(inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
 
 @np.errstate(all="ignore")
 def _exponents(inputs: Inputs, score: Score, is_masked: bool) -> np.ndarray:
-    """Return for some blocks of pairs log2 of the largest term of a typical pair, without and with any scale."""
+    """Return log2 of the largest term of a typical pair in each sampled block: (blocks, 2), without and with scale."""
     q, k = _sampled_pairs(inputs)
     if isinstance(score, Distance):
         factors = score.factors(q.shape[2])
         sizes = np.log2(np.abs((q - k) * (factors / factors.max())).max(axis=2)) + np.log2(factors.max())
-        sizes, scale = 2 * sizes, 1.0
+        sizes = 2 * sizes
+        scale = 1.0
     else:
         sizes = np.log2(np.abs(q).max(axis=2)) + np.log2(np.abs(k).max(axis=2))
         scale = abs(cast(DotProduct, score).scale) or 1.0
     if is_masked:  # most keys may be hidden padding of any size, so the least extreme pair stands for all
         sizes = sizes.flat[np.argmin(np.where(np.isfinite(sizes), np.abs(sizes), np.inf))].reshape(1, 1)
-    counts = (is_finite := np.isfinite(sizes)).sum(axis=1)
-    medians = np.sort(np.where(is_finite, sizes, np.inf))[np.arange(len(sizes)), counts // 2][counts > 0]
+    is_finite = np.isfinite(sizes)
+    counts = is_finite.sum(axis=1)
+    ascending = np.sort(np.where(is_finite, sizes, np.inf))
+    medians = ascending[np.arange(len(sizes)), counts // 2][counts > 0]  # of the finite sizes of each block
     return np.column_stack([medians, medians + math.log2(scale)])
 
 
@@ -63,22 +69,33 @@ def _sampled_pairs(inputs: Inputs) -> np.ndarray:
         if type(source) is HostSource:
             blocks[...] = source.array[batches, heads, tokens]
             continue
-        for block, *indices in zip(blocks, batches, heads, tokens, strict=True):
-            box = [Range(int(own.min()), int(own.max()) + 1) for own in indices]
-            source.read(box[0], box[1], box[2], block[None, None, : len(box[2])])
-            block[...] = block[indices[2] - box[2].start]
+        for block, block_batches, block_heads, block_tokens in zip(blocks, batches, heads, tokens, strict=True):
+            # Read the range of tokens to the front of the block, and then put them in the wanted order.
+            span = _span(block_tokens)
+            source.read(_span(block_batches), _span(block_heads), span, block[None, None, : len(span)])
+            block[...] = block[block_tokens - span.start]
     return pairs
+
+
+def _span(indices: np.ndarray) -> Range:
+    return Range(int(indices.min()), int(indices.max()) + 1)
 
 
 @lru_cache(maxsize=64)
 def _places(q_shape: Shape4, k_shape: Shape4) -> np.ndarray:
-    """Return (batch, head, token) of each side, (2, 3, blocks, BLOCK_TOKENS). No token is paired with itself."""
-    (_, heads, queries, dim), (_, key_heads, keys, _), blocks = q_shape, k_shape, sample_blocks(q_shape)
-    blocks = blocks[:: -(-len(blocks) // min(MAX_BLOCKS, max(1, MAX_ELEMENTS // (BLOCK_TOKENS * dim))))]
-    batch, head, start, length = np.array([(b.batch, b.head, b.tokens.start, len(b.tokens)) for b in blocks]).T[
-        ..., None
-    ]
-    key_start = np.array([[max(0, min(one.tokens.start * keys // queries, keys - BLOCK_TOKENS))] for one in blocks])
+    """Return the (batch, head, token) of the sampled queries and keys, (2, 3, blocks, BLOCK_TOKENS).
+
+    The keys of a block are shifted by one, so that no token is paired with itself.
+    """
+    _, heads, queries, dim = q_shape
+    _, key_heads, keys, _ = k_shape
+    blocks = sample_blocks(q_shape)
+    max_blocks = min(MAX_BLOCKS, max(1, MAX_ELEMENTS // (BLOCK_TOKENS * dim)))
+    blocks = blocks[:: -(-len(blocks) // max_blocks)]
+    table = np.array([(block.batch, block.head, block.tokens.start, len(block.tokens)) for block in blocks])
+    batch, head, start, length = table.T[..., None]
+    key_start = np.array([[max(0, min(block.tokens.start * keys // queries, keys - BLOCK_TOKENS))] for block in blocks])
     steps = np.arange(BLOCK_TOKENS)
+    of_queries = batch, head, start + steps % length
     of_keys = batch, head // (heads // key_heads), key_start + (steps + 1) % min(keys, BLOCK_TOKENS)
-    return np.array([np.broadcast_arrays(batch, head, start + steps % length), np.broadcast_arrays(*of_keys)])
+    return np.array([np.broadcast_arrays(*of_queries), np.broadcast_arrays(*of_keys)])

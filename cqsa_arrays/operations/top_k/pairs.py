@@ -8,47 +8,65 @@ from ...kernels.cpu.visible import find_visible, hide
 from ...system.ir_builder import I32, Value
 from .candidates import SearchCall
 
-# Lanes sum so many coordinates from zero, which bounds the rounding error of long vectors.
+# Each run of this many coordinates is summed from zero, which bounds the rounding error of long vectors.
 LANE_SEGMENT_DIM = 1024
-# Keys are read one after the other: memory delivers one stream faster than several.
+# Prefetch at least this far ahead. Keys are read one after the other: memory delivers one stream faster than several.
 MIN_BYTES_AHEAD = 8192
 
 
 def _lane_sums(e: Emitter, call: SearchCall, query: Value, key: Value, later_key: Value, kind: str) -> Value:
-    """Return a vector that adds up to a product or squared distance, and prefetch. D is at least a vector."""
-    dim, factors = call.head_dim, call.coordinate_factors
+    """Return a vector whose lanes add up to a product or squared distance, and prefetch ``later_key``.
+
+    D must be at least the length of a vector.
+    """
+    dim = call.head_dim
+    factors = call.coordinate_factors
 
     def operands(first: Value) -> tuple[Value, Value]:
         e.prefetch(later_key + first * e.itemsize, level=2)
         q, k, factor = ((x + first * e.itemsize).load(e.vector) for x in (query, key, factors))
-        return (q * factor, k) if kind == "product" else (difference := (k - q) * factor, difference)
+        if kind == "product":
+            return q * factor, k
+        difference = (k - q) * factor
+        return difference, difference
 
-    a, b = operands(rest := dim - e.lanes)
-    overlap = e.below(-dim % e.lanes)  # of the last vector with the one before
-    total, earlier = e.variable(e.where(overlap, 0, a * b)), e.variable(-0.0, e.vector)
-    with e.range(0, rest, LANE_SEGMENT_DIM) as start:
+    # Begin with the last vector of coordinates, without the lanes that it shares with the vector before it.
+    last_vector = dim - e.lanes
+    a, b = operands(last_vector)
+    overlap = e.below(-dim % e.lanes)
+    total = e.variable(e.where(overlap, 0, a * b))
+    earlier = e.variable(-0.0, e.vector)
+    with e.range(0, last_vector, LANE_SEGMENT_DIM) as start:
         with e.when(start > 0):
-            earlier.value, total.value = earlier.value + total.value, 0
-        with e.loop(e.minimum(start + LANE_SEGMENT_DIM, rest), e.lanes, start) as first:
+            earlier.value += total.value
+            total.value = 0
+        with e.loop(e.minimum(start + LANE_SEGMENT_DIM, last_vector), e.lanes, start) as first:
             total.value = e.fma(*operands(first), total.value)
     return earlier.value + total.value
 
 
 def _score(e: Emitter, total: Value, kind: str) -> Value:
-    return total if kind == "product" else -(e.intrinsic("sqrt", total) if kind == "laplacian" else total)
+    """Turn a product or squared distance into the score."""
+    if kind == "product":
+        return total
+    return -e.intrinsic("sqrt", total) if kind == "laplacian" else -total
 
 
 def pair_score(e: Emitter, call: SearchCall, query: Value, key: Value, next_key: Value, kind: str) -> Value:
     """Return the score of one pair. ``kind`` is "product", "gaussian" or "laplacian"."""
-    total, width = _lane_sums(e, call, query, key, next_key, kind), e.lanes
-    while width := width // 2:
+    total = _lane_sums(e, call, query, key, next_key, kind)
+    width = e.lanes // 2
+    while width:  # add the lanes in a tree
         total += e.shuffled(total, total, [lane ^ width for lane in range(e.lanes)])
+        width //= 2
     return _score(e, Value(e, e.build.extract_element(total, I32(0))), kind)
 
 
 def key_scores(e: Emitter, call: SearchCall, query: Value, block: Block, first: Value, kind: str) -> Value:
-    """Return the same for a vector of the keys of a block, from ``first`` on."""
-    sums, size, stride = e.stack(e.vector, e.lanes), e.lanes * e.itemsize, block.key_stride
+    """Return a vector with the scores of one query for the keys of a block from ``first`` on."""
+    sums = e.stack(e.vector, e.lanes)
+    size = e.lanes * e.itemsize
+    stride = block.key_stride
     with e.loop(e.lanes) as lane:
         key = block.keys + e.minimum(first + lane, block.tokens - 1) * stride
         (sums + lane * size).store(_lane_sums(e, call, query, key, key + e.maximum(stride, MIN_BYTES_AHEAD), kind))
@@ -58,10 +76,11 @@ def key_scores(e: Emitter, call: SearchCall, query: Value, block: Block, first: 
 def score_rows(
     e: Emitter, call: SearchCall, item: Item, panel: Panel, layer: Layer, reach: Reach, block: Block, kind: str
 ) -> None:
-    """What ``scores.score_block`` does, row by row, for a mask of intervals. It sets no maxima."""
+    """Do what ``scores.score_block`` does, but row by row, and only for a mask of intervals. It sets no maxima."""
     find_visible(e, call, item, panel, layer, reach, block, has_booleans=False, has_bias=False)
     with e.range(0, block.count, e.lanes) as first, e.loop(panel.rows) as row:
-        query, out = call.queries.row(item.batch, item.head, panel.first_row + row), e.at(block.scores, first)
+        query = call.queries.row(item.batch, item.head, panel.first_row + row)
+        out = e.at(block.scores, first)
         scores = key_scores(e, call, query, block, block.offset + first, kind)
         for lane in range(e.lanes):
             e.at(out + row * e.itemsize, lane).store(Value(e, e.build.extract_element(scores, I32(lane))))

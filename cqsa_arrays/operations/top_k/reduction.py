@@ -46,7 +46,7 @@ class TopK(TiledReduction):
     count: int
 
     def __post_init__(self) -> None:
-        if type(self.count) is not int or not 1 <= self.count <= MAX_COUNT:  # of a damaged record
+        if type(self.count) is not int or not 1 <= self.count <= MAX_COUNT:  # a stored record may be damaged
             raise ValueError(f"not a count: {self.count!a:.40}")
 
     @property
@@ -84,10 +84,10 @@ class TopK(TiledReduction):
     def merge(self, state: State, other: State) -> State:
         *heads, rows, _ = state["scores"].shape
         for head in np.ndindex(*heads):
-            for some in Range(0, rows).split(max(1, MERGED_PLACES // self.count)):
-                at = *head, some.slice
-                scores, indices = (np.hstack([state[name][at], other[name][at]]) for name in self.returns)
-                state["scores"][at], state["indices"][at] = best_of(scores, indices, self.count)
+            for part in Range(0, rows).split(max(1, MERGED_PLACES // self.count)):
+                index = *head, part.slice
+                scores, indices = (np.hstack([state[name][index], other[name][index]]) for name in self.returns)
+                state["scores"][index], state["indices"][index] = best_of(scores, indices, self.count)
         return state
 
     def reference(self, sample: Sample) -> dict[str, Expected]:

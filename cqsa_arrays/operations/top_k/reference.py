@@ -28,7 +28,8 @@ def expected_keys(sample: Sample, count: int) -> dict[str, Expected]:
     batches, heads, tokens, _ = sample.inputs.q.shape
     rows = sample.rows(tokens)
     scores, indices, errors = np.zeros((3, batches, heads, len(rows), count))
-    if all(one.shape == (batches, heads, tokens, count) for one in sample.outputs.named.values()):  # else verify raises
+    shape = batches, heads, tokens, count
+    if all(output.shape == shape for output in sample.outputs.named.values()):  # otherwise ``verify`` raises an error
         for b, h in product(range(batches), range(heads)):
             scores[b, h], indices[b, h], errors[b, h] = _check_head(sample, b, h, rows)
     allowed = np.hypot.reduce(errors, axis=-1)
@@ -37,25 +38,39 @@ def expected_keys(sample: Sample, count: int) -> dict[str, Expected]:
 
 @np.errstate(all="ignore")
 def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    stored, listed = (read_tokens(sample.outputs[name], batch, head, rows) for name in ("scores", "indices"))
-    listed, (batches, heads, _, _), keys = listed.astype(np.int64), sample.inputs.q.shape, sample.inputs.k.shape[2]
-    scores, errors = np.full(listed.shape, -np.inf), np.zeros(listed.shape)
+    """Return the exact scores of the listed keys, their indices, and the errors of the scores, each (rows, count).
+
+    An index that cannot be right is inverted, so that it differs from the stored one.
+    """
+    batches, heads, _, _ = sample.inputs.q.shape
+    keys = sample.inputs.k.shape[2]
+    stored = read_tokens(sample.outputs["scores"], batch, head, rows)
+    listed = read_tokens(sample.outputs["indices"], batch, head, rows).astype(np.int64)
+    scores = np.full(listed.shape, -np.inf)
+    errors = np.zeros(listed.shape)
     best_unlisted = np.full(len(rows), -np.inf)  # a lower bound; NaN spreads through maxima, as it ranks first
-    for at, tile in tiles_of_queries(sample, batch, head, rows):
-        columns = listed[at] - tile.keys[0]
+    for tile_rows, tile in tiles_of_queries(sample, batch, head, rows):
+        columns = listed[tile_rows] - tile.keys[0]
         row, place = np.nonzero((columns >= 0) & (columns < len(tile.keys)))
-        pairs, lower = (row, columns[row, place]), tile.scores - tile.errors
-        scores[at[row], place], errors[at[row], place], lower[pairs] = tile.scores[pairs], tile.errors[pairs], -np.inf
-        best_unlisted[at] = np.maximum(best_unlisted[at], lower.max(axis=1))
+        listed_pairs = row, columns[row, place]
+        scores[tile_rows[row], place] = tile.scores[listed_pairs]
+        errors[tile_rows[row], place] = tile.errors[listed_pairs]
+        lower = tile.scores - tile.errors
+        lower[listed_pairs] = -np.inf
+        best_unlisted[tile_rows] = np.maximum(best_unlisted[tile_rows], lower.max(axis=1))
         sample.progress((batch * heads + head + tile.keys[-1] / keys) / (batches * heads))
 
-    # Bounds are rounded like scores, which may overflow.
-    dtype, later = sample.outputs["scores"].dtype, np.column_stack([(scores - errors)[:, 1:], best_unlisted])
+    # The upper bound of a listed key must reach the lower bound of every later or unlisted key. The bounds are rounded
+    # to the type of the scores, because scores may overflow in it.
+    dtype = sample.outputs["scores"].dtype
+    later = np.column_stack([(scores - errors)[:, 1:], best_unlisted])
     best_later = np.maximum.accumulate(later[:, ::-1], axis=1)[:, ::-1].astype(dtype)
     is_right = np.isnan(scores) | ((scores + errors).astype(dtype) >= best_later)
     is_right &= (scores == -np.inf) == (listed == -1)
     # The stored scores must be in order exactly, and no key may be listed twice.
-    is_right &= best_of(stored, listed, listed.shape[1])[1] == listed
+    _, in_order = best_of(stored, listed, listed.shape[1])
+    is_right &= in_order == listed
     ascending = np.sort(listed)
-    is_right[((np.diff(ascending) == 0) & (ascending[:, 1:] >= 0)).any(axis=1)] = False
+    has_duplicate = ((np.diff(ascending) == 0) & (ascending[:, 1:] >= 0)).any(axis=1)
+    is_right[has_duplicate] = False
     return scores, np.where(is_right, listed, ~listed), errors

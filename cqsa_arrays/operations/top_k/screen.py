@@ -27,13 +27,14 @@ def relative_error(e: Emitter, call: Call) -> Value:
 
 
 def _error(e: Emitter, call: Call, magnitude: Value) -> Value:
+    """Return the error bound of a term of this ``magnitude``, or NaN if the term might overflow."""
     info = np.finfo(e.tile.dtype)
     error = (magnitude + float(info.tiny / info.eps)) * relative_error(e, call)
     return e.where(magnitude < float(info.max) / 16, error, np.nan)
 
 
 def lower_bound(e: Emitter, call: Call, upper: Value, query_error: Value) -> Value:
-    """Return less than minus the squared distance of any key whose upper bound is at least ``upper``."""
+    """Return a lower bound of minus the squared distance, for all keys whose upper bound is at least ``upper``."""
     return (upper - 7 * query_error) * (1 + 5 * relative_error(e, call))
 
 
@@ -41,29 +42,34 @@ def choose_centre(e: Emitter, call: Call, item: Item, centre: Value) -> None:
     """Set each coordinate to the median of three queries. The centre affects only the speed."""
     rows = item.first_row, (item.first_row + item.stop_row) >> 1, item.stop_row - 1
     queries = [call.queries.row(item.batch, item.head, row) for row in rows]
-    with e.loop(call.head_dim * e.itemsize, e.itemsize) as at:
-        a, b, c = ((query + at).load(e.scalar) for query in queries)
+    with e.loop(call.head_dim * e.itemsize, e.itemsize) as offset:
+        a, b, c = ((query + offset).load(e.scalar) for query in queries)
         median = e.clip(c, e.minimum(a, b), e.maximum(a, b))
-        (centre + at).store(e.where(median - median == 0, median, 0))
+        (centre + offset).store(e.where(median - median == 0, median, 0))  # 0 unless it is finite
 
 
 def pack_queries(e: Emitter, call: SearchCall, item: Item, panel: Panel, centre: Value, rows: Rows) -> None:
     """Fill a panel with w in place of its queries, and set their terms and errors."""
-    queries, panel.is_packed = call.queries, 1
+    queries = call.queries
+    panel.is_packed = 1
     with e.loop(panel.vectors) as v:
-        packed, first = e.at(panel.queries, 0, v), queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
+        packed = e.at(panel.queries, 0, v)
+        first = queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
         to_lanes(e, packed, first, queries.row_stride, panel.rows - v * e.lanes, e.itemsize, call.head_dim)
-        term, size = e.variable(0, e.vector), e.variable(0, e.vector)
+        term = e.variable(0, e.vector)  # A + w . c
+        size = e.variable(0, e.vector)  # the same with absolute values
         with e.loop(call.head_dim, SEGMENT_DIM) as start:
             part = e.variable(0, e.vector)
             with e.loop(e.minimum(start + SEGMENT_DIM, call.head_dim), start=start) as d:
                 c, factor = ((x + d * e.itemsize).load(e.scalar) for x in (centre, call.coordinate_factors))
                 a = (e.load(packed, d, 0) - c) * factor
-                e.store(w := a * (2 * factor), packed, d, 0)
+                w = a * (2 * factor)
+                e.store(w, packed, d, 0)
                 part.value += e.fma(a, a, w * c)
                 size.value += e.fma(a, a, e.intrinsic("fabs", w * c))
             term.value += part.value
-        e.store(error := _error(e, call, size.value), rows.errors, 0, v)
+        error = _error(e, call, size.value)
+        e.store(error, rows.errors, 0, v)
         e.store(term.value - error, rows.terms, 0, v)
 
 

@@ -15,24 +15,32 @@ from ...kernels.cpu.tiles import BLOCK_KEYS, PART_KEYS
 from ...kernels.cpu.visible import parts
 from ...kernels.cpu.work_queue import Work, update_atomic, wait_while
 from ...scoring.masking.base import FAR
-from ...system.ir_builder import I1, I32, I64, Value, subroutine
+from ...system.ir_builder import I1, I32, I64, Value, Variable, subroutine
 from . import screen
 from .candidates import Rows, SearchCall, decode, encode, merge_into, partial_sort, state_entry
 from .pairs import pair_score
 from .sizes import ROW_BYTES
 
-# Rows take their last distances from one window of keys after the other, which stays in the third-level cache. Each
-# window is a pass over all candidates, so short keys have few.
-WINDOW_BYTES, BYTES_PER_WINDOW = 4 << 20, 256
+# The final distances are computed for one window of keys at a time, which stays in the third-level cache.
+WINDOW_BYTES = 4 << 20
+# Each window costs a pass over all candidates, so there is at most one more window for this many bytes of a key.
+BYTES_PER_WINDOW = 256
 
 
 def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -> None:
-    """Compute one work item. With a kind of ``distance``, the scores of the call are the products of ``screen``."""
-    item, panel_bytes = item_of(e, call, work.item), (call.head_dim * e.itemsize + ROW_BYTES) * e.tile.rows
-    panels, first_turn = e.at(work.scratch, BLOCK_KEYS), item.segment * call.item_segments
+    """Compute one work item. Candidates are entries of ``bits`` bits.
+
+    ``distance`` is "gaussian" or "laplacian" if the call's scores are the products of ``screen``, and otherwise "".
+    """
+    item = item_of(e, call, work.item)
+    # The scratch holds a block of scores, the panels, the candidates of each row, and the centre of the screen.
+    panel_bytes = (call.head_dim * e.itemsize + ROW_BYTES) * e.tile.rows
+    panels = e.at(work.scratch, BLOCK_KEYS)
+    first_turn = item.segment * call.item_segments
     lists = panels + call.max_panels * panel_bytes
     centre = lists + call.item_rows * (call.capacity + 1) * (bits // 8)
-    key_terms, terms_start = e.stack(e.scalar, BLOCK_KEYS), e.variable(-1)
+    key_terms = e.stack(e.scalar, BLOCK_KEYS)
+    terms_start = e.variable(-1)  # the first key of the block whose ``key_terms`` are set
 
     @contextmanager
     def each_row(group: Group) -> Iterator[tuple[Panel, Rows, Value]]:
@@ -59,8 +67,10 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
         if distance:
             with each_row(group) as (panel, _, row):
                 _prune(e, call, item, panel, lists, row, bits=bits, distance=distance)
-            last, key_bytes = Keys(call.key_blocks)[call.key_block_count - 1], call.head_dim * e.itemsize
-            first, stop = Keys(call.key_blocks).start, last.start + last.tokens
+            last = Keys(call.key_blocks)[call.key_block_count - 1]
+            key_bytes = call.head_dim * e.itemsize
+            first = Keys(call.key_blocks).start
+            stop = last.start + last.tokens
             windows = 1 + e.minimum((stop - first) * key_bytes // WINDOW_BYTES, key_bytes // BYTES_PER_WINDOW)
             tokens = (stop - first) // windows + 1
             with e.loop(windows) as window, each_row(group) as (panel, _, row):
@@ -71,8 +81,9 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
 
 
 def _state_row(call: SearchCall, item: Item, panel: Panel, row: Value) -> tuple[Value, Value]:
-    at = item.batch, item.head, panel.first_row + row
-    return call.scores.row(*at), call.indices.row(*at)
+    """Return the addresses of a row's scores and indices in the state."""
+    index = item.batch, item.head, panel.first_row + row
+    return call.scores.row(*index), call.indices.row(*index)
 
 
 def _given_index(e: Emitter, call: SearchCall, item: Item, token: Value) -> Value:
@@ -84,7 +95,7 @@ def _given_index(e: Emitter, call: SearchCall, item: Item, token: Value) -> Valu
 
 
 def _lowest_index(e: Emitter, call: SearchCall, item: Item, start: Value, count: Value) -> Value:
-    """Return the lowest of the caller's indices of so many keys. It keeps repeated points from passing as ties."""
+    """Return the lowest of the caller's indices of ``count`` keys. It keeps repeated points from passing as ties."""
     lowest = e.variable(start)
     with e.when(call.key_indices.data.is_set):
         indices = call.key_indices.row(item.batch, item.head // call.heads_per_key, start)
@@ -96,7 +107,9 @@ def _lowest_index(e: Emitter, call: SearchCall, item: Item, start: Value, count:
 
 
 def _key(e: Emitter, call: SearchCall, item: Item, token: Value) -> Value:
-    blocks, number = Keys(call.key_blocks), e.variable(0)
+    """Return the address of a key's vector."""
+    blocks = Keys(call.key_blocks)
+    number = e.variable(0)
     with e.repeat(lambda: blocks[number.value].start + blocks[number.value].tokens <= token):
         number.value += 1
     block = blocks[number.value]
@@ -109,17 +122,24 @@ def _prune(
 ) -> None:
     """Raise the floor of a row to what ``count`` of its candidates reach, and drop those that cannot beat it."""
     rows = Rows(e, call, item, panel, lists, bits)
-    entries, size, kept = rows.candidates(row), (rows.sizes + row * 8).load(I64), e.variable(call.count)
+    entries = rows.candidates(row)
+    size = rows.size(row)
+    kept = e.variable(call.count)
     with e.when(size <= call.count):
         e.leave()
     partial_sort(e, entries.pointer, 0, size, call.count - 1, call.count, bits=bits)
     floor = entries[call.count - 1]
     if distance:
-        bound = screen.lower_bound(e, call, decode(e, floor)[0], (rows.errors + row * e.itemsize).load(e.scalar))
+        # Entries are only upper bounds here, so keep all that exceed the lower bound of the ``count``-th best.
+        upper = decode(e, floor).score
+        bound = screen.lower_bound(e, call, upper, (rows.errors + row * e.itemsize).load(e.scalar))
         with e.range(call.count, size) as i:
-            entries[kept.value] = entry = entries[i]
-            kept.value += (decode(e, entry)[0] > bound).astype(I64)
-        floor = encode(e, -e.intrinsic("sqrt", -bound) if distance == "laplacian" else bound, e.value(0), bits)
+            entry = entries[i]
+            entries[kept.value] = entry
+            kept.value += (decode(e, entry).score > bound).astype(I64)
+        if distance == "laplacian":
+            bound = -e.intrinsic("sqrt", -bound)
+        floor = encode(e, bound, e.value(0), bits)
     rows.set_floor(row, e.maximum(floor, entries[-1]))
     (rows.sizes + row * 8).store(kept.value)
 
@@ -130,18 +150,23 @@ def _score(
     *, bits: int, distance: str,
 ) -> None:  # fmt: skip
     """Replace the bounds of a row's candidates from token ``start`` to ``stop`` by their scores."""
-    rows, query = (
-        Rows(e, call, item, panel, lists, bits),
-        call.queries.row(item.batch, item.head, panel.first_row + row),
-    )
-    entries, size, pending = rows.candidates(row), (rows.sizes + row * 8).load(I64), e.variable(-1)
-    with e.loop(size + 1) as i:  # one candidate behind, so that the next key is prefetched
-        token = e.where(i < size, decode(e, entries[i - (i == size).astype(I64)])[1], start)
+    rows = Rows(e, call, item, panel, lists, bits)
+    query = call.queries.row(item.batch, item.head, panel.first_row + row)
+    entries = rows.candidates(row)
+    size = rows.size(row)
+    # Each candidate is ``pending`` until the next one is found, whose key is then prefetched. An extra turn of the
+    # loop scores the last one.
+    pending = e.variable(-1)
+    with e.loop(size + 1) as i:
+        token = e.where(i < size, decode(e, entries[i - (i == size).astype(I64)]).token, start)
         with e.when((token >= start) & (token < stop)):
             with e.when(pending.value >= 0):
-                own = decode(e, entries[pending.value])[1]
-                key, next_key = (_key(e, call, item, one) for one in (own, e.where(i < size, token, own)))
-                entries[pending.value] = encode(e, pair_score(e, call, query, key, next_key, distance), own, bits)
+                pending_token = decode(e, entries[pending.value]).token
+                next_token = e.where(i < size, token, pending_token)
+                key = _key(e, call, item, pending_token)
+                next_key = _key(e, call, item, next_token)
+                score = pair_score(e, call, query, key, next_key, distance)
+                entries[pending.value] = encode(e, score, pending_token, bits)
             pending.value = i
 
 
@@ -149,14 +174,17 @@ def _score(
 def _flush(
     e: Emitter, call: SearchCall, item: Item, panel: Panel, lists: Value, row: Value, *, bits: int, distance: str
 ) -> None:
-    """Move the candidates of a row to its state. With a ``distance``, they come from ``_score``."""
-    rows, state = Rows(e, call, item, panel, lists, bits), _state_row(call, item, panel, row)
-    entries, size = rows.candidates(row), (rows.sizes + row * 8).load(I64)
+    """Move the candidates of a row to its state. With a ``distance``, ``_score`` must have scored them."""
+    rows = Rows(e, call, item, panel, lists, bits)
+    state = _state_row(call, item, panel, row)
+    entries = rows.candidates(row)
+    size = rows.size(row)
     if distance:
         kept = e.variable(0)
         with e.range(0, size) as i:
             score, token = decode(e, entries[i])
-            entries[kept.value] = entry = encode(e, score, _given_index(e, call, item, token), bits)
+            entry = encode(e, score, _given_index(e, call, item, token), bits)
+            entries[kept.value] = entry
             kept.value += (entry > entries[-1]).astype(I64)
         size = kept.value
     partial_sort(e, entries.pointer, 0, size, 0, call.count, bits=bits)
@@ -168,6 +196,7 @@ def _flush(
 
 @contextmanager
 def _locked(e: Emitter, call: SearchCall) -> Iterator[None]:
+    """Hold the mutex of the state, if the call has one."""
     with e.when(call.mutex.is_set), e.when(update_atomic("xchg", call.mutex, 1) != 0):
         wait_while(e, lambda: update_atomic("xchg", call.mutex, 1) != 0)
     yield
@@ -201,15 +230,19 @@ def _just_below(e: Emitter, score: Value) -> Value:
 
 
 def _first_limit(e: Emitter, call: SearchCall, rows: Rows, v: Value, block: Block, key_terms: Value | None) -> Value:
-    """Return a limit for rows without a floor: below the best score of each of ``count`` groups of a block's keys."""
-    lowest, size = e.variable(np.inf, e.vector), block.count // call.count
-    raised = 1 + 3 * screen.relative_error(e, call)  # the upper bounds of ``screen`` become lower bounds
+    """Return a limit for rows without a floor, which at least ``count`` keys of the block exceed.
+
+    It divides the keys into ``count`` groups, and lies below the best score of each group.
+    """
+    lowest = e.variable(np.inf, e.vector)
+    size = block.count // call.count
+    term_factor = 1 + 3 * screen.relative_error(e, call)  # turns the upper bounds of ``screen`` into lower bounds
     with e.loop(call.count) as group:
         best = e.variable(-np.inf, e.vector)
         with e.loop((group + 1) * size, start=group * size) as key:
             score = e.load(block.scores, key, v)
             if key_terms is not None:
-                score -= (key_terms + (block.offset + key) * e.itemsize).load(e.scalar) * raised
+                score -= (key_terms + (block.offset + key) * e.itemsize).load(e.scalar) * term_factor
             best.value = e.maximum(score, best.value)
         lowest.value = e.minimum(best.value, lowest.value)
     return _just_below(e, lowest.value) if key_terms is None else lowest.value - 5 * e.load(rows.errors, 0, v)
@@ -221,54 +254,94 @@ def _add_block(
     *, bits: int, distance: str,
 ) -> None:  # fmt: skip
     """Add the keys of a block that beat the floor of a row to its candidates."""
-    rows, offset, scores = Rows(e, call, item, panel, lists, bits), block.offset, block.scores
-    start, words, zero = block.start + offset, e.stack(e.words, e.tile.vectors), e.splat(0).view(e.integer)
-    all_limits, vectors = e.stack(e.vector, e.tile.vectors), range(e.tile.vectors)
-    lowest_index = _lowest_index(e, call, item, start, block.count)
-    with e.loop(e.tile.vectors) as vector:
-        e.store(limit := _limit(e, rows, vector, lowest_index, distance), all_limits, 0, vector)
-        has_no_floor = e.reduce("or", (limit == -np.inf) & e.below(panel.rows - vector * e.lanes))
-        with e.when(has_no_floor & (call.count < block.count)):
-            first_limit = _first_limit(e, call, rows, vector, block, key_terms if distance else None)
-            e.store(e.maximum(first_limit, limit), all_limits, 0, vector)
-    limits = [e.load(all_limits, 0, v) for v in vectors]
-    with parts(e, offset, block.count) as (first, keys):
-        passing, passing_rows = [e.variable(zero) for _ in vectors], e.value(0)  # a bit for each key, and each row
+    rows = Rows(e, call, item, panel, lists, bits)
+    offset = block.offset
+    scores = block.scores
+    start = block.start + offset
+    passing_keys = e.stack(e.words, e.tile.vectors)  # for each row, a word with a bit for each key of a part
+    zero = e.splat(0).view(e.integer)
+    vectors = range(e.tile.vectors)
+    limits = _block_limits(e, call, item, panel, block, rows, start, key_terms, distance)
+
+    def key_term(key_in_block: Value) -> Value:
+        return (key_terms + key_in_block * e.itemsize).load(e.scalar)
+
+    def compare(first: Value, keys: Value) -> Value:
+        """Fill ``passing_keys`` for a part of the block. Return a word with a bit for each row that any key passes."""
+        words = [e.variable(zero) for _ in vectors]
         with e.loop(keys) as i:
-            key = first + keys - 1 - i
-            for v, word in enumerate(passing):
+            key = first + keys - 1 - i  # backwards, so that the first key ends up in the lowest bit
+            for v, word in enumerate(words):
                 score = e.load(scores, key, v)
                 if distance:
-                    score -= (key_terms + (offset + key) * e.itemsize).load(e.scalar)
-                word.value += word.value - e.where(~(score <= limits[v]), -1, zero)  # NaN passes
+                    score -= key_term(offset + key)
+                # Shift the word left by doubling it, and set its lowest bit by subtracting -1. NaN passes.
+                word.value += word.value - e.where(~(score <= limits[v]), -1, zero)
+        passing_rows = e.value(0)
         for v in vectors:
-            passed = passing[v].value.astype(I32)
+            passed = words[v].value.astype(I32)
             if distance:  # a term of NaN would reveal hidden keys
-                seen = e.load(block.bits, (offset + first) // PART_KEYS, v, e.words)
-                passed &= e.where(block.is_masked != 0, seen >> ((offset + first) % PART_KEYS).astype(I32), -1)
-            e.store(passed, words, 0, v)
-            passing_rows |= (
-                Value(e, e.build.zext(e.build.bitcast(passed != 0, ir.IntType(e.lanes)), I64)) << v * e.lanes
-            )
-        with _set_bits(e, passing_rows & (1 << panel.rows) - 1) as row:
-            entries, size = rows.candidates(row), e.variable((rows.sizes + row * 8).load(I64))
-            lacks_bound = e.variable(0)
-            with _set_bits(e, (words + row * 4).load(I32)) as bit:
-                score, token = (e.at(scores, first + bit) + row * e.itemsize).load(e.scalar), start + first + bit
-                if distance:
-                    score -= (key_terms + (offset + first + bit) * e.itemsize).load(e.scalar)
-                    score -= (rows.terms + row * e.itemsize).load(e.scalar)
-                    entries[size.value] = encode(e, score, token, bits)
-                    size.value, lacks_bound.value = size.value + 1, lacks_bound.value | (score != score).astype(I64)
-                else:
-                    entries[size.value] = entry = encode(e, score, _given_index(e, call, item, token), bits)
-                    size.value += (entry > entries[-1]).astype(I64)
-            (rows.sizes + row * 8).store(size.value)
+                visible = e.load(block.bits, (offset + first) // PART_KEYS, v, e.words)
+                passed &= e.where(block.is_masked != 0, visible >> ((offset + first) % PART_KEYS).astype(I32), -1)
+            e.store(passed, passing_keys, 0, v)
+            passing_rows |= _lane_bits(e, passed != 0) << (v * e.lanes)
+        return passing_rows
+
+    def append(row: Value, first: Value) -> tuple[Variable, Variable]:
+        """Append the passing keys of a row to its candidates. Return their new number, and 1 if a bound is NaN."""
+        entries = rows.candidates(row)
+        size = e.variable(rows.size(row))
+        lacks_bound = e.variable(0)
+        with _set_bits(e, (passing_keys + row * 4).load(I32)) as bit:
+            score = (e.at(scores, first + bit) + row * e.itemsize).load(e.scalar)
+            token = start + first + bit
+            if distance:
+                score -= key_term(offset + first + bit)
+                score -= (rows.terms + row * e.itemsize).load(e.scalar)
+                entries[size.value] = encode(e, score, token, bits)
+                new_size = size.value + 1
+                has_nan = lacks_bound.value | (score != score).astype(I64)
+                size.value = new_size
+                lacks_bound.value = has_nan
+            else:
+                entry = encode(e, score, _given_index(e, call, item, token), bits)
+                entries[size.value] = entry
+                size.value += (entry > entries[-1]).astype(I64)  # keeps it only if it beats the floor
+        (rows.sizes + row * 8).store(size.value)
+        return size, lacks_bound
+
+    with parts(e, offset, block.count) as (first, keys):
+        passing_rows = compare(first, keys)
+        with _set_bits(e, passing_rows & ((1 << panel.rows) - 1)) as row:
+            size, lacks_bound = append(row, first)
+            # Make room if the next part might not fit.
             with e.when((size.value >= call.capacity - PART_KEYS) | (lacks_bound.value != 0)):
                 with e.when(lacks_bound.value == 0):
                     _prune(e, call, item, panel, lists, row, bits=bits, distance=distance)
                 if distance:  # the bounds cannot tell near ties apart
-                    is_crowded = 2 * (rows.sizes + row * 8).load(I64) >= call.capacity - PART_KEYS + call.count
+                    is_crowded = 2 * rows.size(row) >= call.capacity - PART_KEYS + call.count
                     with e.when(is_crowded | (lacks_bound.value != 0)):
                         _score(e, call, item, panel, lists, row, 0, FAR, bits=bits, distance=distance)
                         _flush(e, call, item, panel, lists, row, bits=bits, distance=distance)
+
+
+def _block_limits(
+    e: Emitter, call: SearchCall, item: Item, panel: Panel, block: Block, rows: Rows, start: Value, key_terms: Value,
+    distance: str,
+) -> list[Value]:  # fmt: skip
+    """Return, for each vector of rows, the score that a key of the block must exceed. ``start`` is its first token."""
+    limits = e.stack(e.vector, e.tile.vectors)
+    lowest_index = _lowest_index(e, call, item, start, block.count)
+    with e.loop(e.tile.vectors) as v:
+        limit = _limit(e, rows, v, lowest_index, distance)
+        e.store(limit, limits, 0, v)
+        has_no_floor = e.reduce("or", (limit == -np.inf) & e.below(panel.rows - v * e.lanes))
+        with e.when(has_no_floor & (call.count < block.count)):
+            first_limit = _first_limit(e, call, rows, v, block, key_terms if distance else None)
+            e.store(e.maximum(first_limit, limit), limits, 0, v)
+    return [e.load(limits, 0, v) for v in range(e.tile.vectors)]
+
+
+def _lane_bits(e: Emitter, flags: Value) -> Value:
+    """Return an integer with one bit for each lane of a vector of booleans."""
+    return Value(e, e.build.zext(e.build.bitcast(flags, ir.IntType(e.lanes)), I64))
