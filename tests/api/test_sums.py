@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import ml_dtypes
 import numpy as np
 import pytest
@@ -54,7 +56,8 @@ def test_constants_and_nonnegative_values(xp, name, keys):
         tolerance
     )
     values = rng.random((keys, 8)).astype(dtype)
-    assert error(attended(xp, q, k, values), values.astype(np.longdouble).mean(0)) <= tolerance
+    exact_mean = np.array([math.fsum(column.tolist()) for column in values.T]) / len(values)
+    assert error(attended(xp, q, k, values), exact_mean) <= tolerance
 
 
 @by_dtype

@@ -6,6 +6,8 @@ lost where these are nothing beside the largest; a sum of large values is not fi
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 import pytest
 from support.cases.kernel_cases import FULL, run_fast, run_simply
@@ -62,7 +64,8 @@ def test_constants_over_16_million_keys(dtype):
 @by_dtype
 def test_nonnegative_values(run, dtype):
     values = np.random.default_rng(0).random((1 << 16, 4)).astype(dtype)
-    assert error(mean_of(run, values), values.astype(np.longdouble).mean(0)) <= TOLERANCE[dtype] / 4
+    exact_mean = np.array([math.fsum(column.tolist()) for column in values.T]) / len(values)
+    assert error(mean_of(run, values), exact_mean) <= TOLERANCE[dtype] / 4
 
 
 @by_dtype

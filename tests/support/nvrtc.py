@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import re
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, files
@@ -41,6 +42,10 @@ class KernelReport:
 @functools.cache
 def library() -> ctypes.CDLL:
     """NVRTC, the newest that is installed. Its second library is not on the loader's path, so it is loaded first."""
+    if sys.platform != "linux":
+        import pytest  # other users of this module do without it
+
+        pytest.skip("the tests of CUDA load the compiler of Linux")
     for package in PACKAGES:
         try:
             paths = [path for path in files(package) or () if ".alt." not in path.name]
