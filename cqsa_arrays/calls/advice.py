@@ -1,4 +1,4 @@
-"""What to pass instead of a score, mask, bias, shape or ``out`` that is refused."""
+"""Advice for error messages: what to pass instead of a refused score, mask, bias, shape or ``out``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from ..system.errors import ArgumentError
 _GAUSSIAN = "Pass cqsa.gaussian(bandwidth)."
 _LAPLACIAN = "Pass cqsa.laplacian(bandwidth)."
 _DISTANCE = "Pass cqsa.laplacian(1), which is minus the distance."
-# By the names of kernels and metrics in scikit-learn and SciPy.
+# Advice for the names of kernels and metrics in scikit-learn and SciPy.
 _NAMED_SCORES = {
     "gaussian": _GAUSSIAN,
     "rbf": _GAUSSIAN,
@@ -39,7 +39,7 @@ _BROADCASTS = "Its axes are (batch, heads, Nq, Nk); the first may be missing, an
 
 
 def refuse_uncalled(value: object, argument: str) -> None:
-    """Raise ArgumentError for one of this package's functions, such as ``gaussian``, in place of its result."""
+    """Raise ArgumentError if ``value`` is a function such as ``gaussian`` that the user forgot to call."""
     if inspect.isfunction(value) and value.__module__ in _FACTORIES:
         name = f"cqsa.{value.__name__}"
         raise ArgumentError(argument, f"the function {name}", "its result", f"Call it: {name}(...).")
@@ -61,14 +61,14 @@ def score_advice(score: object) -> str:
 
 
 def refuse_other_mask(mask: object) -> None:
-    """Raise ArgumentError for what is often passed as a mask, and has a better place or form."""
+    """Raise ArgumentError for the common mistakes in ``mask``, such as a bias or a list of masks."""
     refuse_uncalled(mask, "mask")
     expected = "a mask, such as causal(), a boolean array, or a data set"
     if isinstance(mask, (DistanceBias, BiasSum)):
         raise ArgumentError("mask", "a bias", expected, "Pass it as the bias.")
     if isinstance(mask, Distance):
         raise ArgumentError("mask", "a score", expected, "Pass it as the score.")
-    if isinstance(mask, (list, tuple)) and any(isinstance(part, Mask) for part in (*mask[:1], *mask[-1:])):
+    if _is_list_of(mask, Mask):
         raise ArgumentError("mask", "several masks", "one", "Combine them with & or |.")
     if isinstance(mask, str) and mask == "causal" and not os.path.exists(mask):
         raise ArgumentError("mask", repr(mask), expected, "Pass cqsa.causal().")
@@ -79,7 +79,7 @@ def refuse_other_mask(mask: object) -> None:
 
 
 def refuse_other_bias(bias: object) -> None:
-    """Raise ArgumentError for what is often passed as a bias, and has a better place or form."""
+    """Raise ArgumentError for the common mistakes in ``bias``, such as a mask or a function."""
     refuse_uncalled(bias, "bias")
     expected = "numbers to add to the scores"
     if isinstance(bias, Mask):
@@ -91,20 +91,29 @@ def refuse_other_bias(bias: object) -> None:
     if inspect.isroutine(bias):
         remedy = "Write it into the score, such as lambda product, query, key: product - abs(query - key)."
         raise ArgumentError("bias", "a function", expected, remedy)
-    if isinstance(bias, (list, tuple)) and any(isinstance(part, DistanceBias) for part in (*bias[:1], *bias[-1:])):
+    if _is_list_of(bias, DistanceBias):
         raise ArgumentError("bias", "several biases", "one", "Add them with +.")
+
+
+def _is_list_of(value: object, kind: type) -> bool:
+    """Whether ``value`` is a list or tuple whose first or last item is a ``kind``."""
+    if not isinstance(value, (list, tuple)) or not value:
+        return False
+    return isinstance(value[0], kind) or isinstance(value[-1], kind)
 
 
 def broadcast_advice(source: TokenSource, argument: str, inputs: Inputs) -> str:
     """Return what to pass for a mask or bias whose shape does not broadcast to the pairs."""
-    batch, _, _, keys = inputs.lengths.values()
+    batch = inputs.lengths["batch"]
+    keys = inputs.lengths["key"]
     rows, columns = source.shape[2:]
+    vector_lengths = [opened.shape[3] for opened in inputs.named.values()]
     hint = ""
     if source.shape == (1, 1, batch, keys):
         hint = f" For a row of each batch entry, pass {argument}[:, None, None, :]."
     elif argument == "mask" and source.dtype.kind in "iu" and source.shape[:3] == (1, 1, 1):
         hint = f" To see only the keys with these indices, pass np.isin(np.arange({keys}), mask)."
-    elif argument == "mask" and rows == keys and columns in (one.shape[3] for one in inputs.named.values()):
+    elif argument == "mask" and rows == keys and columns in vector_lengths:
         hint = " A mask hides whole keys, not single coordinates: pass mask.all(axis=-1)."
     return _BROADCASTS + hint
 
@@ -118,20 +127,20 @@ def float_mask_advice(source: TokenSource) -> str:
 
 def shape_advice(inputs: Inputs, name: str) -> str:
     """Return hints at the usual causes of an input ``name`` that does not fit the others, or ""."""
-    q = inputs.q.shape
-    k = inputs.k.shape
-    if k[:2] != (1, 1):
+    q_batch, q_heads, queries, q_dim = inputs.q.shape
+    k_batch, k_heads, keys, k_dim = inputs.k.shape
+    if (k_batch, k_heads) != (1, 1):  # the hints are for plain matrices of points
         return ""
     if name == "v":
-        return " If its tokens are along its last axis, pass v.T." if inputs.v.shape[3] == k[2] else ""
-    if q[:2] != (1, 1):
-        return f" For a grid of points, pass q.reshape(-1, {q[3]})." if q[3] == k[3] else ""
+        return " If its tokens are along its last axis, pass v.T." if inputs.v.shape[3] == keys else ""
+    if (q_batch, q_heads) != (1, 1):
+        return f" For a grid of points, pass q.reshape(-1, {q_dim})." if q_dim == k_dim else ""
     hints = ""
-    if q[2] == k[3]:
+    if queries == k_dim:
         hints += " If the points of q are its columns, pass q.T."
-    if k[2] == q[3]:
+    if keys == q_dim:
         hints += " If the points of k are its columns, pass k.T."
-    if q[2] == k[2]:
+    if queries == keys:
         hints += " If all points are columns, as in SciPy's gaussian_kde, pass q.T and k.T."
     return hints
 

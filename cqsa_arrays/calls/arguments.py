@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from numbers import Integral, Number
@@ -23,6 +23,7 @@ from ..storage import (
     LAYOUTS,
     DeviceSource,
     HostSource,
+    Shape4,
     TokenSource,
     check_locking,
     common_dtype,
@@ -47,8 +48,13 @@ from .advice import out_advice, shape_advice
 from .options import Options
 
 FLOATS = ("float16", "bfloat16", "float32", "float64")
-# The longest vectors of operations on pairs, and of linear attention, whose state is a matrix.
-MAX_HEAD_DIM, MAX_LINEAR_DIM = 1 << 15, 1024
+# The longest vectors that operations on pairs accept.
+MAX_HEAD_DIM = 1 << 15
+# The longest vectors that linear attention accepts: its state is a matrix.
+MAX_LINEAR_DIM = 1024
+_AXES = ("batch", "heads", "tokens", "head_dim")
+# (input, reference, axes): on these axes, the input's lengths must match those of the reference.
+_SHARED_AXES = (("k", "q", ("batch", "heads", "head_dim")), ("v", "k", ("batch", "heads", "tokens")))
 _FLOAT64 = np.dtype("float64")
 _ARITHMETIC = frozenset((np.dtype("float32"), _FLOAT64))
 MAX_THREADS = 1 << 16
@@ -56,11 +62,12 @@ KERNELS = ("auto", VECTOR, NUMBA)
 # Default budget, as a share of the total memory. Free memory would give the same call different plans.
 DEFAULT_SHARE = 0.5
 # The share of a large budget that threads may use to decode compressed chunks.
-DECODING_SHARE, LARGE_BUDGET_BYTES = 1 / 32, 1 << 30
+DECODING_SHARE = 1 / 32
+LARGE_BUDGET_BYTES = 1 << 30
 
 
 def named_array(array: Any, argument: str, layout: str | None, options: Options) -> Any:
-    """Return the data set that ``array`` names, if it is text; otherwise ``array``."""
+    """Open the data set if ``array`` is a name such as "file.h5:/q". Return any other ``array`` as it is."""
     if not isinstance(array, (str, os.PathLike)):
         check_open(array, argument)
         return array
@@ -71,7 +78,7 @@ def named_array(array: Any, argument: str, layout: str | None, options: Options)
 
 
 def _check_local(path: str, argument: str) -> None:
-    """Raise ArgumentError for a URL, and for a path that only a shell would complete."""
+    """Raise ArgumentError for a URL, and for a path that only a shell would expand."""
     if not isinstance(path, str) or os.path.lexists(path.partition("/")[0]):
         return
     if path.startswith("~/"):
@@ -106,14 +113,23 @@ def check_choice(value: object, argument: str, choices: Collection[str], remedy:
 
 def check_shapes(inputs: Inputs, max_dim: int) -> None:
     """Raise ArgumentError unless the shapes of q, k and v match, and no vector is longer than ``max_dim``."""
-    q, k, v = inputs.q.shape, inputs.k.shape, inputs.named.get("v", inputs.k).shape
-    has_lengths = 0 not in q + k + v and q[3] <= max_dim >= v[3]
-    if has_lengths and (k[0], k[3]) == (q[0], q[3]) and k[:3] == v[:3] and not q[1] % k[1]:
+    q = inputs.q.shape
+    k = inputs.k.shape
+    v = inputs.named.get("v", inputs.k).shape  # without values, the keys stand in
+    # Most calls are valid, so test everything at once before looking for the error.
+    has_valid_lengths = 0 not in q + k + v and q[3] <= max_dim and v[3] <= max_dim
+    if has_valid_lengths and k[0] == q[0] and k[3] == q[3] and k[:3] == v[:3] and q[1] % k[1] == 0:
         return
-    axes = ("batch", "heads", "tokens", "head_dim")
-    shapes = {name: inputs.named.get(name, inputs.k).shape for name in "qkv"}  # without values, keys stand in
+    shapes = {"q": q, "k": k, "v": v}
+    _check_lengths(inputs, shapes, max_dim)
+    _refuse_single_vector(inputs, shapes)
+    _check_shared_axes(inputs, shapes)
+
+
+def _check_lengths(inputs: Inputs, shapes: Mapping[str, Shape4], max_dim: int) -> None:
+    """Raise ArgumentError for an empty axis, or for vectors longer than ``max_dim``."""
     for name, shape in shapes.items():
-        for axis, length in zip(axes, shape, strict=True):
+        for axis, length in zip(_AXES, shape, strict=True):
             if length < 1:
                 raise ArgumentError(name, f"0 {axis}", f"at least 1 {axis}", "Pass arrays without empty axes.")
         if shape[3] > max_dim:
@@ -123,36 +139,58 @@ def check_shapes(inputs: Inputs, max_dim: int) -> None:
             elif "v" in inputs.named:
                 remedy = f"Split the vectors if they are joined heads. {remedy}"
             raise ArgumentError(name, f"head_dim {shape[3]}", f"at most {max_dim}", remedy)
-    for name, other in ("qk", "kq"):
-        if "d" not in inputs[name].layout.name and shapes[name][2] == shapes[other][3] > 1:
-            found = f"1 dimension, which is read as {shapes[name][2]} tokens"
+
+
+def _refuse_single_vector(inputs: Inputs, shapes: Mapping[str, Shape4]) -> None:
+    """Raise ArgumentError if q or k is one vector, which was read as many tokens of one element."""
+    for name, other in (("q", "k"), ("k", "q")):
+        tokens = shapes[name][2]
+        other_dim = shapes[other][3]
+        if "d" not in inputs[name].layout.name and tokens == other_dim and tokens > 1:
+            found = f"1 dimension, which is read as {tokens} tokens"
             raise ArgumentError(name, found, "(..., tokens, head_dim)", f"For a single vector, pass {name}[None].")
-    for name, other, i in (("k", "q", 0), ("k", "q", 1), ("k", "q", 3), ("v", "k", 0), ("v", "k", 1), ("v", "k", 2)):
-        length, expected = shapes[name][i], shapes[other][i]
-        grouped = (name, axes[i]) == ("k", "heads")  # several query heads may share a key head
-        if expected % length if grouped else length != expected:
-            fewer = ", or a number that divides it" if grouped else ""
-            raise ArgumentError(
-                name, f"{length} {axes[i]}", f"{expected} {axes[i]}, as {other} has{fewer}",
-                Phrase.of(
-                    "Shapes are q (batch, heads, Nq, D), k (batch, key heads, Nk, D)",
-                    ", v (batch, key heads, Nk, Dv)" * ("v" in inputs.named), ". Check ", Choice("layout"), ", too.",
-                    shape_advice(inputs, name),
-                ),
-            )  # fmt: skip
 
 
-def promoted(inputs: Inputs, reduction: Reduction, *least: np.dtype) -> Inputs:
-    """Return ``inputs`` with the types that kernels read; see ``Input``."""
+def _check_shared_axes(inputs: Inputs, shapes: Mapping[str, Shape4]) -> None:
+    """Raise ArgumentError for the first axis on which k does not match q, or v does not match k."""
+    for name, reference, axes in _SHARED_AXES:
+        for axis in axes:
+            length = shapes[name][_AXES.index(axis)]
+            reference_length = shapes[reference][_AXES.index(axis)]
+            expected = f"{reference_length} {axis}, as {reference} has"
+            if name == "k" and axis == "heads":  # several query heads may share a key head
+                matches = reference_length % length == 0
+                expected += ", or a number that divides it"
+            else:
+                matches = length == reference_length
+            if not matches:
+                raise ArgumentError(name, f"{length} {axis}", expected, _shape_remedy(inputs, name))
+
+
+def _shape_remedy(inputs: Inputs, name: str) -> Phrase:
+    shapes = "Shapes are q (batch, heads, Nq, D), k (batch, key heads, Nk, D)"
+    shape_of_v = ", v (batch, key heads, Nk, Dv)" if "v" in inputs.named else ""
+    return Phrase.of(shapes, shape_of_v, ". Check ", Choice("layout"), ", too.", shape_advice(inputs, name))
+
+
+def promoted(inputs: Inputs, reduction: Reduction, *min_dtypes: np.dtype) -> Inputs:
+    """Return ``inputs`` with the element types that kernels read; see ``Input``.
+
+    Promoted inputs get their common type, which is at least as wide as ``min_dtypes``. The other inputs that kernels
+    read get the type of the arithmetic.
+    """
     dtypes = {source.dtype for source in inputs.named.values()}
-    if len(dtypes) == 1 and dtypes <= _ARITHMETIC and not least:
+    if len(dtypes) == 1 and dtypes <= _ARITHMETIC and not min_dtypes:
         return inputs
-    read = [
-        one for one in reduction.inputs if (one.along or (one.promoted and not one.copied)) and one.name in inputs.named
-    ]
-    dtype = common_dtype({*(inputs[one.name].dtype for one in read if one.promoted), *least})
-    wanted = {one.name: dtype if one.promoted else np.dtype(compute_dtype(dtype)) for one in read}
-    return inputs.updated(**{name: converted(inputs[name], each, name) for name, each in wanted.items()})
+    present = [spec for spec in reduction.inputs if spec.name in inputs.named]
+    to_convert = [spec for spec in present if spec.along or (spec.promoted and not spec.copied)]
+    promoted_dtypes = {inputs[spec.name].dtype for spec in to_convert if spec.promoted}
+    common = common_dtype({*promoted_dtypes, *min_dtypes})
+    sources = {}
+    for spec in to_convert:
+        dtype = common if spec.promoted else np.dtype(compute_dtype(common))
+        sources[spec.name] = converted(inputs[spec.name], dtype, spec.name)
+    return inputs.updated(**sources)
 
 
 def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
@@ -164,7 +202,12 @@ def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
     name = str(dtype).removeprefix("torch.")  # NumPy does not know PyTorch's dtypes
     found = shown(dtype)
     with suppress(TypeError, ValueError, SyntaxError):  # NumPy parses some text as Python
-        resolved = np.dtype(ml_dtypes.bfloat16 if name == "bfloat16" else name if name in FLOATS else dtype)
+        if name == "bfloat16":
+            resolved = np.dtype(ml_dtypes.bfloat16)
+        elif name in FLOATS:
+            resolved = np.dtype(name)
+        else:
+            resolved = np.dtype(dtype)
         if resolved.name in FLOATS and resolved.isnative:
             return resolved
         found = str(resolved)
@@ -173,10 +216,13 @@ def resolve_dtype(dtype: Any, default: np.dtype) -> np.dtype:
 
 def gpu_of_arrays(inputs: Inputs, out: Any) -> int | None:
     """Return the number of the GPU that holds ``out``, or else the first input on a GPU; None if all are elsewhere."""
-    for source in () if is_cupy(out) else inputs.named.values():
-        if (index := unconverted(source).device_index) is not None:
+    if is_cupy(out):
+        return out.device.id
+    for source in inputs.named.values():
+        index = unconverted(source).device_index
+        if index is not None:
             return index
-    return out.device.id if is_cupy(out) else None
+    return None
 
 
 def check_options(options: object, out: object) -> None:
@@ -195,10 +241,21 @@ def check_options(options: object, out: object) -> None:
         whole_number(options.threads, "threads", 1, "Leave it out to use every processor.", MAX_THREADS)
     if options.chunks is not None:
         whole_number(options.chunks, "chunks", 1, "Leave it out to let the planner choose.")
-    if (scratch := options.scratch) is not None and not (
-        isinstance(scratch, (str, os.PathLike)) and os.path.isdir(scratch)
-    ):
+    _check_scratch(options.scratch)
+    _check_durable_options(options, out)
+    if options.trace is not None:
+        _check_trace(options.trace, out)
+
+
+def _check_scratch(scratch: object) -> None:
+    if scratch is None:
+        return
+    if not (isinstance(scratch, (str, os.PathLike)) and os.path.isdir(scratch)):
         raise ArgumentError("scratch", shown(scratch), "an existing directory", "Create it, or leave it out.")
+
+
+def _check_durable_options(options: Options, out: object) -> None:
+    """Check the times, that only a durable job has a time limit or restarts, and that a durable job writes a file."""
     for name in ("checkpoint_s", "max_time_s"):
         if getattr(options, name) is not None:
             parse_seconds(getattr(options, name), name)
@@ -209,22 +266,22 @@ def check_options(options: object, out: object) -> None:
     if options.durable and not isinstance(out, (str, os.PathLike)):
         found = "no out=" if out is None else f"out of type {type(out).__name__}"
         raise ArgumentError("durable", found, "the path of a new file", "Pass out='out.h5', or leave durable out.")
-    if options.trace is not None and (obstacle := _obstacle_to_trace(options.trace, out)):
-        remedy = Phrase.of("Pass ", Choice("trace", "trace.json"), ".")
-        raise ArgumentError("trace", obstacle, "the path of a new file", remedy)
 
 
-def _obstacle_to_trace(path: object, out: object) -> str | None:
-    """Say what ``path`` is, unless it is a new file beside the output ``out``, or an earlier timeline."""
+def _check_trace(path: object, out: object) -> None:
+    """Raise ArgumentError unless ``path`` is a new file or an earlier timeline, and is not the output ``out``."""
     if not isinstance(path, (str, os.PathLike)) or not os.fspath(path):
-        return shown(path)
-    if isinstance(out, (str, os.PathLike)) and os.path.realpath(path) == os.path.realpath(out):
-        return "the output file"
-    if os.path.lexists(path) and not is_timeline(path):
-        return f"{os.fspath(path)!r}, which exists and is no timeline"
-    if not os.access(os.path.dirname(path) or ".", os.W_OK):
-        return f"{os.fspath(path)!r}, in a folder that cannot be written"
-    return None
+        found = shown(path)
+    elif isinstance(out, (str, os.PathLike)) and os.path.realpath(path) == os.path.realpath(out):
+        found = "the output file"
+    elif os.path.lexists(path) and not is_timeline(path):
+        found = f"{os.fspath(path)!r}, which exists and is no timeline"
+    elif not os.access(os.path.dirname(path) or ".", os.W_OK):
+        found = f"{os.fspath(path)!r}, in a folder that cannot be written"
+    else:
+        return
+    remedy = Phrase.of("Pass ", Choice("trace", "trace.json"), ".")
+    raise ArgumentError("trace", found, "the path of a new file", remedy)
 
 
 def check_depth(depth: object) -> None:
@@ -247,7 +304,9 @@ def check_durable_inputs(inputs: Inputs) -> None:
 
 def machine(options: Options, gpu: Gpu | None) -> Machine:
     """Return the number of threads, the size of the page cache to expect, and whether a GPU computes."""
-    return Machine(int(options.threads or processors()), machine_bytes() // 2, Rates(), gpu is not None)
+    threads = int(options.threads or processors())
+    cache_bytes = machine_bytes() // 2
+    return Machine(threads, cache_bytes, Rates(), gpu is not None)
 
 
 def whole_number(value: Any, argument: str, least: int, remedy: str, most: int | None = None) -> int:
@@ -256,17 +315,17 @@ def whole_number(value: Any, argument: str, least: int, remedy: str, most: int |
     >>> whole_number(np.int64(3), "chunks", 1, "")
     3
     """
-    is_whole = type(value) is int or (isinstance(value, Integral) and not isinstance(value, (bool, np.timedelta64)))
-    if is_whole and int(value) >= least:
-        if most is None or int(value) <= most:
-            return int(value)
+    is_integer = type(value) is int or (isinstance(value, Integral) and not isinstance(value, (bool, np.timedelta64)))
+    if not is_integer or int(value) < least:
+        remedy = f"{number_advice(value, argument, int)} {remedy}".lstrip()
+        raise ArgumentError(argument, shown(value), f"a whole number, at least {least}", remedy)
+    if most is not None and int(value) > most:
         raise ArgumentError(argument, shown(value), f"a whole number, at most {most}", remedy)
-    remedy = f"{number_advice(value, argument, int)} {remedy}".lstrip()
-    raise ArgumentError(argument, shown(value), f"a whole number, at least {least}", remedy)
+    return int(value)
 
 
 def checked_flag(value: Any, argument: str, remedy: str = "Leave it out for False.") -> bool:
-    """Return ``value`` as a bool. Raises ArgumentError unless it is one, of Python or NumPy."""
+    """Return ``value`` as a bool. Raises ArgumentError unless it is a Python or NumPy boolean."""
     if not isinstance(value, (bool, np.bool_)):
         raise ArgumentError(argument, shown(value), "True or False", remedy)
     return bool(value)
@@ -275,39 +334,62 @@ def checked_flag(value: Any, argument: str, remedy: str = "Leave it out for Fals
 def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: Sequence[Gpu]) -> Budget:
     """Return the memory budget, and the directory for states that do not fit in it.
 
-    On the CPU, the smaller of ``memory`` and ``host_memory`` counts. ``memory`` bounds each of several GPUs, and
-    ``host_memory`` their host, by default to half of the host's memory. A GPU that shares the RAM takes its memory
-    from that half, unless the limits of the caller add up to more.
+    On the CPU, the smaller of ``memory`` and ``host_memory`` counts. With GPUs, ``memory`` bounds each GPU and
+    ``host_memory`` bounds the host. Each defaults to half of the total. A GPU that shares the RAM takes its memory
+    from the host's half, unless the caller's two limits add up to more.
     """
     limits = {"memory": memory, "host_memory": options.host_memory}
-    given = {name: parse_bytes(value, name) for name, value in limits.items() if value is not None}
-    scratch = None if options.scratch is None else os.fspath(options.scratch)
-    if scratch is None and isinstance(out, (str, os.PathLike)):  # else it is the system's temporary directory
-        scratch = os.path.dirname(os.path.abspath(out))
-    host_total, whose = machine_bytes(), "this machine's"
-    if (room := room_bytes()) is not None and room < host_total:
-        host_total, whose = room, "what ulimit leaves,"
-    host_bytes = given.pop("host_memory", int(host_total * DEFAULT_SHARE)) if gpus else None
-    if gpus and gpus[0].shares_ram:
-        asked_bytes = sum(parse_bytes(value, name) for name, value in limits.items() if value is not None)
-        shared_bytes = max(int(host_total * DEFAULT_SHARE), asked_bytes)
-        origin: str | Choice = Choice("memory", memory) if given else f"half of {whose} {format_bytes(host_total)}"
-        return Budget(given.get("memory", shared_bytes), origin, scratch, host_bytes, len(gpus), shared_bytes)
-    if given:
-        name = min(given, key=lambda name: given[name])
-        return Budget(given[name], Choice(name, limits[name]), scratch, host_bytes, max(1, len(gpus)))
+    limit_bytes = {name: parse_bytes(value, name) for name, value in limits.items() if value is not None}
+    scratch = _scratch_directory(options, out)
+    host_total, host_owner = _host_total()
+    default_host_bytes = int(host_total * DEFAULT_SHARE)
+
     if not gpus:
-        return Budget(int(host_total * DEFAULT_SHARE), f"half of {whose} {format_bytes(host_total)}", scratch)
-    total_bytes, uses = gpus[0].total_bytes, max(Counter(gpu.name for gpu in gpus).values())
-    share = "half" if uses == 1 else f"1/{2 * uses}"
-    origin = f"{share} of {gpus[0].name}'s {format_bytes(total_bytes)}"
-    return Budget(int(total_bytes * DEFAULT_SHARE) // uses, origin, scratch, host_bytes, len(gpus))
+        if not limit_bytes:
+            return Budget(default_host_bytes, f"half of {host_owner} {format_bytes(host_total)}", scratch)
+        smallest = min(limit_bytes, key=lambda name: limit_bytes[name])
+        return Budget(limit_bytes[smallest], Choice(smallest, limits[smallest]), scratch, None, 1)
+
+    gpu = gpus[0]
+    host_bytes = limit_bytes.get("host_memory", default_host_bytes)
+    shared_bytes = max(default_host_bytes, sum(limit_bytes.values())) if gpu.shares_ram else None
+    origin: str | Choice
+    if memory is not None:
+        device_bytes = limit_bytes["memory"]
+        origin = Choice("memory", memory)
+    elif shared_bytes is not None:
+        device_bytes = shared_bytes
+        origin = f"half of {host_owner} {format_bytes(host_total)}"
+    else:
+        uses = max(Counter(listed.name for listed in gpus).values())  # a GPU may be listed several times
+        device_bytes = int(gpu.total_bytes * DEFAULT_SHARE) // uses
+        share = "half" if uses == 1 else f"1/{2 * uses}"
+        origin = f"{share} of {gpu.name}'s {format_bytes(gpu.total_bytes)}"
+    return Budget(device_bytes, origin, scratch, host_bytes, len(gpus), shared_bytes)
+
+
+def _scratch_directory(options: Options, out: Any) -> str | None:
+    """Return the directory in the options, or else that of the output file. None means the system's temporary one."""
+    if options.scratch is not None:
+        return os.fspath(options.scratch)
+    if isinstance(out, (str, os.PathLike)):
+        return os.path.dirname(os.path.abspath(out))
+    return None
+
+
+def _host_total() -> tuple[int, str]:
+    """Return the host memory that this process can have, and the words that introduce this number in a plan."""
+    total_bytes = machine_bytes()
+    ulimit_bytes = room_bytes()
+    if ulimit_bytes is not None and ulimit_bytes < total_bytes:
+        return ulimit_bytes, "what ulimit leaves,"
+    return total_bytes, "this machine's"
 
 
 def share_threads(inputs: Inputs, memory: int | str | None, options: Options, *, begun: bool) -> None:
-    """Let compressed inputs of a job on the CPU decode on its threads. A GPU has reader threads of its own.
+    """Let the threads of a job on the CPU also decode its compressed inputs. A GPU has reader threads of its own.
 
-    Only a new job with a large budget spends extra memory on this: a job that was ``begun`` has assigned all of it.
+    Only a new job with a large budget spends extra memory on this: a ``begun`` job has already assigned its budget.
     """
     for source in map(unconverted, inputs.named.values()):
         if hasattr(source, "use_threads"):
@@ -329,12 +411,17 @@ def build_problem(
 ) -> Problem:
     """Return the problem for the planner. The arithmetic is float64 for float64 inputs, otherwise float32."""
     compute = compute_dtype(inputs[reduction.inputs[0].name].dtype)
-    operands, first_names = [], dict[object, str]()
-    for name in filter(reduction.axis_of, inputs.named):
-        operand = _operand(inputs[name], compute, gpu)
-        if gpu is None and not operand.in_place and (key := inputs[name].content_key) is not None:
-            operand = replace(operand, same_as=first_names.get(key, ""))
-            first_names.setdefault(key, name)
+    operands = []
+    first_name_by_content: dict[object, str] = {}
+    for name, source in inputs.named.items():
+        if not reduction.axis_of(name):  # kernels do not read it
+            continue
+        operand = _operand(source, compute, gpu)
+        if gpu is None and not operand.in_place:
+            content_key = source.content_key
+            if content_key is not None:
+                operand = replace(operand, same_as=first_name_by_content.get(content_key, ""))
+                first_name_by_content.setdefault(content_key, name)
         operands.append((name, operand))
     return Problem(reduction, tuple(operands), result, compute, attention, q_is_k=gpu is None and q_is_k(inputs))
 
@@ -345,7 +432,7 @@ def compute_dtype(dtype: np.dtype) -> str:
 
 
 def shared_problem(inputs: Inputs, problem: Problem) -> Problem:
-    """Return ``problem`` for several GPUs: each copies what it needs, also of arrays on a GPU."""
+    """Return ``problem`` for several GPUs. Each GPU copies the blocks that it needs, even from arrays on a GPU."""
     named = {name: replace(operand, in_place=False) for name, operand in problem.named.items()}
     for source in inputs.named.values():
         check_copied(source)
@@ -361,18 +448,29 @@ def check_copied(source: TokenSource) -> None:
 
 def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
     """Describe one input to the planner. A GPU reads elements as stored, and uses arrays in its memory in place."""
-    on_gpu = source.device_index is not None and gpu is not None and source.device_index == gpu.index
-    if gpu is not None and not on_gpu:
-        check_copied(source)
-    read_as = source.dtype if gpu or source.dtype == np.bool_ else np.dtype(compute)
-    in_place = on_gpu if gpu else source.in_place and source.dtype == read_as
+    if gpu is not None:
+        read_as = source.dtype
+        in_place = source.device_index is not None and source.device_index == gpu.index
+        if not in_place:
+            check_copied(source)
+    else:
+        read_as = source.dtype if source.dtype == np.bool_ else np.dtype(compute)
+        in_place = source.in_place and source.dtype == read_as
     window_bytes, map_obstacle = mapping_of(source)
     return Operand(
-        source.shape, dtype_name(source.dtype), source.dtype.itemsize, in_place, source.token_major,
-        source.staging_bytes(read_as), source.held_bytes, source.description,
-        not isinstance(unconverted(source), HostSource), source.touched_bytes,
-        window_bytes=window_bytes, map_obstacle=map_obstacle,
-    )  # fmt: skip
+        shape=source.shape,
+        dtype=dtype_name(source.dtype),
+        itemsize=source.dtype.itemsize,
+        in_place=in_place,
+        token_major=source.token_major,
+        staging_bytes=source.staging_bytes(read_as),
+        held_bytes=source.held_bytes,
+        description=source.description,
+        on_disk=not isinstance(unconverted(source), HostSource),
+        touched_bytes=source.touched_bytes,
+        window_bytes=window_bytes,
+        map_obstacle=map_obstacle,
+    )
 
 
 def check_out_path(out: object) -> None:

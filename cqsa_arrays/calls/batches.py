@@ -1,4 +1,4 @@
-"""Arrays with several axes of batch entries: they are computed as one axis, without copying them."""
+"""Merge the leading batch axes of arrays into one, without copying, and restore them in the results."""
 
 from __future__ import annotations
 
@@ -19,69 +19,107 @@ from .request import Request
 
 
 def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
-    """Return ``request`` with one axis of batch entries, and a function that gives its result the axes of ``q``.
+    """Return ``request`` with a single batch axis, and a function that gives its results the batch axes of ``q``.
 
-    An output file keeps the single axis. Raises ArgumentError if arrays have other batch axes than ``q``, or must be
-    copied.
+    An output file keeps the single axis. Raises ArgumentError if an array has other batch axes than ``q``, or if
+    merging them would need a copy.
     """
     axes = _batch_axes(request.row_array)
     if len(axes) < 2 or request.layout is not None:
         return request, lambda results: results
-    given, outs, merged = request.arrays, given_arrays(request.out), {}
-    for one in sorted(request.reduction.all_inputs, key=lambda one: one.name):
-        if one.along != WHOLE and request.q is None and one != request.reduction.inputs[0]:  # such as a residual
-            array = given.get(one.name)
-            is_joined = "bnd" in one.layouts and _batch_axes(array, 2)
-            merged[one.name] = _merged(array, one.name, axes, 2) if is_joined else _broadcast(array, one.name, axes)
-        elif one.along != WHOLE and (one.made_by is None or hasattr(given.get(one.name), "reshape")):
-            merged[one.name] = _merged(given.get(one.name), one.name, axes, 2 if one.scalars else 3)
+    targets = given_arrays(request.out)
+    inputs = _merged_inputs(request, axes)
     mask = with_arrays(request.mask, lambda array: _broadcast(array, "mask", axes))
-    out = tuple(_merged(one, "out", axes, 2 if one.ndim == len(axes) + 2 else 3) for one in outs) or request.out
+    out = request.out
+    if targets:
+        out = tuple(_merged_target(target, axes) for target in targets)
+    bias = _broadcast(request.bias, "bias", axes)
 
-    def restored(results: dict[str, Any]) -> dict[str, Any]:
+    def restore(results: dict[str, Any]) -> dict[str, Any]:
         if request.out is not None:
-            return results | dict(zip(results, outs, strict=False))
+            return results | dict(zip(results, targets, strict=False))
         shaped = {name: array.reshape((*axes, *array.shape[1:])) for name, array in results.items()}
         if not request.reduction.keeps_library:
             return shaped
         return {name: like(array, request.row_array) for name, array in shaped.items()}
 
-    bias = _broadcast(request.bias, "bias", axes)
-    return replace(request.with_arrays(merged), mask=mask, bias=bias, out=out), restored
+    return replace(request.with_arrays(inputs), mask=mask, bias=bias, out=out), restore
 
 
-def _batch_axes(array: Any, inner: int = 3) -> tuple[int, ...]:
-    """Return the lengths of the axes before (heads, tokens, dim); none for anything but an array in memory."""
-    return tuple(array.shape)[:-inner] if hasattr(array, "reshape") and isinstance(array.shape, tuple) else ()
+def _merged_inputs(request: Request, axes: tuple[int, ...]) -> dict[str, Any]:
+    """Return by name the inputs that have batch axes, each with a single one."""
+    arrays = request.arrays
+    reduction = request.reduction
+    merged = {}
+    for spec in sorted(reduction.all_inputs, key=lambda spec: spec.name):
+        if spec.along == WHOLE:
+            continue
+        name = spec.name
+        array = arrays.get(name)
+        if request.q is None and spec != reduction.inputs[0]:  # a further input of a layer, such as a residual
+            has_joined_heads = "bnd" in spec.layouts and _batch_axes(array, inner_rank=2)
+            if has_joined_heads:
+                merged[name] = _merged(array, name, axes, inner_rank=2)
+            else:
+                merged[name] = _broadcast(array, name, axes)
+        elif spec.made_by is None or hasattr(array, "reshape"):
+            merged[name] = _merged(array, name, axes, inner_rank=2 if spec.scalars else 3)
+    return merged
 
 
-def _merged(array: Any, name: str, axes: tuple[int, ...], inner: int = 3) -> Any:
-    """Return ``array`` as a NumPy or CuPy array over the same memory, with a single axis of batch entries."""
-    own = _batch_axes(array, inner)
-    if own != axes:
+def _merged_target(target: Any, axes: tuple[int, ...]) -> Any:
+    """Return an array of ``out`` with a single batch axis."""
+    inner_rank = 2 if target.ndim == len(axes) + 2 else 3
+    return _merged(target, "out", axes, inner_rank)
+
+
+def _batch_axes(array: Any, inner_rank: int = 3) -> tuple[int, ...]:
+    """Return the shape before the last ``inner_rank`` axes, by default (heads, tokens, dim).
+
+    Only arrays in memory have such axes; for anything else the result is empty.
+    """
+    if hasattr(array, "reshape") and isinstance(array.shape, tuple):
+        return tuple(array.shape)[:-inner_rank]
+    return ()
+
+
+def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -> Any:
+    """Return ``array`` as a NumPy or CuPy array over the same memory, with its batch ``axes`` merged into one."""
+    array_axes = _batch_axes(array, inner_rank)
+    if array_axes != axes:
         remedy = "All arrays need the same axes before (heads, tokens, dim)."
-        raise ArgumentError(name, f"batch axes {own}", f"{axes}, as q has", remedy)
-    found = as_array(array, name)
-    with scope_of(found):
-        merged = found.reshape((math.prod(own), *found.shape[-inner:]))
-    if merged.size and not share_elements(found, merged):
+        raise ArgumentError(name, f"batch axes {array_axes}", f"{axes}, as q has", remedy)
+    plain = as_array(array, name)
+    with scope_of(plain):
+        merged = plain.reshape((math.prod(array_axes), *plain.shape[-inner_rank:]))
+    if merged.size and not share_elements(plain, merged):
         expected = "batch axes that are next to each other in memory"
         raise ArgumentError(name, "batch axes that can only be merged in a copy", expected, "Copy it, or transpose it.")
     return merged
 
 
 def _broadcast(array: Any, name: str, axes: tuple[int, ...]) -> Any:
-    """Return a mask, bias or residual with a single axis of batch entries, to which its own are broadcast."""
-    if not (own := _batch_axes(array)):
+    """Return a mask, bias or residual with its batch axes broadcast to ``axes``, and merged into one.
+
+    The result is a view if a reshape is enough. Otherwise it is a lazy array that gathers each block when it is read.
+    """
+    array_axes = _batch_axes(array)
+    if not array_axes:
         return array
-    found = as_array(array, name)
-    if math.prod(own) == 1 or (own == axes and (found.flags.c_contiguous or is_on_gpu(found))):
-        return _merged(found, name, own)
-    if len(own) > len(axes) or any(n not in (1, whole) for n, whole in zip(own[::-1], axes[::-1], strict=False)):
-        raise ArgumentError(name, f"batch axes {own}", f"{axes}, as q has", "Each of them may also have length 1.")
+    plain = as_array(array, name)
+    if math.prod(array_axes) == 1 or (array_axes == axes and (plain.flags.c_contiguous or is_on_gpu(plain))):
+        return _merged(plain, name, array_axes)
+    aligned_lengths = zip(reversed(array_axes), reversed(axes), strict=False)
+    if len(array_axes) > len(axes) or any(length not in (1, full) for length, full in aligned_lengths):
+        remedy = "Each of them may also have length 1."
+        raise ArgumentError(name, f"batch axes {array_axes}", f"{axes}, as q has", remedy)
 
     def read(key: tuple[slice, ...]) -> np.ndarray:
-        entries = np.transpose(np.unravel_index(np.arange(key[0].start, key[0].stop), axes))[:, -len(own) :] % own
-        return np.stack([to_host(found[*entry, *key[1:]]) for entry in entries.tolist()])
+        batch, *inner = key
+        # One row for each batch entry, with its index on each of the ``axes``.
+        indices = np.transpose(np.unravel_index(np.arange(batch.start, batch.stop), axes))
+        # Drop the axes that the array lacks. On an axis of length 1, the remainder is always 0.
+        indices = indices[:, -len(array_axes) :] % array_axes
+        return np.stack([to_host(plain[*index, *inner]) for index in indices.tolist()])
 
-    return LazyArray((math.prod(axes), *found.shape[-3:]), found.dtype, read)
+    return LazyArray((math.prod(axes), *plain.shape[-3:]), plain.dtype, read)

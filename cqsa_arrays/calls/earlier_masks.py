@@ -1,4 +1,4 @@
-"""Repeat the call that began a job under an earlier release, which has stored the same mask in another form."""
+"""Continue a job of an earlier release, whose record may hold the same mask in another form."""
 
 from __future__ import annotations
 
@@ -15,52 +15,81 @@ from ..scoring.masking.intervals import Causal, Full
 from ..scoring.ranges import Range
 from ..storage import LazyArray, as_source
 
-_TILE_ROWS, _TILE_KEYS = 64, 2048
+_TILE_ROWS = 64
+_TILE_KEYS = 2048
+# The number of pairs whose booleans are computed at a time, in at least one row.
+_BOOLEAN_PAIRS = 1 << 15
 
 
 def adopt_mask(record: JobRecord, given: Mask, causal: bool, mask: Mask, inputs: Inputs) -> tuple[Mask, Inputs]:
-    """Return the job's own form of ``mask``, which ``given`` and ``causal`` make: its cover depends on the form.
+    """Return the mask in the form that the job has stored, because its cover depends on the form, and the inputs.
 
-    If the job has another mask, the usual comparison with its record refuses the result.
+    ``mask`` is the resolved form of the caller's arguments ``given`` and ``causal``. If the job has a different mask,
+    the usual comparison with its record refuses the result.
     """
     stored = Mask.from_dict(record.problem.get("mask"))
     if stored == mask or inputs.masks:
         return mask, inputs
-    batch, heads, queries, keys = inputs.lengths.values()
-    if isinstance(stored, Condition) and stored.node == FIRST_ARRAY:  # the record has a hash of the booleans
-        shape = batch if given.by_batch else 1, heads if given.by_head else 1, queries, keys
-        array = LazyArray(shape, np.dtype(bool), lambda key: _booleans(given, key, keys))
-        return Condition(FIRST_ARRAY, Causal() if causal else Full()), inputs.with_masks((as_source(array, "mask"),))
-    counts = batch if mask.by_batch or stored.by_batch else 1, heads if mask.by_head or stored.by_head else 1
-    parts = Range(queries - 1, queries), *Range(0, queries).split(_TILE_ROWS)  # one row tells most masks apart
-    fits = all(count < sizes.stop for count, sizes in zip(counts, stored.sizes, strict=False))
-    if isinstance(stored, Condition) or not fits:
+    if isinstance(stored, Condition):
+        if stored.node == FIRST_ARRAY:  # the record has a hash of the booleans
+            return _as_boolean_array(given, causal, inputs)
         return mask, inputs
-    is_same = all(
-        np.array_equal(_edges(mask.of(b, h), rows, keys), _edges(stored.of(b, h), rows, keys))
-        for b, h in product(*map(range, counts))
-        for rows in parts
+    if _shows_same_pairs(mask, stored, inputs):
+        return stored, inputs
+    return mask, inputs
+
+
+def _as_boolean_array(given: Mask, causal: bool, inputs: Inputs) -> tuple[Mask, Inputs]:
+    """Return a mask that reads an array, and the inputs with that array: the booleans of ``given``, made on demand."""
+    batch, heads, queries, keys = inputs.lengths.values()
+    shape = (batch if given.by_batch else 1, heads if given.by_head else 1, queries, keys)
+    array = LazyArray(shape, np.dtype(bool), lambda key: _booleans(given, key, keys))
+    mask = Condition(FIRST_ARRAY, Causal() if causal else Full())
+    return mask, inputs.with_masks((as_source(array, "mask"),))
+
+
+def _shows_same_pairs(mask: Mask, stored: Mask, inputs: Inputs) -> bool:
+    """Whether both masks show the same pairs of these ``inputs``, in every batch entry and head."""
+    batch, heads, queries, keys = inputs.lengths.values()
+    batch_count = batch if mask.by_batch or stored.by_batch else 1
+    head_count = heads if mask.by_head or stored.by_head else 1
+    batch_sizes, head_sizes, _, _ = stored.sizes
+    if batch_count >= batch_sizes.stop or head_count >= head_sizes.stop:
+        return False
+    last_row = Range(queries - 1, queries)  # compared first: one row tells most masks apart
+    row_ranges = (last_row, *Range(0, queries).split(_TILE_ROWS))
+    return all(
+        np.array_equal(_edges(mask.of(entry, head), rows, keys), _edges(stored.of(entry, head), rows, keys))
+        for entry, head in product(range(batch_count), range(head_count))
+        for rows in row_ranges
     )
-    return stored if is_same else mask, inputs
 
 
 def _edges(mask: Mask, rows: Range, keys: int) -> np.ndarray:
-    """Return where runs of visible pairs begin and end, with ``rows`` laid end to end."""
-    edges, starts = [np.empty(0, np.int64)], np.arange(len(rows)) * keys
+    """Return the positions at which runs of visible pairs begin and end, with ``rows`` laid end to end."""
+    edges = [np.empty(0, np.int64)]
+    row_starts = np.arange(len(rows)) * keys
     if isinstance(mask, Condition):
-        for tile in (tile for run in mask.runs(rows) for tile in (run & Range(0, keys)).split(_TILE_KEYS)):
-            shown = np.broadcast_to(values(tree_of(mask), rows, tile).astype(bool), (len(rows), len(tile)))
-            row, key = np.divmod(np.flatnonzero(np.diff(shown, prepend=False, append=False)), len(tile) + 1)
-            edges.append(starts[row] + tile.start + key)
+        for run in mask.runs(rows):
+            for tile in (run & Range(0, keys)).split(_TILE_KEYS):
+                visible = np.broadcast_to(values(tree_of(mask), rows, tile).astype(bool), (len(rows), len(tile)))
+                changes = np.flatnonzero(np.diff(visible, prepend=False, append=False))
+                row, key = np.divmod(changes, len(tile) + 1)
+                edges.append(row_starts[row] + tile.start + key)
     else:
-        edges += [np.maximum.accumulate(layer.bounds(rows).clip(0, keys)) + starts for layer in mask.layers]
-    places, counts = np.unique(np.concatenate(edges, axis=None), return_counts=True)
-    return places[counts % 2 == 1]  # runs that touch are one
+        for layer in mask.layers:
+            bounds = layer.bounds(rows).clip(0, keys)
+            edges.append(np.maximum.accumulate(bounds) + row_starts)
+    positions, counts = np.unique(np.concatenate(edges, axis=None), return_counts=True)
+    return positions[counts % 2 == 1]  # where two runs touch, their edges cancel
 
 
 def _booleans(mask: Mask, key: tuple[slice, ...], keys: int) -> np.ndarray:
+    """Return the block ``key`` of the mask as an array of booleans (batch, heads, queries, keys)."""
     batch, heads, rows, columns = (Range(part.start or 0, part.stop or keys) for part in key)
-    shown = np.empty((len(batch), len(heads), len(rows), len(columns)), bool)
-    for b, h, row in product(range(len(batch)), range(len(heads)), rows.split(max(1, (1 << 15) // keys))):
-        shown[b, h, row.within(rows)] = values(tree_of(mask.of(batch.start + b, heads.start + h)), row, columns)
-    return shown
+    visible = np.empty((len(batch), len(heads), len(rows), len(columns)), bool)
+    row_ranges = rows.split(max(1, _BOOLEAN_PAIRS // keys))
+    for entry, head, part in product(range(len(batch)), range(len(heads)), row_ranges):
+        tree = tree_of(mask.of(batch.start + entry, heads.start + head))
+        visible[entry, head, part.within(rows)] = values(tree, part, columns)
+    return visible

@@ -44,13 +44,14 @@ def given_arrays(mask: Mask) -> list[GivenArray]:
 
 def with_arrays(argument: Any, change: Callable[[Any], Any]) -> Mask:
     """Return the mask of an ``argument``, with ``change(array)`` for each of its arrays."""
-    if not isinstance(mask := checked_mask(argument), Condition):
+    mask = checked_mask(argument)
+    if not isinstance(mask, Condition):
         return mask
     return mask.with_arrays(lambda given: replace(given, array=change(given.array)))
 
 
 def resolve_mask(causal: bool, mask: Mask, inputs: Inputs) -> Mask:
-    """Return the mask for these ``inputs``, in which arrays are numbers. Raises ArgumentError if it does not fit."""
+    """Return the mask for these ``inputs``, with each array replaced by its number. Raises ArgumentError."""
     causal = checked_flag(causal, "causal", "For an offset pass mask=cqsa.causal(offset=...).")
     check_sizes(mask, inputs)
     if isinstance(mask, Condition):
@@ -62,39 +63,59 @@ def resolve_mask(causal: bool, mask: Mask, inputs: Inputs) -> Mask:
 
 def check_sizes(mask: Mask, inputs: Inputs) -> None:
     """Raise ArgumentError if ``mask``, or a part of it, was made for arrays of other shapes."""
-    lengths, parts = inputs.lengths, nodes_of(mask.node, "within") if isinstance(mask, Condition) else []
-    for part, query, key in [(mask, "query", "key"), *(node[1:4] for node in parts)]:
-        for axis, fitting, index in zip(AXES, part.sizes, ("batch", "head", query, key), strict=True):
-            if index in lengths and not fitting.start <= lengths[index] < fitting.stop:
-                found = f"a mask for {numbers(fitting)} {axis}"
+    lengths = inputs.lengths
+    # Each part is a mask, with the indices that it takes as its query and its key.
+    parts = [(mask, "query", "key")]
+    if isinstance(mask, Condition):
+        parts += [(part, query, key) for _, part, query, key, *_ in nodes_of(mask.node, "within")]
+    for part, query, key in parts:
+        for axis, allowed, index in zip(AXES, part.sizes, ("batch", "head", query, key), strict=True):
+            if index in lengths and not allowed.start <= lengths[index] < allowed.stop:
+                found = f"a mask for {numbers(allowed)} {axis}"
                 expected = f"one for q {inputs.q.shape} and k {inputs.k.shape}"
                 raise ArgumentError("mask", found, expected, "Make it for these arrays.")
 
 
 def open_pairs(array: Any, argument: str, inputs: Inputs, *, transposed: bool = False) -> TokenSource:
-    """Open an array of the "mask", or the "bias". Raises ArgumentError or StorageError."""
+    """Open an array with an element for each pair; ``argument`` is "mask" or "bias".
+
+    The last two axes of a ``transposed`` array are (keys, queries). Raises ArgumentError or StorageError.
+    """
     if argument == "bias" and type(array) is not np.ndarray:
         refuse_other_bias(array)
-    device: Any = as_array(array, argument) if is_on_gpu(array) else np.empty(())
-    if device.ndim and (transposed or (device.shape[-1] > 1 and device.strides[-1] != device.itemsize)):
-        synchronize(device)  # kernels cannot read it in place, so other threads copy it
-        array = LazyArray(device.shape, device.dtype, lambda key: to_host(device[key]))
-    if type(array) is np.ndarray and array.shape[-1:] in ((), (1,)) and not transposed:  # the shape in stored jobs
-        array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))
+    if is_on_gpu(array):
+        array = _readable_gpu_array(array, argument, transposed=transposed)
     if transposed:
         with closing(as_source(array, argument)) as source:
             layout = Layout(source.layout.name.translate(str.maketrans("nd", "dn")))
         array = MatchedArray(array, layout, {})
+    elif type(array) is np.ndarray and array.shape[-1:] in ((), (1,)):
+        # One element serves all keys. Stored jobs record the shape with all keys.
+        array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))
     return as_source(array, argument)
+
+
+def _readable_gpu_array(array: Any, argument: str, *, transposed: bool) -> Any:
+    """Return ``array`` if kernels can read it in place, and otherwise a lazy array that copies blocks to the host."""
+    on_gpu: Any = as_array(array, argument)
+    if not on_gpu.ndim:
+        return array
+    has_adjacent_keys = on_gpu.shape[-1] <= 1 or on_gpu.strides[-1] == on_gpu.itemsize
+    if has_adjacent_keys and not transposed:
+        return array
+    synchronize(on_gpu)  # other threads will copy it
+    return LazyArray(on_gpu.shape, on_gpu.dtype, lambda key: to_host(on_gpu[key]))
 
 
 def usable_pairs(source: TokenSource, argument: str, inputs: Inputs) -> TokenSource:
     """Return ``source`` with elements that kernels read. Raises ArgumentError unless it broadcasts to all pairs."""
-    pairs, dtype, compute = tuple(inputs.lengths.values()), source.dtype, np.dtype(compute_dtype(inputs.q.dtype))
-    if any(length not in (1, whole) for length, whole in zip(source.shape, pairs, strict=True)):
+    pairs = tuple(inputs.lengths.values())
+    dtype = source.dtype
+    if any(length not in (1, full) for length, full in zip(source.shape, pairs, strict=True)):
         remedy = broadcast_advice(source, argument, inputs)
         raise ArgumentError(argument, f"an array of shape {source.shape}", f"one that broadcasts to {pairs}", remedy)
     if argument == "bias":
+        compute = np.dtype(compute_dtype(inputs.q.dtype))
         usable = dtype.kind not in "iu" and dtype.isnative and np.can_cast(dtype, compute, "safe")
         return source if usable else converted(source, compute, argument)
     if dtype.kind not in "biu":

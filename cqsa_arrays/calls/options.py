@@ -17,7 +17,7 @@ class Options:
     ----------
     host_memory : int or str, optional
         Bound on host memory, in bytes or as text such as "2GiB". On the CPU, the smaller of it and ``memory`` counts.
-        Beside a GPU the default is half of the host's memory.
+        With a GPU, the default is half of the host's memory.
     scratch : path, optional
         Directory for partial results that do not fit in memory. The default is the directory of the output file, or
         else the system's temporary directory.
@@ -32,7 +32,7 @@ class Options:
         budget more threads can lead to another plan.
     kernel : {"auto", "vector", "numba"}, default "auto"
         The kernel of the CPU. "numba" computes `attention`, `statistics` and `log_sum_exp` with plain loops in float64,
-        many times as slowly. "auto" takes the vector kernel, or these loops if it fails its self-test. The other
+        which is much slower. "auto" takes the vector kernel, or these loops if it fails its self-test. The other
         two imply the device "cpu". An unfinished job keeps its kernel.
     reads : {"auto", "mapped", "positioned"}, default "auto"
         How contiguous data sets in files are read: through windows of a memory map, or by positioned reads. "auto" maps
@@ -61,11 +61,11 @@ class Options:
         second Ctrl-C stops at once.
     lanes : int, default 1
         Number of independent shares of the work. Several processes may compute the lanes of one durable job at the same
-        time. The bits of the result depend on this number. Each GPU gets at least one, and with 1 an unfinished job
-        keeps its own. There may be fewer than asked for, if the work of a lane would be too small.
+        time. The bits of the result depend on this number. Each GPU gets at least one lane. With the default, an
+        unfinished job keeps its number of lanes. There may be fewer lanes than asked for, if they would be too small.
     cpu_lanes : int, default 0
-        How many of the lanes of a durable job on a GPU are for processors: the last ones. Workers compute them with
-        ``run_lane(out, device="cpu")``, and nobody else does.
+        Number of lanes of a durable job on a GPU that are reserved for CPUs. They are the last lanes, and only workers
+        that call ``run_lane(out, device="cpu")`` compute them.
     checkpoint_s : float or str, optional
         Time between commits, in seconds or as text such as "10min". By default commits take at most 3 % of the time.
     max_time_s : float or str, optional
@@ -110,8 +110,9 @@ class Options:
     skip: bool = True
 
     def __repr__(self) -> str:
-        changed = (f for f in fields(self) if getattr(self, f.name) != f.default)
-        return f"Options({', '.join(f'{f.name}={getattr(self, f.name)!r}' for f in changed)})"
+        changed = [field.name for field in fields(self) if getattr(self, field.name) != field.default]
+        arguments = ", ".join(f"{name}={getattr(self, name)!r}" for name in changed)
+        return f"Options({arguments})"
 
     def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
         vars(self).update(listed_options(state) if isinstance(state, list) else state)

@@ -35,21 +35,22 @@ def given_arrays(out: Any) -> tuple[Any, ...]:
     if out is None:
         return ()
     arrays = out if isinstance(out, tuple) else (out,)
-    return arrays if all(isinstance(one, np.ndarray) or is_on_gpu(one) for one in arrays) else ()
+    return arrays if all(isinstance(array, np.ndarray) or is_on_gpu(array) for array in arrays) else ()
 
 
 def dtype_of(given: tuple[Any, ...], dtype: Any) -> np.dtype:
-    """Return the float type of the caller's arrays, which is that of the first."""
+    """Return the float type of the first ``given`` array. Raises ArgumentError if ``dtype`` names another type."""
     for out in given:
         if not isinstance(out, np.ndarray) and not is_cupy(out):
             view = "cupy.from_dlpack(out)" if hasattr(out, "__dlpack__") else "cupy.asarray(out), made on its GPU"
             remedy = f"Pass {view}, which shares its memory."
             raise ArgumentError("out", f"type {type(out).__name__} on a GPU", "a CuPy array there", remedy)
-    if dtype_name(own := given[0].dtype) not in FLOATS or not own.isnative:
-        raise ArgumentError("out", f"dtype {own}", f"one of {', '.join(FLOATS)}", "Pass a float array.")
-    if resolve_dtype(dtype, own) != own:
-        raise ArgumentError("dtype", repr(dtype), f"{own}, as out has", "Leave dtype out.")
-    return own
+    out_dtype = given[0].dtype
+    if dtype_name(out_dtype) not in FLOATS or not out_dtype.isnative:
+        raise ArgumentError("out", f"dtype {out_dtype}", f"one of {', '.join(FLOATS)}", "Pass a float array.")
+    if resolve_dtype(dtype, out_dtype) != out_dtype:
+        raise ArgumentError("dtype", repr(dtype), f"{out_dtype}, as out has", "Leave dtype out.")
+    return out_dtype
 
 
 def check_arrays(given: tuple[Any, ...], outputs: list[Output], inputs: Inputs) -> None:
@@ -68,7 +69,8 @@ def check_arrays(given: tuple[Any, ...], outputs: list[Output], inputs: Inputs) 
 def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
     """Raise ArgumentError unless ``out`` is a writable array for ``output``, separate from the ``inputs``."""
     refuse_mask(out, "out")
-    shape, layout = output.physical_shape, output.layout
+    shape = output.physical_shape
+    layout = output.layout
     if out.shape != shape:
         raise ArgumentError("out", f"shape {out.shape}", f"{shape}, layout {layout}", "Pass an array of that shape.")
     if out.dtype != output.dtype:
@@ -78,12 +80,15 @@ def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
         raise ArgumentError("out", "an array whose elements overlap", "separate elements", "Pass np.empty(...).")
     if any(source.overlaps(out) for source in inputs.named.values()):
         raise ArgumentError("out", "memory of an input", "an array of its own", "Inputs are never overwritten.")
-    if not isinstance(out, np.ndarray):
-        if out.shape[-1] > 1 and out.strides[-1] != out.itemsize:
-            raise ArgumentError(
-                "out", "an array whose vectors are scattered", "contiguous vectors", "Pass cupy.empty(...)."
-            )
-        return
+    if isinstance(out, np.ndarray):
+        _check_host_array(out)
+    elif out.shape[-1] > 1 and out.strides[-1] != out.itemsize:
+        raise ArgumentError(
+            "out", "an array whose vectors are scattered", "contiguous vectors", "Pass cupy.empty(...)."
+        )
+
+
+def _check_host_array(out: np.ndarray) -> None:
     if not out.flags.writeable:
         raise ArgumentError("out", "a read-only array", "a writable one", "Pass an array that can be written to.")
     if isinstance(out, np.memmap):
@@ -92,17 +97,22 @@ def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
 
 def copy_result(result: Any, output: Output, out: Any) -> Any:
     """Copy the ``result`` of an earlier pass to the caller's array, unless it is that array. Return ``out``."""
-    if result is not out and is_cupy(out):
+    if result is out:
+        return out
+    if is_cupy(out):
         with scope_of(out):
             _copy_to_gpu(as_array(result, output.name), out)
-    elif result is not out:
+    else:
         with closing(as_source(result, output.name, output.layout)) as source:
             copy_output(replace(output, source=source), ArraySink({output.name: output.layout.logical(out)}))
     return out
 
 
 def _copy_to_gpu(array: Any, out: Any) -> None:
-    """Copy in slices: ``asarray`` takes device memory and page-locked memory, which CuPy's pools then keep."""
+    """Copy ``array`` to the CuPy array ``out``, in slices of at most STAGING_BYTES unless it is on the same GPU.
+
+    ``cupy.asarray`` takes device memory and page-locked memory, which CuPy's pools then keep.
+    """
     import cupy
 
     if is_cupy(array) and array.device == out.device:
@@ -112,8 +122,10 @@ def _copy_to_gpu(array: Any, out: Any) -> None:
             out.set(np.asarray(array, order="C"))
         else:
             out[...] = cupy.asarray(array)
-        synchronize(out)  # for the next slice to reuse the memory
+        synchronize(out)  # so that the next slice can reuse the memory
     else:
-        for part in Range(0, len(out)).split(max(1, len(out) * STAGING_BYTES // array.nbytes)):
-            at = part.slice if len(part) > 1 else (part.start, ...)
-            _copy_to_gpu(array[at], out[at])
+        slice_length = max(1, len(out) * STAGING_BYTES // array.nbytes)
+        for part in Range(0, len(out)).split(slice_length):
+            # A single index drops the first axis, so that the next one can be split if the slice is still too large.
+            index = part.slice if len(part) > 1 else (part.start, ...)
+            _copy_to_gpu(array[index], out[index])

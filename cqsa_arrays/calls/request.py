@@ -1,4 +1,4 @@
-"""The records of a call on its way: its ``Request``, each checked ``Pass``, and each planned ``Job``."""
+"""The records of a call at each stage: its ``Request``, each checked ``Pass``, and each planned ``Job``."""
 
 from __future__ import annotations
 
@@ -36,11 +36,16 @@ class Pending(HostSource):
     content_key = None
 
     def __init__(self, output: Output, in_file: bool, device_index: int | None) -> None:
-        shape, zeros = output.physical_shape, np.zeros(output.shape[3], output.dtype)
-        strides = [zeros.itemsize * (axis == "d") for axis in output.layout.name]
-        super().__init__(np.ndarray(shape, output.dtype, zeros, 0, strides), output.layout, output.name)
-        self.name, self.description, self.in_place = output.name, "the result of an earlier pass", not in_file
-        self.device_index, self._staging_bytes = None if in_file else device_index, in_file and output.staging_bytes
+        # All tokens share one vector of zeros: only the last axis has a stride.
+        zeros = np.zeros(output.shape[3], output.dtype)
+        strides = [zeros.itemsize if axis == "d" else 0 for axis in output.layout.name]
+        array = np.ndarray(output.physical_shape, output.dtype, buffer=zeros, strides=strides)
+        super().__init__(array, output.layout, output.name)
+        self.name = output.name
+        self.description = "the result of an earlier pass"
+        self.in_place = not in_file
+        self.device_index = None if in_file else device_index
+        self._staging_bytes = output.staging_bytes if in_file else 0
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         return int(self._staging_bytes)
@@ -51,19 +56,22 @@ class CallState:
     """What the checks and plans of a call have found out, as opposed to what its caller has asked for."""
 
     device_reason: str = ""  # why "auto" has become "cpu"
-    # What the results of earlier passes take of the host's budget; and of the GPU's, with those of this pass.
+    # The bytes of the host's budget that the results of earlier passes take.
     earlier_bytes: int = 0
+    # The same for the GPU's budget. It includes the results of this pass, unless it is the last.
     earlier_device_bytes: int = 0
-    # Where passes before the last leave the results of rows that are on a GPU.
+    # Where the passes before the last leave their results, if the rows are on a GPU.
     earlier_place: Literal["gpu", "host", "beside the budget"] = "gpu"
-    # By output and axis, where each computed element belongs: its input is read in the order of other labels.
+    # An input may be read in the order of another input's labels, and its outputs are then computed in that order.
+    # This gives, for an output and an axis, the position at which each computed element belongs.
     result_positions: Mapping[tuple[str, str], np.ndarray] = field(default_factory=dict)
 
 
 _NO_STATE = CallState()
 
 
-@dataclass(slots=True, kw_only=True)  # never changed, but a frozen one would take a tenth of a small call to make
+# A request is never changed. It is not frozen, because making a frozen one would take a tenth of a small call.
+@dataclass(slots=True, kw_only=True)
 class Request:
     """The arguments of a call, unchecked, and its ``state``."""
 
@@ -79,9 +87,9 @@ class Request:
     score: Any = None
     bias: Any = None  # only the array: a bias by distance moves to the next field
     distance_bias: DistanceBias | None = None
-    # A stored attention replaces the arguments above, but for a bias array. ``mask_arrays`` are those of its mask.
+    # A stored attention replaces the mask and score arguments above, except for a bias array.
     attention: Attention | None = None
-    mask_arrays: tuple[Any, ...] = ()
+    mask_arrays: tuple[Any, ...] = ()  # the arrays that the mask reads
     layout: str | None = None
     memory: int | str | None = None
     device: str | Sequence[str] = "auto"
@@ -97,9 +105,11 @@ class Request:
 
     def __post_init__(self) -> None:
         if isinstance(self.bias, DistanceBias):
-            self.distance_bias, self.bias = self.bias, None
+            self.distance_bias = self.bias
+            self.bias = None
         elif isinstance(self.bias, BiasSum):
-            self.distance_bias, self.bias = self.bias.by_distance, self.bias.array
+            self.distance_bias = self.bias.by_distance
+            self.bias = self.bias.array
 
     def with_state(self, **changes: Any) -> Request:
         """Return the request with these fields of its ``state``."""
@@ -125,14 +135,18 @@ class Request:
 
     @property
     def row_array(self) -> Any:
-        """The argument that gives the rows. New results are like it."""
+        """The argument that gives the rows. New results are arrays of its library."""
         return self.argument(self.reduction.inputs[0].name)
 
     @property
     def locking(self) -> Locking:
         """How files are locked: as in the options, or else as for the first input that says so."""
-        opened = (one.locking for one in (self.q, self.k, self.v, *self.others.values()) if isinstance(one, DiskArray))
-        return next((one for one in (self.options.locking, *opened) if one is not None), None)
+        if self.options.locking is not None:
+            return self.options.locking
+        for array in (self.q, self.k, self.v, *self.others.values()):
+            if isinstance(array, DiskArray) and array.locking is not None:
+                return array.locking
+        return None
 
 
 def is_begun(request: Request) -> bool:
@@ -142,19 +156,20 @@ def is_begun(request: Request) -> bool:
 
 def unfinished_job(request: Request) -> JobRecord | None:
     """Return the record of the job that the request continues. Raises StorageError if it is damaged."""
-    continues = is_begun(request) and not request.options.restart
-    return read_job(JobFolder(target_of(os.fspath(request.out)))) if continues else None
+    if not is_begun(request) or request.options.restart:
+        return None
+    return read_job(JobFolder(target_of(os.fspath(request.out))))
 
 
 def earlier_job(request: Request) -> JobRecord | None:
-    """Return that record, if another release began the job."""
+    """Return the record of the unfinished job, if another release began it."""
     record = unfinished_job(request)
     return record if record is not None and record.is_of_another_release else None
 
 
 @dataclass(slots=True)
 class Pass:
-    """A checked request of one reduction, with its open inputs, the first of which gives the ``rows``."""
+    """A checked request of one reduction, with its open inputs. ``rows`` is the first of these."""
 
     request: Request
     inputs: Inputs
@@ -169,7 +184,7 @@ class Pass:
 
     @property
     def gpu(self) -> Gpu | None:
-        """The first GPU, which the others are like; None if the CPU computes."""
+        """The first GPU (any others are of the same kind); None if the CPU computes."""
         return self.gpus[0] if self.gpus else None
 
 

@@ -24,19 +24,19 @@ from .arguments import compute_dtype, shown
 
 # Scores q.k up to this size must stay finite when they are scaled: 1024 products of 2048 and 2048.
 MODERATE_SCORE = 2.0**32
-# Squares of 1 / bandwidth, and of differences of points of moderate size times it, stay finite in float32.
+# Within this factor of 1, (1 / bandwidth)^2 and (difference / bandwidth)^2 stay finite in float32, for moderate points.
 MAX_FLOAT32_BANDWIDTH = 2.0**40
 _MAX_FLOATS = {name: float(np.finfo(name).max) for name in ("float32", "float64")}
 _DEFAULT_SCALE = "Leave it out for 1 / sqrt(head_dim)."
 
 
 def resolve_score(score: Any, scale: ArrayLike | None, softcap: float | None, inputs: Inputs) -> Score:
-    """Return ``score``, by default the dot product. Raises ArgumentError if it does not fit, or beside a ``scale``."""
-    head_dim = inputs.q.shape[3]
-    if score is None and _has_axes(scale):
-        return _score_of_scales(scale, _checked_softcap(softcap), inputs)
+    """Return the score that the arguments describe, by default the scaled dot product. Raises ArgumentError."""
     if score is None:
-        return DotProduct(resolve_scale(scale, head_dim, compute_dtype(inputs.q.dtype)), _checked_softcap(softcap))
+        if _has_axes(scale):
+            return _score_of_scales(scale, _checked_softcap(softcap), inputs)
+        factor = resolve_scale(scale, inputs.q.shape[3], compute_dtype(inputs.q.dtype))
+        return DotProduct(factor, _checked_softcap(softcap))
     if callable(score):
         refuse_uncalled(score, "score")
         return _resolve_formula(score, scale, softcap, inputs)
@@ -49,26 +49,43 @@ def resolve_score(score: Any, scale: ArrayLike | None, softcap: float | None, in
     if softcap is not None:
         remedy = "Leave it out: no score is above 0."
         raise ArgumentError("softcap", "a softcap beside a score by distance", "one of them", remedy)
+    _check_bandwidths(score, inputs)
+    return score
+
+
+def _check_bandwidths(score: Distance, inputs: Inputs) -> None:
+    """Raise ArgumentError unless there is one bandwidth, or one for each coordinate, that the arithmetic can hold."""
+    head_dim = inputs.q.shape[3]
     if len(score.bandwidth) not in (1, head_dim):
-        remedy = "Pass one for each coordinate of the points, or one for all."
-        if len(score.bandwidth) in (inputs.q.shape[2], inputs.k.shape[2]):
-            token = "key" if len(score.bandwidth) == inputs.k.shape[2] else "query"
-            formula = "-squared_distance / (2 * h[{0}] ** 2)"
-            if score.kind == "laplacian":
-                formula = "-np.sqrt(squared_distance) / h[{0}]"
-            remedy += (
-                f" For one of each {token}, make h = cqsa.table(bandwidths), and pass the score"
-                f" lambda squared_distance, {token}: {formula.format(token)}."
-            )
+        remedy = _bandwidth_advice(score, inputs)
         raise ArgumentError("score", f"{len(score.bandwidth)} bandwidths", f"1 or {head_dim}", remedy)
     extreme = [width for width in score.bandwidth if not 1 / MAX_FLOAT32_BANDWIDTH <= width <= MAX_FLOAT32_BANDWIDTH]
     if extreme and inputs.q.dtype != np.float64:
         expected = f"one from 2^-40 to 2^40 for {inputs.q.dtype} points"
         raise ArgumentError("score", f"the bandwidth {extreme[0]:.6g}", expected, "Pass float64 points.")
-    return score
+
+
+def _bandwidth_advice(score: Distance, inputs: Inputs) -> str:
+    """Return what to pass for a wrong number of bandwidths. If there is one for each token, suggest a formula."""
+    advice = "Pass one for each coordinate of the points, or one for all."
+    if len(score.bandwidth) == inputs.k.shape[2]:
+        token = "key"
+    elif len(score.bandwidth) == inputs.q.shape[2]:
+        token = "query"
+    else:
+        return advice
+    if score.kind == "laplacian":
+        formula = f"-np.sqrt(squared_distance) / h[{token}]"
+    else:
+        formula = f"-squared_distance / (2 * h[{token}] ** 2)"
+    return (
+        f"{advice} For one of each {token}, make h = cqsa.table(bandwidths), and pass the score"
+        f" lambda squared_distance, {token}: {formula}."
+    )
 
 
 def _has_axes(scale: Any) -> bool:
+    """Whether ``scale`` is to be read as an array, not as a number."""
     if scale is None or type(scale) is float:
         return False
     check_open(scale, "scale")
@@ -76,20 +93,21 @@ def _has_axes(scale: Any) -> bool:
         return True
     try:
         return np.ndim(scale) > 0
-    except ValueError:  # NumPy makes no array of it: ``as_floats`` says why
+    except ValueError:  # NumPy cannot convert it; ``as_floats`` will report why
         return True
 
 
 def _score_of_scales(scales: Any, softcap: float | None, inputs: Inputs) -> Score:
-    """Return the scaled products of heads with a scale each. Raises ArgumentError if they do not fit."""
-    heads, found = inputs.q.shape[1], as_floats(scales, "scale", MODERATE_SCORE)
-    if found.shape != (heads,):
+    """Return the dot product with a scale for each head. Raises ArgumentError if they do not fit."""
+    heads = inputs.q.shape[1]
+    factors = as_floats(scales, "scale", MODERATE_SCORE)
+    if factors.shape != (heads,):
         expected = f"a number, or one for each of the {heads} heads"
         remedy = _DEFAULT_SCALE
-        if found.shape == (inputs.q.shape[3],):
+        if factors.shape == (inputs.q.shape[3],):
             remedy = "For a factor of each coordinate, pass q * scale, and a scale of 1."
-        raise ArgumentError("scale", f"an array of shape {found.shape}", expected, remedy)
-    node: Node = ("multiply", PRODUCT, ("table", "head", Table(found)))
+        raise ArgumentError("scale", f"an array of shape {factors.shape}", expected, remedy)
+    node: Node = ("multiply", PRODUCT, ("table", "head", Table(factors)))
     if softcap is not None:
         node = ("multiply", ("tanh", ("divide", node, softcap)), softcap)
     return DotProduct(1.0, formula=node)
@@ -102,8 +120,9 @@ def _resolve_formula(
     node = trace(function)
     if softcap is not None:
         raise ArgumentError("softcap", "a softcap beside a formula", "one of them", "Write it into the formula.")
-    if SQUARE in (found := variables_of(node)):
-        if PRODUCT in found:
+    variables = variables_of(node)
+    if SQUARE in variables:
+        if PRODUCT in variables:
             raise ArgumentError("score", f"a formula of {PRODUCT} and {SQUARE}", "one of them", "Leave one out.")
         if scale is not None:
             raise ArgumentError("scale", f"a scale for {SQUARE}", "none", "Write it into the formula.")
@@ -111,7 +130,7 @@ def _resolve_formula(
     if sum(len(entries) for _, _, entries in nodes_of(node, "table")) > MAX_ENTRIES:
         remedy = "Pass them as a bias, which may be any array."
         raise ArgumentError("score", "tables of a formula", f"at most {MAX_ENTRIES} numbers in all", remedy)
-    if SQUARE in found:
+    if SQUARE in variables:
         return Distance(formula=node)
     return DotProduct(resolve_scale(scale, inputs.q.shape[3], compute_dtype(inputs.q.dtype)), formula=node)
 
@@ -120,8 +139,8 @@ def _checked_softcap(softcap: float | None) -> float | None:
     """Return ``softcap`` as a float. Raises ArgumentError unless it is None or a positive number of moderate size."""
     if softcap is None:
         return None
-    number = isinstance(softcap, Real) and not isinstance(softcap, bool)
-    if not (number and 1 / MODERATE_SCORE <= softcap <= MODERATE_SCORE):
+    is_number = isinstance(softcap, Real) and not isinstance(softcap, bool)
+    if not (is_number and 1 / MODERATE_SCORE <= softcap <= MODERATE_SCORE):
         expected = "a positive number, from 2^-32 to 2^32"
         remedy = f"{number_advice(softcap, 'softcap', float)} Leave it out for scores without a limit.".lstrip()
         raise ArgumentError("softcap", shown(softcap), expected, remedy)
@@ -137,17 +156,17 @@ def resolve_scale(scale: ArrayLike | None, head_dim: int, compute: str) -> float
     if scale is None:
         return head_dim**-0.5
     try:
-        found = float(scale) if isinstance(scale, Real) and not isinstance(scale, bool) else math.nan
+        factor = float(scale) if isinstance(scale, Real) and not isinstance(scale, bool) else math.nan
     except OverflowError:  # an int that no float can hold
-        found = math.inf
-    if not math.isfinite(found):
+        factor = math.inf
+    if not math.isfinite(factor):
         remedy = f"{number_advice(scale, 'scale', float)} {_DEFAULT_SCALE}".lstrip()
         raise ArgumentError("scale", shown(scale), "a finite number", remedy)
     largest = _MAX_FLOATS[compute] / MODERATE_SCORE / math.log2(math.e)  # kernels take powers of 2
-    if abs(found) > largest:
+    if abs(factor) > largest:
         expected = f"a finite number of at most {largest:.2g} in size: larger ones make scores infinite in {compute}"
         raise ArgumentError("scale", shown(scale), expected, _DEFAULT_SCALE)
-    return found
+    return factor
 
 
 def checked_bias(bias: DistanceBias | None, heads: int) -> DistanceBias | None:
