@@ -1,8 +1,8 @@
-"""What was measured on this machine, kept in ``~/.cache/cqsa_arrays`` for each version of the package.
+"""Measurements of this machine, kept in ``~/.cache/cqsa_arrays`` for each version of the package.
 
-``cqsa doctor`` measures how fast it is beside the rates by which plans are chosen, and so does each long run. That
-corrects expected times, never a choice. ``cqsa tune`` tries the plans of one problem, and the fastest is chosen from
-then on.
+``cqsa doctor`` and each long run measure a speed: the machine's rate divided by the reference rate that the planner
+assumes. Speeds correct expected times, and never change which plan is chosen. ``cqsa tune`` tries the plans of one
+problem, and the fastest is chosen from then on.
 """
 
 from __future__ import annotations
@@ -41,14 +41,18 @@ from ..system.gpu_models import model_key
 from ..version import __version__
 
 FOLDER = "~/.cache/cqsa_arrays"
-# Shorter runs say little about a machine; what changes less is not written again.
-LEAST_BUSY_S, LEAST_ROWS, LEAST_CHANGE = 3.0, 1000, 0.1
-# Threads that ran for less of the time have waited for other programs.
+# Shorter or smaller runs say little about a machine.
+LEAST_BUSY_S = 3.0
+LEAST_ROWS = 1000
+# A stored speed is replaced only if it has changed by more than this fraction.
+LEAST_CHANGE = 0.1
+# Threads that ran for a smaller share of the time have waited for other programs.
 MIN_CPU_SHARE = 0.7
 # A CUDA kernel is about equally efficient for vectors up to this length. Longer ones have much smaller tiles.
 MAX_SHORT_DIM = 128
-DISK_READ, DISK_WRITE = "disk read", "disk write"
-# Creating, syncing and publishing an output file of any size.
+DISK_READ = "disk read"
+DISK_WRITE = "disk write"
+# The time to create, sync and publish an output file of any size.
 FILE_S = 0.06
 
 
@@ -66,7 +70,7 @@ def stored(name: str) -> Mapping[str, Any]:
 
 
 def _update(name: str, entries: Mapping[str, Any]) -> bool:
-    """Store ``entries`` for later processes and this one; None removes one. Return whether that worked."""
+    """Store ``entries`` for this and later processes. A value of None removes its entry. Return success."""
     stored.cache_clear()  # other processes may have added some
     merged = {key: value for key, value in {**stored(name), **entries}.items() if value is not None}
     is_saved = _file(name).save(json.dumps(merged).encode())
@@ -75,43 +79,55 @@ def _update(name: str, entries: Mapping[str, Any]) -> bool:
 
 
 def name_of(gpu: Gpu | None, dtype: str) -> str:
-    """Return the name of a device and an element type in the file."""
+    """Return the name under which the stored files list a device with an element type."""
     if gpu is None:
         return f"{processor_name()} {this_instruction_set()} {dtype}"
     return f"{model_key(gpu.model) or gpu.model} {dtype}"
 
 
 def speeds() -> Mapping[str, float]:
-    """Return how fast devices are beside what plans assume, by ``speed_key``; nothing if nothing was measured."""
+    """Return the speeds measured so far, by ``speed_key``. A speed of 1 is the rate that plans assume."""
     return {name: float(share) for name, share in stored("speeds.json").items() if share > 0}
 
 
 def remember(measured: Mapping[str, float]) -> bool:
-    """Keep ``measured`` shares, by ``speed_key``. Return whether that worked."""
+    """Store ``measured`` speeds, by ``speed_key``. Return whether that worked."""
     return _update("speeds.json", measured)
 
 
 def learn(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: float = math.inf) -> None:
-    """Remember how fast the device has computed a long run, unless it waited for a disk or shared the machine."""
+    """Store the speed of the device in a finished run, if the run was representative. It took ``cpu_s`` of CPU time."""
+    if not _is_representative(plan, gpu, report, cpu_s):
+        return
+    key = speed_key(plan.problem, plan.chosen, gpu)
+    speed = speed_of(plan, gpu, report)
+    stored_speed = speeds().get(key, math.inf)
+    if abs(speed / stored_speed - 1) > LEAST_CHANGE:
+        remember({key: speed})
+
+
+def _is_representative(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: float) -> bool:
+    """Whether a run shows the speed of its device: it was long, and did not wait for a disk or share the machine."""
     problem = plan.problem
-    alone = plan.lanes == 1 and problem.skipping is None and (gpu is None or not problem.on_disk_bytes)
+    if plan.lanes != 1 or problem.skipping is not None:
+        return False
+    if report.busy_s < LEAST_BUSY_S or problem.query_tokens < LEAST_ROWS:
+        return False
+    if gpu is not None:
+        return not problem.on_disk_bytes
     # The speed of a processor is that of ordinary attention.
-    if gpu is None and (not Compiled.of(problem.reduction).calibrates or is_symmetric(problem, plan.chosen.residency)):
-        return
-    alone &= gpu is not None or cpu_s >= MIN_CPU_SHARE * plan.chosen.residency.threads * report.busy_s
-    if not alone or report.busy_s < LEAST_BUSY_S or problem.query_tokens < LEAST_ROWS:
-        return
-    name, share = speed_key(problem, plan.chosen, gpu), speed_of(plan, gpu, report)
-    if abs(share / speeds().get(name, math.inf) - 1) > LEAST_CHANGE:
-        remember({name: share})
+    if not Compiled.of(problem.reduction).calibrates or is_symmetric(problem, plan.chosen.residency):
+        return False
+    return cpu_s >= MIN_CPU_SHARE * plan.chosen.residency.threads * report.busy_s
 
 
 def speed_of(plan: Plan, gpu: Gpu | None, report: RunReport) -> float:
     """Return how fast the device has computed the pairs of a run, as a share of what plans assume."""
-    problem, rates = plan.problem, Rates()
+    problem = plan.problem
     if gpu is None:
-        threads, rows = plan.chosen.residency.threads, problem.batch * problem.query_heads * problem.query_tokens
-        pair_s = kernel_s(problem, rates, threads, rows) / problem.pairs
+        threads = plan.chosen.residency.threads
+        rows = problem.batch * problem.query_heads * problem.query_tokens
+        pair_s = kernel_s(problem, Rates(), threads, rows) / problem.pairs
     else:
         pair_s = gpu_pair_s(problem, plan.chosen, gpu)
     return report.computed_pairs * pair_s / report.busy_s
@@ -129,48 +145,70 @@ def speed_key(problem: Problem, candidate: Candidate, gpu: Gpu | None) -> str:
 
 
 def calibrated(plan: Plan, machine: Machine, gpu: Gpu | None) -> Plan:
-    """Return ``plan``, as it was chosen, with the times of its kernel on its device: estimated, and as measured."""
-    problem, candidates = plan.problem, [one for one in (plan.chosen, plan.alternative) if one is not None]
+    """Return ``plan`` with the times of its kernel on its device. Its choices do not change.
 
-    def measured_s(candidate: Candidate) -> float:
-        share = speeds().get(speed_key(problem, candidate, gpu), 1.0)
-        if gpu is None:
-            measured = replace(machine, rates=_with_disk(problem, machine).computing(share))
-            return expected_s(problem, candidate, measured) + FILE_S * (problem.result.place == "file")
-        return estimated_on(gpu, problem, candidate, machine, share).estimated_s
-
+    On a GPU, the times are estimated again for that model. If the kernel's speed on this machine is known, the plan
+    also gets ``measured_s``.
+    """
+    problem = plan.problem
+    candidates = [candidate for candidate in (plan.chosen, plan.alternative) if candidate is not None]
     if gpu is not None:
-        chosen, *others = (estimated_on(gpu, problem, one, machine) for one in candidates)
-        source = rate_source(kernel_of(problem, chosen, gpu), gpu)
-        # A reason may quote the times of the choice, which are not those that the plan shows.
-        reason = plan.reason + (", at fixed reference rates" if "estimated" in plan.reason else "")
-        plan = replace(plan, chosen=chosen, alternative=next(iter(others), None), reason=reason, rate_source=source)
+        plan = _with_gpu_estimates(plan, machine, gpu)
     if speed_key(problem, plan.chosen, gpu) not in speeds():
         return plan
-    return replace(plan, measured_s=tuple(map(measured_s, candidates)), rate_source="this kernel on this machine")
+    measured_s = tuple(_measured_s(problem, candidate, machine, gpu) for candidate in candidates)
+    return replace(plan, measured_s=measured_s, rate_source="this kernel on this machine")
+
+
+def _with_gpu_estimates(plan: Plan, machine: Machine, gpu: Gpu) -> Plan:
+    problem = plan.problem
+    chosen = estimated_on(gpu, problem, plan.chosen, machine)
+    alternative = plan.alternative
+    if alternative is not None:
+        alternative = estimated_on(gpu, problem, alternative, machine)
+    source = rate_source(kernel_of(problem, chosen, gpu), gpu)
+    reason = plan.reason
+    if "estimated" in reason:  # it quotes the times behind the choice, which differ from those that the plan shows
+        reason += ", at fixed reference rates"
+    return replace(plan, chosen=chosen, alternative=alternative, reason=reason, rate_source=source)
+
+
+def _measured_s(problem: Problem, candidate: Candidate, machine: Machine, gpu: Gpu | None) -> float:
+    """Return the expected time of ``candidate`` at the measured speeds."""
+    speed = speeds().get(speed_key(problem, candidate, gpu), 1.0)
+    if gpu is not None:
+        return estimated_on(gpu, problem, candidate, machine, speed).estimated_s
+    rates = _with_disk(problem, machine).computing(speed)
+    seconds = expected_s(problem, candidate, replace(machine, rates=rates))
+    if problem.result.place == "file":
+        seconds += FILE_S
+    return seconds
 
 
 def _with_disk(problem: Problem, machine: Machine) -> Rates:
     """Return the rates with those of the measured disk. Inputs that fit the page cache are assumed to be there."""
-    rates, is_cached = machine.rates, problem.distinct_bytes(ROWS, COLUMNS) <= machine.cache_bytes
-    read = rates.cached_bytes if is_cached else rates.disk_read_bytes * speeds().get(DISK_READ, 1.0)
-    return replace(rates, disk_read_bytes=read, disk_write_bytes=rates.disk_write_bytes * speeds().get(DISK_WRITE, 1.0))
+    rates = machine.rates
+    is_cached = problem.distinct_bytes(ROWS, COLUMNS) <= machine.cache_bytes
+    read_rate = rates.cached_bytes if is_cached else rates.disk_read_bytes * speeds().get(DISK_READ, 1.0)
+    write_rate = rates.disk_write_bytes * speeds().get(DISK_WRITE, 1.0)
+    return replace(rates, disk_read_bytes=read_rate, disk_write_bytes=write_rate)
 
 
 def tuned(problem: Problem, budget: Budget, machine: Machine, gpu: Gpu | None) -> Mapping[str, Any] | None:
     """Return what ``cqsa tune`` has found best for such a problem, with this budget and these threads, if anything."""
-    if problem.result.place != "file" or not stored("plans.json"):  # only those are tried, and names take time
+    # Only problems that write a file are tuned. Computing a key takes time, so avoid it if nothing is stored.
+    if problem.result.place != "file" or not stored("plans.json"):
         return None
-    return stored("plans.json").get(_name(problem, budget, machine, gpu))
+    return stored("plans.json").get(_tuning_key(problem, budget, machine, gpu))
 
 
 def remember_choices(plan: Plan, machine: Machine, gpu: Gpu | None, choices: Mapping[str, Any] | None) -> bool:
     """Keep ``choices`` for problems like that of ``plan``, or forget them. Return whether that was possible."""
-    return _update("plans.json", {_name(plan.problem, plan.budget, machine, gpu): choices})
+    return _update("plans.json", {_tuning_key(plan.problem, plan.budget, machine, gpu): choices})
 
 
-def _name(problem: Problem, budget: Budget, machine: Machine, gpu: Gpu | None) -> str:
-    """Return a name for what the time of a plan depends on; names of files do not count."""
+def _tuning_key(problem: Problem, budget: Budget, machine: Machine, gpu: Gpu | None) -> str:
+    """Return a hash of everything that the time of a plan depends on. File names do not count."""
     described: dict[str, Any] = problem.to_dict()
     for name in (*problem.named, "result"):
         described[name] = {key: value for key, value in described[name].items() if key != "description"}

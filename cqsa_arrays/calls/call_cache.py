@@ -1,6 +1,6 @@
 """The cache of small whole calls: checks and plans take as long as their arithmetic, and loops repeat them.
 
-Its key has all that the checks and the plan read of a request. A call for which that is in doubt has none.
+The key holds everything that the checks and the plan read from a request. If that is in doubt, the call is not cached.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class ArrayKey(NamedTuple):
 
 
 class OutKey(NamedTuple):
-    """What they read of an array that is given as ``out``."""
+    """What the checks and the plan read of an array that is given as ``out``."""
 
     shape: tuple[int, ...]
     dtype: np.dtype
@@ -71,7 +71,7 @@ class OutKey(NamedTuple):
 
 
 class CacheKey(NamedTuple):
-    """All that they read of a request."""
+    """Everything that the checks and the plan read of a request."""
 
     reduction: Reduction
     settings: tuple[object, ...]
@@ -189,6 +189,7 @@ def _is_ordinary(array: Any, out: Any) -> bool:
 def _array_keys(
     request: Request, arguments: Mapping[str, Any], arrays: Mapping[str, Any], keys_may_grow: bool
 ) -> tuple[ArrayKey, ...]:
+    """Return the key of each array. If ``keys_may_grow``, it has only the magnitude of the number of keys."""
     array_keys = []
     key_count = 0
     for name, array in arrays.items():
@@ -213,7 +214,7 @@ def _key_axis(name: str, rank: int, layout: str | None) -> int:
 
 
 def run_cached(request: Request, description: CallDescription) -> dict[str, Any] | None:
-    """Return the results of a call like an earlier one; None if there was none, or as ``WholeCall.run`` does."""
+    """Return the results of a call like an earlier one; None if none is cached, or if ``WholeCall.run`` gives up."""
     cached = _CALLS.get(description.cache_key)
     if cached is None:
         return None

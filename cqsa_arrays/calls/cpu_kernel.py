@@ -20,15 +20,16 @@ _REPORT = "Please report this with the output of cqsa doctor."
 
 
 def with_kernel_device(request: Request) -> Request:
-    """Return the request for the CPU, if it names a kernel. Raises ArgumentError if it cannot have that kernel."""
-    if (kernel := request.options.kernel) == "auto":
+    """Set the device to "cpu" if the options name a kernel. Raises ArgumentError if the call cannot use that one."""
+    kernel = request.options.kernel
+    if kernel == "auto":
         return request
     if kernel not in Compiled.of(request.reduction).cpu_kernels:
         remedy = "Leave it out. Only attention, statistics and log_sum_exp have both kernels."
         raise ArgumentError("kernel", repr(kernel), f"'auto': {_operation(request)} has no such kernel", remedy)
     if request.device not in ("auto", "cpu"):
-        on_cpu = Phrase.of("Leave it out, or pass ", Choice("device", "cpu"), ".")
-        raise ArgumentError("kernel", f"{kernel!r}, a kernel of the CPU", f"'auto' on {request.device}", on_cpu)
+        use_cpu = Phrase.of("Leave it out, or pass ", Choice("device", "cpu"), ".")
+        raise ArgumentError("kernel", f"{kernel!r}, a kernel of the CPU", f"'auto' on {request.device}", use_cpu)
     if any(map(is_on_gpu, request.arrays.values())):
         remedy = "Leave it out, or copy the arrays to the host first."
         raise ArgumentError("kernel", f"{kernel!r}, a kernel of the CPU", "'auto' for arrays on a GPU", remedy)
@@ -36,44 +37,62 @@ def with_kernel_device(request: Request) -> Request:
 
 
 def with_cpu_kernel(request: Request, problem: Problem) -> Problem:
-    """Return ``problem`` with its kernel: that of its unfinished job, the one asked for, or the fastest sound one.
+    """Return ``problem`` with its kernel: that of its unfinished job, the one asked for, or the fastest that works.
 
     A dry run tests no kernel. Raises ArgumentError if the job has another kernel than is asked for, and DeviceError if
     it needs the vector kernel and cannot use it.
     """
-    reduction, asked, begun = problem.reduction, request.options.kernel, _kernel_of_job(request)
-    if begun:  # its inputs are those with which it began, even if they are now named otherwise
-        problem, begun = replace(problem, q_is_k=begun == SYMMETRIC), NUMBA if begun == NUMBA else VECTOR
-    if begun and asked not in ("auto", begun):
-        remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
-        raise ArgumentError("kernel", repr(asked), f"{begun!r}, as in the unfinished job", remedy)
-    kernel = begun or asked
-    if kernel != NUMBA and VECTOR in Compiled.of(reduction).cpu_kernels and not request.dry_run:
+    compiled = Compiled.of(problem.reduction)
+    kernel = request.options.kernel
+    job_kernel = _kernel_of_job(request)
+    is_begun = job_kernel is not None
+    if job_kernel is not None:
+        # The job has the inputs with which it began, even if they now have other names.
+        problem = replace(problem, q_is_k=job_kernel == SYMMETRIC)
+        if job_kernel == SYMMETRIC:  # a mode of the vector kernel
+            job_kernel = VECTOR
+        if kernel not in ("auto", job_kernel):
+            remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
+            raise ArgumentError("kernel", repr(kernel), f"{job_kernel!r}, as in the unfinished job", remedy)
+        kernel = job_kernel
+    if kernel != NUMBA and VECTOR in compiled.cpu_kernels and not request.dry_run:
         try:
-            Compiled.of(reduction).require_vector_kernel(problem)
+            compiled.require_vector_kernel(problem)
         except KernelError as error:
-            cause = str(error)
-            if NUMBA not in Compiled.of(reduction).cpu_kernels:
-                raise DeviceError(f"cpu: {cause}, and {_operation(request)} has no Numba kernel. {_REPORT}") from None
-            if begun:
-                text = f"cpu: {cause}, but the job of {request.out} began with it. Continue on another machine. "
-                raise DeviceError(text, START_OVER) from None
-            if kernel == VECTOR:
-                raise DeviceError(f"cpu: {cause}. {_REPORT} Meanwhile pass ", Choice("kernel", NUMBA), ".") from None
-            _warn(cause)
+            _require_fallback(request, compiled, str(error), is_begun=is_begun)
+            _warn(str(error))
             kernel = NUMBA
-    return replace(problem, reduction=Compiled.of(reduction).with_numba()) if kernel == NUMBA else problem
+    if kernel == NUMBA:
+        return replace(problem, reduction=compiled.with_numba())
+    return problem
+
+
+def _require_fallback(request: Request, compiled: Compiled, cause: str, *, is_begun: bool) -> None:
+    """Raise DeviceError unless the Numba kernel may replace the vector kernel, which has failed for ``cause``."""
+    if NUMBA not in compiled.cpu_kernels:
+        raise DeviceError(f"cpu: {cause}, and {_operation(request)} has no Numba kernel. {_REPORT}") from None
+    if is_begun:
+        text = f"cpu: {cause}, but the job of {request.out} began with it. Continue on another machine. "
+        raise DeviceError(text, START_OVER) from None
+    if request.options.kernel == VECTOR:
+        raise DeviceError(f"cpu: {cause}. {_REPORT} Meanwhile pass ", Choice("kernel", NUMBA), ".") from None
 
 
 def _kernel_of_job(request: Request) -> str | None:
     """Return the kernel with which the unfinished job of the request computes on the CPU, if there is one."""
-    job = unfinished_job(request) if NUMBA in Compiled.of(request.reduction).cpu_kernels else None
+    if NUMBA not in Compiled.of(request.reduction).cpu_kernels:
+        return None
+    job = unfinished_job(request)
     if job is None or (job.device != "cpu" and not job.cpu_lanes):
         return None
-    return next((kernel for kernel in (NUMBA, SYMMETRIC) if kernel in job.arithmetic.split()), VECTOR)
+    for kernel in (NUMBA, SYMMETRIC):
+        if kernel in job.arithmetic.split():
+            return kernel
+    return VECTOR
 
 
 def _operation(request: Request) -> str:
+    """Return the name of the operation as users know it."""
     return request.reduction.kind.partition(".")[0].replace("backward", "attention_backward")
 
 

@@ -20,8 +20,8 @@ from .request import Request, unfinished_job
 def plan_with_sound_kernel(request: Request, problem: Problem, gpu: Gpu, plan_of: Callable[[Problem], Plan]) -> Plan:
     """Return the plan of ``problem`` with the kernel of its unfinished job, or else with the fastest one that works.
 
-    Both kernels fit the same budgets. A dry run tests neither. Raises GpuKernelError if none works, and DeviceError
-    if that of the job does not.
+    The specialised and the general kernel fit the same budgets. A dry run tests neither. Raises GpuKernelError if
+    neither works, and DeviceError if the kernel of the unfinished job does not.
     """
     job_arithmetic = _arithmetic_of_job(request, gpu)
     plan = plan_of(replace(problem, general_kernel=GENERAL in job_arithmetic))
@@ -68,9 +68,11 @@ def _refusal_of_worker(request: Request, plan: Plan, failure: GpuKernelError) ->
     """Return the error of a process that cannot run the kernel of its job, and so takes no lane."""
     out = str(request.out).partition(PASSES_SUFFIX)[0]  # users know only the output of the call
     if plan.problem.general_kernel:
-        device, target = "cpu", "the CPU"
+        device = "cpu"
+        target = "the CPU"
     else:
-        device, target = plan.device, "the general kernel"
+        device = plan.device
+        target = "the general kernel"
     return DeviceError(
         f"{failure.cause}. The job of {out} began with this kernel, so this process takes no lane. {REPORT}"
         f" To move the job to {target}, which changes last bits, stop all workers and use ",

@@ -1,4 +1,4 @@
-"""What an output file says of its job: how it was made, and how to find and recognize its inputs."""
+"""The provenance in an output file: how it was made, and how to find and recognize its inputs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .request import Job
 
 
 def input_paths(inputs: Inputs) -> list[str]:
-    """Return the paths of all input files, with those whose links led to them."""
+    """Return the paths of all input files, and of the files whose links led to them."""
     paths = []
     for source in inputs.named.values():
         identity: Mapping[str, Any] = source.identity
@@ -35,12 +35,15 @@ def output_attributes(job: Job, known: Mapping[str, KnownInput]) -> dict[str, ob
 
     They are the same in every folder, so that equal jobs write equal bytes.
     """
+    plan = job.plan
+    problem = plan.problem
     locking = {} if job.request.locking is None else {"locking": job.request.locking}
-    problem, plan = job.plan.problem, job.plan
-    derived = {one.name for one in problem.reduction.inputs if one.made_by}  # the others determine them
+    # The results of earlier passes are left out: the other inputs determine them.
+    derived = {spec.name for spec in problem.reduction.inputs if spec.made_by}
+    inputs = {name: {**record.attributes, **locking} for name, record in known.items() if name not in derived}
     return {
         "creator": f"cqsa_arrays {__version__}",
-        "inputs": {name: {**one.attributes, **locking} for name, one in known.items() if name not in derived},
+        "inputs": inputs,
         **problem.facts,
         "plan": replace(plan, budget=replace(plan.budget, scratch=None)).to_dict(),
     }

@@ -45,7 +45,7 @@ def check_call(
 
 
 def _may_fuse(request: Request) -> bool:
-    """See ``Fusing.column_outputs``."""
+    """Whether the call allows a fused reduction; see ``Fusing.column_outputs``."""
     options = request.options
     return not options.durable and options.lanes == 1 and not is_on_gpu(request.row_array)
 
@@ -82,7 +82,7 @@ class _EarlierResults:
 def _check_passes(
     request: Request, stack: ExitStack, folder: str | None, compares_devices: bool, *, on_cpu: bool = False
 ) -> list[Pass]:
-    """Return the passes; none if they must be ``on_cpu``, but a GPU computes."""
+    """Check each pass and choose its device. Return no passes if they must be ``on_cpu`` but a GPU would compute."""
     reductions = reductions_of(request.reduction, request)
     passes: list[Pass] = []
     earlier = _EarlierResults()
@@ -90,11 +90,11 @@ def _check_passes(
     device_reason = request.state.device_reason
     for number, reduction in enumerate(reductions):
         is_last = reduction is request.reduction
-        of_pass = request if len(reductions) == 1 else _request_of(request, reduction, earlier)
+        pass_request = request if len(reductions) == 1 else _request_of(request, reduction, earlier)
         if folder and not is_last:
-            options = replace(of_pass.options, overwrite=False)
-            of_pass = replace(of_pass, out=pass_path(folder, number), options=options)
-        checked = check_pass(of_pass, stack)
+            options = replace(pass_request.options, overwrite=False)
+            pass_request = replace(pass_request, out=pass_path(folder, number), options=options)
+        checked = check_pass(pass_request, stack)
         if compares_devices and number == 0:
             device, device_reason = device_for(request, checked)
         place(checked, device, device_reason)
@@ -150,9 +150,12 @@ def _computed_targets(request: Request, targets: Sequence[Any]) -> tuple[Any, ..
 def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[Job]:
     """Return the job of each of the ``passes`` of ``request``. Raises the BudgetError of the one that needs most.
 
-    Earlier results for which the budget has no room go from a GPU to the host, and beside ``out`` from there to files.
-    A call that is too small for a GPU goes there all the same if only its plan fits. One for which no kernel
-    works there goes to the CPU, if it may.
+    If planning fails, the call is checked and planned again with one of these changes:
+
+    - No kernel works on the GPU: the CPU computes, if it may.
+    - Earlier results do not fit the GPU's budget: they go to the host.
+    - Earlier results do not fit the host's budget, and ``out`` is arrays on the host: they go to files.
+    - The call was too small for a GPU, but has no plan on the CPU: it goes to the GPU after all.
     """
     try:
         return _plan_each(passes)
@@ -178,7 +181,10 @@ def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[
 
 
 def _plan_without_room(request: Request, stack: ExitStack, refusal: BudgetError) -> list[Job]:
-    """Return the jobs of a call whose earlier results do not fit the budget of its GPU, as ``refusal`` says."""
+    """Return the jobs of a call whose earlier results do not fit the budget of its GPU, as ``refusal`` says.
+
+    These results go to the host. If that does not fit either, they stay on the GPU, outside the budget.
+    """
     try:
         on_host = request.with_state(earlier_place="host")
         return plan_passes(on_host, check_call(on_host, stack), stack)
@@ -200,6 +206,7 @@ def planned_passes(request: Request, folder: str | None, *, compares_devices: bo
 
 
 def _plan_each(passes: list[Pass]) -> list[Job]:
+    """Plan every pass. If some do not fit, raise the BudgetError of the one that needs most."""
     jobs = []
     errors = []
     for checked in passes:

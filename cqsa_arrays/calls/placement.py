@@ -1,4 +1,4 @@
-"""Choose the devices that compute. Whether "auto" looks for a GPU at all is decided without starting CUDA."""
+"""Choose the devices that compute. For the device "auto", CUDA starts only if a GPU is worth looking for."""
 
 from __future__ import annotations
 
@@ -26,34 +26,51 @@ BEGUN_THERE = "the job was begun there"
 def device_for(request: Request, first: Pass) -> tuple[Any, str]:
     """Return the device of all passes of a call, and the reason if "auto" has become "cpu".
 
-    It does so if no GPU would pay for the ``first`` pass. An unfinished job keeps its device.
+    "auto" becomes "cpu" if a GPU would not pay for the ``first`` pass. An unfinished job keeps its device.
     """
     if not (isinstance(request.device, str) and request.device == "auto"):
         return request.device, request.state.device_reason
     if not _has_cupy(sys.modules.get("cupy")):
         return "cpu", ""
-    continues = request.options.durable and not request.options.restart
-    if continues and (record := unfinished_passes(request.out) or unfinished_job(request)):
-        return ("cpu", BEGUN_THERE) if record.request.get("device") == "cpu" else ("auto", "")
-    out, reduction = next(iter(given_arrays(request.out)), None), first.request.reduction
-    if request.options.cpu_lanes or arguments.gpu_of_arrays(first.inputs, out) is not None:
+    if request.options.durable and not request.options.restart:
+        record = unfinished_passes(request.out) or unfinished_job(request)
+        if record is not None:
+            return ("cpu", BEGUN_THERE) if record.request.get("device") == "cpu" else ("auto", "")
+    target = _first_target(request)
+    if request.options.cpu_lanes or arguments.gpu_of_arrays(first.inputs, target) is not None:
         return "auto", ""
-    hides_plan = not request.dry_run and (request.out is None or out is not None)  # so the pairs need no count
-    if hides_plan and isinstance(reduction, Stateless):
+
+    # Dry runs and output files show the plan, whose reason quotes the exact work. For other calls a bound is enough.
+    shows_plan = request.dry_run or (request.out is not None and target is None)
+    reduction = first.request.reduction
+    if not shows_plan and isinstance(reduction, Stateless):
         pairs, pair_flops = reduction.max_work(first.inputs, first.attention)
         if pairs * pair_flops < devices.MIN_GPU_FLOPS:
             return "cpu", "the call is small"
+    return _device_by_work(first)
+
+
+def _device_by_work(first: Pass) -> tuple[str, str]:
+    """Return the device and reason for a pass of data on the host, by its operations and the bytes to copy."""
+    reduction = first.request.reduction
     problem = arguments.build_problem(reduction, first.inputs, describe_result(first), first.attention, None)
     flops = problem.pairs * problem.flops_per_pair
-    copied_bytes = problem.output_bytes + sum(prod(one.shape) * one.itemsize for one in problem.operands)
+    copied_bytes = problem.output_bytes + sum(prod(operand.shape) * operand.itemsize for operand in problem.operands)
     if devices.gpu_pays(flops, copied_bytes):
-        return "auto" if devices.resolve_device("auto", None) else "cpu", ""
+        device = "auto" if devices.resolve_device("auto", None) else "cpu"
+        return device, ""
     if flops < devices.MIN_GPU_FLOPS:
         return "cpu", f"a GPU pays from {devices.MIN_GPU_FLOPS:.0e} operations on, and this call has {flops:.2g}"
     return "cpu", (
         f"a GPU pays from {devices.MIN_GPU_FLOPS_PER_BYTE} operations for each copied byte on, and this call has"
         f" {flops / copied_bytes:.2g}"
     )
+
+
+def _first_target(request: Request) -> Any:
+    """Return the first array of ``out``; None if ``out`` is a path or is not given."""
+    targets = given_arrays(request.out)
+    return targets[0] if targets else None
 
 
 def may_leave_gpu(request: Request, first: Pass) -> bool:
@@ -68,24 +85,33 @@ def may_leave_gpu(request: Request, first: Pass) -> bool:
 
 @lru_cache(maxsize=1)
 def _has_cupy(imported: object) -> bool:
-    """The search for CuPy takes longer than a small call; importing it starts another."""
+    """Whether CuPy is installed. The answer is cached, because the search takes longer than a small call.
+
+    ``imported`` is the module or None. It is only the cache key: an import of CuPy starts a new search.
+    """
     return has_cupy()
 
 
-def place(one: Pass, device: object, reason: str) -> None:
+def place(checked: Pass, device: object, reason: str) -> None:
     """Give a pass the GPUs of ``device``. Raises ArgumentError or DeviceError if they cannot compute it."""
-    one.device, one.device_reason, request = device, reason, one.request
-    if (device, request.device) == ("cpu", "auto"):  # no array is on a GPU
+    request = checked.request
+    checked.device = device
+    checked.device_reason = reason
+    if device == "cpu" and request.device == "auto":  # ``device_for`` chose it, so no array is on a GPU
         return
     if not isinstance(request.reduction, OnGpu):
         if device not in ("auto", "cpu"):
             raise ArgumentError("device", arguments.shown(device), f"the CPU for {request.reduction}", "Leave it out.")
         device = "cpu"
-    holder = arguments.gpu_of_arrays(one.inputs, next(iter(given_arrays(request.out)), None))
-    one.gpus = devices.resolve_devices(device, holder, planned=request.dry_run)
-    needs_cublas = one.gpu and one.gpu.index is not None and OnGpu.of(request.reduction).uses_cublas
-    if needs_cublas and (obstacle := cublas_obstacle()):
-        if device != "auto" or holder is not None:
-            raise DeviceError(f"{one.gpus[0].name}: {obstacle.cause}. {obstacle.remedy} ", USE_THE_CPU)
+    gpu_of_arrays = arguments.gpu_of_arrays(checked.inputs, _first_target(request))
+    checked.gpus = devices.resolve_devices(device, gpu_of_arrays, planned=request.dry_run)
+
+    gpu = checked.gpu
+    if gpu is None or gpu.index is None or not OnGpu.of(request.reduction).uses_cublas:
+        return
+    obstacle = cublas_obstacle()
+    if obstacle:
+        if device != "auto" or gpu_of_arrays is not None:
+            raise DeviceError(f"{gpu.name}: {obstacle.cause}. {obstacle.remedy} ", USE_THE_CPU)
         devices.warn_of_cpu(obstacle)
-        one.gpus = ()
+        checked.gpus = ()

@@ -1,4 +1,4 @@
-"""Choose the plan of a call: what was tuned and measured on this machine, its kernel, its lanes and how it is saved."""
+"""Choose the plan of a pass, and complete it with this machine's measurements, its kernel, lanes and commits."""
 
 from __future__ import annotations
 
@@ -31,47 +31,69 @@ FREE_SHARE = 0.9
 # Plans fill their budgets, and the scratch of kernels differs between releases. The job of another release may exceed
 # its budget by this much, with a warning, because its blocks cannot be made smaller.
 UPGRADE_BYTES_PER_THREAD = 1 << 20
-# If the number of threads is free, at most this many count: a larger excess is avoided by fewer threads.
+# Unless the caller sets the threads, at most this many get that allowance. Beyond it, the job uses fewer threads.
 MAX_UPGRADE_THREADS = 8
 
 
 def plan_for(
     problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, lanes: int, *, begun: bool = False
 ) -> Plan:
-    """Choose a plan of up to ``lanes``. That of a job that was ``begun`` is known: later tuning does not count."""
+    """Choose a plan with at most ``lanes`` lanes. Raises BudgetError.
+
+    If the options leave the choice open, a result of ``cqsa tune`` replaces the planner's choice. A job that was
+    ``begun`` already has its plan, so later tuning does not count for it.
+    """
     chunks = None if options.chunks is None else int(options.chunks)
     if gpu is not None:
         problem = with_short_launches(problem, gpu)
     plan_on = partial(
-        _choose_within, problem, budget, cover=options.cover, chunks=chunks, device=gpu.name if gpu else "cpu",
-        durable=options.durable, lanes=lanes, interval_s=_interval_s(options) if gpu else None,
-    )  # fmt: skip
+        _choose_within,
+        problem,
+        budget,
+        cover=options.cover,
+        chunks=chunks,
+        device=gpu.name if gpu else "cpu",
+        durable=options.durable,
+        lanes=lanes,
+        interval_s=_interval_s(options) if gpu else None,
+    )
+    is_open = options.cover == "auto" and chunks is None and lanes == 1 and not begun
+    is_tunable = problem.skipping is None and not Compiled.of(problem.reduction).uses_numba
     try:
         plan, machine = _with_threads(plan_on, options, gpu, lanes)
-        free = options.cover == "auto" and chunks is None and lanes == 1 and not begun and problem.skipping is None
-        if free and not Compiled.of(problem.reduction).uses_numba and (choices := tuned(problem, budget, machine, gpu)):
-            reason = "the fastest that cqsa tune has tried"
-            plan = adopt_plan(problem, budget, machine, plan.device, choices, reason)
+        choices = tuned(problem, budget, machine, gpu) if is_open and is_tunable else None
+        if choices:
+            plan = adopt_plan(problem, budget, machine, plan.device, choices, "the fastest that cqsa tune has tried")
     except BudgetError as error:
-        # The result could go to a file instead, but statistics cannot.
-        if problem.result.place != "new array" or StateOutputs.of(problem.reduction).returns_state:
-            raise
-        if gpu and (error.needed_bytes or problem.result.on_device):  # only the host's budget counts a result
-            raise
-        if error.needed_bytes - problem.output_bytes > budget.memory_bytes:  # a file would not help
-            raise
-        size = format_bytes(problem.output_bytes)
-        place = Choice("out", "out.h5")
-        advised = BudgetError(error.phrase, " Or pass ", place, f": then the result, {size}, is not in memory.")
-        advised.needed_bytes = error.needed_bytes
-        raise advised from None
+        if _file_would_help(error, problem, budget, gpu):
+            raise _with_file_advice(error, problem) from None
+        raise
     if gpu is not None:
         plan = with_short_parts(plan, machine, gpu)
     return _completed(plan, machine, options, gpu, lanes_of(problem, plan.chosen, int(lanes)))
 
 
+def _file_would_help(error: BudgetError, problem: Problem, budget: Budget, gpu: Gpu | None) -> bool:
+    """Whether the refused ``problem`` could fit the budget if its result went to a file."""
+    if problem.result.place != "new array":
+        return False
+    if StateOutputs.of(problem.reduction).returns_state:  # statistics cannot go to a file
+        return False
+    if gpu and (error.needed_bytes or problem.result.on_device):  # only the host's budget counts a result
+        return False
+    return error.needed_bytes - problem.output_bytes <= budget.memory_bytes
+
+
+def _with_file_advice(error: BudgetError, problem: Problem) -> BudgetError:
+    size = format_bytes(problem.output_bytes)
+    out = Choice("out", "out.h5")
+    advised = BudgetError(error.phrase, " Or pass ", out, f": then the result, {size}, is not in memory.")
+    advised.needed_bytes = error.needed_bytes
+    return advised
+
+
 def _choose_within(problem: Problem, budget: Budget, machine: Machine, **choices: Any) -> Plan:
-    """Like ``choose``. A GPU that shares the RAM gets only what the host's part of the plan leaves of both budgets."""
+    """Like ``choose``, but if a GPU shares the RAM and the plan exceeds it, plan again with what the host leaves."""
     plan = choose(problem, budget, machine, **choices)
     host_bytes = plan.chosen.host_bytes
     if budget.shared_bytes is None or plan.memory_bytes + host_bytes <= budget.shared_bytes:
@@ -84,7 +106,7 @@ def _choose_within(problem: Problem, budget: Budget, machine: Machine, **choices
 def _with_threads(
     plan_on: Callable[[Machine], Plan], options: Options, gpu: Gpu | None, lanes: int
 ) -> tuple[Plan, Machine]:
-    """Return a plan and the machine that it is for: with the threads of the options, or else as many as fit."""
+    """Return a plan and its machine. On the CPU, it has the threads of the options, or else as many as fit."""
     machine = arguments.machine(options, gpu)
     plan = plan_on(machine) if gpu or options.threads else fit_threads(plan_on, machine, lanes)
     return plan, replace(machine, threads=plan.chosen.residency.threads)
@@ -99,7 +121,8 @@ def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
         return replace(plan, kernel=kernel_name, arithmetic=f"{this_instruction_set()} {SYMMETRIC}")
     if gpu is None:
         return replace(plan, arithmetic=this_instruction_set())
-    kernel, (major, minor) = kernel_of(plan.problem, plan.chosen, gpu), gpu.capability
+    kernel = kernel_of(plan.problem, plan.chosen, gpu)
+    major, minor = gpu.capability
     source = GENERAL + kernel.source if plan.problem.general_kernel else kernel.source
     return replace(plan, kernel=str(kernel), arithmetic=f"sm_{major}{minor} {source}")
 
@@ -109,7 +132,8 @@ def adopted_plan(
 ) -> Plan:
     """Return the plan with the cover, lanes and assignment of the unfinished ``job``. Raises BudgetError."""
     threads = arguments.machine(options, gpu).threads
-    threads = threads if gpu or options.threads else min(threads, MAX_UPGRADE_THREADS)
+    if gpu is None and not options.threads:
+        threads = min(threads, MAX_UPGRADE_THREADS)
     allowance = threads * UPGRADE_BYTES_PER_THREAD if job.is_of_another_release else 0
     plan_on = partial(adopt_plan, problem, budget, device=device, stored=job.chosen, allowance_bytes=allowance)
     plan, machine = _with_threads(plan_on, options, gpu, job.lanes)
@@ -118,10 +142,13 @@ def adopted_plan(
 
 def _completed(plan: Plan, machine: Machine, options: Options, gpu: Gpu | None, lanes: int) -> Plan:
     """Return ``plan`` with its times and kernel, divided into ``lanes``, and with commits if it is durable."""
-    plan = replace(with_kernel(calibrated(plan, machine, gpu), gpu), reads=options.reads)
+    plan = calibrated(plan, machine, gpu)
+    plan = with_kernel(plan, gpu)
+    plan = replace(plan, reads=options.reads)
     if lanes == 1 and not options.durable:
         return plan
-    # Only some devices cut the first and the last group of heads: all workers of a job must divide it alike.
+    # Only some devices split the first and the last group of heads. Turn that off, because all workers of a job must
+    # divide the work in the same way.
     plan = replace(plan, lanes=lanes, chosen=replace(plan.chosen, edge_tiles=1))
     if not options.durable:
         return plan
@@ -129,8 +156,8 @@ def _completed(plan: Plan, machine: Machine, options: Options, gpu: Gpu | None, 
     if gpu is None or not options.cpu_lanes:
         return plan
     if options.cpu_lanes >= lanes:
-        found, expected = f"{options.cpu_lanes} of {lanes} lanes", "fewer than there are lanes"
-        raise ArgumentError("cpu_lanes", found, expected, "Ask for more lanes.")
+        found = f"{options.cpu_lanes} of {lanes} lanes"
+        raise ArgumentError("cpu_lanes", found, "fewer than there are lanes", "Ask for more lanes.")
     return replace(plan, cpu_lanes=options.cpu_lanes, cpu_arithmetic=this_instruction_set())
 
 
@@ -140,10 +167,10 @@ def _interval_s(options: Options) -> float | None:
 
 def smaller_plan(plan: Plan, error: DeviceMemoryError, options: Options, gpu: Gpu | None) -> Plan:
     """Return a plan for the memory that is free on the device. Raises ``error`` if that is not less than planned."""
-    free = int(error.free_bytes * FREE_SHARE) + plan.problem.result.earlier_device_bytes
-    if free >= plan.memory_bytes:
+    free_bytes = int(error.free_bytes * FREE_SHARE) + plan.problem.result.earlier_device_bytes
+    if free_bytes >= plan.memory_bytes:
         raise error
-    budget = replace(plan.budget, memory_bytes=free, origin=f"what {plan.device} had left")
+    budget = replace(plan.budget, memory_bytes=free_bytes, origin=f"what {plan.device} had left")
     try:
         smaller = plan_for(plan.problem, budget, options, gpu, plan.lanes)
     except BudgetError:  # its advice, a larger budget, would not help

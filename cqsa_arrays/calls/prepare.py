@@ -1,4 +1,4 @@
-"""Check and plan one pass: a request becomes a ``Pass`` with open inputs, and that a ``Job`` with a plan."""
+"""Check and plan one pass: a ``Request`` becomes a ``Pass`` with open inputs, and then a ``Job`` with a plan."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from functools import partial
 from ..durable.format1 import require_hdf5_name
 from ..planner import Plan, Problem
 from ..planner.protocols import Scored
-from ..storage import check_name, target_of, unconverted
+from ..storage import TokenSource, check_name, target_of, unconverted
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError
 from ..system.gpu_scope import gpu_scope
@@ -29,9 +29,9 @@ from .request import Pass, Request, earlier_job, is_begun
 from .results import checked_outputs, describe_result
 
 logger = logging.getLogger("cqsa_arrays")
-# No model has as many heads.
+# No model has this many heads.
 MANY_HEADS = 1024
-# Whoever asks for "cuda" gets all equal GPUs if one would need longer than this.
+# The device "cuda" means all equal GPUs if a single one would take longer than this.
 WORTH_SHARING_S = 1.0
 
 
@@ -43,12 +43,13 @@ def prepared(request: Request) -> Iterator[Job]:
     """
     request = checked_request(request)
     with ExitStack() as stack:
-        place(one := check_pass(request, stack), request.device, request.state.device_reason)
-        yield plan_pass(one)
+        checked = check_pass(request, stack)
+        place(checked, request.device, request.state.device_reason)
+        yield plan_pass(checked)
 
 
 def checked_request(request: Request) -> Request:
-    """Check what needs no input, and return the request with the true path of its output. Raises ArgumentError."""
+    """Check options, layout and output path, and return the request with that path resolved. Raises ArgumentError."""
     if request.options is not DEFAULTS:
         arguments.check_options(request.options, request.out)
         request = with_kernel_device(request)
@@ -68,54 +69,78 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
     request, inputs, attention = open_inputs(request, stack)
     rows = inputs.named[request.reduction.inputs[0].name]
     if request.layout is None and "q" in inputs.named:
-        _, heads, tokens, _ = inputs.q.shape
-        if heads >= MANY_HEADS and heads > 8 * tokens:  # no check can notice that these axes were mistaken
-            logger.warning(
-                "q is read as %d heads of %d tokens; if its axes are in another order, pass the layout, such as nhd",
-                heads, tokens,
-            )  # fmt: skip
+        _warn_of_swapped_axes(inputs.q)
     if request.options.durable:
         arguments.check_durable_inputs(inputs)
-    return Pass(request, inputs, rows, attention, checked_outputs(request, inputs, rows), began)
+    outputs = checked_outputs(request, inputs, rows)
+    return Pass(request, inputs, rows, attention, outputs, began)
 
 
-def problem_of(one: Pass) -> Problem:
-    """Return the pass as the planner sees it. Raises ArgumentError, or DeviceError if the CPU has no sound kernel."""
-    request, result = one.request, describe_result(one)
+def _warn_of_swapped_axes(q: TokenSource) -> None:
+    """Warn if the heads of ``q`` are probably its tokens. Such shapes are valid, so no check can refuse them."""
+    _, heads, tokens, _ = q.shape
+    if heads >= MANY_HEADS and heads > 8 * tokens:
+        text = "q is read as %d heads of %d tokens; if its axes are in another order, pass the layout, such as nhd"
+        logger.warning(text, heads, tokens)
+
+
+def problem_of(checked: Pass) -> Problem:
+    """Return the pass as the planner sees it. Raises ArgumentError, or DeviceError if no kernel works on the CPU."""
+    request = checked.request
+    result = describe_result(checked)
     if request.options.lanes > 1:
         result = arguments.result_of_lanes(result)
-    if not one.gpus:
-        arguments.share_threads(one.inputs, request.memory, request.options, begun=is_begun(request))
-    problem = arguments.build_problem(request.reduction, one.inputs, result, one.attention, one.gpu)
-    has_tokens = all(problem.rows.shape) and problem.key_tokens
+    if not checked.gpus:
+        arguments.share_threads(checked.inputs, request.memory, request.options, begun=is_begun(request))
+    problem = arguments.build_problem(request.reduction, checked.inputs, result, checked.attention, checked.gpu)
+    has_tokens = all(problem.rows.shape) and problem.key_tokens > 0
     if Scored.of(request.reduction).needs_pairs and has_tokens and not problem.pairs:
         remedy = "Check its offset: 0 aligns the first query with the first key."
         raise ArgumentError("mask", f"{problem.definition}, which hides all keys", "one that shows some", remedy)
-    return problem if one.gpus else with_cpu_kernel(request, problem)
+    if checked.gpus:
+        return problem
+    return with_cpu_kernel(request, problem)
 
 
-def plan_pass(one: Pass) -> Job:
-    """Return the pass with its plan. Raises BudgetError, and as ``problem_of`` does."""
-    request = replace(one.request, device=one.device).with_state(device_reason=one.device_reason)
-    problem, gpus = problem_of(one), one.gpus
-    as_statistics = request.out is None and not request.reduction.keeps_library
-    alone = as_statistics or request.device == "cuda"  # "cuda" is one GPU where that is soon done
-    plan = plan_problem(one, problem, used := gpus[:1] if alone else gpus)
-    if request.device == "cuda" and len(gpus) > 1 and not as_statistics and plan.expected_s > WORTH_SHARING_S:
-        plan = plan_problem(one, problem, used := gpus)
-    placed = used, one.device, one.device_reason
-    return Job(request, one.inputs, one.rows, one.attention, one.outputs, one.began, *placed, plan=plan)
+def plan_pass(checked: Pass) -> Job:
+    """Return the pass with its plan. Raises BudgetError, and the errors of ``problem_of``."""
+    request = replace(checked.request, device=checked.device).with_state(device_reason=checked.device_reason)
+    problem = problem_of(checked)
+
+    # Statistics use one GPU. The device "cuda" is planned for one too, and gets the others if that plan takes long.
+    returns_statistics = request.out is None and not request.reduction.keeps_library
+    gpus = checked.gpus
+    if returns_statistics or request.device == "cuda":
+        gpus = gpus[:1]
+    plan = plan_problem(checked, problem, gpus)
+    may_add_gpus = request.device == "cuda" and len(checked.gpus) > 1 and not returns_statistics
+    if may_add_gpus and plan.expected_s > WORTH_SHARING_S:
+        gpus = checked.gpus
+        plan = plan_problem(checked, problem, gpus)
+
+    return Job(
+        request=request,
+        inputs=checked.inputs,
+        rows=checked.rows,
+        attention=checked.attention,
+        outputs=checked.outputs,
+        began=checked.began,
+        gpus=gpus,
+        device=checked.device,
+        device_reason=checked.device_reason,
+        plan=plan,
+    )
 
 
-def plan_problem(one: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
+def plan_problem(checked: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
     """Return the plan, on a GPU with a kernel that works there. Raises BudgetError or DeviceError."""
     if not gpus:
-        return _plan_on(one, gpus, problem)
-    return plan_with_sound_kernel(one.request, problem, gpus[0], partial(_plan_on, one, gpus))
+        return _plan_on(checked, gpus, problem)
+    return plan_with_sound_kernel(checked.request, problem, gpus[0], partial(_plan_on, checked, gpus))
 
 
 def _plan_on(checked: Pass, gpus: tuple[Gpu, ...], problem: Problem) -> Plan:
-    """Return the plan. Several GPUs share its lanes, of which each has at least one."""
+    """Return the plan. Several GPUs share its lanes, and each GPU gets at least one."""
     request = checked.request
     options = request.options
     gpu = gpus[0] if gpus else None
@@ -126,7 +151,8 @@ def _plan_on(checked: Pass, gpus: tuple[Gpu, ...], problem: Problem) -> Plan:
     try:
         plan = plan_for(problem, budget, options, gpu, lanes, begun=is_begun(request))
     except BudgetError:  # the budget may have been enough for the release that began the job
-        if (record := earlier_job(request)) is None:
+        record = earlier_job(request)
+        if record is None:
             raise
         plan = adopted_plan(problem, budget, options, gpu, gpu.name if gpu else "cpu", record)
     if len(gpus) > 1:
@@ -137,11 +163,11 @@ def _plan_on(checked: Pass, gpus: tuple[Gpu, ...], problem: Problem) -> Plan:
 def wait_for_inputs(job: Pass) -> None:
     """Wait for the caller's current stream on each GPU that computes or holds an input.
 
-    Work there may still write inputs, also page-locked ones on the host, or use the memory of the result. A run has
-    streams and threads of its own, which know nothing of it.
+    Work queued on that stream may still write inputs, including page-locked ones on the host, or use the memory of the
+    result. A run has its own streams and threads, which would not wait for that work.
     """
-    holders = {unconverted(source).device_index for source in job.inputs.named.values()} - {None}
-    for index in {gpu.index for gpu in job.gpus} | holders:
+    input_gpus = {unconverted(source).device_index for source in job.inputs.named.values()} - {None}
+    for index in {gpu.index for gpu in job.gpus} | input_gpus:
         import cupy
 
         with gpu_scope(index):

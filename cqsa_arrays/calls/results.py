@@ -6,7 +6,7 @@ import os
 import sys
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -39,124 +39,204 @@ from .arguments import FLOATS, check_out_path, compute_dtype, named_array, resol
 from .out_arrays import check_arrays, copy_result, dtype_of, given_arrays
 from .request import Job, Pass, Request
 
+# A result is reordered in blocks of about this many elements.
 MOVED_ELEMENTS = 1 << 13
+
+
+class _Fields(NamedTuple):
+    """The float type that the caller asks for, and the outputs along the rows and along the columns."""
+
+    dtype: str
+    of_rows: tuple[Field, ...]
+    of_columns: tuple[Field, ...]
 
 
 def checked_outputs(request: Request, inputs: Inputs, rows: TokenSource) -> list[Output]:
     """Return the outputs that a pass computes. Raises ArgumentError unless ``out``, or new arrays, can hold them."""
-    reduction, given = request.reduction, given_arrays(request.out)
-    _, of_rows, of_columns = _fields(request, inputs, rows, given)
-    outputs = [_output(field, rows, reduction) for field in of_rows]
-    for field in of_columns:
-        outputs.append(_output(field, inputs[reduction.labelled_like(field.name)[0]], reduction))
-    if given:
-        check_arrays(given, outputs, inputs)
-    elif request.out is not None:
+    reduction = request.reduction
+    targets = given_arrays(request.out)
+    fields = _fields(request, inputs, rows, targets)
+    outputs = [_output(field, rows, reduction) for field in fields.of_rows]
+    for field in fields.of_columns:
+        column_input, _ = reduction.labelled_like(field.name)
+        outputs.append(_output(field, inputs[column_input], reduction))
+
+    if targets:
+        check_arrays(targets, outputs, inputs)
+    elif request.out is None:
+        _check_library_has_dtype(request, rows, outputs[0].dtype)
+    else:
         check_out_path(request.out)
         zarr_output.check_writable(os.fspath(request.out), outputs[0].dtype)
-        scalars = Layout(rows.layout.of_result.lse_name)  # they have the axes of the vectors beside them
-        return [one if "d" in one.layout.name else replace(one, layout=scalars) for one in outputs]
-    elif (dtype := outputs[0].dtype) != unconverted(rows).dtype and reduction.keeps_library:
-        model, gpu = request.row_array, unconverted(rows).device_index
-        if type(model) is not np.ndarray and not is_cupy(model) and dtype_name(dtype) in FLOATS:
-            sample = Output("", (1, 1, 1, 1), dtype, Layout("bhnd"))  # the library of the rows may lack its type
-            with nullcontext() if gpu is None else gpu_scope(gpu):
-                check_like(result_arrays([sample], None, gpu is not None, model)[1][""], model)
+        # In a file, outputs of scalars have the same axes as the outputs of vectors, without the last.
+        scalar_layout = Layout(rows.layout.of_result.lse_name)
+        outputs = [output if "d" in output.layout.name else replace(output, layout=scalar_layout) for output in outputs]
     return outputs
 
 
-def _fields(
-    request: Request, inputs: Inputs, rows: TokenSource, given: tuple[Any, ...]
-) -> tuple[str, tuple[Field, ...], tuple[Field, ...]]:
-    """Return the float type that is asked for, and the outputs along the rows and along the columns."""
-    if given and not ((isinstance(given[0], np.ndarray) or is_cupy(given[0])) and given[0].dtype.kind in "biu"):
-        dtype = dtype_name(dtype_of(given, request.dtype))
+def _check_library_has_dtype(request: Request, rows: TokenSource, dtype: np.dtype) -> None:
+    """Check that the library of the rows can return floats of ``dtype``, by converting a result of one element."""
+    stored_rows = unconverted(rows)
+    if dtype == stored_rows.dtype or not request.reduction.keeps_library:
+        return
+    model = request.row_array
+    if type(model) is np.ndarray or is_cupy(model) or dtype_name(dtype) not in FLOATS:
+        return
+    sample = Output("", (1, 1, 1, 1), dtype, Layout("bhnd"))
+    gpu = stored_rows.device_index
+    with nullcontext() if gpu is None else gpu_scope(gpu):
+        _, views = result_arrays([sample], None, on_gpu=gpu is not None, model=model)
+        check_like(views[sample.name], model)
+
+
+def _fields(request: Request, inputs: Inputs, rows: TokenSource, targets: tuple[Any, ...]) -> _Fields:
+    """Ask the reduction for its outputs. The arrays of ``out`` give the float type, unless they hold integers."""
+    if targets and not _holds_integers(targets[0]):
+        dtype = dtype_name(dtype_of(targets, request.dtype))
     else:
         dtype = dtype_name(resolve_dtype(request.dtype, rows.dtype))
-    reduction, in_file = request.reduction, request.out is not None and not given
+    reduction = request.reduction
+    in_file = request.out is not None and not targets
     of_rows = reduction.outputs(inputs, dtype, compute_dtype(rows.dtype), in_file=in_file)
-    return dtype, of_rows, Fusing.of(reduction).column_outputs(inputs, dtype)
+    of_columns = Fusing.of(reduction).column_outputs(inputs, dtype)
+    return _Fields(dtype, of_rows, of_columns)
+
+
+def _holds_integers(array: Any) -> bool:
+    """Whether it is a NumPy or CuPy array of integers or booleans."""
+    return (isinstance(array, np.ndarray) or is_cupy(array)) and array.dtype.kind in "biu"
 
 
 def _output(field: Field, rows: TokenSource, reduction: Reduction) -> Output:
-    (batch, heads, tokens, _), layout = rows.shape, rows.layout
-    shape = (
-        batch,
-        Reshaping.of(reduction).mixed_heads or heads,
-        reduction.row_count(tokens),
-        1 if field.width is None else field.width,
-    )
+    """Return the output that holds ``field`` for each of the ``rows``."""
+    reshaping = Reshaping.of(reduction)
+    batch, heads, tokens, _ = rows.shape
+    width = 1 if field.width is None else field.width
+    shape = (batch, reshaping.mixed_heads or heads, reduction.row_count(tokens), width)
     if field.width is None or StateOutputs.of(reduction).returns_state:  # heads before tokens, whatever the layout
-        return Output(field.name, shape, np.dtype(field.dtype), Layout(layout.lse_name + "d" * len(field.shape)))
-    return Output(field.name, shape, np.dtype(field.dtype), Reshaping.of(reduction).result_layout(layout))
+        layout = Layout(rows.layout.lse_name + "d" * len(field.shape))
+    else:
+        layout = reshaping.result_layout(rows.layout)
+    return Output(field.name, shape, np.dtype(field.dtype), layout)
 
 
-def gpu_of_results(one: Pass) -> int | None:
+def gpu_of_results(checked: Pass) -> int | None:
     """Return the number of the GPU that holds the results; None if they are on the host or in a file."""
-    if (out := one.request.out) is None:
-        return None if one.request.state.earlier_place == "host" else unconverted(one.rows).device_index
-    return next((array.device.id for array in given_arrays(out) if is_cupy(array)), None)
+    request = checked.request
+    if request.out is not None:
+        return next((array.device.id for array in given_arrays(request.out) if is_cupy(array)), None)
+    if request.state.earlier_place == "host":
+        return None
+    return unconverted(checked.rows).device_index
 
 
-def describe_result(one: Pass) -> Result:
+def describe_result(checked: Pass) -> Result:
     """Describe the outputs to the planner: their types, and where they are written."""
-    request, outputs, given = one.request, one.outputs, given_arrays(one.request.out)
-    dtype, fields, columns = _fields(request, one.inputs, one.rows, given)
-    dtype = fields[0].dtype if fields[0].dtype in FLOATS else dtype
+    request = checked.request
+    outputs = checked.outputs
+    targets = given_arrays(request.out)
+    fields = _fields(request, checked.inputs, checked.rows, targets)
+    first_dtype = fields.of_rows[0].dtype
+    dtype = first_dtype if first_dtype in FLOATS else fields.dtype
     itemsize = np.dtype(dtype).itemsize
-    if request.out is not None and not given:
-        # Scalars are written as they are computed.
-        staging = max((output.staging_bytes for output in outputs if "d" in output.layout.name), default=0)
-        description = f"{os.path.basename(request.out)}:{' and '.join(f'/{output.name}' for output in outputs)}"
-        return Result(dtype, itemsize, "file", fields, staging, description, column_outputs=columns)
-    on_device = gpu_of_results(one) is not None
-    holds_states = request.reduction.accumulates_in_output and (on_device or not one.gpus)
-    holds_states &= dtype == compute_dtype(one.rows.dtype) and fields[0].dtype in (*FLOATS, "int64")
-    place, description = "new array", "a new array in memory" if len(outputs) == 1 else "new arrays in memory"
-    if given:
-        place, description = "array", "the array given as out="
-    for out in (*given[:1], *given[len(fields) :]):
-        together = out.shape[-1] == 1 or out.strides[-1] == out.itemsize  # kernels write whole vectors
-        holds_states &= together and (is_cupy(out) or out.flags.aligned)
+
+    if request.out is not None and not targets:
+        # Scalars need no staging: they are written as they are computed.
+        staging_bytes = max((output.staging_bytes for output in outputs if "d" in output.layout.name), default=0)
+        datasets = " and ".join(f"/{output.name}" for output in outputs)
+        description = f"{os.path.basename(request.out)}:{datasets}"
+        return Result(
+            dtype, itemsize, "file", fields.of_rows, staging_bytes, description, column_outputs=fields.of_columns
+        )
+
+    # The output can hold the states if it is on the device that computes, and has the type of the arithmetic.
+    on_device = gpu_of_results(checked) is not None
+    accumulated_targets = (*targets[:1], *targets[len(fields.of_rows) :])  # the first, and those along the columns
+    holds_states = (
+        request.reduction.accumulates_in_output
+        and (on_device or not checked.gpus)
+        and dtype == compute_dtype(checked.rows.dtype)
+        and first_dtype in (*FLOATS, "int64")
+        and all(map(_kernels_can_write, accumulated_targets))
+    )
+    if targets:
+        place = "array"
+        description = "the array given as out="
+    else:
+        place = "new array"
+        description = "a new array in memory" if len(outputs) == 1 else "new arrays in memory"
     return Result(
-        dtype, itemsize, place, fields, 0, description, holds_states, on_device, request.state.earlier_bytes, columns,
-        request.state.earlier_device_bytes,
-    )  # fmt: skip
+        dtype=dtype,
+        itemsize=itemsize,
+        place=place,
+        outputs=fields.of_rows,
+        staging_bytes=0,
+        description=description,
+        holds_states=holds_states,
+        on_device=on_device,
+        earlier_bytes=request.state.earlier_bytes,
+        column_outputs=fields.of_columns,
+        earlier_device_bytes=request.state.earlier_device_bytes,
+    )
+
+
+def _kernels_can_write(target: Any) -> bool:
+    """Whether an array of ``out`` is aligned and has contiguous vectors. Kernels write whole vectors."""
+    has_contiguous_vectors = target.shape[-1] == 1 or target.strides[-1] == target.itemsize
+    return has_contiguous_vectors and (is_cupy(target) or target.flags.aligned)
 
 
 def file_outputs(job: Job) -> tuple[Output, ...]:
-    """Return the arrays of the job's file, with the names of their dimensions: those computed, then those copied."""
-    request, outputs = job.request, list(job.outputs)
-    for one in request.reduction.inputs:
-        if one.copied:
-            source = unconverted(job.inputs[one.name])
-            layout = Layout(source.layout.lse_name) if one.scalars else source.layout.of_result
-            outputs.append(Output(one.name, source.shape, source.dtype, layout, source=source))
-    labelled = {name for one in outputs for name in request.reduction.labelled_like(one.name) if name}
+    """Return the arrays of the job's file: those computed, then those copied from inputs.
+
+    They get the names of their dimensions from the inputs, unless these names conflict.
+    """
+    request = job.request
+    outputs = list(job.outputs)
+    for spec in request.reduction.inputs:
+        if spec.copied:
+            source = unconverted(job.inputs[spec.name])
+            layout = Layout(source.layout.lse_name) if spec.scalars else source.layout.of_result
+            outputs.append(Output(spec.name, source.shape, source.dtype, layout, source=source))
+    labelled = {name for output in outputs for name in request.reduction.labelled_like(output.name) if name}
     arrays = {name: named_array(request.arrays.get(name), name, request.layout, request.options) for name in labelled}
-    named = tuple(replace(output, dimensions=_dimensions(job, output, arrays)) for output in outputs)
-    # A dimension is a data set of its own, so it needs a free name and a single length.
-    lengths = {pair for one in named for pair in zip(one.dimensions, one.physical_shape, strict=False)}
-    names = [*(name for name, _ in lengths), *(one.name for one in outputs)]
-    return named if len(set(names)) == len(names) else tuple(outputs)
+    named_outputs = tuple(replace(output, dimensions=_dimensions(job, output, arrays)) for output in outputs)
+    if _names_conflict(named_outputs):
+        return tuple(outputs)
+    return named_outputs
+
+
+def _names_conflict(outputs: tuple[Output, ...]) -> bool:
+    """Whether a dimension has two lengths, or the name of an output. Each dimension is a data set of its own."""
+    dimensions: set[tuple[str, int]] = set()
+    for output in outputs:
+        dimensions.update(zip(output.dimensions, output.physical_shape, strict=False))
+    names = [name for name, _ in dimensions] + [output.name for output in outputs]
+    return len(set(names)) < len(names)
 
 
 def _dimensions(job: Job, output: Output, arrays: dict[str, Any]) -> tuple[str, ...]:
     """Return the names of the axes of ``output``; none if the input ``arrays`` have none."""
-    request, (tokens, features) = job.request, job.request.reduction.labelled_like(output.name)
-    last = features or tokens
-    if not (names := file_dimensions(arrays[tokens], arrays[last], job.inputs[tokens], job.inputs[last])):
+    reduction = job.request.reduction
+    row_input, feature_input = reduction.labelled_like(output.name)
+    last_input = feature_input or row_input  # it names the last axis
+    names = file_dimensions(arrays[row_input], arrays[last_input], job.inputs[row_input], job.inputs[last_input])
+    if not names:
         return ()
-    by_axis = dict(zip(job.inputs[tokens].layout.of_result.name, names, strict=False))
-    by_axis |= _new_axes(request.reduction, features)
-    return tuple(by_axis[axis] for axis in output.layout.name)
+    name_by_axis = dict(zip(job.inputs[row_input].layout.of_result.name, names, strict=False))
+    name_by_axis |= _new_axes(reduction, feature_input)
+    return tuple(name_by_axis[axis] for axis in output.layout.name)
 
 
-def _new_axes(reduction: Reduction, features: str) -> dict[str, str]:
-    """Return names for the axes that no input has."""
-    return ({} if features else {"d": Reshaping.of(reduction).new_axis}) | (
-        {"h": "head"} if Reshaping.of(reduction).mixed_heads else {}
-    )
+def _new_axes(reduction: Reduction, feature_input: str) -> dict[str, str]:
+    """Return names for the axes that no input has, by their letters."""
+    reshaping = Reshaping.of(reduction)
+    names = {}
+    if not feature_input:
+        names["d"] = reshaping.new_axis
+    if reshaping.mixed_heads:
+        names["h"] = "head"
+    return names
 
 
 def stored_results(out: str, reduction: Reduction, locking: Locking) -> dict[str, DiskArray]:
@@ -165,55 +245,79 @@ def stored_results(out: str, reduction: Reduction, locking: Locking) -> dict[str
 
 
 def result_arrays(outputs: list[Output], out: Any, on_gpu: bool, model: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return by name the arrays of ``out``, or new ones on the current GPU or for the library of ``model``.
+    """Return the array of each output by name, and also the views that kernels write.
 
-    Also return their views (batch, heads, tokens), with any fourth axis.
+    The arrays are those of ``out``, or else new ones: on the current GPU, or on the host for the library of ``model``.
+    The views have the axes (batch, heads, tokens), and a fourth for vectors.
     """
-    given, arrays, views = given_arrays(out), {}, {}
+    targets = given_arrays(out)
+    arrays = {}
+    views = {}
     for number, output in enumerate(outputs):
-        if given:
-            array = given[number]
+        if targets:
+            array = targets[number]
+        elif on_gpu:
+            array = sys.modules["cupy"].empty(output.physical_shape, output.dtype)
         else:
-            shape = output.physical_shape
-            array = sys.modules["cupy"].empty(shape, output.dtype) if on_gpu else empty_for(model, shape, output.dtype)
-        view = output.layout.logical(array.view(np.ndarray) if given and not on_gpu else array)  # not an np.matrix
-        arrays[output.name], views[output.name] = array, view if "d" in output.layout.name else view[..., 0]
+            array = empty_for(model, output.physical_shape, output.dtype)
+        arrays[output.name] = array
+        if targets and not on_gpu:
+            array = array.view(np.ndarray)  # the caller's array may be a subclass, such as np.matrix
+        view = output.layout.logical(array)
+        views[output.name] = view if "d" in output.layout.name else view[..., 0]
     return arrays, views
 
 
-def handed_back(one: Pass, output: Output, array: Any) -> Any:
-    """Return the ``array`` of an ``output`` in the caller's order, and a new one in the caller's library and labels."""
-    request = one.request
-    for axis, letter in enumerate(output.layout.name) if request.state.result_positions else ():
-        if (positions := request.state.result_positions.get((output.name, letter))) is not None:
-            _move(array, axis, positions)
-    if request.out is not None or not request.reduction.keeps_library or request.state.earlier_place == "host":
+def handed_back(checked: Pass, output: Output, array: Any) -> Any:
+    """Return the computed ``array`` of an ``output`` as the caller expects it.
+
+    Its elements are put into the order of the caller's labels. A new array also gets the library, the names of
+    dimensions and the labels of the caller's inputs.
+    """
+    request = checked.request
+    reduction = request.reduction
+    if request.state.result_positions:
+        for axis, letter in enumerate(output.layout.name):
+            positions = request.state.result_positions.get((output.name, letter))
+            if positions is not None:
+                _reorder(array, axis, positions)
+    if request.out is not None or not reduction.keeps_library or request.state.earlier_place == "host":
         return array
-    tokens, features = request.reduction.labelled_like(output.name)
-    if is_plain(model := request.argument(tokens)):
+
+    row_input, feature_input = reduction.labelled_like(output.name)
+    model = request.argument(row_input)
+    if is_plain(model):
         return like(array, model)
-    given = {key: each.array if isinstance(each, MatchedArray) else each for key, each in request.arrays.items()}
-    array, source = like(array, given[tokens]), one.inputs[tokens]
-    if features:
-        return with_dimensions(array, given[tokens], given[features], source, one.inputs[features])
-    return with_row_labels(array, output.layout, given[tokens], source, _new_axes(request.reduction, features))
+    given = {name: value.array if isinstance(value, MatchedArray) else value for name, value in request.arrays.items()}
+    array = like(array, given[row_input])
+    source = checked.inputs[row_input]
+    if feature_input:
+        return with_dimensions(array, given[row_input], given[feature_input], source, checked.inputs[feature_input])
+    return with_row_labels(array, output.layout, given[row_input], source, _new_axes(reduction, feature_input))
 
 
 def uploaded(last: Pass, output: Output, array: np.ndarray) -> Any:
-    """Return a result that an earlier pass has left on the host, as the ``last`` one returns its own."""
+    """Copy a result that an earlier pass has left on the host to the GPU, and return it like those of ``last``."""
     index = gpu_of_results(last)
     assert index is not None
     with gpu_scope(index):
-        copy = copy_result(array, output, result_arrays([output], None, True, None)[0][output.name])
-    return handed_back(replace(last, request=last.request.with_state(result_positions={})), output, copy)
+        arrays, _ = result_arrays([output], None, on_gpu=True, model=None)
+        copy = copy_result(array, output, arrays[output.name])
+    already_ordered = last.request.with_state(result_positions={})
+    return handed_back(replace(last, request=already_ordered), output, copy)
 
 
-def _move(array: Any, axis: int, positions: np.ndarray) -> None:
+def _reorder(array: Any, axis: int, positions: np.ndarray) -> None:
     """Move the elements along ``axis`` to ``positions``, in place: the budget has no room for a copy."""
-    lines = (array if is_cupy(array) else array.view(np.ndarray))[None].swapaxes(axis + 1, -1)
-    lines, step = lines.swapaxes(int(np.argmax(lines.shape[:-1])), -2), max(1, MOVED_ELEMENTS // len(positions))
+    plain = array if is_cupy(array) else array.view(np.ndarray)
+    # View the array as (..., lines, elements): ``axis`` comes last, and the longest other axis just before it.
+    # A new first axis ensures that there is another one.
+    lines = plain[None].swapaxes(axis + 1, -1)
+    longest_axis = int(np.argmax(lines.shape[:-1]))
+    lines = lines.swapaxes(longest_axis, -2)
+    block_lines = max(1, MOVED_ELEMENTS // len(positions))
     with scope_of(array):
-        for at in np.ndindex(lines.shape[:-2]):
-            for start in range(0, lines.shape[-2], step):
-                block = lines[at][start : start + step]
+        for index in np.ndindex(lines.shape[:-2]):
+            for start in range(0, lines.shape[-2], block_lines):
+                block = lines[index][start : start + block_lines]
                 block[:, positions] = block.copy()

@@ -34,7 +34,7 @@ from .whole import plan_whole
 
 
 def run_call(request: Request) -> dict[str, Any]:
-    """Return by name what the reduction of ``request`` returns. A small call like an earlier one only runs."""
+    """Run a call, and return its results by name. A small call like an earlier one skips the checks and the plan."""
     request, restore_batches = merged_batches(checked_request(request))
     description = describe_call(request)
     results = None
@@ -82,7 +82,7 @@ def _try_whole(passes: list[Pass], description: CallDescription | None) -> dict[
 
 
 def _with_given_arrays(request: Request, passes: list[Pass], results: dict[str, Any]) -> dict[str, Any]:
-    """Copy the results of several passes to the arrays of ``out``, of which the last pass has filled only its own."""
+    """Copy the results of earlier passes to the arrays of ``out``. The last pass has already written its own."""
     targets = given_arrays(request.out)
     if len(passes) == 1 or not targets:
         return results
@@ -113,7 +113,7 @@ def plan_call(request: Request) -> tuple[Plan, ...]:
 def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[Ended, Plan]:
     """Compute a share of a durable call, for commands and workers; see ``run_share``.
 
-    Also return the plan of the last pass that it has met.
+    Also return the plan of the last pass that this process has reached.
     """
     request = checked_request(request)
     with ExitStack() as opened:
@@ -123,7 +123,7 @@ def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[E
 
 
 def _run_durable(jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None) -> tuple[Ended, Plan]:
-    if len(jobs) > 1:  # on the disk, they have a record of the call besides their own
+    if len(jobs) > 1:  # several passes need a record of the call, besides the record of each job
         opened.close()
         return run_durable_passes(jobs, share, stop)
     [job] = jobs
@@ -148,7 +148,7 @@ def _run_jobs(jobs: list[Job], opened: ExitStack) -> dict[str, Any]:
 
 
 def _check_output_file(jobs: list[Job]) -> None:
-    """Refuse the output of the last pass before the first one runs."""
+    """Check that the last pass may write its output file, before the first pass runs."""
     request = jobs[-1].request
     if request.out is None or given_arrays(request.out):
         return
@@ -195,8 +195,8 @@ def _run_pass(request: Request, watch: ChangeWatch) -> dict[str, Any]:
 def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any], RunReport]:
     """Run the job. Return its outputs by name (new arrays, the caller's, or those of the new file) and a report.
 
-    A file appears under its name only when it is complete. After an error, nothing of it is left. ``watch`` is that
-    of the call, if the job is one of its passes.
+    A file appears under its name only when it is complete. After an error, nothing of it is left. ``watch`` notices
+    changes of the inputs; the passes of a call share one.
     """
     with ExitStack() as stack:
         watch = watch or ChangeWatch(stack)

@@ -1,4 +1,8 @@
-"""Makes the first pass of a job, and plans it again without the pairs that cannot matter."""
+"""Skip the pairs that cannot matter: run a job's first pass, and plan the job again without them.
+
+Here the "first pass" is the scan of the inputs that bounds the scores (a ``FirstPass``), not a ``Pass`` of the call.
+Its result is a ``Verdict``.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from dataclasses import replace
 
 from ..durable.folder import JobFolder
 from ..durable.job_record import JobRecord
-from ..planner import Plan
+from ..planner import Budget, Plan
 from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Scored
 from ..planner.symmetry import SYMMETRIC, gains_by_symmetry, q_is_k
@@ -32,16 +36,16 @@ from .request import Job, Pass, unfinished_job
 from .results import gpu_of_results
 
 logger = logging.getLogger("cqsa_arrays")
-# Symmetric mode computes all pairs in the time that this share of them takes under a sparse mask.
+# Symmetric mode computes all pairs in the time that a sparse mask takes for this share of them.
 SYMMETRIC_BREAK_EVEN = 0.55
 
 
-def may_skip(one: Pass) -> FirstPass | None:
+def may_skip(checked: Pass) -> FirstPass | None:
     """Return the first pass if it may pay, by shapes and parameters alone. Most calls are ruled out at once."""
-    if not (falls_with_distance(one.attention) and _is_large(one)):
+    if not (falls_with_distance(checked.attention) and _is_large(checked)):
         return None
     try:
-        first = _first_pass(one)
+        first = _first_pass(checked)
         first.check_shapes()
     except NoSkipping as reason:
         logger.debug("every pair is computed: %s", reason)
@@ -49,11 +53,11 @@ def may_skip(one: Pass) -> FirstPass | None:
     return first
 
 
-def seems_to_skip(one: Pass, first: FirstPass | None) -> bool:
-    """Whether the pass ``first``, from ``may_skip``, is allowed, and worth making by a sample of the inputs."""
-    if first is None or not one.request.options.skip:
+def seems_to_skip(checked: Pass, first: FirstPass | None) -> bool:
+    """Whether the options allow the scan ``first`` from ``may_skip``, and a sample of the inputs says that it pays."""
+    if first is None or not checked.request.options.skip:
         return False
-    wait_for_inputs(one)
+    wait_for_inputs(checked)
     try:
         first.check_sample()
     except NoSkipping as reason:
@@ -63,7 +67,7 @@ def seems_to_skip(one: Pass, first: FirstPass | None) -> bool:
 
 
 def announced(job: Job) -> Plan:
-    """Return the plan, with what its run may skip, or why a large one will not. Nothing is read."""
+    """Return the plan with a note of what its run may skip, or why a large job will skip nothing. Nothing is read."""
     if not _is_large(job):
         return job.plan
     try:
@@ -75,16 +79,16 @@ def announced(job: Job) -> Plan:
 
 @contextmanager
 def skipping(job: Job) -> Iterator[Job]:
-    """Yield the job without the pairs that cannot matter, if that pays. An unfinished one continues as it began."""
+    """Yield the job without the pairs that cannot matter, if that pays. An unfinished job continues as it began."""
     if not (falls_with_distance(job.attention) and (job.request.options.durable or _is_large(job))):
         yield job
         return
-    record = _record(job)
+    record = _unfinished_record(job)
     decided = job
     try:
-        if record is None and _is_large(job) and not _is_refused(job):
-            decided = _decided(job)
-            record = _record(job)  # another process may have begun the job meanwhile
+        if record is None and _is_large(job) and not _output_exists(job):
+            decided = _run_first_pass(job)
+            record = _unfinished_record(job)  # another process may have begun the job meanwhile
         if record is not None and not _agrees(decided, record):
             decided = job  # frees the sorted inputs
             decided = _as_recorded(job, record)
@@ -94,18 +98,19 @@ def skipping(job: Job) -> Iterator[Job]:
             clear_plan_caches()
 
 
-def _is_large(one: Pass) -> bool:
+def _is_large(checked: Pass) -> bool:
     """Whether the reduction can leave out pairs, and has enough of them for a first pass."""
-    if Scored.of(one.request.reduction).relevance is None:
+    if Scored.of(checked.request.reduction).relevance is None:
         return False
-    shape = one.inputs.q.shape
-    keys = one.inputs.k.shape[2]
-    cost = pass_pairs(one.attention.score, shape, keys, _value_dim(one), on_gpu=bool(one.gpus))
-    return shape[0] * shape[1] * shape[2] * keys > cost
+    shape = checked.inputs.q.shape
+    batch, heads, queries, _ = shape
+    keys = checked.inputs.k.shape[2]
+    cost_in_pairs = pass_pairs(checked.attention.score, shape, keys, _value_dim(checked), on_gpu=bool(checked.gpus))
+    return batch * heads * queries * keys > cost_in_pairs
 
 
-def _value_dim(one: Pass) -> int:
-    return one.inputs.v.shape[3] if "v" in one.inputs.named else 0
+def _value_dim(checked: Pass) -> int:
+    return checked.inputs.v.shape[3] if "v" in checked.inputs.named else 0
 
 
 def _allowed_pass(job: Job) -> FirstPass:
@@ -117,37 +122,73 @@ def _allowed_pass(job: Job) -> FirstPass:
     return first
 
 
-def _first_pass(one: Pass) -> FirstPass:
+def _first_pass(checked: Pass) -> FirstPass:
     """Return the first pass of a reduction that has a relevance. Raises NoSkipping if its scores have no bounds."""
-    request, inputs, reduction = one.request, one.inputs, one.request.reduction
+    request = checked.request
+    reduction = request.reduction
+    attention = checked.attention
     relevance = Scored.of(reduction).relevance
     assert relevance is not None
-    require_bounds(one.attention)
-    dtype = arguments.compute_dtype(inputs.q.dtype)
-    visibility = Visibility.of(one.attention.mask, inputs, dtype)
-    axes = {name: reduction.axis_of(name) for name in inputs.named if name not in PAIRS}
-    queries, keys = (
-        Side({name: inputs[name] for name in (points, *axes) if axes[name] == axes[points]}, dtype) for points in "qk"
-    )
-    outputs = {output.name: reduction.labelled_like(output.name)[0] in keys.sources for output in one.outputs}
-    budget = arguments.resolve_budget(request.memory, request.options, request.out, one.gpus)
+    require_bounds(attention)
+    dtype = arguments.compute_dtype(checked.inputs.q.dtype)
+    visibility = Visibility.of(attention.mask, checked.inputs, dtype)
+    queries = _side(checked, "q", dtype)
+    keys = _side(checked, "k", dtype)
+    is_along_keys = {}
+    for output in checked.outputs:
+        row_input, _ = reduction.labelled_like(output.name)
+        is_along_keys[output.name] = row_input in keys.sources
+    budget = arguments.resolve_budget(request.memory, request.options, request.out, checked.gpus)
     threads = arguments.machine(request.options, None).threads
-    room_bytes = (budget.host_bytes or budget.memory_bytes) - request.state.earlier_bytes
-    room_bytes -= sum(source.held_bytes + source.touched_bytes for source in inputs.named.values())
-    if request.out is None and gpu_of_results(one) is None:
-        room_bytes -= sum(output.size_bytes for output in one.outputs)
-    may_sort = not (one.gpus and relevance.bits is None)  # top_k breaks ties by the caller's indices only on the CPU
-    return (PointPass if one.attention.bias is None else WindowPass)(
-        one.attention, relevance, queries, keys, visibility, outputs, room_bytes, threads, bool(one.gpus), may_sort,
-        budget.scratch, keys_are_rows=axes["k"] == ROWS, break_even=SYMMETRIC_BREAK_EVEN if _is_symmetric(one) else 1.0,
-    )  # fmt: skip
+    room_bytes = _spare_host_bytes(checked, budget)
+    on_gpu = bool(checked.gpus)
+    may_sort = not (on_gpu and relevance.bits is None)  # top_k breaks ties by the caller's indices only on the CPU
+    pass_class = PointPass if attention.bias is None else WindowPass
+    return pass_class(
+        attention,
+        relevance,
+        queries,
+        keys,
+        visibility,
+        is_along_keys,
+        room_bytes,
+        threads,
+        on_gpu,
+        may_sort,
+        budget.scratch,
+        keys_are_rows=reduction.axis_of("k") == ROWS,
+        break_even=SYMMETRIC_BREAK_EVEN if _is_symmetric(checked) else 1.0,
+    )
 
 
-def _is_symmetric(one: Pass) -> bool:
+def _side(checked: Pass, points: str, dtype: str) -> Side:
+    """Return the input ``points`` ("q" or "k"), followed by the other inputs that lie along the same axis."""
+    reduction = checked.request.reduction
+    axis = reduction.axis_of(points)
+    sources = {points: checked.inputs[points]}
+    for name, source in checked.inputs.named.items():
+        if name not in PAIRS and reduction.axis_of(name) == axis:
+            sources[name] = source
+    return Side(sources, dtype)
+
+
+def _spare_host_bytes(checked: Pass, budget: Budget) -> int:
+    """Return the host's budget, less the memory of earlier results, open inputs and new outputs."""
+    request = checked.request
+    spare_bytes = (budget.host_bytes or budget.memory_bytes) - request.state.earlier_bytes
+    spare_bytes -= sum(source.held_bytes + source.touched_bytes for source in checked.inputs.named.values())
+    if request.out is None and gpu_of_results(checked) is None:
+        spare_bytes -= sum(output.size_bytes for output in checked.outputs)
+    return spare_bytes
+
+
+def _is_symmetric(checked: Pass) -> bool:
     """Whether one weight would serve two pairs without skipping."""
-    if one.gpus or one.inputs.bias is not None or SYMMETRIC not in Compiled.of(one.request.reduction).cpu_kernels:
+    if checked.gpus or checked.inputs.bias is not None:
         return False
-    return q_is_k(one.inputs) and gains_by_symmetry(one.attention, one.inputs.q.shape, _value_dim(one))
+    if SYMMETRIC not in Compiled.of(checked.request.reduction).cpu_kernels:
+        return False
+    return q_is_k(checked.inputs) and gains_by_symmetry(checked.attention, checked.inputs.q.shape, _value_dim(checked))
 
 
 def _disk_bytes(job: Job, first: FirstPass) -> int:
@@ -155,29 +196,29 @@ def _disk_bytes(job: Job, first: FirstPass) -> int:
     return first.disk_bytes(sizes, durable=job.request.options.durable)
 
 
-def _record(job: Job) -> JobRecord | None:
+def _unfinished_record(job: Job) -> JobRecord | None:
     """Return the record of the unfinished job that ``job`` continues."""
     try:
         return unfinished_job(job.request)
-    except StorageError:  # opening the job explains it
+    except StorageError:  # reported later, when the job is opened
         return None
 
 
-def _is_refused(job: Job) -> bool:
-    """Whether the output exists already, so that nothing will be computed."""
+def _output_exists(job: Job) -> bool:
+    """Whether the output file exists and may not be replaced, so that nothing will be computed."""
     out = job.request.out
     return job.plan.problem.result.place == "file" and not job.request.options.overwrite and os.path.lexists(out)
 
 
-def _decided(job: Job) -> Job:
-    """Return the job after its first pass, or with the reason why it computes every pair."""
+def _run_first_pass(job: Job) -> Job:
+    """Return the job with a plan that skips pairs, or else with the reason why it computes every pair."""
     try:
         first = _allowed_pass(job)
         wait_for_inputs(job)
         first.check_sample()
         if job.request.options.progress:
             logger.info("reading the inputs once, to find the pairs that cannot matter")
-        return _planned(job, first, first.run())
+        return _plan_with_verdict(job, first, first.run())
     except NoSkipping as reason:
         logger.debug("every pair is computed: %s", reason)
         return _with_all_pairs(job, str(reason))
@@ -199,8 +240,9 @@ def _agrees(job: Job, record: JobRecord) -> bool:
 
 
 def _as_recorded(job: Job, record: JobRecord) -> Job:
-    """Return the job with the verdict of ``record``. If it cannot have that, opening the job explains why."""
-    if (stored := record.problem.get("skipping")) is None:
+    """Return the job with the verdict of ``record``. Failing that, return it unchanged: opening it reports why."""
+    stored = record.problem.get("skipping")
+    if stored is None:
         return _with_all_pairs(job, "the job began that way") if _is_large(job) else job
     if Scored.of(job.request.reduction).relevance is None:
         return job
@@ -213,14 +255,16 @@ def _as_recorded(job: Job, record: JobRecord) -> Job:
     if job.request.options.progress and job.attention.bias is None:
         logger.info("restoring the order of the points and the list of near keys")
     wait_for_inputs(job)
-    verdict = first.repeat(stored, record.paths(JobFolder(os.fspath(job.request.out))).findings)
-    return job if verdict is None else _planned(job, first, verdict)
+    paths = record.paths(JobFolder(os.fspath(job.request.out)))
+    verdict = first.repeat(stored, paths.findings)
+    return job if verdict is None else _plan_with_verdict(job, first, verdict)
 
 
-def _planned(job: Job, first: FirstPass, verdict: Verdict) -> Job:
-    problem, inputs = job.plan.problem, job.inputs if verdict.order is None else verdict.order.inputs
-    problem = arguments.build_problem(
-        problem.reduction, inputs, problem.result, replace(problem.definition, mask=verdict.live), job.gpu
-    )
+def _plan_with_verdict(job: Job, first: FirstPass, verdict: Verdict) -> Job:
+    """Plan the job again, with the verdict's mask of live pairs, and its sorted inputs if it has any."""
+    dense = job.plan.problem
+    inputs = job.inputs if verdict.order is None else verdict.order.inputs
+    attention = replace(dense.definition, mask=verdict.live)
+    problem = arguments.build_problem(dense.reduction, inputs, dense.result, attention, job.gpu)
     plan = plan_problem(replace(job, inputs=inputs), replace(problem, skipping=verdict), job.gpus)
     return replace(job, plan=replace(plan, skipping_disk_bytes=_disk_bytes(job, first)))

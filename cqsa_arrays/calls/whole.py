@@ -1,6 +1,6 @@
 """Plan and run a call whose arrays are in memory and fit its budget: each pass is one step, without the executor.
 
-That step is the plan which ``choose`` would return, and has its bits.
+That step is the plan that ``choose`` would return, so the results have the same bits.
 """
 
 from __future__ import annotations
@@ -84,19 +84,19 @@ class WholeCall:
     # For each result, the argument whose library it gets.
     library_of_result: dict[str, str]
     gpu: int | None
-    # Other libraries than CuPy own inputs on the GPU, and may reuse their memory on other streams.
+    # Whether a library other than CuPy owns an input on the GPU. It may reuse that memory on another stream.
     waits_for_gpu: bool
     # The type of copies of inputs on the host.
     compute_dtype: np.dtype
-    # The budget has room for copies of twice the size, and a GPU has time for more keys.
+    # Whether the steps also suit more keys: the budget has room for copies of twice the size, and launches stay short.
     may_grow: bool
 
     def run(
         self, request: Request, arrays: dict[InputKey, Any], sources: Mapping[InputKey, TokenSource]
     ) -> dict[str, Any] | None:
-        """Return the results by name; None if memory or a kernel is lacking, for which the executor has remedies.
+        """Return the results by name; None if memory or a kernel is lacking, which the executor can work around.
 
-        ``request`` is that of the last pass. ``arrays`` are as kernels read them; the others come from ``sources``.
+        ``request`` is that of the last pass. Kernels read ``arrays`` as they are; other inputs come from ``sources``.
         """
         try:
             if self.gpu is None:
@@ -269,6 +269,7 @@ def _compute_dtype(checked: Pass) -> np.dtype:
 
 
 def _room_bytes(checked: Pass, threads: int) -> float:
+    """Return the bytes that a whole call may allocate on its device; negative if it needs the executor."""
     request = checked.request
     budget = resolve_budget(request.memory, request.options, None, checked.gpus)
     if checked.gpus:
@@ -278,7 +279,7 @@ def _room_bytes(checked: Pass, threads: int) -> float:
     room_of_process = room_bytes()
     if room_of_process is None:
         return budget.memory_bytes
-    # A thread that the system refuses cannot be handled.
+    # Under a ulimit, leave room for the stacks: a thread that fails to start cannot be handled.
     return min(budget.memory_bytes, room_of_process * DEFAULT_SHARE - threads * stack_bytes() - HEAP_BYTES)
 
 
@@ -319,7 +320,8 @@ def _is_short_for_any_mask(checked: Pass, gpu: Gpu) -> bool:
 def _step(problem: Problem, threads: int, gpu: Gpu | None) -> WholeKernel | None:
     """Return the kernel of any reduction, if the executor would compute its whole plan in one part."""
     if gpu:  # ``WholeCall.run`` has copied repeated heads
-        problem = problem.with_operands(**{name: replace(one, in_place=True) for name, one in problem.inputs})
+        operands = {name: replace(operand, in_place=True) for name, operand in problem.inputs}
+        problem = problem.with_operands(**operands)
         problem = with_short_launches(problem, gpu)
     machine = Machine(threads, 0, _RATES, gpu is not None, Blocked.of(problem.reduction).tile_rows)
     chosen = whole_candidate(problem, machine)
