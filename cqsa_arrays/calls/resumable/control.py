@@ -1,4 +1,4 @@
-"""Look at a durable job, and continue it: whole, or lane by lane in any number of workers.
+"""Inspect a durable job, and continue it: to its end, or lane by lane in any number of workers.
 
 A job is named by the file that it writes.
 """
@@ -130,11 +130,13 @@ def resume(
     >>> cqsa.resume("long.h5", max_time="8h").shape
     (100, 16)
     """
-    path, options = output_path(out), _options(max_time, progress, check_inputs)
+    path = output_path(out)
+    options = _options(max_time, progress, check_inputs)
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     if finished(path) is None:
         try:
-            return returned(run_call(resumed(path, device=device, memory=memory, options=options, named=named)))
+            request = resumed(path, device=device, memory=memory, options=options, named=named)
+            return returned(run_call(request))
         except (ArgumentError, StorageError):
             if finished(path) is None:  # otherwise another process has finished it
                 raise
@@ -177,7 +179,7 @@ def run_lane(
     Returns
     -------
     int or None
-        The number of the lane, which is done now, or was before. None if there was none to take: other processes
+        The number of the lane, which is now done or was already. None if there was no lane to take: other processes
         compute all that is left, or the job is finished.
 
     Raises
@@ -201,10 +203,13 @@ def run_lane(
     >>> while cqsa.run_lane("lanes.h5") is not None:
     ...     pass
     """
-    path, options = output_path(out), _options(max_time, progress, check_inputs)
+    path = output_path(out)
+    options = _options(max_time, progress, check_inputs)
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
-    ended = take_lane(path, Share(1, lane), device=device, memory=memory, options=options, named=named)
-    if (done := lane_of(ended, lane)) is None and lane is not None:
+    share = Share(most_lanes=1, lane=lane)
+    ended = take_lane(path, share, device=device, memory=memory, options=options, named=named)
+    done = lane_of(ended, lane)
+    if done is None and lane is not None:
         raise JobBusyError(f"{path}: {processes(ended)}")
     return done
 
@@ -213,7 +218,9 @@ def lane_of(ended: Ended, lane: int | None) -> int | None:
     """Return the lane that is done after ``take_lane`` for ``lane``; None if there was none to take."""
     if ended.lanes:
         return ended.lanes[0]
-    return None if ended.others and ended.left else lane  # with none left, others compute the final step
+    if ended.others and ended.left:
+        return None
+    return lane  # it was done before; any other processes compute the final step
 
 
 def take_lane(
@@ -224,7 +231,8 @@ def take_lane(
     if finished(out) is None:
         try:
             request = resumed(out, device=device, memory=memory, options=options, named=named, moves=False)
-            return work_on(request, share, stop)[0]
+            ended, _ = work_on(request, share, stop)
+            return ended
         except (ArgumentError, StorageError):
             if finished(out) is None:  # otherwise another process has finished it
                 raise
@@ -232,7 +240,7 @@ def take_lane(
 
 
 def _options(max_time: float | str | None, progress: bool, check_inputs: str) -> Options:
-    """Return the options of a call that continues a job, checked even if that is finished."""
+    """Return the options of a call that continues a job. They are checked here, even if the job is finished."""
     check_depth(check_inputs)
     limit_s = None if max_time is None else parse_seconds(max_time, "max_time")
     return Options(durable=True, progress=progress, max_time_s=limit_s, check_inputs=check_inputs)
@@ -264,12 +272,15 @@ def finished(out: str | os.PathLike[str]) -> JobStatus | None:
     folder = JobFolder(path)
     if not (folder.exists or os.path.exists(path)):
         folder.refresh()
-    if folder.exists or not os.path.exists(path) or not (found := status(path)).finished:
+    if folder.exists or not os.path.exists(path):
+        return None
+    job_status = status(path)
+    if not job_status.finished:
         return None
     with suppress(OSError):  # read-only disk
         remove_remains(folder)
         remove_ended_passes(path)
-    return found
+    return job_status
 
 
 def output_path(out: str | os.PathLike[str]) -> str:
@@ -277,11 +288,12 @@ def output_path(out: str | os.PathLike[str]) -> str:
     try:
         path = os.fsdecode(out)
     except TypeError:
-        found, remedy = f"type {type(out).__name__}", 'Name the file that the job writes, such as "out.h5".'
-        raise ArgumentError("out", found, "a path", remedy) from None
+        remedy = 'Name the file that the job writes, such as "out.h5".'
+        raise ArgumentError("out", f"type {type(out).__name__}", "a path", remedy) from None
+    stripped = path.rstrip(SEPARATORS)
     for suffix in (JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX):
-        named = path.rstrip(SEPARATORS)
-        if named.endswith(suffix) and is_unfinished(named.removesuffix(suffix)):
+        output = stripped.removesuffix(suffix)
+        if stripped.endswith(suffix) and is_unfinished(output):
             expected = "the file that the job writes, not a temporary file of the job"
-            raise ArgumentError("out", repr(path), expected, f"Name {named.removesuffix(suffix)!r}.")
+            raise ArgumentError("out", repr(path), expected, f"Name {output!r}.")
     return target_of(path)

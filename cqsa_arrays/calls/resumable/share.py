@@ -66,25 +66,28 @@ def run_share(job: Job, share: Share, stop: Stop | None = None, call: PassesReco
     with supervised(job.request, job.began, stop) as stop, skipping(job) as job:
         first_pass_bytes = job.inputs.bytes_read - read_before
         make_ready(job.plan)
-        if (scratch := job.plan.budget.scratch) is not None:
+        scratch = job.plan.budget.scratch
+        if scratch is not None:
             remove_abandoned(scratch)
         if share != Share():  # a worker that takes one lane uses one GPU
-            job = _on(job, job.gpus[:1])
+            job = _with_gpus(job, job.gpus[:1])
         wait_for_inputs(job)
         with stopped_by(stop.signals, stop):
             setup = replace(setup_of(job, stop, call), share=share)
             if len(job.gpus) < 2:
                 ended = durable.run_durable(setup, stop)
             else:
-                each = (_on(job, (gpu,)) for gpu in job.gpus)
-                setups = [replace(setup, plan=one.plan, adopt_plan=partial(plan_of, one)) for one in each]
+                gpu_jobs = [_with_gpus(job, (gpu,)) for gpu in job.gpus]
+                setups = [
+                    replace(setup, plan=gpu_job.plan, adopt_plan=partial(plan_of, gpu_job)) for gpu_job in gpu_jobs
+                ]
                 ended = durable.run_together(setups, stop)
         learn(job.plan, job.gpu, ended.report, job.cpu_s)
         return replace(ended, report=_with_all_reads(ended.report, job.plan, first_pass_bytes))
 
 
 def _with_all_reads(report: RunReport, plan: Plan, first_pass_bytes: int) -> RunReport:
-    """Return ``report`` with what the first pass has read, and what was read to sort and to restore the order."""
+    """Return ``report`` with the bytes that skipping has read too: in its first pass, to sort, and to restore order."""
     order = plan.problem.order
     read_bytes = report.input_read_bytes if order is None else order.bytes_read
     return replace(report, input_read_bytes=first_pass_bytes + read_bytes)
@@ -92,15 +95,18 @@ def _with_all_reads(report: RunReport, plan: Plan, first_pass_bytes: int) -> Run
 
 @contextmanager
 def supervised(request: Request, began: float, stop: Stop | None) -> Iterator[Stop]:
-    """Record the timeline of a run if the options name a file for it, and yield its ``stop``.
+    """Yield the ``Stop`` of a run, and record its timeline if the options name a file for it.
 
-    By default the time limit of the request stops it, and so does Ctrl-C, which then raises KeyboardInterrupt.
+    If no ``stop`` is given, the run stops at the time limit of the request. It also stops on Ctrl-C, unless the program
+    has its own handler, and then raises KeyboardInterrupt.
     """
-    limit, is_default = request.options.max_time_s, signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    has_default_handler = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    signals = CTRL_C if has_default_handler else None
+    limit = request.options.max_time_s
     limit_s = None if limit is None else parse_seconds(limit, "max_time_s")
     try:
         with recorded(request.options.trace):
-            yield stop or Stop(limit_s, began, CTRL_C if is_default else None)
+            yield stop or Stop(limit_s, began, signals)
     except JobStopped as error:
         if stop is not None or str(error) != CTRL_C[signal.SIGINT]:
             raise
@@ -108,9 +114,10 @@ def supervised(request: Request, began: float, stop: Stop | None) -> Iterator[St
         raise KeyboardInterrupt(text) from None
 
 
-def _on(job: Job, gpus: tuple[Gpu, ...]) -> Job:
+def _with_gpus(job: Job, gpus: tuple[Gpu, ...]) -> Job:
     """Return ``job`` with these of its GPUs."""
-    return replace(job, gpus=gpus, plan=replace(job.plan, device=",".join(gpu.name for gpu in gpus) or "cpu"))
+    device = ",".join(gpu.name for gpu in gpus) if gpus else "cpu"
+    return replace(job, gpus=gpus, plan=replace(job.plan, device=device))
 
 
 def processes(ended: Ended) -> str:
@@ -126,36 +133,52 @@ def plan_of(job: Job, record: durable.JobRecord) -> Plan:
 
 def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
     """Return the description of the file that the job writes."""
-    layout = job.inputs[job.request.reduction.inputs[0].name].layout.of_result
+    rows = job.inputs[job.request.reduction.inputs[0].name]
+    layout = rows.layout.of_result
     return OutputSpec(file_outputs(job), layout, attributes, tuple(input_paths(job.inputs)))
 
 
 def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
     """Return the job as the durable engine expects it, with records of its inputs as they are now."""
-    request, problem, inputs = job.request, job.plan.problem, job.inputs
+    request = job.request
     options = request.options
-    watch = InputWatch(inputs, known_inputs(job, stop.check), locking=request.locking, interrupted=stop.check)
-    at_start = {}
-    if call:  # every pass must read what the call was begun with, and names it as the call did
-        of_call = read_known_inputs(call.inputs, call.out, call.request)
-        at_start = {name: one for name, one in of_call.items() if name in watch.known}
-        watch.require_same(at_start, call.out)
+    problem = job.plan.problem
+    watch = InputWatch(job.inputs, known_inputs(job, stop.check), locking=request.locking, interrupted=stop.check)
+    call_inputs = {}
+    if call:  # every pass must read the data that the call began with, and names its inputs as the call did
+        recorded_inputs = read_known_inputs(call.inputs, call.out, call.request)
+        call_inputs = {name: known for name, known in recorded_inputs.items() if name in watch.known}
+        watch.require_same(call_inputs, call.out)
+    attributes = output_attributes(job, watch.known | call_inputs)
 
     def progress(done_pairs: int) -> Progress:
         return ProgressBar(problem.pairs, problem.flops, done_pairs) if options.progress else Silent()
 
     return Setup(
-        out=os.fspath(request.out), inputs=inputs, watch=watch, plan=job.plan,
-        output=output_spec(job, output_attributes(job, watch.known | at_start)), request=_request_record(job),
-        overwrite=options.overwrite, restart=options.restart, moves=request.moves, resumes=request.resumes and not call,
-        scratch=None if options.scratch is None else os.fspath(options.scratch), adopt_plan=partial(plan_of, job),
-        smaller=partial(smaller_plan, options=options, gpu=job.gpu), progress=progress, lanes=options.lanes, call=call,
-    )  # fmt: skip
+        out=os.fspath(request.out),
+        inputs=job.inputs,
+        watch=watch,
+        plan=job.plan,
+        output=output_spec(job, attributes),
+        request=_request_record(job),
+        overwrite=options.overwrite,
+        restart=options.restart,
+        moves=request.moves,
+        resumes=request.resumes and not call,  # a resumed call may still have to begin a pass
+        scratch=None if options.scratch is None else os.fspath(options.scratch),
+        adopt_plan=partial(plan_of, job),
+        smaller=partial(smaller_plan, options=options, gpu=job.gpu),
+        progress=progress,
+        lanes=options.lanes,
+        call=call,
+    )
 
 
 def _request_record(job: Job) -> dict[str, object]:
     """Return the request for JSON, without its inputs. ``resumed`` restores it."""
-    request, problem, options = job.request, job.plan.problem, job.request.options
+    request = job.request
+    options = request.options
+    problem = job.plan.problem
     kept = {name: getattr(options, name) for name in (*JOB_OPTIONS, "reads")}
     scratch = None if options.scratch is None else os.path.abspath(options.scratch)
     return {
@@ -168,8 +191,11 @@ def _request_record(job: Job) -> dict[str, object]:
 
 
 def _device_here(name: str) -> str:
-    """Return the device of a job, or any GPUs if the machine lacks one of them: equal ones give the same bits."""
-    return "cuda" if name != "cpu" and not set(name.split(",")) <= {gpu.name for gpu in gpus()} else name
+    """Return the job's device ``name``, or "cuda" if this machine lacks one of its GPUs: equal GPUs give equal bits."""
+    if name == "cpu":
+        return name
+    available = {gpu.name for gpu in gpus()}
+    return name if available.issuperset(name.split(",")) else "cuda"
 
 
 def resumed(
@@ -187,36 +213,49 @@ def resumed(
     ``options`` gives the progress bar, the time limit and ``check_inputs``; its ``locking`` replaces that of the job if
     it is set. ``named`` gives new places of inputs. The others are looked for at their old place relative to the
     output, then at the path that was given. ``depth`` is how thoroughly they are compared here; the run itself compares
-    them as ``options.check_inputs`` says. ``moves``: the job may move to ``device``, by default if one is given.
+    them as ``options.check_inputs`` says. ``moves`` lets the job move to ``device``; by default it may if a device is
+    given.
 
     Raises ArgumentError if there is no such job, or if its inputs were not files. Raises StorageError if an input is
     missing or has changed, or if the record or the states of the job are damaged or missing.
     """
-    stored, known, overwrite = stored_request(out := target_of(out))
-    moves = device is not None if moves is None else moves
+    out = target_of(out)
+    stored, known, overwrite = stored_request(out)
+    if moves is None:
+        moves = device is not None
     try:
-        named = durable.named_inputs(named or {}, known)
-        if any(one.dataset is None and name not in named for name, one in known.items()):
+        places = durable.named_inputs(named or {}, known)
+        if any(record.dataset is None and name not in places for name, record in known.items()):
             remedy = "Repeat the call that started it, with the same arrays."
             raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)
-        # Budgets of GPUs say nothing of hosts.
-        alike = device is None or (device == "cpu") == (stored["device"] == "cpu")
+        # The budget of a GPU says nothing about a host, so it is kept only on the same kind of device.
+        is_same_kind = device is None or (device == "cpu") == (stored["device"] == "cpu")
         locking = stored["options"].get("locking") if options.locking is None else options.locking
         finder = Finder(out, "resume", locking, depth)
-        arrays = {name: finder.find(name, one, named.get(name)) for name, one in known.items()}
-        kept = {"cpu_lanes": 0, **stored["options"]}  # formats 1 and 3 have no lanes for processors
-        chosen = replace(
-            options, durable=True, overwrite=overwrite, restart=False, locking=locking,
-            reads=kept.get("reads", "auto"), skip=kept.get("skip") is True,
-            **{name: kept[name] for name in (*JOB_OPTIONS, "scratch")},
-        )  # fmt: skip
-        return Request(
-            reduction=Reduction.from_dict(stored), attention=Attention.from_dict(stored),
-            memory=stored["memory"] if memory is None and not moves and alike else memory,
-            device=device or _device_here(stored["device"]), dtype=stored["dtype"], out=out, options=chosen,
-            moves=moves, resumes=True,
-        ).with_arrays(arrays)  # fmt: skip
+        arrays = {name: finder.find(name, record, places.get(name)) for name, record in known.items()}
+        options = replace(options, durable=True, overwrite=overwrite, restart=False, locking=locking)
+        options = _with_stored_options(options, stored["options"])
+        keeps_budget = memory is None and not moves and is_same_kind
+        request = Request(
+            reduction=Reduction.from_dict(stored),
+            attention=Attention.from_dict(stored),
+            memory=stored["memory"] if keeps_budget else memory,
+            device=device or _device_here(stored["device"]),
+            dtype=stored["dtype"],
+            out=out,
+            options=options,
+            moves=moves,
+            resumes=True,
+        )
+        return request.with_arrays(arrays)
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         if isinstance(error, CqsaError):
             raise
         raise StorageError(f"{out}.job: its record is damaged ({error!r}). ", START_OVER) from error
+
+
+def _with_stored_options(options: Options, stored: Mapping[str, Any]) -> Options:
+    """Return ``options`` with those that a job keeps, from the ``stored`` options of its record."""
+    stored = {"cpu_lanes": 0, **stored}  # records of formats 1 and 3 have no lanes for CPUs
+    kept = {name: stored[name] for name in (*JOB_OPTIONS, "scratch")}
+    return replace(options, reads=stored.get("reads", "auto"), skip=stored.get("skip") is True, **kept)

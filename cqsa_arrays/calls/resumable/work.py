@@ -1,4 +1,7 @@
-"""Work on a durable call, pass by pass. Any number of processes may do so; a pass begins when the last is finished."""
+"""Work on a durable call of several passes, in any number of processes.
+
+Each pass is a durable job of its own, which begins when the previous one is finished.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import secrets
 import time
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from typing import Any
 
 from ...durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
 from ...durable.call_record import PassesRecord, PassSize, other_job_error, record_path, unfinished_passes
@@ -20,7 +24,7 @@ from ...durable.setup import BEGIN
 from ...durable.waiting import Wait
 from ...engine import Inputs
 from ...planner import Plan
-from ...storage import dataset_in
+from ...storage import TokenSource, dataset_in
 from ...storage.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
 from ...system.errors import START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
 from ..origins import input_paths
@@ -28,15 +32,18 @@ from ..prepare import prepared
 from ..request import Job, Pending, Request
 from .share import JOB_OPTIONS, run_share, setup_of, supervised
 
-# How often a waiting worker looks for the output of a pass. It looks ever more rarely for lanes that others have left,
-# because that opens and hashes the inputs.
-POLL_S, MAX_WAIT_S = 0.5, 60.0
+# How often a waiting worker looks for the output of a pass.
+POLL_S = 0.5
+# It also looks for lanes that others have abandoned. That opens and hashes the inputs, so the interval doubles each
+# time, up to this limit.
+MAX_WAIT_S = 60.0
 KEPT_OPTIONS = (*JOB_OPTIONS, "scratch")
 
 
 def run_durable_passes(passes: list[Job], share: Share, stop: Stop | None) -> tuple[Ended, Plan]:
     """Compute a share of a call of several ``passes``, whose inputs are closed; see ``run.work_on``."""
-    request, out = passes[-1].request, passes[-1].request.out
+    request = passes[-1].request
+    out = request.out
     try:
         with supervised(request, passes[0].began, stop) as stop:
             with stopped_by(stop.signals, stop):
@@ -46,6 +53,7 @@ def run_durable_passes(passes: list[Job], share: Share, stop: Stop | None) -> tu
                 ended, number = _Worker(record, passes, last, stop).work(share)
                 if not record.has_ended:
                     return ended, passes[number].plan
+        # The call has ended. Make sure that the output is its result, and remove the job's files.
         JobFolder(out).refresh()
         if unfinished_passes(out) or not is_result_of(last, trust_samples=True):
             raise StorageError(f"{out}: the job was dropped by another process.")
@@ -60,7 +68,7 @@ def run_durable_passes(passes: list[Job], share: Share, stop: Stop | None) -> tu
 
 @dataclass(slots=True)
 class _Worker:
-    """This process in the call of ``record``. ``last`` describes the last pass, with closed inputs."""
+    """The work of this process on the call of ``record``. ``last`` is the last pass's setup, with closed inputs."""
 
     record: PassesRecord
     passes: list[Job]
@@ -68,8 +76,13 @@ class _Worker:
     stop: Stop
 
     def work(self, share: Share) -> tuple[Ended, int]:
-        """Compute ``share``, and also return the number of the pass that the call has reached."""
-        total, wait_s, waits = Ended(NO_WORK), POLL_S, dict[int, Wait]()
+        """Compute ``share``, pass after pass. Return how that ended, and the number of the pass that was reached.
+
+        While other processes finish a pass that is not the last, this one waits, unless its share is used up.
+        """
+        total = Ended(NO_WORK)
+        wait_s = POLL_S
+        waits: dict[int, Wait] = {}
         while not self.record.has_ended:
             number = self.record.current_pass
             try:
@@ -80,23 +93,25 @@ class _Worker:
                     raise
                 ended = Ended(NO_WORK)
             total = replace(ended, report=total.report + ended.report, lanes=(*total.lanes, *ended.lanes))
-            if share.lane is not None or len(total.lanes) == share.most_lanes or not share.finishes:
-                share = BEGIN  # the next pass, so that others find its lanes
+            is_used_up = share.lane is not None or len(total.lanes) == share.most_lanes or not share.finishes
+            if is_used_up:
+                share = BEGIN  # only begin the next pass, so that others find its lanes
             if self._is_over(number):
                 wait_s = POLL_S
             elif share == BEGIN or number == len(self.passes) - 1:
                 return total, number
             else:
                 what = f"other processes to finish pass {number + 1} of {len(self.passes)}"
-                self._wait(number, wait_s, waits.setdefault(number, Wait(self.record.out, what)))
+                wait = waits.setdefault(number, Wait(self.record.out, what))
+                self._wait(number, wait_s, wait)
                 wait_s = min(2 * wait_s, MAX_WAIT_S)
         return total, len(self.passes) - 1
 
     def _check_earlier_passes(self, number: int) -> None:
         """Raise StorageError if the result of a pass before ``number`` is damaged: that explains any other error."""
-        for path, one in zip(self.record.outputs[:number], self.passes, strict=False):
+        for path, job in zip(self.record.outputs[:number], self.passes, strict=False):
             try:
-                for output in one.outputs:
+                for output in job.outputs:
                     dataset_in(path, f"/{output.name}", locking=False)
             except (ArgumentError, StorageError) as error:
                 if self._is_over(number):
@@ -105,55 +120,76 @@ class _Worker:
                 raise StorageError(found, " Remove it, and the call computes it again. ", START_OVER) from error
 
     def _is_over(self, number: int) -> bool:
+        """Whether pass ``number`` has written its intermediate file, or the whole call has ended."""
         path = self.record.outputs[number]
         return (path != self.record.out and exists_now(path)) or self.record.has_ended
 
     def _wait(self, number: int, seconds: float, wait: Wait) -> None:
+        """Sleep until pass ``number`` is over, for at most ``seconds``. Raises JobStopped if the run must stop."""
         self.stop.worked = True  # waiting counts against the time limit
         until = time.monotonic() + seconds
         with stopped_by(self.stop.signals, self.stop):
             while time.monotonic() < until and not self._is_over(number):
                 wait.sleep(POLL_S)
-                if reason := self.stop.reason_within(0.0):
+                reason = self.stop.reason_within(0.0)
+                if reason:
                     raise JobStopped(reason)
 
     def _work_on_pass(self, number: int, share: Share) -> Ended:
-        request, stored, device = self._request(number), self.record.request, self.last.plan.device
+        """Compute ``share`` of pass ``number``, after moving it to this device or beginning it, if necessary."""
+        request = self._request(number)
+        stored = self.record.request
+        device = self.last.plan.device
         folder = JobFolder(request.out)
         if request.moves and device != stored["device"]:
+            # Move the pass to this device, and then the record of the call.
             self._run(request, BEGIN)
             self.record = replace(self.record, request=dict(self.last.request))
             self.record.move(self.record.request)
         elif not folder.exists and (device == "cpu") != (stored["device"] == "cpu"):
+            # Only the call's kind of device may begin a pass. A CPU that has lanes in the call waits for that.
             if device != "cpu" or not stored["options"]["cpu_lanes"]:
                 raise other_device_error(self.record.out, device, device, stored["device"])
-            return Ended(NO_WORK, ("a GPU must begin the next pass",), left=self.record.sizes[number].lanes)
+            return Ended(NO_WORK, others=("a GPU must begin the next pass",), left=self.record.sizes[number].lanes)
         elif not folder.exists:
-            first = self._as_recorded(request)
-            if (first.memory, first.options) != (request.memory, request.options) or share.lane is not None:
-                with suppress(BudgetError):  # too small on this machine: the worker's own budget counts
-                    self._run(first, BEGIN)
-        most_lanes = max(stored["options"]["lanes"], *(size.lanes for size in self.record.sizes))
-        if share.lane is not None and (job := read_job_record(folder)) and share.lane in range(job.lanes, most_lanes):
-            share = BEGIN  # this pass has fewer lanes
+            self._begin_as_recorded(request, share)
+
+        max_lanes = max(stored["options"]["lanes"], *(size.lanes for size in self.record.sizes))
+        if share.lane is not None:
+            job = read_job_record(folder)
+            if job is not None and share.lane in range(job.lanes, max_lanes):
+                share = BEGIN  # the call has that lane, but this pass has fewer
         ended = self._run(request, share)
         is_last = folder.out == self.record.out
         if is_last and not (folder.exists or request.options.overwrite) and is_result_of(self.last):
             self.record.mark_published()  # perhaps by an equal call, which ended as this one began
         return ended
 
+    def _begin_as_recorded(self, request: Request, share: Share) -> None:
+        """Begin a pass with the call's settings, if this worker has other ones or asks for a particular lane."""
+        recorded = self._as_recorded(request)
+        has_other_settings = (recorded.memory, recorded.options) != (request.memory, request.options)
+        if has_other_settings or share.lane is not None:
+            with suppress(BudgetError):  # too small on this machine: the worker's own budget counts
+                self._run(recorded, BEGIN)
+
     def _request(self, number: int) -> Request:
         """Return the request of a pass, with the files of those before it."""
-        request, paths = self.passes[number].request, self.record.outputs
+        request = self.passes[number].request
+        paths = self.record.outputs
         overwrite = paths[number] == self.record.out and (request.options.overwrite or self.record.overwrite)
         skip = self.record.request["options"].get("skip") is True
         options = replace(request.options, restart=False, trace=None, overwrite=overwrite, skip=skip)
-        made = {one.name: f"{paths[n]}:/{one.name}" for n in range(number) for one in self.passes[n].outputs}
-        return replace(request, out=paths[number], options=options).with_arrays(made)
+        earlier_outputs = {}
+        for earlier in range(number):
+            for output in self.passes[earlier].outputs:
+                earlier_outputs[output.name] = f"{paths[earlier]}:/{output.name}"
+        return replace(request, out=paths[number], options=options).with_arrays(earlier_outputs)
 
     def _as_recorded(self, request: Request) -> Request:
         """Return ``request`` with the settings of the call: the plan of a pass must not depend on who begins it."""
-        stored, is_full = self.record.request, any("full" in one for one in self.record.inputs.values())
+        stored = self.record.request
+        is_full = any("full" in entry for entry in self.record.inputs.values())
         kept = {name: stored["options"][name] for name in KEPT_OPTIONS}
         options = replace(request.options, **kept, check_inputs="full" if is_full else "sampled")
         return replace(request, memory=stored["memory"], options=options)
@@ -165,25 +201,28 @@ class _Worker:
 
 
 def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
-    """Begin the call, or check that it is the unfinished one. Return its record, unless it has ended, and last pass."""
+    """Begin the call, or check that it is the same as the unfinished one.
+
+    Return the record of the call (None if it has ended), and the setup of its last pass.
+    """
     request = passes[-1].request
-    out, options = request.out, request.options
+    out = request.out
+    options = request.options
     with ExitStack() as stack:
-        jobs = [stack.enter_context(prepared(one.request)) for one in passes]
-        given = {
-            name: array for job in jobs for name, array in job.request.arrays.items() if not isinstance(array, Pending)
-        }
-        inputs = Inputs(
-            **{name: one for job in reversed(jobs) for name, one in job.inputs.named.items() if name in given}
-        )
+        jobs = [stack.enter_context(prepared(job.request)) for job in passes]
+        given, inputs = _given_inputs(jobs)
         known = describe_inputs(inputs, out, given=given, full=options.check_inputs == "full", check=stop.check)
         last = setup_of(jobs[-1], stop)
         problem = last.problem | {"inputs": sorted(known)}
+
         if not request.resumes and _make_room(last, input_paths(inputs), stop):
-            sizes = [PassSize(one.plan.problem.pairs, one.plan.problem.flops, one.plan.lanes) for one in passes]
-            records, key = {name: one.record for name, one in known.items()}, secrets.token_hex(8)
-            PassesRecord(out, key, dict(last.request), problem, records, options.overwrite, sizes).begin()
-        if (record := unfinished_passes(out)) is not None:
+            sizes = [PassSize(job.plan.problem.pairs, job.plan.problem.flops, job.plan.lanes) for job in passes]
+            input_records = {name: known_input.record for name, known_input in known.items()}
+            key = secrets.token_hex(8)
+            PassesRecord(out, key, dict(last.request), problem, input_records, options.overwrite, sizes).begin()
+
+        record = unfinished_passes(out)
+        if record is not None:
             check_same_problem(problem, record.problem, out)
             if len(record.sizes) != len(passes) or record.inputs.keys() != known.keys() or not _has_settings(record):
                 raise damaged(record_path(out), "it is incomplete")
@@ -193,7 +232,19 @@ def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
         return record, last
 
 
+def _given_inputs(jobs: list[Job]) -> tuple[dict[str, Any], Inputs]:
+    """Return the inputs of all passes that come from the caller, not from a pass: as arguments, and opened."""
+    given: dict[str, Any] = {}
+    for job in jobs:
+        given |= {name: array for name, array in job.request.arrays.items() if not isinstance(array, Pending)}
+    sources: dict[str, TokenSource] = {}
+    for job in reversed(jobs):  # the earliest pass with an input gives its source
+        sources |= {name: source for name, source in job.inputs.named.items() if name in given}
+    return given, Inputs(**sources)
+
+
 def _has_settings(record: PassesRecord) -> bool:
+    """Whether the record has the settings from which workers begin a pass."""
     match record.request:
         case {"memory": _, "device": str(), "options": {"lanes": int()} as options}:
             return options.keys() >= set(KEPT_OPTIONS)
@@ -202,13 +253,15 @@ def _has_settings(record: PassesRecord) -> bool:
 
 def _make_room(last: Setup, inputs: list[str], stop: Stop) -> bool:
     """Remove what is in the way of a new call. Return False if a call is unfinished, or the result exists already."""
-    out, folder = last.out, last.folder
+    out = last.out
+    folder = last.folder
     for suffix in (JOB_SUFFIX, PASSES_SUFFIX):
         folder.refuse_inputs(inputs, suffix)
     if last.restart:
         check_target(out, inputs, overwrite=last.overwrite, of_job=True)
         drop_call(out, stop, overwrite=last.overwrite)
-    had_job = folder.exists  # before and after, because another process may begin or end the last pass
+    # Look for a job before and after the record, because another process may begin or end the last pass meanwhile.
+    had_job = folder.exists
     if unfinished_passes(out) is not None:
         return False
     if had_job and folder.exists:
