@@ -1,4 +1,4 @@
-"""Attention on a cluster of Dask or Ray, for arrays in files that all workers see.
+"""Attention on a Dask or Ray cluster, for arrays in files that all workers see.
 
 Needs the package ``distributed`` or ``ray``.
 """
@@ -58,7 +58,7 @@ def attend(
     Parameters
     ----------
     client : distributed.Client or module
-        The connection to a cluster of Dask: a ``LocalCluster``, one of dask-cuda, or one that dask-jobqueue has started
+        The connection to a Dask cluster: a ``LocalCluster``, one of dask-cuda, or one that dask-jobqueue has started
         on SLURM. Or the module ``ray``, after ``ray.init()``.
     q, k, v : str, path-like or array_like
         Arrays in files that all workers see under the same path: names such as "file.h5:/q", or arrays opened by
@@ -68,7 +68,7 @@ def attend(
         The file to write, as for `attention`.
     memory : int or str
         Memory budget of each worker process, in bytes or as text such as "2GiB". A process computes one lane at a time,
-        also if it has several threads. Dask ends workers that use more memory than it gives them: leave them 500 MiB.
+        even if it has several threads. Dask kills workers that exceed its memory limit, so leave 500 MiB to spare.
     lanes : int, optional
         Number of independent shares of the work. Choose several times as many as workers, so that they end together.
         The bits of the result depend on this number, not on the cluster. The default is 16, or that of the unfinished
@@ -165,22 +165,30 @@ def run(
     if "out" not in signature(operation).parameters:
         remedy = "On a cluster, attention and log_sum_exp give the same information."
         raise ArgumentError("operation", operation.__name__, "a function that writes a file", remedy)
-    return _run(client, operation.request(*arguments, out=out, memory=memory, **keywords), lanes, retries, resources)
+    request = operation.request(*arguments, out=out, memory=memory, **keywords)
+    return _run(client, request, lanes, retries, resources)
 
 
 def _run(client: Any, request: Request, lanes: int | None, retries: int, resources: Mapping[str, float] | None) -> Any:
-    lanes = default_lanes(request.out, request.options) if lanes is None else lanes
+    """Run ``request`` as a durable job on Ray or Dask, depending on ``client``."""
+    if lanes is None:
+        lanes = default_lanes(request.out, request.options)
     request = replace(request, options=replace(request.options, durable=True, lanes=lanes))
+
     if getattr(client, "__name__", "") == "ray":
         from .ray import run_on_ray
 
-        return returned(attend_on(run_on_ray(client, request, resources or {}), request, Copies(), retries))
+        results = attend_on(run_on_ray(client, request, resources or {}), request, Copies(), retries)
+        return returned(results)
+
     if not hasattr(client, "submit") or not hasattr(client, "ncores"):
-        expected, remedy = "a distributed.Client, or the module ray", "Connect to a cluster first."
-        raise ArgumentError("client", f"type {type(client).__name__}", expected, remedy)
+        expected = "a distributed.Client, or the module ray"
+        raise ArgumentError("client", f"type {type(client).__name__}", expected, "Connect to a cluster first.")
     from .dask import lazy_result, run_on_dask
 
     copies = Copies(lambda array: client.compute(array, retries=retries).result())
     results = attend_on(run_on_dask(client, resources or {}), request, copies, retries)
-    first = next(iter(request.arrays.values()))
-    return returned({name: lazy_result(one, first) if is_lazy(first) else one for name, one in results.items()})
+    first_input = next(iter(request.arrays.values()))
+    if is_lazy(first_input):
+        results = {name: lazy_result(result, first_input) for name, result in results.items()}
+    return returned(results)

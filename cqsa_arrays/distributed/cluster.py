@@ -1,4 +1,4 @@
-"""Run a durable job on the workers of a cluster: each task takes one lane, and the folder of the job is the truth."""
+"""Run a durable job on the workers of a cluster. Each task takes one lane; only the job's folder says what is done."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from string import digits
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..calls.options import Options
 from ..calls.request import Request
@@ -27,41 +27,63 @@ from .copies import Copies
 from .inputs import in_files, not_in_a_file
 from .supervision import Supervisor
 
-# Runs a function with these arguments at least so many times, on other machines, and returns the results.
+# ``run(function, arguments, count, supervisor)`` runs at least ``count`` equal tasks on workers, and returns the
+# results.
 Run = Callable[[Callable[..., Any], tuple[Any, ...], int, Supervisor], list[Any]]
 
-# Shares of the work by default: enough for a few workers.
+# The default number of lanes: enough for a few workers.
 LANES = 16
 # Memory of a process beside its budget: see docs/limits.md.
-BASE_BYTES, DEVICE_BASE_BYTES, THREAD_BYTES = 300 << 20, 500 << 20, 2 << 20
+BASE_BYTES = 300 << 20
+DEVICE_BASE_BYTES = 500 << 20
+THREAD_BYTES = 2 << 20
 
 # A worker process with several threads computes one lane at a time, within the memory of the job.
 _ONE_LANE = threading.Lock()
 
 
+class _BegunJob(NamedTuple):
+    """What the caller must know of a job to submit its tasks."""
+
+    lanes_left: int
+    # The number of tasks that can work on the final step together.
+    merge_parts: int
+    # Whether the job may search for near points, in order to skip pairs.
+    may_search: bool
+
+
 def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[str, DiskArray]:
     """Run the job of ``request`` on the workers to which ``run`` sends functions, and return its outputs.
 
-    It begins on a worker, because the plan is for the devices of workers. There are as many tasks as lanes; if some are
-    left because workers have died, they are followed by others. Then as many tasks as are useful finish the output.
+    1. A worker begins the job, because the plan must suit the devices of the workers.
+    2. One task is submitted for each lane. This is repeated while lanes are left, as after the death of workers.
+    3. As many tasks as are useful finish the output.
+
     Each task repeats a job's search for near points, so a task of such a job takes lanes until none is free.
     """
-    path, progress = os.path.abspath(output_path(request.out)), request.options.progress
+    path = os.path.abspath(output_path(request.out))
+    shows_progress = request.options.progress
     request = _for_workers(replace(request, out=path), copies)
     with closing(Supervisor(path, retries)) as supervisor:
         begun = run(_begin, (request,), 1, supervisor)[0]
         if isinstance(begun, CqsaError):
             raise begun
-        left, parts, searches = begun
-        if progress and finished(path) is None:
+        lanes_left, merge_parts, may_search = begun
+        if shows_progress and finished(path) is None:
             supervisor.show_progress()
-        options, with_function = request.options, None if request.keeps_alive is None else request
+        # Workers restore the request from the job's record, unless it has a function of the caller.
+        with_function = None if request.keeps_alive is None else request
         while finished(path) is None:
-            share = Share(None if searches else 1, finishes=False) if left else Share(most_lanes=0)
-            arguments = path, share, request.memory, options.check_inputs, with_function
-            run(_take_lane, arguments, left or parts, supervisor)
+            if lanes_left:
+                share = Share(most_lanes=None if may_search else 1, finishes=False)
+                task_count = lanes_left
+            else:
+                share = Share(most_lanes=0)
+                task_count = merge_parts
+            arguments = (path, share, request.memory, request.options.check_inputs, with_function)
+            run(_take_lane, arguments, task_count, supervisor)
             if finished(path) is None:  # else workers have finished it
-                left = sum(not lane.done for lane in status(path).lanes)
+                lanes_left = sum(not lane.done for lane in status(path).lanes)
     return stored_results(path, request.reduction, request.locking)
 
 
@@ -72,7 +94,8 @@ def process_bytes(budget_bytes: int, threads: int, *, gpu: bool) -> int:
 
 def unsendable(error: Exception) -> ArgumentError:
     """Return the error for arguments that the cluster cannot pickle."""
-    found, expected = f"one that cannot be pickled ({error!s:.100})", "arguments that can be sent to workers"
+    found = f"one that cannot be pickled ({error!s:.100})"
+    expected = "arguments that can be sent to workers"
     return ArgumentError("arguments", found, expected, "Let functions refer to no open file, lock or connection.")
 
 
@@ -83,10 +106,11 @@ def default_lanes(out: str | os.PathLike[str], options: Options) -> int:
 
 
 def _for_workers(request: Request, copies: Copies) -> Request:
-    """Return ``request`` with arrays of files as inputs, and paths that are the same for every process."""
+    """Return ``request`` with its inputs in files, and paths that are the same for every process."""
     options = request.options
     for name in ("max_time_s", "trace", "cpu_lanes"):
-        if given := getattr(options, name):
+        given = getattr(options, name)
+        if given:
             raise ArgumentError(name, given, "nothing, on a cluster", "Leave it out. To stop, interrupt the call.")
     check_target(request.out, (), overwrite=True, of_job=True)
     scratch = None if options.scratch is None else os.path.abspath(options.scratch)
@@ -95,17 +119,21 @@ def _for_workers(request: Request, copies: Copies) -> Request:
 
 
 def _refer_to_function(request: Request, refer: Callable[[Any], Any] | None) -> Request:
-    """Set or remove the weak reference of a reduction to the caller's function: it cannot be pickled."""
+    """Set the reduction's weak reference to the caller's function with ``refer``, or remove it if that is None.
+
+    A weak reference cannot be pickled, so it is removed before a request is sent, and workers make it again.
+    """
     if request.keeps_alive is None:
         return request
     reduction: Any = request.reduction
-    return replace(request, reduction=replace(reduction, function=refer and refer(request.keeps_alive)))
+    function = None if refer is None else refer(request.keeps_alive)
+    return replace(request, reduction=replace(reduction, function=function))
 
 
-def _begin(request: Request) -> tuple[int, int, bool] | CqsaError:
-    """Begin the job, unless it exists. Return its lanes to compute, the tasks that can finish it, and if it may search.
+def _begin(request: Request) -> _BegunJob | CqsaError:
+    """Begin the job on a worker, unless it exists.
 
-    Return an error of the caller instead of raising it: the cluster would only try again.
+    A mistake of the caller is returned, not raised: the cluster would only try the task again.
     """
     request = _refer_to_function(request, weakref.ref)
     try:
@@ -113,9 +141,12 @@ def _begin(request: Request) -> tuple[int, int, bool] | CqsaError:
         for name, operand in plans[0].problem.named.items():
             if name in PAIRS and not operand.on_disk:  # other workers could not read it
                 raise not_in_a_file(name.rstrip(digits), "an array in memory")
-        ended, stored = work_on(request, BEGIN, Stop(None, time.monotonic()))
-        searches = any(plan.may_skip and plan.problem.attention.bias is None for plan in plans)
-        return ended.left, max(1, *(plan.merge_parts for plan in (plans if len(plans) > 1 else [stored]))), searches
+        ended, stored_plan = work_on(request, BEGIN, Stop(None, time.monotonic()))
+        may_search = any(plan.may_skip and plan.problem.attention.bias is None for plan in plans)
+        if len(plans) == 1:  # an existing job may have another plan than a new one
+            plans = (stored_plan,)
+        merge_parts = max(1, *(plan.merge_parts for plan in plans))
+        return _BegunJob(ended.left, merge_parts, may_search)
     except (ArgumentError, BudgetError) as error:
         return error
 
@@ -123,12 +154,16 @@ def _begin(request: Request) -> tuple[int, int, bool] | CqsaError:
 def _take_lane(
     out: str, share: Share, memory: int | str | None, check_inputs: str, with_function: Request | None
 ) -> None:
-    """Compute ``share`` of the job: a lane, or a part of the final step. Its record holds all but a function."""
+    """Compute ``share`` of the job on a worker: lanes, or a part of the final step.
+
+    A job's record cannot hold a function of the caller. If the job has one, ``with_function`` is its request.
+    """
     with _ONE_LANE:
         if share.most_lanes is None and (finished(out) is not None or all(lane.done for lane in status(out).lanes)):
-            return
+            return  # no lane is left, so do not repeat the search for near points
         if with_function is None:
             take_lane(out, share, device=None, memory=memory, options=Options(durable=True, check_inputs=check_inputs))
         elif finished(out) is None:
             options = replace(with_function.options, restart=False, overwrite=False)  # the job has begun
-            work_on(_refer_to_function(replace(with_function, options=options), weakref.ref), share)
+            request = replace(with_function, options=options)
+            work_on(_refer_to_function(request, weakref.ref), share)

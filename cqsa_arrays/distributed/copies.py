@@ -1,4 +1,4 @@
-"""Copy arrays of Dask and xarray to Zarr arrays beside the output. Their values may be in no file as they are."""
+"""Copy Dask and xarray arrays to Zarr arrays beside the output, because their values may not be in any file."""
 
 from __future__ import annotations
 
@@ -38,15 +38,16 @@ def _compute_here(array: Any) -> Any:
 class Copies:
     """Writes arrays block by block to the folder ``out + ".inputs"``. ``compute`` returns the value of a Dask array.
 
-    An unfinished job goes on with what was written for it. Otherwise arrays are written anew: Dask gives them names,
-    but what a name stands for may have changed since.
+    An unfinished job reuses the copies that were written for it. Otherwise arrays are written again: a copy is named
+    after its Dask array, but the data behind that name may have changed.
     """
 
     def __init__(self, compute: Callable[[Any], Any] = _compute_here) -> None:
-        self._compute, self._written = compute, set[str]()
+        self._compute = compute
+        self._written: set[str] = set()
 
     def place_of(self, array: Any, argument: str, request: Request) -> str | None:
-        """Return the path of a Zarr array with the content of ``array``; None if that is not of Dask or xarray."""
+        """Return the path of a Zarr array with the content of ``array``; None unless it is a Dask or xarray array."""
         is_labelled = library_of(array) == "xarray" and hasattr(array, "dtype")
         if not (is_labelled or is_lazy(array)):
             return None
@@ -57,11 +58,12 @@ class Copies:
 
         _check_copyable(array, argument)
         is_distributed = array.chunks is not None  # other arrays are in this process, or are read by it
-        array = array if is_distributed else array.chunk("auto")
+        if not is_distributed:
+            array = array.chunk("auto")
         name = f"xarray-{tokenize(array)}" if is_labelled else array.name
         store = f"{request.out}.inputs/{re.sub(r'[^0-9A-Za-z-]', '-', name)}.zarr"
-        goes_on = is_unfinished(request.out) and not request.options.restart
-        if store not in self._written and not (goes_on and os.path.exists(store)):
+        continues_job = is_unfinished(request.out) and not request.options.restart
+        if store not in self._written and not (continues_job and os.path.exists(store)):
             with as_storage_error(f"{argument} cannot be copied to {store}"):
                 _copy(array, argument, store, request, self._compute if is_distributed else _compute_here)
         self._written.add(store)
@@ -77,54 +79,83 @@ def _check_copyable(array: Any, argument: str) -> None:
 
 
 def _copy(array: Any, argument: str, store: str, request: Request, compute: Callable[[Any], Any]) -> None:
-    """Write the Zarr store, unless an equal one exists: the output may be there already, and name that copy."""
-    import zarr
+    """Write ``array`` to a temporary Zarr store, which then replaces ``store``.
 
+    If ``store`` already has the same content, it is kept: the output may exist already, and refer to that copy.
+    """
     os.makedirs(os.path.dirname(store), exist_ok=True)
-    unfinished = f"{store}.{secrets.token_hex(4)}"
-    lazy, name = (array, "") if is_lazy(array) else (array.data, VALUES)
+    temporary = f"{store}.{secrets.token_hex(4)}"
+    if is_lazy(array):
+        lazy = array
+        name = ""
+    else:
+        lazy = array.data
+        name = VALUES
     try:
         lazy = lazy.rechunk(lazy.chunksize)  # Zarr needs equal blocks
-        new, old = _create(array, argument, unfinished, lazy.chunksize), None
-        if metadata_file(store, name):
-            old = zarr.open_array(os.path.join(store, name), mode="r")
-            old = old if (old.shape, old.dtype, dict(old.attrs)) == (new.shape, new.dtype, dict(new.attrs)) else None
+        new = _create(array, argument, temporary, lazy.chunksize)
+        old = _comparable_array(store, name, new)
         write = partial(_write_block, new=new, old=old, argument=argument)
-        flags = np.empty((0,) * lazy.ndim, bool)
-        task = f"cqsa-copy-{secrets.token_hex(16)}"
-        if compute(lazy.map_blocks(write, chunks=(1,) * lazy.ndim, meta=flags, dtype=bool, name=task).any()):
+        meta = np.empty((0,) * lazy.ndim, bool)
+        task_name = f"cqsa-copy-{secrets.token_hex(16)}"
+        block_differs = lazy.map_blocks(write, chunks=(1,) * lazy.ndim, meta=meta, dtype=bool, name=task_name)
+        if compute(block_differs.any()):
             check_target(request.out, (), overwrite=request.options.overwrite, of_job=True)
             shutil.rmtree(store, ignore_errors=True)
-            host.rename(unfinished, store)
+            host.rename(temporary, store)
     finally:
-        shutil.rmtree(unfinished, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
+
+
+def _comparable_array(store: str, name: str, new: Any) -> Any:
+    """Return the Zarr array ``name`` in ``store`` if it has the shape, type and attributes of ``new``, or None."""
+    import zarr
+
+    if not metadata_file(store, name):
+        return None
+    old = zarr.open_array(os.path.join(store, name), mode="r")
+    is_alike = (old.shape, old.dtype, dict(old.attrs)) == (new.shape, new.dtype, dict(new.attrs))
+    return old if is_alike else None
 
 
 def _create(array: Any, argument: str, store: str, chunks: tuple[int, ...]) -> Any:
     """Return an empty Zarr array like ``array``, with the names and labels by which inputs are matched."""
     import zarr
 
-    attributes: dict[str, Any] = {key: np.asarray(one).tolist() for key, one in missing_marks(array, argument).items()}
+    marks = missing_marks(array, argument)
+    attributes: dict[str, Any] = {key: np.asarray(mark).tolist() for key, mark in marks.items()}
     dtype = array.dtype.newbyteorder("=")
     if array.dtype == BFLOAT16:  # Zarr has no such type
-        dtype, attributes["dtype"] = np.dtype(np.uint16), "bfloat16"
-    like = {"shape": array.shape, "chunks": chunks, "dtype": dtype, "attributes": attributes, "zarr_format": 3}
+        dtype = np.dtype(np.uint16)
+        attributes["dtype"] = "bfloat16"
+    settings = {"shape": array.shape, "chunks": chunks, "dtype": dtype, "attributes": attributes, "zarr_format": 3}
     if is_lazy(array):
-        return zarr.create_array(store, **like)
+        return zarr.create_array(store, **settings)
     zarr.create_group(store, zarr_format=3)
     for name in getattr(array, "indexes", {}).keys() & set(array.dims):
-        labels, units = array[name].values, dict[str, Any]()
-        if labels.dtype.kind == "M":
-            labels, units = labels.astype("M8[us]").view("i8"), {"units": "microseconds since 1970-01-01"}
-        labels_dtype: Any = labels.dtype if labels.dtype.kind in "iuf" else str
-        stored = zarr.create_array(store, name=str(name), shape=labels.shape, dtype=labels_dtype, attributes=units)
-        stored[:] = np.array(list(map(str, labels)), object) if labels_dtype is str else labels
-    return zarr.create_array(store, name=VALUES, dimension_names=list(map(str, array.dims)), **like)
+        _write_labels(store, str(name), array[name].values)
+    return zarr.create_array(store, name=VALUES, dimension_names=list(map(str, array.dims)), **settings)
+
+
+def _write_labels(store: str, name: str, labels: np.ndarray) -> None:
+    """Write the labels of the dimension ``name``: numbers as they are, dates as integers, all others as text."""
+    import zarr
+
+    attributes: dict[str, Any] = {}
+    if labels.dtype.kind == "M":
+        labels = labels.astype("M8[us]").view("i8")
+        attributes = {"units": "microseconds since 1970-01-01"}
+    are_numbers = labels.dtype.kind in "iuf"
+    dtype: Any = labels.dtype if are_numbers else str
+    stored = zarr.create_array(store, name=name, shape=labels.shape, dtype=dtype, attributes=attributes)
+    stored[:] = labels if are_numbers else np.array(list(map(str, labels)), object)
 
 
 def _write_block(block: Any, *, new: Any, old: Any, argument: str, block_info: Any = None) -> np.ndarray:
     """Write a block to the Zarr array ``new``, and return whether ``old`` has other bytes there."""
     where = tuple(slice(*ends) for ends in block_info[0]["array-location"])
     values = read_whole(block, argument)  # Zarr would drop a mask
-    values = new[where] = values.view(np.uint16) if values.dtype == BFLOAT16 else values.astype(new.dtype, copy=False)
-    return np.full((1,) * values.ndim, old is None or old[where].tobytes() != values.tobytes())
+    values = values.view(np.uint16) if values.dtype == BFLOAT16 else values.astype(new.dtype, copy=False)
+    new[where] = values
+    differs = old is None or old[where].tobytes() != values.tobytes()
+    return np.full((1,) * values.ndim, differs)

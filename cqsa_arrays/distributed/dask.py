@@ -19,15 +19,17 @@ from .cluster import Run, unsendable
 from .supervision import Supervisor, TaskHistory
 
 logger = logging.getLogger("cqsa_arrays")
-# How soon a new worker gets a task, and after how long the call says that it has no worker.
-POLL_S, PATIENCE_S = 0.5, 30.0
+# A new worker gets a task within this time.
+POLL_S = 0.5
+# After this time without a worker, the call logs a warning. It also limits the wait for the result of an ended task.
+PATIENCE_S = 30.0
 # No worker has this resource, so tasks that need it only wait.
 ANOTHER_WORKER = {"cqsa-another-worker": 1}
 MAX_PLACEHOLDERS = 4096
 
 
 def run_on_dask(client: Client, resources: Mapping[str, float]) -> Run:
-    """Return the function that runs others on the workers of ``client``."""
+    """Return the ``Run`` that sends functions to the workers of ``client``."""
 
     def run(function: Callable[..., Any], arguments: tuple[Any, ...], count: int, supervisor: Supervisor) -> list[Any]:
         with closing(_Tasks(client, function, arguments, resources, supervisor)) as tasks:
@@ -37,7 +39,7 @@ def run_on_dask(client: Client, resources: Mapping[str, float]) -> Run:
 
 
 class _Assignment(NamedTuple):
-    """The idle ``worker`` for which a task was submitted, and whether Dask was told of it."""
+    """The idle ``worker`` for which a task was submitted, and whether Dask was told to prefer that worker."""
 
     worker: str | None
     is_pinned: bool
@@ -47,26 +49,33 @@ class _Assignment(NamedTuple):
 class _Tasks:
     """Equal tasks, of which each worker gets one at a time.
 
-    A process computes one lane at a time, and Dask takes a second task in it for running: no other worker could take
-    that over. So the others are held back. Adaptive clusters count tasks and threads, and see placeholders instead.
+    A process computes one lane at a time. A second task in the same process would wait, but Dask would count it as
+    running, so no other worker could take it over. Tasks are therefore held back until a worker is idle. Adaptive
+    clusters scale by the number of tasks and threads, so placeholder tasks stand in for those that are held back.
     """
 
     def __init__(
         self, client: Client, function: Callable[..., Any], arguments: tuple[Any, ...], resources: Mapping[str, float],
         supervisor: Supervisor,
     ) -> None:  # fmt: skip
-        self._client, self._function, self._arguments = client, function, arguments
-        self._resources, self._supervisor = dict(resources), supervisor
+        self._client = client
+        self._function = function
+        self._arguments = arguments
+        self._resources = dict(resources)
+        self._supervisor = supervisor
         self._pending: dict[Future[Any], _Assignment] = {}
-        self._successors: list[TaskHistory] = []
+        self._successors: list[TaskHistory] = []  # histories for the tasks that will replace those of dead workers
         self._placeholders: list[Future[Any]] = []
-        self._known: set[str] = set()
-        self._threads: dict[str, int] = {}  # of the workers that have the resources
-        self._ended = threading.Event()  # distributed.wait uses the default client, which may be another one or none
+        self._workers: set[str] = set()  # the addresses of all workers, when last seen
+        self._threads: dict[str, int] = {}  # by address, only for the workers that have the resources
+        # Set when a task ends. distributed.wait would use the default client, which may be another one or none.
+        self._ended = threading.Event()
 
     def run(self, count: int) -> list[Any]:
         """Return the results of at least ``count`` tasks. Raises the first error."""
-        results, history, warn_at = list[Any](), self._supervisor.new_history(), time.monotonic() + PATIENCE_S
+        results: list[Any] = []
+        history = self._supervisor.new_history()
+        warn_at = time.monotonic() + PATIENCE_S
         while self._pending or len(results) < count:
             self._dispatch(count - len(results), history)
             self._signal_demand(count - len(results))
@@ -83,34 +92,52 @@ class _Tasks:
         return results
 
     def close(self) -> None:
-        if tasks := [*self._pending, *self._placeholders]:
+        tasks = [*self._pending, *self._placeholders]
+        if tasks:
             self._client.cancel(tasks)
 
     def _dispatch(self, left: int, new_history: TaskHistory) -> None:
         """Give tasks to idle workers, until ``left`` workers have one."""
-        processing = self._client.processing()
-        if processing.keys() != self._known:
-            self._known, workers = set(processing), self._client.scheduler_info(n_workers=-1)["workers"]
-            self._threads = {address: one["nthreads"] for address, one in workers.items() if self._is_suitable(one)}
+        processing = self._client.processing()  # the keys of the tasks of each worker
+        if processing.keys() != self._workers:
+            self._update_workers(set(processing))
         keys = {task.key for task in self._pending}
         # Dask gives the task of a dead worker to another one, where it may wait behind a second task.
         busy = {address for address, assigned in processing.items() if not keys.isdisjoint(assigned)}
-        taken = busy | {one.worker for one in self._pending.values()}
+        taken = busy | {assignment.worker for assignment in self._pending.values()}
         idle: list[str | None] = [address for address in self._threads if address not in taken]
         idle.sort(key=lambda address: len(processing.get(address, ())))
         unassigned = keys.difference(*processing.values())
-        for task, (worker, is_pinned, history) in list(self._pending.items()):
-            # If no worker was left, Dask keeps the task for the one that has died.
-            if idle and is_pinned and worker not in processing and task.key in unassigned and task.status == "pending":
-                del self._pending[task]
-                unassigned.remove(task.key)
-                self._client.cancel(task)
-                self._successors.append(replace(history, deaths=history.deaths + 1))
-        for address in (idle if idle or self._pending else [None])[: max(0, left - len(busy) - len(unassigned))]:
+        if idle:
+            unassigned -= self._cancel_stranded(unassigned)
+        elif not self._pending:
+            idle = [None]  # no worker is available: submit one task for any worker
+        wanted = max(0, left - len(busy) - len(unassigned))
+        for address in idle[:wanted]:
             history = self._successors.pop() if self._successors else new_history
             # Dask counts further deaths only if the task is meant for no particular worker.
             is_pinned = address is not None and not (history.deaths or self._resources)
-            self._pending[self._submit(address if is_pinned else None)] = _Assignment(address, is_pinned, history)
+            task = self._submit(address if is_pinned else None)
+            self._pending[task] = _Assignment(address, is_pinned, history)
+
+    def _update_workers(self, addresses: set[str]) -> None:
+        self._workers = addresses
+        workers = self._client.scheduler_info(n_workers=-1)["workers"]
+        self._threads = {address: info["nthreads"] for address, info in workers.items() if self._is_suitable(info)}
+
+    def _cancel_stranded(self, unassigned: set[Any]) -> set[Any]:
+        """Cancel the ``unassigned`` tasks that wait for a dead worker, note their successors, and return their keys.
+
+        If no other worker was left when a worker died, Dask keeps its pinned task for it.
+        """
+        cancelled = set()
+        for task, (worker, is_pinned, history) in list(self._pending.items()):
+            if is_pinned and worker not in self._workers and task.key in unassigned and task.status == "pending":
+                del self._pending[task]
+                cancelled.add(task.key)
+                self._client.cancel(task)
+                self._successors.append(replace(history, deaths=history.deaths + 1))
+        return cancelled
 
     def _is_suitable(self, worker: Mapping[str, Any]) -> bool:
         return all(worker["resources"].get(name, 0) >= amount for name, amount in self._resources.items())
@@ -118,9 +145,11 @@ class _Tasks:
     def _submit(self, address: str | None) -> Future[Any]:
         # In a large cluster, Dask would choose workers in turn, idle or not. It does choose well for tasks that need
         # resources, which allow_other_workers would waive.
-        where = (
-            {"workers": [address], "allow_other_workers": True} if address else {"resources": self._resources or None}
-        )
+        where: dict[str, Any]
+        if address:
+            where = {"workers": [address], "allow_other_workers": True}
+        else:
+            where = {"resources": self._resources or None}
         try:
             task = self._client.submit(
                 self._function, *self._arguments, key=self._new_key(), retries=self._supervisor.retries, **where
@@ -131,23 +160,25 @@ class _Tasks:
         return task
 
     def _new_key(self) -> str:
-        """Dask expects the same duration of tasks whose keys have the same prefix."""
+        """Return a unique key with the function as its prefix: Dask expects equal durations for equal prefixes."""
         return f"cqsa{self._function.__name__}-{secrets.token_hex(16)}"
 
     def _signal_demand(self, left: int) -> None:
-        """Keep a task for every thread of ``left`` workers in the scheduler."""
+        """Add or cancel placeholders, so that the scheduler has a task for every thread of ``left`` workers."""
         threads = left * max(self._threads.values(), default=1)
         wanted = min(max(0, threads - len(self._pending)), MAX_PLACEHOLDERS) if left > 1 else 0
-        if surplus := self._placeholders[wanted:]:
+        surplus = self._placeholders[wanted:]
+        if surplus:
             del self._placeholders[wanted:]
             self._client.cancel(surplus)
-        if keys := [self._new_key() for _ in range(wanted - len(self._placeholders))]:
+        keys = [self._new_key() for _ in range(wanted - len(self._placeholders))]
+        if keys:
             self._placeholders += self._client.map(int, range(len(keys)), key=keys, resources=ANOTHER_WORKER)
 
     def _collect(self) -> list[Any]:
         """Return the results of the tasks that have ended, and note those to be replaced."""
         results = []
-        for task, (_, _, history) in list(self._pending.items()):
+        for task, assignment in list(self._pending.items()):
             if task.status in ("pending", "lost"):
                 continue
             try:
@@ -157,18 +188,19 @@ class _Tasks:
                     continue
                 raise
             except KilledWorker as error:
-                if (successor := self._supervisor.after_deaths(history, error.allowed_failures + 1)) is None:
+                successor = self._supervisor.after_deaths(assignment.history, error.allowed_failures + 1)
+                if successor is None:
                     raise
                 self._successors.append(successor)
             del self._pending[task]
         return results
 
 
-def lazy_result(found: DiskArray, query: Any) -> Any:
+def lazy_result(output: DiskArray, query: Any) -> Any:
     """Return the output as a Dask array with the blocks of ``query``, read when they are needed."""
     from dask import array
 
-    has_its_rows = found.shape[:-1] == query.shape[: found.ndim - 1] and "d" in found.layout.name
-    return array.from_array(
-        found, chunks=(*query.chunks[: found.ndim - 1], found.shape[-1]) if has_its_rows else "auto"
-    )
+    row_rank = output.ndim - 1
+    has_rows_of_query = output.shape[:-1] == query.shape[:row_rank] and "d" in output.layout.name
+    chunks = (*query.chunks[:row_rank], output.shape[-1]) if has_rows_of_query else "auto"
+    return array.from_array(output, chunks=chunks)

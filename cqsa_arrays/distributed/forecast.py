@@ -1,18 +1,18 @@
-"""What a number of workers can expect of a plan: the time, what each reads, and what would limit more of them."""
+"""Forecast a plan for several workers: the time, the bytes that each reads, and what limits the speedup."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from ..engine.schedule import Schedule
-from ..planner import Plan, Rates, lanes_read_bytes, longest_lane, shared_rows
+from ..planner import Plan, Problem, Rates, lanes_read_bytes, longest_lane, shared_rows
 from ..planner.groups import COLUMNS, ROWS
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
 from ..system.limits import machine_bytes
 from ..system.units import counted, format_bytes, format_seconds
 
-# Of at least so many groups of heads the bytes are counted.
+# Reads are counted for at least this many groups of heads, and extrapolated to the rest.
 LEAST_GROUPS = 64
 
 
@@ -23,14 +23,15 @@ class Forecast:
     Attributes
     ----------
     workers, lanes : int
-        Processes, and the shares of the work, of which each takes one at a time. Not more can work than there are
-        lanes.
+        Number of processes, and of shares of the work. A process computes one lane at a time, so at most ``lanes``
+        processes can work.
     alone_s, compute_s : float
-        Seconds that one worker computes, and that all do together.
+        Seconds of computing for one worker alone, and for all workers together.
     read_bytes, input_bytes : int
-        What each worker reads of the inputs, some of it several times if it does not fit in memory, and their size.
+        Bytes of the inputs that each worker reads, and the size of the inputs. Data that does not fit in memory may be
+        read several times.
     merged_bytes : int
-        States that lanes leave for rows that they share, which are read once more at the end.
+        Bytes of the states of rows that several lanes share. They are read once more at the end.
     disk_rate : float
         Bytes per second that all workers together are assumed to read.
     """
@@ -61,11 +62,12 @@ class Forecast:
 
     @property
     def speedup(self) -> float:
-        """How many times as fast as one worker they are."""
+        """The time of one worker alone, divided by the expected time."""
         return self.alone_s / self.expected_s
 
     def __str__(self) -> str:
-        share, together = self.read_bytes / max(1, self.input_bytes), format_bytes(self.all_read_bytes)
+        share = self.read_bytes / max(1, self.input_bytes)
+        together = format_bytes(self.all_read_bytes)
         each = f"{format_bytes(self.read_bytes)} of {format_bytes(self.input_bytes)} ({share:.0%})"
         lines = [
             f"  workers      {self.workers}, which share {counted(self.lanes, 'lane')}",
@@ -90,7 +92,7 @@ class Forecast:
 def forecast(plan: Plan, workers: int, *, disk_rate: float = Rates().disk_read_bytes) -> Forecast:
     """Return what ``workers`` equal processes, each with the budget of ``plan``, can expect of it.
 
-    ``disk_rate`` is what the file system that they share reads for all of them together, in bytes per second. Raises
+    ``disk_rate`` is the total read rate of the file system that they share, in bytes per second. Raises
     ArgumentError if there are no workers.
 
     Examples
@@ -103,38 +105,55 @@ def forecast(plan: Plan, workers: int, *, disk_rate: float = Rates().disk_read_b
     """
     if workers < 1:
         raise ArgumentError("workers", workers, "at least 1", "One worker computes all lanes in turn.")
-    problem, active = plan.problem, min(workers, plan.lanes)
-    lane_s, rounds = plan.expected_s / plan.lanes, -(-plan.lanes // active)
+    problem = plan.problem
+    active = min(workers, plan.lanes)
+    lane_s = plan.expected_s / plan.lanes
+    rounds = -(-plan.lanes // active)
     compute_s = max(rounds * lane_s, longest_lane(problem, plan.chosen, plan.lanes) * lane_s)
     read_bytes = _read_bytes(plan, workers)
     if problem.file_bytes > machine_bytes() // 2:  # more than the page cache of a worker like this machine
         read_bytes = max(read_bytes, lanes_read_bytes(problem, plan.chosen, plan.lanes) // active)
-    merged = shared_rows(problem, plan.chosen, plan.lanes) * plan.chosen.residency.state_row_bytes
+    merged_bytes = shared_rows(problem, plan.chosen, plan.lanes) * plan.chosen.residency.state_row_bytes
     return Forecast(
-        workers, plan.lanes, plan.expected_s, compute_s, read_bytes, problem.file_bytes, merged,
-        disk_rate,
-    )  # fmt: skip
+        workers=workers,
+        lanes=plan.lanes,
+        alone_s=plan.expected_s,
+        compute_s=compute_s,
+        read_bytes=read_bytes,
+        input_bytes=problem.file_bytes,
+        merged_bytes=merged_bytes,
+        disk_rate=disk_rate,
+    )
 
 
 def _read_bytes(plan: Plan, workers: int) -> int:
-    """Return the bytes of inputs that a worker reads. It reads no block twice, if memory allows.
+    """Return the bytes of inputs that a typical worker reads, if its memory lets it read each block only once.
 
-    Its lanes are every so many of the plan. Of many groups of heads, which are alike, the first ones are counted.
+    The worker is the middle one, and workers take the lanes in turn. Groups of heads are alike, so if there are many,
+    only the first ones are counted.
     """
-    problem, total = plan.problem, 0.0
+    lanes = range(min(workers, plan.lanes) // 2, plan.lanes, workers)
     counted_groups = min(len(plan.groups), max(LEAST_GROUPS, 2 * workers))
-    vectors = dict.fromkeys((ROWS, COLUMNS), 0.0)  # bytes of a token of one head
-    for along in vectors:
-        for one in problem.along(along).values():
-            vectors[along] += one.file_bytes / (problem.batch * one.shape[1] * one.shape[2])
+    token_bytes = {axis: _token_bytes(plan.problem, axis) for axis in (ROWS, COLUMNS)}
+    total_bytes = 0.0
     for index in range(counted_groups):
         blocks: dict[str, set[Range]] = {ROWS: set(), COLUMNS: set()}
-        for lane in range(min(workers, plan.lanes) // 2, plan.lanes, workers):
-            order = Schedule.of(plan, lane)
-            for task in order.cover_of(index).tasks(order.tasks(index)):
+        for lane in lanes:
+            schedule = Schedule.of(plan, lane)
+            for task in schedule.cover_of(index).tasks(schedule.tasks(index)):
                 blocks[ROWS].update(task.query_ranges())
                 blocks[COLUMNS].update(task.key_ranges())
         group = plan.groups[index]
-        for along, heads in ((ROWS, group.query_heads), (COLUMNS, group.key_heads)):
-            total += len(group.batch) * len(heads) * sum(map(len, blocks[along])) * vectors[along]
-    return int(total * len(plan.groups) / counted_groups)
+        for axis, heads in ((ROWS, group.query_heads), (COLUMNS, group.key_heads)):
+            tokens = sum(map(len, blocks[axis]))
+            total_bytes += len(group.batch) * len(heads) * tokens * token_bytes[axis]
+    return int(total_bytes * len(plan.groups) / counted_groups)
+
+
+def _token_bytes(problem: Problem, axis: str) -> float:
+    """Return the bytes to read for one token of one head, over all inputs along ``axis``."""
+    total_bytes = 0.0
+    for operand in problem.along(axis).values():
+        _, heads, tokens, _ = operand.shape
+        total_bytes += operand.file_bytes / (problem.batch * heads * tokens)
+    return total_bytes

@@ -11,8 +11,8 @@ import numpy as np
 
 from ..calls.arguments import named_array
 from ..calls.masks import with_arrays
+from ..calls.open_inputs import takes_call_layout
 from ..calls.request import Request
-from ..planner.groups import WHOLE
 from ..storage import DiskArray, dataset, place_of
 from ..storage.adapters import check_open, is_dataset
 from ..storage.conventions import library_of
@@ -25,21 +25,25 @@ from .copies import Copies
 def in_files(request: Request, copies: Copies) -> Request:
     """Return ``request`` with DiskArrays as inputs. Raises ArgumentError for those that workers cannot reach."""
 
-    def opened(array: Any, argument: str, layout: str | None = None) -> Any:
-        array = copies.place_of(array, argument, request) or _place_of_open(array, argument) or array
-        return named_array(array, argument, layout, request.options)
+    def open_array(array: Any, argument: str, layout: str | None = None) -> Any:
+        place = copies.place_of(array, argument, request)
+        if not place:
+            place = _place_of_open(array, argument)
+        return named_array(place or array, argument, layout, request.options)
 
     inputs = {}
-    for one in request.reduction.all_inputs:
-        if one.made_by is None or one.name in request.arrays:
-            layout = None if one.scalars or one.layouts or one.along == WHOLE else request.layout
-            array = inputs[one.name] = opened(request.arrays.get(one.name), one.name, layout)
-            if one.made_by is not None and not isinstance(array, DiskArray):  # only attention_backward takes these
+    for spec in request.reduction.all_inputs:
+        if spec.made_by is not None and spec.name not in request.arrays:  # an earlier pass computes it
+            continue
+        layout = request.layout if takes_call_layout(spec) else None
+        array = open_array(request.arrays.get(spec.name), spec.name, layout)
+        if not isinstance(array, DiskArray):
+            if spec.made_by is not None:  # only attention_backward takes these from the caller
                 raise not_in_a_file("forward", "statistics in memory", "Pass the file that attention has written.")
-            if not isinstance(array, DiskArray):
-                raise not_in_a_file(one.name, type(array).__name__)
-    mask = with_arrays(request.mask, lambda array: opened(array, "mask"))
-    return replace(request.with_arrays(inputs), mask=mask, bias=opened(request.bias, "bias"))
+            raise not_in_a_file(spec.name, type(array).__name__)
+        inputs[spec.name] = array
+    mask = with_arrays(request.mask, lambda array: open_array(array, "mask"))
+    return replace(request.with_arrays(inputs), mask=mask, bias=open_array(request.bias, "bias"))
 
 
 def not_in_a_file(argument: str, found: str, remedy: str = "Write it to a file that all workers see.") -> ArgumentError:
@@ -61,7 +65,8 @@ def _place_of_open(array: Any, argument: str) -> str | None:
         owner = base_memmap(array)
         if owner is None or owner.filename is None:
             return None
-        if (place := _place_of_map(array, owner)) is not None:
+        place = _place_of_map(array, owner)
+        if place is not None:
             return place
         found = "a memory map that is reordered, copy-on-write, or of a file that has changed"
         raise not_in_a_file(argument, found, "Pass a contiguous slice of a shared map, or save this one with np.save.")
@@ -72,6 +77,7 @@ def _place_of_open(array: Any, argument: str) -> str | None:
 
 
 def _place_of_dataset(array: Any, argument: str) -> str | None:
+    """Return the name of an open HDF5 data set; None if its file is not on a disk."""
     from ..storage.h5.stored import inspect
 
     check_open(array, argument)
@@ -90,13 +96,16 @@ def _place_of_map(array: np.ndarray, owner: np.memmap) -> str | None:
         return None
     if owner.mode != "r":
         owner.flush()
-    path, offset = str(owner.filename), owner.offset + array.ctypes.data - owner.ctypes.data
-    for place in (path, f"{path}:{raw.name_of(array.shape, array.dtype.name, offset)}"):
+    path = str(owner.filename)
+    offset = owner.offset + array.ctypes.data - owner.ctypes.data
+    raw_place = f"{path}:{raw.name_of(array.shape, array.dtype.name, offset)}"
+    for place in (path, raw_place):  # the file's own array, or else raw elements at that offset
         with suppress(CqsaError):
-            stored = (opened := dataset(place)).stored
+            opened = dataset(place)
+            stored = opened.stored
             is_in_order = array.flags.f_contiguous if stored.fortran else array.flags.c_contiguous
             is_alike = (stored.offset, stored.shape, stored.dtype) == (offset, array.shape, array.dtype)
-            # The path may lead to another file by now.
+            # Compare the first elements too: the path may lead to another file by now.
             if is_in_order and is_alike and opened[...].flat[:256].tobytes() == array.flat[:256].tobytes():
                 return place
     return None

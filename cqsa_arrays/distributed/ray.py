@@ -12,29 +12,35 @@ from ..system.units import parse_bytes
 from .cluster import Run, process_bytes, unsendable
 from .supervision import POLL_S, Supervisor
 
+# The errors with which Ray gives up a task whose workers have died.
 _DEATHS = ("WorkerCrashedError", "NodeDiedError", "LocalRayletDiedError", "OutOfMemoryError")
 
 
 def run_on_ray(ray: ModuleType, request: Request, resources: Mapping[str, float]) -> Run:
-    """Return the function that runs others on the workers of the cluster to which ``ray`` is connected."""
+    """Return the ``Run`` that sends functions to the workers of the cluster to which ``ray`` is connected."""
     needs = _needs(ray, request, resources)
-    asked = {"num_cpus": needs.pop("CPU"), "num_gpus": needs.pop("GPU", 0), "memory": int(needs.pop("memory"))}
+    # Ray has arguments of its own for these three. The rest are custom resources.
+    standard = {"num_cpus": needs.pop("CPU"), "num_gpus": needs.pop("GPU", 0), "memory": int(needs.pop("memory"))}
 
     def run(function: Callable[..., Any], arguments: tuple[Any, ...], count: int, supervisor: Supervisor) -> list[Any]:
-        remote = ray.remote(**asked, resources=needs, max_retries=supervisor.retries, retry_exceptions=True)(function)
+        make_remote = ray.remote(**standard, resources=needs, max_retries=supervisor.retries, retry_exceptions=True)
+        remote = make_remote(function)
         try:
-            pending = dict.fromkeys([remote.remote(*arguments) for _ in range(count)], supervisor.new_history())
+            tasks = [remote.remote(*arguments) for _ in range(count)]
+            pending = dict.fromkeys(tasks, supervisor.new_history())
         except (PicklingError, TypeError) as error:
             raise unsendable(error) from error
         results = []
         try:
             while pending:
-                for task in ray.wait(list(pending), timeout=POLL_S)[0]:
+                ready, _ = ray.wait(list(pending), timeout=POLL_S)
+                for task in ready:
                     history = pending.pop(task)
                     try:
                         results += ray.get([task])
                     except tuple(getattr(ray.exceptions, name) for name in _DEATHS):
-                        if (successor := supervisor.after_deaths(history, supervisor.retries + 1)) is None:
+                        successor = supervisor.after_deaths(history, supervisor.retries + 1)
+                        if successor is None:
                             raise
                         pending[remote.remote(*arguments)] = successor
                 supervisor.poll()
@@ -47,17 +53,27 @@ def run_on_ray(ray: ModuleType, request: Request, resources: Mapping[str, float]
 
 
 def _needs(ray: ModuleType, request: Request, resources: Mapping[str, float]) -> dict[str, float]:
-    """Return ``resources``, and by default the threads and memory of a task, as far as a node of the cluster has them.
+    """Return ``resources``, with defaults for "CPU" and "memory": the threads of a task and its memory.
 
-    A task that needs more than any node has would wait for ever, though a budget is often not used up.
+    The defaults are capped at what the largest suitable node has. A task that needs more would wait forever, although
+    a budget is often not used up.
     """
-    options, threads = request.options, request.options.threads or 1
-    gpu = request.device != "cpu" and (request.device != "auto" or resources.get("GPU", 0) > 0)
-    budget, name = (options.host_memory or 0, "host_memory") if gpu else (request.memory or 0, "memory")
-    defaults = {"CPU": threads, "memory": process_bytes(budget and parse_bytes(budget, name), threads, gpu=gpu)}
+    options = request.options
+    threads = options.threads or 1
+    on_gpu = request.device != "cpu" and (request.device != "auto" or resources.get("GPU", 0) > 0)
+    argument = "host_memory" if on_gpu else "memory"
+    budget = options.host_memory if on_gpu else request.memory
+    budget_bytes = parse_bytes(budget, argument) if budget else 0
+    defaults = {"CPU": threads, "memory": process_bytes(budget_bytes, threads, gpu=on_gpu)}
+
     needs = dict(resources)
     nodes = [node["Resources"] for node in getattr(ray, "nodes", list)() if node["Alive"]]
     for name, amount in defaults.items():
-        suitable = [node for node in nodes if all(node.get(key, 0) >= one for key, one in ({"CPU": 1} | needs).items())]
-        needs.setdefault(name, min(amount, max((node.get(name, 0) for node in suitable), default=amount)))
+        suitable = [node for node in nodes if _offers(node, {"CPU": 1} | needs)]
+        largest = max((node.get(name, 0) for node in suitable), default=amount)
+        needs.setdefault(name, min(amount, largest))
     return needs
+
+
+def _offers(node: Mapping[str, float], needs: Mapping[str, float]) -> bool:
+    return all(node.get(name, 0) >= amount for name, amount in needs.items())

@@ -20,13 +20,15 @@ from ..system.limits import processors
 from ..system.units import format_seconds, parse_bytes
 from .cluster import process_bytes
 
-# SLURM sends a signal so many seconds before the time limit, give or take half a minute.
-WARNING_S, LEAST_S = 120, 600
+# SLURM sends a signal this many seconds before the time limit, give or take half a minute.
+WARNING_S = 120
+# The shortest time limit that is accepted.
+LEAST_S = 600
 
 
 @dataclass(frozen=True, slots=True)
 class TaskArray:
-    """What is asked of SLURM: so many tasks, each with processors, memory and perhaps a GPU and a time limit.
+    """A request to SLURM: ``tasks`` tasks, each with processors and memory, and optionally a GPU and a time limit.
 
     ``directives`` are further options of sbatch, such as "--partition=long".
     """
@@ -46,14 +48,22 @@ class TaskArray:
             if not directive.isprintable():
                 raise ArgumentError("sbatch", ascii(directive), "an option on one line", "Pass each one separately.")
         name = re.sub(r"[^\w.+-]", "_", os.path.basename(self.out))
-        asked = [
-            f"--job-name=cqsa-{name}", f"--array=0-{self.tasks - 1}",
-            f"--cpus-per-task={self.cpus}", f"--mem={-(-self.memory_bytes >> 20)}M", "--requeue", "--open-mode=append",
+        memory_mib = -(-self.memory_bytes >> 20)  # rounded up
+        directives = [
+            f"--job-name=cqsa-{name}",
+            f"--array=0-{self.tasks - 1}",
+            f"--cpus-per-task={self.cpus}",
+            f"--mem={memory_mib}M",
+            "--requeue",
+            "--open-mode=append",
             f"--signal=B:USR1@{WARNING_S}",
-        ]  # fmt: skip
-        asked += ["--gres=gpu:1"] if self.gpu else []
-        asked += [] if self.time_s is None else [f"--time={int(self.time_s // 60)}"]
-        lines = [f"#SBATCH {directive}" for directive in (*asked, *self.directives)]
+        ]
+        if self.gpu:
+            directives.append("--gres=gpu:1")
+        if self.time_s is not None:
+            directives.append(f"--time={int(self.time_s // 60)}")
+        directives.extend(self.directives)
+        lines = [f"#SBATCH {directive}" for directive in directives]
         return "\n".join(["#!/bin/bash", *lines, _BODY.format(out=shlex.quote(self.out))])
 
 
@@ -86,34 +96,44 @@ def task_array(
     """Return what the unfinished job of ``out`` needs of SLURM: at most as many tasks as there are lanes to compute.
 
     Raises ArgumentError if there is no such job, if "cqsa resume" cannot continue it, or if it was begun without a
-    memory budget: that of the machine on which it was begun says nothing about the others.
+    memory budget: the default budget of the machine that began it says nothing about other machines.
     """
     path = os.path.abspath(target_of(out))
     stored, known, _ = stored_request(path)
-    if any(one.dataset is None for one in known.values()):
+    if any(record.dataset is None for record in known.values()):
         remedy = "Save its arrays to files that all nodes see, and begin the job with these."
         raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)
     if "fingerprint" in stored.get("reduction", {}):
         remedy = "Let each task run the script that calls map_rows: they share the job."
         raise ArgumentError("out", f"a job of map_rows, {out}", "a job that needs no function", remedy)
-    options, gpu = stored["options"], stored["device"] != "cpu"
-    name = "host_memory" if gpu else "memory"
+    options = stored["options"]
+    gpu = stored["device"] != "cpu"
+    argument = "host_memory" if gpu else "memory"
     budget = options["host_memory"] if gpu else stored["memory"]
     if budget is None:
         remedy = "Begin the job with a budget, which SLURM then reserves."
-        raise ArgumentError(name, "a job without one", "the memory of each task", remedy)
+        raise ArgumentError(argument, "a job without one", "the memory of each task", remedy)
     if tasks < 1:
         raise ArgumentError("tasks", tasks, "at least 1", "A few times less than the lanes of the job are good.")
-    current = status(path).lanes
-    lanes = sum(not lane.done for lane in current)
-    if (call := unfinished_passes(path)) is not None:  # tasks stay for the passes that have not begun
-        lanes = max([lanes, *(size.lanes for size in call.sizes[call.current_pass + bool(current) :])])
+    lanes = _max_lanes_left(path)
     if time_s is not None and time_s < LEAST_S:
-        found, remedy = format_seconds(time_s), "Tasks commit some minutes before it."
-        raise ArgumentError("time_s", found, f"at least {format_seconds(LEAST_S)}", remedy)
+        remedy = "Tasks commit some minutes before it."
+        raise ArgumentError("time_s", format_seconds(time_s), f"at least {format_seconds(LEAST_S)}", remedy)
     threads = cpus or options["threads"] or processors()
-    memory_bytes = process_bytes(parse_bytes(budget, name), threads, gpu=gpu)
+    memory_bytes = process_bytes(parse_bytes(budget, argument), threads, gpu=gpu)
     return TaskArray(path, max(1, min(tasks, lanes)), threads, memory_bytes, gpu, time_s, directives)
+
+
+def _max_lanes_left(out: str) -> int:
+    """Return the largest number of lanes that any pass has left. Tasks stay for the passes that have not begun."""
+    current_lanes = status(out).lanes
+    lanes = sum(not lane.done for lane in current_lanes)
+    call = unfinished_passes(out)
+    if call is not None:
+        first_not_begun = call.current_pass + 1 if current_lanes else call.current_pass
+        for size in call.sizes[first_not_begun:]:
+            lanes = max(lanes, size.lanes)
+    return lanes
 
 
 def submit_script(script: str) -> str:
@@ -131,6 +151,7 @@ def submit_script(script: str) -> str:
 
 def write_script(array: TaskArray) -> str:
     """Write the script beside the output, and return its path."""
-    with as_storage_error(path := f"{array.out}.sbatch"):
+    path = f"{array.out}.sbatch"
+    with as_storage_error(path):
         write_atomically(Path(path), array.script().encode())
     return path

@@ -16,7 +16,7 @@ POLL_S = 3.0
 
 @dataclass(frozen=True, slots=True)
 class TaskHistory:
-    """The workers that have died with a task and its predecessors, since the job had committed ``done_pairs``."""
+    """How many workers have died with a task or those it replaces, since the job had committed ``done_pairs``."""
 
     deaths: int
     done_pairs: int
@@ -26,7 +26,8 @@ class Supervisor:
     """Watches the job that writes ``out``. A task may lose ``retries`` workers while the job commits nothing."""
 
     def __init__(self, out: str, retries: int) -> None:
-        self._out, self.retries = out, retries or 0
+        self._out = out
+        self.retries = retries or 0
         self._bar: ProgressBar | None = None
         self._updated_at = 0.0
 
@@ -35,9 +36,14 @@ class Supervisor:
         return TaskHistory(0, self._done_pairs())
 
     def after_deaths(self, history: TaskHistory, deaths: int) -> TaskHistory | None:
-        """Return the history of the successor of a task that the cluster has given up; None if there is to be none."""
-        if self.retries and (done_pairs := self._done_pairs()) > history.done_pairs:
-            return TaskHistory(0, done_pairs)
+        """Decide whether to replace a task that the cluster has given up after ``deaths`` more workers died.
+
+        Return the history of its successor, or None to give up. If the job has committed work, the count starts again.
+        """
+        if self.retries:
+            done_pairs = self._done_pairs()
+            if done_pairs > history.done_pairs:
+                return TaskHistory(0, done_pairs)
         deaths += history.deaths
         return TaskHistory(deaths, history.done_pairs) if deaths <= self.retries else None
 
