@@ -1,1 +1,1 @@
-"""Released names of modules, functions and flags that have moved or retired. No room below knows them."""
+"""Released names of modules, functions and flags that have moved or retired. No lower folder imports them."""

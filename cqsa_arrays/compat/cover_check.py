@@ -33,7 +33,8 @@ class CoverError(CqsaError):
     """A cover is wrong; ``pair`` is the first (query row, key) that it does not hold exactly once, if there is one."""
 
     def __init__(self, problem: str, pair: tuple[int, int] | None = None) -> None:
-        self.problem, self.pair = problem, pair
+        self.problem = problem
+        self.pair = pair
         super().__init__(problem)
 
 
@@ -70,17 +71,22 @@ def check_cover(cover: Cover, rows: Range | None = None) -> CoverReport:
     tallies = {queries: _Tally() for queries in finished if len(queries if rows is None else queries & rows)}
     hashes = defaultdict[int, int](partial(Random(0).getrandbits, 64))
     for step in _checked_steps(cover, finished):
-        if (tally := tallies.get(step.queries)) is None:
+        tally = tallies.get(step.queries)
+        if tally is None:
             continue
         for keys in step.keys:
-            if not (pairs := cover.mask.work(step.queries, keys)):
+            pairs = cover.mask.work(step.queries, keys)
+            if not pairs:
                 raise CoverError(f"rows {step.queries} see none of the keys {keys} that a step lists")
             tally.pairs += pairs
             tally.balance += hashes[keys.stop] - hashes[keys.start]
-            tally.first, tally.last = min(tally.first, keys.start), max(tally.last, keys.stop)
-    visible, counted = 0, sum(tally.pairs for tally in tallies.values())
+            tally.first = min(tally.first, keys.start)
+            tally.last = max(tally.last, keys.stop)
+    counted = sum(tally.pairs for tally in tallies.values())
+    visible = 0
     for queries, tally in tallies.items():
-        visible += (pairs := cover.mask.work(queries, Range(0, cover.keys.tokens)))
+        pairs = cover.mask.work(queries, Range(0, cover.keys.tokens))
+        visible += pairs
         if tally.pairs != pairs or (pairs and tally.balance != hashes[tally.last] - hashes[tally.first]):
             _count_each_key(cover, queries)
     if counted != visible:
@@ -110,12 +116,15 @@ def _finishing_tasks(cover: Cover) -> dict[Range, int]:
 
 def _checked_steps(cover: Cover, finished: Mapping[Range, int]) -> Iterator[Step]:
     """Yield the steps that a run would execute. Raise CoverError unless their tasks are in order and as declared."""
-    last, finishing = -1, set(finished.values())
+    previous = -1
+    finishing = set(finished.values())
     for task in cover.tasks():
-        if not last < task.index < cover.task_count:
-            raise CoverError(f"task {task.index} comes after task {last} of {cover.task_count}")
-        finishing.discard(last := task.index)
-        queries, keys = set[Range](), set[Range]()
+        if not previous < task.index < cover.task_count:
+            raise CoverError(f"task {task.index} comes after task {previous} of {cover.task_count}")
+        previous = task.index
+        finishing.discard(task.index)
+        queries: set[Range] = set()
+        keys: set[Range] = set()
         for step in task.steps():
             if finished.get(step.queries, -1) < task.index:
                 raise CoverError(f"task {task.index} uses rows {step.queries}, which are finished earlier or never")
@@ -135,10 +144,12 @@ def _count_each_key(cover: Cover, queries: Range) -> None:
 
     Key ranges may have gaps or overlap where no row sees a key.
     """
-    change = Counter({0: 0, cover.keys.tokens: 0})
+    change = Counter({0: 0, cover.keys.tokens: 0})  # by how much the count changes at each key
     for task in cover.tasks():
         for step in task.steps():
-            for keys in step.keys if step.queries == queries else ():
+            if step.queries != queries:
+                continue
+            for keys in step.keys:
                 change[keys.start] += 1
                 change[keys.stop] -= 1
     times = 0
@@ -151,10 +162,10 @@ def _count_each_key(cover: Cover, queries: Range) -> None:
 def raise_pair(mask: Mask, queries: Range, keys: Range, times: int) -> NoReturn:
     """Raise CoverError for the first visible pair of a rectangle that is covered ``times`` times; there must be one."""
     row, key = next(
-        (row, seen.start)
+        (row, (run & keys).start)
         for row in range(queries.start, queries.stop)
         for run in mask.keys_of(row, keys.stop)
-        if len(seen := run & keys)
+        if len(run & keys)
     )
     problem = f"query {row} and key {key} meet {times} times, expected once (rows {queries}, keys {keys})"
     raise CoverError(problem, (row, key))
@@ -189,7 +200,7 @@ def _check_cut(cut: Cut) -> None:
 
 
 def _owner_marks(cover: CqsCover) -> NDArray[np.int64]:
-    """Return, (c,), the query mark D[x] of the owner (x, y) of each residue. Raise CoverError unless it has one."""
+    """Return for each residue the query mark D[x] of its owner (x, y). Raise CoverError unless each has one owner."""
     c = cover.task_count
     x, y = np.nonzero(cover.owned)
     residues = (cover.marks[y] - cover.marks[x]) % c
@@ -206,10 +217,12 @@ def _check_task(cover: CqsCover, index: int, owners: NDArray[np.int64]) -> int:
     """Return the number of visible pairs of one task. Raise CoverError if a pair is not where its owner puts it."""
     c = cover.task_count
     chunks = ((cover.marks + index) % c).tolist()
-    query_chunk, key_chunk = ({cut[chunk]: chunk for chunk in chunks} for cut in (cover.queries, cover.keys))
+    query_chunk = {cover.queries[chunk]: chunk for chunk in chunks}
+    key_chunk = {cover.keys[chunk]: chunk for chunk in chunks}
     times = np.zeros(c, dtype=np.int64)
     pairs = 0
-    for step in (step for task in cover.tasks(range(index, index + 1)) for step in task.steps()):
+    steps = (step for task in cover.tasks(range(index, index + 1)) for step in task.steps())
+    for step in steps:
         if step.queries not in query_chunk or not key_chunk.keys() >= set(step.keys):
             raise CoverError(f"task {index} has a step with chunks that are not in its quorum: {step.queries}")
         query = query_chunk[step.queries]
@@ -220,7 +233,8 @@ def _check_task(cover: CqsCover, index: int, owners: NDArray[np.int64]) -> int:
         pairs += sum(cover.mask.work(step.queries, keys) for keys in step.keys)
     for residue in np.flatnonzero(times != 1).tolist():
         query = (int(owners[residue]) + index) % c
-        queries, keys = cover.queries[query], cover.keys[(query + residue) % c]
+        queries = cover.queries[query]
+        keys = cover.keys[(query + residue) % c]
         if cover.mask.live(queries, keys):
             raise_pair(cover.mask, queries, keys, int(times[residue]))
     return pairs

@@ -1,4 +1,4 @@
-"""Abbreviated options keep their meaning when a later option begins alike."""
+"""Keep the meaning of abbreviated options when a newer option has the same prefix."""
 
 # The shortest abbreviation that a release has accepted, by command and option.
 RELEASED_ABBREVIATIONS = {
@@ -17,6 +17,11 @@ RELEASED_ABBREVIATIONS = {
 
 def released_meaning(command: str, typed: str, options: list[str]) -> list[str]:
     """Return those of ``options``, which all begin with ``typed``, that it may stand for."""
-    options = [option for option in options if option != "--reads"] or options  # it is newer than all that begin alike
-    shortest = {"--key-segments": "--ke", **RELEASED_ABBREVIATIONS.get(command, {})}  # in all commands
-    return [option for option in options if option in shortest and typed.startswith(shortest[option])] or options
+    # --reads is newer than all other options with its prefixes, so it is meant only if nothing else matches.
+    older = [option for option in options if option != "--reads"]
+    if older:
+        options = older
+    # All commands have accepted --ke for --key-segments.
+    shortest = {"--key-segments": "--ke", **RELEASED_ABBREVIATIONS.get(command, {})}
+    released = [option for option in options if option in shortest and typed.startswith(shortest[option])]
+    return released if released else options

@@ -137,37 +137,45 @@ class _NamesLoader(SourceFileLoader):
 
         def released(name: str) -> Any:
             if name == "__all__":  # for ``import *``
-                return [one for one in (*vars(module), *names) if not one.startswith("_")]
+                return [key for key in (*vars(module), *names) if not key.startswith("_")]
             if name not in names:
                 raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
             place, _, attribute = names[name].partition(":")
-            return attrgetter(attribute or name)(preload((self.name if place[0] == "." else _PREFIX) + place))
+            base = self.name if place.startswith(".") else _PREFIX
+            return attrgetter(attribute or name)(preload(base + place))
 
         super().exec_module(module)
         vars(module)["__getattr__"] = released
 
 
 class _AliasImporter:
-    """Imports a module under its earlier name. Both names then mean the same object."""
+    """Imports a module under its earlier name. Both names then mean the same object.
+
+    It also gives the modules in ``NAMES`` their loader.
+    """
 
     def find_spec(self, name: str, path: Any, target: object = None) -> ModuleSpec | None:
         inner = name.removeprefix(_PREFIX) if name.startswith(_PREFIX) else ""
-        if inner in NAMES and (spec := PathFinder.find_spec(name, path)) and isinstance(spec.loader, SourceFileLoader):
-            spec.loader = _NamesLoader(name, spec.loader.path)
-            return spec
+        if inner in NAMES:
+            spec = PathFinder.find_spec(name, path)
+            if spec is not None and isinstance(spec.loader, SourceFileLoader):
+                spec.loader = _NamesLoader(name, spec.loader.path)
+                return spec
         return ModuleSpec(name, self) if inner in MOVED else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        if (name := module.__name__.removeprefix(_PREFIX)) in DEPRECATED:
+        name = module.__name__.removeprefix(_PREFIX)
+        if name in DEPRECATED:
             warn_deprecated(module.__name__, DEPRECATED[name])
         sys.modules[module.__name__] = import_module(_PREFIX + MOVED[name])
 
     def get_code(self, name: str) -> Any:
         """Return the code that ``python -m`` runs: that of the module, within its present package."""
-        if (inner := name.removeprefix(_PREFIX)) in DEPRECATED:
+        inner = name.removeprefix(_PREFIX)
+        if inner in DEPRECATED:
             warn_deprecated(name, DEPRECATED[inner])
         return compile(f"import runpy; runpy.run_module({_PREFIX + MOVED[inner]!r}, None, '__main__')", name, "exec")
 

@@ -1,4 +1,4 @@
-"""Released functions and classes that the package no longer uses, on top of their successors; see ``moved.NAMES``."""
+"""Released functions and classes that the package no longer uses, built on their successors; see ``moved.NAMES``."""
 # ruff: noqa: D103
 
 from collections.abc import Callable
@@ -27,7 +27,9 @@ mask_to_dict = methodcaller("to_dict")
 
 def run_directly(kind: str, *arguments: Any, **named: Any) -> tuple[Any, ...]:
     named |= dict(zip(_ARGUMENTS.split(), arguments, strict=False))
-    return tuple(run_call(Request(reduction=Reduction.from_dict({"reduction": {"kind": kind}}), **named)).values())
+    reduction = Reduction.from_dict({"reduction": {"kind": kind}})
+    results = run_call(Request(reduction=reduction, **named))
+    return tuple(results.values())
 
 
 def attend(setup: Setup, stop: Stop) -> RunReport:
@@ -64,8 +66,9 @@ class NewDataset:
     @property
     def output(self) -> Output:
         layout = Layout(self.attributes.get("layout", "bhnd"[-len(self.shape) :]))
-        fields = self.name.removeprefix("/"), layout.logical_shape(self.shape), self.dtype, layout, self.dimensions
-        return Output(*fields, attributes=self.attributes)
+        name = self.name.removeprefix("/")
+        shape = layout.logical_shape(self.shape)
+        return Output(name, shape, self.dtype, layout, self.dimensions, attributes=self.attributes)
 
 
 class PartFile(OutputFile):
@@ -73,11 +76,11 @@ class PartFile(OutputFile):
 
     @classmethod
     def create(cls, path: str, datasets: Any, **named: Any) -> Any:  # type: ignore[override]
-        return super().create(path, [one.output for one in datasets], **named)
+        return super().create(path, [dataset.output for dataset in datasets], **named)
 
     @classmethod
     def reopen(cls, path: str, datasets: Any, *arguments: Any, **named: Any) -> Any:  # type: ignore[override]
-        return super().reopen(path, [one.output for one in datasets], *arguments, **named)
+        return super().reopen(path, [dataset.output for dataset in datasets], *arguments, **named)
 
 
 def ComputedPairs(shape: Shape4, shown: Callable[[int, int, Range], np.ndarray], description: str) -> TokenSource:
@@ -98,7 +101,9 @@ class StatisticsResults:
 
     def take(self, group: Group, rows: Range, state: BlockStatistics, *, in_place: bool) -> None:
         part = (group.batch.slice, group.query_heads.slice, rows.slice)
-        self.statistics.acc[part], self.statistics.m[part], self.statistics.l[part] = state.acc, state.m, state.l
+        self.statistics.acc[part] = state.acc
+        self.statistics.m[part] = state.m
+        self.statistics.l[part] = state.l
         self.statistics.acc[part][state.saw_no_key] = 0
 
     def close(self) -> None:
