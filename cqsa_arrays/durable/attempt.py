@@ -32,23 +32,31 @@ class Attempt:
     def __init__(
         self, paths: JobPaths, plan: Plan, record: LaneRecord, claim: int, ended: Collection[str] = ()
     ) -> None:
-        self.name, self.claim = new_attempt_name(claim), claim
-        self._paths, self._plan, self.record = paths, plan, record
-        self._ended, self._is_successor = ended, False
-        self._number, self._is_named, self._at_end = 0, False, False
+        self.name = new_attempt_name(claim)
+        self.claim = claim
+        self._paths = paths
+        self._plan = plan
+        self.record = record
+        self._ended = ended
+        self._is_successor = False  # whether it has taken the right to adopt the old state file
+        self._commits = 0
+        self._may_have_checkpoint = False
+        self._at_end = False
         self.journal = Journal(paths.journal(self.name), self.name)
-        self._before, self._path_before = record, paths.states(record.lane, record.attempt)
-        self._path = paths.states(record.lane, self.name)
+        self._resumed_from = record
+        self._old_states_path = paths.states(record.lane, record.attempt)
+        self._states_path = paths.states(record.lane, self.name)
 
     def __enter__(self) -> Self:
         with ExitStack() as undo:
             undo.callback(self._remove_states)
-            lane, adopted = self.record.lane, self._adopt_states()
-            self.states = adopted or make_states(self._path, self._plan, lane)
+            lane = self.record.lane
+            adopted = self._adopt_states()
+            self.states = adopted or make_states(self._states_path, self._plan, lane)
             undo.callback(self.states.close)
             if self.record.versions and not adopted:
-                with closing(open_states(self._path_before, self._plan, lane)) as before:
-                    self.states.copy_from(before, self.record.versions)
+                with closing(open_states(self._old_states_path, self._plan, lane)) as old_states:
+                    self.states.copy_from(old_states, self.record.versions)
                 self.states.sync()  # the next checkpoint may refer to copied states
             self.states.restore(self.record.versions)
             undo.pop_all()
@@ -61,31 +69,38 @@ class Attempt:
         """
         if not (self.record.attempt in self._ended and self.record.versions):
             return None
-        before = self._path_before
+        old_path = self._old_states_path
         try:
             # Only one attempt can create this link, so the file has one writer. (If the reply is lost, copy the file.)
-            host.link(before, f"{before}.heir")
+            host.link(old_path, f"{old_path}.heir")
             self._is_successor = True
-            host.link(before, self._path)
+            host.link(old_path, self._states_path)
         except FileExistsError:
-            if not (os.path.samefile(before, self._path) if self._is_successor else self._adopt_from_successor()):
+            if self._is_successor:  # the second link exists: it may be ours, with a lost reply
+                is_adopted = os.path.samefile(old_path, self._states_path)
+            else:  # the first link exists: an earlier successor has adopted the file
+                is_adopted = self._adopt_from_successor()
+            if not is_adopted:
                 return None
         except OSError:
-            if self._is_successor:  # the second link may exist, so that a copy could not have its name
+            if self._is_successor:  # the second link may exist despite the error, so a copy cannot use its name
                 raise
             return None  # no hard links on this disk
-        return open_states(self._path, self._plan, self.record.lane, write=True)
+        return open_states(self._states_path, self._plan, self.record.lane, write=True)
 
     def _adopt_from_successor(self) -> bool:
-        """Adopt the states of a dead successor without a commit; return whether the rename, possible once, worked."""
+        """Adopt the state file from a successor that ended without a commit. Return whether that worked.
+
+        The file is renamed, which only one attempt can do.
+        """
         for successor in successors_of(self._paths, self.record.lane, self.record.attempt, self._ended):
             states = self._paths.states(self.record.lane, successor)
             if os.path.exists(f"{states}.over"):  # it has committed, but its checkpoint is not visible yet
                 return False
             try:
-                host.rename(states, self._path)
+                host.rename(states, self._states_path)
             except FileNotFoundError:
-                if not os.path.exists(self._path):  # else the rename succeeded, but its reply was lost
+                if not os.path.exists(self._states_path):  # else the rename succeeded, but its reply was lost
                     continue
             self._is_successor = True
             return True  # stop here: renaming another successor's file would leave two names for one file
@@ -94,40 +109,49 @@ class Attempt:
     def __exit__(self, *_error: object) -> None:
         self.states.close()
         self.journal.close()
-        if not self._is_named:
+        if not self._may_have_checkpoint:
             self._remove_states()
-        elif self._number and not self._at_end:
-            with suppress(OSError), open(f"{self._path}.over", "xb"):
+        elif self._commits and not self._at_end:
+            with suppress(OSError), open(f"{self._states_path}.over", "xb"):
                 pass  # the next attempt may adopt this file
 
     def _remove_states(self) -> None:
         """Remove the states of this attempt, which has committed nothing, so that another can adopt the old file."""
-        remove_if_present(self._path, *([f"{self._path_before}.heir"] if self._is_successor else []))
+        paths = [self._states_path]
+        if self._is_successor:
+            paths.append(f"{self._old_states_path}.heir")
+        remove_if_present(*paths)
 
     def journals(self, extent: Extent) -> tuple[Extent, ...]:
         """The journals that a checkpoint must list if ``extent`` of this attempt's own journal is committed."""
-        return (*self._before.journals, extent) if extent.size_bytes else self._before.journals
+        return (*self._resumed_from.journals, extent) if extent.size_bytes else self._resumed_from.journals
 
     def commit(self, record: LaneRecord, *, at_end: bool) -> None:
         """Write ``record`` as the newest checkpoint of this attempt; ``at_end``: also mark the lane as done."""
-        path, first = self._paths.checkpoint(record.lane, self.name, self._number + 1), self._number == 0
-        if first and self._paths.scratch != self._paths.directory:
+        path = self._paths.checkpoint(record.lane, self.name, self._commits + 1)
+        is_first = self._commits == 0
+        if is_first and self._paths.scratch != self._paths.directory:
             sync_directory(self._paths.scratch)  # checkpoints refer to the state file by its name
-        self._is_named = True  # even after an error the checkpoint may exist, and needs the states
+        self._may_have_checkpoint = True  # even after an error the checkpoint may exist, and needs the states
         write_record(path, record.to_dict())
         if at_end:
             link_once(path, self._paths.done(record.lane))
         sync_directory(self._paths.directory)
-        old = [path] if at_end else []
-        if self._number:
-            old.append(self._paths.checkpoint(record.lane, self.name, self._number))
-        remove_if_present(*old)
-        if first and self._is_successor:
-            remove_attempts(self._paths, record.lane, list_files(self._paths.directory), [self._before.attempt])
+        # The commit is durable now. Remove the files that it has replaced.
+        obsolete = [path] if at_end else []  # at the end, the link "done" takes the place of this checkpoint
+        if self._commits:
+            obsolete.append(self._paths.checkpoint(record.lane, self.name, self._commits))
+        remove_if_present(*obsolete)
+        if is_first and self._is_successor:
+            listing = list_files(self._paths.directory)
+            remove_attempts(self._paths, record.lane, listing, [self._resumed_from.attempt])
         if at_end:
-            left = attempts_with_states(self._paths, record.lane) if self.claim > 1 else [self.name]
-            remove_unneeded_states(self._paths, self._plan, record.lane, left)
-        self.record, self._number, self._at_end = record, self._number + 1, at_end
+            # The first claim has had no earlier attempts, so it skips the listing.
+            attempts = attempts_with_states(self._paths, record.lane) if self.claim > 1 else [self.name]
+            remove_unneeded_states(self._paths, self._plan, record.lane, attempts)
+        self.record = record
+        self._commits += 1
+        self._at_end = at_end
 
 
 def new_attempt_name(claim: int) -> str:
@@ -144,10 +168,11 @@ def remove_unneeded_states(paths: JobPaths, plan: Plan, lane: int, attempts: lis
 
 
 def remove_attempts(paths: JobPaths, lane: int, listing: Listing, attempts: Iterable[str]) -> None:
-    """Remove the checkpoints and states of ended ``attempts``, which another attempt has passed."""
+    """Remove the checkpoints and states of ended ``attempts``, which another attempt has overtaken."""
     for attempt in attempts:
-        for _, number in filter(lambda found: found[0] == attempt, listing.checkpoints.get(lane, ())):
-            remove_if_present(paths.checkpoint(lane, attempt, number))
+        for writer, number in listing.checkpoints.get(lane, ()):
+            if writer == attempt:
+                remove_if_present(paths.checkpoint(lane, attempt, number))
         remove_states_of(paths, lane, attempt)
 
 
@@ -167,7 +192,7 @@ def newest_checkpoint(paths: JobPaths, plan: Plan | None, lane: int, listing: Li
 def newest_checkpoint_now(
     paths: JobPaths, plan: Plan | None, lane: int, listing: Listing, list_afresh: Callable[[], Listing]
 ) -> LaneRecord | None:
-    """Like ``newest_checkpoint``, but ``list_afresh`` if a file was removed; None after MAX_RETRIES failures."""
+    """Like ``newest_checkpoint``, but list again if a file was removed. Return None after MAX_RETRIES failures."""
     for _ in range(MAX_RETRIES):
         with suppress(FileNotFoundError):
             return newest_checkpoint(paths, plan, lane, listing)
@@ -188,9 +213,9 @@ def validated(record: LaneRecord, plan: Plan, path: str) -> LaneRecord:
         if group >= len(plan.groups) or max(start, version.rows) > rows or version.size_bytes > MAX_STATE_BYTES:
             raise damaged(path, f"it lists an invalid state, of group {group} and row {start}")
     try:
-        known = Schedule.of(plan, record.lane).may_begin(record.position)
+        is_valid_position = Schedule.of(plan, record.lane).may_begin(record.position)
     except (IndexError, ValueError):
-        known = False
-    if not known:
+        is_valid_position = False
+    if not is_valid_position:
         raise damaged(path, f"{record.position} is not a valid position in lane {record.lane}")
     return record

@@ -37,7 +37,10 @@ def record_path(out: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class PassesRecord:
-    """A call that writes ``out``: as a ``JobRecord``, with the ``sizes`` of its passes. Methods raise OSError."""
+    """The record of a call that writes ``out``. Methods raise OSError.
+
+    ``sizes`` has the work of each pass. The other fields mean the same as in ``JobRecord``.
+    """
 
     out: str
     key: str
@@ -59,11 +62,15 @@ class PassesRecord:
     @property
     def current_pass(self) -> int:
         """The number of the first pass without an output, or of the last."""
-        return [*map(os.path.exists, self.outputs[:-1]), False].index(False)
+        is_done = [os.path.exists(path) for path in self.outputs[:-1]]
+        return len(is_done) if all(is_done) else is_done.index(False)
 
     @property
     def is_finished(self) -> bool:
-        """Whether the last job has published ``out`` and ended. The file cannot tell: it may be one to overwrite."""
+        """Whether the last job has published ``out`` and ended.
+
+        The existence of ``out`` proves nothing: it may be an old file that the call is to overwrite.
+        """
         return os.path.exists(os.path.join(self.directory, "published")) and not JobFolder(self.out).exists
 
     @property
@@ -81,7 +88,7 @@ class PassesRecord:
                 return
 
     def join(self) -> None:
-        """Make the directory. It follows the record, so one that no record names is never needed again."""
+        """Create the call's directory. This comes after the record, so a directory without a record is unused."""
         with suppress(FileNotFoundError):  # the call has ended
             with suppress(FileExistsError):
                 os.mkdir(self.directory)
@@ -90,18 +97,18 @@ class PassesRecord:
 
     def move(self, request: dict[str, Any]) -> None:
         """Replace the request by one for another device."""
-        self._note("moved", {"request": request})
+        self._write_note("moved", {"request": request})
 
     def mark_published(self) -> None:
         """Note that the last pass has published its output, before its job is removed."""
-        self._note("published", {})
+        self._write_note("published", {})
 
     def require_unpublished(self) -> None:
         """Raise ArgumentError if it is too late to begin the last pass."""
         if exists_now(os.path.join(self.directory, "published")) or self.has_ended:
             raise ArgumentError("out", f"{self.out}, whose job has ended", "an unfinished job", "Repeat the call.")
 
-    def _note(self, name: str, facts: dict[str, Any]) -> None:
+    def _write_note(self, name: str, facts: dict[str, Any]) -> None:
         with suppress(FileNotFoundError):  # the call has ended
             write_record(os.path.join(self.directory, name), facts)
             sync_directory(self.directory)
@@ -115,12 +122,15 @@ def read_passes(out: str) -> PassesRecord | None:
         fields = read_record(record_path(out))
     except FileNotFoundError:
         return None
-    key, request = fields.text("key", KEY), fields.mapping("request")
+    key = fields.text("key", KEY)
+    request = fields.mapping("request")
     with suppress(FileNotFoundError):
         request = read_record(f"{record_path(out)}-{key}/moved").mapping("request")
-    if len(sizes := [PassSize(*row) for row in fields.rows("sizes", 3)]) < 2:
+    sizes = [PassSize(*row) for row in fields.rows("sizes", 3)]
+    if len(sizes) < 2:
         raise fields.wrong("sizes")
-    problem, inputs = fields.mapping("problem"), fields.mapping("inputs")
+    problem = fields.mapping("problem")
+    inputs = fields.mapping("inputs")
     return PassesRecord(out, key, request, problem, inputs, fields.flag("overwrite"), sizes)
 
 
@@ -136,5 +146,5 @@ def is_unfinished(out: str) -> bool:
 
 
 def other_job_error(out: str) -> ArgumentError:
-    """Return the error for a call with another number of passes than the unfinished one."""
+    """Return the error for a call whose number of passes differs from that of the unfinished one."""
     return ArgumentError("out", f"{out}, which another job has not finished", "a new name", START_OVER)

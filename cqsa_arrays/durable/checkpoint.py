@@ -32,11 +32,20 @@ class LaneCheckpoint:
     """
 
     def __init__(self, plan: Plan, attempt: Attempt, output: OutputFile, check: Callable[[], None], stop: Stop) -> None:
-        self._plan, self._attempt, self._output, self._check, self._stop = plan, attempt, output, check, stop
-        self.start, self.states, self._end = attempt.record.position, attempt.states, Schedule.of(plan).end
-        self._interval_s = self._asked_s = plan.durability.interval_s if plan.durability else 0.0
-        self._begun = self._last = self._reached = time.perf_counter()
-        self._pairs, self._before_s = attempt.record.last.pairs, attempt.record.last.computed_s
+        self._plan = plan
+        self._attempt = attempt
+        self._output = output
+        self._check = check
+        self._stop = stop
+        self.start = attempt.record.position
+        self.states = attempt.states
+        self._end = Schedule.of(plan).end
+        self._planned_interval_s = plan.durability.interval_s if plan.durability else 0.0
+        self._interval_s = self._planned_interval_s
+        # When this run began, last saved its states, and last left ``reached``.
+        self._begun_at = self._saved_at = self._reached_at = time.perf_counter()
+        self._pairs = attempt.record.last.pairs
+        self._earlier_runs_s = attempt.record.last.computed_s
         # The duration of the last commit. The first is estimated from the plan's rates.
         self._commit_s = plan.durability.checkpoint_bytes / Rates().saved_bytes if plan.durability else 0.0
         self._pool = Pool(1, "commit")
@@ -55,36 +64,41 @@ class LaneCheckpoint:
         if self._pending is not None and self._pending.done():
             self._wait()
         # Stop now if the next part and its commit would end after the time limit.
-        reason = self._stop.reason_within(time.perf_counter() - self._reached + self._commit_s)
-        at_end, is_new = position == self._end, position != self._attempt.record.position
+        last_part_s = time.perf_counter() - self._reached_at
+        stop_reason = self._stop.reason_within(last_part_s + self._commit_s)
+        at_end = position == self._end
+        has_advanced = position != self._attempt.record.position
         # An interval of 0 commits at every position, even if that must wait for the previous commit.
-        free = self._pending is None or self._asked_s == 0
-        due = free and time.perf_counter() - self._last >= self._interval_s
-        if at_end or (is_new and (due or reason)):
+        may_commit = self._pending is None or self._planned_interval_s == 0
+        is_due = may_commit and time.perf_counter() - self._saved_at >= self._interval_s
+        if at_end or (has_advanced and (is_due or stop_reason)):
             self._save(position, resident)
-            if reason or at_end:
+            if stop_reason or at_end:
                 self._wait()
-        if reason and not at_end:
-            raise JobStopped(reason)
-        self._reached = time.perf_counter()
+        if stop_reason and not at_end:
+            raise JobStopped(stop_reason)
+        self._reached_at = time.perf_counter()
 
     def _save(self, position: Position, resident: Resident) -> None:
         """Write the states and the journal to the page cache, and begin their commit."""
         self._wait()
         resident.synchronize()  # not counted as waiting: the device finishes queued work meanwhile
-        attempt, began = self._attempt, time.perf_counter()
+        attempt = self._attempt
+        began = time.perf_counter()
         with span("save states"):
             resident.save()
-        moment = Moment(time.time(), self._pairs, self._before_s + time.perf_counter() - self._begun)
-        journals, (written, kept) = attempt.journals(attempt.journal.seal()), self.states.seal()
+        moment = Moment(time.time(), self._pairs, self._earlier_runs_s + time.perf_counter() - self._begun_at)
+        journals = attempt.journals(attempt.journal.seal())
+        written, kept = self.states.seal()
         record = replace(
             attempt.record, attempt=attempt.name, position=position, versions=kept, journals=journals,
             moments=(*attempt.record.moments, moment)[-RECENT:],
         )  # fmt: skip
         self._pending = self._pool.submit(self._commit, record, written, time.perf_counter() - began)
-        self._last = time.perf_counter()
+        self._saved_at = time.perf_counter()
         # On a slow disk, lengthen the interval: the computing thread waits for at most MAX_COMMIT_SHARE of the time.
-        self._interval_s = max(self._asked_s, (self._last - began) / MAX_COMMIT_SHARE if self._asked_s else 0.0)
+        if self._planned_interval_s:
+            self._interval_s = max(self._planned_interval_s, (self._saved_at - began) / MAX_COMMIT_SHARE)
 
     def _wait(self) -> None:
         """Wait for the pending commit, and raise its error if it failed."""
@@ -103,7 +117,8 @@ class LaneCheckpoint:
         5. Write, sync and rename the checkpoint.
         6. Release the slots of the previous commit.
         """
-        attempt, began = self._attempt, time.perf_counter()
+        attempt = self._attempt
+        began = time.perf_counter()
         try:
             versions = self.states.checked(written)
             if record.journals != attempt.record.journals:
@@ -113,8 +128,9 @@ class LaneCheckpoint:
                 self.states.sync()
             self._check()
             # A later run needs the states of finished groups only if lanes must be merged.
-            first = 0 if self._plan.lanes_share_rows else record.position.group
-            needed = {key: one for key, one in {**record.versions, **versions}.items() if key[0] >= first}
+            first_group = 0 if self._plan.lanes_share_rows else record.position.group
+            all_versions = {**record.versions, **versions}
+            needed = {(group, row): version for (group, row), version in all_versions.items() if group >= first_group}
             attempt.commit(replace(record, by=this_process(), versions=needed), at_end=record.position == self._end)
         except BaseException as error:
             self.states.failed(error)

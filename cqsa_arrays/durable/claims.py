@@ -22,10 +22,11 @@ from .folder import NAME, WORKER, JobFolder, Listing
 from .record_file import GONE, Fields, failed, link_once, read_file
 
 # A worker increments its counter every BEAT_S seconds. It is considered gone if an observer sees no change for STALE_S.
-BEAT_S, STALE_S = 2.0, 20.0
+BEAT_S = 2.0
+STALE_S = 20.0
 _UNKNOWN_MOUNT = -1
 _MAX_FILE_BYTES = 4096
-_TRIES = 9
+_MAX_CREATE_RETRIES = 9
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +42,8 @@ class ProcessInfo:
     @classmethod
     def parse(cls, fields: Fields) -> Self:
         """The inverse of ``asdict``. Raises StorageError if a field is invalid."""
-        pid, started = fields.whole("pid"), fields.whole("started", host.UNKNOWN_START)
+        pid = fields.whole("pid")
+        started = fields.whole("started", host.UNKNOWN_START)
         return cls(fields.text("host"), fields.text("machine"), pid, started, fields.number("since"))
 
     def __str__(self) -> str:
@@ -50,7 +52,8 @@ class ProcessInfo:
     @property
     def is_local(self) -> bool:
         """Whether the process runs on this machine."""
-        return self.machine == host.machine_id() != ""
+        this_machine = host.machine_id()
+        return this_machine != "" and self.machine == this_machine
 
     @property
     def is_dead(self) -> bool:
@@ -60,6 +63,7 @@ class ProcessInfo:
         started = host.process_start(self.pid)
         if started == host.NO_PROCESS:
             return True
+        # Another start time means that the pid now belongs to another process.
         return started != self.started and host.UNKNOWN_START not in (started, self.started)
 
 
@@ -79,7 +83,7 @@ class WorkerFile(NamedTuple):
 
     @classmethod
     def read(cls, path: str) -> Self:
-        """Raises FileNotFoundError if the file is gone, and StorageError."""
+        """Read the file. Raises FileNotFoundError if it is gone, StorageError if it cannot be read."""
         content = cls(read_file(path, _MAX_FILE_BYTES))
         with suppress(StorageError, ValueError, AttributeError, RecursionError):
             fields = Fields(json.loads(content.text), path)
@@ -91,14 +95,22 @@ class WorkerFile(NamedTuple):
         return str(self.process or "another process")
 
 
+class _Sighting(NamedTuple):
+    """A worker's file, the time at which an observer first read this content, and whether it has read another."""
+
+    file: WorkerFile
+    since: float
+    has_changed: bool
+
+
 @dataclass(slots=True)
 class Observer:
-    """Tells which workers are gone, by the changes of their counters on this process's own clock."""
+    """Tells which workers are gone. It times the changes of their counters with this process's own clock."""
 
     folder: JobFolder
     clock: Callable[[], float] = time.monotonic
-    # By worker: its file, since when that has not changed, and whether it has changed at all.
-    _seen: dict[str, tuple[WorkerFile, float, bool]] = field(default_factory=dict)
+    # By the name of the worker.
+    _seen: dict[str, _Sighting] = field(default_factory=dict)
 
     def is_gone(self, name: str) -> bool:
         """Whether the worker has ended, is dead, or has not changed its counter for STALE_S ("": unknown worker)."""
@@ -109,19 +121,19 @@ class Observer:
         if file.process is not None and file.process.is_dead:
             return True
         now = self.clock()
-        before, since, _ = self._seen.setdefault(name, (file, now, False))
-        if before.text != file.text:
-            self._seen[name] = file, now, True
+        before = self._seen.setdefault(name, _Sighting(file, now, has_changed=False))
+        if before.file.text != file.text:
+            self._seen[name] = _Sighting(file, now, has_changed=True)
             return False
-        return now - since >= STALE_S
+        return now - before.since >= STALE_S
 
     def is_known_alive(self, name: str) -> bool:
         """Whether the worker's counter has changed since this observer first read it."""
-        return name in self._seen and self._seen[name][2]
+        return name in self._seen and self._seen[name].has_changed
 
     def last_seen(self, name: str) -> WorkerFile:
-        """The file of a worker that ``is_gone`` has found."""
-        return self._seen[name][0]
+        """The worker's file as ``is_gone`` last read it."""
+        return self._seen[name].file
 
     def live_workers(self) -> list[str]:
         """The names of the workers that are not known to be gone."""
@@ -133,46 +145,54 @@ class Worker:
     """This process as other workers see it: a file in the job's folder with a counter that a thread increments."""
 
     def __init__(self, observer: Observer) -> None:
-        self.observer, self.folder, self.name = observer, observer.folder, secrets.token_hex(4)
+        self.observer = observer
+        self.folder = observer.folder
+        self.name = secrets.token_hex(4)
         self.path = os.path.join(self.folder.path, f"worker-{self.name}")
-        self._who, self._beats, self._end = this_process(), 0, threading.Event()
+        self._process = this_process()
+        self._beats = 0
+        self._stop_beating = threading.Event()
         self._thread = threading.Thread(target=self._beat, name="cqsa-heartbeat", daemon=True)
-        self._last, self._gap_s, self._mount = time.monotonic(), 0.0, _UNKNOWN_MOUNT
+        self._last_beat = time.monotonic()
+        self._longest_gap_s = 0.0
+        self._mount = _UNKNOWN_MOUNT
 
     def __enter__(self) -> Self:
-        for again in range(_TRIES, -1, -1):
+        for retries_left in range(_MAX_CREATE_RETRIES, -1, -1):
             self.folder.make()
             try:
                 self.make_file()
                 break
             except OSError as error:
-                if not (isinstance(error, FileNotFoundError) and again):  # another process has just removed the folder
+                # Try again if another process has just removed the folder.
+                if not isinstance(error, FileNotFoundError) or retries_left == 0:
                     raise failed(self.folder.path, error) from error
         self._thread.start()
         return self
 
     def __exit__(self, *_error: object) -> None:
-        self._end.set()
+        self._stop_beating.set()
         self._thread.join()
         with suppress(OSError):
             host.remove(self.path)
 
     def _beat(self) -> None:
-        while not self._end.wait(BEAT_S):
+        while not self._stop_beating.wait(BEAT_S):
             self._beats += 1
             with suppress(OSError):  # try again; if the disk keeps failing, the next commit reports the error
                 self.write(self.path, 0)
-                self._gap_s = max(self._gap_s, time.monotonic() - self._last)
-                self._last = time.monotonic()
+                self._longest_gap_s = max(self._longest_gap_s, time.monotonic() - self._last_beat)
+                self._last_beat = time.monotonic()
 
     @property
     def was_paused(self) -> bool:
         """Whether this process was paused for so long that others may have considered it gone."""
-        return max(self._gap_s, time.monotonic() - self._last) >= STALE_S / 2
+        return max(self._longest_gap_s, time.monotonic() - self._last_beat) >= STALE_S / 2
 
     def make_file(self) -> None:
         """Create this worker's file. Raises OSError."""
-        temporary, self._mount = f"{self.path}.new-{self.name}", os.stat(self.folder.path).st_dev
+        temporary = f"{self.path}.new-{self.name}"
+        self._mount = os.stat(self.folder.path).st_dev
         self.write(temporary, os.O_CREAT)
         try:
             # A process killed before this leaves no file that looks like a live worker.
@@ -182,8 +202,11 @@ class Worker:
                 raise
 
     def write(self, path: str, flags: int) -> None:
-        """Write this worker's file or a claim, always of one length. Closing it makes a network file system send it."""
-        facts = {"name": self.name, **asdict(self._who), "mount": self._mount, "beats": f"{self._beats:012}"}
+        """Write this worker's file or a claim. ``flags`` are those that create the file, or 0 for a heartbeat.
+
+        The text always has the same length. The file is closed each time, which makes a network file system send it.
+        """
+        facts = {"name": self.name, **asdict(self._process), "mount": self._mount, "beats": f"{self._beats:012}"}
         descriptor = host.open_file(path, os.O_WRONLY | flags, 0o666)
         try:
             os.write(descriptor, json.dumps(facts).encode())
@@ -195,12 +218,15 @@ class Worker:
     def claim(self, directory: str, what: str, listing: Listing) -> int:
         """Claim "begin", "lane-<i>", "merge-<i>" or "finish" by a file in ``directory``, and return its number.
 
-        Return 0 if another worker holds it that is not known to be gone.
+        Return 0 if another worker holds it and is not known to be gone, or makes the same claim first.
         """
         highest = listing.claims.get(what, 0)
-        holder = read_claim(directory, what, highest).name if highest else self.name
-        is_free = holder == self.name or self.observer.is_gone(holder)
-        return highest + 1 if is_free and self._link(claim_path(directory, what, highest + 1)) else 0
+        if highest:
+            holder = read_claim(directory, what, highest).name
+            if holder != self.name and not self.observer.is_gone(holder):
+                return 0
+        number = highest + 1
+        return number if self._link(claim_path(directory, what, number)) else 0
 
     def _link(self, path: str) -> bool:
         """Create a claim: a hard link to the worker's file, or a copy of it on disks without links."""

@@ -1,4 +1,7 @@
-"""The output according to the journals of its lanes: verify whole pages, and compose those on borders."""
+"""Use the journals of the lanes to verify the whole pages of the output, and to compose its border pages.
+
+A border page is one that no single write has covered. Its bytes are in the journals until the job is finished.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,13 @@ from .record_file import damaged
 WINDOW_BYTES = 512 << 10
 # Reading this many bytes between two border pages is cheaper than another window.
 _MAX_GAP_BYTES = 64 << 10
+# A thread checks at most this many consecutive entries as one item of work.
 _RUN_ENTRIES = 1024
 # Bytes that a thread checks at once, in the memory that the plan has for its writes.
 _CHECK_BYTES = 512 << 10
+# Columns of the table of entries.
+_POSITION = Entry._fields.index("position")
+_STOP = Entry._fields.index("stop")
 
 
 class CommittedOutput:
@@ -34,27 +41,32 @@ class CommittedOutput:
     def __init__(self, extents: Iterable[Extent], path_of: Callable[[str], str], place: Range) -> None:
         self.size_bytes = 0
         self._paths: list[str] = []
-        whole, stored = array("q"), array("q")  # flat arrays: there may be millions of entries
-        for number, extent in enumerate(extents):
-            self._paths.append(path := path_of(extent.attempt))
+        # Flat arrays, because there may be millions of entries.
+        page_entries = array("q")
+        vector_entries = array("q")
+        for journal_number, extent in enumerate(extents):
+            path = path_of(extent.attempt)
+            self._paths.append(path)
             for entry in read_entries(path, extent):
                 if entry.position < place.start or entry.stop > place.stop or not 0 < entry.size_bytes <= entry.stride:
                     raise damaged(path, f"it has an invalid entry that ends at byte {entry.stop} of the output")
                 self.size_bytes += entry.size_bytes * max(1, entry.vectors)
                 if entry.vectors:
-                    stored.extend((*entry, number))
+                    vector_entries.extend((*entry, journal_number))
                 else:
-                    whole.extend((entry.position, entry.size_bytes, entry.checksum))
-        self.whole = np.array(whole, np.int64).reshape(-1, 3)
-        # A row for each entry with vectors, and the number of its journal. By columns, or each search would copy one.
-        table = np.array(stored, np.int64).reshape(-1, len(Entry._fields) + 1)
-        self._stored = np.asfortranarray(table[np.argsort(table[:, 0], kind="stable")])
-        self._longest = int((table[:, 1] - table[:, 0]).max(initial=0))
+                    page_entries.extend((entry.position, entry.size_bytes, entry.checksum))
+        # A row for each run of whole pages: position, size in bytes, checksum.
+        self.whole = np.array(page_entries, np.int64).reshape(-1, 3)
+        # A row for each entry with vectors: the fields of ``Entry``, then the number of its journal. The rows are
+        # sorted by position. The table is column-major, because each search would otherwise copy a column.
+        table = np.array(vector_entries, np.int64).reshape(-1, len(Entry._fields) + 1)
+        self._vector_entries = np.asfortranarray(table[np.argsort(table[:, _POSITION], kind="stable")])
+        self._longest_entry_bytes = int((table[:, _STOP] - table[:, _POSITION]).max(initial=0))
 
     def check(self, output: RawFile, threads: int, check_stop: Callable[[], None]) -> None:
         """Raise StorageError if a whole page of the output differs from what was committed."""
 
-        def check(run: Range) -> None:
+        def check_run(run: Range) -> None:
             for position, size_bytes, checksum in self.whole[order[run.slice]].tolist():
                 check_stop()
                 if output.checksum(position, size_bytes, piece_bytes=_CHECK_BYTES) != checksum:
@@ -66,15 +78,18 @@ class CommittedOutput:
         # Each thread reads one long run of the file at a time, so that the system reads ahead.
         order = np.argsort(self.whole[:, 0])
         with closing(Workers(threads, "check")) as workers:
-            workers.run(Range(0, len(order)).split(min(_RUN_ENTRIES, len(order) // threads + 1)), check)
+            run_entries = min(_RUN_ENTRIES, len(order) // threads + 1)
+            workers.run(Range(0, len(order)).split(run_entries), check_run)
 
     def compose(self, output: RawFile, end: int, check_stop: Callable[[], None]) -> None:
-        """Compose the pages on borders from the journals, and write them whole; the file has ``end`` bytes."""
+        """Compose the border pages from the journals, and write them whole; the file has ``end`` bytes."""
         for pages in self._windows():
             check_stop()
             window = np.empty(min(pages.stop, end) - pages.start, np.uint8)
             output.read_into(window, pages.start)
-            edges = np.diff(self.apply_to(pages.start, window), prepend=False, append=False)
+            touched = self.apply_to(pages.start, window)
+            # Write each run of touched pages. The flags change where a run starts and where it stops.
+            edges = np.diff(touched, prepend=False, append=False)
             for first, last in (np.flatnonzero(edges) * PAGE).reshape(-1, 2).tolist():
                 output.write_from(window[first:last], pages.start + first)
 
@@ -83,28 +98,44 @@ class CommittedOutput:
 
         Returns a flag for each page of the window: whether an entry reaches into it.
         """
-        stop, touched = start + len(window), np.zeros(-(-len(window) // PAGE), bool)
-        rows = self._stored[slice(*self._stored[:, 0].searchsorted((start - self._longest, stop)))]
-        entries = [(Entry(*row[:-1]), row[-1]) for row in rows[rows[:, 1] > start].tolist()]
-        margin = max((entry.size_bytes for entry, _ in entries), default=0)  # for vectors that cross an end
+        touched = np.zeros(-(-len(window) // PAGE), bool)
+        entries = self._entries_within(start, start + len(window))
+        # Vectors are copied whole, so the window needs a margin for those that cross one of its ends.
+        margin = max((entry.size_bytes for entry, _ in entries), default=0)
         padded = np.pad(window, margin)
         with ExitStack() as stack:
-            journal = cache(lambda number: stack.enter_context(closing(RawFile(self._paths[number], "journal"))))
-            for entry, number in entries:
-                at, size_bytes, stride = entry.position - start, entry.size_bytes, entry.stride
-                first = max(0, (-at - size_bytes) // stride + 1)
-                last = min(entry.vectors, -((at - len(window)) // stride))
+            open_journal = cache(lambda number: stack.enter_context(closing(RawFile(self._paths[number], "journal"))))
+            for entry, journal_number in entries:
+                shift = entry.position - start  # of the entry's first vector in the window; may be negative
+                # The vectors from ``first`` up to ``last``, exclusive, overlap the window.
+                first = max(0, (-shift - entry.size_bytes) // entry.stride + 1)
+                last = min(entry.vectors, -((shift - len(window)) // entry.stride))
                 if first < last:
-                    vectors = np.empty((last - first, size_bytes), np.uint8)
-                    journal(number).read_into(vectors, entry.offset + first * size_bytes)
-                    np.ndarray(vectors.shape, np.uint8, padded, margin + at + first * stride, (stride, 1))[:] = vectors
-                    touched[max(0, at) // PAGE : -((start - entry.stop) // PAGE)] = True
+                    vectors = np.empty((last - first, entry.size_bytes), np.uint8)
+                    open_journal(journal_number).read_into(vectors, entry.offset + first * entry.size_bytes)
+                    offset = margin + shift + first * entry.stride
+                    target = np.ndarray(vectors.shape, np.uint8, padded, offset, strides=(entry.stride, 1))
+                    target[:] = vectors
+                    first_page = max(0, shift) // PAGE
+                    stop_page = -((start - entry.stop) // PAGE)  # rounded up
+                    touched[first_page:stop_page] = True
         window[:] = padded[margin : margin + len(window)]
         return touched
 
+    def _entries_within(self, start: int, stop: int) -> list[tuple[Entry, int]]:
+        """The entries with vectors that reach into these bytes of the output, each with the number of its journal."""
+        low, high = self._vector_entries[:, _POSITION].searchsorted((start - self._longest_entry_bytes, stop))
+        candidates = self._vector_entries[low:high]
+        return [(Entry(*row[:-1]), row[-1]) for row in candidates[candidates[:, _STOP] > start].tolist()]
+
     def _windows(self) -> Iterator[Range]:
         """Yield ranges of whole pages, of at most ``WINDOW_BYTES``, that hold all bytes of the journals."""
-        starts, stops = self._stored[:, 0] // PAGE * PAGE, -(-np.sort(self._stored[:, 1]) // PAGE) * PAGE
+        # The bounds of all entries, rounded outward to pages. Starts and stops are each sorted.
+        starts = self._vector_entries[:, _POSITION] // PAGE * PAGE
+        stops = -(-np.sort(self._vector_entries[:, _STOP]) // PAGE) * PAGE
+        # Entries are joined into runs, which end only at large gaps.
         gaps = np.flatnonzero(starts[1:] - stops[:-1] > _MAX_GAP_BYTES)
-        for start, stop in zip(np.r_[starts[:1], starts[gaps + 1]], np.r_[stops[gaps], stops[-1:]], strict=True):
+        run_starts = np.r_[starts[:1], starts[gaps + 1]]
+        run_stops = np.r_[stops[gaps], stops[-1:]]
+        for start, stop in zip(run_starts, run_stops, strict=True):
             yield from Range(int(start), int(stop)).split(WINDOW_BYTES)

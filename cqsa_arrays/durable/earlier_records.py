@@ -22,12 +22,12 @@ def implied_fields(job_format: int) -> dict[str, Any]:
 
 
 def is_unbound(arithmetic: str) -> bool:
-    """Whether a job has the Numba kernel, but no record of its processor, as those of 0.3.0."""
+    """Whether a job uses the Numba kernel without a record of its processor, as jobs of 0.3.0 do."""
     return arithmetic == NUMBA
 
 
 def successor_of(arithmetic: str) -> str:
-    """The arithmetic that continues a job whose kernel is gone."""
+    """The arithmetic with which a job continues if its CUDA kernel no longer exists."""
     return arithmetic.replace("simple.cu", "forward.cu").replace("single.cu", "forward.cu")
 
 

@@ -45,16 +45,17 @@ def was_finished(out: str, job: JobRecord) -> bool:
 
 
 def is_complete(paths: JobPaths, output: OutputFile) -> bool:
-    """Whether ``output`` only waits for its final name. Its ordered copy may have taken its place."""
+    """Whether ``output`` lacks only its final name. In a sorted job, the ordered copy may have replaced it."""
     return output.file.is_at(paths.finished) or (os.path.exists(paths.finished) and not output.file.is_at(paths.output))
 
 
 def require_active(folder: JobFolder, job: JobRecord, output: OutputFile, *, waits: bool = True) -> None:
     """Raise JobEnded if another process has finished the job, StorageError if the job was moved, dropped or removed.
 
-    By default it ``waits`` for names that a network file system may not show yet.
+    With ``waits``, first wait for missing names, which a network file system may not show yet.
     """
-    paths, wait = job.paths(folder), NameWait(folder.out, job.paths(folder).output)
+    paths = job.paths(folder)
+    wait = NameWait(folder.out, paths.output)
     if os.path.exists(paths.moved(job.moves + 1)):
         raise StorageError(f"{folder.out}: the job was moved to another device by another process.")
     while not (output.file.is_at(paths.output) and exists_now(folder.record)):
@@ -76,34 +77,36 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
     The output is renamed to "finished" first. This can succeed only once, even if other processes finish or drop the
     job at the same time.
     """
-    paths, appeared = job.paths(folder), f"{folder.out} has appeared meanwhile. Move it away, and resume the job."
+    paths = job.paths(folder)
+    appeared_message = f"{folder.out} has appeared meanwhile. Move it away, and resume the job."
     if not overwrite and os.path.lexists(folder.out) and not was_finished(folder.out, job):
-        raise StorageError(appeared)
+        raise StorageError(appeared_message)
     if not (rename_if_present(paths.output, paths.finished) or exists_now(paths.finished)):
         _require_published(folder, job)
         raise JobEnded
     with as_storage_error(f"{paths.finished} cannot be renamed to {folder.out}"):
         try:
-            if "skipping" in job.problem and exists_now(paths.ordered):
+            if "skipping" in job.problem and exists_now(paths.ordered):  # a sorted job publishes its ordered copy
                 _remove_part_link(folder, paths)
                 with suppress(FileNotFoundError):  # another process was first
                     host.replace(paths.ordered, paths.finished)
             if zarr_output.is_zarr_name(folder.out):
                 if not _publish_store(folder, job, overwrite=overwrite):
-                    raise StorageError(appeared)
+                    raise StorageError(appeared_message)
             elif overwrite:
                 host.replace(paths.finished, folder.out)
             elif link_once(paths.finished, folder.out):
                 sync_directory(os.path.dirname(folder.out))  # sync the new name before the old one is removed
                 remove_if_present(paths.finished)
             else:
-                raise StorageError(appeared)
+                raise StorageError(appeared_message)
         except FileNotFoundError:
             _require_published(folder, job)
     sync_directory(os.path.dirname(folder.out))
 
 
 def _require_published(folder: JobFolder, job: JobRecord) -> None:
+    """For a job whose output is gone: raise StorageError unless another process has published it."""
     if not (exists_now(folder.out) and was_finished(folder.out, job)):
         raise StorageError(f"{folder.out}: the job was dropped by another process.") from None
 
@@ -131,10 +134,10 @@ def rename_if_present(source: str, target: str) -> bool:
 
 
 def remove_job(folder: JobFolder, job: JobRecord) -> None:
-    """Remove a finished or dropped job. Any process may do so, and repeat it."""
+    """Remove a finished or dropped job. Any process may do so, any number of times."""
     paths = job.paths(folder)
     with as_storage_error(f"{folder.path}: cannot be removed"):
-        if paths.scratch != paths.directory:  # first, because only the record says where they are
+        if paths.scratch != paths.directory:  # first, because only the record says where the states are
             remove_states(paths.scratch, job.key)
         # Fails if another process was first: a job's directory is removed before the next job can begin.
         rename_if_present(folder.record, paths.ended)
@@ -143,7 +146,10 @@ def remove_job(folder: JobFolder, job: JobRecord) -> None:
 
 
 def _remove_ended_directory(folder: JobFolder, paths: JobPaths) -> None:
-    """On Windows it stays while another worker has a file in it open. That worker removes it when it leaves."""
+    """Remove the directory of an ended job.
+
+    On Windows it stays while another worker has one of its files open. That worker removes it when it leaves.
+    """
     try:
         _remove_directory(folder, paths)
     except OSError as error:
@@ -154,14 +160,16 @@ def _remove_ended_directory(folder: JobFolder, paths: JobPaths) -> None:
 def _remove_directory(folder: JobFolder, paths: JobPaths) -> None:
     """Remove a job's directory, renaming it first so that paused processes can no longer use any file in it."""
     _remove_part_link(folder, paths)
-    rename_if_present(paths.directory, gone := f"{paths.directory.removesuffix('.new')}.gone")
+    gone = f"{paths.directory.removesuffix('.new')}.gone"
+    rename_if_present(paths.directory, gone)
     remove_files(gone, JOB_FILE)
 
 
 def remove_other_jobs(folder: JobFolder, own: str = "") -> bool:
     """Remove all job directories except ``own``; if one of them has become the job, return False and remove none.
 
-    Their records are renamed first, so that none of them can become the job after the check. One that is stays so.
+    Their records are renamed first, so that none of them can become the job after the check. A directory that
+    has become the job already is not affected: the folder has its own link to the record.
     """
     others = [JobPaths(directory) for directory in folder.directories() if directory != own]
     for paths in others:
@@ -186,11 +194,11 @@ def withdraw(folder: JobFolder, paths: JobPaths) -> None:
 
 
 def remove_unused_folder(observer: Observer) -> None:
-    """Remove the observer's folder if it holds no job and no worker that it takes for alive."""
+    """Remove the observer's folder if it holds no job and no worker that may be alive."""
     folder = observer.folder
     _remove_ended_jobs(folder)
     for name in folder.names():
-        if (found := WORKER.fullmatch(name)) and observer.is_gone(found[1]):
+        if (match := WORKER.fullmatch(name)) and observer.is_gone(match[1]):
             remove_if_present(os.path.join(folder.path, name))
     is_used = any(name in ("job", LEDGER) or WORKER.fullmatch(name) for name in folder.names())
     if not (is_used or folder.directories()):
@@ -209,9 +217,9 @@ def _remove_ended_jobs(folder: JobFolder) -> None:
 def _remove_part_link(folder: JobFolder, paths: JobPaths) -> None:
     """Remove ``out.h5.part`` if it is a link to this job's output, not another file of that name."""
     part = folder.out + PART_SUFFIX
-    for own in (paths.output, paths.finished, paths.dropped, folder.out):
+    for output_path in (paths.output, paths.finished, paths.dropped, folder.out):
         with suppress(FileNotFoundError):
-            if os.path.samefile(own, part):
+            if os.path.samefile(output_path, part):
                 host.remove(part)
                 return
 
@@ -221,7 +229,9 @@ def remove_remains(folder: JobFolder) -> None:
     if folder.exists or not os.path.isdir(folder.path):
         return
     _remove_ended_jobs(folder)
-    if not Observer(folder).live_workers() and remove_other_jobs(folder):  # a live one is beginning a job
+    if Observer(folder).live_workers():  # a live worker is beginning a job
+        return
+    if remove_other_jobs(folder):
         remove_unused_folder(Observer(folder))
 
 
@@ -255,6 +265,7 @@ def drop(folder: JobFolder, stop: Stop, *, overwrite: bool) -> None:
         return
     paths = job.paths(folder)
     rename_if_present(paths.output, paths.dropped)
+    # Publish a complete output. For a Zarr output, only while its store is still in the job's directory.
     if os.path.exists(paths.finished) and (not zarr_output.is_zarr_name(folder.out) or exists_now(paths.store)):
         with suppress(JobEnded):
             publish_output(folder, job, overwrite=overwrite or job.overwrite)
@@ -265,33 +276,38 @@ def drop(folder: JobFolder, stop: Stop, *, overwrite: bool) -> None:
 
 def _remove_record(folder: JobFolder, key: str) -> None:
     """Remove the record of the job with this key ("": an unreadable record), but never that of a later job."""
+    # Move the record aside before reading it, and put it back if it belongs to another job.
     aside = f"{folder.record}.new-{secrets.token_hex(4)}"
     with suppress(FileNotFoundError):
         host.rename(folder.record, aside)
         try:
-            found = read_record(aside).text("key", KEY)
+            stored_key = read_record(aside).text("key", KEY)
         except StorageError:
-            found = ""
-        if found != key:
+            stored_key = ""
+        if stored_key != key:
             link_once(aside, folder.record)
         remove_if_present(aside)
 
 
 def require_idle(folder: JobFolder, stop: Stop, argument: str, found: str, own: str = "") -> None:
-    """Raise ArgumentError if a worker other than ``own`` works on the job. Takes up to STALE_S + 2 BEAT_S seconds."""
-    observer, wait = Observer(folder), Wait(folder.out, FOR_WORKER)
+    """Raise ArgumentError if a worker other than ``own`` works on the job. Takes up to STALE_S + 2 BEAT_S seconds.
+
+    The error is about the caller's ``argument``, which has the value ``found``.
+    """
+    observer = Observer(folder)
+    wait = Wait(folder.out, FOR_WORKER)
     while alive := [name for name in observer.live_workers() if name != own]:
         stop.check()
         for name in filter(observer.is_known_alive, alive):
-            what = f"{found} for {folder.out}, which {observer.last_seen(name)} computes"
-            raise ArgumentError(argument, what, "a job that is not running", "Stop that process first.")
+            conflict = f"{found} for {folder.out}, which {observer.last_seen(name)} computes"
+            raise ArgumentError(argument, conflict, "a job that is not running", "Stop that process first.")
         if wait.elapsed_s > STALE_S + 2 * BEAT_S:
             return
         wait.sleep()
 
 
 def drop_call(out: str, stop: Stop, *, overwrite: bool) -> None:
-    """Like ``drop``, for the job of ``out`` and any passes before it, whose record may be damaged."""
+    """Like ``drop``, for the job of ``out`` and any earlier passes. The record of the call may be damaged."""
     drop(JobFolder(out), stop, overwrite=overwrite)
     for jobs in _jobs_of_calls(out).values():
         for job in jobs:
@@ -303,20 +319,24 @@ def drop_call(out: str, stop: Stop, *, overwrite: bool) -> None:
 
 def remove_ended_passes(out: str) -> None:
     """Remove what finished and dropped calls have left. Any process may do so at any time. Other files stay."""
-    if not os.path.isdir(folder := out + PASSES_SUFFIX):
+    folder = out + PASSES_SUFFIX
+    if not os.path.isdir(folder):
         return
     with suppress(FileNotFoundError):  # another process was first
-        if (record := read_passes(out)) is not None and record.is_finished:
+        record = read_passes(out)
+        if record is not None and record.is_finished:
             # This cannot take the record of the next call, which removes the directory before it begins.
             host.rename(record_path(out), os.path.join(record.directory, "ended"))
             sync_directory(folder)
+    # List first: a directory is made after its record, so if there is no record afterwards, all these are unused.
     calls = _jobs_of_calls(out)
     if exists_now(record_path(out)):
         return
     for directory, jobs in calls.items():
         for job in jobs:
             with suppress(StorageError):
-                if (leftover := read_job_record(job)) is not None:
+                leftover = read_job_record(job)
+                if leftover is not None:
                     remove_job(job, leftover)  # with its states in a scratch directory
         shutil.rmtree(directory, ignore_errors=True)
     remove_files(folder, re.compile(rf"call\.new-{NAME}"))
@@ -324,8 +344,9 @@ def remove_ended_passes(out: str) -> None:
 
 def _jobs_of_calls(out: str) -> dict[str, list[JobFolder]]:
     """The jobs of earlier passes, by the directory of their call."""
-    return {
-        directory: [JobFolder(job.removesuffix(JOB_SUFFIX)) for job in glob(f"{escape(directory)}/pass-*{JOB_SUFFIX}")]
-        for directory in glob(f"{record_path(escape(out))}-{'[0-9a-f]' * 16}")
-        if not os.path.islink(directory)
-    }
+    calls = {}
+    for directory in glob(f"{record_path(escape(out))}-{'[0-9a-f]' * 16}"):
+        if not os.path.islink(directory):
+            job_folders = glob(f"{escape(directory)}/pass-*{JOB_SUFFIX}")
+            calls[directory] = [JobFolder(path.removesuffix(JOB_SUFFIX)) for path in job_folders]
+    return calls

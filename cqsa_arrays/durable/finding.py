@@ -1,6 +1,6 @@
 """Find the inputs of an output or job again, and check their contents.
 
-The user may name an input. Else its file is looked for relative to the output, then at the path that was given.
+The user may name an input. Otherwise the search tries its path relative to the output, then the path that was given.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Finder:
         """
         if self.depth == "full" and stored.full is None:
             raise samples_only_error("full", self.out)
-        array = self._search(name, stored) if named is None else self._named(name, stored, named)
+        array = self._search(name, stored) if named is None else self._open_named(name, stored, named)
         if array.stored.ignored_encoding:
             logger.warning(
                 "%s: %s has the attribute %s, which cqsa_arrays 0.1.0 ignored when it began %s. The result is that of"
@@ -58,48 +58,57 @@ class Finder:
         if stored.dataset is None:
             remedy = "Compare with compare instead."
             raise ArgumentError("path", f"{name} was an array in memory", "inputs in files", remedy)
-        refusal: CqsaError | None = None
+        first_error: CqsaError | None = None
         since = f"the job of {self.out} was begun" if self.command == "resume" else f"{self.out} was computed"
         for path in filter(os.path.exists, self._candidates(stored)):
             try:
                 array = self._open(name, path, stored.dataset, stored)
                 different = self._differences(stored, array)
             except CqsaError as error:  # the data set is missing or of another kind, or the file is unreadable
-                refusal = refusal or error
+                if first_error is None:
+                    first_error = error
                 continue
             if not different:
                 return array
-            refusal = refusal or StorageError(
-                f"{name}: {place_of(path, stored.dataset)} has changed since {since} (different:"
-                f" {', '.join(different)}). If the original data is in another file, name it: ", self._naming(name),
-            )  # fmt: skip
-        raise refusal or StorageError(
+            if first_error is None:
+                first_error = StorageError(
+                    f"{name}: {place_of(path, stored.dataset)} has changed since {since} (different:"
+                    f" {', '.join(different)}). If the original data is in another file, name it: ",
+                    self._how_to_name(name),
+                )  # fmt: skip
+        if first_error is not None:
+            raise first_error
+        raise StorageError(
             f"{name}: the input {stored.dataset} of {self.out} was not found: no file"
-            f" {' or '.join(self._candidates(stored))}. Name where it is now: ", self._naming(name),
+            f" {' or '.join(self._candidates(stored))}. Name where it is now: ", self._how_to_name(name),
         )  # fmt: skip
 
     def _candidates(self, stored: KnownInput) -> list[str]:
         """Paths to try: relative to the output (also with links resolved), as given, and the old absolute path."""
-        found: list[str] = []
+        paths: list[str] = []
         if stored.relative is not None:
-            folders = (os.path.dirname(path(self.out)) for path in (os.path.abspath, os.path.realpath))
-            found += [os.path.normpath(os.path.join(folder, stored.relative)) for folder in folders]
-        found += [os.path.abspath(path) for path in (stored.given, stored.path) if path is not None]
-        return list(dict.fromkeys(found))
+            for out in (os.path.abspath(self.out), os.path.realpath(self.out)):
+                paths.append(os.path.normpath(os.path.join(os.path.dirname(out), stored.relative)))
+        paths += [os.path.abspath(path) for path in (stored.given, stored.path) if path is not None]
+        return list(dict.fromkeys(paths))
 
     def _open(self, name: str, path: str, dataset: str, stored: KnownInput) -> DiskArray:
-        """Open an input as the version that began the job has read it."""
-        opened = partial(dataset_in, path, dataset, layout=Layout(stored.layout), locking=self.locking, argument=name)
-        array = opened(undecoded=True)
-        return opened() if array.stored.ignored_encoding and not self._begun_without_decoding() else array
+        """Open an input the way that the version that began the job read it: with or without decoding."""
+        layout = Layout(stored.layout)
+        open_array = partial(dataset_in, path, dataset, layout=layout, locking=self.locking, argument=name)
+        undecoded = open_array(undecoded=True)
+        if undecoded.stored.ignored_encoding and not self._begun_without_decoding():
+            return open_array()
+        return undecoded
 
     def _begun_without_decoding(self) -> bool:
         if self.command == "verify":
             attributes = describe(self.out, locking=self.locking).attributes
             return ignored_encodings(str(attributes.get("versions", attributes.get("creator"))))
-        return (job := read_job(JobFolder(self.out))) is not None and ignored_encodings(job.package)
+        job = read_job(JobFolder(self.out))
+        return job is not None and ignored_encodings(job.package)
 
-    def _named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
+    def _open_named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         """Open the array that the user has named; a file without a data set is opened at the recorded data set."""
         if isinstance(named, DiskArray):
             array = self._open(name, named.stored.path, named.stored.name, stored)
@@ -109,13 +118,14 @@ class Finder:
         else:
             expected = 'the text "file.h5:/path" or an array of cqsa.open()'
             raise ArgumentError(name, f"type {type(named).__name__}", expected, "Leave it out to search for the file.")
-        if not (different := self._differences(stored, array)):
+        different = self._differences(stored, array)
+        if not different:
             return array
         if self.command == "resume":
             raise other_input_error(name, array.stored.label, self.out, different, of_file=True)
         raise StorageError(
             f"{name}: {array.stored.label} is not the input that {self.out} was computed from (different:"
-            f" {', '.join(different)}). Name that input: ", self._naming(name),
+            f" {', '.join(different)}). Name that input: ", self._how_to_name(name),
         )  # fmt: skip
 
     def _differences(self, stored: KnownInput, array: DiskArray) -> list[str]:
@@ -127,5 +137,6 @@ class Finder:
                 return ["full"]
         return different
 
-    def _naming(self, name: str) -> Phrase:
+    def _how_to_name(self, name: str) -> Phrase:
+        """The end of an error message: the call with which the user names the input."""
         return Phrase.of(Call(self.command, self.out, (naming_argument(name),)), ".")

@@ -1,4 +1,4 @@
-"""Stores the order of the points and the near keys with a job, so that other processes need not search again."""
+"""Store the order of the points and the near keys with a job, so that other processes need not search again."""
 
 from __future__ import annotations
 

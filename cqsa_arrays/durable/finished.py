@@ -1,4 +1,4 @@
-"""What a finished output says of its call, and whether it is the result of a given job."""
+"""Read the call that a finished output records, and tell whether the output is the result of a given job."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ from .setup import Setup
 
 
 def read_call(attributes: Mapping[str, object]) -> tuple[Any, dict[str, Any]]:
-    """Return the records of the inputs, and the mask, score and reduction, that an output of any release names.
+    """Return the input records and the facts (mask, score, reduction) in the attributes of an output of any release.
 
     Raises KeyError, ValueError or RecursionError if ``attributes`` are not those of an output.
     """
-    names = (name for name in (*Attention.facts, "reduction") if name in attributes)
-    inputs, facts = json.loads(str(attributes["inputs"])), {name: json.loads(str(attributes[name])) for name in names}
-    return upgraded(inputs, inputs) if isinstance(inputs, dict) else inputs, upgraded(facts, inputs)
+    inputs = json.loads(str(attributes["inputs"]))
+    names = [name for name in (*Attention.facts, "reduction") if name in attributes]
+    facts = {name: json.loads(str(attributes[name])) for name in names}
+    upgraded_inputs = upgraded(inputs, inputs) if isinstance(inputs, dict) else inputs
+    return upgraded_inputs, upgraded(facts, inputs)
 
 
 def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
@@ -30,33 +32,39 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
 
     A process that starts after the job has finished, or was killed just before its end, finds only the output. Sampled
     hashes can miss a change, so each input must also be in its recorded file, unmodified since the output was written.
-    One that has worked on the job may ``trust_samples``, and another version may have begun the output.
+    A process that has worked on the job may pass ``trust_samples``. That skips this check, and the check of the
+    version, because another version may have begun the output.
     """
-    # The time of a folder changes with any file that is put in it.
+    # The time of a folder changes with any file that is put in it, so a Zarr store is dated by its metadata.
     last_written = os.path.join(setup.out, zarr_output.METADATA) if os.path.isdir(setup.out) else setup.out
     try:
-        found, written = describe(setup.out, locking=setup.watch.locking), os.stat(last_written)
-        inputs, facts = read_call(found.attributes)
-        stored, mask = read_inputs(inputs), {"mask": facts["mask"]}
+        output = describe(setup.out, locking=setup.watch.locking)
+        written_ns = os.stat(last_written).st_mtime_ns
+        input_records, facts = read_call(output.attributes)
+        stored = read_inputs(input_records)
+        stored_mask = facts["mask"]
     except (OSError, KeyError, ValueError, RecursionError):
         return False
-    named: Any = setup.output.attributes["inputs"]
-    now = {name: setup.watch.known[name] for name in named}
-    dtypes = {one.name.strip("/"): one.dtype for one in found.datasets}
+    input_names: Any = setup.output.attributes["inputs"]
+    current = {name: setup.watch.known[name] for name in input_names}
+    dtypes = {dataset.name.strip("/"): dataset.dtype for dataset in output.datasets}
     is_same = (
-        _facts({**found.attributes, **mask}) == _facts(setup.output.attributes)
-        and stored.keys() == now.keys()
-        and all(dtypes.get(one.name) == one.dtype.name for one in setup.output.outputs if one.source is None)
-        and not any(differences(stored[name], one) for name, one in now.items())
+        _facts({**output.attributes, "mask": stored_mask}) == _facts(setup.output.attributes)
+        and stored.keys() == current.keys()
+        and all(dtypes.get(array.name) == array.dtype.name for array in setup.output.outputs if array.source is None)
+        and not any(differences(stored[name], now) for name, now in current.items())
     )
-    if trust_samples or not is_same:
-        return is_same
-    return (
-        found.attributes.get("creator") == setup.output.attributes["creator"]
-        and not any(one.full is not None and stored[name].full is None for name, one in now.items())
-        and all(_is_in_place(stored[name], one, setup.out) for name, one in now.items())
-        and all(one.hints is not None and one.hints.ctime_ns < written.st_mtime_ns for one in now.values())
-    )
+    if not is_same:
+        return False
+    if trust_samples:
+        return True
+    if output.attributes.get("creator") != setup.output.attributes["creator"]:
+        return False
+    if any(now.full is not None and stored[name].full is None for name, now in current.items()):
+        return False  # the caller asks for a full check, but the output has only a sampled hash
+    if not all(_is_in_place(stored[name], now, setup.out) for name, now in current.items()):
+        return False
+    return all(now.hints is not None and now.hints.ctime_ns < written_ns for now in current.values())
 
 
 def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:
@@ -64,11 +72,11 @@ def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:
     if now.path is None or now.dataset is None or stored.relative is None:
         return False
     folder = os.path.realpath(os.path.dirname(os.path.abspath(out)))
-    there = os.path.normpath(os.path.join(folder, stored.relative))
-    return (os.path.realpath(now.path), now.dataset) == (there, stored.dataset)
+    recorded_path = os.path.normpath(os.path.join(folder, stored.relative))
+    return (os.path.realpath(now.path), now.dataset) == (recorded_path, stored.dataset)
 
 
 def _facts(attributes: Mapping[str, object]) -> list[object]:
     """The attributes of an output that describe its problem, without the inputs."""
     facts = [attributes.get(name) for name in ("reduction", *Attention.facts)]
-    return [one if isinstance(one, (str, float)) else json.dumps(one) for one in facts]
+    return [fact if isinstance(fact, (str, float)) else json.dumps(fact) for fact in facts]

@@ -20,7 +20,8 @@ from .record_file import refresh_names
 # How often files are read again if another process changes them meanwhile.
 MAX_RETRIES = 100
 IS_FINISHED = Phrase.of("It is finished: ", Call("verify"), " checks it.")
-KEY, NAME = r"[0-9a-f]{16}", r"[0-9a-f]{8}"
+KEY = r"[0-9a-f]{16}"
+NAME = r"[0-9a-f]{8}"
 # An attempt's name: the number of its claim, and a random name.
 ATTEMPT = rf"\d{{1,9}}-{NAME}"
 CHECKPOINT = re.compile(rf"lane-(\d{{1,9}})\.({ATTEMPT})\.(\d{{1,9}})")
@@ -81,7 +82,7 @@ class JobFolder:
 
     @property
     def is_old(self) -> bool:
-        """Whether the ledger of a job of format 1 is there; see ``compat.format1``."""
+        """Whether the ledger of a job of format 1 is there; see ``durable.format1``."""
         return os.path.isfile(self.ledger)
 
     @property
@@ -125,15 +126,16 @@ class JobFolder:
             with suppress(FileExistsError):
                 os.mkdir(self.path)
             names = [name for name in os.listdir(self.path) if not name.startswith(".")]  # not .nfs... or .DS_Store
-        if foreign := [name for name in names if not (FOLDER_FILE.fullmatch(name) or OLD_FILE.fullmatch(name))]:
+        foreign = [name for name in names if not (FOLDER_FILE.fullmatch(name) or OLD_FILE.fullmatch(name))]
+        if foreign:
             found = f"{self.path} contains {min(foreign)}, which is not a file of a job"
             raise StorageError(f"{found}. Move it, or name another output.")
 
     def refuse_inputs(self, inputs: Iterable[str], suffix: str = JOB_SUFFIX) -> None:
         """Raise ArgumentError if an input lies in the folder, because files there may be removed with the job."""
-        own = os.path.realpath(self.out + suffix) + os.sep
+        folder_prefix = os.path.realpath(self.out + suffix) + os.sep
         for path in inputs:
-            if os.path.realpath(path).startswith(own):
+            if os.path.realpath(path).startswith(folder_prefix):
                 remedy = "Move it, or name another output."
                 found = f"{self.out}, whose job folder contains the input {path}"
                 raise ArgumentError("out", found, "another output", remedy)
@@ -144,61 +146,71 @@ class JobFolder:
         return [path for path in map(self.job_directory, names) if not os.path.islink(path)]  # jobs create no links
 
 
-def _named(name: str) -> Callable[..., str]:
-    """Return a method that fills in the fields of ``name``, and returns its path."""
+def _path_method(name: str) -> Callable[..., str]:
+    """Return a method of ``JobPaths``: it formats ``name`` with its arguments, and returns that path."""
     return lambda paths, *fields: os.path.join(paths.directory, name.format(*fields))
 
 
 @dataclass(frozen=True, slots=True)
 class JobPaths:
-    """The paths of one job's files: states in ``scratch``, the rest in ``directory``, which may be the same."""
+    """The paths of one job's files: states in ``scratch``, the rest in ``directory``, which may be the same.
+
+    A job with a Zarr output has its ``store`` from the beginning.
+    """
 
     directory: str
     key: str = ""
     scratch: str = ""
 
-    record = property(_named("job"))
-    void = property(_named("void"))  # the record, once the job can no longer begin
-    output = property(_named("output"))  # while it is written
-    findings = property(_named("findings"))  # the order of the points and the near keys, if the job has searched
-    ordered = property(_named("ordered"))  # a complete copy in the caller's order, if the job sorts it in space
-    finished = property(_named("finished"))  # the output when it is complete but not yet published
-    dropped = property(_named("dropped"))  # the output of a job that is being dropped
-    ended = property(_named("ended"))  # the record of a job that is being removed
-    store = property(_named(NEW_STORE))  # the folder of a Zarr output, from the job's beginning until it is published
-    moved = _named("moved-{}")
-    version = _named("version-{}")
-    checkpoint = _named("lane-{}.{}.{}")  # lane, attempt, number
-    done = _named("lane-{}.done")
-    merged = _named("merge-{}.done")  # the record of a range of rows that was merged
-    journal = _named("{}.rows")  # of an attempt
+    record = property(_path_method("job"))
+    void = property(_path_method("void"))  # the record, once the job can no longer begin
+    output = property(_path_method("output"))  # while it is written
+    findings = property(_path_method("findings"))  # the order of the points and the near keys, if the job has searched
+    ordered = property(_path_method("ordered"))  # a complete copy in the caller's order, if the job sorts it in space
+    finished = property(_path_method("finished"))  # the output when it is complete but not yet published
+    dropped = property(_path_method("dropped"))  # the output of a job that is being dropped
+    ended = property(_path_method("ended"))  # the record of a job that is being removed
+    store = property(_path_method(NEW_STORE))  # the folder of a Zarr output, until it is published
+    moved = _path_method("moved-{}")
+    version = _path_method("version-{}")
+    checkpoint = _path_method("lane-{}.{}.{}")  # lane, attempt, number
+    done = _path_method("lane-{}.done")
+    merged = _path_method("merge-{}.done")  # the record of a range of rows that was merged
+    journal = _path_method("{}.rows")  # of an attempt
 
     def states(self, lane: int, attempt: str) -> str:
         return os.path.join(self.scratch, f"{self.key}-{lane}-{attempt}.states")
 
     def find_output(self) -> str | None:
-        """The present name of the output; None once it is published or dropped. It is renamed in this order."""
+        """The present name of the output; None once it is published or dropped.
+
+        The names are checked in the order in which the output gets them, so a rename meanwhile cannot hide it.
+        """
         return next(filter(os.path.exists, (self.output, self.finished)), None)
 
 
 def list_files(directory: str) -> Listing:
     """List a job's directory. Raises FileNotFoundError if it is gone."""
-    done, merged = set(), set()
-    claims, checkpoints = dict[str, int](), defaultdict[int, list[tuple[str, int]]](list)
+    done = set()
+    merged = set()
+    claims: dict[str, int] = {}
+    checkpoints: defaultdict[int, list[tuple[str, int]]] = defaultdict(list)
     for name in os.listdir(directory):
-        if found := DONE.fullmatch(name):
-            done.add(int(found[1]))
-        elif found := MERGED.fullmatch(name):
-            merged.add(int(found[1]))
-        elif found := CHECKPOINT.fullmatch(name):
-            checkpoints[int(found[1])].append((found[2], int(found[3])))
-        elif found := CLAIM.fullmatch(name):
-            claims[found[1]] = max(claims.get(found[1], 0), int(found[2]))
+        if match := DONE.fullmatch(name):
+            done.add(int(match[1]))
+        elif match := MERGED.fullmatch(name):
+            merged.add(int(match[1]))
+        elif match := CHECKPOINT.fullmatch(name):
+            lane, attempt, number = match.groups()
+            checkpoints[int(lane)].append((attempt, int(number)))
+        elif match := CLAIM.fullmatch(name):
+            item, number = match.groups()
+            claims[item] = max(claims.get(item, 0), int(number))
     return Listing(frozenset(done), dict(checkpoints), claims, frozenset(merged))
 
 
-def remove_files(directory: str, own: re.Pattern[str]) -> None:
-    """Remove the files and Zarr stores in ``directory`` whose names match ``own``, then the directory if empty.
+def remove_files(directory: str, pattern: re.Pattern[str]) -> None:
+    """Remove the files and Zarr stores in ``directory`` whose names match ``pattern``, then the directory if empty.
 
     Links are removed, not followed. Raises OSError.
     """
@@ -207,10 +219,12 @@ def remove_files(directory: str, own: re.Pattern[str]) -> None:
     except (FileNotFoundError, NotADirectoryError):
         return
     for name in names:
+        if not pattern.fullmatch(name):
+            continue
         path = os.path.join(directory, name)
-        if own.fullmatch(name) and (os.path.islink(path) or not os.path.isdir(path)):
+        if os.path.islink(path) or not os.path.isdir(path):
             remove_if_present(path)
-        elif own.fullmatch(name) and name in (NEW_STORE, REPLACED_STORE):
+        elif name in (NEW_STORE, REPLACED_STORE):
             shutil.rmtree(path, ignore_errors=True)  # other processes may be removing it too
     with suppress(OSError):  # it contains foreign files
         os.rmdir(directory)

@@ -48,11 +48,12 @@ logger = logging.getLogger("cqsa_arrays")
 # Later releases with other kernels have the same version number.
 VERSION_SUFFIX = "+format1"
 # The attempt that stands for all runs under format 1. Its claim makes the next worker look for checkpoints.
-CLAIM, WORKER = 1, "00000000"
+CLAIM = 1
+WORKER = "00000000"
 ATTEMPT = f"{CLAIM}-{WORKER}"
 UNKNOWN_PROCESS = ProcessInfo("", "", 0, 0, 0.0)
 SAMPLED_TOKENS = 32
-# The checksum of rows in the last commit of a lane.
+# Stands for the checksum of the rows in the last commit of a lane. They are not verified.
 NO_CHECKSUM = -1
 # How long to wait for a lock that another process holds only to look at the job.
 LOCK_WAIT_S = 1.0
@@ -67,31 +68,39 @@ class Ledger:
     job: JobRecord
 
     def inputs(self) -> dict[str, KnownInput]:
-        """The inputs, without hashes. A file that has left its absolute path is looked for beside the output."""
+        """The inputs, without hashes. If a file is no longer at its absolute path, look for it beside the output."""
         inputs = {}
         try:
             for name, stored in self.job.inputs.items():
-                source = self.job.request["sources"].get(name)
+                source = self.job.request["sources"].get(name)  # of an input in a file: [0] is the path, [2] the layout
                 layout = source[2] if source else "bhnd"[-len(stored["shape"]) :]
                 inputs[name] = {key: value for key, value in stored.items() if key != "sample"} | {"layout": layout}
-                if source and not os.path.exists(source[0]):
-                    beside = os.path.join(os.path.dirname(self.folder.out), os.path.basename(source[0]))
-                    inputs[name]["path"] = beside if os.path.exists(beside) else source[0]
+                if not source:
+                    continue
+                path = source[0]
+                if not os.path.exists(path):
+                    beside = os.path.join(os.path.dirname(self.folder.out), os.path.basename(path))
+                    inputs[name]["path"] = beside if os.path.exists(beside) else path
             return read_inputs(inputs)
         except (LookupError, TypeError, ValueError, AttributeError) as error:
             raise damaged(self.entries.path, f"its inputs are invalid ({error})") from error
 
     def listing(self) -> Listing:
         """The lanes that have a commit, and those that are done."""
-        [[batch, heads, _, _]] = Fields({"q": self.job.problem.get("q", [])[:1]}, self.entries.path).rows("q", 4)
-        groups = -(-batch // self.job.chosen["batches"]) * -(-heads // self.job.chosen["heads"])
+        # The problem stores q as [shape, dtype]. ``Fields.rows`` validates the shape.
+        query_fields = Fields({"q": self.job.problem.get("q", [])[:1]}, self.entries.path)
+        [[batch, heads, _, _]] = query_fields.rows("q", 4)
+        batch_groups = -(-batch // self.job.chosen["batches"])
+        head_groups = -(-heads // self.job.chosen["heads"])
+        groups = batch_groups * head_groups
         lanes = [lane for lane in range(self.job.lanes) if f"lane/{lane}" in self.entries.found]
         done = frozenset(lane for lane in lanes if self.checkpoint(lane).position.group == groups)
         return Listing(done, {lane: [(ATTEMPT, 1)] for lane in lanes})
 
     def checkpoint(self, lane: int, plan: Plan | None = None) -> LaneRecord:
         """The last commit of a lane that has one; with its states if the ``plan`` is given."""
-        entry, path = self.entries.within(f"lane/{lane}"), self.entries.path
+        entry = self.entries.within(f"lane/{lane}")
+        path = self.entries.path
         groups = entry.checked("groups", (list,))
         states = [[group, *state] for group in groups for state in self.entries.rows(f"states/{lane}/{group}", 5)]
         fields = {
@@ -99,7 +108,10 @@ class Ledger:
             "position": [entry.found.get("position")], "states": states if plan else [], "journals": {},
         }  # fmt: skip
         record = parse_lane_record(Fields(fields, path), self.job.key, lane)
-        if plan is None or not validated(record, plan, path).versions or plan.cover_name == "cqs":
+        if plan is None:
+            return record
+        record = validated(record, plan, path)
+        if not record.versions or plan.cover_name == "cqs":
             return record
         # The ledger also lists the states of finished query tiles, which later tiles have overwritten.
         current = [(record.position.group, rows.start) for rows in plan.build_cover().finished_by(record.position.task)]
@@ -108,7 +120,8 @@ class Ledger:
     def finished_rows(self, lane: int, plan: Plan) -> Iterator[tuple[int, Range, int]]:
         """Yield the group, tokens and CRC-32 of each block of rows that a lane has written to the output."""
         names = [name for name in self.entries.found if name.startswith(f"rows/{lane}/")]
-        self.entries.within(f"lane/{lane}").whole("finished", len(names), len(names))
+        # The lane's entry must count exactly these blocks.
+        self.entries.within(f"lane/{lane}").whole("finished", least=len(names), most=len(names))
         for name in names:
             match self.entries.found[name]:
                 case [int(group), int(start), int(stop), int(checksum)] if (
@@ -122,11 +135,13 @@ class Ledger:
         return os.path.join(self.job.states or self.folder.path, f"{self.job.key}-states-{lane}")
 
     def open_states(self, plan: Plan, lane: int) -> StateFile:
-        """Open the states of a lane. A lane that shares rows has a place for every row of every group."""
+        """Open the states of a lane. If lanes share rows, the file has a slot for every row of every group."""
         if not plan.lanes_share_rows:
             return open_states(self.states_path(lane), plan, lane)
-        file, tokens = RawFile(self.states_path(lane), "states"), plan.problem.query_tokens
-        rows, row_bytes = len(plan.groups) * tokens, plan.chosen.residency.state_row_bytes
+        file = RawFile(self.states_path(lane), "states")
+        tokens = plan.problem.query_tokens
+        rows = len(plan.groups) * tokens
+        row_bytes = plan.chosen.residency.state_row_bytes
         return StateFile(file, rows, row_bytes, lambda group, start: group * tokens + start, all_groups=True)
 
     @property
@@ -186,10 +201,12 @@ def locked(folder: JobFolder, stop: Stop) -> Iterator[Ledger | None]:
         ledger = _read_ledger(folder)
         states = [ledger.states_path(lane) for lane in range(ledger.job.lanes)] if ledger else []
         lane_locks = [f"{path}.lock" for path in states]
-        for path in (*lane_locks, os.path.join(folder.path, "finish.lock")) if ledger else ():
-            if os.path.isdir(os.path.dirname(path)) and not _lock(path, locks):
-                raise JobBusyError(f"{folder.out}: an earlier version of cqsa_arrays is computing this job")
-        yield None if exists_now(folder.record) else _read_ledger(folder)  # the last holder may have committed since
+        if ledger:
+            for path in (*lane_locks, os.path.join(folder.path, "finish.lock")):
+                if os.path.isdir(os.path.dirname(path)) and not _lock(path, locks):
+                    raise JobBusyError(f"{folder.out}: an earlier version of cqsa_arrays is computing this job")
+        # Read the ledger again: the last holder of a lock may have committed since.
+        yield None if exists_now(folder.record) else _read_ledger(folder)
         sync_directory(folder.path)  # the new record must be on the disk before the old files go
         if not host.REMOVES_OPEN_FILES:
             locks.close()  # that release never ran on such a system
@@ -215,14 +232,14 @@ def _lock(path: str, locks: ExitStack) -> bool:
 
 
 def discard(folder: JobFolder, stop: Stop) -> None:
-    """Remove what there is of a job of format 1. Raises ArgumentError while a process computes it."""
+    """Remove all files of a job of format 1. Raises ArgumentError while a process computes it."""
     try:
         with locked(folder, stop) as ledger:
             if ledger is not None:
                 _clear(ledger.job.paths(folder))
     except JobBusyError:
-        what = f"True for {folder.out}, which another process computes"
-        raise ArgumentError("restart", what, "a job that is not running", "Stop that process first.") from None
+        found = f"True for {folder.out}, which another process computes"
+        raise ArgumentError("restart", found, "a job that is not running", "Stop that process first.") from None
     except StorageError as error:
         logger.info("dropping a job whose record cannot be read: %s", error)
         _remove_old_files(folder)
@@ -230,12 +247,15 @@ def discard(folder: JobFolder, stop: Stop) -> None:
 
 
 def migrate(ledger: Ledger, setup: Setup, job: JobRecord, plan: Plan, stop: Stop) -> None:
-    """Give the ``locked`` job the record ``job``, with all of its committed work, whose checksums are verified.
+    """Convert the job of ``ledger``, which must be ``locked``, to the current format, with the record ``job``.
+
+    All committed work is kept, and its checksums are verified.
 
     Raises StorageError if an input has changed, a file is damaged or the disk is full. The job then stays as it was.
     """
     _check_inputs(ledger, setup)
-    folder, paths = ledger.folder, job.paths(ledger.folder)
+    folder = ledger.folder
+    paths = job.paths(ledger.folder)
     with ExitStack() as undo:
         undo.callback(_clear, paths)
         output = setup.output.reopen(setup.out, job.mark, ledger.output, write=False)
@@ -259,10 +279,12 @@ def _check_inputs(ledger: Ledger, setup: Setup) -> None:
     for name, source in setup.inputs.named.items():
         stored = Fields(ledger.job.inputs, ledger.entries.path).mapping(name)
         now = {**source.identity, "sample": _sampled_hash(source)}
-        if different := [key for key in now if key in ("size", "sample") and stored.get(key, now[key]) != now[key]]:
+        different = [key for key in now if key in ("size", "sample") and stored.get(key, now[key]) != now[key]]
+        if different:
             place = str(now.get("path", "the array"))
             raise other_input_error(name, place, setup.out, different, of_file="dataset" in stored)
-        if (begun_ns := stored.get("mtime_ns")) == now.get("mtime_ns"):
+        begun_ns = stored.get("mtime_ns")
+        if begun_ns == now.get("mtime_ns"):
             continue
         if stored.get("path") == now.get("path") and isinstance(begun_ns, int):
             raise StorageError(
@@ -279,8 +301,10 @@ def _check_inputs(ledger: Ledger, setup: Setup) -> None:
 
 
 def _sampled_hash(source: TokenSource) -> str:
+    """The hash that format 1 records: of evenly spaced tokens in float64, from batch entries and heads in rotation."""
     batch, heads, tokens, dim = source.shape
-    digest, block = hashlib.sha256(), np.empty((1, 1, 1, dim))
+    digest = hashlib.sha256()
+    block = np.empty((1, 1, 1, dim))
     for i, token in enumerate(np.linspace(0, tokens - 1, SAMPLED_TOKENS).astype(int).tolist()):
         source.read(Range(i % batch, i % batch + 1), Range(i % heads, i % heads + 1), Range(token, token + 1), block)
         digest.update(block.tobytes())
@@ -289,17 +313,19 @@ def _sampled_hash(source: TokenSource) -> str:
 
 def _migrate_lane(ledger: Ledger, lane: int, plan: Plan, output: OutputFile, stop: Stop) -> None:
     """Write the files that an attempt would have left, had it stopped at the lane's last commit."""
-    paths, record = ledger.job.paths(ledger.folder), ledger.checkpoint(lane, plan)
+    paths = ledger.job.paths(ledger.folder)
+    record = ledger.checkpoint(lane, plan)
     if record.versions:
         path = paths.states(lane, ATTEMPT)
         with closing(ledger.open_states(plan, lane)) as old, closing(make_states(path, plan, lane)) as new:
             new.copy_from(old, record.versions)
             new.sync()
         Path(f"{path}.over").touch()
-    name = f"{CLAIM}-{lane:08x}"
-    with closing(Journal(paths.journal(name), name)) as journal:
+    journal_name = f"{CLAIM}-{lane:08x}"
+    with closing(Journal(paths.journal(journal_name), journal_name)) as journal:
         for group, tokens, checksum in ledger.finished_rows(lane, plan):
-            if _journal_rows(output, plan.groups[group], tokens, journal, stop) != checksum != NO_CHECKSUM:
+            computed = _journal_rows(output, plan.groups[group], tokens, journal, stop)
+            if checksum not in (computed, NO_CHECKSUM):
                 raise damaged(ledger.output, f"rows {tokens.start} to {tokens.stop - 1} differ from what was committed")
         extent = journal.seal()
         journal.sync()
@@ -311,13 +337,15 @@ def _migrate_lane(ledger: Ledger, lane: int, plan: Plan, output: OutputFile, sto
 
 def _journal_rows(output: OutputFile, group: Group, tokens: Range, journal: Journal, stop: Stop) -> int:
     """Add rows that are in the output to ``journal``, and return their CRC-32 as format 1 computes it."""
-    pages, checksum = PagedFile(None, journal), 0
+    pages = PagedFile(None, journal)
+    checksum = 0
     for rows in output.data_sets:
         for run in rows.runs(group.batch, group.query_heads, tokens):
             for part in Range(0, len(tokens)).split(rows.slice_tokens):
                 stop.check()
                 block = np.empty((len(part), *rows.row_shape), rows.dtype).view(np.uint8)
-                output.file.read_into(block, position := run.position + part.start * rows.row_bytes)
+                position = run.position + part.start * rows.row_bytes
+                output.file.read_into(block, position)
                 checksum = zlib.crc32(block.data, checksum)
                 if rows.is_whole_row(run):
                     pages.write_from(block, position)
@@ -335,6 +363,6 @@ def _clear(paths: JobPaths) -> None:
 
 def _remove_old_files(folder: JobFolder) -> None:
     """Remove the files of format 1 from the folder: the ledger after its states, and the setup lock last."""
-    names = sorted(filter(OLD_FILE.fullmatch, os.listdir(folder.path)))
+    names = sorted(filter(OLD_FILE.fullmatch, os.listdir(folder.path)))  # the order of removal is alphabetical
     remove_if_present(*(os.path.join(folder.path, name) for name in names))
     sync_directory(folder.path)

@@ -39,11 +39,14 @@ class Hints:
 
     @classmethod
     def of(cls, path: str, *, parts: bool = True) -> Hints:
-        """The hints of the input in the file ``path``; with ``parts``, a Zarr array has its newest times."""
+        """The hints of the input in the file ``path``; with ``parts``, the newest times of a Zarr array's files."""
         status = os.stat(path)
-        ctime_ns, mtime_ns = host.change_time_ns(path), status.st_mtime_ns
-        for part in part_statuses(path) if parts else ():
-            ctime_ns, mtime_ns = max(ctime_ns, part.st_ctime_ns), max(mtime_ns, part.st_mtime_ns)
+        ctime_ns = host.change_time_ns(path)
+        mtime_ns = status.st_mtime_ns
+        if parts:
+            for part in part_statuses(path):
+                ctime_ns = max(ctime_ns, part.st_ctime_ns)
+                mtime_ns = max(mtime_ns, part.st_mtime_ns)
         return cls(status.st_ino % LARGEST, ctime_ns, mtime_ns)
 
 
@@ -93,8 +96,8 @@ class KnownInput:
 
 def differences(stored: KnownInput, now: KnownInput) -> list[str]:
     """Return the names of the content fields that both have, and that differ, such as "shape" or "sample"."""
-    both = [(name, getattr(stored, name), getattr(now, name)) for name in (*stored.content, "full")]
-    return [name for name, a, b in both if a != b and a is not None and b is not None]
+    values = [(name, getattr(stored, name), getattr(now, name)) for name in (*stored.content, "full")]
+    return [name for name, old, new in values if old != new and old is not None and new is not None]
 
 
 def describe_inputs(
@@ -105,25 +108,28 @@ def describe_inputs(
     ``given`` maps them to the arguments that named them, of which text and paths are recorded. A data set used for
     several inputs is read once. ``check`` is called often, and may raise an error to stop.
     """
-    by_place, records = dict[object, KnownInput](), {}
+    by_place: dict[object, KnownInput] = {}
+    records = {}
     for name, source in inputs.named.items():
-        path, dataset = source.identity.get("path"), source.identity.get("dataset")
+        path = source.identity.get("path")
+        dataset = source.identity.get("dataset")
         if not (isinstance(path, str) and isinstance(dataset, str)):
             records[name] = describe_input(unconverted(source), full=full, check=check)
             continue
-        if (place := (path, dataset, source.layout.name)) not in by_place:
+        place = (path, dataset, source.layout.name)
+        if place not in by_place:
             by_place[place] = describe_input(unconverted(source), full=full, check=check)
         argument = given.get(name)
         relative = _relative_path(path, os.path.dirname(os.path.abspath(out)))
-        typed = split_reference(os.fspath(argument))[0] if isinstance(argument, (str, os.PathLike)) else None
-        if typed is not None and os.path.abspath(typed) != path:  # the given path leads to another file by now
-            typed = None
-        records[name] = replace(by_place[place], dataset=dataset, relative=relative, given=typed, path=path)
+        given_path = split_reference(os.fspath(argument))[0] if isinstance(argument, (str, os.PathLike)) else None
+        if given_path is not None and os.path.abspath(given_path) != path:
+            given_path = None  # it leads to another file by now
+        records[name] = replace(by_place[place], dataset=dataset, relative=relative, given=given_path, path=path)
     return records
 
 
 def _relative_path(path: str, folder: str) -> str | None:
-    """The way from ``folder`` to ``path``, with slashes on every system; None if they are on different drives."""
+    """``path`` relative to ``folder``, with slashes on every system; None if they are on different drives."""
     try:
         return os.path.relpath(path, folder).replace(os.sep, "/")
     except ValueError:
@@ -136,26 +142,32 @@ def describe_input(source: TokenSource, *, full: bool = False, check: Check = ne
     path = identity.get("path")
     with as_storage_error(str(path), "The file is gone since it was opened."):
         hints = None if path is None else Hints.of(str(path))
-    shape, size = identity["shape"], identity.get("size")
+    shape = identity["shape"]
+    size = identity.get("size")
     assert isinstance(shape, list)
     return KnownInput(
-        layout=source.layout.name, shape=tuple(shape), dtype=source.dtype.name,
-        size=size if isinstance(size, int) else None, sample=sampled_hash(source, check),
-        full=full_hash(source, check) if full else None, hints=hints,
-    )  # fmt: skip
+        layout=source.layout.name,
+        shape=tuple(shape),
+        dtype=source.dtype.name,
+        size=size if isinstance(size, int) else None,
+        sample=sampled_hash(source, check),
+        full=full_hash(source, check) if full else None,
+        hints=hints,
+    )
 
 
 def read_known_inputs(found: object, out: str, request: Mapping[str, Any] | None = None) -> dict[str, KnownInput]:
-    """Read the inputs in the record of the job of ``out``, which has that ``request``; by default of attention.
+    """Parse ``found``, the inputs in the record of the job of ``out``.
 
-    Raises StorageError if they are invalid.
+    The job's ``request`` says which inputs are required; without one, those of attention are. Raises StorageError if an
+    input is missing or invalid.
     """
     try:
         known = read_inputs(upgraded(found, found) if isinstance(found, dict) else found)
-        needed = [one.name for one in Reduction.from_dict(request or {}).inputs if not one.made_by]
+        needed = [spec.name for spec in Reduction.from_dict(request or {}).inputs if not spec.made_by]
         if not known.keys() >= set(needed):
             raise ValueError(f"it does not name {', '.join(needed)}")
-        if missing := [name for name, one in known.items() if one.sample is None]:
+        if missing := [name for name, record in known.items() if record.sample is None]:
             raise ValueError(f"{missing[0]}: sample is None")
         return known
     except ValueError as error:
@@ -164,18 +176,25 @@ def read_known_inputs(found: object, out: str, request: Mapping[str, Any] | None
 
 def read_inputs(found: object) -> dict[str, KnownInput]:
     """Read the inputs from a job's record or an output. Raises ValueError if there are none, or one is invalid."""
-    if not isinstance(found, dict) or not found or not all(isinstance(one, dict) for one in found.values()):
+    if not isinstance(found, dict) or not found or not all(isinstance(record, dict) for record in found.values()):
         raise ValueError("it does not name its inputs")
-    return {name: _InputFields(one, name).parse() for name, one in found.items()}
+    return {name: _InputFields(record, name).parse() for name, record in found.items()}
 
 
 def named_inputs(named: Mapping[str, Any], known: Mapping[str, KnownInput]) -> dict[str, Any]:
-    """Return the places that arguments name, by input. ``mask`` may list several; releases named it by ``bias``."""
+    """Return the locations that the user has ``named``, by input. Raises ArgumentError for an unknown input.
+
+    ``mask`` may list several locations. Earlier releases named the mask by ``bias``, which still works if the job has
+    no bias.
+    """
     places = {name: place for name, place in named.items() if place is not None}
     for name in places.keys() - {*known, *INPUTS, "mask"}:
         raise ArgumentError("inputs", ascii(name), f"one of {', '.join(known)}", "Name an input of the job.")
-    masks = places.pop("mask", () if "bias" in known else places.get("bias", ()))
-    return places | dict(zip(MASKS, masks if isinstance(masks, (list, tuple)) else [masks], strict=False))
+    default_masks = () if "bias" in known else places.get("bias", ())
+    masks = places.pop("mask", default_masks)
+    if not isinstance(masks, (list, tuple)):
+        masks = [masks]
+    return places | dict(zip(MASKS, masks, strict=False))
 
 
 def naming_argument(name: str) -> Choice:
@@ -184,20 +203,26 @@ def naming_argument(name: str) -> Choice:
 
 
 class _InputFields(Fields):
-    """The record of the input named ``path``. Raises ValueError: the caller knows if it is of a job or an output."""
+    """The record of one input. Here ``path`` is the name of the input.
+
+    Methods raise ValueError, because only the caller knows whether the record comes from a job or an output.
+    """
 
     def wrong(self, name: str) -> ValueError:
         return ValueError(f"{self.path}: {name} is {self.found.get(name)!a:.80}")
 
     def parse(self) -> KnownInput:
         """The inverse of ``KnownInput.record`` and ``attributes``; also reads the formats of earlier versions."""
-        stored, layout = self.found, self.text("layout")
+        stored = self.found
+        layout = self.text("layout")
         shape = self.checked("shape", (list,), lambda shape: all(type(n) is int and 0 < n < LARGEST for n in shape))
         if not 1 <= len(shape) <= 4:
             raise self.wrong("shape")
-        if not len(set(layout) & set("bhnd")) == len(layout) == len(shape):
+        distinct_axes = set(layout) & set("bhnd")
+        if not len(distinct_axes) == len(layout) == len(shape):
             raise self.wrong("layout")
-        has_sample = bool(stored.keys() & {"sample", "relative", "given", "inode"})  # these came together
+        # These fields were introduced together, so a record with any of them must have a sample.
+        has_sample = bool(stored.keys() & {"sample", "relative", "given", "inode"})
         places = {name: self._place(name) for name in ("relative", "given", "path")}
         if os.path.isabs(places["relative"] or ""):
             raise self.wrong("relative")
@@ -206,12 +231,16 @@ class _InputFields(Fields):
             times = (self.whole(name, -LARGEST, LARGEST - 1) for name in ("ctime_ns", "mtime_ns"))
             hints = Hints(self.whole("inode", 0, LARGEST - 1), *times)
         return KnownInput(
-            layout=layout, shape=tuple(shape), dtype=self.text("dtype", "|".join((*SUPPORTED, *INTEGERS, "bool"))),
+            layout=layout,
+            shape=tuple(shape),
+            dtype=self.text("dtype", "|".join((*SUPPORTED, *INTEGERS, "bool"))),
             size=self.whole("size", 0, LARGEST - 1) if stored.get("size") is not None else None,
             sample=self.text("sample", _HASH) if has_sample else None,
             full=self.text("full", _HASH) if "full" in stored else None,
-            dataset=self._place("dataset") if any(places.values()) else None, hints=hints, **places,
-        )  # fmt: skip
+            dataset=self._place("dataset") if any(places.values()) else None,
+            hints=hints,
+            **places,
+        )
 
     def _place(self, name: str) -> str | None:
         """The name of a file or data set; None if the field is missing."""

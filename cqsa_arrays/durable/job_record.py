@@ -21,7 +21,9 @@ from .versions import VERSION
 # The fields of a plan's choice that another machine must adopt to use the same cover, chunks and states.
 _COUNTS = ("query_parts", "key_parts", "batches", "heads", "tile_tokens")
 _MAX_PARTS = 1 << 50
-_DEVICE, _ARITHMETIC = r"[a-z]+(:[a-z0-9]+)?", r"[\w.-]{0,32}( [\w.-]{1,32})?"
+_DEVICE = r"[a-z]+(:[a-z0-9]+)?"
+_ARITHMETIC = r"[\w.-]{0,32}( [\w.-]{1,32})?"
+_ABSOLUTE_PATH_OR_EMPTY = r"((/|[A-Za-z]:\\|\\\\)[^\0]*)?"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,16 +76,23 @@ class JobRecord:
         return JobPaths(folder.job_directory(self.key), self.key, self.states or folder.job_directory(self.key))
 
     def lanes_for(self, plan: Plan) -> range:
-        """The lanes for workers with the device and arithmetic of ``plan``: equal GPUs give the same bits."""
-        others = self.lanes - self.cpu_lanes
-        is_same = self.arithmetic == plan.arithmetic
-        may_change_kernel = self.device != "cpu" and self.is_of_another_release  # it may have had another one
+        """The lanes for workers with the device and arithmetic of ``plan``.
+
+        The number of a GPU does not matter, because equal GPUs give the same bits.
+        """
+        main_lanes = self.lanes - self.cpu_lanes
+        may_change_kernel = self.device != "cpu" and self.is_of_another_release  # its GPU kernel may have differed
         if may_change_kernel or is_unbound(self.arithmetic):
-            is_same = self.arithmetic.split()[:1] == plan.arithmetic.split()[:1]
-        if self.device.partition(":")[0] == plan.device.partition(":")[0] and is_same:
-            return range(others)
-        helps = self.cpu_lanes and plan.device == "cpu" and self.cpu_arithmetic == plan.arithmetic
-        return range(others, self.lanes) if helps else range(0)
+            # Compare only the first word. The second names the kernel of a GPU, or the target of the Numba kernel.
+            same_arithmetic = self.arithmetic.split()[:1] == plan.arithmetic.split()[:1]
+        else:
+            same_arithmetic = self.arithmetic == plan.arithmetic
+        same_device_kind = self.device.partition(":")[0] == plan.device.partition(":")[0]
+        if same_device_kind and same_arithmetic:
+            return range(main_lanes)
+        if self.cpu_lanes and plan.device == "cpu" and self.cpu_arithmetic == plan.arithmetic:
+            return range(main_lanes, self.lanes)
+        return range(0)
 
     def uses_device_of(self, plan: Plan) -> bool:
         """Whether there are lanes for the device and arithmetic of ``plan``."""
@@ -126,9 +135,11 @@ def read_job_record(folder: JobFolder) -> JobRecord | None:
     paths = job.paths(folder)
     with suppress(FileNotFoundError):  # the job has just ended
         while os.path.exists(path := paths.moved(job.moves + 1)):
-            (fields := read_record(path)).text("key", job.key)
-            job = replace(job, **_of_device(fields), moves=job.moves + 1, cpu_lanes=0, cpu_arithmetic="")
-    problem, request = upgraded(job.problem, job.inputs), upgraded(job.request, job.inputs)
+            fields = read_record(path)
+            fields.text("key", job.key)  # the move must be of this job
+            job = replace(job, **_device_fields(fields), moves=job.moves + 1, cpu_lanes=0, cpu_arithmetic="")
+    problem = upgraded(job.problem, job.inputs)
+    request = upgraded(job.request, job.inputs)
     return replace(job, problem=problem, request=request, arithmetic=successor_of(job.arithmetic))
 
 
@@ -136,18 +147,26 @@ def parse_job(fields: Fields) -> JobRecord:
     """Read the record of a job of any released format. Raises StorageError if it is invalid."""
     fields = Fields({**fields.found, **implied_fields(fields.whole("format"))}, fields.path)
     return JobRecord(
-        mark=fields.text("mark", KEY), key=fields.text("key", KEY), package=fields.text("package", VERSION),
-        lanes=fields.whole("lanes", 1, MAX_LANES), problem=fields.mapping("problem"), inputs=fields.mapping("inputs"),
-        states=fields.file_name("states", r"((/|[A-Za-z]:\\|\\\\)[^\0]*)?"), overwrite=fields.flag("overwrite"),
-        pairs=fields.whole("pairs"), flops=fields.whole("flops"),
-        begun=fields.number("begun"), cpu_lanes=fields.whole("cpu_lanes", 0, fields.whole("lanes") - 1),
-        cpu_arithmetic=fields.text("cpu_arithmetic", _ARITHMETIC), deal=fields.text("deal", f"{BALANCED}|{CYCLIC}"),
-        **_of_device(fields),
-    )  # fmt: skip
+        mark=fields.text("mark", KEY),
+        key=fields.text("key", KEY),
+        package=fields.text("package", VERSION),
+        lanes=fields.whole("lanes", 1, MAX_LANES),
+        problem=fields.mapping("problem"),
+        inputs=fields.mapping("inputs"),
+        states=fields.file_name("states", _ABSOLUTE_PATH_OR_EMPTY),
+        overwrite=fields.flag("overwrite"),
+        pairs=fields.whole("pairs"),
+        flops=fields.whole("flops"),
+        begun=fields.number("begun"),
+        cpu_lanes=fields.whole("cpu_lanes", 0, fields.whole("lanes") - 1),
+        cpu_arithmetic=fields.text("cpu_arithmetic", _ARITHMETIC),
+        deal=fields.text("deal", f"{BALANCED}|{CYCLIC}"),
+        **_device_fields(fields),
+    )
 
 
-def _of_device(fields: Fields) -> dict[str, Any]:
-    """The fields that a move to another device changes."""
+def _device_fields(fields: Fields) -> dict[str, Any]:
+    """Validate and return the fields that a move to another device changes."""
     chosen = fields.within("chosen")
     chosen.text("cover", "cqs|rectangular")
     chosen.text("states", f"{MEMORY}|{HOST}|{DISK}")
@@ -155,7 +174,9 @@ def _of_device(fields: Fields) -> dict[str, Any]:
     for name in _COUNTS:
         chosen.whole(name, 1, _MAX_PARTS)
     return {
-        "identity": fields.text("identity", r"[0-9a-f]{1,64}"), "device": fields.text("device", _DEVICE),
-        "arithmetic": fields.text("arithmetic", _ARITHMETIC), "chosen": chosen.found,
+        "identity": fields.text("identity", r"[0-9a-f]{1,64}"),
+        "device": fields.text("device", _DEVICE),
+        "arithmetic": fields.text("arithmetic", _ARITHMETIC),
+        "chosen": chosen.found,
         "request": fields.mapping("request"),
-    }  # fmt: skip
+    }

@@ -57,9 +57,11 @@ class Journal:
     """The journal of an attempt, to which any thread may append."""
 
     def __init__(self, path: str, attempt: str) -> None:
-        self.attempt, self._path = attempt, path
+        self.attempt = attempt
+        self._path = path
         self._file: RawFile | None = None  # created by the first write
-        self._lock, self._buffer = threading.Lock(), bytearray()
+        self._lock = threading.Lock()
+        self._buffer = bytearray()
         self._size = self._checksum = 0
 
     def add_pages(self, position: int, pages: memoryview) -> None:
@@ -112,24 +114,27 @@ class PagedFile:
     """
 
     def __init__(self, file: RawFile | None, journal: Journal) -> None:
-        self._file, self._journal = file, journal
+        self._file = file
+        self._journal = journal
 
     def write_from(self, array: np.ndarray, position: int) -> None:
-        """As RawFile does."""
+        """Write ``array`` at ``position``, like ``RawFile.write_from``."""
         source = array.reshape(-1).view(np.uint8)
-        first, last = -(-position // PAGE) * PAGE, (position + len(source)) // PAGE * PAGE
-        if first >= last:
+        # The bytes of the file from ``pages_start`` to ``pages_stop`` are whole pages.
+        pages_start = -(-position // PAGE) * PAGE
+        pages_stop = (position + len(source)) // PAGE * PAGE
+        if pages_start >= pages_stop:
             self._journal.add_bytes(position, source[None])
             return
-        pages = source[first - position : last - position]
+        pages = source[pages_start - position : pages_stop - position]
         if self._file is not None:
-            self._file.write_from(pages, first)
-        self._journal.add_pages(first, pages.data)
-        self._journal.add_bytes(position, source[None, : first - position])
-        self._journal.add_bytes(last, source[None, last - position :])
+            self._file.write_from(pages, pages_start)
+        self._journal.add_pages(pages_start, pages.data)
+        self._journal.add_bytes(position, source[None, : pages_start - position])
+        self._journal.add_bytes(pages_stop, source[None, pages_stop - position :])
 
     def write_strided(self, vectors: np.ndarray, position: int, stride: int) -> None:
-        """As RawFile does. All bytes go to the journal, because other lanes own the bytes between the vectors."""
+        """Like ``RawFile.write_strided``. All bytes go to the journal: other lanes own those between the vectors."""
         self._journal.add_bytes(position, vectors.reshape(len(vectors), -1).view(np.uint8), stride)
 
 
@@ -140,7 +145,8 @@ def read_entries(path: str, extent: Extent) -> Iterator[Entry]:
     def read(size_bytes: int) -> bytes:
         nonlocal checksum, offset
         data = file.read(size_bytes)
-        checksum, offset = crc32(data, checksum), offset + len(data)
+        checksum = crc32(data, checksum)
+        offset += len(data)
         if len(data) < size_bytes or offset > extent.size_bytes:
             raise damaged(path, f"its committed part ends within an entry, at byte {min(offset, extent.size_bytes)}")
         return data
@@ -148,11 +154,15 @@ def read_entries(path: str, extent: Extent) -> Iterator[Entry]:
     try:
         with open(path, "rb", buffering=_BUFFER_BYTES, opener=host.open_file) as file:
             while offset < extent.size_bytes:
-                position, size_bytes, stride, vectors, of_pages = _ENTRY.unpack(read(_ENTRY.size))
-                stop, first = position + stride * max(0, vectors - 1) + size_bytes, offset
-                while left := first + size_bytes * vectors - offset:
-                    read(min(left, _BUFFER_BYTES))
-                yield Entry(position, stop, size_bytes, stride if vectors > 1 else size_bytes, vectors, of_pages, first)
+                position, size_bytes, stride, vectors, pages_checksum = _ENTRY.unpack(read(_ENTRY.size))
+                vectors_start = offset
+                vectors_stop = offset + size_bytes * vectors
+                while offset < vectors_stop:  # read the vectors only for the journal's checksum
+                    read(min(vectors_stop - offset, _BUFFER_BYTES))
+                stop = position + stride * max(0, vectors - 1) + size_bytes
+                if vectors <= 1:
+                    stride = size_bytes
+                yield Entry(position, stop, size_bytes, stride, vectors, pages_checksum, vectors_start)
     except StorageError:
         raise
     except OSError as error:

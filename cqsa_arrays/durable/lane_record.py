@@ -27,7 +27,10 @@ class Moment(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LaneRecord:
-    """The progress of a lane of job ``key``. ``versions`` locate the states of ``attempt``, made by process ``by``."""
+    """The progress of a lane of the job ``key``, as committed by the process ``by``.
+
+    ``versions`` locate the saved states in the state file of ``attempt``. ``moments`` are the most recent commits.
+    """
 
     key: str
     lane: int
@@ -52,27 +55,29 @@ class LaneRecord:
 
     def to_dict(self) -> dict[str, Any]:
         """The fields as ``write_record`` takes them."""
-        p = self.position
+        position = self.position
         return {
             "key": self.key,
             "lane": self.lane,
             "attempt": self.attempt,
             "by": None if self.by is None else asdict(self.by),
-            "position": [[p.group, p.task, p.step, p.rows]],
+            "position": [[position.group, position.task, position.step, position.rows]],
             "moments": self.moments,
             "states": [
-                [group, start, v.slot, v.size_bytes, v.rows, v.checksum]
-                for (group, start), v in sorted(self.versions.items())
+                [group, start, version.slot, version.size_bytes, version.rows, version.checksum]
+                for (group, start), version in sorted(self.versions.items())
             ],
-            "journals": {one.attempt: [one.size_bytes, one.checksum] for one in self.journals},
+            "journals": {extent.attempt: [extent.size_bytes, extent.checksum] for extent in self.journals},
         }
 
 
 def parse_lane_record(fields: Fields, key: str, lane: int) -> LaneRecord:
     """Read the checkpoint of a lane of the job ``key``. Raises StorageError if it is invalid."""
+    # The checkpoint must name this job and this lane.
     fields.text("key", key)
-    fields.whole("lane", lane, lane)
-    if len(positions := fields.rows("position", 4)) != 1:
+    fields.whole("lane", least=lane, most=lane)
+    positions = fields.rows("position", 4)
+    if len(positions) != 1:
         raise fields.wrong("position")
     versions: dict[tuple[int, int], Version] = {}
     for group, start, slot, size_bytes, rows, checksum in fields.rows("states", 6):
@@ -82,11 +87,17 @@ def parse_lane_record(fields: Fields, key: str, lane: int) -> LaneRecord:
     moments = tuple(map(Moment._make, fields.rows("moments", 3, (int, float))))
     if any(type(moment.pairs) is not int for moment in moments):
         raise fields.wrong("moments")
-    listed = fields.mapping("journals")
-    extents = Fields({"journals": list(listed.values())}, fields.path).rows("journals", 2)
-    if not all(re.fullmatch(ATTEMPT, name) for name in listed):
+    journals = fields.mapping("journals")
+    extents = Fields({"journals": list(journals.values())}, fields.path).rows("journals", 2)
+    if not all(re.fullmatch(ATTEMPT, name) for name in journals):
         raise fields.wrong("journals")
     return LaneRecord(
-        key, lane, fields.text("attempt", ATTEMPT), ProcessInfo.parse(fields.within("by")), Position(*positions[0]),
-        moments, versions, tuple(Extent(name, *extent) for name, extent in zip(listed, extents, strict=True)),
-    )  # fmt: skip
+        key=key,
+        lane=lane,
+        attempt=fields.text("attempt", ATTEMPT),
+        by=ProcessInfo.parse(fields.within("by")),
+        position=Position(*positions[0]),
+        moments=moments,
+        versions=versions,
+        journals=tuple(Extent(name, *extent) for name, extent in zip(journals, extents, strict=True)),
+    )

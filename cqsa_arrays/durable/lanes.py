@@ -30,11 +30,12 @@ class ClaimLost(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """How a run ended: its report, and a text for each process that computes the rest.
+    """How a run ended.
 
-    ``lanes`` are those that this process has run to their end. The job is finished unless lanes are ``left``, whether
-    others compute them or not. ``plan`` is that of the job, which may not be the one that a new job would get.
-    ``done_pairs`` were committed before the run.
+    ``others`` says, in words, which other processes compute the rest. ``lanes`` are those that this process has run to
+    their end. ``left`` counts the unfinished lanes, whether others compute them or not; if there are none, the job is
+    finished. ``plan`` is that of the job, which may not be the one that a new job would get. ``done_pairs`` were
+    committed before the run.
     """
 
     report: RunReport
@@ -47,35 +48,51 @@ class Ended:
 
 def run_lanes(opened: OpenJob, progress: Progress) -> Ended:
     """Run the lanes of this process's share that no other one runs, one after the other, until none is left."""
-    share, own = opened.setup.share, opened.job.lanes_for(opened.plan)
-    if share.lane is not None and share.lane not in own:
-        expected = f"a number from {own[0]} to {own[-1]}"
+    share = opened.setup.share
+    device_lanes = opened.job.lanes_for(opened.plan)
+    if share.lane is not None and share.lane not in device_lanes:
+        expected = f"a number from {device_lanes[0]} to {device_lanes[-1]}"
         raise ArgumentError("lane", share.lane, expected, "Leave it out for the next one.")
-    mine = {f"lane-{lane}": lane for lane in own if share.lane in (None, lane)}
-    claims = opened.claim_each(lambda listing: [item for item, lane in mine.items() if lane not in listing.done])
-    report, lanes, left = NO_WORK, list[int](), 0
+    lane_of = {f"lane-{lane}": lane for lane in device_lanes if share.lane in (None, lane)}
+    claims = opened.claim_each(lambda listing: [item for item, lane in lane_of.items() if lane not in listing.done])
+    report = NO_WORK
+    completed: list[int] = []
     others: tuple[str, ...] = ()
+    left = 0
     with suppress(JobEnded):  # another process has finished the job
         try:
-            while len(lanes) != share.most_lanes and (claimed := next(claims, None)):
-                lane, claim = mine[claimed[0]], claimed[1]
+            while len(completed) != share.most_lanes:  # None is no limit
+                claimed = next(claims, None)
+                if claimed is None:
+                    break
+                item, claim = claimed
+                lane = lane_of[item]
                 with suppress(ClaimLost):
-                    if (of_lane := _run_lane(opened, lane, claim, progress)) is not None:
-                        report += of_lane
-                        lanes.append(lane)
+                    lane_report = _run_lane(opened, lane, claim, progress)
+                    if lane_report is not None:
+                        report += lane_report
+                        completed.append(lane)
                     if not exists_now(opened.paths.done(lane)):
                         raise opened.unstable_files_error(lane)
         except HeldByOthers as held:
             others = held.args
         left = len(set(range(opened.plan.lanes)) - opened.list_files().done)
-    if left and not others and share.lane is None and len(lanes) != share.most_lanes:
-        others = (f"{counted(left, 'lane')} left for {'GPUs' if own.start else 'processors'}",)
-    return Ended(report, others if left else (), tuple(lanes), left, opened.plan)
+    if not left:
+        others = ()
+    elif not others and share.lane is None and len(completed) != share.most_lanes:
+        # The remaining lanes are for the other kind of device. Those of the GPU come first.
+        other_devices = "GPUs" if device_lanes.start > 0 else "processors"
+        others = (f"{counted(left, 'lane')} left for {other_devices}",)
+    return Ended(report, others, tuple(completed), left, opened.plan)
 
 
 def _run_lane(opened: OpenJob, lane: int, claim: int, progress: Progress) -> RunReport | None:
-    """Run a lane to its end; return None if another process had done so."""
-    paths, plan = opened.paths, opened.plan
+    """Run a lane from its newest checkpoint to its end; return None if another process had done so.
+
+    An earlier holder of the lane may still be running, and replace its checkpoint. The lookup then starts again.
+    """
+    paths = opened.paths
+    plan = opened.plan
     for _ in range(MAX_RETRIES):
         # The first claim of a lane finds no files. Skip the listing, which would cost time quadratic in the lanes.
         # List the ended attempts before the checkpoints: an ended attempt cannot add a newer one after that.
@@ -86,18 +103,15 @@ def _run_lane(opened: OpenJob, lane: int, claim: int, progress: Progress) -> Run
             if lane in listing.done:
                 return None
             if record.position == Schedule.of(plan).end:  # its attempt has died before it marked the lane as done
-                number = max(number for attempt, number in listing.checkpoints[lane] if attempt == record.attempt)
-                link_once(paths.checkpoint(lane, record.attempt, number), paths.done(lane))
-                sync_directory(paths.directory)
-                remove_unneeded_states(paths, plan, lane, attempts_with_states(paths, lane))
+                _mark_done(opened, lane, record.attempt, listing)
                 return NO_WORK
         except FileNotFoundError:  # the lane has a newer checkpoint, or is done: list the files again
             continue
         if claim > 1:
             sync_directory(paths.directory)  # other workers' renames may not be on the disk yet; act on them only then
-        remove_attempts(
-            paths, lane, listing, ended - {record.attempt, *successors_of(paths, lane, record.attempt, ended)}
-        )
+        # The states of the newest checkpoint are needed, also under the names of attempts that have adopted them.
+        needed = {record.attempt, *successors_of(paths, lane, record.attempt, ended)}
+        remove_attempts(paths, lane, listing, ended - needed)
         with closing(opened.reopen_output()) as output_now:
             opened.committed_output([record]).check(output_now, plan.chosen.residency.threads, opened.stop.check)
         with ExitStack() as stack:
@@ -111,25 +125,37 @@ def _run_lane(opened: OpenJob, lane: int, claim: int, progress: Progress) -> Run
     raise opened.unstable_files_error(lane)
 
 
-def _run_attempt(opened: OpenJob, attempt: Attempt, progress: Progress) -> RunReport:
-    plan, setup, before = opened.plan, opened.setup, attempt.record
+def _mark_done(opened: OpenJob, lane: int, attempt: str, listing: Listing) -> None:
+    """Mark a lane as done with the last checkpoint of ``attempt``, and remove the states that no merge needs."""
+    paths = opened.paths
+    last_number = max(number for writer, number in listing.checkpoints[lane] if writer == attempt)
+    link_once(paths.checkpoint(lane, attempt, last_number), paths.done(lane))
+    sync_directory(paths.directory)
+    remove_unneeded_states(paths, opened.plan, lane, attempts_with_states(paths, lane))
 
-    def check() -> None:
+
+def _run_attempt(opened: OpenJob, attempt: Attempt, progress: Progress) -> RunReport:
+    """Compute the rest of the lane, with commits. Raises ClaimLost if another process claims the lane meanwhile."""
+    plan = opened.plan
+    setup = opened.setup
+    resumed_from = attempt.record
+
+    def check_before_commit() -> None:
         setup.watch.check()
         # If this process was not paused, its claim holds, and no other process can have ended the job.
         require_active(setup.folder, opened.job, opened.output, waits=opened.worker.was_paused)
-        check_mine()
+        check_claim()
 
-    def check_mine() -> None:
-        if os.path.exists(claim_path(opened.paths.directory, f"lane-{before.lane}", attempt.claim + 1)):
+    def check_claim() -> None:
+        if os.path.exists(claim_path(opened.paths.directory, f"lane-{resumed_from.lane}", attempt.claim + 1)):
             raise ClaimLost
 
-    checkpoint = LaneCheckpoint(plan, attempt, opened.output, check, opened.stop)
+    checkpoint = LaneCheckpoint(plan, attempt, opened.output, check_before_commit, opened.stop)
     with closing(checkpoint), closing(opened.results(attempt.journal)) as results:
         try:
-            report = run(plan, setup.inputs, results, progress, checkpoint, before.lane)
+            report = run(plan, setup.inputs, results, progress, checkpoint, resumed_from.lane)
         except OSError:  # the process that has claimed the lane since may have removed the files
-            check_mine()
+            check_claim()
             raise
-    done_pairs = attempt.record.last.pairs - before.last.pairs
+    done_pairs = attempt.record.last.pairs - resumed_from.last.pairs
     return replace(report, flops=plan.problem.flops * done_pairs // max(1, plan.problem.pairs))

@@ -1,4 +1,4 @@
-"""Merge the saved states of rows that several lanes have computed. Any number of workers do so, each some rows.
+"""Merge the saved states of rows that several lanes have computed. Workers share this work by ranges of rows.
 
 A worker reads its rows from the files of all lanes, and writes them to the output. No worker sends anything to another.
 """
@@ -30,25 +30,36 @@ from .state_files import open_states
 
 def merge_rows(opened: OpenJob) -> None:
     """Merge ranges of rows until none is left. Raises HeldByOthers if other processes merge the rest."""
-    parts, states_of = {f"merge-{part}": part for part in range(opened.plan.merge_parts)}, None
-    for item, claim in opened.claim_each(lambda listing: [one for one in parts if parts[one] not in listing.merged]):
+    part_of = {f"merge-{part}": part for part in range(opened.plan.merge_parts)}
+
+    def unmerged(listing: Listing) -> list[str]:
+        return [item for item, part in part_of.items() if part not in listing.merged]
+
+    states_of = None
+    for item, claim in opened.claim_each(unmerged):
+        part = part_of[item]
         with opened.detecting_end():
-            if claim == 1 or not exists_now(opened.paths.merged(parts[item])):  # its holder may have done it and left
-                states_of = states_of or _lane_states(opened)
-                _merge_part(opened, parts[item], claim, states_of)
+            if claim > 1 and exists_now(opened.paths.merged(part)):
+                continue  # the previous holder has merged it and left
+            if states_of is None:
+                states_of = _lane_states(opened)
+            _merge_part(opened, part, claim, states_of)
 
 
 def _merge_part(opened: OpenJob, part: int, claim: int, states_of: StatesOf) -> None:
     """Merge one range of rows, and record its journal. Two workers that do so write the same bytes."""
-    plan, paths, output, name = opened.plan, opened.paths, opened.output, new_attempt_name(claim)
-    with closing(Journal(paths.journal(name), name)) as journal:
+    plan = opened.plan
+    paths = opened.paths
+    output = opened.output
+    attempt = new_attempt_name(claim)
+    with closing(Journal(paths.journal(attempt), attempt)) as journal:
         with closing(opened.results(journal)) as results:
             merge_lanes(plan, states_of, results, opened.stop.check, part)
         extent = journal.seal()
         output.sync()
         journal.sync()
     journals = (extent,) if extent.size_bytes else ()
-    record = LaneRecord(paths.key, part, name, this_process(), Schedule.of(plan).end, journals=journals)
+    record = LaneRecord(paths.key, part, attempt, this_process(), Schedule.of(plan).end, journals=journals)
     write_record_once(paths.merged(part), record.to_dict())
     sync_directory(paths.directory)
 
@@ -66,23 +77,28 @@ def last_checkpoints(opened: OpenJob, listing: Listing) -> list[LaneRecord]:
 
 def _lane_states(opened: OpenJob) -> StatesOf:
     """Return the reader of saved states for ``merge_lanes``. It raises StorageError if a checksum does not match."""
-    paths, parts = {}, [np.empty((0, 6), np.int64)]
+    paths = {}
+    # A table with a row for each state: group, first row, lane, position in the lane's file, size, checksum.
+    lane_tables = [np.empty((0, 6), np.int64)]
     for lane, record in enumerate(last_checkpoints(opened, opened.list_files())):
         opened.stop.check()
         if record.versions:
             paths[lane] = opened.paths.states(lane, record.attempt)
             with closing(open_states(paths[lane], opened.plan, lane)) as states:
-                where = states.where(record.versions)
-            rows = [(*key, lane, where[key], one.size_bytes, one.checksum) for key, one in record.versions.items()]
-            parts.append(np.array(rows, np.int64))
-    # A sorted table with a row for each state: group, first row, lane, position in the lane's file, size, checksum.
-    table = np.concatenate(parts)
-    table = table[np.lexsort(table[:, 2::-1].T)]
+                positions = states.where(record.versions)
+            rows = [
+                (*key, lane, positions[key], version.size_bytes, version.checksum)
+                for key, version in record.versions.items()
+            ]
+            lane_tables.append(np.array(rows, np.int64))
+    table = np.concatenate(lane_tables)
+    table = table[np.lexsort(table[:, 2::-1].T)]  # by group, then first row, then lane
 
     def states_of(group: Group, chunk: Range, flat: np.ndarray) -> Iterator[None]:
-        of_group = table[slice(*table[:, 0].searchsorted((group.index, group.index + 1)))]
-        of_chunk = of_group[slice(*of_group[:, 1].searchsorted((chunk.start, chunk.start + 1)))]
-        for _, _, lane, position, size_bytes, checksum in of_chunk.tolist():
+        """Read each lane's state of ``chunk`` into ``flat``, in lane order, and yield after each."""
+        group_rows = _rows_with(table, column=0, value=group.index)
+        chunk_rows = _rows_with(group_rows, column=1, value=chunk.start)
+        for _, _, lane, position, size_bytes, checksum in chunk_rows.tolist():
             with closing(RawFile(paths[lane], "states")) as file:
                 if size_bytes == flat.nbytes:
                     file.read_into(flat, position)
@@ -94,3 +110,9 @@ def _lane_states(opened: OpenJob) -> StatesOf:
             yield
 
     return states_of
+
+
+def _rows_with(table: np.ndarray, column: int, value: int) -> np.ndarray:
+    """The rows of ``table`` that have ``value`` in ``column``. The table must be sorted by that column."""
+    start, stop = table[:, column].searchsorted((value, value + 1))
+    return table[start:stop]

@@ -22,11 +22,11 @@ from .setup import Setup
 from .stop import Stop
 from .waiting import FOR_WORKER, Wait
 
-_ITEMS = {"lane": "lane {}", "merge": "part {} of the final step", "finish": "the final step"}
+_ITEM_TEXTS = {"lane": "lane {}", "merge": "part {} of the final step", "finish": "the final step"}
 
 
 class HeldByOthers(Exception):
-    """Live workers hold all that is left. Each argument says what one of them computes."""
+    """Live workers have claimed all remaining work. Each argument says what one of them computes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,32 +61,43 @@ class OpenJob:
             raise
 
     def claim_each(self, left: Callable[[Listing], list[str]]) -> Iterator[tuple[str, int]]:
-        """Claim the free items that are ``left``, one at a time, and yield each with the number of its claim.
+        """Claim free items one at a time, and yield each with the number of its claim.
 
-        Ends when none is left. Raises HeldByOthers once all their holders are known to be alive.
+        ``left(listing)`` returns the unfinished items. The iterator ends when there are none. Raises HeldByOthers once
+        all their holders are known to be alive.
         """
         wait = None
-        while items := left(listing := self.list_files()):
-            wait = wait or Wait(self.setup.name, FOR_WORKER)
-            for item in items:  # by one listing: a new one for each would cost time quadratic in the lanes
+        while True:
+            listing = self.list_files()
+            items = left(listing)
+            if not items:
+                return
+            if wait is None:
+                wait = Wait(self.setup.name, FOR_WORKER)
+            for item in items:  # all with one listing: a new one for each would cost time quadratic in the lanes
                 self.stop.check()
                 with self.detecting_end():
                     claim = self.worker.claim(self.paths.directory, item, listing)
                 if claim:
                     yield item, claim
                     wait = None
-            if wait is not None:
+            if wait is not None:  # this round has claimed nothing
                 self._raise_if_held(items, listing)
                 wait.sleep()
 
     def _raise_if_held(self, items: list[str], listing: Listing) -> None:
+        """Raise HeldByOthers if each item is claimed by another worker that is known to be alive."""
         names = [read_claim(self.paths.directory, item, listing.claims.get(item, 1)).name for item in items]
-        holders, observer = set(names), self.worker.observer
+        holders = set(names)
+        observer = self.worker.observer
         if self.worker.name in holders or any(map(observer.is_gone, holders)):
             return
         if all(map(observer.is_known_alive, holders)):
-            tasks = (_ITEMS[kind].format(number) for kind, _, number in (item.partition("-") for item in items))
-            raise HeldByOthers(*map("{} is computed by {}".format, tasks, map(observer.last_seen, names)))
+            texts = []
+            for item, name in zip(items, names, strict=True):
+                kind, _, number = item.partition("-")
+                texts.append(f"{_ITEM_TEXTS[kind].format(number)} is computed by {observer.last_seen(name)}")
+            raise HeldByOthers(*texts)
 
     def unstable_files_error(self, lane: int) -> StorageError:
         """Return the error for files that keep changing. Raises JobEnded if that is why."""

@@ -43,13 +43,15 @@ logger = logging.getLogger("cqsa_arrays")
 
 def stored_request(out: str) -> tuple[dict[str, Any], dict[str, KnownInput], bool]:
     """The stored request and inputs of the unfinished job of ``out``, and whether it may overwrite a file."""
-    if (passes := unfinished_passes(out)) is not None:
+    passes = unfinished_passes(out)
+    if passes is not None:
         return passes.request, read_known_inputs(passes.inputs, out, passes.request), passes.overwrite
     folder = JobFolder(out)
     ledger = format1.unmigrated(folder)
     job = ledger.job if ledger else require_job(folder)
     job.require_scratch(folder)
-    return job.request, ledger.inputs() if ledger else read_known_inputs(job.inputs, out, job.request), job.overwrite
+    inputs = ledger.inputs() if ledger else read_known_inputs(job.inputs, out, job.request)
+    return job.request, inputs, job.overwrite
 
 
 def read_job(folder: JobFolder) -> JobRecord | None:
@@ -62,7 +64,8 @@ def require_job(folder: JobFolder) -> JobRecord:
     """Read the job of the folder. Raises ArgumentError if there is none, StorageError if its record is invalid."""
     for _ in range(MAX_RETRIES):
         folder.require()
-        if (job := read_job(folder)) is not None:  # else it has just ended, and another may begin
+        job = read_job(folder)
+        if job is not None:  # else it has just ended, and another may begin
             return job
     raise StorageError(f"{folder.record} keeps changing while it is read. Check the disk.")
 
@@ -72,32 +75,39 @@ def open_job(setup: Setup, worker: Worker, stop: Stop) -> OpenJob:
 
     Raises JobEnded if another process has finished it.
     """
-    if (folder := setup.folder).is_old:
+    folder = setup.folder
+    if folder.is_old:
         _migrate(setup, stop)
     wait = Wait(setup.out, f"the job to be begun, or for {FOR_WORKER}")
     while True:
         stop.check()
-        if (job := read_job_record(folder)) is None:
+        job = read_job_record(folder)
+        if job is None:
             if setup.resumes:
                 ending.raise_no_job(folder)
             if worker.claim(folder.path, "begin", list_files(folder.path)):
                 _create_job(setup)
             else:
                 wait.sleep()
-        elif (paths := job.paths(folder)).find_output():
+        elif job.paths(folder).find_output():
             return _open_output(setup, job, worker, stop)
         elif _has_ended(folder, job, stop):
-            finished = False
-            if not os.path.exists(paths.dropped) and was_finished(setup.out, job):
-                with suppress(ArgumentError, StorageError):  # it was the job of another call
-                    _check_same(setup, job)
-                    finished = True
-            if finished:
-                setup.mark_published()
-            ending.remove_job(folder, job)
-            if finished:
-                raise JobEnded
+            _remove_ended_job(setup, job)
             setup.check_target()
+
+
+def _remove_ended_job(setup: Setup, job: JobRecord) -> None:
+    """Remove a job that was finished or dropped. Raises JobEnded if it has published the result of this call."""
+    is_our_result = False
+    if not os.path.exists(job.paths(setup.folder).dropped) and was_finished(setup.out, job):
+        with suppress(ArgumentError, StorageError):  # it was the job of another call
+            _check_same(setup, job)
+            is_our_result = True
+    if is_our_result:
+        setup.mark_published()
+    ending.remove_job(setup.folder, job)
+    if is_our_result:
+        raise JobEnded
 
 
 def _migrate(setup: Setup, stop: Stop) -> None:
@@ -107,7 +117,7 @@ def _migrate(setup: Setup, stop: Stop) -> None:
             return
         # Format 1 has recorded neither the instruction set nor today's hashes of the inputs.
         same_kind = (ledger.job.device == "cpu") == (setup.plan.device == "cpu")
-        inputs = {name: replace(one, full=None).record for name, one in setup.watch.known.items()}
+        inputs = {name: replace(known, full=None).record for name, known in setup.watch.known.items()}
         job = replace(ledger.job, arithmetic=setup.plan.arithmetic if same_kind else "", inputs=inputs)
         _check_same(setup, job)
         if os.path.exists(ledger.output) or not was_finished(setup.out, job):
@@ -122,10 +132,11 @@ def _has_ended(folder: JobFolder, job: JobRecord, stop: Stop) -> bool:
 
     Waits for names that a network file system may not show yet. Raises StorageError if the output was lost otherwise.
     """
-    paths, wait = job.paths(folder), NameWait(folder.out, job.paths(folder).output)
+    paths = job.paths(folder)
+    wait = NameWait(folder.out, paths.output)
     while not (os.path.exists(paths.dropped) or was_finished(folder.out, job)):
-        now = read_job_record(folder)
-        if now is None or now.key != job.key:
+        current = read_job_record(folder)
+        if current is None or current.key != job.key:
             return True
         if paths.find_output():
             return False
@@ -136,31 +147,45 @@ def _has_ended(folder: JobFolder, job: JobRecord, stop: Stop) -> bool:
 
 
 def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> OpenJob:
+    """Join an existing job: check that it is that of this call, adopt its plan, and open its output."""
     job.require_scratch(setup.folder)
     # Another process may link the output to its final name at any moment, or was killed after it had done so.
     setup.check_target(overwrite=job.overwrite or not os.path.lexists(setup.out) or was_finished(setup.out, job))
     _check_same(setup, job)
-    paths, plan = job.paths(setup.folder), _plan_to_resume(setup, job)
-    host_excess = 0 if plan.budget.host_bytes is None else plan.chosen.host_bytes - plan.budget.host_bytes
-    if (excess := max(host_excess, plan.memory_bytes - plan.budget.memory_bytes)) > 0:
-        logger.warning("in this version, the plan of the job takes %s more than its budget", format_bytes(excess))
+    paths = job.paths(setup.folder)
+    plan = _plan_to_resume(setup, job)
+    _warn_if_over_budget(plan)
     if not job.uses_device_of(plan) or (setup.moves and job.device != plan.device):
-        ending.require_idle(setup.folder, stop, "device", plan.device, worker.name)
-        job = job.moved(plan, setup.request)
-        if not write_record_once(paths.moved(job.moves), job.to_dict()):
-            raise StorageError(f"{setup.out}: the job was moved to another device by another process.")
-        sync_directory(paths.directory)
+        job = _move_job(setup, job, plan, worker, stop)
     if is_unbound(job.arithmetic):
         logger.warning("this job has not recorded its processor: on another model, the last bits may differ")
     # Outputs of format 1 name their inputs by absolute paths and times.
     is_migrated = job.package.endswith(format1.VERSION_SUFFIX)
     record_version(paths, job.package, {"inputs": setup.output.attributes["inputs"]} if is_migrated else {})
-    with suppress(OSError):  # it only saves work
+    with suppress(OSError):  # the findings only save work
         store_findings(paths, plan)
     output = _reopen_output(setup, job, paths, paths.output)
     with suppress(OSError):  # no hard links on this disk, or the link exists
         host.link(paths.output, setup.out + PART_SUFFIX)  # where users expect it; nothing depends on that name
     return OpenJob(setup, stop, paths, worker, output, job, plan)
+
+
+def _warn_if_over_budget(plan: Plan) -> None:
+    host_excess = 0 if plan.budget.host_bytes is None else plan.chosen.host_bytes - plan.budget.host_bytes
+    excess = max(host_excess, plan.memory_bytes - plan.budget.memory_bytes)
+    if excess > 0:
+        logger.warning("in this version, the plan of the job takes %s more than its budget", format_bytes(excess))
+
+
+def _move_job(setup: Setup, job: JobRecord, plan: Plan, worker: Worker, stop: Stop) -> JobRecord:
+    """Move the job to the device of ``plan``, and return its new record. No other worker may be alive."""
+    paths = job.paths(setup.folder)
+    ending.require_idle(setup.folder, stop, "device", plan.device, worker.name)
+    moved = job.moved(plan, setup.request)
+    if not write_record_once(paths.moved(moved.moves), moved.to_dict()):
+        raise StorageError(f"{setup.out}: the job was moved to another device by another process.")
+    sync_directory(paths.directory)
+    return moved
 
 
 def _reopen_output(setup: Setup, job: JobRecord, paths: JobPaths, path: str) -> OutputFile:
@@ -178,7 +203,8 @@ def _reopen_output(setup: Setup, job: JobRecord, paths: JobPaths, path: str) -> 
 def _create_job(setup: Setup) -> None:
     """Create the job directory, then link its record into the folder, which begins the job. Clean up on an error."""
     _check_may_begin(setup)
-    folder, job = setup.folder, _new_job_record(setup)
+    folder = setup.folder
+    job = _new_job_record(setup)
     paths = job.paths(folder)
     with ExitStack() as undo:
         undo.callback(ending.withdraw, folder, paths)
@@ -211,8 +237,12 @@ def _check_may_begin(setup: Setup) -> None:
 
 
 def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
-    """Create and sync it with output and record. Return False if a process that took this one for gone removed it."""
-    spec, new = setup.output, JobPaths(f"{directory}.new")
+    """Build the job's directory with its output and record under a temporary name, sync it, and rename it.
+
+    Return False if another process, which considered this one gone, has removed the directory meanwhile.
+    """
+    spec = setup.output
+    new = JobPaths(f"{directory}.new")
     with suppress(FileExistsError):  # the call succeeded, but its reply was lost
         os.mkdir(new.directory)
     try:
@@ -236,33 +266,49 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
 
 
 def _new_job_record(setup: Setup) -> JobRecord:
-    plan, known = setup.plan, setup.watch.known
+    plan = setup.plan
+    inputs = setup.watch.known
     # The mark is equal for equal jobs in any folder and at any time.
-    content = json.dumps([plan.identity, {name: one.content for name, one in known.items()}], sort_keys=True)
+    content = json.dumps([plan.identity, {name: known.content for name, known in inputs.items()}], sort_keys=True)
     return JobRecord(
-        mark=hashlib.sha256(content.encode()).hexdigest()[:16], key=secrets.token_hex(8), package=__version__,
-        identity=plan.identity, device=plan.device, arithmetic=plan.arithmetic, lanes=plan.lanes, chosen=choice(plan),
-        problem=setup.problem, inputs={name: one.record for name, one in known.items()}, request=dict(setup.request),
-        states=os.path.abspath(setup.scratch) if setup.scratch else "", overwrite=setup.overwrite,
-        pairs=plan.problem.pairs, flops=plan.problem.flops, begun=time.time(), cpu_lanes=plan.cpu_lanes,
-        cpu_arithmetic=plan.cpu_arithmetic, deal=plan.deal,
-    )  # fmt: skip
+        mark=hashlib.sha256(content.encode()).hexdigest()[:16],
+        key=secrets.token_hex(8),
+        package=__version__,
+        identity=plan.identity,
+        device=plan.device,
+        arithmetic=plan.arithmetic,
+        lanes=plan.lanes,
+        chosen=choice(plan),
+        problem=setup.problem,
+        inputs={name: known.record for name, known in inputs.items()},
+        request=dict(setup.request),
+        states=os.path.abspath(setup.scratch) if setup.scratch else "",
+        overwrite=setup.overwrite,
+        pairs=plan.problem.pairs,
+        flops=plan.problem.flops,
+        begun=time.time(),
+        cpu_lanes=plan.cpu_lanes,
+        cpu_arithmetic=plan.cpu_arithmetic,
+        deal=plan.deal,
+    )
 
 
 def _check_same(setup: Setup, job: JobRecord) -> None:
     """Raise ArgumentError or StorageError if this call differs from the unfinished job in problem, inputs or device."""
     problem = setup.problem
     # The fingerprint of a function covers its results for the first rows, so a changed input changes it, too.
-    # The same goes for the pairs that are skipped.
+    # The same goes for the pairs that are skipped. So these two are compared after the inputs.
     check_same_problem(_without_fingerprint(problem), _without_fingerprint(job.problem), setup.name)
     setup.watch.require_same(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
     check_same_problem(problem, job.problem, setup.name)
     if not job.uses_device_of(setup.plan) and not setup.moves:
-        here, there = ((one.device, one.arithmetic) for one in (setup.plan, job))
-        same_kind = here[0].partition(":")[0] == there[0].partition(":")[0]
-        found, expected = (" with ".join(one) if same_kind else one[0] for one in (here, there))
-        raise other_device_error(setup.name, setup.plan.device, found, expected)
-    # Fewer lanes than asked for, by another budget perhaps, are no other job.
+        plan = setup.plan
+        found, expected = plan.device, job.device
+        if plan.device.partition(":")[0] == job.device.partition(":")[0]:  # only the arithmetic tells them apart
+            found += f" with {plan.arithmetic}"
+            expected += f" with {job.arithmetic}"
+        raise other_device_error(setup.name, plan.device, found, expected)
+    # A job may have fewer lanes than were asked for, perhaps because of another budget. It is still the same job.
     same_lanes = setup.lanes in (1, job.request.get("options", {}).get("lanes")) or setup.plan.lanes == job.lanes
     if not (same_lanes or setup.resumes):
         remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
@@ -270,8 +316,10 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
 
 
 def _without_fingerprint(problem: dict[str, Any]) -> dict[str, Any]:
+    """The problem without the facts that depend on the content of the inputs."""
     problem = {name: value for name, value in problem.items() if name != "skipping"}
-    if not isinstance(reduction := problem.get("reduction"), dict):
+    reduction = problem.get("reduction")
+    if not isinstance(reduction, dict):
         return problem
     return problem | {"reduction": {name: value for name, value in reduction.items() if name != "fingerprint"}}
 
@@ -285,7 +333,7 @@ def other_device_error(out: str, device: str, found: str, expected: str) -> Argu
 
 def check_same_problem(asked: dict[str, Any], stored: dict[str, Any], out: str) -> None:
     """Raise ArgumentError unless the ``Setup.problem`` of a call is that of the unfinished job of ``out``."""
-    for name in {"reduction": None, **asked, **stored}:
+    for name in {"reduction": None, **asked, **stored}:  # all names, "reduction" first
         now, before = asked.get(name), stored.get(name)
         if now != before:
             argument = name.removeprefix("distance_")
@@ -312,7 +360,8 @@ def _plan_to_resume(setup: Setup, job: JobRecord) -> Plan:
         raise
     except (KeyError, TypeError, ValueError, ZeroDivisionError) as error:
         raise damaged(setup.folder.record, f"its plan is incomplete ({error!r})") from error
-    where = f" on {plan.device}: results may differ in the last bits from here on"
-    moved = "" if job.uses_device_of(plan) else where
+    moved = ""
+    if not job.uses_device_of(plan):
+        moved = f" on {plan.device}: results may differ in the last bits from here on"
     logger.info("resuming with the plan that the job was begun with%s", moved)
     return plan

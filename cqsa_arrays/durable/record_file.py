@@ -23,7 +23,7 @@ from ..system.platforms import host
 
 FORMAT = 5
 # Format 4 has no file of findings, and format 3 also lacks some fields of the job's record. Format 1 has no records:
-# see ``compat.format1``.
+# see ``durable.format1``.
 READABLE_FORMATS = (3, 4, FORMAT)
 # The largest number that a record may contain.
 MAX_NUMBER = 1 << 100
@@ -39,7 +39,7 @@ def write_record(path: str, facts: Mapping[str, Any]) -> None:
 
     Call ``sync_directory`` to make the name durable, too. Raises OSError.
     """
-    with _written(path, facts) as (temporary, data):
+    with _temporary_record(path, facts) as (temporary, data):
         try:
             host.replace(temporary, path)
         except FileNotFoundError:
@@ -49,13 +49,13 @@ def write_record(path: str, facts: Mapping[str, Any]) -> None:
 
 
 def write_record_once(path: str, facts: Mapping[str, Any]) -> bool:
-    """Create the record ``path`` as ``write_record`` does, unless it exists; return whether it is this one."""
-    with _written(path, facts) as (temporary, _):
+    """Create the record ``path`` as ``write_record`` does, unless it exists; return whether this call created it."""
+    with _temporary_record(path, facts) as (temporary, _):
         return link_once(temporary, path)
 
 
 @contextmanager
-def _written(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str, bytes]]:
+def _temporary_record(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str, bytes]]:
     """Write a record to a temporary file, which is removed at the end; yield its path and its content."""
     text = json.dumps({"format": FORMAT, **facts}, separators=(",", ":"), default=np.generic.item)
     data = f"{text}\n{zlib.crc32(text.encode()):08x}\n".encode()
@@ -63,9 +63,9 @@ def _written(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str, bytes]]
     try:
         descriptor = create_own(temporary)
         try:
-            left = memoryview(data)
-            while left:
-                left = left[os.write(descriptor, left) :]
+            unwritten = memoryview(data)
+            while unwritten:
+                unwritten = unwritten[os.write(descriptor, unwritten) :]
             host.sync_file(descriptor)
         finally:
             os.close(descriptor)
@@ -76,7 +76,7 @@ def _written(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str, bytes]]
 
 
 def create_own(path: str) -> int:
-    """Create and open a file with a unique name."""
+    """Create a file whose name no other process uses, and return its descriptor."""
     try:
         return host.open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
     except FileExistsError:
@@ -91,21 +91,24 @@ def read_record(path: str) -> Fields:
     if checksum != b"%08x" % zlib.crc32(text):
         raise damaged(path, "its checksum does not match its content")
     try:
-        found = json.loads(text)
+        values = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise damaged(path, f"it is not a record ({type(error).__name__})") from error
-    if not isinstance(found, dict):
+    if not isinstance(values, dict):
         raise damaged(path, "it is not a record")
-    if found.get("format") not in READABLE_FORMATS:
+    if values.get("format") not in READABLE_FORMATS:
         raise StorageError(
-            f"{path}: the record has format {found.get('format')!r}; this version reads {FORMAT}. Resume the job with"
+            f"{path}: the record has format {values.get('format')!r}; this version reads {FORMAT}. Resume the job with"
             " the version that began it. ", START_OVER,
         )  # fmt: skip
-    return Fields(found, path)
+    return Fields(values, path)
 
 
 def read_file(path: str, most_bytes: int) -> bytes:
-    """Raises FileNotFoundError if another process has removed the file, even while it was read; else StorageError."""
+    """Read at most ``most_bytes`` bytes of a file.
+
+    Raises FileNotFoundError if another process has removed it, even during the read; StorageError for other failures.
+    """
     try:
         with open(path, "rb", opener=host.open_file) as file:
             return file.read(min(os.fstat(file.fileno()).st_size, most_bytes))
@@ -143,15 +146,16 @@ def link_once(source: str, target: str, instead: Callable[[str, str], None] | No
             raise
         if os.path.exists(target):
             return False
-        (instead or host.rename)(source, target)
+        fallback = instead or host.rename
+        fallback(source, target)
     return True
 
 
 def refresh_names(directory: str) -> None:
     """Make this machine see the names that others have created in ``directory``.
 
-    A client of a network file system caches listings, and that names do not exist, until it learns that the directory
-    has changed. Setting the time of the directory tells it so. Raises OSError if the disk does not answer.
+    A client of a network file system caches listings and missing names until it learns that the directory has
+    changed. Setting the time of the directory tells it so. Raises OSError if the disk does not answer.
     """
     try:
         os.utime(directory or ".")
@@ -182,12 +186,16 @@ class Fields:
     path: str
 
     def wrong(self, name: str) -> Exception:
+        """The error for an invalid value of ``name``."""
         shown = repr(self.found.get(name))
-        return damaged(self.path, f"the value of {name!r} is invalid: {shown[:60]}{'...' * (len(shown) > 60)}")
+        if len(shown) > 60:
+            shown = f"{shown[:60]}..."
+        return damaged(self.path, f"the value of {name!r} is invalid: {shown}")
 
     def checked(self, name: str, kinds: tuple[type, ...], is_valid: Callable[[Any], object] = lambda _: True) -> Any:
-        """A value of one of these types, which ``is_valid``."""
-        if type(value := self.found.get(name)) not in kinds or not is_valid(value):
+        """A value whose exact type is one of ``kinds``, and which ``is_valid`` accepts."""
+        value = self.found.get(name)
+        if type(value) not in kinds or not is_valid(value):
             raise self.wrong(name)
         return value
 
@@ -206,7 +214,8 @@ class Fields:
     def file_name(self, name: str, pattern: str) -> str:
         """Like ``text``, but the system must be able to encode it."""
         try:
-            os.fsencode(value := self.text(name, pattern))
+            value = self.text(name, pattern)
+            os.fsencode(value)
         except UnicodeEncodeError:  # a lone surrogate
             raise self.wrong(name) from None
         return value

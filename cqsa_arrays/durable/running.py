@@ -41,7 +41,7 @@ def run_durable(setup: Setup, stop: Stop) -> Ended:
         _prepare_output_path(setup, stop)
         return _join_job(setup, stop)
     except JobEnded:
-        return Ended(NO_WORK, _finishing(setup))
+        return Ended(NO_WORK, _who_finishes(setup))
     except OSError as error:
         if _was_overtaken(setup, error):
             return Ended(NO_WORK)
@@ -49,6 +49,7 @@ def run_durable(setup: Setup, stop: Stop) -> Ended:
             raise
         raise failed(error.filename or setup.folder.path, error) from error
     except ArgumentError:
+        # The output may exist already because it is the result of this very job. That is a success.
         if setup.restart or setup.overwrite or setup.folder.exists or not is_result_of(setup):
             raise
         return Ended(NO_WORK)
@@ -60,7 +61,7 @@ def run_durable(setup: Setup, stop: Stop) -> Ended:
 
 def _was_overtaken(setup: Setup, error: OSError) -> bool:
     """Whether ``error`` only means that other processes have finished the job, and removed its files."""
-    is_gone = any(getattr(one, "errno", None) in GONE for one in (error, error.__cause__))
+    is_gone = any(getattr(cause, "errno", None) in GONE for cause in (error, error.__cause__))
     if setup.overwrite or setup.restart or (os.path.isdir(setup.folder.path) and not is_gone):
         return False
     with suppress(OSError):  # the first error is the one to report
@@ -69,8 +70,12 @@ def _was_overtaken(setup: Setup, error: OSError) -> bool:
 
 
 def begin_smaller(setup: Setup, error: DeviceMemoryError, stop: Stop) -> Setup:
-    """Drop the job, which does not fit the device, and return one that does. Raises ``error`` if work would be lost."""
-    job = read_job_record(folder := setup.folder)
+    """Drop the job, which does not fit the device, and return a setup that does.
+
+    Raises ``error`` if committed work would be lost, or another worker is alive.
+    """
+    folder = setup.folder
+    job = read_job_record(folder)
     try:
         listing = Listing() if job is None else list_files(job.paths(folder).directory)
     except FileNotFoundError:  # another process has just finished or dropped it
@@ -81,8 +86,8 @@ def begin_smaller(setup: Setup, error: DeviceMemoryError, stop: Stop) -> Setup:
     return replace(setup, plan=setup.smaller(setup.plan, error), restart=False, resumes=False)
 
 
-def _finishing(setup: Setup) -> tuple[str, ...]:
-    """Say who finishes a job that has ended for this process."""
+def _who_finishes(setup: Setup) -> tuple[str, ...]:
+    """Return ``Ended.others`` after JobEnded: until the output has its name, another process is finishing it."""
     return () if os.path.exists(setup.out) else ("the final step is computed by another process",)
 
 
@@ -104,14 +109,18 @@ def _prepare_output_path(setup: Setup, stop: Stop) -> None:
 
 
 def _join_job(setup: Setup, stop: Stop) -> Ended:
+    """Open or begin the job as a new worker, run its free lanes, and finish it if none is left."""
     with ExitStack() as stack:
-        stack.callback(ending.remove_unused_folder, observer := Observer(setup.folder))
+        observer = Observer(setup.folder)
+        stack.callback(ending.remove_unused_folder, observer)
         worker = stack.enter_context(Worker(observer))
         observer.live_workers()  # start observing now: by the end, paused workers are known to be gone
         opened = open_job(setup, worker, stop)
         stack.callback(opened.output.keep)
-        progress = setup.progress(done_pairs := _done_pairs(opened))
-        with opened.detecting_end(), nullcontext() if setup.share.has_siblings else closing(progress):
+        done_pairs = _done_pairs(opened)
+        progress = setup.progress(done_pairs)
+        progress_scope = nullcontext() if setup.share.has_siblings else closing(progress)  # siblings share the display
+        with opened.detecting_end(), progress_scope:
             ended = replace(run_lanes(opened, progress), done_pairs=done_pairs)
         try:
             if setup.share.finishes and not ended.left:
@@ -119,31 +128,35 @@ def _join_job(setup: Setup, stop: Stop) -> Ended:
         except HeldByOthers as held:
             return replace(ended, others=held.args)
         except JobEnded:
-            return replace(ended, others=_finishing(setup))
+            return replace(ended, others=_who_finishes(setup))
         return ended
 
 
 def _done_pairs(opened: OpenJob) -> int:
     """The number of visible (query, key) pairs committed by all lanes."""
-    listing, pairs = opened.list_files(), 0
+    listing = opened.list_files()
+    pairs = 0
     with opened.detecting_end():
-        for lane in {*listing.done, *listing.checkpoints}.intersection(range(opened.plan.lanes)):
+        committed_lanes = {*listing.done, *listing.checkpoints}
+        for lane in committed_lanes.intersection(range(opened.plan.lanes)):
             opened.stop.check()
-            if record := newest_checkpoint_now(opened.paths, opened.plan, lane, listing, opened.list_afresh):
+            record = newest_checkpoint_now(opened.paths, opened.plan, lane, listing, opened.list_afresh)
+            if record is not None:
                 pairs += record.last.pairs
     return pairs
 
 
 def _finish(opened: OpenJob) -> None:
     """Assemble and publish the output. Raises HeldByOthers if other processes do so."""
-    setup, paths = opened.setup, opened.paths
+    setup = opened.setup
+    paths = opened.paths
     if not is_complete(paths, opened.output):
         merge_rows(opened)
-    next(opened.claim_each(lambda _: ["finish"]))
+    next(opened.claim_each(lambda _: ["finish"]))  # returns once this worker holds the claim
     if not is_complete(paths, opened.output):
         with opened.detecting_end():
             _assemble_output(opened)
-            result = _in_order(opened)
+            result = _ordered_output(opened)
             if zarr_output.is_zarr_name(setup.out):
                 zarr_output.write_store(result, paths.directory, opened.stop.check)
     opened.output.keep()  # Windows neither replaces an open file nor renames its directory
@@ -154,10 +167,15 @@ def _finish(opened: OpenJob) -> None:
 
 def _assemble_output(opened: OpenJob) -> None:
     """Write the border pages, verify all pages, and sync the output. May be repeated after a crash."""
-    plan, paths, output, stop, listing = opened.plan, opened.paths, opened.output, opened.stop, opened.list_files()
+    plan = opened.plan
+    paths = opened.paths
+    output = opened.output
+    stop = opened.stop
+    listing = opened.list_files()
     merged = (read_checkpoint(paths.merged(part), paths.key, part) for part in sorted(listing.merged))
     pages = opened.committed_output([*last_checkpoints(opened, listing), *merged])
-    if pages.size_bytes != (expected := sum(len(rows.place) for rows in output.data_sets)):
+    expected = sum(len(rows.place) for rows in output.data_sets)
+    if pages.size_bytes != expected:
         raise damaged(paths.directory, f"its lanes have written {pages.size_bytes} of {expected} bytes")
     output.sync()
     with closing(opened.reopen_output()) as output_now:
@@ -167,9 +185,13 @@ def _assemble_output(opened: OpenJob) -> None:
         output_now.sync()
 
 
-def _in_order(opened: OpenJob) -> str:
-    """Return the path of the assembled output in the caller's order. Sorted rows stay: commits have their checksums."""
-    paths, order = opened.paths, opened.plan.problem.order
+def _ordered_output(opened: OpenJob) -> str:
+    """Return the path of the assembled output in the caller's order.
+
+    A sorted job reorders a copy. The output itself must not change, because the commits hold its checksums.
+    """
+    paths = opened.paths
+    order = opened.plan.problem.order
     if order is None:
         return paths.output
     if not exists_now(paths.ordered):

@@ -37,7 +37,7 @@ from .state_files import open_states
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Rows of a query chunk that have seen the same ``keys``; ``finished``: all keys, and the rows are written."""
+    """Rows of a query chunk that have seen the same ``keys``. ``finished`` rows have seen all keys and are written."""
 
     group: Group
     chunk: Range
@@ -47,11 +47,14 @@ class Place:
 
 
 class SavedRows:
-    """A data set of the unfinished output, including bytes that are only in journals. Its ``read`` is a source's."""
+    """A data set of the unfinished output, including bytes that are only in journals. It is read like a source."""
 
     def __init__(self, output: OutputFile, rows: Rows, pages: CommittedOutput) -> None:
-        self._output, self._rows, self._pages = output, rows, pages
-        self.shape, self.dtype = rows.shape, rows.dtype
+        self._output = output
+        self._rows = rows
+        self._pages = pages
+        self.shape = rows.shape
+        self.dtype = rows.dtype
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         """Fill ``out`` with rows, which must be finished."""
@@ -74,7 +77,8 @@ class SavedLane:
 
     def state_of(self, place: Place, rows: np.ndarray) -> State:
         """The saved state of ``rows``, (batch, heads, R). Raises StorageError if it has been overwritten since."""
-        layout, shape = self.plan.problem.state, place.group.rows_shape(place.chunk)
+        layout = self.plan.problem.state
+        shape = place.group.rows_shape(place.chunk)
         flat = np.empty(math.prod(shape) * layout.row_elements, layout.dtype)
         with closing(self.open_states()) as states:
             states.restore(self.record.versions)
@@ -85,7 +89,7 @@ class SavedLane:
 
 @dataclass(frozen=True, slots=True)
 class SavedJob:
-    """An unfinished job; with a ``ledger`` if it has format 1."""
+    """An unfinished job. ``fact`` is its record. It has a ``ledger`` only if it is of format 1."""
 
     folder: JobFolder
     fact: JobRecord
@@ -97,8 +101,8 @@ class SavedJob:
         """The job of ``out``; ``plan_of(record)`` returns its plan. Raises as ``require_job`` does."""
         folder = JobFolder(out)
         ledger = format1.unmigrated(folder)
-        fact = ledger.job if ledger else require_job(folder)
-        return cls(folder, fact, plan_of(fact), ledger)
+        record = ledger.job if ledger else require_job(folder)
+        return cls(folder, record, plan_of(record), ledger)
 
     @property
     def paths(self) -> JobPaths:
@@ -109,25 +113,26 @@ class SavedJob:
         return self.ledger.listing() if self.ledger else list_files(self.paths.directory)
 
     def lane(self, number: int, listing: Listing | None = None) -> SavedLane:
-        """The last commit of a lane, by this ``listing`` or a new one.
+        """The last commit of a lane, according to ``listing`` or else to a new listing.
 
         Raises FileNotFoundError if the lane has a newer commit, or the job has ended.
         """
         if self.ledger:
             record = self.ledger.checkpoint(number, self.plan)
-            states = partial(self.ledger.open_states, self.plan, number)
+            open_lane_states = partial(self.ledger.open_states, self.plan, number)
         else:
             record = newest_checkpoint(self.paths, self.plan, number, listing or self.look())
-            states = partial(open_states, self.paths.states(number, record.attempt), self.plan, number)
+            open_lane_states = partial(open_states, self.paths.states(number, record.attempt), self.plan, number)
         places = (*_finished_places(self.plan, record), *_unfinished_places(self.plan, record))
-        return SavedLane(states, self.plan, record, places)
+        return SavedLane(open_lane_states, self.plan, record, places)
 
     def rows(self, record: LaneRecord, spec: OutputSpec) -> tuple[OutputFile, list[SavedRows]]:
         """The rows of the outputs that a lane has written. Close the returned file with ``keep``.
 
         Raises FileNotFoundError if it is published already.
         """
-        if (path := self.ledger.output if self.ledger else self.paths.find_output()) is None:
+        path = self.ledger.output if self.ledger else self.paths.find_output()
+        if path is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self.paths.output)
         output = spec.reopen(self.folder.out, self.fact.mark, path, write=False)
         with ExitStack() as undo:
@@ -148,7 +153,7 @@ class SavedJob:
 
     @property
     def is_worked_on(self) -> bool:
-        """Whether a process may be working on the job, by a single look that does not wait."""
+        """Whether a process may be working on the job. This looks once, and does not wait for heartbeats."""
         return bool(Observer(self.folder).live_workers())
 
 
@@ -156,31 +161,44 @@ def _finished_places(plan: Plan, record: LaneRecord) -> Iterator[Place]:
     """The rows that the tasks before the lane's position have finished; none if lanes must be merged."""
     if plan.lanes_share_rows:
         return
-    everything, at = (Range(0, plan.problem.key_tokens),), record.position
-    order = Schedule.of(plan, record.lane)
-    for index in takewhile(lambda index: index <= at.group, order.own_groups()):
-        group, cover = plan.groups[index], order.cover_of(index)
-        for task in takewhile(lambda task: (index, task) < (at.group, at.task), order.tasks(index)):  # noqa: B023
+    all_keys = (Range(0, plan.problem.key_tokens),)
+    position = record.position
+    schedule = Schedule.of(plan, record.lane)
+    for index in takewhile(lambda index: index <= position.group, schedule.own_groups()):
+        group = plan.groups[index]
+        cover = schedule.cover_of(index)
+        for task in schedule.tasks(index):
+            if (index, task) >= (position.group, position.task):
+                break
             for rows in cover.finished_by(task):
-                yield Place(group, rows, rows, everything, finished=True)
+                yield Place(group, rows, rows, all_keys, finished=True)
 
 
 def _unfinished_places(plan: Plan, record: LaneRecord) -> Iterator[Place]:
-    """The rows with a saved state, and the keys that they have seen, found by replaying the schedule up to now."""
-    order, now = Schedule.of(plan, record.lane), record.position
-    for number in sorted({number for number, _ in record.versions}):
-        group, seen = plan.groups[number], dict[Range, list[Range]]()
-        for work in order.works(Position(number, now.task if plan.cover_name == "rectangular" else 0)):
-            if work.position >= now or work.position.group != number:
+    """The rows with a saved state, and the keys that they have seen. Replays the schedule up to the lane's position."""
+    schedule = Schedule.of(plan, record.lane)
+    position = record.position
+    # The rectangular cover keeps states only for its current task.
+    first_task = position.task if plan.cover_name == "rectangular" else 0
+    for index in sorted({index for index, _ in record.versions}):
+        group = plan.groups[index]
+        seen_keys: dict[Range, list[Range]] = {}  # by query chunk
+        for work in schedule.works(Position(index, first_task)):
+            if work.position >= position or work.position.group != index:
                 break
-            if work.step is None or (number, (chunk := work.step.queries).start) not in record.versions:
+            if work.step is None:
                 continue
-            if now.rows and work.position == replace(now, rows=work.position.rows):  # the last step is partly done
-                before, split = tuple(seen.pop(chunk, ())), chunk.start + now.rows
-                yield Place(group, chunk, Range(chunk.start, split), (*before, *work.step.keys), finished=False)
-                if before:
-                    yield Place(group, chunk, Range(split, chunk.stop), before, finished=False)
+            chunk = work.step.queries
+            if (index, chunk.start) not in record.versions:
+                continue
+            if position.rows and work.position == replace(position, rows=work.position.rows):
+                # The lane has stopped within this step: only the rows before ``split`` have seen its keys.
+                split = chunk.start + position.rows
+                earlier_keys = tuple(seen_keys.pop(chunk, ()))
+                yield Place(group, chunk, Range(chunk.start, split), (*earlier_keys, *work.step.keys), finished=False)
+                if earlier_keys:
+                    yield Place(group, chunk, Range(split, chunk.stop), earlier_keys, finished=False)
             else:
-                seen.setdefault(chunk, []).extend(work.step.keys)
-        for chunk, keys in seen.items():
+                seen_keys.setdefault(chunk, []).extend(work.step.keys)
+        for chunk, keys in seen_keys.items():
             yield Place(group, chunk, chunk, tuple(keys), finished=False)

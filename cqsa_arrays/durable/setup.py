@@ -18,7 +18,10 @@ from .watch import InputWatch
 
 @dataclass(frozen=True, slots=True)
 class OutputSpec:
-    """The output file: its arrays and attributes. ``layout`` is that of the call, ``inputs`` paths not to overwrite."""
+    """The arrays and attributes of the output file.
+
+    ``layout`` is that of the call. ``inputs`` are the paths of the input files, which must not be overwritten.
+    """
 
     outputs: tuple[Output, ...]
     layout: Layout
@@ -32,10 +35,10 @@ class OutputSpec:
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """What a process computes of a job: at most ``most_lanes`` lanes, or ``lane`` alone. None: all that are free.
+    """The part of a job that a process computes: at most ``most_lanes`` lanes, or only ``lane``; else all free lanes.
 
-    If no lane is left, it ``finishes`` the output, maybe together with others. ``has_siblings``: other threads of this
-    process work on the same job, and share its progress display.
+    With ``finishes``, it finishes the output if no lane is left, maybe together with others. With ``has_siblings``,
+    other threads of this process work on the same job, and share its progress display.
     """
 
     most_lanes: int | None = None
@@ -52,12 +55,30 @@ BEGIN = Share(most_lanes=0, finishes=False)
 class Setup:
     """A job to begin or resume.
 
-    ``plan`` is for a new job; ``adopt_plan(record)`` returns one that adopts the choices of an existing job.
-    ``smaller(plan, error)`` returns a plan for the memory that a device has left. ``request`` holds the arguments, as
-    JSON, from which ``resume`` makes this setup again. ``moves``: the job may move to another device. ``resumes``: do
-    not begin a new job. ``progress(pairs)`` returns a progress display. ``watch`` checks the inputs for changes.
-    ``lanes`` is the number that the caller has named; with 1, an existing job may have any. ``share`` is what this
-    process computes. The job may be a pass of a ``call``.
+    Attributes
+    ----------
+    watch
+        Checks the inputs for changes.
+    plan
+        The plan for a new job.
+    request
+        The arguments, as JSON, from which ``resume`` makes this setup again.
+    moves
+        Whether the job may move to another device.
+    resumes
+        If true, no new job is begun.
+    adopt_plan
+        ``adopt_plan(record)`` returns a plan with the choices of an existing job.
+    smaller
+        ``smaller(plan, error)`` returns a plan for the memory that a device has left.
+    progress
+        ``progress(pairs)`` returns a progress display.
+    lanes
+        The number of lanes that the caller has asked for. With 1, an existing job may have any number.
+    share
+        The part of the job that this process computes.
+    call
+        The call of several passes, if the job is one of them.
     """
 
     out: str
@@ -102,7 +123,7 @@ class Setup:
         }
 
     def check_target(self, *, overwrite: bool = False) -> None:
-        """Raise ArgumentError if the output may not be created; ``overwrite``: even if the caller has not said so."""
+        """Raise ArgumentError if the output may not be created. ``overwrite`` allows an existing file in any case."""
         check_target(self.out, self.output.inputs, overwrite=self.overwrite or overwrite, of_job=True)
 
     def mark_published(self) -> None:

@@ -23,7 +23,7 @@ from .record_file import create_own
 
 
 def require_space(directory: str, plan: Plan) -> None:
-    """Raise StorageError if the disk has no space for states: of all lanes if these are merged, else of one."""
+    """Raise StorageError if the disk has no space for the states of one lane, or of all if they are merged."""
     needed = plan.durability.disk_bytes if plan.durability else 0
     try:
         if shutil.disk_usage(directory).free < needed:
@@ -33,19 +33,19 @@ def require_space(directory: str, plan: Plan) -> None:
 
 
 def make_states(path: str, plan: Plan, lane: int) -> StateFile:
-    """Create a state file and reserve its disk space. Raises StorageError, and removes the file, if there is none."""
+    """Create a state file and reserve its disk space. Without space, remove it and raise StorageError."""
     try:
         descriptor = create_own(path)
     except OSError as error:
         raise _no_space_error(path, 0, error) from error
-    made = _state_file(RawFile.of_descriptor(descriptor, "states"), plan, lane)
+    states = _state_file(RawFile.of_descriptor(descriptor, "states"), plan, lane)
     try:
-        reserve(descriptor, 0, made.size_bytes)
+        reserve(descriptor, 0, states.size_bytes)
     except OSError as error:
-        made.close()
+        states.close()
         remove_if_present(path)
-        raise _no_space_error(path, made.size_bytes, error) from error
-    return made
+        raise _no_space_error(path, states.size_bytes, error) from error
+    return states
 
 
 def open_states(path: str, plan: Plan, lane: int, *, write: bool = False) -> StateFile:
@@ -56,26 +56,27 @@ def open_states(path: str, plan: Plan, lane: int, *, write: bool = False) -> Sta
         if getattr(error.__cause__, "errno", None) != errno.ENOENT:
             raise
         raise StorageError(error.phrase, ". If you have a copy, put it back. ", START_OVER) from error.__cause__
-    made = _state_file(file, plan, lane)
-    if os.fstat(file.descriptor).st_size < made.size_bytes:
-        made.close()
+    states = _state_file(file, plan, lane)
+    if os.fstat(file.descriptor).st_size < states.size_bytes:
+        states.close()
         raise StorageError(f"{path} is shorter than its reserved size: the file is damaged. ", START_OVER)
-    return made
+    return states
 
 
 def remove_states(directory: str, key: str) -> None:
     """Remove the state files of all attempts of a job."""
-    own = re.compile(key + STATES)
+    pattern = re.compile(key + STATES)
     with suppress(FileNotFoundError, NotADirectoryError):
         for name in os.listdir(directory):
-            if own.fullmatch(name):
+            if pattern.fullmatch(name):
                 remove_if_present(os.path.join(directory, name))
 
 
 def attempts_with_states(paths: JobPaths, lane: int) -> list[str]:
     """The attempts at a lane that have state files, or leftover ".heir" or ".over" files."""
-    own = re.compile(rf"{paths.key}-{lane}-({ATTEMPT})\.states(?:\.heir|\.over)?")
-    return sorted({found[1] for name in os.listdir(paths.scratch) if (found := own.fullmatch(name))})
+    pattern = re.compile(rf"{paths.key}-{lane}-({ATTEMPT})\.states(?:\.heir|\.over)?")
+    matches = map(pattern.fullmatch, os.listdir(paths.scratch))
+    return sorted({match[1] for match in matches if match})
 
 
 def ended_attempts(paths: JobPaths, lane: int) -> frozenset[str]:
@@ -87,7 +88,8 @@ def ended_attempts(paths: JobPaths, lane: int) -> frozenset[str]:
     def is_over(attempt: str) -> bool:
         if os.path.exists(f"{paths.states(lane, attempt)}.over"):
             return True
-        claim = read_claim(paths.directory, f"lane-{lane}", int(attempt.partition("-")[0]))
+        claim_number = int(attempt.partition("-")[0])
+        claim = read_claim(paths.directory, f"lane-{lane}", claim_number)
         return claim.process is not None and claim.process.is_dead and claim.mount == os.stat(paths.directory).st_dev
 
     return frozenset(filter(is_over, attempts_with_states(paths, lane)))
@@ -99,12 +101,12 @@ def successors_of(paths: JobPaths, lane: int, attempt: str, attempts: Iterable[s
     They share its file. An earlier attempt may share it, too, but has had a successor itself. It is left out, because
     adopting the file from it would give the file a second writer.
     """
-    mine = paths.states(lane, attempt)
+    path = paths.states(lane, attempt)
 
     def is_successor(other: str) -> bool:
-        its = paths.states(lane, other)
+        other_path = paths.states(lane, other)
         with suppress(OSError):  # an attempt whose file is gone is no successor
-            return other != attempt and not os.path.lexists(f"{its}.heir") and os.path.samefile(mine, its)
+            return other != attempt and not os.path.lexists(f"{other_path}.heir") and os.path.samefile(path, other_path)
         return False
 
     return sorted(filter(is_successor, attempts))
@@ -113,28 +115,35 @@ def successors_of(paths: JobPaths, lane: int, attempt: str, attempts: Iterable[s
 def remove_states_of(paths: JobPaths, lane: int, attempt: str) -> None:
     """Remove the states of one attempt, with their ".heir" and ".over" files."""
     path = paths.states(lane, attempt)
-    remove_if_present(path, f"{path}.heir", f"{path}.over")  # in this order: ``successors_of`` asks for ".heir"
+    remove_if_present(path, f"{path}.heir", f"{path}.over")  # in this order: ``successors_of`` looks for ".heir"
 
 
 def _state_file(file: RawFile, plan: Plan, lane: int) -> StateFile:
+    """Lay out the states of a lane in ``file``. If lanes share rows, it has slots only for the chunks of this lane."""
     row_bytes = plan.chosen.residency.state_row_bytes
     if not plan.lanes_share_rows:
-        first_row = by_rows if plan.cover_name == "cqs" else lambda group, start: 0  # a single tile
+        # The rectangular cover keeps the states of a single tile, at row 0.
+        first_row = by_rows if plan.cover_name == "cqs" else lambda group, start: 0
         return StateFile(file, state_rows(plan.problem, plan.chosen), row_bytes, first_row)
-    places, rows = {}, 0  # the first row of the slot of each query chunk of the lane
+    # The first row of the slot of each query chunk, by its group and its first token.
+    first_rows: dict[tuple[int, int], int] = {}
+    rows = 0
     for work in Schedule.of(plan, lane).works():
-        if work.step is not None and (key := (work.group.index, work.step.queries.start)) not in places:
-            places[key] = rows
+        if work.step is None:
+            continue
+        key = (work.group.index, work.step.queries.start)
+        if key not in first_rows:
+            first_rows[key] = rows
             rows += len(work.step.queries)
 
-    def place(group: int, start: int) -> int:
-        if (group, start) not in places:
+    def first_row_of(group: int, start: int) -> int:
+        if (group, start) not in first_rows:
             raise StorageError(
                 f"the checkpoint of lane {lane} lists states of another lane: it is damaged. ", START_OVER
             )
-        return places[group, start]
+        return first_rows[group, start]
 
-    return StateFile(file, rows, row_bytes, place, all_groups=True)
+    return StateFile(file, rows, row_bytes, first_row_of, all_groups=True)
 
 
 def _no_space_error(path: str, size_bytes: int, error: OSError) -> StorageError:

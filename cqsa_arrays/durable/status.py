@@ -37,7 +37,7 @@ class LaneStatus:
 
     ``running_since`` and ``committed_at`` are times (``time.time()``) on the machine that computed. ``pairs`` and
     ``computed_s`` are None for a finished job. ``rate`` is that of the last commits, in pairs per second. ``left_by``
-    is the process that has ended before it was done, if no other has taken it yet.
+    is the process that ended before the lane was done, if no other has claimed the lane since.
     """
 
     lane: int
@@ -125,7 +125,8 @@ class JobStatus:
             out = one_line(self.out)
             return f"{out}: finished, computed on {self.device}\n  check it: cqsa verify {out}"
         state = "running" if self.running else "not running"
-        took, out = format_seconds(self.computed_s or 0.0), one_line(self.out)
+        took = format_seconds(self.computed_s or 0.0)
+        out = one_line(self.out)
         lines = [f"{out}: {self.share:.2%} done, {state}, {took} computed on {self.device}"]
         if self.rate is not None and self.left_s is not None:
             gflops = self.rate * self.flops / max(1, self.pairs) / 1e9
@@ -150,9 +151,11 @@ class JobStatus:
     def _lane_counts(self) -> str:
         """Say how many lanes there are in each state."""
         counts = {
-            "done": sum(lane.done for lane in self.lanes), "running": sum(bool(lane.running) for lane in self.lanes),
-            "slow": len(self.slow), "left by processes that have ended": sum(bool(lane.left_by) for lane in self.lanes),
-        }  # fmt: skip
+            "done": sum(lane.done for lane in self.lanes),
+            "running": sum(bool(lane.running) for lane in self.lanes),
+            "slow": len(self.slow),
+            "left by processes that have ended": sum(bool(lane.left_by) for lane in self.lanes),
+        }
         shown = [f"{number:,} {what}" for what, number in counts.items() if number or what == "done"]
         return f"{len(self.lanes):,} lanes: {', '.join(shown)}"
 
@@ -166,9 +169,12 @@ class JobStatus:
         elif lane.running and lane.running_since is not None:
             since = format_seconds(max(0.0, time.time() - lane.running_since))
             who = f"computed by {one_line(lane.running)}, which began {since} ago"
-            who += ", slowly" if lane.lane in self.slow else ""
+            if lane.lane in self.slow:
+                who += ", slowly"
+        elif lane.left_by:
+            who = f"left by {one_line(lane.left_by)}, which has ended"
         else:
-            who = f"left by {one_line(lane.left_by)}, which has ended" if lane.left_by else "not running"
+            who = "not running"
         return f"{(lane.pairs or 0) / max(1, self.pairs):.2%} of the job", ago, who
 
 
@@ -177,27 +183,33 @@ def call_status(out: str) -> JobStatus:
 
     Raises ArgumentError if there is none, StorageError if its files cannot be read.
     """
-    folder = JobFolder(out := target_of(out))
+    out = target_of(out)
+    folder = JobFolder(out)
     while True:  # another process may start or finish the job between these checks
-        if (passes := unfinished_passes(out)) is not None:
+        passes = unfinished_passes(out)
+        if passes is not None:
             return _passes_status(passes)
-        if (unfinished := _job_status(folder)) is not None:
+        unfinished = _job_status(folder)
+        if unfinished is not None:
             return unfinished
         if os.path.exists(out):
             return finished_status(out)
-        folder.require()  # says what is missing
+        folder.require()  # raises ArgumentError, unless a job has just begun
 
 
 def require_finished(out: str) -> None:
     """Raise ArgumentError, with the progress, if ``out`` does not exist yet because its job is unfinished."""
     if os.path.lexists(out):
         return
-    if (passes := unfinished_passes(out := target_of(out))) is None and not JobFolder(out).exists:
+    out = target_of(out)
+    passes = unfinished_passes(out)
+    if passes is None and not JobFolder(out).exists:
         return
-    partial = Call("verify", out, (Choice("partial", True),), function="cqsa_arrays.proof.partial.verify_partial")
-    remedy = Phrase.of("Check what is done with ", partial, ", or finish it with ", Call("resume", out), ".")
     if passes:
         remedy = Phrase.of("Finish it with ", Call("resume", out), ".")
+    else:
+        partial = Call("verify", out, (Choice("partial", True),), function="cqsa_arrays.proof.partial.verify_partial")
+        remedy = Phrase.of("Check what is done with ", partial, ", or finish it with ", Call("resume", out), ".")
     found = f"{out}, whose job is unfinished: {call_status(out).share:.2%} done"
     raise ArgumentError("path", found, "a finished output", remedy)
 
@@ -224,10 +236,12 @@ def _job_status(folder: JobFolder) -> JobStatus | None:
 
 
 def _read_status(folder: JobFolder) -> JobStatus:
+    """One try of ``status``. Raises FileNotFoundError if the job commits or ends meanwhile."""
     ledger = format1.unmigrated(folder)
     job = ledger.job if ledger else require_job(folder)
     paths = job.paths(folder)
-    if not (paths.find_output() or (ledger and os.path.exists(ledger.output))) and was_finished(folder.out, job):
+    has_output = paths.find_output() is not None or (ledger is not None and os.path.exists(ledger.output))
+    if not has_output and was_finished(folder.out, job):
         return finished_status(folder.out)  # its run was killed before it removed the folder
     listing = ledger.listing() if ledger else list_files(paths.directory)
 
@@ -241,45 +255,78 @@ def _read_status(folder: JobFolder) -> JobStatus:
         if lane in listing.done or lane in listing.checkpoints
     }
     runners = _runners(folder, paths, listing)
-    lanes = [_lane(records.get(lane) or LaneRecord("", lane), paths, listing, runners) for lane in range(job.lanes)]
-    # Rates add up only for lanes that run at the same time.
-    rates = [lane.rate for lane in lanes if lane.running and lane.rate is not None]
-    rate = sum(rates) if rates else max((lane.rate for lane in lanes if lane.rate is not None), default=None)
-    done, computed_s = sum(lane.pairs or 0 for lane in lanes), sum(lane.computed_s or 0.0 for lane in lanes)
-    finishing = {str(worker) for what, worker in runners.items() if not what.startswith("lane-")}
+    lanes = tuple(
+        _lane_status(records.get(lane) or LaneRecord("", lane), paths, listing, runners) for lane in range(job.lanes)
+    )
+    rate = _job_rate(lanes)
+    done_pairs = sum(lane.pairs or 0 for lane in lanes)
+    finishing = {str(worker) for item, worker in runners.items() if not item.startswith("lane-")}
     return JobStatus(
-        folder.out, "running" if runners else "stopped", job.pairs, done, job.flops, rate,
-        (job.pairs - done) / rate if rate else None, computed_s, job.begun, job.device, tuple(lanes),
-        tuple(sorted(finishing)),
-    )  # fmt: skip
+        out=folder.out,
+        state="running" if runners else "stopped",
+        pairs=job.pairs,
+        done_pairs=done_pairs,
+        flops=job.flops,
+        rate=rate,
+        left_s=(job.pairs - done_pairs) / rate if rate else None,
+        computed_s=sum(lane.computed_s or 0.0 for lane in lanes),
+        begun=job.begun,
+        device=job.device,
+        lanes=lanes,
+        finishing=tuple(sorted(finishing)),
+    )
 
 
-def _lane(record: LaneRecord, paths: JobPaths, listing: Listing, runners: dict[str, WorkerFile]) -> LaneStatus:
-    what, done, left_by = f"lane-{record.lane}", record.lane in listing.done, None
-    if (worker := runners.get(what)) is None and what in listing.claims and not done:
-        left_by = str(read_claim(paths.directory, what, listing.claims[what]).process or "a process")
+def _job_rate(lanes: tuple[LaneStatus, ...]) -> float | None:
+    """The total rate of the running lanes, or else the best rate. Rates add up only for lanes that run together."""
+    running_rates = [lane.rate for lane in lanes if lane.running and lane.rate is not None]
+    if running_rates:
+        return sum(running_rates)
+    return max((lane.rate for lane in lanes if lane.rate is not None), default=None)
+
+
+def _lane_status(record: LaneRecord, paths: JobPaths, listing: Listing, runners: dict[str, WorkerFile]) -> LaneStatus:
+    item = f"lane-{record.lane}"
+    done = record.lane in listing.done
+    worker = runners.get(item)
+    left_by = None
+    if worker is None and item in listing.claims and not done:
+        left_by = str(read_claim(paths.directory, item, listing.claims[item]).process or "a process")
     return LaneStatus(
-        record.lane, record.last.pairs, record.last.computed_s, done, str(worker) if worker else None,
-        worker.process.since if worker and worker.process else None, record.last.at or None, record.rate, left_by,
-    )  # fmt: skip
+        lane=record.lane,
+        pairs=record.last.pairs,
+        computed_s=record.last.computed_s,
+        done=done,
+        running=str(worker) if worker else None,
+        running_since=worker.process.since if worker and worker.process else None,
+        committed_at=record.last.at or None,
+        rate=record.rate,
+        left_by=left_by,
+    )
 
 
 def _runners(folder: JobFolder, paths: JobPaths, listing: Listing) -> dict[str, WorkerFile]:
-    """The live workers by claimed item. One on another machine is live if its counter changes within seconds."""
-    observer, until = Observer(folder), time.monotonic() + 2 * BEAT_S
+    """The live workers by the unfinished items that they have claimed.
+
+    A worker on another machine counts as live only if its counter changes, which this waits two heartbeats for.
+    """
+    observer = Observer(folder)
+    deadline = time.monotonic() + 2 * BEAT_S
     done = {"begin", *(f"lane-{lane}" for lane in listing.done), *(f"merge-{part}" for part in listing.merged)}
-    claims = {what: read_claim(paths.directory, what, listing.claims[what]) for what in listing.claims.keys() - done}
-    unknown, live = {claim.name for claim in claims.values()}, set[str]()
-    while unknown:
-        unknown = {name for name in unknown if not observer.is_gone(name)}
-        for name in unknown:
+    claims = {item: read_claim(paths.directory, item, listing.claims[item]) for item in listing.claims.keys() - done}
+    undecided = {claim.name for claim in claims.values()}
+    live: set[str] = set()
+    while undecided:
+        undecided = {name for name in undecided if not observer.is_gone(name)}
+        for name in undecided:
             process = observer.last_seen(name).process
             if observer.is_known_alive(name) or (process is not None and process.is_local):
                 live.add(name)
-        if not (unknown := unknown - live) or time.monotonic() > until:
+        undecided -= live
+        if not undecided or time.monotonic() > deadline:
             break
         time.sleep(POLL_S)
-    return {what: observer.last_seen(claim.name) for what, claim in claims.items() if claim.name in live}
+    return {item: observer.last_seen(claim.name) for item, claim in claims.items() if claim.name in live}
 
 
 def finished_status(out: str) -> JobStatus:
@@ -290,29 +337,47 @@ def finished_status(out: str) -> JobStatus:
     attributes = describe(out, locking=False).attributes  # a finished output has no writer; its disk may lack locks
     try:
         plan = json.loads(str(attributes["plan"]))
-        flops, device, problem = int(plan["flops"]), str(plan["device"]), plan["problem"]
+        flops = int(plan["flops"])
+        device = str(plan["device"])
+        problem = plan["problem"]
         lanes = range(min(int(plan.get("lanes", 0)), MAX_LANES))
         if "pairs" in plan:
             pairs = int(plan["pairs"])
         else:
-            pairs = flops // (2 * (int(problem["q"]["shape"][3]) + int(problem["v"]["shape"][3])))
+            query_dim = int(problem["q"]["shape"][3])
+            value_dim = int(problem["v"]["shape"][3])
+            pairs = flops // (2 * (query_dim + value_dim))
     except (LookupError, TypeError, ValueError, RecursionError, ZeroDivisionError, AttributeError) as error:
         found = f"{out}, which no job has written"
         raise ArgumentError("out", found, "the output of a job", "Name the file that the job writes.") from error
     done = tuple(LaneStatus(lane, None, None, True, None, None, None) for lane in lanes)
-    return JobStatus(out, "finished", pairs, pairs, flops, None, None, None, None, device, done)
+    return JobStatus(
+        out, "finished", pairs=pairs, done_pairs=pairs, flops=flops, rate=None, left_s=None, computed_s=None,
+        begun=None, device=device, lanes=done,
+    )  # fmt: skip
 
 
 def _passes_status(record: PassesRecord) -> JobStatus:
     """Return the progress of all passes, with the lanes and the rate of the current one."""
     number = record.current_pass
-    path, size, device = record.outputs[number], record.sizes[number], str(record.request.get("device"))
-    current = _job_status(JobFolder(path)) or JobStatus(path, "stopped", 0, 0, 0, None, None, 0.0, None, device, ())
-    if path != record.out and os.path.exists(path):
+    path = record.outputs[number]
+    size = record.sizes[number]
+    current = _job_status(JobFolder(path))
+    if current is None:
+        current = JobStatus(
+            path, "stopped", pairs=0, done_pairs=0, flops=0, rate=None, left_s=None, computed_s=0.0, begun=None,
+            device=str(record.request.get("device")), lanes=(),
+        )  # fmt: skip
+    if path != record.out and os.path.exists(path):  # the pass has finished meanwhile
         return _passes_status(record)
-    pairs, flops, _ = map(sum, zip(*record.sizes, strict=True))
-    done, left_s = sum(one.pairs for one in record.sizes[:number]), current.left_s
-    done += current.done_pairs * size.pairs // max(1, current.pairs)  # a pass that skips has fewer than were planned
-    if left_s is not None and current.rate and size.flops:  # the pairs of later passes cost more or less
-        left_s += sum(one.flops for one in record.sizes[number + 1 :]) / size.flops * current.pairs / current.rate
-    return replace(current, out=record.out, pairs=pairs, done_pairs=done, flops=flops, left_s=left_s)
+    done_pairs = sum(earlier.pairs for earlier in record.sizes[:number])
+    # Scale to the planned pairs: a pass that skips computes fewer.
+    done_pairs += current.done_pairs * size.pairs // max(1, current.pairs)
+    left_s = current.left_s
+    if left_s is not None and current.rate and size.flops:
+        # Estimate the later passes by their operations, because their pairs may cost more or less.
+        later_flops = sum(later.flops for later in record.sizes[number + 1 :])
+        left_s += later_flops / size.flops * current.pairs / current.rate
+    pairs = sum(each.pairs for each in record.sizes)
+    flops = sum(each.flops for each in record.sizes)
+    return replace(current, out=record.out, pairs=pairs, done_pairs=done_pairs, flops=flops, left_s=left_s)

@@ -27,7 +27,11 @@ class Stop:
     ) -> None:
         self.signals = signals or {}
         self._reason: str | None = None
-        self._deadline = None if max_time_s is None else (time.monotonic() if began is None else began) + max_time_s
+        self._deadline: float | None = None
+        if max_time_s is not None:
+            start = time.monotonic() if began is None else began
+            self._deadline = start + max_time_s
+        # Whether the run has computed a part, after which the time limit applies. A limit of 0 applies at once.
         self.worked = max_time_s == 0
 
     def ask(self, reason: str) -> None:
@@ -55,19 +59,19 @@ def stopped_by(signals: Mapping[int, str], stop: Stop) -> Iterator[None]:
 
     Ignored signals stay ignored. Does nothing outside the main thread, where Python does not allow signal handlers.
     """
-    is_allowed = threading.current_thread() is threading.main_thread()
-    before = {number: signal.getsignal(number) for number in signals if is_allowed}
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    previous_handlers = {number: signal.getsignal(number) for number in signals if is_main_thread}
 
     def ask(number: int, frame: FrameType | None) -> None:
         stop.ask(signals[number])
-        if signal.SIGINT in before:
-            signal.signal(signal.SIGINT, before[signal.SIGINT])
+        if signal.SIGINT in previous_handlers:
+            signal.signal(signal.SIGINT, previous_handlers[signal.SIGINT])
 
-    for number, handler in before.items():
+    for number, handler in previous_handlers.items():
         if handler is not signal.SIG_IGN:
             signal.signal(number, ask)
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)

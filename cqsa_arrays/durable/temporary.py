@@ -1,7 +1,7 @@
 """Temporary folders of calls that are not durable. A later call removes those whose process has died.
 
-They lie in one folder for each user, so that a call need not list the scratch directory. Each has a file beside it that
-names its owner, which is made before it and removed after it.
+Each user has one parent folder for them, so that a call need not list the scratch directory. Beside each temporary
+folder is a file that names its owner. That file is created before the folder, and removed after it.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def temporary_folder(scratch: str) -> Iterator[str]:
         stack.callback(_remove, folder)
         json.dump([asdict(this_process()), mark_in_use(owner.fileno(), folder)], owner)
         owner.flush()
-        host.sync_file(owner.fileno())  # an empty file could be that of a call that begins
+        host.sync_file(owner.fileno())  # an empty owner file would look like that of a call that is starting
         os.mkdir(folder)
         stack.callback(owner.close)  # NFS keeps an open file under another name
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
@@ -46,9 +46,11 @@ def temporary_folder(scratch: str) -> Iterator[str]:
 def remove_abandoned(scratch: str) -> None:
     """Remove the temporary folders in ``scratch`` whose calls are certainly dead."""
     with suppress(OSError):
-        _require_own(parent := _parent(scratch))
+        parent = _parent(scratch)
+        _require_own(parent)
         for name in os.listdir(parent):
-            if re.fullmatch(KEY + re.escape(OWNER_SUFFIX), name) and _is_dead(path := os.path.join(parent, name)):
+            path = os.path.join(parent, name)
+            if re.fullmatch(KEY + re.escape(OWNER_SUFFIX), name) and _is_dead(path):
                 _remove(path.removesuffix(OWNER_SUFFIX))
 
 
@@ -57,14 +59,19 @@ def _parent(scratch: str) -> str:
 
 
 def _require_own(parent: str) -> None:
-    """Its name is predictable, so somebody else may have put a link or a folder there."""
+    """Raise PermissionError unless ``parent`` is a folder of this user.
+
+    Its name is predictable, so somebody else may have put a link or a folder there.
+    """
     status = os.lstat(parent)
-    is_public = os.stat(os.path.dirname(parent)).st_mode & stat.S_ISVTX  # as /tmp is; shared disks may map owners
+    # Check the owner only in a sticky directory, such as /tmp: shared disks may map owners to other users.
+    is_public = os.stat(os.path.dirname(parent)).st_mode & stat.S_ISVTX
     if not stat.S_ISDIR(status.st_mode) or (is_public and status.st_uid != _USER):
         raise PermissionError(f"{parent} is not a folder of this user")
 
 
 def _create_owner(folder: str) -> int:
+    """Create the owner file of ``folder``, and the parent if it is missing. Return the file's descriptor."""
     parent = os.path.dirname(folder)
     for _ in range(MAX_RETRIES):
         with suppress(FileExistsError):
@@ -76,7 +83,10 @@ def _create_owner(folder: str) -> int:
 
 
 def _is_dead(owner: str) -> bool:
-    """A lock also tells of processes in other containers, and of those before a reboot."""
+    """Whether the process that the file ``owner`` names is certainly dead.
+
+    A released lock proves this also for processes in other containers, and for those from before a reboot.
+    """
     with suppress(OSError, ValueError, TypeError, RecursionError), open(owner, opener=host.open_file) as file:
         process, is_marked = json.load(file)
         return ProcessInfo(**process).is_dead or (is_marked is True and is_in_use(owner) is False)

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
-from itertools import compress
 
 from ..system.errors import DeviceMemoryError, JobStopped
 from .lanes import Ended
@@ -25,17 +24,21 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
 
     If a worker fails, the others go on. Raises the first error if they do not finish the job.
     """
-    first, start = setups[0], time.monotonic()
-    # Once: begin the job, discard an old one, or move it to these devices.
+    first = setups[0]
+    start = time.monotonic()
+    # Once for all workers: begin the job, discard an old one, or move it to these devices.
     begun = run_durable(replace(first, share=BEGIN), stop)
     if not begun.left and not os.path.isdir(first.folder.path):
-        return begun
+        return begun  # the job is finished already
     if 0 < begun.left < len(setups):
         logger.warning("only %d of %d GPUs compute: the job has too few unfinished lanes", begun.left, len(setups))
-    before, share = first.inputs.bytes_read, Share(has_siblings=True)
-    reports, errors = [begun.report], list[BaseException]()
+    bytes_read_before = first.inputs.bytes_read
+    share = Share(has_siblings=True)
+    reports = [begun.report]
+    errors: list[BaseException] = []
 
     def work(worker: Setup) -> Ended | None:
+        """Run one worker. Return None if it fails."""
         try:
             return run_durable(worker, stop)
         except BaseException as error:  # noqa: BLE001  # raised below, unless the others finish the job
@@ -46,17 +49,20 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
 
     with closing(first.progress(begun.done_pairs)) as bar, ThreadPoolExecutor(len(setups), "cqsa-device") as pool:
         workers = [
-            replace(one, progress=lambda _: bar, share=share, restart=False, moves=False, resumes=True)
-            for one in setups
+            replace(setup, progress=lambda _: bar, share=share, restart=False, moves=False, resumes=True)
+            for setup in setups
         ]
         try:
+            # The others may have left before a worker failed. They then run again, to take over its lane.
             while True:
                 results = list(pool.map(work, workers))
-                workers, ended = list(compress(workers, results)), list(filter(None, results))
-                reports += [one.report for one in ended]
-                finished = any(not one.others and not one.left for one in ended)
-                if finished or all(results) or not workers:
-                    break  # else the others have not waited for what has failed: they take it over
+                workers = [worker for worker, result in zip(workers, results, strict=True) if result is not None]
+                ended = [result for result in results if result is not None]
+                reports += [result.report for result in ended]
+                finished = any(not result.others and not result.left for result in ended)
+                has_failure = len(ended) < len(results)
+                if finished or not has_failure or not workers:
+                    break
         except BaseException:
             stop.ask("interrupted")
             raise
@@ -65,10 +71,13 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
     if errors and not finished:
         if workers or not isinstance(errors[0], DeviceMemoryError):
             raise errors[0]
+        # All workers have failed, the first for lack of device memory: begin again with a smaller plan.
         smaller = begin_smaller(first, errors[0], stop)
-        plans = (replace(smaller.plan, device=one.plan.device) for one in setups)
+        plans = (replace(smaller.plan, device=setup.plan.device) for setup in setups)
         return run_together([replace(smaller, plan=plan) for plan in plans], stop)
-    elapsed_s, read = time.monotonic() - start, first.inputs.bytes_read - before
-    report = replace(sum(reports[1:], reports[0]), elapsed_s=elapsed_s, input_read_bytes=read)
-    last = min(ended, key=lambda one: (one.left, len(one.others)))
-    return Ended(report, last.others, left=last.left, plan=next((one.plan for one in ended if one.plan), None))
+    elapsed_s = time.monotonic() - start
+    read_bytes = first.inputs.bytes_read - bytes_read_before
+    report = replace(sum(reports[1:], reports[0]), elapsed_s=elapsed_s, input_read_bytes=read_bytes)
+    furthest = min(ended, key=lambda result: (result.left, len(result.others)))
+    job_plan = next((result.plan for result in ended if result.plan), None)
+    return Ended(report, furthest.others, left=furthest.left, plan=job_plan)

@@ -1,7 +1,7 @@
 """Note in its output that a job continues under another version of the package, whose last bits may differ.
 
-The change of the output's header is first written to a record, once. Every process then makes it before it opens the
-output, so a header that a crash has left half written is repaired.
+The change to the output's header is first written to a record, once. Every process applies that patch before it opens
+the output, which also repairs a header that a crash has left half written.
 """
 
 from __future__ import annotations
@@ -28,15 +28,21 @@ def record_version(paths: JobPaths, begun_with: str, attributes: Mapping[str, ob
     """
     with suppress(FileNotFoundError):  # the output is finished
         while True:
-            records = list[Fields]()
-            while os.path.exists(path := paths.version(len(records) + 1)):
-                records.append(read_record(path))
+            records = _version_records(paths)
             if records:
                 _apply(records[-1], paths)
             versions = [begun_with, *(record.text("package", VERSION) for record in records)]
             if __version__ in versions:
                 return
             _propose(paths, versions, attributes)
+
+
+def _version_records(paths: JobPaths) -> list[Fields]:
+    """The records of the other versions that have continued the job, oldest first."""
+    records: list[Fields] = []
+    while os.path.exists(path := paths.version(len(records) + 1)):
+        records.append(read_record(path))
+    return records
 
 
 def _propose(paths: JobPaths, versions: list[str], attributes: Mapping[str, object]) -> None:
@@ -53,7 +59,8 @@ def _propose(paths: JobPaths, versions: list[str], attributes: Mapping[str, obje
         if getattr(error, "errno", None):
             raise
         raise damaged(paths.output, f"its header cannot be read ({error})") from error
-    if write_record_once(path, {"package": __version__, "patch": {str(at): data.hex() for at, data in patch}}):
+    encoded = {str(position): data.hex() for position, data in patch}
+    if write_record_once(path, {"package": __version__, "patch": encoded}):
         logger.warning(
             "this job was begun with cqsa_arrays %s and continues with %s: the last bits may differ from those of an"
             " uninterrupted run", versions[0], __version__,
@@ -61,9 +68,9 @@ def _propose(paths: JobPaths, versions: list[str], attributes: Mapping[str, obje
 
 
 def _apply(record: Fields, paths: JobPaths) -> None:
-    """Make those writes of ``record`` that the output lacks."""
+    """Apply the patch in ``record`` to the output. Writes that the output has already are skipped."""
     try:
-        patch = [(int(at), bytes.fromhex(data)) for at, data in record.mapping("patch").items()]
+        patch = [(int(position), bytes.fromhex(data)) for position, data in record.mapping("patch").items()]
     except (TypeError, ValueError):
         raise record.wrong("patch") from None
     sync_directory(paths.directory)  # the record must outlast a power loss in the middle of its writes
@@ -72,13 +79,14 @@ def _apply(record: Fields, paths: JobPaths) -> None:
         if not all(0 <= position <= 2 * end for position, _ in patch):
             raise record.wrong("patch")
         for position, data in patch:
-            while data and not _holds(output.fileno(), data, position):
+            while data and not _has_bytes(output.fileno(), data, position):
                 written = host.write_at(output.fileno(), data, position)
-                position, data = position + written, data[written:]
+                position += written
+                data = data[written:]
         host.sync_file(output.fileno())
 
 
-def _holds(descriptor: int, data: bytes, position: int) -> bool:
+def _has_bytes(descriptor: int, data: bytes, position: int) -> bool:
     """Whether the file has ``data`` at ``position``."""
     stored = memoryview(bytearray(len(data)))
     count = host.read_at(descriptor, stored, position)

@@ -10,7 +10,7 @@ from .claims import BEAT_S, STALE_S
 
 logger = logging.getLogger("cqsa_arrays")
 POLL_S = 0.05
-# A live worker shows itself sooner, so ordinary starts say nothing.
+# A wait is logged after this time. The heartbeat of a live worker comes sooner, so ordinary starts log nothing.
 NOTICE_S = 2 * BEAT_S
 # A client of a network file system may cache for this long that a name does not exist.
 NAME_CACHE_S = 60.0
@@ -18,10 +18,12 @@ FOR_WORKER = f"a sign of life from another process; after {STALE_S:.0f} s withou
 
 
 class Wait:
-    """A wait in the job of ``out``. Logs once ``what`` it is for, if it takes long."""
+    """A wait in the job of ``out``. If it takes long, it logs once ``what`` it waits for."""
 
     def __init__(self, out: str, what: str) -> None:
-        self._out, self._what, self._began = out, what, time.monotonic()
+        self._out = out
+        self._what = what
+        self._began = time.monotonic()
         self._is_logged = False
 
     @property
@@ -40,10 +42,14 @@ class NameWait(Wait):
 
     def __init__(self, out: str, path: str) -> None:
         super().__init__(out, f"{path}, which is missing; a shared disk can hide a file for {NAME_CACHE_S:.0f} s")
-        self._path, self._is_last_look = path, False
+        self._path = path
+        self._is_last_look = False
 
     def goes_on(self) -> bool:
-        """Sleep, or return False if the time is over. One more look always follows: files are renamed between looks."""
+        """Sleep and return True if the caller should look again; return False once the wait has timed out.
+
+        The caller always gets one more look, even on a local disk, because a file may be renamed between its checks.
+        """
         if self._is_last_look:
             return False
         self._is_last_look = self.elapsed_s > NAME_CACHE_S or is_local(self._path)

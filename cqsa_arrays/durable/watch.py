@@ -28,9 +28,10 @@ class InputWatch:
     ) -> None:
         self._sources = {name: unconverted(source) for name, source in inputs.named.items()}
         self.known = dict(known)
-        self.locking, self._interrupted = locking, interrupted
+        self.locking = locking
+        self._interrupted = interrupted
         # The inodes of the files that the sources have open. Another file may replace one under the same name.
-        self._inodes = {name: one.hints.inode for name, one in known.items() if one.hints is not None}
+        self._inodes = {name: record.hints.inode for name, record in known.items() if record.hints is not None}
 
     def require_same(self, stored: Mapping[str, KnownInput], out: str) -> None:
         """Check that the inputs match those ``stored`` in the record of the unfinished job of ``out``.
@@ -44,6 +45,7 @@ class InputWatch:
                 raise samples_only_error("full", out)
             different = differences(before, now)
             if not different and before.full is not None and now.full is None and before.hints != now.hints:
+                # The samples agree, but inode or times have changed, and the job has a full hash to compare.
                 now = replace(now, full=full_hash(self._sources[name], self._interrupted))
                 different = differences(before, now)
             if different:
@@ -52,32 +54,36 @@ class InputWatch:
 
     def check(self) -> None:
         """Raise StorageError if a file is gone, or its content has changed since the run began."""
-        looked: set[object] = set()
+        verified: set[object] = set()  # several inputs may be the same data set, which is hashed once
         hints_of = cache(Hints.of)
         for name, known in self.known.items():
             if known.hints is None:
                 continue
             identity = self._sources[name].identity
             path = str(identity["path"])
+            # For a Zarr array of many chunks, sampling again costs less than reading the times of all its files.
             resamples = known.full is None and is_cheaper_to_sample(self._sources[name])
             try:
-                hints, size = hints_of(path, parts=not resamples), os.path.getsize(path)
+                hints = hints_of(path, parts=not resamples)
+                size = os.path.getsize(path)
             except OSError as error:
                 raise StorageError(f"{name}: {path}: {error.strerror}, while it was read.") from error
             if size != known.size:
                 raise _changed_error(name, path)
-            what = (path, identity.get("dataset"), known.layout, known.sample)
+            content_key = (path, identity.get("dataset"), known.layout, known.sample)
             if resamples or hints != known.hints:
-                if what not in looked and not self._holds(name, known, hints):
+                if content_key not in verified and not self._has_content(name, known, hints):
                     raise _changed_error(name, path)
-                looked.add(what)
-                self.known[name] = known if resamples else replace(known, hints=hints)
+                verified.add(content_key)
+                if not resamples:
+                    self.known[name] = replace(known, hints=hints)
 
-    def _holds(self, name: str, known: KnownInput, hints: Hints) -> bool:
+    def _has_content(self, name: str, known: KnownInput, hints: Hints) -> bool:
         """Whether the file that now has the input's path has the ``known`` content."""
         source = self._sources[name]
         if hints.inode == self._inodes[name]:
             return self._hashes_agree(source, known)
+        # Another file has replaced the one that is open.
         dataset = source.identity.get("dataset")
         if not isinstance(dataset, str):  # a memory map of a file that has been replaced
             return False
@@ -87,9 +93,9 @@ class InputWatch:
                 path, dataset, layout=source.layout, locking=self.locking, argument=name,
                 undecoded="undecoded" in source.identity,
             )  # fmt: skip
-            with closing(array.source()) as another:
-                alike = list(array.shape) == list(known.shape) and another.dtype.name == known.dtype
-                return alike and self._hashes_agree(another, known)
+            with closing(array.source()) as replacement:
+                is_same_form = list(array.shape) == list(known.shape) and replacement.dtype.name == known.dtype
+                return is_same_form and self._hashes_agree(replacement, known)
         except CqsaError as error:
             raise _changed_error(name, path) from error
 
@@ -108,7 +114,10 @@ class InputWatch:
 
 
 def other_input_error(name: str, place: str, out: str, different: list[str], *, of_file: bool) -> StorageError:
-    """The error that ``place`` is not the input of the unfinished job of ``out``; ``of_file``: it was in a file."""
+    """The error that ``place`` is not the input of the unfinished job of ``out``.
+
+    ``of_file`` says whether the original input was in a file, rather than in memory.
+    """
     naming = Call("resume", out, (naming_argument(name),))
     remedy = Phrase.of("If the original is elsewhere, name it: ", naming, ". If") if of_file else "Pass that again. If"
     return StorageError(
