@@ -2,5 +2,5 @@
 
 import time
 
-# Sources that change later may differ from the modules of this process.
+# When the package was imported. A source file that changes later may differ from the module that this process runs.
 IMPORTED_NS = time.time_ns()

@@ -31,11 +31,13 @@ class _Hold:
     runs: set[object] = field(default_factory=set)
 
 
-# Several only if the user has changed a limit during a run. The last one has their current choice.
-_lock, _holds = threading.RLock(), list[_Hold]()
+_lock = threading.RLock()
+# There are several holds only if the user has changed a limit during a run. The last one has their current choice.
+_holds: list[_Hold] = []
 
 
 def _forget_runs() -> None:
+    """In the child of a fork, forget the runs of the parent, and release the lock that the fork has taken."""
     for hold in _holds:
         hold.runs.clear()
     _lock.release()
@@ -51,16 +53,26 @@ def _libraries() -> list[Any]:
 
 
 def _set_limit(library: Any, threads: int) -> None:
-    """The public setter of OpenBLAS obeys only the first thread that calls it, which must be one of the user's."""
-    getattr(library, "_real_set_num_threads", library.set_num_threads)(threads)
+    # Avoid the public setter of OpenBLAS. It obeys only the first thread that calls it, which must be the user's.
+    set_threads = getattr(library, "_real_set_num_threads", library.set_num_threads)
+    set_threads(threads)
+
+
+def _has_limit_per_thread(library: Any) -> bool:
+    """Whether each calling thread has its own limit, as in MKL and in OpenBLAS with OpenMP."""
+    if library.internal_api == "openblas":
+        return getattr(library, "threading_layer", "") == "openmp"
+    return library.internal_api == "mkl"
 
 
 def _lower_limits(*, per_thread: bool) -> dict[Any, int]:
-    """Limit the libraries that have a limit for each thread, or the others. Return the limits that were above 1."""
+    """Limit libraries to one thread, and return their old limits if these were above 1.
+
+    ``per_thread`` selects the libraries with a limit for each thread, or else those with one for the process.
+    """
     limits = {}
     for library in _libraries():
-        is_per_thread = (library.internal_api, getattr(library, "threading_layer", "")) == ("openblas", "openmp")
-        if per_thread == (is_per_thread or library.internal_api == "mkl") and (library.num_threads or 1) > 1:
+        if _has_limit_per_thread(library) == per_thread and (library.num_threads or 1) > 1:
             limits[library] = library.num_threads
             _set_limit(library, 1)
     return limits
@@ -68,7 +80,7 @@ def _lower_limits(*, per_thread: bool) -> dict[Any, int]:
 
 def _restore(limits: dict[Any, int]) -> None:
     for library, threads in limits.items():
-        if library.num_threads == 1:
+        if library.num_threads == 1:  # else the user has set another limit meanwhile
             _set_limit(library, threads)
 
 
@@ -76,17 +88,20 @@ def _restore(limits: dict[Any, int]) -> None:
 def single_threaded_blas() -> Iterator[None]:
     """Limit BLAS to one thread in this process. Threads that call it also need ``single_threaded_blas_here``."""
     _libraries()  # no import while the lock is held
-    run, hold = object(), _Hold({})
+    run = object()
+    hold = _Hold({})
     try:
         with _lock:
             hold.limits = _lower_limits(per_thread=False)
             if hold.limits or not _holds:
                 _holds.append(hold)
-            (hold := _holds[-1]).runs.add(run)
+            hold = _holds[-1]  # if the limits were 1 already, share the newest hold
+            hold.runs.add(run)
         yield
     finally:
         with _lock:
             hold.runs.discard(run)
+            # The last run of a hold removes it. Only the newest hold restores its limits: older ones are out of date.
             if not hold.runs and hold in _holds:
                 if hold is _holds[-1]:
                     _restore(hold.limits)

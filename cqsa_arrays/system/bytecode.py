@@ -14,16 +14,18 @@ def is_dropped_by_and(code: CodeType, offset: int) -> bool:
     False for bytecode of an unknown form.
     """
     steps = [step for step in dis.get_instructions(code) if step.opname not in ("TO_BOOL", "EXTENDED_ARG")]
-    at = sum(step.offset < offset for step in steps)
-    match [step.opname for step in steps[at - 1 : at + 1]]:
+    index = sum(step.offset < offset for step in steps)  # of the jump that tests ``a``
+    match [step.opname for step in steps[index - 1 : index + 1]]:
         case [_, "JUMP_IF_FALSE_OR_POP"]:  # Python 3.11
-            left = steps[at - 1]
+            left_operand = steps[index - 1]
         case ["COPY", "POP_JUMP_IF_FALSE"]:
-            left = steps[at - 2]
+            left_operand = steps[index - 2]
         case _:
             return False
-    right = {name for step in steps[at:] if step.offset < steps[at].argval for name in _names(step)}
-    return right.isdisjoint(_names(left)[-1:])
+    # The instructions of ``b`` are those that the jump skips.
+    jump_target = steps[index].argval
+    right_names = {name for step in steps[index:] if step.offset < jump_target for name in _names(step)}
+    return right_names.isdisjoint(_names(left_operand)[-1:])
 
 
 def _names(step: dis.Instruction) -> tuple[object, ...]:

@@ -27,7 +27,8 @@ class CodeFile:
     """The file ``name`` in the first of ``folders`` that has it, or that can be written.
 
     ``made_from`` identifies everything that the code depends on and that is not in ``name``: sources and versions.
-    ``variable`` is the environment variable with which the user can name another folder; without one, nobody is warned.
+    ``variable`` is the environment variable with which the user can name another folder. If it is empty, a failure to
+    save is not logged.
     """
 
     folders: Sequence[Path]
@@ -71,8 +72,8 @@ class CodeFile:
 
 def home_folder(path: str) -> list[Path]:
     """Expand ``path``, which begins with "~". The list is empty if the home directory is unknown."""
-    found = os.path.expanduser(path)
-    return [Path(found)] if os.path.isabs(found) else []
+    expanded = os.path.expanduser(path)
+    return [Path(expanded)] if os.path.isabs(expanded) else []
 
 
 def write_atomically(path: Path, content: bytes) -> None:

@@ -1,7 +1,7 @@
 """Load functions that Numba compiles: from disk if an earlier process saved them, else compile them and log that.
 
 This module imports Numba, so it is imported only when compiled code is called. No other module uses private
-interfaces of Numba. If one is missing or has changed, a slower way is taken, with a warning.
+interfaces of Numba. If one is missing or has changed, this module warns and uses a slower fallback.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from .maps import allocate
 
 logger = logging.getLogger("cqsa_arrays")
 _NO_CACHE = "each process compiles the kernels again"
-# What an interface raises that was removed, or takes or returns something else.
+# Errors from an interface that was removed, or whose arguments or results have changed.
 _CHANGE_ERRORS = (ImportError, AttributeError, TypeError, ValueError, LookupError, numba.NumbaError)
 _warned: set[str] = set()
 
@@ -76,7 +76,10 @@ def entry_point(function: Any, signature: Any, what: str) -> Callable[..., Any]:
 
 @once
 def compile_by_calling(call: Callable[[], None], what: str) -> None:
-    """Run ``call``, which calls some Numba functions, so that none is compiled within a budget. Raises MemoryError."""
+    """Compile or load the Numba functions that ``call`` uses, by running it once. Raises MemoryError.
+
+    This keeps the compiler's memory out of the budget of a later run.
+    """
 
     def load() -> None:
         with event.install_listener("numba:compile", _CompileListener(None, what)):
@@ -91,7 +94,7 @@ def _load(function: Any, signature: Any, what: str) -> Any:
             function.compile(signature)
         return function.overloads[signature.args].entry_point
     except _CHANGE_ERRORS as error:
-        allocate(COMPILING_BYTES, np.uint8)
+        allocate(COMPILING_BYTES, np.uint8)  # only checks that the compiler's memory is available
         # With a signature, a dispatcher compiles no other. An error in the function itself is raised again here.
         dispatcher = numba.njit(signature, nogil=True)(function.py_func)
         _warn_of_change(error, _NO_CACHE)
@@ -101,14 +104,16 @@ def _load(function: Any, signature: Any, what: str) -> Any:
 class _CompileListener(event.Listener):
     """Called when Numba does not find a function in its cache: logs that it compiles, and checks the free memory.
 
-    The memory for the check is released at once. Without a ``function``, it does so for the first one.
+    The memory for the check is released at once. If ``function`` is None, it watches the first that is compiled.
     """
 
     def __init__(self, function: Any, what: str) -> None:
-        self._function, self._what = function, what
+        self._function = function
+        self._what = what
 
     def on_start(self, event: Any) -> None:
-        self._function = self._function or event.data["dispatcher"]
+        if self._function is None:
+            self._function = event.data["dispatcher"]
         if event.data["dispatcher"] is self._function:
             allocate(COMPILING_BYTES, np.uint8)
             logger.info("compiling the %s for this processor (once; later runs load it from disk)", self._what)
@@ -125,7 +130,8 @@ class _DiskCache:
     """
 
     def __init__(self, function: Any, null_cache: Any) -> None:
-        self._function, self._null_cache = function, null_cache
+        self._function = function
+        self._null_cache = null_cache
 
     def __getattr__(self, name: str) -> Any:
         """Leave all other requests to the cache that Numba had set, which keeps nothing."""
@@ -140,7 +146,8 @@ class _DiskCache:
             signature, context = arguments
             # Cached code needs only Numba's runtime. Loading all that its compiler knows would take half a second.
             rtsys.initialize(context)
-            if (code := self._file(signature).load()) is not None:
+            code = self._file(signature).load()
+            if code is not None:
                 return CompileResult._rebuild(context, *pickle.loads(code))
         return None
 

@@ -21,11 +21,19 @@ from .errors import KernelError
 _OUT_OF_MEMORY = 2  # the status, in both the runtime and the driver
 _CUBLAS = "cupy_backends.cuda.libs.cublas"
 _COMPUTE_DEFAULT = 1  # CuPy's COMPUTE_TYPE_DEFAULT
-# CuPy has one compute type for the process, so the last of several threads restores it.
-_lock, _users, _restore = threading.Lock(), set[object](), ExitStack()
+# CuPy has one compute type for the process, so the last thread that leaves ``without_tf32`` restores it.
+_lock = threading.Lock()
+_users: set[object] = set()
+_restore = ExitStack()
 # From the headers of cuBLAS: cudaDataType, compute types, and a math mode that keeps partial sums in the compute type.
 _DATA_TYPES = {"float32": 0, "float64": 1, "float16": 2, "bfloat16": 14}
-_COMPUTE_32F, _COMPUTE_64F, _DEFAULT_ALGORITHM, _NO_REDUCED_PRECISION = 68, 70, -1, 16
+_COMPUTE_32F = 68
+_COMPUTE_64F = 70
+_DEFAULT_ALGORITHM = -1
+_NO_REDUCED_PRECISION = 16
+# cublasOperation_t.
+_NOT_TRANSPOSED = 0
+_TRANSPOSED = 1
 
 
 def nvrtc_version() -> str:
@@ -54,12 +62,18 @@ def compile_cubin(text: str, options: Sequence[str]) -> bytes:
 
 
 class Matrices(NamedTuple):
-    """Row-major matrices on the device: the elements from one row to the next, and from one matrix to the next."""
+    """Row-major matrices on the device. Rows are ``pitch`` elements apart, and matrices ``stride`` elements."""
 
     address: int
     dtype: str
     pitch: int
     stride: int
+
+
+def _gemm_arguments(matrices: Matrices, *, batched: bool) -> tuple[int, ...]:
+    """The arguments that describe one operand to cuBLAS. Only the batched product takes a stride."""
+    arguments = matrices.address, _DATA_TYPES[matrices.dtype], matrices.pitch
+    return (*arguments, matrices.stride) if batched else arguments
 
 
 def multiply_transposed(a: Matrices, b: Matrices, out: Matrices, shape: tuple[int, ...], *, adds: bool) -> None:
@@ -72,12 +86,15 @@ def multiply_transposed(a: Matrices, b: Matrices, out: Matrices, shape: tuple[in
     handle = _cuda().get_cublas_handle()
     count, rows, depth, columns = shape
     real, compute = (ctypes.c_double, _COMPUTE_64F) if out.dtype == "float64" else (ctypes.c_float, _COMPUTE_32F)
-    alpha, beta, mode = real(1), real(adds), library.getMathMode(handle)
-    first, second, result = (
-        (one.address, _DATA_TYPES[one.dtype], one.pitch, one.stride)[: 3 if count == 1 else 4] for one in (b, a, out)
-    )
-    # cuBLAS is column-major, so it computes the transposed product.
-    product = 1, 0, columns, rows, depth, ctypes.addressof(alpha), *first, *second, ctypes.addressof(beta), *result
+    alpha = real(1)
+    beta = real(1 if adds else 0)
+    previous_mode = library.getMathMode(handle)
+    # cuBLAS is column-major, so it computes the transposed product: ``b`` comes first, and is transposed.
+    first, second, result = (_gemm_arguments(matrices, batched=count != 1) for matrices in (b, a, out))
+    product = (
+        _TRANSPOSED, _NOT_TRANSPOSED, columns, rows, depth,
+        ctypes.addressof(alpha), *first, *second, ctypes.addressof(beta), *result,
+    )  # fmt: skip
     library.setMathMode(handle, _NO_REDUCED_PRECISION)
     try:
         if count == 1:
@@ -85,7 +102,7 @@ def multiply_transposed(a: Matrices, b: Matrices, out: Matrices, shape: tuple[in
         else:
             library.gemmStridedBatchedEx(handle, *product, count, compute, _DEFAULT_ALGORITHM)
     finally:
-        library.setMathMode(handle, mode)
+        library.setMathMode(handle, previous_mode)
 
 
 @contextmanager
@@ -93,7 +110,8 @@ def without_tf32() -> Iterator[None]:
     """Multiply float32 in full precision. With ``CUPY_TF32=1``, cuBLAS would keep 11 bits of each factor."""
     import cupy
 
-    core, user = cupy._core, object()
+    core = cupy._core
+    user = object()
     try:
         with _lock:
             if not _users:

@@ -17,20 +17,21 @@ from .wording import Choice, Phrase
 logger = logging.getLogger("cqsa_arrays")
 _EXPECTED = "'auto', 'cpu', 'cuda', 'cuda:<number>' or a list of these"
 _LEAVE_OUT = "Leave it out to let the library choose."
-# "auto" takes host data to a GPU for at least so many operations in all, and for each byte that is copied. A processor
-# needs a few milliseconds for the first, as the GPU's pipeline does to start; and about as long for the second as the
-# copy takes. They are constants, so that the same call gives the same bits.
-MIN_GPU_FLOPS, MIN_GPU_FLOPS_PER_BYTE = 2_000_000_000, 32
+# "auto" sends host data to a GPU only if the call has at least this many operations, in total and per copied byte.
+# For the total, a CPU needs a few milliseconds, which is the start-up time of the GPU's pipeline. For the operations
+# per byte, it needs about as long as the copy. Both are constants, so that the same call gives the same bits.
+MIN_GPU_FLOPS = 2_000_000_000
+MIN_GPU_FLOPS_PER_BYTE = 32
 # cudaDevAttrClockRate, MemoryClockRate, GlobalMemoryBusWidth, SingleToDoublePrecisionPerfRatio and Integrated.
 _ATTRIBUTES = 13, 36, 37, 87, 18
-SHARED_RAM_GB = 100.0  # a second, where the driver does not say
+SHARED_RAM_GB = 100.0  # memory bandwidth in GB/s, if the driver does not report it
 
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
     """A GPU: its number, model, memory in bytes and compute capability. ``index`` is None for a model without a device.
 
-    ``name`` is how ``device=`` names it. ``attributes`` are None unless a driver has told them.
+    ``name`` is how ``device=`` names it. ``attributes`` are None unless a driver has reported them.
     """
 
     index: int | None
@@ -41,7 +42,7 @@ class Gpu:
 
     @property
     def rates(self) -> GpuModel:
-        """The data sheet of its model; for an unlisted one, what its attributes give, or else the nearest model."""
+        """The rates of its model. An unlisted model gets them from its attributes, or else from the nearest model."""
         if self.attributes is None or model_key(self.model) is not None:
             return closest_model(self.model, self.total_bytes, self.capability)
         return derived_model(self.model, self.total_bytes, self.capability, self.attributes)
@@ -53,7 +54,7 @@ class Gpu:
 
     @property
     def kind(self) -> tuple[str, int, tuple[int, int]]:
-        """What is equal for GPUs that compute the same bits in the same plan."""
+        """Model, memory and capability. GPUs of one kind compute the same bits with the same plan."""
         return self.model, self.total_bytes, self.capability
 
     @property
@@ -62,7 +63,7 @@ class Gpu:
 
 
 def gpu_pays(flops: int, copied_bytes: int) -> bool:
-    """Whether so much work is worth starting a GPU, and copying so many bytes to and from it."""
+    """Whether ``flops`` operations are worth starting a GPU, and copying ``copied_bytes`` to and from it."""
     return flops >= MIN_GPU_FLOPS and flops >= MIN_GPU_FLOPS_PER_BYTE * copied_bytes
 
 
@@ -75,22 +76,26 @@ def resolve_device(device: object, here: int | None) -> Gpu | None:
     """
     match = re.fullmatch(r"cuda(?::(\d+))?", device) if isinstance(device, str) else None
     if device not in ("auto", "cpu") and match is None:
-        raise _unknown(device)
-    if here is not None and (device == "cpu" or (match and match[1] and int(match[1]) != here)):
-        remedy = "Leave the device out, or copy the arrays to the host first."
-        raise ArgumentError("device", f"{device!r} with arrays on cuda:{here}", f"'cuda:{here}'", remedy)
+        raise _unknown_device_error(device)
+    index = int(match[1]) if match and match[1] else None
+    if here is not None:
+        if device == "cpu" or index not in (None, here):
+            remedy = "Leave the device out, or copy the arrays to the host first."
+            raise ArgumentError("device", f"{device!r} with arrays on cuda:{here}", f"'cuda:{here}'", remedy)
+        return _require_usable(here)
     if device == "cpu":
         return None
-    if here is not None:
-        return _usable(here)
-    if match and match[1]:
-        return _usable(int(match[1]))
-    if not match and cupy_obstacle() is NO_CUPY:
+    if index is not None:
+        return _require_usable(index)
+    # The device is "auto" or "cuda": take the first usable GPU.
+    is_auto = match is None
+    if is_auto and cupy_obstacle() is NO_CUPY:
         return None
-    if usable := usable_gpus():
+    usable = usable_gpus()
+    if usable:
         return usable[0]
-    if match:
-        return _usable(0)  # raises the reason
+    if not is_auto:
+        return _require_usable(0)  # raises an error that says why no GPU is usable
     obstacle = cupy_obstacle() or kernel_obstacle(describe_gpu(0).capability)
     if obstacle is not None and not obstacle.ordinary:
         warn_of_cpu(obstacle)
@@ -113,15 +118,20 @@ def resolve_devices(device: object, here: int | None, *, planned: bool = False) 
     """
     resolve = planned_device if planned else resolve_device
     names = device.split(",") if isinstance(device, str) else device
-    if not isinstance(names, (list, tuple)) or len(names) < 2:
-        first = resolve(names[0] if isinstance(names, (list, tuple)) and names else device, here)
-        if device != "cuda" or here is not None or first is None or first.index is None:
-            return () if first is None else (first,)
+    if not isinstance(names, (list, tuple)) or not names:
+        names = [device]
+    if len(names) == 1:
+        first = resolve(names[0], here)
+        if first is None:
+            return ()
+        if device != "cuda" or here is not None or first.index is None:
+            return (first,)
         return (first, *(other for other in gpus() if other.index != first.index and other.kind == first.kind))
-    found = [resolve(name.strip() if isinstance(name, str) else name, None) for name in names]
-    named = [gpu for gpu in found if gpu is not None]
-    if len(named) < len(found) or len({gpu.kind for gpu in named}) > 1:
-        kinds = ", ".join("the CPU" if gpu is None else f"{gpu.name} ({gpu.model})" for gpu in found)
+    resolved = [resolve(name.strip() if isinstance(name, str) else name, None) for name in names]
+    named = [gpu for gpu in resolved if gpu is not None]
+    includes_cpu = len(named) < len(resolved)
+    if includes_cpu or len({gpu.kind for gpu in named}) > 1:
+        kinds = ", ".join("the CPU" if gpu is None else f"{gpu.name} ({gpu.model})" for gpu in resolved)
         remedy = "Workers of their own may use other devices: see cqsa lane."
         raise ArgumentError("device", kinds, "GPUs of one kind", remedy)
     return tuple(named)
@@ -134,15 +144,16 @@ def planned_device(device: object, here: int | None) -> Gpu | None:
     """
     if not isinstance(device, str) or not device.startswith("cuda") or here is not None:
         return resolve_device(device, here)
-    is_numbered = re.fullmatch(r"cuda(:\d+)?", device)
-    if is_numbered and gpus():
+    names_real_gpu = re.fullmatch(r"cuda(:\d+)?", device)
+    if names_real_gpu and gpus():
         return resolve_device(device, here)
-    if (key := DEFAULT_MODEL if is_numbered else model_key(device.removeprefix("cuda:"))) is None:
-        raise _unknown(device)
+    key = DEFAULT_MODEL if names_real_gpu else model_key(device.removeprefix("cuda:"))
+    if key is None:
+        raise _unknown_device_error(device)
     return Gpu(None, MODELS[key].title, MODELS[key].total_bytes, MODELS[key].capability)
 
 
-def _unknown(device: object) -> ArgumentError:
+def _unknown_device_error(device: object) -> ArgumentError:
     """The error for a device that does not exist, or that is only a model."""
     if not isinstance(device, str):
         return ArgumentError("device", f"type {type(device).__name__}", _EXPECTED, _LEAVE_OUT)
@@ -170,7 +181,8 @@ def usable_gpus() -> list[Gpu]:
     return [gpu for gpu in gpus() if kernel_obstacle(gpu.capability) is None]
 
 
-def _usable(index: int) -> Gpu:
+def _require_usable(index: int) -> Gpu:
+    """Return GPU ``index``. Raises ArgumentError or DeviceError, with the reason, if it cannot be used."""
     present = gpus()
     if present and index >= len(present):
         expected = f"one of {', '.join(gpu.name for gpu in present)}"
@@ -200,7 +212,7 @@ def describe_gpu(index: int) -> Gpu:
 
 
 def _attributes(index: int, properties: dict[str, Any]) -> GpuAttributes | None:
-    """Return those of GPU ``index``; None if its driver does not tell them all."""
+    """Return the attributes of GPU ``index``; None if its driver does not report them all."""
     import cupy
 
     multiprocessors = properties.get("multiProcessorCount")

@@ -7,12 +7,13 @@ from contextlib import suppress
 
 from .platforms import host
 
-# Other file systems may be shared between machines. These cache names, and their locks can hang or stay private.
+# A file system that is not listed may be shared between machines. It may cache names, and its locks can hang or be
+# invisible to other machines.
 LOCAL_FILE_SYSTEMS = frozenset((
     "bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "jfs", "ntfs3", "overlay", "ramfs", "tmpfs", "vfat",
     "xfs", "zfs", "apfs", "hfs", "ufs", "local drive",
 ))  # fmt: skip
-# Windows has two.
+# The separators in paths. Windows has two.
 SEPARATORS = os.sep + (os.altsep or "")
 
 
@@ -27,7 +28,7 @@ def sync_directory(path: str) -> None:
 
 
 def remove_if_present(*paths: str) -> None:
-    """Remove files in this order. Another process may have been first, or the reply of a file server lost."""
+    """Remove files in this order. One may be missing: another process was first, or a file server's reply was lost."""
     for path in paths:
         with suppress(FileNotFoundError):
             host.remove(path)

@@ -16,7 +16,7 @@ class CqsaError(Exception):
     """Base class of all errors that this package raises deliberately.
 
     ``str(error)`` is the message as worded for Python, on one line, with unprintable characters escaped. The command
-    line words ``phrase`` with its own options. Errors can be pickled, to be sent between processes.
+    line formats ``phrase`` with its own option names. Errors can be pickled, to be sent between processes.
     """
 
     def __init__(self, *parts: object) -> None:
@@ -67,13 +67,13 @@ class KernelError(DeviceError):
 
 
 class GpuKernelError(KernelError):
-    """The same for a kernel of a GPU, which may also fail to load or to launch."""
+    """A GPU kernel does not compile, load or launch, or fails its self-test."""
 
     cause = ""  # the message without its advice
 
 
 class DeviceMemoryError(DeviceError, MemoryError):
-    """A GPU that has less free memory than the plan needs. ``free_bytes`` were free."""
+    """A GPU that has less free memory than the plan needs. ``free_bytes`` is how much it had."""
 
     def __init__(self, message: str | Phrase, free_bytes: int) -> None:
         self.free_bytes = free_bytes

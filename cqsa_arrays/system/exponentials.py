@@ -30,8 +30,9 @@ def exp_of_rest(r: Any) -> Any:
     """e^r for ``|r|`` up to half the logarithm of 2."""
     square = r * r
     even, odd = square * 0, square * 0
-    for factor, following in _EXP:
-        even, odd = even * square + factor, odd * square + following
+    for even_factor, odd_factor in _EXP:
+        even = even * square + even_factor
+        odd = odd * square + odd_factor
     return 1 + (r + square * (even + r * odd))
 
 
@@ -40,8 +41,9 @@ def log_of_ratio(f: Any) -> Any:
     square = f * f
     fourth = square * square
     even, odd = square * 0, square * 0
-    for factor, following in _LOG:
-        even, odd = even * fourth + factor, odd * fourth + following
+    for even_factor, odd_factor in _LOG:
+        even = even * fourth + even_factor
+        odd = odd * fourth + odd_factor
     return 2 * f + f * square * (even + square * odd)
 
 
@@ -64,8 +66,10 @@ def log(x: NDArray[np.float64]) -> NDArray[np.float64]:
     array([-inf,   0.,   1.])
     """
     with np.errstate(all="ignore"):
-        part, power = np.frexp(x)  # x = part 2^power, 1/2 <= part < 1
-        small = part < ROOT_HALF
-        part, power = np.where(small, 2 * part, part), np.where(small, power - 1.0, power)
-        found = power * LN2_HIGH + (log_of_ratio((part - 1) / (part + 1)) + power * LN2_LOW)
-        return np.where((x > 0) & (x < np.inf), found, np.log(x))  # special values are the same everywhere
+        mantissa, power = np.frexp(x)  # x = mantissa 2^power, 1/2 <= mantissa < 1
+        # Move the mantissa between sqrt(1/2) and sqrt(2), where the series of ``log_of_ratio`` is accurate.
+        small = mantissa < ROOT_HALF
+        mantissa = np.where(small, 2 * mantissa, mantissa)
+        power = np.where(small, power - 1.0, power)
+        logarithm = power * LN2_HIGH + (log_of_ratio((mantissa - 1) / (mantissa + 1)) + power * LN2_LOW)
+        return np.where((x > 0) & (x < np.inf), logarithm, np.log(x))  # special values are the same everywhere

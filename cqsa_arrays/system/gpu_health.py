@@ -1,4 +1,4 @@
-"""Find out what keeps CuPy or a GPU from computing, and what the user can do about it."""
+"""Find out what prevents CuPy or a GPU from computing, and what the user can do about it."""
 
 from __future__ import annotations
 
@@ -18,17 +18,20 @@ MIN_CAPABILITY = (7, 5)
 CUPY_REQUIREMENTS = {13: "cupy-cuda13x[ctk]>=14,<15", 12: "cupy-cuda12x[ctk]>=14,<15"}
 # The oldest compiler that the tests use. The extra "cuda12" asks for it.
 MIN_NVRTC = (12, 4)
-# The first NVRTC that compiles for a major compute capability, where that is later.
+# The first NVRTC that compiles for a major compute capability, if that is later than MIN_NVRTC.
 _FIRST_NVRTC = {10: (12, 8), 11: (13, 0), 12: (12, 8)}
 _INSTALL = f"pip install '{CUPY_REQUIREMENTS[13]}' (with cuda12x for a driver older than 580)"
 _REINSTALL = f"Reinstall CuPy: pip uninstall cupy cupy-cuda12x cupy-cuda13x, then {_INSTALL}."
 WRITABLE_CACHE = "CuPy needs a folder for its kernels: set CUPY_CACHE_DIR to one that you can write."
-_NOT_INITIALIZED, _INSUFFICIENT_DRIVER, _NO_DEVICE = 3, 35, 100  # statuses of CUDA's runtime
+# Statuses of CUDA's runtime.
+_NOT_INITIALIZED = 3
+_INSUFFICIENT_DRIVER = 35
+_NO_DEVICE = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Obstacle:
-    """Why a GPU cannot be used, and a sentence of advice. ``ordinary``: a machine without a GPU is like this."""
+    """Why a GPU cannot be used, and a sentence of advice. It is ``ordinary`` if normal for a machine without a GPU."""
 
     cause: str
     remedy: str
@@ -68,20 +71,23 @@ def _import_obstacle() -> Obstacle | None:
 
 
 def _driver_obstacle() -> Obstacle | None:
+    """Return why CUDA's driver offers no GPU, or None if it offers one."""
     import cupy
 
-    runtime, look = cupy.cuda.runtime, "Check that nvidia-smi lists a GPU, and that CUDA_VISIBLE_DEVICES shows it."
+    runtime = cupy.cuda.runtime
+    check_visibility = "Check that nvidia-smi lists a GPU, and that CUDA_VISIBLE_DEVICES shows it."
     try:
         if not runtime.getDeviceCount():
-            return Obstacle("CuPy finds no GPU", look, ordinary=True)
+            return Obstacle("CuPy finds no GPU", check_visibility, ordinary=True)
         runtime.getDevice()  # a forked process may still know the count
         return None
     except cupy_internals.runtime_error() as error:
         if error.status == _NOT_INITIALIZED:
             return FORKED
         if error.status != _INSUFFICIENT_DRIVER:
-            return Obstacle(f"CuPy finds no GPU ({error})", look, ordinary=error.status == _NO_DEVICE)
-    if not (version := runtime.driverGetVersion()):  # CUDA reports a missing driver as one that is too old
+            return Obstacle(f"CuPy finds no GPU ({error})", check_visibility, ordinary=error.status == _NO_DEVICE)
+    version = runtime.driverGetVersion()
+    if not version:  # CUDA reports a missing driver as one that is too old
         return Obstacle("there is no NVIDIA driver", "For an NVIDIA GPU, install its driver.", ordinary=True)
     remedy = _REINSTALL if version // 1000 in CUPY_REQUIREMENTS else "Update the NVIDIA driver."
     return Obstacle(f"the driver, {driver_version()}, is too old for this CuPy", remedy)
@@ -97,11 +103,12 @@ def kernel_obstacle(capability: tuple[int, int]) -> Obstacle | None:
         if cupy_internals.architecture(capability) is not None:
             return None
     except (AttributeError, ImportError, OSError, RuntimeError) as error:
-        return _missing("the compiler NVRTC", error)
+        return _missing_library("the compiler NVRTC", error)
     cause = f"NVRTC {cupy_internals.nvrtc_version()} cannot compile for {shown}"
-    if capability[0] not in _FIRST_NVRTC:
+    major, _ = capability
+    if major not in _FIRST_NVRTC:
         return Obstacle(cause, "This GPU is newer than the compiler: install the newest CuPy with its extra [ctk].")
-    return Obstacle(cause, f"This GPU is newer than the compiler. {newer_compiler_advice(_FIRST_NVRTC[capability[0]])}")
+    return Obstacle(cause, f"This GPU is newer than the compiler. {newer_compiler_advice(_FIRST_NVRTC[major])}")
 
 
 def newer_compiler_advice(needed: tuple[int, int]) -> str:
@@ -118,11 +125,11 @@ def cublas_obstacle() -> Obstacle | None:
     try:
         cupy_internals.cublas()
     except (ImportError, OSError, RuntimeError) as error:
-        return _missing("cuBLAS, which this operation needs,", error)
+        return _missing_library("cuBLAS, which this operation needs,", error)
     return None
 
 
-def _missing(library: str, error: Exception) -> Obstacle:
+def _missing_library(library: str, error: Exception) -> Obstacle:
     import cupy
 
     requirement = CUPY_REQUIREMENTS.get(cupy.cuda.runtime.runtimeGetVersion() // 1000)
@@ -140,7 +147,7 @@ def is_cache_error(error: BaseException | None) -> bool:
 
 
 def driver_version() -> str:
-    """Return the newest CUDA that the driver supports, after the driver's own version if the system tells it."""
+    """Return the newest CUDA that the driver supports, after the driver's own version if that is known."""
     import cupy
 
     version = cupy.cuda.runtime.driverGetVersion()

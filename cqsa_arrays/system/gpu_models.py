@@ -29,7 +29,7 @@ class GpuModel:
 
 @dataclass(frozen=True, slots=True)
 class GpuAttributes:
-    """What the driver says of a device. ``float64_ratio`` is the rate of float32 over that of float64."""
+    """What the driver reports about a device. ``float64_ratio`` is the rate of float32 over that of float64."""
 
     multiprocessors: int
     clock_hz: float
@@ -69,8 +69,8 @@ DEFAULT_MODEL = "h100"
 """The model for plans that ask for a GPU without naming a model, on a machine without one."""
 
 
-# Operations of a multiprocessor in a cycle, from this compute capability on: of tensor cores as in ``GpuModel``, and of
-# plain float32. They are the peaks of NVIDIA's data sheets over multiprocessors and clock.
+# Operations per multiprocessor and cycle, from each compute capability on: of tensor cores as in ``GpuModel``, and of
+# plain float32. They are the peaks of NVIDIA's data sheets, divided by multiprocessors and clock.
 _CYCLE_FLOPS = {
     (7, 5): (1024, 128),
     (8, 0): (2048, 128),
@@ -81,10 +81,13 @@ _CYCLE_FLOPS = {
     (10, 0): (8192, 256),
     (12, 0): (1024, 256),
 }
-# These have fast float64 and no GeForce models. The tensor cores of the first two double its rate.
+# Compute capabilities with fast float64. They have no GeForce models.
 _FAST_FLOAT64 = (8, 0), (9, 0), (10, 0)
+# Those whose tensor cores double the rate of float64.
+_TENSOR_FLOAT64 = (8, 0), (9, 0)
 # Plans provide for GPUs that are as small as a slice of an A100, and as slow as one in a laptop.
-MIN_MULTIPROCESSORS, MIN_CLOCK_HZ = 14, 1.3e9
+MIN_MULTIPROCESSORS = 14
+MIN_CLOCK_HZ = 1.3e9
 
 
 def derived_model(name: str, total_bytes: int, capability: tuple[int, int], attributes: GpuAttributes) -> GpuModel:
@@ -100,7 +103,7 @@ def derived_model(name: str, total_bytes: int, capability: tuple[int, int], attr
     if attributes.is_geforce:  # they sum in float32 at half the rate
         tensor /= 2
     float64 = float32 / attributes.float64_ratio
-    if capability in _FAST_FLOAT64[:2] and attributes.float64_ratio == 2:
+    if capability in _TENSOR_FLOAT64 and attributes.float64_ratio == 2:
         float64 *= 2
     return GpuModel(
         name, total_bytes, capability, tensor, float32, float64, attributes.bandwidth_gb, attributes.multiprocessors
@@ -108,7 +111,10 @@ def derived_model(name: str, total_bytes: int, capability: tuple[int, int], attr
 
 
 def slowest_attributes(capability: tuple[int, int]) -> GpuAttributes:
-    """Return those of the slowest arithmetic of a compute capability. Reading all of a GPU's memory is never slow."""
+    """Return the attributes of the slowest GPU of a compute capability.
+
+    Its bandwidth is infinite, because reading all of a GPU's memory is never slow.
+    """
     if capability in _FAST_FLOAT64:
         return GpuAttributes(MIN_MULTIPROCESSORS, MIN_CLOCK_HZ, 2, math.inf)
     float64_ratio = 32 if capability < (8, 0) else 64
@@ -130,7 +136,8 @@ def closest_model(name: str, total_bytes: int, capability: tuple[int, int]) -> G
     >>> closest_model("NVIDIA A30", 24 * GIB, (8, 0)).title
     'NVIDIA A100 40GB'
     """
-    if (key := model_key(name)) is not None:
+    key = model_key(name)
+    if key is not None:
         return MODELS[key]
 
     def distance(model: GpuModel) -> tuple[int, int, int]:
@@ -141,7 +148,8 @@ def closest_model(name: str, total_bytes: int, capability: tuple[int, int]) -> G
 
 
 def _normalized(name: str) -> str:
-    # Only the A100 has the same peak rates of arithmetic on a PCIe board.
+    """Strip a model's name of vendor, brand, board, memory type and punctuation."""
+    # "PCIe" is stripped only for the A100: the other models have different peak rates on a PCIe board.
     board = "|pcie" if "a100" in name.lower() else ""
     return re.sub(rf"nvidia|geforce|tesla|sxm\d?|hbm3e?{board}|[^a-z0-9]", "", name.lower())
 

@@ -1,4 +1,4 @@
-"""Work on the GPU that holds an array, whichever is current, with CUDA's errors as errors of this package."""
+"""Make the GPU that holds an array the current one, and raise CUDA's errors as errors of this package."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def gpu_scope(index: int | None) -> Iterator[Any]:
             )
             raise DeviceMemoryError(message, cupy.cuda.runtime.memGetInfo()[0]) from error
         finally:
-            # Going back opens the earlier GPU, which may be full or exclusive. That must not cost the result.
+            # Switching back opens the previous GPU, which may be full or exclusive. Keep the result if that fails.
             with suppress(runtime_error()):
                 device.__exit__()
     except library_errors() as error:

@@ -20,6 +20,7 @@ F32, F64, POINTER, VOID = ir.FloatType(), ir.DoubleType(), ir.PointerType(), ir.
 
 
 def _element(kind: ir.Type) -> ir.Type:
+    """The type of a vector's lanes, or a scalar type itself."""
     return getattr(kind, "element", kind)
 
 
@@ -34,27 +35,54 @@ def _constant(kind: ir.Type, number: float) -> ir.Constant:
 
 
 def _operator(integer: str, real: str = "", *, reflected: bool = False) -> Any:
+    """Return a binary operator of ``Value``, from the names of llvmlite's instructions for integers and for reals."""
+
     def apply(self: Value, other: Value | float) -> Value:
         e = self.builder
-        if isinstance(other, int) and (integer, other) in (("add", 0), ("mul", 1)) and self.type in (I64, POINTER):
+        is_identity = isinstance(other, int) and (integer, other) in (("add", 0), ("mul", 1))
+        if is_identity and self.type in (I64, POINTER):
             return self
         if self.type is POINTER and integer == "add":
             return Value(e, e.build.gep(self, [e.value(other)], source_etype=I8))
         a, b = e.alike(other, self) if reflected else e.alike(self, other)
-        return Value(e, getattr(e.build, integer if _is_integer(a.type) else real)(a, b))
+        instruction = getattr(e.build, integer if _is_integer(a.type) else real)
+        return Value(e, instruction(a, b))
 
     return apply
 
 
 def _comparison(sign: str) -> Any:
+    """Return a comparison operator of ``Value``. As in Python, only ``!=`` holds for NaN."""
+
     def compare(self: Value, other: Value | float) -> Value:
-        if other is ir.Undefined:  # llvmlite asks this of operands
+        if other is ir.Undefined:  # llvmlite compares its operands with this
             return NotImplemented
-        (a, b), build = self.builder.alike(self, other), self.builder.build
-        of_reals = build.fcmp_unordered if sign == "!=" else build.fcmp_ordered
-        return Value(self.builder, (build.icmp_signed if _is_integer(a.type) else of_reals)(sign, a, b))
+        a, b = self.builder.alike(self, other)
+        build = self.builder.build
+        if _is_integer(a.type):
+            instruction = build.icmp_signed
+        elif sign == "!=":
+            instruction = build.fcmp_unordered
+        else:
+            instruction = build.fcmp_ordered
+        return Value(self.builder, instruction(sign, a, b))
 
     return compare
+
+
+def _cast_name(source: ir.Type, target: ir.Type) -> str:
+    """LLVM's instruction that converts between two different scalar types."""
+    if source is POINTER:
+        return "ptrtoint"
+    if _is_integer(source) and _is_integer(target):
+        if target.width < source.width:
+            return "trunc"
+        return "zext" if source == I1 else "sext"
+    if _is_integer(source):
+        return "sitofp"
+    if _is_integer(target):
+        return "fptosi"
+    return "fpext" if target == F64 else "fptrunc"
 
 
 class Value(ir.Value):
@@ -64,7 +92,8 @@ class Value(ir.Value):
     """
 
     def __init__(self, builder: Builder, value: ir.Value) -> None:
-        self.builder, self.get_reference = builder, value.get_reference
+        self.builder = builder
+        self.get_reference = value.get_reference
         self.type = POINTER if isinstance(value.type, ir.PointerType) else value.type
 
     __add__ = __radd__ = _operator("add", "fadd")
@@ -86,18 +115,13 @@ class Value(ir.Value):
 
     def astype(self, element: ir.Type) -> Value:
         """Convert each lane to the type ``element``. True becomes 1."""
-        if (own := _element(self.type)) == element:
+        source = _element(self.type)
+        if source == element:
             return self
-        if own is POINTER:
-            cast = "ptrtoint"
-        elif _is_integer(own) and _is_integer(element):
-            cast = "trunc" if element.width < own.width else "zext" if own == I1 else "sext"
-        elif _is_integer(own) or _is_integer(element):
-            cast = "sitofp" if _is_integer(own) else "fptosi"
-        else:
-            cast = "fpext" if element == F64 else "fptrunc"
-        kind = element if own is self.type else ir.VectorType(element, self.type.count)
-        return Value(self.builder, getattr(self.builder.build, cast)(self, kind))
+        cast = getattr(self.builder.build, _cast_name(source, element))
+        is_scalar = source is self.type
+        kind = element if is_scalar else ir.VectorType(element, self.type.count)
+        return Value(self.builder, cast(self, kind))
 
     def view(self, element: ir.Type) -> Value:
         """Read the bits of each lane as the type ``element``."""
@@ -122,7 +146,8 @@ class Variable:
     """A ``value`` that loops and branches can change. LLVM keeps it in a register."""
 
     def __init__(self, initial: Value) -> None:
-        self._kind, self._slot = initial.type, initial.builder.stack(initial.type)
+        self._kind = initial.type
+        self._slot = initial.builder.stack(initial.type)
         self._slot.store(initial)
 
     @property
@@ -141,8 +166,15 @@ class Field:
         self._kind = kind
 
     def __set_name__(self, record: type[Record], name: str) -> None:
-        codes = self._kind.layout.format if hasattr(self._kind, "layout") else "d" if self._kind is F64 else "q"
-        self.offset, record.layout = record.layout.size, struct.Struct(record.layout.format + codes)
+        """Append this field to the layout of ``record``."""
+        if hasattr(self._kind, "layout"):  # a nested record
+            codes = self._kind.layout.format
+        elif self._kind is F64:
+            codes = "d"
+        else:
+            codes = "q"
+        self.offset = record.layout.size
+        record.layout = struct.Struct(record.layout.format + codes)
 
     def __get__(self, record: Record | None, owner: type) -> Any:
         if record is None:
@@ -175,25 +207,32 @@ class Builder:
     """Writes the functions of one module."""
 
     def __init__(self) -> None:
-        self.module, self.build = ir.Module(), ir.IRBuilder()
+        self.module = ir.Module()
+        self.build = ir.IRBuilder()
         self.subroutines: dict[object, str] = {}
 
     def define(self, name: str, body: Callable[..., Any], kinds: list[Any], returns: ir.Type = VOID) -> ir.Function:
         """Add the function that ``body(builder, *arguments)`` writes. ``kinds`` are types or classes of records."""
         types = [POINTER if isinstance(kind, type) else kind for kind in kinds]
-        function, e = ir.Function(self.module, ir.FunctionType(returns, types), name), copy.copy(self)
+        function = ir.Function(self.module, ir.FunctionType(returns, types), name)
         function.attributes.add("nounwind")
-        entry, first = function.append_basic_block(), function.append_basic_block()
+        # The entry block collects the allocations of ``stack``, so its branch to the body is written last.
+        entry = function.append_basic_block()
+        first = function.append_basic_block()
+        e = copy.copy(self)  # shares the module and the subroutines
         e.build = ir.IRBuilder(first)
         values = [Value(e, argument) for argument in function.args]
-        result = body(e, *(kind(x) if isinstance(kind, type) else x for kind, x in zip(kinds, values, strict=True)))
-        e.leave(result)
+        arguments = [kind(x) if isinstance(kind, type) else x for kind, x in zip(kinds, values, strict=True)]
+        e.leave(body(e, *arguments))
         ir.IRBuilder(entry).branch(first)
         return function
 
     def leave(self, result: Value | int | None = None) -> None:
         """Return from the function. This must end a block."""
-        self.build.ret_void() if result is None else self.build.ret(self.value(result))
+        if result is None:
+            self.build.ret_void()
+        else:
+            self.build.ret(self.value(result))
 
     def call(self, function: str | Value, *arguments: Any, returns: ir.Type = VOID) -> Value:
         """Call a function by its address, or by its name in this module, LLVM or the C library."""
@@ -227,7 +266,7 @@ class Builder:
         return Value(self, self.build.shuffle_vector(first, empty, _constant(ir.VectorType(I32, kind.count), 0)))
 
     def alike(self, *operands: Value | float) -> list[Value]:
-        """Return ``operands`` as values of one type."""
+        """Return ``operands`` as values of one type: that of the first vector, else of the first value, else I64."""
         kinds = [x.type for x in operands if isinstance(x, Value)] or [I64]
         kind = next((kind for kind in kinds if isinstance(kind, ir.VectorType)), kinds[0])
         return [self.value(x, kind) for x in operands]
@@ -279,15 +318,18 @@ class Builder:
     @contextmanager
     def loop(self, stop: Value | int, step: int = 1, start: Value | int = 0) -> Iterator[Value]:
         """``for index in range(start, stop, step)``, which must not be empty."""
-        before, body = self.build.block, self.build.append_basic_block()
+        before = self.build.block
+        body = self.build.append_basic_block()
         self.build.branch(body)
         self.build.position_at_end(body)
         index = self.build.phi(I64)
         index.add_incoming(self.value(start), before)
         yield Value(self, index)
-        following, after = Value(self, index) + step, self.build.append_basic_block()
+        following = Value(self, index) + step
+        after = self.build.append_basic_block()
         index.add_incoming(following, self.build.block)
-        self.build.cbranch(following != stop if step == 1 else following < stop, body, after)
+        continues = following != stop if step == 1 else following < stop
+        self.build.cbranch(continues, body, after)
         self.build.position_at_end(after)
 
     @contextmanager
@@ -312,7 +354,8 @@ def subroutine(body: Callable[..., Any]) -> Callable[..., Value]:
         name = e.subroutines.setdefault(variant, f"{body.__name__}_{len(e.subroutines)}")
         if name not in e.module.globals:
             returns = kinds[-1] if body.__annotations__["return"] == "Value" else VOID
-            e.define(name, lambda *arguments: body(*arguments, **constants), kinds, returns).linkage = "internal"
+            function = e.define(name, lambda *arguments: body(*arguments, **constants), kinds, returns)
+            function.linkage = "internal"
         return e.call(name, *values)
 
     return call

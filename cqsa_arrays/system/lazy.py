@@ -17,7 +17,8 @@ class lazy_attribute(Generic[T]):
     """
 
     def __init__(self, compute: Callable[[Any], T]) -> None:
-        self._compute, self._name = compute, compute.__name__
+        self._compute = compute
+        self._name = compute.__name__
         self.__doc__ = compute.__doc__
 
     def __get__(self, instance: Any, owner: type | None = None) -> T:
@@ -32,13 +33,14 @@ def plan_cache(maxsize: int) -> Callable[[Callable[..., T]], Callable[..., T]]:
     """``functools.lru_cache`` for a function whose arguments hold a mask or a problem."""
 
     def decorate(function: Callable[..., T]) -> Callable[..., T]:
-        _PLAN_CACHES.append(cached := lru_cache(maxsize)(function))
+        cached = lru_cache(maxsize)(function)
+        _PLAN_CACHES.append(cached)
         return cached
 
     return decorate
 
 
 def clear_plan_caches() -> None:
-    """Let go of all cached problems, after one that holds large arrays."""
+    """Release all cached problems. Call this after a problem that holds large arrays."""
     for cached in _PLAN_CACHES:
         cached.cache_clear()

@@ -12,7 +12,7 @@ def machine_bytes() -> int:
 
 
 def available_bytes() -> int:
-    """Memory that the machine has free or can free, as that of the page cache; 0 if the system does not say."""
+    """Memory that the machine has free or can reclaim, such as the page cache; 0 if the system does not say."""
     return host.available_bytes()
 
 
@@ -30,14 +30,15 @@ def room_bytes() -> int | None:
     if not limits:
         return None
     usage = host.own_usage()
-    left = []
+    free_bytes = []
     for name, limit in limits.items():
         step = max(1, limit // 16)
-        left.append(max(0, limit - usage[name]) // step * step)
-    return min(left)
+        free_bytes.append(max(0, limit - usage[name]) // step * step)
+    return min(free_bytes)
 
 
 def has_room_for_compiler() -> bool:
-    """Whether the limits of this process leave ample memory and stack for compiled code that it can also do without."""
+    """Whether the limits of this process leave ample memory and stack for optional compiled code."""
     room = room_bytes()
-    return machine_bytes() >= 512 << 20 and (room is None or room >= 768 << 20) and stack_bytes() >= 1 << 20
+    has_memory = machine_bytes() >= 512 << 20 and (room is None or room >= 768 << 20)
+    return has_memory and stack_bytes() >= 1 << 20

@@ -19,7 +19,7 @@ class Target(NamedTuple):
 
 @lru_cache(maxsize=1)
 def target() -> Target:
-    """Return this machine, or what ``NUMBA_CPU_NAME``, ``NUMBA_CPU_FEATURES`` and ``NUMBA_ENABLE_AVX`` make of it."""
+    """Return this machine, as overridden by ``NUMBA_CPU_NAME``, ``NUMBA_CPU_FEATURES`` and ``NUMBA_ENABLE_AVX``."""
     processor = os.environ.get("NUMBA_CPU_NAME", binding.get_host_cpu_name())
     features = os.environ.get("NUMBA_CPU_FEATURES", "" if processor.lower() == "generic" else _host_features())
     return Target(binding.get_process_triple(), processor, features)

@@ -27,7 +27,8 @@ T = TypeVar("T")
 logger = logging.getLogger("cqsa_arrays")
 # Memory that LLVM needs to load and to compile a function. If the system refuses it memory, LLVM ends the process, so
 # this much is checked first.
-LOADING_BYTES, COMPILING_BYTES = 36 << 20, 128 << 20
+LOADING_BYTES = 36 << 20
+COMPILING_BYTES = 128 << 20
 # Address space needed besides: for libraries, stacks, and what malloc reserves for new threads.
 LOADING_ADDRESSES = 256 << 20
 # Stack size that a compiler needs.
@@ -39,7 +40,7 @@ _SHARED_SOURCES = (
     "system/machine_code.py", "scoring/masking/base.py", "scoring/masking/tables.py", "kernels/plain/loops.py",
     "system/platforms/compiled_calls.py",
 )  # fmt: skip
-# A file from further in the future shows a wrong clock, not a change.
+# A file time further in the future than this indicates a wrong clock, not a change.
 MAX_CLOCK_SKEW_NS = 60 * 10**9
 
 
@@ -51,10 +52,12 @@ def load_function(build: Callable[[], ir.Module], name: str, file: CodeFile) -> 
 
     def load() -> int:
         machine = target_machine(target())
-        if (code := file.load()) is None:
-            allocate(COMPILING_BYTES, np.uint8)
+        code = file.load()
+        if code is None:
+            allocate(COMPILING_BYTES, np.uint8)  # only checks that the compiler's memory is available
             _announce()
-            file.save(code := machine.emit_object(optimized(build(), machine)))
+            code = machine.emit_object(optimized(build(), machine))
+            file.save(code)
         engine = binding.create_mcjit_compiler(binding.parse_assembly(""), machine)
         engine.add_object_file(binding.ObjectFileRef.from_data(code))
         engine.finalize_object()
@@ -84,7 +87,8 @@ def optimized(module: ir.Module, machine: Any) -> Any:
 
     Its loops are vectorised and unrolled as they are written, so LLVM's usual pipeline would only take time.
     """
-    module.triple, module.data_layout = machine.triple, str(machine.target_data)
+    module.triple = machine.triple
+    module.data_layout = str(machine.target_data)
     parsed = binding.parse_assembly(str(module))
     parsed.verify()
     passes = binding.create_new_module_pass_manager()
@@ -101,8 +105,9 @@ def in_compiler_thread(load: Callable[[], T]) -> T:
     """
     allocate(LOADING_BYTES, np.uint8)
     check_address_space(LOADING_ADDRESSES)
-    pool, stack_bytes = Pool(1, "load"), threading.stack_size()  # 0: the default
-    threading.stack_size(stack_bytes and max(stack_bytes, COMPILER_STACK_BYTES))
+    pool = Pool(1, "load")
+    stack_bytes = threading.stack_size()  # 0 stands for the default, which is kept
+    threading.stack_size(max(stack_bytes, COMPILER_STACK_BYTES) if stack_bytes else 0)
     try:
         return pool.submit(load).result()
     finally:
@@ -139,7 +144,8 @@ def _changed_since_import(file: Path) -> bool:
 
 def _cache_folders(package: Path) -> list[Path]:
     """The cache folders for functions in the folder ``package``: the places that Numba uses on Linux."""
-    if named := os.environ.get("NUMBA_CACHE_DIR"):
+    named = os.environ.get("NUMBA_CACHE_DIR")
+    if named:
         return [Path(named, "cqsa_arrays")]
-    users = home_folder(os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "numba", "cqsa_arrays"))
-    return [package / "__pycache__", *users]
+    user_cache = home_folder(os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "numba", "cqsa_arrays"))
+    return [package / "__pycache__", *user_cache]

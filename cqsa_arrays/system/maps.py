@@ -20,10 +20,11 @@ CACHE_LINE_BYTES = 64
 def allocate(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
     """Allocate a zeroed, page-aligned array in a memory map of its own.
 
-    Arrays of a few MiB from the C heap leave holes in it when they are freed: 3 MiB were seen with a budget of 20 MiB.
-    A buffer in its own map uses only its own size, and nothing once it is freed. Page-aligned data of a file are also
-    read into it twice as fast as into a large NumPy array, which begins 16 bytes after a page. Raises MemoryError if
-    the system refuses the memory, for example because of a limit on this process.
+    Arrays of a few MiB leave holes in the C heap when they are freed: 3 MiB with a budget of 20 MiB. A buffer in its
+    own map uses only its own size, and nothing once it is freed. Also, page-aligned data of a file are read into it
+    twice as fast as into a large NumPy array, which begins 16 bytes after a page boundary.
+
+    Raises MemoryError if the system refuses the memory, for example because of a limit on this process.
 
     >>> allocate((2, 3), "float32").sum()
     np.float32(0.0)
@@ -37,7 +38,7 @@ def allocate(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
 
 
 def advise(pages: mmap.mmap, advice: str, start: int, size_bytes: int) -> None:
-    """Give the system ``advice``, such as "MADV_WILLNEED", about some bytes of a map, if it takes any.
+    """Give the system ``advice``, such as "MADV_WILLNEED", about some bytes of a map. Failures are ignored.
 
     A kernel may be built without huge pages, a sandbox may forbid the call, and locked pages cannot be released.
     """
@@ -52,7 +53,8 @@ def heap_bytes(count: int) -> np.ndarray:
     They begin at a cache line: the system copies slowly to other addresses.
     """
     buffer = np.empty(count + CACHE_LINE_BYTES, np.uint8)
-    return buffer[-buffer.ctypes.data % CACHE_LINE_BYTES :][:count]
+    start = -buffer.ctypes.data % CACHE_LINE_BYTES
+    return buffer[start : start + count]
 
 
 def check_address_space(size_bytes: int) -> None:

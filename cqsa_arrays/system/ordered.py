@@ -25,8 +25,10 @@ _THREAD_BYTES = 160 << 20
 
 def threads_for(item_bytes: int) -> int:
     """Return one thread for each processor, or fewer if their items would take too much memory."""
-    threads = min(processors(), min(MAX_BYTES, machine_bytes() // 8) // (2 * max(1, item_bytes)))
-    if (room := room_bytes()) is not None:
+    budget_bytes = min(MAX_BYTES, machine_bytes() // 8)
+    threads = min(processors(), budget_bytes // (2 * max(1, item_bytes)))  # two items in flight for each thread
+    room = room_bytes()
+    if room is not None:
         threads = min(threads, room // 2 // (_THREAD_BYTES + 2 * item_bytes))
     return max(1, threads)
 
@@ -42,12 +44,13 @@ def in_order(
         for item in items:
             take(item, compute(item))
         return
-    numbers, own = count(), threading.local()
+    thread_numbers = count()
+    this_thread = threading.local()
 
     def run(item: Item) -> Result:
-        if not hasattr(own, "number"):
-            own.number = next(numbers)
-            host.move_to_processor(own.number)
+        if not hasattr(this_thread, "number"):  # its first item
+            this_thread.number = next(thread_numbers)
+            host.move_to_processor(this_thread.number)
         return compute(item)
 
     pool = Pool(threads, "stream")

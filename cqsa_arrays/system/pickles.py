@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 Class = TypeVar("Class", bound=type)
 
-# The releases pickled ``Options`` as a list of values in this order. dc534db lacks the later names.
+# The releases pickled ``Options`` as a list of values in this order. Release dc534db lacks _LATER_OPTIONS.
 _OPTIONS = (
     "host_memory", "scratch", "cover", "chunks", "threads", "overwrite", "follow_links", "locking", "progress",
     "durable", "lanes", "checkpoint_s", "max_time_s", "restart", "check_inputs", "trace",
@@ -17,7 +17,8 @@ _LATER_OPTIONS = "locking", "check_inputs", "trace"
 
 def listed_options(values: list[Any]) -> dict[str, Any]:
     """Name the values of ``Options`` that a release has pickled."""
-    names = [name for name in _OPTIONS if len(values) == len(_OPTIONS) or name not in _LATER_OPTIONS]
+    has_all = len(values) == len(_OPTIONS)
+    names = [name for name in _OPTIONS if has_all or name not in _LATER_OPTIONS]
     return dict(zip(names, values, strict=True))
 
 
@@ -34,11 +35,16 @@ def defaults_for_new_fields(cls: Class) -> Class:
 
 
 def without_stored_bytes(cls: Class) -> Class:
-    """Decorate ``StoredArray``. Of its 14 fields in dc534db, the ninth is gone, and two came before the last."""
+    """Decorate ``StoredArray``, so that it reads the pickles of release dc534db, which have 14 fields.
+
+    Since then, the ninth field was removed, and two fields were inserted before the last.
+    """
     set_state = cls.__setstate__  # type: ignore[attr-defined]
 
     def set_any_state(self: Any, state: list[Any]) -> None:
-        set_state(self, [*state[:8], *state[9:13], False, None, state[13]] if len(state) == 14 else state)
+        if len(state) == 14:
+            state = [*state[:8], *state[9:13], False, None, state[13]]
+        set_state(self, state)
 
     cls.__setstate__ = set_any_state  # type: ignore[attr-defined]
     return cls

@@ -35,18 +35,22 @@ def _row(tag: str, cells: Sequence[object]) -> str:
     return f"<tr>{''.join(f'<{tag}>{escape(str(cell))}</{tag}>' for cell in cells)}</tr>"
 
 
-# The sides of a drawing in pixels, and how many lines it has at most in each direction.
-_LONGEST, _SHORTEST, _MOST_LINES = 240, 24, 40
+_MAX_SIDE_PIXELS = 240
+_MIN_SIDE_PIXELS = 24
+_MAX_DRAWN_CHUNKS = 40
 
 
 def grid_drawing(shape: Sequence[int], chunks: Sequence[int]) -> str:
     """An SVG drawing of the last two axes of an array, cut into its chunks, with the longer axis from left to right.
 
-    Many chunks are drawn as fewer.
+    At most ``_MAX_DRAWN_CHUNKS`` chunks are drawn along each axis.
     """
+    # (length, chunk length) of the shorter and of the longer axis. An array of one axis is drawn as one row.
     axes = sorted(zip((1, *shape)[-2:], (1, *chunks)[-2:], strict=True))
-    height, width = (max(_SHORTEST, _LONGEST * length // max(1, axes[1][0])) for length, _ in axes)
-    rows, columns = (max(1, min(_MOST_LINES, -(-length // max(1, cell)))) for length, cell in axes)
+    longest, _ = axes[1]
+    height, width = (max(_MIN_SIDE_PIXELS, _MAX_SIDE_PIXELS * length // max(1, longest)) for length, _ in axes)
+    chunk_counts = (-(-length // max(1, chunk_length)) for length, chunk_length in axes)
+    rows, columns = (max(1, min(_MAX_DRAWN_CHUNKS, count)) for count in chunk_counts)
     across = "".join(f"M0 {height * i // rows}H{width}" for i in range(rows + 1))
     down = "".join(f"M{width * i // columns} 0V{height}" for i in range(columns + 1))
     return (

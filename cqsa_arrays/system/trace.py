@@ -19,12 +19,12 @@ from .codefiles import write_atomically
 from .platforms import host
 
 logger = logging.getLogger("cqsa_arrays")
-# Spans that are kept: of a longer run, the last ones. They take about 70 MiB while they are written.
+# A longer run keeps only this many of its last spans. They take about 70 MiB while they are written.
 MOST_SPANS = 100_000
-# What was done, by which thread or track, and when in nanoseconds.
+# Name, thread or track, and start and end in nanoseconds.
 Span = tuple[str, int | str, int, int]
 now = host.now_ns
-_BEGINS = b'{"traceEvents"'
+_FILE_PREFIX = b'{"traceEvents"'
 
 
 class Recorder:
@@ -36,7 +36,7 @@ class Recorder:
         self.began = now()
 
     def add(self, name: str, start: int, end: int, track: str | None) -> None:
-        """Record a span of this thread, or of a ``track`` that is none."""
+        """Record a span of this thread, or of a ``track`` that is not a thread, such as a GPU."""
         key = track or threading.get_ident()
         if key not in self.threads:
             self.threads[key] = track or threading.current_thread().name
@@ -96,20 +96,22 @@ def is_timeline(path: str | os.PathLike[str]) -> bool:
     if not os.path.isfile(path):
         return False
     with open(path, "rb") as file:
-        return file.read(len(_BEGINS)) == _BEGINS
+        return file.read(len(_FILE_PREFIX)) == _FILE_PREFIX
 
 
 def _timeline(recorder: Recorder) -> dict[str, object]:
     """Return the spans as "Trace Event Format": times in microseconds, and a name for each thread."""
-    spans, threads, process = list(recorder.spans), dict(recorder.threads), os.getpid()
-    order = {thread: index for index, thread in enumerate(threads, 1)}
+    spans = list(recorder.spans)
+    threads = dict(recorder.threads)
+    process = os.getpid()
+    thread_ids = {thread: index for index, thread in enumerate(threads, 1)}
     names = [
-        {"ph": "M", "name": "thread_name", "pid": process, "tid": order[thread], "args": {"name": name}}
+        {"ph": "M", "name": "thread_name", "pid": process, "tid": thread_ids[thread], "args": {"name": name}}
         for thread, name in threads.items()
     ]
     events = [
         {
-            "ph": "X", "name": name, "pid": process, "tid": order[thread], "ts": (begin - recorder.began) / 1000,
+            "ph": "X", "name": name, "pid": process, "tid": thread_ids[thread], "ts": (begin - recorder.began) / 1000,
             "dur": (end - begin) / 1000,
         }
         for name, thread, begin, end in spans

@@ -10,12 +10,14 @@ from .errors import ArgumentError
 from .wording import Choice, Phrase
 
 # A single letter is a binary unit, as in dd, docker, java and SLURM.
-_FACTORS = {"": 1, "B": 1} | {
-    f"{letter}{rest}": 10 ** (3 * power) if rest == "B" else 1 << (10 * power)
-    for power, letter in enumerate("KMGT", start=1)
-    for rest in ("", "I", "IB", "B")
-}
-_PATTERN = re.compile(r"\s*(\d{1,30}(?:\.\d{0,30})?|\.\d{1,30})\s*([A-Za-z]*)\s*", re.ASCII)
+_FACTORS = {
+    "": 1, "B": 1,
+    "K": 1 << 10, "KI": 1 << 10, "KIB": 1 << 10, "KB": 10**3,
+    "M": 1 << 20, "MI": 1 << 20, "MIB": 1 << 20, "MB": 10**6,
+    "G": 1 << 30, "GI": 1 << 30, "GIB": 1 << 30, "GB": 10**9,
+    "T": 1 << 40, "TI": 1 << 40, "TIB": 1 << 40, "TB": 10**12,
+}  # fmt: skip
+_BYTES = re.compile(r"\s*(\d{1,30}(?:\.\d{0,30})?|\.\d{1,30})\s*([A-Za-z]*)\s*", re.ASCII)
 
 _COUNT = re.compile(
     r"\s*([+-]?)(\d{1,3}(?:_\d{3}){0,12}|\d{1,40})(\.\d{1,30})?(?:e\+?(\d{1,2}))?\s*([kMGT]?)\s*",
@@ -39,10 +41,12 @@ def parse_bytes(value: int | str, argument: str) -> int:
         if value >= 1:
             return int(value)
     elif isinstance(value, str):
-        match = _PATTERN.fullmatch(value)
-        factor = _FACTORS.get(match[2].upper()) if match else None
-        if match and factor is not None and (size := int(_exact(match[1]) * factor)) >= 1:
-            return size
+        match = _BYTES.fullmatch(value)
+        if match:
+            number, unit = match.groups()
+            size_bytes = int(_exact(number) * _FACTORS.get(unit.upper(), 0))  # 0 for an unknown unit
+            if size_bytes >= 1:
+                return size_bytes
     raise ArgumentError(
         argument,
         repr(value),
@@ -53,7 +57,7 @@ def parse_bytes(value: int | str, argument: str) -> int:
 
 
 def _exact(number: str) -> int | Fraction:
-    return int(number) if number.isdecimal() else Fraction(number)  # which takes microseconds
+    return int(number) if number.isdecimal() else Fraction(number)  # Fraction is slow: it takes microseconds
 
 
 def parse_count(text: str) -> int:
@@ -63,8 +67,9 @@ def parse_count(text: str) -> int:
     (100000, 10000, -3, 1500000)
     """
     if match := _COUNT.fullmatch(text):
-        sign, whole, part, power, letter = match.groups(default="")
-        number = Fraction(whole.replace("_", "") + part) * 10 ** int(power or 0) * _THOUSANDS[letter.upper()]
+        sign, digits, decimals, exponent, letter = match.groups(default="")
+        mantissa = Fraction(digits.replace("_", "") + decimals)
+        number = mantissa * 10 ** int(exponent or 0) * _THOUSANDS[letter.upper()]
         if number.denominator == 1:
             return -int(number) if sign == "-" else int(number)
     raise ValueError(f"not a whole number: {text!r}")
@@ -94,7 +99,8 @@ def counted(count: int, what: str) -> str:
     >>> counted(1, "budget"), counted(2048, "task")
     ('1 budget', '2,048 tasks')
     """
-    return f"{count:,} {what}{'s' * (count != 1)}"
+    ending = "" if count == 1 else "s"
+    return f"{count:,} {what}{ending}"
 
 
 def format_bytes(size_bytes: float) -> str:

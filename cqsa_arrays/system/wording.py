@@ -15,7 +15,7 @@ from typing import TypeAlias
 class Choice:
     """A setting in a message: its name, and its value unless that is None. ``...`` is a placeholder for any value.
 
-    ``rare``: in Python it is a field of ``Options``.
+    In Python, a ``rare`` setting is a field of ``Options``.
 
     >>> str(Choice("memory")), str(Choice("memory", "2GiB")), str(Choice("scratch", ..., rare=True))
     ('memory', "memory='2GiB'", 'Options(scratch=...)')
@@ -28,7 +28,8 @@ class Choice:
     def __str__(self) -> str:
         if self.value is None:
             return self.name
-        text = f"{self.name}={'...' if self.value is ... else repr(self.value)}"
+        value = "..." if self.value is ... else repr(self.value)
+        text = f"{self.name}={value}"
         return f"Options({text})" if self.rare else text
 
 

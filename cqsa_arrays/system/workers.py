@@ -20,14 +20,14 @@ DEFAULT_STACK_BYTES = 8 << 20
 
 def stack_bytes() -> int:
     """Bytes that the stack of a new thread reserves."""
-    found = threading.stack_size()  # this also resets it to the default
-    threading.stack_size(found)
-    return found or DEFAULT_STACK_BYTES
+    size_bytes = threading.stack_size()  # this also resets it to the default
+    threading.stack_size(size_bytes)
+    return size_bytes or DEFAULT_STACK_BYTES
 
 
 @dataclass(slots=True)
 class Batch:
-    """Items that several threads process. ``left`` items are unfinished; ``then`` is called when none is left."""
+    """Items that several threads process. ``left`` counts the unfinished ones; ``then`` is called after the last."""
 
     waiting: deque[Any]
     then: Callable[[], None]
@@ -48,8 +48,8 @@ class Batch:
                     work(item)
                 with self._lock:
                     self.left -= 1
-                    last = self.left == 0
-                if last:
+                    is_last = self.left == 0
+                if is_last:
                     self.then()
             except BaseException:
                 self.waiting.clear()
@@ -74,7 +74,7 @@ class Batch:
         After an error or an interrupt, no further item is started. The error is raised once all threads have stopped.
         """
         try:
-            # In steps: a signal that arrives just before a thread blocks does not wake it.
+            # Wait with a timeout: a signal that arrives just before a thread blocks does not wake it.
             while wait(self.futures, timeout=1.0).not_done:
                 pass
         finally:
@@ -93,7 +93,8 @@ class Pool:
 
     def __init__(self, threads: int, name: str) -> None:
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix=f"cqsa-{name}")
-        self._name, self._closed = f"cqsa-{name}", False
+        self._name = f"cqsa-{name}"
+        self._closed = False
 
     def submit(self, work: Callable[..., T], *arguments: Any, by_caller: bool = True) -> Future[T]:
         """Run ``work(*arguments)`` in one of the threads.
@@ -137,7 +138,8 @@ class Workers:
     """``threads`` threads that process items in order. Several instances may work at the same time."""
 
     def __init__(self, threads: int, name: str) -> None:
-        self._threads, self._name = threads, name
+        self._threads = threads
+        self._name = name
         self._pool = Pool(threads, name)
 
     def run(self, items: Iterable[T], work: Callable[[T], None]) -> None:

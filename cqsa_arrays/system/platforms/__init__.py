@@ -1,4 +1,4 @@
-"""All that differs between operating systems. Other code calls ``host``, which is the module of this system.
+"""The code that differs between operating systems. Other code calls ``host``, which is the module of this system.
 
 ``linux``, ``posix`` and ``windows`` offer the same names, which ``posix`` documents. What a system lacks is reported
 as missing, by None or False, and callers do without it. Nothing here imports NumPy.

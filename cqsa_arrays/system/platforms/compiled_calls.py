@@ -15,7 +15,7 @@ class PosixCalls:
     """Only functions that the C libraries of macOS and Linux both have."""
 
     def post(self, e: Builder, semaphore: Value) -> None:
-        """Let one wait for the handle of a ``host.Semaphore`` end."""
+        """Wake one waiter of a ``host.Semaphore``, given by its handle."""
         e.call("sem_post", semaphore)
 
     def wait(self, e: Builder, semaphore: Value) -> None:
@@ -43,7 +43,7 @@ class PosixCalls:
         return e.value(-1)
 
     def leave_processor(self, e: Builder, processor: Value) -> None:
-        """Go to another processor if this thread is on that one, on systems that would not move it soon."""
+        """Move this thread off ``processor`` if it runs there, on systems that would not move it soon."""
 
 
 class LinuxCalls(PosixCalls):
@@ -53,6 +53,7 @@ class LinuxCalls(PosixCalls):
         return e.call("sched_getcpu", returns=I32).astype(I64)
 
     def leave_processor(self, e: Builder, processor: Value) -> None:
+        """Remove ``processor`` from this thread's affinity mask, which moves the thread, and restore the mask."""
         allowed = e.stack(I64, _MASK_BITS // 64)
         arguments = e.value(0, I32), _MASK_BITS // 8, allowed
         with (
@@ -68,7 +69,7 @@ class LinuxCalls(PosixCalls):
 
 
 class WindowsCalls(PosixCalls):
-    """The same by functions of kernel32.dll."""
+    """The same calls, with functions of kernel32.dll."""
 
     def post(self, e: Builder, semaphore: Value) -> None:
         e.call("ReleaseSemaphore", semaphore, e.value(1, I32), 0)

@@ -113,8 +113,8 @@ def expect_read(descriptor: int, position: int, size_bytes: int) -> None:
 def file_system(path: str) -> str:
     kinds = {}
     with suppress(OSError, ValueError), open("/proc/self/mounts", errors="surrogateescape") as mounts:
-        for _, escaped, kind, *_ in map(str.split, mounts):
-            kinds[mount_point(escaped)] = kind
+        for _, escaped_point, kind, *_ in map(str.split, mounts):
+            kinds[mount_point(escaped_point)] = kind
     return posix.kind_of_mount(path, kinds)
 
 
@@ -132,7 +132,8 @@ def lock_until_closed(descriptor: int) -> bool:
 def is_locked(path: str) -> bool | None:
     with suppress(OSError, AttributeError), open(path, "rb") as file:
         holder = fcntl.fcntl(file, fcntl.F_OFD_GETLK, _WRITE_LOCK)
-        return bool(_FLOCK.unpack(holder)[0] != fcntl.F_UNLCK)
+        lock_type, *_ = _FLOCK.unpack(holder)
+        return bool(lock_type != fcntl.F_UNLCK)
     return None
 
 
@@ -165,12 +166,12 @@ def machine_id() -> str:
 
 
 def process_start(pid: int) -> int:
-    """Clock ticks since boot."""
+    """The start time of the process in clock ticks since boot."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             state, *rest = file.read().rpartition(b")")[2].split()
-        if state not in (b"Z", b"X"):
-            return int(rest[18])
+        if state not in (b"Z", b"X"):  # neither a zombie nor dead
+            return int(rest[18])  # field 22 in proc(5), "starttime"
         # Other threads of a zombie may still be in a system call, which a kill does not interrupt.
         return UNKNOWN_START if len(os.listdir(f"/proc/{pid}/task")) > 1 else NO_PROCESS
     except (FileNotFoundError, ProcessLookupError):
@@ -194,7 +195,7 @@ def processor_flags() -> list[str] | None:
 
 @cache
 def _processor_fact(name: str) -> str:
-    """What the system lists of the first processor under ``name``."""
+    """The field ``name`` of the first processor in /proc/cpuinfo; "" if it is missing."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:
@@ -204,7 +205,7 @@ def _processor_fact(name: str) -> str:
 
 @cache
 def can_move_threads() -> bool:
-    """Not if system calls are filtered: one that is not allowed may end the process."""
+    """False if seccomp filters system calls, because a forbidden call may end the process."""
     try:
         return b"Seccomp:\t2" not in Path("/proc/self/status").read_bytes()
     except OSError:
@@ -220,7 +221,7 @@ def move_to_processor(number: int) -> None:
 
 
 class Semaphore:
-    """One without a name, which needs no writable /dev/shm."""
+    """An unnamed semaphore, which needs no writable /dev/shm."""
 
     def __init__(self) -> None:
         self._memory = (ctypes.c_int64 * _SEMAPHORE_WORDS)()

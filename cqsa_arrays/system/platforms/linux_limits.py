@@ -39,7 +39,7 @@ def _limited_bytes(process: Path, mounts: Path) -> int:
 
 
 def available_bytes() -> int:
-    """Memory that the machine has free or can free, as that of the page cache; 0 if the system does not say."""
+    """Memory that the machine has free or can reclaim, such as the page cache; 0 if the system does not say."""
     sizes = dict(line.split()[:2] for line in _lines(PROCESS.parent / "meminfo"))
     return int(sizes.get("MemAvailable:", 0)) << 10
 
@@ -61,13 +61,15 @@ def _quota(process: Path, mounts: Path) -> int | None:
         text = " ".join(line for name in names for line in _lines(folder / name))  # "250000 100000": 2.5 processors
         numbers = [int(word) for word in text.split() if word.isdigit()]
         if len(numbers) == 2 and numbers[1]:
-            quotas.append(-(-numbers[0] // numbers[1]))
+            quota, period = numbers
+            quotas.append(-(-quota // period))
     return max(1, min(quotas)) if quotas else None
 
 
 def own_limits() -> dict[str, int]:
     """The limits of this process (``ulimit -v`` and ``-d``), by the field of /proc/self/status that each applies to."""
-    size, data = resource.getrlimit(resource.RLIMIT_AS)[0], resource.getrlimit(resource.RLIMIT_DATA)[0]
+    size = resource.getrlimit(resource.RLIMIT_AS)[0]
+    data = resource.getrlimit(resource.RLIMIT_DATA)[0]
     return {field: limit for field, limit in (("VmSize", size), ("VmData", data)) if limit != resource.RLIM_INFINITY}
 
 
@@ -93,18 +95,19 @@ def mount_point(escaped: str) -> str:
 def _control_groups(controller: str) -> Iterator[Path]:
     """Yield the visible groups of version 1 and 2 that limit this process's "memory" or "cpu": its own, and parents."""
     for line in _lines(PROCESS / "cgroup"):
-        number, _, rest = line.partition(":")
+        hierarchy, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
-        if number == "0" and not controllers:
+        # Map each mount point to the group that is mounted there: the usual places, and those in mountinfo.
+        if hierarchy == "0" and not controllers:  # version 2
             mounts = dict.fromkeys((MOUNTS, MOUNTS / "unified"), "/") | _mounts("cgroup2", "")
         elif controller in controllers.split(","):
             mounts = dict.fromkeys((MOUNTS / controller, MOUNTS / controllers), "/") | _mounts("cgroup", controller)
         else:
             continue
-        own = PurePosixPath("/" + path.lstrip("/"))
+        process_group = PurePosixPath("/" + path.lstrip("/"))
         for mount, root in mounts.items():
             # If a container has no namespace of its own, the path begins with the group that is mounted.
-            inside = own.relative_to(root if own.is_relative_to(root) else "/")
+            inside = process_group.relative_to(root if process_group.is_relative_to(root) else "/")
             if ".." not in inside.parts:  # leads to groups that this container does not see
                 yield from (mount / group for group in (inside, *inside.parents))
             yield mount
@@ -114,10 +117,15 @@ def _mounts(kind: str, controller: str) -> dict[Path, str]:
     """The mount points of file systems of this ``kind``, with the ``controller`` if any, and the group of each."""
     mounts = {}
     for line in _lines(PROCESS / "mountinfo"):
-        fields, described = (side.split() for side in line.partition(" - ")[::2])
-        is_of_kind = len(fields) >= 5 and len(described) >= 3 and described[0] == kind
-        if is_of_kind and controller in ("", *described[2].split(",")):
-            mounts[Path(mount_point(fields[4]))] = mount_point(fields[3])
+        mount_text, _, system_text = line.partition(" - ")
+        mount_fields = mount_text.split()
+        system_fields = system_text.split()
+        if len(mount_fields) < 5 or len(system_fields) < 3:
+            continue
+        root, point = mount_fields[3:5]
+        system_kind, _, options = system_fields[:3]
+        if system_kind == kind and (not controller or controller in options.split(",")):
+            mounts[Path(mount_point(point))] = mount_point(root)
     return mounts
 
 

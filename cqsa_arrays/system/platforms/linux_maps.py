@@ -17,10 +17,12 @@ def _c_library() -> ctypes.CDLL | None:
     libc = ctypes.CDLL(None)
     if ctypes.sizeof(c_void_p) != 8 or not hasattr(libc, "process_vm_readv"):
         return None
-    libc.mmap.argtypes, libc.mmap.restype = (c_void_p, c_size_t, c_int, c_int, c_int, c_int64), c_void_p
+    libc.mmap.argtypes = (c_void_p, c_size_t, c_int, c_int, c_int, c_int64)
+    libc.mmap.restype = c_void_p
     libc.munmap.argtypes = c_void_p, c_size_t
     libc.process_vm_readv.argtypes = c_int, c_void_p, c_ulong, c_void_p, c_ulong, c_ulong
     libc.process_vm_readv.restype = c_ssize_t
+    # Test the call by copying the second byte of ``probe`` to the first.
     probe = (ctypes.c_uint8 * 2)(0, 1)
     address = ctypes.addressof(probe)
     return libc if _copy(libc, address, address + 1, 1) and probe[0] == 1 else None
@@ -28,8 +30,8 @@ def _c_library() -> ctypes.CDLL | None:
 
 def _copy(libc: ctypes.CDLL, target: int, source: int, size_bytes: int) -> bool:
     """Copy between two addresses. Return False if a page cannot be read."""
-    vector = c_size_t * 2
-    copied = libc.process_vm_readv(os.getpid(), vector(target, size_bytes), 1, vector(source, size_bytes), 1, 0)
+    iovec = c_size_t * 2
+    copied = libc.process_vm_readv(os.getpid(), iovec(target, size_bytes), 1, iovec(source, size_bytes), 1, 0)
     return copied == size_bytes
 
 
@@ -41,11 +43,13 @@ def copy_from_map(descriptor: int, position: int, size_bytes: int, target: int) 
     libc = _c_library()
     if libc is None:
         return False
-    skipped = position % mmap.PAGESIZE
-    address = libc.mmap(None, skipped + size_bytes, mmap.PROT_READ, mmap.MAP_SHARED, descriptor, position - skipped)
+    page_offset = position % mmap.PAGESIZE
+    address = libc.mmap(
+        None, page_offset + size_bytes, mmap.PROT_READ, mmap.MAP_SHARED, descriptor, position - page_offset
+    )
     if address == _MAP_FAILED:
         return False
     try:
-        return _copy(libc, target, address + skipped, size_bytes)
+        return _copy(libc, target, address + page_offset, size_bytes)
     finally:
-        libc.munmap(address, skipped + size_bytes)
+        libc.munmap(address, page_offset + size_bytes)

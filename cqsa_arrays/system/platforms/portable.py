@@ -1,4 +1,4 @@
-"""What ``posix`` and ``windows`` share: the answers of psutil, and the features that only Linux has."""
+"""What ``posix`` and ``windows`` share: values from psutil, and stubs for the features that only Linux has."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import platform
 from contextlib import suppress
 
-# Answers of ``process_start`` that are no time.
+# Special results of ``process_start``.
 NO_PROCESS = 0
 UNKNOWN_START = -1
 
@@ -19,7 +19,7 @@ def memory_bytes() -> int:
 
 
 def available_bytes() -> int:
-    """Memory that the machine has free or can free, as that of the page cache; 0 if the system does not say."""
+    """Memory that the machine has free or can reclaim, such as the page cache; 0 if the system does not say."""
     import psutil
 
     return int(psutil.virtual_memory().available)
@@ -106,5 +106,5 @@ def copy_from_map(descriptor: int, position: int, size_bytes: int, target: int) 
 
 
 def nvidia_driver_version() -> str | None:
-    """The version of NVIDIA's driver, if the system tells it."""
+    """The version of NVIDIA's driver, if the system reports it."""
     return None

@@ -146,7 +146,9 @@ def file_system(path: str) -> str:
     """Return the type of the file system of ``path``, which need not exist, such as "apfs"; "" if it is unknown."""
     import psutil
 
-    return kind_of_mount(path, {one.mountpoint: one.fstype for one in psutil.disk_partitions(all=True)})
+    return kind_of_mount(
+        path, {partition.mountpoint: partition.fstype for partition in psutil.disk_partitions(all=True)}
+    )
 
 
 def kind_of_mount(path: str, kinds: dict[str, str]) -> str:
@@ -180,7 +182,7 @@ def native_file(descriptor: int) -> int:
 
 
 def private_pages(size_bytes: int) -> mmap.mmap:
-    """Map zeroed memory of this process alone. Raises OSError, with ENOMEM if the system refuses so much."""
+    """Map zeroed memory of this process alone. Raises OSError, with ENOMEM if the system refuses it."""
     return mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 
 
@@ -213,7 +215,8 @@ def machine_id() -> str:
 def process_start(pid: int) -> int:
     """A number that tells processes with this pid apart; NO_PROCESS if none exists; else UNKNOWN_START.
 
-    Start times move here when the clock is set, which would make a live process look like another one.
+    This version never returns a start time. On these systems it moves when the clock is set, which would make a live
+    process look like another one.
     """
     return UNKNOWN_START if has_process(pid) else NO_PROCESS
 
@@ -250,11 +253,11 @@ def failure_in_child(call: Callable[[], object], cpu_seconds: int) -> str | None
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
         raise
-    number = -os.waitstatus_to_exitcode(status)
-    if number == signal.SIGXCPU:
+    signal_number = -os.waitstatus_to_exitcode(status)
+    if signal_number == signal.SIGXCPU:
         return "hangs"
-    if number in CRASHES:
-        return f"crashes ({signal.Signals(number).name})"
+    if signal_number in CRASHES:
+        return f"crashes ({signal.Signals(signal_number).name})"
     return None
 
 
@@ -280,7 +283,7 @@ def now_ns() -> int:
 
 @cache
 def c_library() -> ctypes.CDLL:
-    """All that this process has loaded, including the C library."""
+    """A handle to all symbols that this process has loaded, including those of the C library."""
     return ctypes.CDLL(None, use_errno=True)
 
 
@@ -312,5 +315,5 @@ class Semaphore:
         weakref.finalize(self, library.sem_close, ctypes.c_void_p(self.handle)).atexit = False
 
     def post(self) -> None:
-        """Let one wait end."""
+        """Wake one waiter."""
         c_library().sem_post(ctypes.c_void_p(self.handle))

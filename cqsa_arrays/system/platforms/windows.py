@@ -57,8 +57,8 @@ _REMOVAL_WAIT_S = 0.05
 # Larger calls can fail on network drives for want of system memory.
 _MAX_CALL_BYTES = 16 << 20
 _SCRATCH_BYTES = 1 << 20
-# Locks keep readers out, so the locked byte lies beyond the end of any file. It does keep HDF5 from taking its own
-# lock, under which our writes would fail.
+# Locks keep readers out, so the locked byte lies beyond the end of any file. The lock still prevents HDF5 from taking
+# its own lock, under which our writes would fail.
 _LOCKED_POSITION = 1 << 62
 _TICKS_BEFORE_1970 = 116_444_736 * 10**9
 _NOT_OFFERED = (win32.ERROR_INVALID_FUNCTION, win32.ERROR_NOT_SUPPORTED)
@@ -68,7 +68,7 @@ _NOT_OFFERED = (win32.ERROR_INVALID_FUNCTION, win32.ERROR_NOT_SUPPORTED)
 
 
 def open_file(path: str, flags: int, mode: int = 0o666) -> int:
-    """``os.open`` would keep everybody from renaming the file. New files get the permissions of their folder."""
+    """Avoids ``os.open``, which blocks renames of the file. New files get the permissions of their folder."""
     if flags & os.O_RDWR:
         access = win32.GENERIC_READ | win32.GENERIC_WRITE
     elif flags & os.O_WRONLY:
@@ -170,7 +170,7 @@ def read_into_cache(descriptor: int, position: int, size_bytes: int) -> None:
 
 
 def sync_file(descriptor: int) -> None:
-    """Windows flushes only files that are open for writing. Through another descriptor, nothing was written."""
+    """Windows flushes only files that are open for writing. A read-only descriptor has nothing to flush."""
     try:
         os.fsync(descriptor)
     except OSError:
@@ -179,7 +179,7 @@ def sync_file(descriptor: int) -> None:
 
 
 def sync_directory(path: str) -> None:
-    """Some file systems and servers do not offer this, and a user may lack the right."""
+    """Does nothing if the file system or server does not support it, or if the user lacks the permission."""
     try:
         with _closing(_open_handle(path, win32.GENERIC_WRITE)) as handle:
             if not win32.FlushFileBuffers(handle):
@@ -218,7 +218,7 @@ def link(source: str, target: str) -> None:
 
 
 def is_held_open(error: OSError) -> bool:
-    """Windows has the same code for an open target, for a directory with an open file, and for a missing right."""
+    """Windows has one error code for an open target, a directory with an open file, and a missing permission."""
     return error.winerror in (win32.ERROR_SHARING_VIOLATION, win32.ERROR_ACCESS_DENIED)
 
 
@@ -242,7 +242,7 @@ def _once_closed(change: Callable[..., None], *paths: str) -> None:
 
 
 def change_time_ns(file: str | int) -> int:
-    """``os.stat`` reports the time of creation instead."""
+    """Avoids ``os.stat``, which reports the time of creation instead."""
     if isinstance(file, int):
         return _change_time_ns(native_file(file))
     with _closing(_open_handle(file, win32.FILE_READ_ATTRIBUTES)) as handle:
@@ -257,7 +257,7 @@ def _change_time_ns(handle: int) -> int:
 
 
 def file_system(path: str) -> str:
-    """Only whether it is a drive of this machine is told: a network drive would report the type of its server's."""
+    """Return only "local drive" or "", because a network drive would report the file system of its server."""
     volume = ctypes.create_unicode_buffer(win32.MAX_PATH_CHARACTERS)
     is_known = win32.GetVolumePathName(os.path.realpath(path), volume, len(volume))
     if is_known and win32.GetDriveType(volume) in win32.LOCAL_DRIVES:
@@ -326,7 +326,7 @@ def machine_id() -> str:
 
 
 def process_start(pid: int) -> int:
-    """psutil takes a process for gone once it has an exit code, while its last writes may still be under way."""
+    """Avoids psutil, which counts a process as gone once it has an exit code, although writes may be pending."""
     if not 0 < pid < 1 << 32:
         return UNKNOWN_START
     handle = win32.OpenProcess(win32.SYNCHRONIZE | win32.PROCESS_QUERY_LIMITED_INFORMATION, False, pid)
