@@ -12,6 +12,8 @@ from types import FrameType
 from ..system.errors import JobStopped
 
 TIME_LIMIT_REACHED = "time limit reached"
+# The clock lags by up to a tick, which is 16 ms on Windows before Python 3.13. A limit rather ends that much early.
+_TICK_S = time.get_clock_info("monotonic").resolution
 
 
 class Stop:
@@ -30,7 +32,7 @@ class Stop:
         self._deadline: float | None = None
         if max_time_s is not None:
             start = time.monotonic() if began is None else began
-            self._deadline = start + max_time_s
+            self._deadline = start + max_time_s - _TICK_S
         # Whether the run has computed a part, after which the time limit applies. A limit of 0 applies at once.
         self.worked = max_time_s == 0
 
