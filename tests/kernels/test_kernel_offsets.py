@@ -18,6 +18,7 @@ from support.cases.kernel_cases import (
     nothing,
     run_fast,
 )
+from support.systems import require_posix
 
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
@@ -28,6 +29,7 @@ ROWS, TOKENS, WIDTH = 60, 110, 5
 
 @pytest.fixture
 def space(tmp_path):
+    require_posix("files that stay sparse when they are extended")
     path = tmp_path / "sparse"
     with path.open("wb") as file:
         try:
