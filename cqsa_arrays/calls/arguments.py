@@ -235,12 +235,12 @@ def check_options(options: object, out: object) -> None:
     checked_flag(options.skip, "skip", "Leave it out to skip where that pays.")
     check_locking(options.locking)
     check_depth(options.check_inputs)
-    whole_number(options.lanes, "lanes", 1, "Leave it out for one.", MAX_LANES)
-    whole_number(options.cpu_lanes, "cpu_lanes", 0, "Leave it out for none.", MAX_LANES)
+    checked_integer(options.lanes, "lanes", 1, "Leave it out for one.", MAX_LANES)
+    checked_integer(options.cpu_lanes, "cpu_lanes", 0, "Leave it out for none.", MAX_LANES)
     if options.threads is not None:
-        whole_number(options.threads, "threads", 1, "Leave it out to use every processor.", MAX_THREADS)
+        checked_integer(options.threads, "threads", 1, "Leave it out to use every processor.", MAX_THREADS)
     if options.chunks is not None:
-        whole_number(options.chunks, "chunks", 1, "Leave it out to let the planner choose.")
+        checked_integer(options.chunks, "chunks", 1, "Leave it out to let the planner choose.")
     _check_scratch(options.scratch)
     _check_durable_options(options, out)
     if options.trace is not None:
@@ -309,10 +309,10 @@ def machine(options: Options, gpu: Gpu | None) -> Machine:
     return Machine(threads, cache_bytes, Rates(), gpu is not None)
 
 
-def whole_number(value: Any, argument: str, least: int, remedy: str, most: int | None = None) -> int:
+def checked_integer(value: Any, argument: str, least: int, remedy: str, most: int | None = None) -> int:
     """Return ``value`` as an int. Raises ArgumentError unless it is an integer from ``least`` to ``most``.
 
-    >>> whole_number(np.int64(3), "chunks", 1, "")
+    >>> checked_integer(np.int64(3), "chunks", 1, "")
     3
     """
     is_integer = type(value) is int or (isinstance(value, Integral) and not isinstance(value, (bool, np.timedelta64)))

@@ -42,10 +42,10 @@ from ..version import __version__
 
 FOLDER = "~/.cache/cqsa_arrays"
 # Shorter or smaller runs say little about a machine.
-LEAST_BUSY_S = 3.0
-LEAST_ROWS = 1000
+MIN_BUSY_S = 3.0
+MIN_ROWS = 1000
 # A stored speed is replaced only if it has changed by more than this fraction.
-LEAST_CHANGE = 0.1
+MIN_CHANGE = 0.1
 # Threads that ran for a smaller share of the time have waited for other programs.
 MIN_CPU_SHARE = 0.7
 # A CUDA kernel is about equally efficient for vectors up to this length. Longer ones have much smaller tiles.
@@ -102,7 +102,7 @@ def learn(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: float = math.in
     key = speed_key(plan.problem, plan.chosen, gpu)
     speed = speed_of(plan, gpu, report)
     stored_speed = speeds().get(key, math.inf)
-    if abs(speed / stored_speed - 1) > LEAST_CHANGE:
+    if abs(speed / stored_speed - 1) > MIN_CHANGE:
         remember({key: speed})
 
 
@@ -111,7 +111,7 @@ def _is_representative(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: fl
     problem = plan.problem
     if plan.lanes != 1 or problem.skipping is not None:
         return False
-    if report.busy_s < LEAST_BUSY_S or problem.query_tokens < LEAST_ROWS:
+    if report.busy_s < MIN_BUSY_S or problem.query_tokens < MIN_ROWS:
         return False
     if gpu is not None:
         return not problem.on_disk_bytes

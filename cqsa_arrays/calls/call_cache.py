@@ -14,7 +14,7 @@ import numpy as np
 from ..engine.whole import HostStep
 from ..planner.protocols import Scored
 from ..planner.reduction import Reduction
-from ..planner.whole import Stateless
+from ..planner.whole import HasWholeKernel
 from ..scoring.masking.intervals import Causal, Window
 from ..scoring.scores.score import Distance
 from ..storage import DeviceSource, HostSource, Layout, TokenSource, as_array, converted, unconverted
@@ -140,7 +140,7 @@ def describe_call(request: Request) -> CallDescription | None:
     arrays = _plain_arrays(arguments, request.out)
     if arrays is None:
         return None
-    keys_may_grow = mask is None and isinstance(request.reduction, Stateless)
+    keys_may_grow = mask is None and isinstance(request.reduction, HasWholeKernel)
     array_keys = _array_keys(request, arguments, arrays, keys_may_grow)
     out_key = None
     if request.out is not None and arrays:
@@ -258,7 +258,7 @@ def _stays_valid(passes: Sequence[Pass], call: WholeCall) -> bool:
         return False
     first = passes[0]
     reduction = first.request.reduction
-    if first.gpus or not isinstance(reduction, Stateless):
+    if first.gpus or not isinstance(reduction, HasWholeKernel):
         return True
     if isinstance(call.steps[0].kernel, HostStep):  # planned for this very number of keys
         return False

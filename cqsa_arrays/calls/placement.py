@@ -9,7 +9,7 @@ from typing import Any
 
 from ..durable.call_record import unfinished_passes
 from ..planner.protocols import OnGpu
-from ..planner.whole import Stateless
+from ..planner.whole import HasWholeKernel
 from ..storage import is_on_gpu
 from ..system import devices
 from ..system.errors import ArgumentError, DeviceError
@@ -43,7 +43,7 @@ def device_for(request: Request, first: Pass) -> tuple[Any, str]:
     # Dry runs and output files show the plan, whose reason quotes the exact work. For other calls a bound is enough.
     shows_plan = request.dry_run or (request.out is not None and target is None)
     reduction = first.request.reduction
-    if not shows_plan and isinstance(reduction, Stateless):
+    if not shows_plan and isinstance(reduction, HasWholeKernel):
         pairs, pair_flops = reduction.max_work(first.inputs, first.attention)
         if pairs * pair_flops < devices.MIN_GPU_FLOPS:
             return "cpu", "the call is small"

@@ -40,7 +40,7 @@ from .out_arrays import check_arrays, copy_result, dtype_of, given_arrays
 from .request import Job, Pass, Request
 
 # A result is reordered in blocks of about this many elements.
-MOVED_ELEMENTS = 1 << 13
+REORDER_BLOCK_ELEMENTS = 1 << 13
 
 
 class _Fields(NamedTuple):
@@ -268,7 +268,7 @@ def result_arrays(outputs: list[Output], out: Any, on_gpu: bool, model: Any) -> 
     return arrays, views
 
 
-def handed_back(checked: Pass, output: Output, array: Any) -> Any:
+def result_for_caller(checked: Pass, output: Output, array: Any) -> Any:
     """Return the computed ``array`` of an ``output`` as the caller expects it.
 
     Its elements are put into the order of the caller's labels. A new array also gets the library, the names of
@@ -296,7 +296,7 @@ def handed_back(checked: Pass, output: Output, array: Any) -> Any:
     return with_row_labels(array, output.layout, given[row_input], source, _new_axes(reduction, feature_input))
 
 
-def uploaded(last: Pass, output: Output, array: np.ndarray) -> Any:
+def upload_result(last: Pass, output: Output, array: np.ndarray) -> Any:
     """Copy a result that an earlier pass has left on the host to the GPU, and return it like those of ``last``."""
     index = gpu_of_results(last)
     assert index is not None
@@ -304,7 +304,7 @@ def uploaded(last: Pass, output: Output, array: np.ndarray) -> Any:
         arrays, _ = result_arrays([output], None, on_gpu=True, model=None)
         copy = copy_result(array, output, arrays[output.name])
     already_ordered = last.request.with_state(result_positions={})
-    return handed_back(replace(last, request=already_ordered), output, copy)
+    return result_for_caller(replace(last, request=already_ordered), output, copy)
 
 
 def _reorder(array: Any, axis: int, positions: np.ndarray) -> None:
@@ -315,7 +315,7 @@ def _reorder(array: Any, axis: int, positions: np.ndarray) -> None:
     lines = plain[None].swapaxes(axis + 1, -1)
     longest_axis = int(np.argmax(lines.shape[:-1]))
     lines = lines.swapaxes(longest_axis, -2)
-    block_lines = max(1, MOVED_ELEMENTS // len(positions))
+    block_lines = max(1, REORDER_BLOCK_ELEMENTS // len(positions))
     with scope_of(array):
         for index in np.ndindex(lines.shape[:-2]):
             for start in range(0, lines.shape[-2], block_lines):

@@ -26,10 +26,10 @@ from .passes import check_call, plan_passes
 from .plans import smaller_plan
 from .prepare import checked_request, prepared, wait_for_inputs
 from .request import Job, Pass, Request
-from .results import file_outputs, handed_back, result_arrays, stored_results, uploaded
+from .results import file_outputs, result_arrays, result_for_caller, stored_results, upload_result
 from .resumable.share import require_ended, run_share
 from .resumable.work import run_durable_passes
-from .skipping import announced, may_skip, seems_to_skip, skipping
+from .skipping import plan_with_skipping_note, possible_first_pass, seems_to_skip, skipping
 from .whole import plan_whole
 
 
@@ -67,7 +67,7 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
 
 def _try_whole(passes: list[Pass], description: CallDescription | None) -> dict[str, Any] | None:
     """Run a call whose arrays are in memory and fit the budget, and cache it. Return None for any other."""
-    first_pass = may_skip(passes[0])
+    first_pass = possible_first_pass(passes[0])
     if seems_to_skip(passes[0], first_pass):
         return None
     planned = plan_whole(passes)
@@ -97,7 +97,7 @@ def _with_earlier_on_gpu(request: Request, jobs: list[Job], results: dict[str, A
     for job in jobs[:-1]:
         for output in job.outputs:
             if output.name in request.reduction.returns:
-                results[output.name] = uploaded(jobs[-1], output, results[output.name])
+                results[output.name] = upload_result(jobs[-1], output, results[output.name])
     return results
 
 
@@ -107,7 +107,7 @@ def plan_call(request: Request) -> tuple[Plan, ...]:
     with ExitStack() as opened:
         passes = check_call(request, opened)
         jobs = plan_passes(request, passes, opened)
-        return tuple(announced(job) for job in jobs)
+        return tuple(plan_with_skipping_note(job) for job in jobs)
 
 
 def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[Ended, Plan]:
@@ -237,7 +237,7 @@ def _compute_arrays(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunRe
     accumulator = sink.first if result.holds_states else None
     report = _execute(job, sink, accumulator)
     watch.check()
-    results = {output.name: handed_back(job, output, arrays[output.name]) for output in job.outputs}
+    results = {output.name: result_for_caller(job, output, arrays[output.name]) for output in job.outputs}
     return results, report
 
 

@@ -40,7 +40,7 @@ logger = logging.getLogger("cqsa_arrays")
 SYMMETRIC_BREAK_EVEN = 0.55
 
 
-def may_skip(checked: Pass) -> FirstPass | None:
+def possible_first_pass(checked: Pass) -> FirstPass | None:
     """Return the first pass if it may pay, by shapes and parameters alone. Most calls are ruled out at once."""
     if not (falls_with_distance(checked.attention) and _is_large(checked)):
         return None
@@ -54,7 +54,7 @@ def may_skip(checked: Pass) -> FirstPass | None:
 
 
 def seems_to_skip(checked: Pass, first: FirstPass | None) -> bool:
-    """Whether the options allow the scan ``first`` from ``may_skip``, and a sample of the inputs says that it pays."""
+    """Whether the options allow the scan ``first``, and a sample of the inputs says that it pays."""
     if first is None or not checked.request.options.skip:
         return False
     wait_for_inputs(checked)
@@ -66,7 +66,7 @@ def seems_to_skip(checked: Pass, first: FirstPass | None) -> bool:
     return True
 
 
-def announced(job: Job) -> Plan:
+def plan_with_skipping_note(job: Job) -> Plan:
     """Return the plan with a note of what its run may skip, or why a large job will skip nothing. Nothing is read."""
     if not _is_large(job):
         return job.plan
@@ -74,7 +74,7 @@ def announced(job: Job) -> Plan:
         first = _allowed_pass(job)
     except NoSkipping as reason:
         return replace(job.plan, why_all_pairs=str(reason))
-    return replace(job.plan, may_skip=first.describe(), skipping_disk_bytes=_disk_bytes(job, first))
+    return replace(job.plan, possible_first_pass=first.describe(), skipping_disk_bytes=_disk_bytes(job, first))
 
 
 @contextmanager

@@ -19,7 +19,7 @@ from ..planner import Budget, Machine, Plan, Problem, Rates
 from ..planner.kernel import NUMBA
 from ..planner.launches import launch_load, with_short_launches
 from ..planner.protocols import Blocked, Compiled
-from ..planner.whole import MAX_COPIED_ELEMENTS, Stateless, WholeKernel, whole_candidate
+from ..planner.whole import MAX_COPIED_ELEMENTS, HasWholeKernel, WholeKernel, whole_candidate
 from ..scoring.masking.condition import is_computed
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
@@ -168,7 +168,7 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
         if kernel is None:
             return None
         gpu = checked.gpu
-        if gpu and isinstance(checked.request.reduction, Stateless) and not _is_short_for_any_mask(checked, gpu):
+        if gpu and isinstance(checked.request.reduction, HasWholeKernel) and not _is_short_for_any_mask(checked, gpu):
             has_time_to_grow = False
             if launch_load(problem_of(checked), gpu) > 1:
                 return None  # the executor launches parts, between which it can be interrupted
@@ -286,7 +286,7 @@ def _room_bytes(checked: Pass, threads: int) -> float:
 def _kernel(checked: Pass, threads: int) -> WholeKernel | None:
     reduction = checked.request.reduction
     on_gpu = checked.gpu is not None
-    if isinstance(reduction, Stateless) and checked.request.options.kernel != NUMBA:
+    if isinstance(reduction, HasWholeKernel) and checked.request.options.kernel != NUMBA:
         kernel = reduction.whole_kernel(checked.inputs, checked.attention, threads, gpu=on_gpu)
         if kernel is not None or on_gpu:
             return kernel

@@ -10,7 +10,7 @@ from inspect import signature
 from operator import add, and_
 
 from .. import biases, distances, masks
-from ..calls.arguments import whole_number
+from ..calls.arguments import checked_integer
 from ..calls.options import Options
 from ..calls.request import Request
 from ..planner import LANES_OF_WORKER, MAX_LANES
@@ -59,7 +59,7 @@ def _lanes(arguments: Namespace) -> int:
     if arguments.workers is None:
         return 1
     max_workers = MAX_LANES // LANES_OF_WORKER
-    return LANES_OF_WORKER * whole_number(arguments.workers, "workers", 1, "Leave it out for one.", max_workers)
+    return LANES_OF_WORKER * checked_integer(arguments.workers, "workers", 1, "Leave it out for one.", max_workers)
 
 
 def _mask(arguments: Namespace, *, causal: bool) -> Mask | None:

@@ -104,6 +104,7 @@ NAMES = {
         "take_over": ".choose:adopt_plan",
     },
     "planner.problem": {"INPUTS": "planner.operands"},
+    "planner.whole": {"Stateless": "planner.whole:HasWholeKernel"},
     "planner.reduction": {
         **dict.fromkeys(("Problem", "visible_pairs"), "planner.problem"),
         **dict.fromkeys(("Blocked", "Compiled", "Fusing", "OnGpu"), "planner.protocols"),

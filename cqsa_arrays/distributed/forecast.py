@@ -13,7 +13,7 @@ from ..system.limits import machine_bytes
 from ..system.units import counted, format_bytes, format_seconds
 
 # Reads are counted for at least this many groups of heads, and extrapolated to the rest.
-LEAST_GROUPS = 64
+MIN_COUNTED_GROUPS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +133,7 @@ def _read_bytes(plan: Plan, workers: int) -> int:
     only the first ones are counted.
     """
     lanes = range(min(workers, plan.lanes) // 2, plan.lanes, workers)
-    counted_groups = min(len(plan.groups), max(LEAST_GROUPS, 2 * workers))
+    counted_groups = min(len(plan.groups), max(MIN_COUNTED_GROUPS, 2 * workers))
     token_bytes = {axis: _token_bytes(plan.problem, axis) for axis in (ROWS, COLUMNS)}
     total_bytes = 0.0
     for index in range(counted_groups):

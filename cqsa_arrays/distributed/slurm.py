@@ -23,7 +23,7 @@ from .cluster import process_bytes
 # SLURM sends a signal this many seconds before the time limit, give or take half a minute.
 WARNING_S = 120
 # The shortest time limit that is accepted.
-LEAST_S = 600
+MIN_TIME_S = 600
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,9 +116,9 @@ def task_array(
     if tasks < 1:
         raise ArgumentError("tasks", tasks, "at least 1", "A few times less than the lanes of the job are good.")
     lanes = _max_lanes_left(path)
-    if time_s is not None and time_s < LEAST_S:
+    if time_s is not None and time_s < MIN_TIME_S:
         remedy = "Tasks commit some minutes before it."
-        raise ArgumentError("time_s", format_seconds(time_s), f"at least {format_seconds(LEAST_S)}", remedy)
+        raise ArgumentError("time_s", format_seconds(time_s), f"at least {format_seconds(MIN_TIME_S)}", remedy)
     threads = cpus or options["threads"] or processors()
     memory_bytes = process_bytes(parse_bytes(budget, argument), threads, gpu=gpu)
     return TaskArray(path, max(1, min(tasks, lanes)), threads, memory_bytes, gpu, time_s, directives)

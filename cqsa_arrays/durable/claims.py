@@ -42,8 +42,8 @@ class ProcessInfo:
     @classmethod
     def parse(cls, fields: Fields) -> Self:
         """The inverse of ``asdict``. Raises StorageError if a field is invalid."""
-        pid = fields.whole("pid")
-        started = fields.whole("started", host.UNKNOWN_START)
+        pid = fields.integer("pid")
+        started = fields.integer("started", host.UNKNOWN_START)
         return cls(fields.text("host"), fields.text("machine"), pid, started, fields.number("since"))
 
     def __str__(self) -> str:

@@ -56,7 +56,7 @@ class CommittedOutput:
                 else:
                     page_entries.extend((entry.position, entry.size_bytes, entry.checksum))
         # A row for each run of whole pages: position, size in bytes, checksum.
-        self.whole = np.array(page_entries, np.int64).reshape(-1, 3)
+        self.page_runs = np.array(page_entries, np.int64).reshape(-1, 3)
         # A row for each entry with vectors: the fields of ``Entry``, then the number of its journal. The rows are
         # sorted by position. The table is column-major, because each search would otherwise copy a column.
         table = np.array(vector_entries, np.int64).reshape(-1, len(Entry._fields) + 1)
@@ -67,7 +67,7 @@ class CommittedOutput:
         """Raise StorageError if a whole page of the output differs from what was committed."""
 
         def check_run(run: Range) -> None:
-            for position, size_bytes, checksum in self.whole[order[run.slice]].tolist():
+            for position, size_bytes, checksum in self.page_runs[order[run.slice]].tolist():
                 check_stop()
                 if output.checksum(position, size_bytes, piece_bytes=_CHECK_BYTES) != checksum:
                     raise StorageError(
@@ -76,7 +76,7 @@ class CommittedOutput:
                     )  # fmt: skip
 
         # Each thread reads one long run of the file at a time, so that the system reads ahead.
-        order = np.argsort(self.whole[:, 0])
+        order = np.argsort(self.page_runs[:, 0])
         with closing(Workers(threads, "check")) as workers:
             run_entries = min(_RUN_ENTRIES, len(order) // threads + 1)
             workers.run(Range(0, len(order)).split(run_entries), check_run)

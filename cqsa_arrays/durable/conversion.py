@@ -124,7 +124,7 @@ def _open_or_create(
     with suppress(FileNotFoundError, StorageError):  # missing, damaged, or of another copy: begin again
         fields = read_record(record)
         if fields.text("mark") == mark:
-            return OutputFile.reopen(out, outputs, attributes, part, overwrite=overwrite), fields.whole("done")
+            return OutputFile.reopen(out, outputs, attributes, part, overwrite=overwrite), fields.integer("done")
     # Remove the old record first, or it would seem to describe the new file.
     with suppress(FileNotFoundError):
         host.remove(record)

@@ -10,7 +10,7 @@ from ..skipping.findings import file_checksum
 from ..system.disks import remove_if_present
 from ..system.platforms import host
 from .folder import JobPaths
-from .record_file import create_own
+from .record_file import create_unique
 
 
 def store_findings(paths: JobPaths, plan: Plan) -> None:
@@ -26,7 +26,7 @@ def store_findings(paths: JobPaths, plan: Plan) -> None:
             return
     temporary = f"{paths.findings}.new-{secrets.token_hex(4)}"
     try:
-        with open(create_own(temporary), "wb") as file:
+        with open(create_unique(temporary), "wb") as file:
             verdict.findings.write(file)
             file.flush()
             host.sync_file(file.fileno())

@@ -121,7 +121,7 @@ class Ledger:
         """Yield the group, tokens and CRC-32 of each block of rows that a lane has written to the output."""
         names = [name for name in self.entries.found if name.startswith(f"rows/{lane}/")]
         # The lane's entry must count exactly these blocks.
-        self.entries.within(f"lane/{lane}").whole("finished", least=len(names), most=len(names))
+        self.entries.within(f"lane/{lane}").integer("finished", least=len(names), most=len(names))
         for name in names:
             match self.entries.found[name]:
                 case [int(group), int(start), int(stop), int(checksum)] if (

@@ -228,13 +228,13 @@ class _InputFields(Fields):
             raise self.wrong("relative")
         hints = None
         if "inode" in stored or "ctime_ns" in stored:
-            times = (self.whole(name, -LARGEST, LARGEST - 1) for name in ("ctime_ns", "mtime_ns"))
-            hints = Hints(self.whole("inode", 0, LARGEST - 1), *times)
+            times = (self.integer(name, -LARGEST, LARGEST - 1) for name in ("ctime_ns", "mtime_ns"))
+            hints = Hints(self.integer("inode", 0, LARGEST - 1), *times)
         return KnownInput(
             layout=layout,
             shape=tuple(shape),
             dtype=self.text("dtype", "|".join((*SUPPORTED, *INTEGERS, "bool"))),
-            size=self.whole("size", 0, LARGEST - 1) if stored.get("size") is not None else None,
+            size=self.integer("size", 0, LARGEST - 1) if stored.get("size") is not None else None,
             sample=self.text("sample", _HASH) if has_sample else None,
             full=self.text("full", _HASH) if "full" in stored else None,
             dataset=self._place("dataset") if any(places.values()) else None,

@@ -145,20 +145,20 @@ def read_job_record(folder: JobFolder) -> JobRecord | None:
 
 def parse_job(fields: Fields) -> JobRecord:
     """Read the record of a job of any released format. Raises StorageError if it is invalid."""
-    fields = Fields({**fields.found, **implied_fields(fields.whole("format"))}, fields.path)
+    fields = Fields({**fields.found, **implied_fields(fields.integer("format"))}, fields.path)
     return JobRecord(
         mark=fields.text("mark", KEY),
         key=fields.text("key", KEY),
         package=fields.text("package", VERSION),
-        lanes=fields.whole("lanes", 1, MAX_LANES),
+        lanes=fields.integer("lanes", 1, MAX_LANES),
         problem=fields.mapping("problem"),
         inputs=fields.mapping("inputs"),
         states=fields.file_name("states", _ABSOLUTE_PATH_OR_EMPTY),
         overwrite=fields.flag("overwrite"),
-        pairs=fields.whole("pairs"),
-        flops=fields.whole("flops"),
+        pairs=fields.integer("pairs"),
+        flops=fields.integer("flops"),
         begun=fields.number("begun"),
-        cpu_lanes=fields.whole("cpu_lanes", 0, fields.whole("lanes") - 1),
+        cpu_lanes=fields.integer("cpu_lanes", 0, fields.integer("lanes") - 1),
         cpu_arithmetic=fields.text("cpu_arithmetic", _ARITHMETIC),
         deal=fields.text("deal", f"{BALANCED}|{CYCLIC}"),
         **_device_fields(fields),
@@ -172,7 +172,7 @@ def _device_fields(fields: Fields) -> dict[str, Any]:
     chosen.text("states", f"{MEMORY}|{HOST}|{DISK}")
     chosen.flag("keys_stay")
     for name in _COUNTS:
-        chosen.whole(name, 1, _MAX_PARTS)
+        chosen.integer(name, 1, _MAX_PARTS)
     return {
         "identity": fields.text("identity", r"[0-9a-f]{1,64}"),
         "device": fields.text("device", _DEVICE),

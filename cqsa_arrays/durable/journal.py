@@ -20,7 +20,7 @@ from deflate import crc32
 from ..storage import RawFile
 from ..system.errors import START_OVER, StorageError, as_storage_error
 from ..system.platforms import host
-from .record_file import create_own, damaged
+from .record_file import create_unique, damaged
 
 PAGE = 4096
 # Position, size in bytes, stride, count (0: the bytes are in the output, not in the journal) and CRC-32; see Entry.
@@ -86,7 +86,7 @@ class Journal:
             return
         if self._file is None:
             with as_storage_error(self._path, "The job keeps its files there."):
-                self._file = RawFile.of_descriptor(create_own(self._path), self._path)
+                self._file = RawFile.of_descriptor(create_unique(self._path), self._path)
         self._file.write_from(np.frombuffer(self._buffer, np.uint8), self._size)
         self._checksum = crc32(self._buffer, self._checksum)
         self._size += len(self._buffer)

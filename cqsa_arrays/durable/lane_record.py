@@ -75,7 +75,7 @@ def parse_lane_record(fields: Fields, key: str, lane: int) -> LaneRecord:
     """Read the checkpoint of a lane of the job ``key``. Raises StorageError if it is invalid."""
     # The checkpoint must name this job and this lane.
     fields.text("key", key)
-    fields.whole("lane", least=lane, most=lane)
+    fields.integer("lane", least=lane, most=lane)
     positions = fields.rows("position", 4)
     if len(positions) != 1:
         raise fields.wrong("position")

@@ -61,7 +61,7 @@ def _temporary_record(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str
     data = f"{text}\n{zlib.crc32(text.encode()):08x}\n".encode()
     temporary = f"{path}.new-{secrets.token_hex(4)}"
     try:
-        descriptor = create_own(temporary)
+        descriptor = create_unique(temporary)
         try:
             unwritten = memoryview(data)
             while unwritten:
@@ -75,7 +75,7 @@ def _temporary_record(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str
             host.remove(temporary)
 
 
-def create_own(path: str) -> int:
+def create_unique(path: str) -> int:
     """Create a file whose name no other process uses, and return its descriptor."""
     try:
         return host.open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
@@ -199,7 +199,7 @@ class Fields:
             raise self.wrong(name)
         return value
 
-    def whole(self, name: str, least: int = 0, most: int = MAX_NUMBER) -> int:
+    def integer(self, name: str, least: int = 0, most: int = MAX_NUMBER) -> int:
         """An integer from ``least`` to ``most``."""
         return self.checked(name, (int,), lambda value: least <= value <= most)
 

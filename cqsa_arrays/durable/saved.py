@@ -146,7 +146,7 @@ class SavedJob:
         """Whether the output is complete and about to be published."""
         return was_finished(self.folder.out, self.fact) if self.ledger else not os.path.exists(self.paths.output)
 
-    def require_unnamed(self) -> None:
+    def require_unpublished(self) -> None:
         """Raise ArgumentError if the output is published, and only the job's folder is left."""
         if self.is_ending and not os.path.exists(self.paths.finished) and was_finished(self.folder.out, self.fact):
             raise self.folder.no_job_error("path")

@@ -19,7 +19,7 @@ from ..system.units import format_bytes
 from ..system.wording import Choice
 from .claims import read_claim
 from .folder import ATTEMPT, STATES, JobPaths
-from .record_file import create_own
+from .record_file import create_unique
 
 
 def require_space(directory: str, plan: Plan) -> None:
@@ -35,7 +35,7 @@ def require_space(directory: str, plan: Plan) -> None:
 def make_states(path: str, plan: Plan, lane: int) -> StateFile:
     """Create a state file and reserve its disk space. Without space, remove it and raise StorageError."""
     try:
-        descriptor = create_own(path)
+        descriptor = create_unique(path)
     except OSError as error:
         raise _no_space_error(path, 0, error) from error
     states = _state_file(RawFile.of_descriptor(descriptor, "states"), plan, lane)

@@ -109,7 +109,7 @@ def run(
         with span("finish"):
             resident.finish()
         state_moved_bytes = resident.states.moved_bytes if resident.states else 0
-    computed_pairs, busy_s = pace.whole
+    computed_pairs, busy_s = pace.totals
     return RunReport(
         elapsed_s=time.perf_counter() - start_s,
         flops=plan.problem.flops,

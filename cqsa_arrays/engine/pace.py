@@ -19,8 +19,8 @@ from .schedule import Work
 # It is larger for GPUs, which are rarely slow and lose more time by waiting for the next launch. A CPU call that is not
 # a job starts with a full part: it cannot be stopped between parts (an interrupt ends it within one), and threads wait
 # for each other at the end of each part.
-HOST_FIRST = 1 / 8
-DEVICE_FIRST = 1 / 2
+HOST_FIRST_SHARE = 1 / 8
+DEVICE_FIRST_SHARE = 1 / 2
 # On a GPU, the parts queued before the latest one should take at most this long: a save has to wait for all of them.
 MAX_QUEUED_S = 0.1
 # A CPU's speed is measured over at least this time: a step at the edge of a window has rows, but hardly any pairs.
@@ -46,11 +46,11 @@ class Pace:
         # Until there is a measurement, estimates decide the size of a part.
         if is_cpu:
             self._part_s = HOST_PART_S
-            first_share = HOST_FIRST if plan.durability else 1.0
+            first_share = HOST_FIRST_SHARE if plan.durability else 1.0
             pair_s = Rates().cpu_s(problem.compute_dtype, problem.flops_per_pair, chosen.residency.threads)
         else:
             self._part_s = DEVICE_PART_S
-            first_share = DEVICE_FIRST
+            first_share = DEVICE_FIRST_SHARE
             pair_s = chosen.pair_s
         first_part_s = first_share * self._part_s
         row_s = chosen.part_s / chosen.part_rows
@@ -94,7 +94,7 @@ class Pace:
         self._counted_until_s = now
 
     @property
-    def whole(self) -> tuple[int, float]:
+    def totals(self) -> tuple[int, float]:
         """The pairs that are done, and the seconds in which work was pending."""
         with self._lock:
             return self._earlier_pairs + self._done_pairs, self._earlier_s + self._busy_s

@@ -18,9 +18,9 @@ MAX_LANES = 1 << 16
 # Each worker gets several lanes: faster workers take more of them, so that all end together.
 LANES_OF_WORKER = 4
 # Workers read while they compute. This share of the shorter of the two times does not overlap.
-NOT_HIDDEN = 0.1
+EXPOSED_SHARE = 0.1
 # The work of each lane is summed unless that takes more additions than this. Then all tasks count as equal.
-MOST_ADDITIONS = 1 << 18
+MAX_ADDITIONS = 1 << 18
 
 
 def group_count(problem: Problem, batches: int, heads: int) -> int:
@@ -48,7 +48,7 @@ def longest_lane(problem: Problem, chosen: Candidate, lanes: int) -> float:
     tasks = chosen.query_parts
     groups = group_count(problem, chosen.batches, chosen.heads)
     additions = max(tasks, groups, min(tasks, groups, lanes) * lanes)
-    if lanes == 1 or additions > MOST_ADDITIONS:
+    if lanes == 1 or additions > MAX_ADDITIONS:
         return lanes * -(-tasks * groups // lanes) / (tasks * groups)
     # The last group of a batch entry may have fewer heads.
     heads = np.minimum(chosen.heads, np.arange(problem.query_heads, 0, -chosen.heads))
@@ -98,4 +98,4 @@ def shared_s(problem: Problem, chosen: Candidate, lanes: int, machine: Machine) 
     read_s = lanes_read_bytes(problem, chosen, lanes) / read_rate
     state_bytes = shared_rows(problem, chosen, lanes) * chosen.residency.state_row_bytes
     merge_s = state_bytes * (1 / rates.disk_write_bytes + 1 / rates.disk_read_bytes)
-    return max(compute_s, read_s) + NOT_HIDDEN * min(compute_s, read_s) + merge_s
+    return max(compute_s, read_s) + EXPOSED_SHARE * min(compute_s, read_s) + merge_s

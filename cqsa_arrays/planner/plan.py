@@ -27,7 +27,7 @@ from .reads import ReadMethod, read_methods
 from .sizes import DISK, HOST, MEMORY, Buffer
 
 # Workers merge the rows that lanes share in at most this many ranges. Each reads the records of all lanes.
-MOST_MERGE_PARTS = 64
+MAX_MERGE_PARTS = 64
 
 
 @defaults_for_new_fields
@@ -94,7 +94,7 @@ class Plan:
     # How contiguous data sets were asked to be read; see ``read_methods``.
     reads: str = "auto"
     # What a run may skip after its first pass over the inputs. The plan counts every pair, so its time is a bound.
-    may_skip: str = ""
+    possible_first_pass: str = ""
     # Why a large run skips nothing.
     why_all_pairs: str = ""
     # The disk space for sorted inputs, for putting outputs into the caller's order, and for the search of a job.
@@ -126,7 +126,7 @@ class Plan:
     def merge_parts(self) -> int:
         """Number of row ranges in which the states of lanes are merged, each on its own; 0 if lanes share no rows."""
         chunks = len(self.groups) * self.chosen.query_parts
-        return min(self.lanes, chunks, MOST_MERGE_PARTS) if self.lanes_share_rows else 0
+        return min(self.lanes, chunks, MAX_MERGE_PARTS) if self.lanes_share_rows else 0
 
     @property
     def lane_states(self) -> Buffer:
@@ -264,8 +264,8 @@ class Plan:
         }
         if self.problem.skipping:
             values["skipped"] = self.problem.skipping.to_dict()
-        if self.may_skip:
-            values["may_skip"] = self.may_skip
+        if self.possible_first_pass:
+            values["possible_first_pass"] = self.possible_first_pass
         if self.why_all_pairs:
             values["why_all_pairs"] = self.why_all_pairs
         return values
@@ -287,7 +287,7 @@ class Plan:
 
     def __repr__(self) -> str:
         memory = f"{format_bytes(self.memory_bytes)} of {format_bytes(self.budget.memory_bytes)}"
-        bound = "at most" if self.may_skip else "about"
+        bound = "at most" if self.possible_first_pass else "about"
         time = f"{bound} {format_seconds(self.expected_s)}"
         return f"<Plan {self.identity}: {self.chosen.cover} on {self.device}, {memory}, {time}>"
 
@@ -306,8 +306,8 @@ class Plan:
         lines.append(f"  arithmetic   {types}, {problem.flops:.3g} floating-point operations")
         if problem.skipping:
             lines.append(f"  skipped      {problem.skipping}")
-        if self.may_skip:
-            lines.append(f"  may skip     {self.may_skip}")
+        if self.possible_first_pass:
+            lines.append(f"  may skip     {self.possible_first_pass}")
         if self.why_all_pairs:
             lines.append(f"  all pairs    {self.why_all_pairs}")
         if self.kernel:
@@ -410,7 +410,7 @@ class Plan:
         if self.alternative is not None:
             seconds = self.measured_s[1] if self.measured_s else self.alternative.estimated_s
             rows.append(self._cost_row(self.alternative, seconds, "not chosen"))
-        if self.may_skip:
+        if self.possible_first_pass:
             rows.append("  time         an upper bound, with every pair computed")
         if self.skipping_disk_bytes:
             rows.append(f"  disk space   includes about {format_bytes(self.skipping_disk_bytes)} for skipping")

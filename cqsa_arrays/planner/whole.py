@@ -29,7 +29,7 @@ class WholeKernel(Protocol):
         """Write the ``outputs``, or on a GPU queue that on the current stream. Arrays are as in a ``Block``."""
 
 
-class Stateless:
+class HasWholeKernel:
     """A reduction with its own ``WholeKernel``. That needs no ``Problem``; making one takes as long as a small call."""
 
     def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:

@@ -76,7 +76,7 @@ class LaneSampler:
                 if tried is None or latest is None or latest.record != tried.record:
                     continue
                 if saved.is_ending:
-                    saved.require_unnamed()
+                    saved.require_unpublished()
                     time.sleep(ENDING_S)
                 elif saved.is_worked_on:
                     text = f"lane {number}: the last commit cannot be read while a process works on the job. Try again."

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from ..calls.arguments import check_depth, whole_number
+from ..calls.arguments import check_depth, checked_integer
 from ..calls.options import Options
 from ..calls.resumable.share import resumed
 from ..durable import Depth
@@ -47,8 +47,8 @@ def verify_partial(
     """
     check_depth(check_inputs)
     if rows is not None:
-        rows = whole_number(rows, "rows", 1, "256 find any systematic error.")
-    seed = whole_number(seed, "seed", 0, "Leave it out for 0.")
+        rows = checked_integer(rows, "rows", 1, "256 find any systematic error.")
+    seed = checked_integer(seed, "seed", 0, "Leave it out for 0.")
     path = target_of(os.fspath(path))
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     depth: Depth = "full" if check_inputs == "full" else "sampled"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 
-from ..calls.arguments import whole_number
+from ..calls.arguments import checked_integer
 from ..storage import Locking
 from .tolerance import Report
 from .verification import opened_inputs
@@ -20,8 +20,8 @@ def compare_with_device(
     The first row is drawn with ``seed`` and is the same in every batch and head. The report is an
     ``OutputComparison``; for attention it is a ``PathComparison``. Raises the errors of ``verify`` and the operation.
     """
-    rows = whole_number(rows, "rows", 1, "256 find any systematic error.")
-    seed = whole_number(seed, "seed", 0, "Leave it out for 0.")
+    rows = checked_integer(rows, "rows", 1, "256 find any systematic error.")
+    seed = checked_integer(seed, "seed", 0, "Leave it out for 0.")
     with ExitStack() as stack:
         call = opened_inputs(os.fspath(path), locking)
         computation = call.computation(stack)

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from ..calls.arguments import check_depth, promoted, whole_number
+from ..calls.arguments import check_depth, checked_integer, promoted
 from ..durable import Depth, Finder, KnownInput, named_inputs, read_call, read_inputs, require_finished
 from ..durable.job_record import stored_locking
 from ..engine import Inputs
@@ -110,8 +110,8 @@ def verify(
     True
     """
     if rows is not None:
-        rows = whole_number(rows, "rows", 1, "None checks all rows; 256 find any systematic error.")
-    seed = whole_number(seed, "seed", 0, "Leave it out for 0.")
+        rows = checked_integer(rows, "rows", 1, "None checks all rows; 256 find any systematic error.")
+    seed = checked_integer(seed, "seed", 0, "Leave it out for 0.")
     check_depth(check_inputs)
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     chosen = sampled(rows, seed)

@@ -58,7 +58,7 @@ def create_contiguous(
                     sync_directory(os.path.dirname(part))
             undo.pop_all()
     except (OSError, RuntimeError) as error:  # h5py reports a full disk on closing as a RuntimeError
-        raise no_room(part, sum(output.size_bytes for output in outputs), error) from error
+        raise no_room_error(part, sum(output.size_bytes for output in outputs), error) from error
     return offsets
 
 
@@ -100,7 +100,7 @@ def contiguous_offsets(part: str, extension: str, outputs: Sequence[Output], mar
     return [header.arrays[output.name].offset for output in outputs]
 
 
-def no_room(path: str, needed_bytes: int, error: Exception) -> StorageError:
+def no_room_error(path: str, needed_bytes: int, error: Exception) -> StorageError:
     """The error for a file of ``needed_bytes`` that cannot be allocated."""
     folder = os.path.dirname(path) or "."
     free = shutil.disk_usage(folder).free

@@ -20,7 +20,7 @@ from .platforms import host
 
 logger = logging.getLogger("cqsa_arrays")
 # A longer run keeps only this many of its last spans. They take about 70 MiB while they are written.
-MOST_SPANS = 100_000
+MAX_SPANS = 100_000
 # Name, thread or track, and start and end in nanoseconds.
 Span = tuple[str, int | str, int, int]
 now = host.now_ns
@@ -31,7 +31,7 @@ class Recorder:
     """The last spans of all threads."""
 
     def __init__(self) -> None:
-        self.spans: deque[Span] = deque(maxlen=MOST_SPANS)
+        self.spans: deque[Span] = deque(maxlen=MAX_SPANS)
         self.threads: dict[int | str, str] = {}
         self.began = now()
 

@@ -30,8 +30,8 @@ def home(tmp_path, monkeypatch):
 def runs_take(monkeypatch, busy_s: float, processors: float = 2) -> None:
     """Let every run report that it has computed for ``busy_s`` seconds."""
     monkeypatch.setattr(Job, "cpu_s", processors * busy_s)
-    whole = Pace.whole.fget
-    monkeypatch.setattr(Pace, "whole", property(lambda pace: (whole(pace)[0], busy_s)))
+    totals = Pace.totals.fget
+    monkeypatch.setattr(Pace, "totals", property(lambda pace: (totals(pace)[0], busy_s)))
 
 
 def test_a_quick_look_measures_nothing(home, capsys) -> None:

@@ -117,7 +117,7 @@ def test_what_is_not_as_it_was_committed_is_noticed(output, tmp_path) -> None:
             return str(tmp_path / name)
 
         pages = CommittedOutput(extents, path_of, rows.place)
-        position, _, _ = pages.whole[0]
+        position, _, _ = pages.page_runs[0]
         file.write_from(np.frombuffer(b"x", "u1"), position + 5)
         with pytest.raises(StorageError, match="differ from what was committed"):
             pages.check(file, 2, lambda: None)

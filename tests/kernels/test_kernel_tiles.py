@@ -17,7 +17,7 @@ from cqsa_arrays.kernels.cpu.tiles import (
     group_panels,
     instruction_set,
     largest_scratch_bytes,
-    room_panels,
+    scratch_panels,
     tile_for,
 )
 from cqsa_arrays.operations.attention.cpu import HostAttention
@@ -98,7 +98,7 @@ def test_the_parts_of_the_scratch_fit_and_are_aligned(dtype, family, shape):
     """For every instruction set, also those that this machine lacks: the layout of the kernel, in NumPy."""
     _, head_dim, value_dim = shape
     tile = tile_for(family, dtype)
-    panels, columns = room_panels(tile, *shape), tile.columns(value_dim)
+    panels, columns = scratch_panels(tile, *shape), tile.columns(value_dim)
     layout, row = Layout(tile, head_dim, value_dim), tile.rows * tile.itemsize
     offsets = [0, layout.margins, layout.m, layout.sums, layout.top, layout.unit, layout.high, layout.low, layout.size]
     narrow, wide = [head_dim, 1, 1, columns + 1], [1, 1, columns + 1, columns + 1 if dtype == "float64" else 0]

@@ -44,7 +44,7 @@ from ..skipping import skipping
 JOB_OPTIONS = ("host_memory", "cover", "chunks", "threads", "lanes", "cpu_lanes", "checkpoint_s")
 
 # A message names at most this many other processes that work on a job.
-MOST_PROCESSES_NAMED = 4
+MAX_PROCESSES_NAMED = 4
 
 CTRL_C = {int(signal.SIGINT): "interrupted"}
 
@@ -122,7 +122,7 @@ def _with_gpus(job: Job, gpus: tuple[Gpu, ...]) -> Job:
 
 def processes(ended: Ended) -> str:
     """Say which other processes compute what is left of a job."""
-    return " and ".join(ended.others[:MOST_PROCESSES_NAMED])
+    return " and ".join(ended.others[:MAX_PROCESSES_NAMED])
 
 
 def plan_of(job: Job, record: durable.JobRecord) -> Plan:

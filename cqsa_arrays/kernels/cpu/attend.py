@@ -222,7 +222,7 @@ def _write_vector(
     saw_no_key = factors.new < 0
 
     def total(column: Value) -> Value:
-        return wide.whole_sum(e, e.at(high, column + 1, 0, e.wide), e.at(low, column + 1, 0, e.wide))
+        return wide.load_sum(e, e.at(high, column + 1, 0, e.wide), e.at(low, column + 1, 0, e.wide))
 
     # The old acc matters for rows that saw no key in this call, and for rows that had seen one before it.
     needs_old_acc = e.reduce("or", (saw_no_key | ~(factors.old < 0)) & e.below(count))

@@ -19,7 +19,7 @@ from .reader import NO_STREAM, KeyStream
 from .records import AttentionCall
 from .rows import attend_rows
 from .thread_pool import run_items
-from .tiles import LEAST_KEYS, SHARING_PANELS, room_panels, segment_keys
+from .tiles import MIN_SEGMENT_KEYS, SHARING_PANELS, scratch_panels, segment_keys
 
 # With fewer items for each thread, some threads would wait for the others at the end.
 ITEMS_PER_THREAD = 16
@@ -52,7 +52,7 @@ def work_items(dtype: str, shape: tuple[int, ...], threads: int, max_panels: int
     tile = host_tile(dtype)
     all_heads = batches * heads
     panels = -(-rows // tile.rows)
-    max_panels = max_panels or room_panels(tile, rows, *dims)
+    max_panels = max_panels or scratch_panels(tile, rows, *dims)
     # The rows of each head are divided into groups, one for each work item.
     groups_for_balance = -(-ITEMS_PER_THREAD * threads // all_heads)
     groups_for_scratch = -(-panels // max_panels)
@@ -85,7 +85,7 @@ def compute(
     step_rows, problem_keys = whole
     keys = inputs.key_tokens or 1  # in one segment
     segments = 1
-    if problem_keys >= LEAST_KEYS:
+    if problem_keys >= MIN_SEGMENT_KEYS:
         keys = segment_keys(host_tile(inputs.dtype), batches * heads, step_rows, value_dim, problem_keys, keys)
         segments = -(-inputs.key_tokens // keys) or 1
     if segments > 1:  # each segment gets its own state, as if it were another batch entry

@@ -23,8 +23,8 @@ from .visible import bounds, piece_of
 from .work_queue import Work
 
 # With both more rows and more keys than these, panels are faster.
-MOST_ROWS = 8
-MOST_KEYS = 32
+MAX_ROWS = 8
+MAX_KEYS = 32
 # Rows with biases or booleans are computed one by one, not in pairs.
 MAX_BIASED_ROWS = 2
 # From MANY_KEYS on, a panel is faster once the rows fill over half of a vector, or over a quarter if the head dimension
@@ -51,7 +51,7 @@ def suits(dtype: str, rows: int, head_dim: int, value_dim: int, key_tokens: int,
         max_rows = host_tile(dtype).lanes // (2 if head_dim > SHORT_DIM else 4)
         is_few = rows <= max_rows or rows == 1
     else:
-        is_few = 0 < key_tokens <= MOST_KEYS or rows <= MOST_ROWS
+        is_few = 0 < key_tokens <= MAX_KEYS or rows <= MAX_ROWS
     if not is_few:
         return False
     lanes = host_tile(dtype).lanes
@@ -179,7 +179,7 @@ def _write_rows(
         with e.range(0, call.value_dim, e.lanes) as d:
             high = sums + row * row_bytes + (d + e.lanes) * 8
             target = out + d * e.itemsize
-            total = wide.whole_sum(e, high, high + low_offset)
+            total = wide.load_sum(e, high, high + low_offset)
             with e.either(has_state) as (state, output):
                 with state:
                     target.store(merged_acc(e, target.load(e.vector), total, row_factors))

@@ -19,7 +19,7 @@ from .records import Block, Call, Item, Layer, Panel, Reach
 from .tiles import BLOCK_KEYS, CAPPED, DISTANCES, PRODUCTS, SEGMENT_DIM, SQUARES
 from .transpose_ir import to_lanes
 from .vector_ir import all_products
-from .visible import find_visible, hide
+from .visible import apply_mask, find_visible
 
 
 class Variant(NamedTuple):
@@ -71,7 +71,7 @@ def score_block(
     if variant.has_bias:
         _add_bias(e, call, item, panel, block)
     with e.when(block.is_masked != 0):
-        hide(e, block)
+        apply_mask(e, block)
 
 
 def _transform(e: Emitter, call: Call, item: Item, panel: Panel, block: Block, variant: Variant) -> None:

@@ -227,7 +227,7 @@ def write_rows(e: Emitter, call: SymmetricCall, work: Work) -> None:
         count = item.stop_row - row
 
         def total(column: Any) -> Value:
-            return wide.whole_sum(e, *_total(e, call, head, column, call.query_start + row))
+            return wide.load_sum(e, *_total(e, call, head, column, call.query_start + row))
 
         factors = merge_weights(e, call, item, row, count, e.value(0, e.wide), total(0), e.splat(call.unit))
         with e.when(call.value_dim > 0):

@@ -30,9 +30,9 @@ SHARING_PANELS = 4
 SQUARE_TOKENS = 48
 SYMMETRIC_TILE_TOKENS = 192
 # Limits on dividing keys into segments.
-LEAST_KEYS = 1 << 15  # a problem has at most key_tokens // LEAST_KEYS segments
-MOST_ITEMS = 64  # with this many work items, threads need no further segments
-MOST_BYTES = 1 << 20  # the statistics of all segments together
+MIN_SEGMENT_KEYS = 1 << 15  # a problem has at most key_tokens // MIN_SEGMENT_KEYS segments
+MAX_ITEMS = 64  # with this many work items, threads need no further segments
+MAX_SEGMENT_STATE_BYTES = 1 << 20  # the statistics of all segments together
 # Segments are shorter if a step has only some of the keys.
 MIN_SEGMENT_KEYS = 1 << 12
 ALIGNMENT = 64
@@ -68,7 +68,7 @@ class Tile:
 
         A ``lean`` scratch has no room for further panels that share a pass over the keys.
         """
-        panels = (group_panels if lean else room_panels)(self, rows, head_dim, value_dim)
+        panels = (group_panels if lean else scratch_panels)(self, rows, head_dim, value_dim)
         return self.panel_bytes(panels, head_dim, value_dim)
 
     def panel_bytes(self, panels: int, head_dim: int, value_dim: int) -> int:
@@ -130,16 +130,16 @@ def tile_for(instruction_set: str, dtype: str) -> Tile:
 
 def group_panels(tile: Tile, rows: int, head_dim: int, value_dim: int) -> int:
     """Number of panels per work item. It depends on the shapes alone, not on the number of threads."""
-    return max(1, min(most_panels(tile, head_dim, value_dim), -(-rows // (12 * tile.rows))))
+    return max(1, min(max_cached_panels(tile, head_dim, value_dim), -(-rows // (12 * tile.rows))))
 
 
-def room_panels(tile: Tile, rows: int, head_dim: int, value_dim: int) -> int:
+def scratch_panels(tile: Tile, rows: int, head_dim: int, value_dim: int) -> int:
     """Number of panels that the scratch has room for: those of a work item, or more that share a pass over the keys."""
-    sharing = min(SHARING_PANELS, most_panels(tile, head_dim, value_dim), -(-rows // tile.rows))
+    sharing = min(SHARING_PANELS, max_cached_panels(tile, head_dim, value_dim), -(-rows // tile.rows))
     return max(sharing, group_panels(tile, rows, head_dim, value_dim))
 
 
-def most_panels(tile: Tile, head_dim: int, value_dim: int) -> int:
+def max_cached_panels(tile: Tile, head_dim: int, value_dim: int) -> int:
     """Number of panels that stay in the cache beside a block of keys."""
     panel_bytes = tile.rows * (head_dim + tile.columns(value_dim)) * tile.itemsize
     return max(1, min(GROUP_PANELS, GROUP_BYTES // panel_bytes))
@@ -162,8 +162,8 @@ def segment_keys(tile: Tile, heads: int, rows: int, value_dim: int, key_tokens: 
     """
     items = heads * -(-rows // tile.rows)
     state_bytes = heads * rows * (value_dim + 2) * tile.itemsize
-    segments = min(key_tokens // LEAST_KEYS, step_keys // MIN_SEGMENT_KEYS)
-    segments = min(segments, MOST_ITEMS // items, MOST_BYTES // state_bytes)
+    segments = min(key_tokens // MIN_SEGMENT_KEYS, step_keys // MIN_SEGMENT_KEYS)
+    segments = min(segments, MAX_ITEMS // items, MAX_SEGMENT_STATE_BYTES // state_bytes)
     if segments <= 1:
         return max(step_keys, 1)
     return -(-step_keys // segments // 512) * 512  # rounded up to a multiple of 512

@@ -201,7 +201,7 @@ def sees(e: Emitter, bits: Value, key: Value, v: Value) -> Value:
 
 
 @subroutine
-def hide(e: Emitter, block: Block) -> None:
+def apply_mask(e: Emitter, block: Block) -> None:
     """Emit code that sets the scores of hidden pairs to -inf, and recomputes the maxima."""
     offset = block.offset
     scores = block.scores

@@ -51,7 +51,7 @@ def add_to_sum(e: Emitter, high: Value, low: Value, factor: Value, term: Value) 
     return total
 
 
-def whole_sum(e: Emitter, high: Value, low: Value) -> Value:
+def load_sum(e: Emitter, high: Value, low: Value) -> Value:
     """Emit a load of a sum plus its rounding error. If the sum is not finite, its error is NaN and is left out."""
     total = high.load(e.wide)
     if e.itemsize < 8:

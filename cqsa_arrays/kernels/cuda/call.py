@@ -23,7 +23,7 @@ PART_UNIT = 768
 # The longest piece: the kernels count its tokens in 32 bits.
 PIECE_TOKENS = (1 << 29) // PART_UNIT * PART_UNIT
 # Query heads of one key head also share the tiles of a thread block, if together they have at most this many rows.
-MOST_FOLDED_ROWS = 128
+MAX_FOLDED_ROWS = 128
 ELEMENT_KINDS = {"float16": 0, "bfloat16": 1, "float32": 2, "float64": 3}
 _KIND_OF_DTYPE = {np.dtype(getattr(ml_dtypes, name, name)): kind for name, kind in ELEMENT_KINDS.items()}
 _ALIGNMENT_BYTES = 16
@@ -278,7 +278,7 @@ def _fold_heads(entry: Any, arrays: Mapping[str, Any]) -> None:
     tokens = entry.query_tokens
     steps = [getattr(entry, f"{name}_strides") for name in ("query", "acc", "stat", "out", "lse") if name in arrays]
     is_evenly_spaced = tokens == 1 or all(step.head == tokens * step.token for step in steps)
-    if heads * tokens > MOST_FOLDED_ROWS or not is_evenly_spaced or "number" in arrays or "pair" in arrays:
+    if heads * tokens > MAX_FOLDED_ROWS or not is_evenly_spaced or "number" in arrays or "pair" in arrays:
         return
     if tokens == 1:
         for step in steps:

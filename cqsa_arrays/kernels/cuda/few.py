@@ -7,7 +7,7 @@ from functools import lru_cache
 from .variant import FEW, FEW_PLAIN, MERGE, Variant
 
 # The most rows per key head. With more, the kernels for many rows are as fast.
-MOST_ROWS = {"float16": 32, "bfloat16": 32, "float32": 64, "float64": 64}
+MAX_ROWS = {"float16": 32, "bfloat16": 32, "float32": 64, "float64": 64}
 # The longest vectors, by type or by the rows of a block.
 LONGEST_HALF = {16: 192, 32: 128}
 LONGEST_PLAIN = {"float32": 256, "float64": 128}
@@ -18,7 +18,7 @@ _WARPS = 4
 def few_variant(dtype: str, head_dim: int, value_dim: int, rows: int | None) -> Variant | None:
     """Return the kernel for ``rows`` rows per key head; None if there are too many, or no kernel fits the vectors."""
     itemsize = {"float32": 4, "float64": 8}.get(dtype, 2)
-    if rows is None or rows > MOST_ROWS[dtype] or head_dim * itemsize % 16 or value_dim * itemsize % 16:
+    if rows is None or rows > MAX_ROWS[dtype] or head_dim * itemsize % 16 or value_dim * itemsize % 16:
         return None
     if itemsize == 2:
         return _half(dtype, head_dim, value_dim, rows)

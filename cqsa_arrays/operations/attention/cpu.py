@@ -22,7 +22,7 @@ from ...kernels.cpu.reader import KeyStream
 from ...kernels.cpu.rows import suits
 from ...kernels.cpu.scores import score_block, variant_of
 from ...kernels.cpu.thread_pool import load_queue
-from ...kernels.cpu.tiles import GROUP_PANELS, LEAST_KEYS, group_panels, room_panels, segment_keys
+from ...kernels.cpu.tiles import GROUP_PANELS, MIN_SEGMENT_KEYS, group_panels, scratch_panels, segment_keys
 from ...planner import Problem
 from ...planner.kernel import Block, Part, Slots
 from ...planner.symmetry import may_be_symmetric
@@ -55,7 +55,7 @@ def load_kernel(problem: Problem, needs_panels: bool) -> None:
     address_of(finalize_rows, dtype)
     if not single_rows:
         address_of(score_block, dtype, variant)
-    if problem.key_tokens >= 2 * LEAST_KEYS:
+    if problem.key_tokens >= 2 * MIN_SEGMENT_KEYS:
         join.load(dtype)
 
 
@@ -90,7 +90,7 @@ class HostAttention(PanelKernel):
         self._key_tokens = key_tokens
         self._by_rows = by_rows
         is_lean = scratch[0].nbytes < self._tile.scratch_bytes(*shape)
-        self._max_panels = group_panels(self._tile, *shape) if is_lean else room_panels(self._tile, *shape)
+        self._max_panels = group_panels(self._tile, *shape) if is_lean else scratch_panels(self._tile, *shape)
 
     def compute(
         self, part: Part, state: State, addresses: np.ndarray, done: driver.Done, stream: KeyStream | None = None
@@ -178,7 +178,7 @@ class HostWhole:
         result = outputs.get("out", outputs.get("lse"))
         if 0 in q.shape[:3]:
             return
-        if (mask.by_batch or mask.by_head) and (inputs["k"].shape[2] >= LEAST_KEYS or type(mask) is Condition):
+        if (mask.by_batch or mask.by_head) and (inputs["k"].shape[2] >= MIN_SEGMENT_KEYS or type(mask) is Condition):
             self._run_each_mask(inputs, outputs)
         elif result is None:  # the outputs are the state itself
             for name, array in outputs.items():
@@ -237,7 +237,7 @@ class HostWhole:
             tile = host_tile(dtype)
             keys_per_row = 1 + attention.work(Range(0, rows), Range(0, keys)) // rows
             max_panels = 1 + MAX_ITEM_PRODUCTS // (tile.rows * keys_per_row * (head_dim + value_dim))
-            max_panels = min(max_panels, room_panels(tile, rows, head_dim, value_dim))
+            max_panels = min(max_panels, scratch_panels(tile, rows, head_dim, value_dim))
         driver.compute(launch, (acc, m, normalizer), self.threads, (rows, keys), None, max_panels)
         if acc is not out:
             out[...] = acc

@@ -20,7 +20,7 @@ from ...planner.reduction import Input, Reduction
 from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...planner.symmetry import SYMMETRIC, gains_by_symmetry, is_symmetric, q_is_k
-from ...planner.whole import Stateless, WholeKernel, overhead_bytes
+from ...planner.whole import HasWholeKernel, WholeKernel, overhead_bytes
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.base import Mask
@@ -62,7 +62,7 @@ def statistics_fields(value_dim: int, dtype: str) -> tuple[Field, ...]:
 
 
 @dataclass(frozen=True)
-class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, Stateless, Verified):
+class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWholeKernel, Verified):
     """The mean of the values that each query sees, weighted by ``exp(score)``. A file also gets the log-sum-exp."""
 
     kind = "attention"

@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 from numbers import Real
 from typing import Any
 
-from ...calls.arguments import check_layout, checked_flag, shown, whole_number
+from ...calls.arguments import check_layout, checked_flag, checked_integer, shown
 from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
 from ...storage.parameters import read_whole
@@ -299,7 +299,7 @@ def rotary(
     layer = Rotary(
         base=_checked_number(base, "base", 1), frequencies=frequencies,
         interleaved=checked_flag(interleaved, "interleaved"),
-        offset=whole_number(offset, "offset", -MAX_OFFSET, "It is the position of the first token.", MAX_OFFSET),
+        offset=checked_integer(offset, "offset", -MAX_OFFSET, "It is the position of the first token.", MAX_OFFSET),
         angle_dtype=_one_of(angle_dtype, "angle_dtype", ("float64", "float32")),
     )  # fmt: skip
     arrays = {"x": x, "residual": residual}
@@ -361,7 +361,7 @@ def map_rows(
         raise ArgumentError("function", shown(function), "a function", "Pass it first, and then the arrays.")
     if not arrays:
         raise ArgumentError("arrays", "none", "at least one", "Pass them after the function.")
-    rows = None if block_rows is None else whole_number(block_rows, "block_rows", 1, "Leave it out for the default.")
+    rows = None if block_rows is None else checked_integer(block_rows, "block_rows", 1, "Leave it out for the default.")
     request = function_request(
         function, arrays, rows, layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options
     )
@@ -396,7 +396,7 @@ def _layer_request(
     """Return the request of ``layer``, with the arguments that all layers have."""
     check_layout(layout)
     if split_heads is not None:
-        split_heads = whole_number(split_heads, "split_heads", 1, "Pass the number of heads.")
+        split_heads = checked_integer(split_heads, "split_heads", 1, "Pass the number of heads.")
     given = tuple(name for name, array in arrays.items() if name in layer.given or (array is not None and name != "x"))
     layer = replace(
         layer, given=given, split_heads=split_heads, join_heads=checked_flag(join_heads, "join_heads"),

@@ -7,7 +7,7 @@ from typing import Any
 
 from numpy.typing import ArrayLike
 
-from ...calls.arguments import whole_number
+from ...calls.arguments import checked_integer
 from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
 from ...scoring.scores.score import Distance
@@ -78,7 +78,7 @@ def top_k(
     >>> -scores, indices
     (array([[1., 5.]]), array([[1, 2]]))
     """
-    count = whole_number(count, "count", 1, "It is the number of keys to find for each query.", MAX_COUNT)
+    count = checked_integer(count, "count", 1, "It is the number of keys to find for each query.", MAX_COUNT)
     request = Request(
         q=q, k=k, causal=causal, mask=mask, scale=scale, softcap=softcap, score=score, bias=bias,
         layout=layout, memory=memory, device=device, out=out, options=options, reduction=TopK(count),

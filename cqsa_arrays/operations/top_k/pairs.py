@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...kernels.cpu.emitter import Emitter
 from ...kernels.cpu.records import Block, Item, Layer, Panel, Reach
-from ...kernels.cpu.visible import find_visible, hide
+from ...kernels.cpu.visible import apply_mask, find_visible
 from ...system.ir_builder import I32, Value
 from .candidates import SearchCall
 
@@ -85,4 +85,4 @@ def score_rows(
         for lane in range(e.lanes):
             e.at(out + row * e.itemsize, lane).store(Value(e, e.build.extract_element(scores, I32(lane))))
     with e.when((block.count > 0) & (block.is_masked != 0)):
-        hide(e, block)
+        apply_mask(e, block)

@@ -25,7 +25,7 @@ from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Choice, Phrase
 from ..content import Check, never_stop
-from ..creation import extension_of, no_room
+from ..creation import extension_of, no_room_error
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, npy
 from ..rawfile import CHECKSUM_BYTES, RawFile
@@ -107,7 +107,7 @@ def _listed_arrays(path: str) -> set[str]:
 def require_space(part: str, size_bytes: int) -> None:
     """Raise StorageError unless the disk has room for the file ``part`` of ``size_bytes``, and for its copy."""
     if shutil.disk_usage(os.path.dirname(part) or ".").free < 2 * size_bytes:
-        raise no_room(part, 2 * size_bytes, OSError("a Zarr output takes twice its size until it is finished"))
+        raise no_room_error(part, 2 * size_bytes, OSError("a Zarr output takes twice its size until it is finished"))
 
 
 def chunk_shape(shape: tuple[int, ...], itemsize: int) -> tuple[int, ...]:
