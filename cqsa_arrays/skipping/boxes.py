@@ -1,8 +1,11 @@
 """A tree of bounding boxes over consecutive keys, which bounds their distances from queries.
 
-A box is a column of 2 D numbers: the lowest coordinates, and then minus the highest. An empty one is inf. Distances are
-squared, and computed like the kernels': differences are multiplied by the factors of the bandwidth. No sum is left to
-vector code, so that every machine rounds alike.
+A box is a column of 2 D numbers: the lowest coordinates, and then minus the highest. The union of two boxes is then
+their minimum, and an empty box is all inf. The *opposite* of a box has the two halves exchanged. A box plus the
+opposite of another is positive where the two are apart, by the width of the gap.
+
+Distances are squared, and computed as in the kernels: differences are multiplied by the factors of the bandwidth. No
+sum is left to vector code, so that every machine rounds alike.
 """
 
 from __future__ import annotations
@@ -18,15 +21,17 @@ from ..system.maps import allocate
 from .clouds import ORDINARY, SPECIAL, Cloud
 from .reading import Resources
 
-# A search stops at the level where it has found more nodes. This bounds its time, and the layers of the mask.
+# A search stops at a level with more live nodes than this. That bounds its time, and the layers of the mask.
 MAX_NODES = 256
+# Counts of keys are capped, so that the sum of two fits int32.
 MAX_COUNT = 2**30 - 1
 
 
 class Level(NamedTuple):
-    """For each node: whether it has ``special`` keys, and the box (2 D, nodes) and the count of the ordinary ones.
+    """The nodes of one level of the tree.
 
-    If keys have weights, those of the ordinary ones lie from ``lightest`` to ``heaviest``.
+    ``boxes`` (2 D, nodes) and ``counts`` describe the ordinary keys of each node. ``special`` says whether it also has
+    special keys. If keys have weights, those of the ordinary keys lie from ``lightest`` to ``heaviest``.
     """
 
     boxes: np.ndarray
@@ -36,7 +41,8 @@ class Level(NamedTuple):
     heaviest: np.ndarray | None
 
 
-# Takes a level, the numbers of some boxes and a node for each. Returns which nodes have no key that matters to the box.
+# is_far(level, owners, nodes) tests pairs: ``owners[i]`` is the number of a box of queries, and ``nodes[i]`` a node of
+# the level. It returns True where no ordinary key of the node matters to these queries.
 IsFar = Callable[[Level, np.ndarray, np.ndarray], np.ndarray]
 
 
@@ -46,11 +52,15 @@ def boxes_of(points: np.ndarray, is_ordinary: np.ndarray, starts: np.ndarray) ->
         points = np.where(is_ordinary[:, None], points, np.nan)
     coordinates = np.ascontiguousarray(points.T)
     boxes = np.concatenate([np.fmin.reduceat(coordinates, starts, 1), -np.fmax.reduceat(coordinates, starts, 1)])
-    return np.fmin(boxes, np.inf)
+    return np.fmin(boxes, np.inf)  # an empty box turns from NaN to inf
 
 
 class Tree:
-    """Node i of level n holds the keys from ``i * (cell << n)`` on. Empty nodes give each level an even number."""
+    """A binary tree over the keys of one head. ``levels[0]`` has the leaves, and the last level has two nodes.
+
+    Node i of level n holds ``cell << n`` keys, from ``i * (cell << n)`` on. A level with an odd number of nodes is
+    padded with an empty one.
+    """
 
     def __init__(self, keys: Cloud, cell: int, factors: np.ndarray, resources: Resources) -> None:
         self.tokens = keys.tokens
@@ -60,7 +70,7 @@ class Tree:
         self._has_weights = keys.weights is not None
         leaves = self._empty_level(-(-self.tokens // cell))
 
-        def fill(tokens: Range) -> None:
+        def fill_leaves(tokens: Range) -> None:
             points, kinds = keys.read(tokens)
             starts = np.arange(0, len(tokens), cell)
             nodes = slice(tokens.start // cell, -(-tokens.stop // cell))
@@ -73,7 +83,7 @@ class Tree:
                 leaves.lightest[nodes] = np.minimum.reduceat(np.where(is_ordinary, weights, np.inf), starts)
                 leaves.heaviest[nodes] = np.maximum.reduceat(np.where(is_ordinary, weights, -np.inf), starts)
 
-        resources.map(fill, resources.slices(self.tokens, factors.nbytes, cell))
+        resources.map(fill_leaves, resources.slices(self.tokens, factors.nbytes, cell))
         self.levels = [leaves]
         while len(self.levels[-1].special) > 2:
             self.levels.append(self._parents(self.levels[-1]))
@@ -87,7 +97,7 @@ class Tree:
         nodes += nodes % 2
         dtype = self._factors.dtype
         boxes = allocate((2 * self._dim, nodes), dtype)
-        boxes[:, -1] = np.inf
+        boxes[:, -1] = np.inf  # the padding node; callers fill all others
         level = Level(boxes, np.zeros(nodes, bool), np.zeros(nodes, np.int32), None, None)
         if not self._has_weights:
             return level
@@ -96,7 +106,7 @@ class Tree:
     def _parents(self, below: Level) -> Level:
         nodes = len(below.special) // 2
         level = self._empty_level(nodes)
-        joins = np.minimum, np.logical_or, np.add, np.minimum, np.maximum
+        joins = np.minimum, np.logical_or, np.add, np.minimum, np.maximum  # one for each field of Level
         for join, children, parents in zip(joins, below, level, strict=True):
             if children is not None and parents is not None:
                 join(children[..., ::2], children[..., 1::2], out=parents[..., :nodes])
@@ -115,25 +125,29 @@ class Tree:
         return 0.0 if weights is None else float(weights.max())
 
     def level_of(self, keys: int) -> int:
-        """Return the lowest level whose nodes have room for so many ``keys``, or the highest."""
+        """Return the lowest level whose nodes hold at least this many ``keys``, or else the highest level."""
         return min(((keys - 1) // self.cell).bit_length(), len(self.levels) - 1)
 
     @lazy_attribute
     def _planes(self) -> list[tuple[np.ndarray, np.ndarray]]:
-        """For each pair of siblings of each level, the axis and coordinate that separate them best."""
+        """For each level, the axis and the coordinate that best separate each pair of siblings."""
         planes = []
         for level in self.levels:
-            right, minus_left = level.boxes[: self._dim, 1::2], level.boxes[self._dim :, ::2]
-            axes = ((right + minus_left) * self._factors[: self._dim]).argmax(axis=0)
+            right_low = level.boxes[: self._dim, 1::2]
+            minus_left_high = level.boxes[self._dim :, ::2]
+            axes = ((right_low + minus_left_high) * self._factors[: self._dim]).argmax(axis=0)  # the widest gap
             pairs = np.arange(len(axes))
-            planes.append((axes, (right[axes, pairs] - minus_left[axes, pairs]) / 2))
+            middles = (right_low[axes, pairs] - minus_left_high[axes, pairs]) / 2
+            planes.append((axes, middles))
         return planes
 
     def descend(self, points: np.ndarray, level: int) -> np.ndarray:
         """Return for each of the ``points`` (n, D) a node of ``level`` that is probably near it."""
-        nodes, starts, flat = np.zeros(len(points), np.intp), np.arange(len(points)) * self._dim, points.ravel()
-        for axes, coordinates in reversed(self._planes[level:]):
-            is_right = flat.take(starts + axes.take(nodes, mode="clip")) > coordinates.take(nodes, mode="clip")
+        nodes = np.zeros(len(points), np.intp)
+        point_starts = np.arange(len(points)) * self._dim
+        coordinates = points.ravel()
+        for axes, middles in reversed(self._planes[level:]):
+            is_right = coordinates.take(point_starts + axes.take(nodes, mode="clip")) > middles.take(nodes, mode="clip")
             nodes = 2 * nodes + is_right
         return nodes
 
@@ -142,7 +156,8 @@ class Tree:
     ) -> np.ndarray:
         """Return distinct nodes (n, width) of ``level`` for the ``points`` (D, n), the best first, by a beam search.
 
-        ``merit`` ranks nodes by their distance and their heaviest weight. The last may be empty, or not exist.
+        ``merit`` ranks nodes by their distance and their heaviest weight; ties go to the nearer node. The last nodes of
+        a row may be empty, or lie beyond the end of the level.
         """
         opposite = np.concatenate([-points, points])[..., None]
         nodes = np.zeros((points.shape[1], 1), np.intp)
@@ -168,7 +183,7 @@ class Tree:
         return _squares(sides, self._factors[: self._dim])
 
     def gaps(self, level: Level, nodes: np.ndarray, opposites: np.ndarray) -> np.ndarray:
-        """Return the distance of each of the ``nodes`` from a box, which is given with its halves exchanged."""
+        """Return the distance of each of the ``nodes`` from a box, which is given by its opposite."""
         gaps = level.boxes.take(nodes, axis=1)
         gaps += opposites
         return _squares(np.maximum(gaps, 0, out=gaps), self._factors)
@@ -180,24 +195,40 @@ class Tree:
         return _squares(points, self._factors[: self._dim, None])
 
     def live_runs(self, boxes: np.ndarray, is_far: IsFar, lowest: int, max_nodes: int) -> np.ndarray:
-        """Return the keys that are special or not far from the ``boxes`` of these numbers, down to level ``lowest``.
+        """Search the tree for each box of queries, and return the runs of keys that may matter to it.
 
-        They are separate runs (3, n): the number of the box, the first key and the one after the last. The search of a
-        box ends at a level with more than ``max_nodes`` live nodes.
+        ``boxes`` are the numbers by which ``is_far`` knows the boxes. A node is *live* if it has special keys or is not
+        far. A box's search ends at level ``lowest``, or at the first level with more than ``max_nodes`` live nodes.
+        Each column of the result (3, n) is a run: the number of the box, the first key, and the key after the last.
         """
-        owners, nodes, found = boxes, np.zeros(len(boxes), np.intp), []
-        for number in range(len(self.levels) - 1, (lowest := min(lowest, len(self.levels) - 1)) - 1, -1):
-            level, size = self.levels[number], self.cell << number
-            owners, nodes = owners.repeat(2), (2 * nodes).repeat(2)
+        top = len(self.levels) - 1
+        lowest = min(lowest, top)
+        # The pairs of a box and a node that are still searched, grouped by box. All begin above the top level.
+        owners = boxes
+        nodes = np.zeros(len(boxes), np.intp)
+        finished_runs = []
+        for number in range(top, lowest - 1, -1):
+            level = self.levels[number]
+            node_keys = self.cell << number
+
+            # Replace each node by its two children, and keep the live ones.
+            owners = owners.repeat(2)
+            nodes = (2 * nodes).repeat(2)
             nodes[1::2] += 1
             is_live = ~is_far(level, owners, nodes) | level.special.take(nodes)
-            live = np.flatnonzero(is_live & (nodes * size < self.tokens))
-            owners, nodes = owners.take(live), nodes.take(live)
-            if (ends := np.bincount(owners) > (max_nodes if number > lowest else 0)).any():
-                ends = ends.take(owners)
-                found.append(_runs(owners[ends], nodes[ends]) * np.array([[1], [size], [size]]))
-                owners, nodes = owners[~ends], nodes[~ends]
-        runs = np.concatenate([np.zeros((3, 0), np.intp), *found], axis=1)
+            live = np.flatnonzero(is_live & (nodes * node_keys < self.tokens))
+            owners = owners.take(live)
+            nodes = nodes.take(live)
+
+            limit = max_nodes if number > lowest else 0
+            box_is_finished = np.bincount(owners) > limit
+            if box_is_finished.any():
+                is_finished = box_is_finished.take(owners)
+                nodes_to_keys = np.array([[1], [node_keys], [node_keys]])
+                finished_runs.append(_runs(owners[is_finished], nodes[is_finished]) * nodes_to_keys)
+                owners = owners[~is_finished]
+                nodes = nodes[~is_finished]
+        runs = np.concatenate([np.zeros((3, 0), np.intp), *finished_runs], axis=1)
         runs[2] = np.minimum(runs[2], self.tokens)
         return runs
 
@@ -209,6 +240,7 @@ def _squares(differences: np.ndarray, factors: np.ndarray) -> np.ndarray:
 
 
 def _runs(owners: np.ndarray, nodes: np.ndarray) -> np.ndarray:
+    """Join consecutive nodes of one owner into runs (3, n): the owner, the first node, and the node after the last."""
     borders = np.flatnonzero((owners[1:] != owners[:-1]) | (nodes[1:] != nodes[:-1] + 1))
     first, last = np.append(0, borders + 1), np.append(borders, -1)
     return np.stack([owners[first], nodes[first], nodes[last] + 1])

@@ -12,8 +12,11 @@ from .errors import NoSkipping
 from .reading import HAS_INFINITE_VALUE, IS_SPECIAL, Head, Resources, Side
 from .visibility import Shown
 
-# The kinds of tokens. Bounds hold between ordinary ones. Every query sees the special keys, and a special query sees
-# all keys. An undefined query has a NaN coordinate, and the special keys alone give it its result.
+# The kinds of tokens:
+#   ORDINARY   has bounds on its scores with all other ordinary tokens
+#   SPECIAL    has no bounds, so all its visible pairs are computed; it equals the flag IS_SPECIAL
+#   UNDEFINED  a query with a NaN coordinate, whose result the special keys alone determine
+#   HIDDEN     is in no visible pair
 ORDINARY, SPECIAL, UNDEFINED, HIDDEN = range(4)
 KINDS = 4
 
@@ -26,7 +29,7 @@ class Tokens(NamedTuple):
 
 
 class Cloud(Protocol):
-    """So many ``tokens``. Keys may have ``weights``, which are added to their scores."""
+    """The queries or the keys of one head. ``tokens`` counts them. Any ``weights`` of keys add to their scores."""
 
     @property
     def tokens(self) -> int: ...
@@ -39,7 +42,7 @@ class Cloud(Protocol):
 
 @dataclass(frozen=True)
 class StoredCloud:
-    """Reads the inputs of a ``head`` whenever it is asked."""
+    """The tokens of a ``head`` in stored order. Nothing is cached: each ``read`` reads the inputs."""
 
     side: Side
     head: Head
@@ -54,7 +57,7 @@ class StoredCloud:
     def read(self, tokens: Range) -> Tokens:
         points, _, flags = self.side.read(self.head, tokens, self.resources)
         if self.weights is not None:
-            flags |= ~(self.weights[tokens.slice] < np.inf)
+            flags |= ~(self.weights[tokens.slice] < np.inf)  # +inf or NaN sets IS_SPECIAL, the lowest bit
         return Tokens(points, kinds_of(flags, self.shown.within(tokens)))
 
 

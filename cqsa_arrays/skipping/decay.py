@@ -15,12 +15,14 @@ from ..scoring.expressions.tree import Node, variables_of
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 
-# A formula is bounded on 2**PIECE_BITS pieces for each power of 2 of the squared distance, on so many powers.
+# A formula is bounded on 2**PIECE_BITS pieces for each power of 2 of the squared distance.
 PIECE_BITS = 6
+# The number of powers of 2 that a table of pieces covers.
 OCTAVES = 112
-# Tables end at a multiple of so many powers, so that similar clouds share them.
+# The exponent at which a table ends is a multiple of this, so that similar clouds share a table.
 SHARED_OCTAVES = 16
 PIECES_AT_ONCE = 2048
+# Shifting the bits of a float64 by this much leaves its exponent and the first PIECE_BITS bits of its mantissa.
 _SHIFT = 52 - PIECE_BITS
 
 
@@ -65,7 +67,10 @@ class Decay(ABC):
 
     @abstractmethod
     def reach(self, scores: np.ndarray) -> np.ndarray:
-        """Return the squared distances beyond which all scores are lower than ``scores``; negative if all are."""
+        """Return the squared distances beyond which all scores are lower than ``scores``.
+
+        A result is negative if the scores at all distances are lower.
+        """
 
 
 class BuiltInDecay(Decay):
@@ -85,7 +90,8 @@ class BuiltInDecay(Decay):
     floor_within = floor_at
 
     def reach(self, scores: np.ndarray) -> np.ndarray:
-        return self._rounding.raised(-scores * abs(scores) if self._takes_root else -scores)
+        squares = -scores * abs(scores) if self._takes_root else -scores
+        return self._rounding.raised(squares)
 
 
 class FormulaDecay(Decay):
@@ -95,14 +101,17 @@ class FormulaDecay(Decay):
 
     def __init__(self, node: Node, head: int, limit: float, rounding: Rounding) -> None:
         limit = min(max(limit, rounding.absolute), float(np.finfo(rounding.dtype).max))
-        top = -(-math.frexp(limit)[1] // SHARED_OCTAVES) * SHARED_OCTAVES
+        _, exponent = math.frexp(limit)
+        top = -(-exponent // SHARED_OCTAVES) * SHARED_OCTAVES
         pieces = _pieces(node, head if "head" in variables_of(node) else 0, top, rounding)
         count = int(pieces.starts.searchsorted(limit, "right"))
         self._first = pieces.first
-        self._floors = np.append(pieces.floors[:count], -np.inf)
+        self._floors = np.append(pieces.floors[:count], -np.inf)  # the last entry serves all distances beyond the limit
         self.best_floor = float(self._floors.max())
         self._running_floors = np.minimum.accumulate(self._floors)
+        # The highest score of each piece and of all farther ones. It is negated, because searchsorted needs it to rise.
         self._minus_ceilings = -np.maximum.accumulate(pieces.ceilings[:count][::-1])[::-1]
+        # Entry n is the reach if only the first n pieces can attain a score.
         self._reaches = np.concatenate([[-1], pieces.starts[1:count], [np.inf]])
 
     def _piece_of(self, squares: np.ndarray) -> np.ndarray:
@@ -119,7 +128,10 @@ class FormulaDecay(Decay):
 
 
 class _Pieces(NamedTuple):
-    """Piece i holds the squared distances whose leading bits are ``first + i``; piece 0 also all smaller ones."""
+    """Lower and upper bounds on a formula, for ranges of squared distances that begin at ``starts``.
+
+    Piece i holds the squared distances whose leading bits are ``first + i``. Piece 0 also holds all smaller ones.
+    """
 
     first: int
     starts: np.ndarray
@@ -131,9 +143,9 @@ class _Pieces(NamedTuple):
 @np.errstate(all="ignore")
 def _pieces(node: Node, head: int, top: int, rounding: Rounding) -> _Pieces:
     """Bound a formula up to the squared distance ``2**top``. A piece that may give NaN has no bounds."""
-    bias = 1023  # of the exponents of float64
-    first = max(top - OCTAVES + bias, 1) << PIECE_BITS
-    last = min(top + bias, 2 * bias + 1) << PIECE_BITS
+    exponent_bias = 1023  # of float64
+    first = max(top - OCTAVES + exponent_bias, 1) << PIECE_BITS
+    last = min(top + exponent_bias, 2 * exponent_bias + 1) << PIECE_BITS
     edges = (np.arange(first, last + 1) << _SHIFT).view(np.float64)
     edges[0] = 0
     floors = np.empty(last - first)
@@ -141,7 +153,8 @@ def _pieces(node: Node, head: int, top: int, rounding: Rounding) -> _Pieces:
     for some in Range(0, last - first).split(PIECES_AT_ONCE):
         squares = Enclosure(rounding.lowered(edges[some.slice]), rounding.raised(edges[1:][some.slice]))
         variables = {SQUARE: squares, "head": Enclosure(np.float64(head), np.float64(head))}
-        scores = rounded_outward(enclose(node, variables, rounding.dtype), rounding.dtype)  # a bias is added to them
+        # Round once more, because the kernel may add a bias to the score.
+        scores = rounded_outward(enclose(node, variables, rounding.dtype), rounding.dtype)
         floors[some.slice] = np.where(scores.may_be_nan, -np.inf, scores.low)
         ceilings[some.slice] = np.where(scores.may_be_nan, np.inf, scores.high)
     return _Pieces(first, edges[:-1], floors, ceilings)
@@ -157,5 +170,5 @@ def decay_of(score: Distance, head: int, limit: float, rounding: Rounding) -> De
 @np.errstate(all="ignore")
 def nan_has_no_weight(score: Distance, heads: int) -> bool:
     """Whether a distance of NaN has the score NaN or -inf. The number of such keys then changes no sum."""
-    scores = evaluate(score.node, {SQUARE: np.nan, "head": score.first_head + np.arange(heads)}, {})[0]
+    scores, _ = evaluate(score.node, {SQUARE: np.nan, "head": score.first_head + np.arange(heads)}, {})
     return not (scores > -np.inf).any()

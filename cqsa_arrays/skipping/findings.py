@@ -1,4 +1,4 @@
-"""What a search for near keys has found, and its form in the file of a job."""
+"""The results of a search for near keys, and the file in which a job stores them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ CHECKED_BYTES = 64 << 10
 
 
 class Findings(NamedTuple):
-    """Any ``arrangements`` of the tokens, and the ``runs`` (3, n) of each query head: first row, first key, end."""
+    """The ``arrangements`` of the tokens (none in stored order), and the ``runs`` (3, n) of each query head.
+
+    A run is the first row of a leaf of queries, the first key that the leaf sees, and the key after the last.
+    """
 
     arrangements: tuple[Arrangement, ...]
     runs: tuple[np.ndarray, ...]
@@ -45,7 +48,7 @@ class Findings(NamedTuple):
 
     @classmethod
     def read(cls, path: str, checksum: int, sides: Sequence[Side], heads: int) -> Findings | None:
-        """Read the arrangements of ``sides`` and the runs of so many ``heads``; None if the file is not intact."""
+        """Read the arrangements of ``sides`` and the runs of all query ``heads``; None if the file is not intact."""
         try:
             with open(path, "rb") as file:
                 if file_checksum(file) != checksum:
@@ -57,7 +60,7 @@ class Findings(NamedTuple):
                         file.readinto(array.data)
                 counts = np.frombuffer(file.read(8 * heads), np.int64)
                 runs = tuple(np.frombuffer(file.read(24 * count), np.int64).reshape(3, -1) for count in counts.tolist())
-        except (OSError, ValueError, OverflowError, MemoryError):  # the last three: it is the file of another problem
+        except (OSError, ValueError, OverflowError, MemoryError):  # the file of another problem causes the last three
             return None
         findings = cls(arrangements, runs)
         return findings if findings.checksum == checksum else None

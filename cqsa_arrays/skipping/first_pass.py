@@ -1,4 +1,7 @@
-"""Decides whether looking for negligible pairs pays. ``window`` and ``points`` do that in one pass over the inputs."""
+"""The first pass over the inputs, which looks for negligible pairs, and the rules for when it pays.
+
+``window.py`` and ``points.py`` have its two subclasses.
+"""
 
 from __future__ import annotations
 
@@ -23,31 +26,37 @@ from .reading import Resources, Side
 from .verdict import Relevance, Verdict
 from .visibility import Visibility
 
-# The first pass must save this many pairs for each token that it reads: of a search for points, and of a window.
+# The first pass must save this many pairs for each token that it reads, by the type of the score.
 MIN_TOKEN_PAIRS: Mapping[type[Score], int] = {Distance: 6000, DotProduct: 250}
-# A GPU computes distances and products so many times as fast as the host that makes the pass.
+# How many times as fast a GPU computes pairs as the host, which makes the pass.
 GPU_SPEEDS: Mapping[type[Score], int] = {Distance: 128, DotProduct: 512}
-# It must also save the time of planning twice, in operations of the CPU. An exponential counts as many as the second.
-MIN_SAVED_FLOPS, EXP_FLOPS = 4e9, 32
+# The pass must also save the time of planning twice, which equals this many operations of the CPU.
+MIN_SAVED_FLOPS = 4e9
+# The cost of an exponential, in operations.
+EXP_FLOPS = 32
 # A sparse mask costs more for each pair, so it must leave no more than this share.
 MAX_LIVE_SHARE = 0.75
 # A mask with more intervals for each row is sparse already, and slow to intersect.
 MAX_LAYERS = 4
-# The share of the budget for temporary arrays, and the least that is left to the plan.
+# The share of the budget for temporary arrays. At least the same share is left to the plan.
 RESERVED_SHARE = 1 / 8
 SAMPLE_POINTS = 64
 TOO_SMALL = "a first pass would take longer than the pairs that it can save"
 
 
 def pair_flops(score: Score, dim: int, value_dim: int) -> int:
-    """Return about the operations of a pair. The values of products are taken to be as wide as the keys."""
-    return 4 * dim + EXP_FLOPS + 2 * value_dim * isinstance(score, Distance)
+    """Estimate the operations for one pair. For dot products, the values are assumed to be as wide as the keys."""
+    value_flops = 2 * value_dim if isinstance(score, Distance) else 0
+    return 4 * dim + EXP_FLOPS + value_flops
 
 
 def pass_pairs(
     score: Score, shape: tuple[int, ...], keys: int, value_dim: int, *, on_gpu: bool, passes: int = 1
 ) -> float:
-    """Return the pairs that take as long as planning twice, or as so many ``passes`` for queries of ``shape``."""
+    """Return the cost of ``passes`` first passes for queries of ``shape``, as a number of pairs that take as long.
+
+    The cost is at least that of planning twice.
+    """
     batch, heads, rows, dim = shape
     token_flops = MIN_TOKEN_PAIRS[type(score)] * pair_flops(score, dim, 0)
     if isinstance(score, Distance):  # values are sorted at the speed of a window's pass
@@ -78,9 +87,9 @@ def require_bounds(attention: Attention) -> None:
 class FirstPass(ABC):
     """The first pass of a problem whose scores have bounds. Its methods raise NoSkipping if it cannot pay.
 
-    It may keep ``room_bytes`` of the host's memory, less a reserve. ``outputs`` says of each output whether it lies
-    along the keys. Only if it ``may_sort`` can the kernel take tokens in another order. If all pairs can be computed
-    in a faster way, that takes as long as the share ``break_even`` of them under a sparse mask.
+    ``outputs`` says of each output whether it lies along the keys. The pass may keep ``room_bytes`` of host memory,
+    less a reserve. ``may_sort`` says whether the kernel accepts the tokens in another order. If there is a faster way
+    to compute all pairs, ``break_even`` is the share of the pairs that takes as long under a sparse mask.
     """
 
     attention: Attention
@@ -94,7 +103,7 @@ class FirstPass(ABC):
     on_gpu: bool
     may_sort: bool
     scratch: str | None = None
-    keys_are_rows: bool = False  # the plan then transposes the mask
+    keys_are_rows: bool = False  # if so, the plan transposes the mask
     break_even: float = 1.0
 
     def check_shapes(self) -> None:
@@ -109,7 +118,7 @@ class FirstPass(ABC):
 
     @abstractmethod
     def check_sample(self) -> None:
-        """Check that a sample of the tokens lets the pass seem worth trying."""
+        """Check by a sample of the tokens that the pass is worth trying."""
 
     @abstractmethod
     def describe(self) -> str:
@@ -128,7 +137,7 @@ class FirstPass(ABC):
         """Return the verdict with the ``stored`` parameters, if they are valid."""
 
     def _overhead(self, verdict: Verdict) -> float:
-        """Return the pairs that take as long as stepping through the ranges of a verdict's mask."""
+        """Return the cost of stepping through the ranges of a verdict's mask, in pairs."""
         return 0
 
     def run(self) -> Verdict:
@@ -145,9 +154,12 @@ class FirstPass(ABC):
 
         A search is not repeated if its findings are intact in the file at ``findings_path``.
         """
-        if not isinstance(stored, dict) or not isinstance(parameters := stored.get("parameters"), list):
+        if not isinstance(stored, dict):
             return None
-        if not (parameters and all(type(x) is int and -1 <= x < 2**60 for x in parameters)):
+        parameters = stored.get("parameters")
+        if not isinstance(parameters, list) or not parameters:
+            return None
+        if not all(type(x) is int and -1 <= x < 2**60 for x in parameters):
             return None
         try:
             return self._repeat(stored, findings_path)
@@ -175,19 +187,20 @@ class FirstPass(ABC):
 
     @property
     def _rows_are_separate(self) -> bool:
-        """Whether the NaN of a query stays in its own results, which are sums over the keys."""
+        """Whether a NaN in a query reaches only that query's results, and these are sums over the keys."""
         return self.relevance.bits is not None and not any(self.outputs.values())
 
     def _count(self, mask: Mask) -> int:
         """Return the pairs in the intervals of ``mask``."""
         mask = intervals_of(mask)
         batch, heads, _, _ = self.queries.points.shape
-        counts = batch if mask.by_batch else 1, heads if mask.by_head else 1
-        pairs = sum(self.visibility.pairs(mask.of(*head)) for head in np.ndindex(counts))
-        return batch * heads // math.prod(counts) * pairs
+        mask_grid = (batch if mask.by_batch else 1, heads if mask.by_head else 1)
+        pairs = sum(self.visibility.pairs(mask.of(*head)) for head in np.ndindex(mask_grid))
+        heads_per_mask = batch * heads // math.prod(mask_grid)
+        return heads_per_mask * pairs
 
     def _saves(self, live_pairs: float, passes: int = 1) -> bool:
-        """Whether leaving ``live_pairs`` would pay for so many ``passes``."""
+        """Whether computing only ``live_pairs`` would save the cost of this many first ``passes``."""
         shape = self.queries.points.shape
         cost = pass_pairs(
             self.attention.score, shape, self.keys.tokens, self._value_dim, on_gpu=self.on_gpu, passes=passes
@@ -199,5 +212,5 @@ class FirstPass(ABC):
             raise NoSkipping(f"the mask shows a query more than {MAX_LAYERS} separate ranges of keys")
 
     def _is_usable(self, intervals: Mask) -> bool:
-        """The transpose of too many ranges would be evaluated pair by pair."""
+        """Whether a plan can use the ``intervals``. The transpose of too many would be evaluated pair by pair."""
         return not (self.keys_are_rows and isinstance(intervals.transposed(), Condition))

@@ -1,6 +1,7 @@
-"""Makes the verdicts of version 1 again, which the unfinished jobs of 0.3.0 have recorded.
+"""Repeats the verdicts of version 1, which unfinished jobs of release 0.3.0 have recorded.
 
-Their masks and orders must come out bit for bit as they did then. They knew no weights, booleans or formulas.
+Their masks and orders must come out bit for bit as in that release. Version 1 did not support weights, boolean masks
+or formulas.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from functools import cache, partial
+from itertools import product
 from typing import Any, cast
 
 import numpy as np
@@ -20,19 +22,20 @@ from ..scoring.masking.head_masks import head_masks
 from ..scoring.masking.intervals import Full, PiecewiseMask, Window, layered, piecewise
 from ..scoring.ranges import Range
 from ..scoring.scores.bias import DistanceBias
-from ..storage import HostSource
 from ..system.lazy import lazy_attribute
 from ..system.maps import allocate
 from .arrangement import sort_in_space
 from .boxes import Level, Tree, boxes_of
 from .clouds import ORDINARY, Cloud, SortedCloud, Tokens
 from .first_pass import FirstPass
+from .heads import array_of
 from .near_masks import near_mask
 from .points import PointPass, Settings
-from .reading import IS_SPECIAL, Head, Resources, Side, read_block
+from .reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read_block
 from .verdict import WINDOW, Verdict
 from .window import UNBOUNDED, WindowPass, blocks_of
 
+# The values in version 1. They must not follow the constants of the same names in other modules.
 PROBES = 3
 TRIALS = 6
 DENSE_SHARE = 0.9
@@ -41,58 +44,75 @@ BIAS_SLACK = 2**-16
 
 
 def pass_for(first: FirstPass, stored: object) -> FirstPass:
-    """Return the pass that repeats the verdict which a job has ``stored``."""
+    """Return the pass that can repeat a job's ``stored`` verdict. A record of version 1 has no entry "version"."""
     if not isinstance(stored, dict) or "version" in stored:
         return first
     if isinstance(first.attention.mask, Condition) or first.visibility.has_weights or first.attention.score.formula:
-        return first  # it is the job of another call
-    kind = _FirstPoints if isinstance(first, PointPass) else _FirstWindows
-    return kind(**{field.name: getattr(first, field.name) for field in fields(first)})
+        return first  # version 1 could not skip here, so the job belongs to another call
+    pass_class = _FirstPoints if isinstance(first, PointPass) else _FirstWindows
+    return pass_class(**{field.name: getattr(first, field.name) for field in fields(first)})
 
 
 class _FirstWindows(WindowPass):
-    """All batch entries share their reaches, and a window is wider by the distance at which its piece shows keys."""
+    """The windows of version 1.
+
+    All batch entries share their reaches. A window always lies around its row: if the visible keys are some distance
+    away, it is wider by that distance.
+    """
 
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
-        mask, bias, reaches = self.attention.mask, cast(DistanceBias, self.attention.bias), stored["parameters"]
+        mask = self.attention.mask
+        bias = cast(DistanceBias, self.attention.bias)
+        reaches = stored["parameters"]
         batch, heads, rows, _ = self.queries.points.shape
+        # There is one reach in all, one for each head, or one for each head and block of rows.
         if stored.get("method") != WINDOW or len(reaches) not in (1, heads, heads * len(blocks_of(rows))):
             return None
 
         @cache
-        def narrowed(of_head: Mask, reach: tuple[int, ...]) -> Mask:
-            if reach == (UNBOUNDED,):
-                return of_head
-            layers = cast(Sequence[PiecewiseMask], of_head.layers)
-            return layered(_layer(layer, bias, reach, rows, self.keys.tokens) for layer in layers)
+        def narrow(head_mask: Mask, block_reaches: tuple[int, ...]) -> Mask:
+            if block_reaches == (UNBOUNDED,):
+                return head_mask
+            layers = cast(Sequence[PiecewiseMask], head_mask.layers)
+            return layered(_narrow_layer(layer, bias, block_reaches, rows, self.keys.tokens) for layer in layers)
 
-        of_heads = list(map(tuple, np.reshape(reaches, (min(heads, len(reaches)), -1)).tolist()))
-        entries = range(batch if mask.by_batch else 1)
-        members = range(heads if mask.by_head else len(of_heads))
-        live = head_masks([[narrowed(mask.of(b, h), of_heads[h % len(of_heads)]) for h in members] for b in entries])
-        return Verdict(WINDOW, tuple(reaches), mask, live, version=1)
+        reach_heads = min(heads, len(reaches))
+        head_reaches = [tuple(row) for row in np.reshape(reaches, (reach_heads, -1)).tolist()]
+        mask_entries = batch if mask.by_batch else 1
+        mask_heads = heads if mask.by_head else reach_heads
+        masks = [
+            [narrow(mask.of(entry, head), head_reaches[head % reach_heads]) for head in range(mask_heads)]
+            for entry in range(mask_entries)
+        ]
+        return Verdict(WINDOW, tuple(reaches), mask, head_masks(masks), version=1)
 
 
-def _layer(layer: PiecewiseMask, bias: DistanceBias, reaches: Sequence[int], rows: int, keys: int) -> PiecewiseMask:
-    visible = tables.common(layer.table, np.array([[-tables.END, 0, 0, keys, 0]]).T)
-    starts, low, low_slope, high, high_slope = visible
-    ends = np.stack([starts, np.append(starts[1:], rows) - 1]).clip(0, rows - 1)
-    distance = np.maximum(
-        low + low_slope * ends - (ends + bias.last), ends + bias.first - (high + high_slope * ends - 1)
-    )
-    distance = np.where(low == tables.END, 0, distance.max(axis=0).clip(0))
+def _narrow_layer(
+    layer: PiecewiseMask, bias: DistanceBias, reaches: Sequence[int], rows: int, keys: int
+) -> PiecewiseMask:
+    """Intersect a layer with a window around each row. There is one reach in all, or one for each block of rows."""
+    existing_keys = np.array([[-tables.END, 0, 0, keys, 0]]).T
+    starts, low, low_slope, high, high_slope = tables.common(layer.table, existing_keys)
+
+    # How far the rows of each piece lie outside of their intervals. That is largest at the first or the last row.
+    end_rows = np.stack([starts, np.append(starts[1:], rows) - 1]).clip(0, rows - 1)
+    before_first_key = low + low_slope * end_rows - (end_rows + bias.last)
+    past_last_key = end_rows + bias.first - (high + high_slope * end_rows - 1)
+    distance = np.where(low == tables.END, 0, np.maximum(before_first_key, past_last_key).max(axis=0).clip(0))
     distance += np.ceil(distance * BIAS_SLACK).astype(np.int64)
+
+    # The width of the window changes wherever a piece or a block of rows begins.
     borders = np.array([block.start for block in blocks_of(rows)[1 : len(reaches)]], np.int64)
     cuts = tables.distinct(starts, borders)
     reach = np.take(reaches, borders.searchsorted(cuts, "right"))
     width = np.where(reach == UNBOUNDED, keys, reach) + distance[starts.searchsorted(cuts, "right") - 1]
-    ones = np.ones_like(cuts)
-    window = tables.simplified(np.stack([cuts, bias.first - width, ones, bias.last + width + 1, ones]))
+    slopes = np.ones_like(cuts)
+    window = tables.simplified(np.stack([cuts, bias.first - width, slopes, bias.last + width + 1, slopes]))
     return piecewise(tables.common(layer.table, window), layer.sizes[2:])
 
 
 class _StoredCloud:
-    """No token is hidden."""
+    """A cloud in stored order whose tokens are all ordinary or special: version 1 had no other kinds."""
 
     weights = None
 
@@ -106,34 +126,42 @@ class _StoredCloud:
 
 
 class _FirstPoints(PointPass):
-    """Special tokens are sorted as points far away, and each leaf has one radius, from the keys around its queries."""
+    """The search of version 1.
+
+    Special tokens are sorted as if they were points far away. Each query has an *anchor*: a squared distance within
+    which it sees enough keys. A leaf of queries keeps the keys within one radius, set by its largest anchor.
+    """
 
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
         settings = Settings.from_record(stored)
-        return None if settings is None else self._compared._search_again(settings)
+        if settings is None:
+            return None
+        return self._with_shared_points._search_again(settings)
 
     @property
     def _held_room_bytes(self) -> int:
-        """The plan of the job may rely on values that this leaves in memory."""
+        """The room that version 1 gave to sorted inputs. The job's plan may rely on the values staying in memory."""
         return self.room_bytes * 3 // 4
 
     def _search_again(self, settings: Settings) -> Verdict:
+        """Sort the points if the job did, search each head, and return the verdict with its checksum of version 1."""
         order = None
         if settings.sorts:
             order = self._sorting.run([self._order_of(side) for side in self._sorting.sides], self.outputs)
         runs = []
         checksum = 0
         for head in self.queries.heads:
-            key_head = head[0], head[1] * self.keys.points.shape[1] // self.queries.points.shape[1]
+            key_head = key_head_of(head, self.queries.points, self.keys.points)
             queries: Cloud = _StoredCloud(self.queries, head, self.resources)
             keys: Cloud = _StoredCloud(self.keys, key_head, self.resources)
             if order is not None:
-                queries = self._sorted_cloud(queries, cast(HostSource, order.inputs.q).array[head], order.queries[head])
-                keys = self._sorted_cloud(keys, cast(HostSource, order.inputs.k).array[key_head], order.keys[key_head])
+                queries = self._sorted_cloud(queries, array_of(order.inputs.q)[head], order.queries[head])
+                keys = self._sorted_cloud(keys, array_of(order.inputs.k)[key_head], order.keys[key_head])
             runs.append(self._runs_again(settings, head, queries, keys))
             checksum = zlib.crc32(runs[-1].data, checksum)
+
         asked = self.attention.mask
-        held_bytes = self._run_bytes * sum(each.shape[1] for each in runs)
+        held_bytes = self._run_bytes * sum(head_runs.shape[1] for head_runs in runs)
         if order is not None:
             held_bytes += self._sorting.held_bytes
             order = replace(order, spare_bytes=self._sorting.room_bytes - held_bytes)
@@ -149,44 +177,50 @@ class _FirstPoints(PointPass):
         return SortedCloud(points, self.keys.dtype, self._kinds(stored)[order])
 
     def _order_of(self, side: Side) -> np.ndarray:
+        """Return the order (batch, heads, tokens) that sorts all tokens of each head into one k-d tree."""
         order = allocate(side.points.shape[:3], np.int32)
         for head in side.heads:
             points = allocate(side.points.shape[2:], side.dtype)
             for some in self.resources.slices(side.tokens, side.point_bytes):
                 points[some.slice] = read_block(side.points, head, some, side.dtype)
-            points[self._kinds(_StoredCloud(side, head, self.resources)) != ORDINARY] = np.sqrt(
-                np.finfo(side.dtype).max
-            )
+            far_away = np.sqrt(np.finfo(side.dtype).max)
+            points[self._kinds(_StoredCloud(side, head, self.resources)) != ORDINARY] = far_away
             entries = np.arange(side.tokens)
             sort_in_space(entries, points, [Range(0, side.tokens)], self._factors, self.resources)
             order[head] = entries
-            del points, entries  # before the next are allocated
+            del points, entries  # before those of the next head are allocated
         return order
 
     @lazy_attribute
     def _hides_nothing(self) -> bool:
-        return self._hidden(Full()) == {0}
+        return self._hidden_counts(Full()) == {0}
 
     @lazy_attribute
     def _hides_only_own(self) -> bool:
-        return self._sorting.is_square and self._hidden(Window(0, 0)) == self._hidden(Full()) == {self.keys.tokens}
+        """Whether the mask hides the diagonal, and nothing else."""
+        if not self._sorting.is_square:
+            return False
+        return self._hidden_counts(Window(0, 0)) == self._hidden_counts(Full()) == {self.keys.tokens}
 
     @lazy_attribute
     def _own_key_suffices(self) -> bool:
-        return self._sorting.is_square and self.relevance.rank == 1 and self._hidden(Window(0, 0)) == {0}
+        """Whether each query needs one key, and sees itself at distance 0."""
+        return self._sorting.is_square and self.relevance.rank == 1 and self._hidden_counts(Window(0, 0)) == {0}
 
-    def _hidden(self, among: Mask) -> set[int]:
+    def _hidden_counts(self, among: Mask) -> set[int]:
+        """Return how many of the pairs of ``among`` each head's mask hides, as a set over all heads."""
         masks = {self.attention.mask.of(*head) for head in self.queries.heads}
         return {self.visibility.pairs(among) - self.visibility.pairs(among & mask) for mask in masks}
 
     def _runs_again(self, settings: Settings, head: Head, queries: Cloud, keys: Cloud) -> np.ndarray:
+        """Return the runs (3, n) of one head: one run of all keys, if every trial leaf needs nearly all."""
         leaf = settings.leaf
         leaves = queries.tokens // leaf
         tree = Tree(keys, settings.cell, self._factors, self.resources)
         search = partial(self._search_rows, settings, head, queries, keys, tree)
 
-        def is_dense(number: int) -> bool:
-            start = (2 * number + 1) * leaves // (2 * TRIALS) * leaf
+        def is_dense(trial: int) -> bool:
+            start = (2 * trial + 1) * leaves // (2 * TRIALS) * leaf  # the middle of one of TRIALS equal parts
             _, low, high = search(Range(start, start + leaf))
             return (high - low).sum() > DENSE_SHARE * tree.tokens
 
@@ -199,27 +233,33 @@ class _FirstPoints(PointPass):
     def _search_rows(
         self, settings: Settings, head: Head, queries: Cloud, keys: Cloud, tree: Tree, rows: Range
     ) -> np.ndarray:
+        """Return the runs (3, n) of the leaves of ``rows``: first row, first key, and the key after the last."""
         points, kinds = queries.read(rows)
         leaf = settings.leaf
         starts = np.arange(0, len(rows), leaf)
         opposites = np.roll(boxes_of(points, kinds == ORDINARY, starts), len(self._factors), axis=0)
-        radii = self._radii(np.maximum.reduceat(self._anchors(settings, head, keys, tree, rows, points), starts))
-        radii[np.logical_or.reduceat(kinds != ORDINARY, starts)] = np.inf
+        leaf_anchors = np.maximum.reduceat(self._anchors(settings, head, keys, tree, rows, points), starts)
+        radii = self._radii(leaf_anchors)
+        radii[np.logical_or.reduceat(kinds != ORDINARY, starts)] = np.inf  # a special query sees all keys
+        # The home of a leaf is a key that is probably near its first query.
         homes = rows.start + starts if self._sorting.is_square else tree.descend(points[::leaf], 0) * tree.cell
 
         def is_far(level: Level, owners: np.ndarray, nodes: np.ndarray) -> np.ndarray:
             return tree.gaps(level, nodes, opposites.take(owners, axis=1)) > radii.take(owners)
 
-        lowest = (leaf // 2 // tree.cell).bit_length() - 1
+        lowest = (leaf // 2 // tree.cell).bit_length() - 1  # the highest level whose nodes hold at most half a leaf
         parts = []
         for some in self.resources.slices(len(starts), MAX_NODES * max(8, self._factors.nbytes)):
             runs = tree.live_runs(np.arange(some.start, some.stop), is_far, lowest, MAX_NODES)
             home = homes[runs[0]]
             runs[0] = rows.start + starts[runs[0]]
-            parts.append(runs[:, np.argsort(runs[0] - ((runs[1] <= home) & (home < runs[2])), kind="stable")])
+            # Sort the runs by leaf. The run that holds the leaf's home comes first.
+            holds_home = (runs[1] <= home) & (home < runs[2])
+            parts.append(runs[:, np.argsort(runs[0] - holds_home, kind="stable")])
         return np.hstack(parts)
 
     def _radii(self, anchors: np.ndarray) -> np.ndarray:
+        """Return the squared distances whose scores are a gap below those at ``anchors``, rounded up."""
         info = np.finfo(self.keys.dtype)
         radii = anchors + self._gap if self._score.kind == "gaussian" else np.square(np.sqrt(anchors) + self._gap)
         roundings = 4 * (len(self._factors) + 8)
@@ -228,35 +268,63 @@ class _FirstPoints(PointPass):
     def _anchors(
         self, settings: Settings, head: Head, keys: Cloud, tree: Tree, rows: Range, points: np.ndarray
     ) -> np.ndarray:
-        """Return for each row a distance within which it sees enough keys."""
+        """Return for each row a squared distance within which it sees enough keys; inf if none is known."""
         if self._own_key_suffices:
             return np.zeros(len(rows), points.dtype)
-        rank = self.relevance.rank + self._hides_only_own
-        level = (((PROBES if settings.probes else 1) * rank - 1) // tree.cell).bit_length()
-        size = tree.cell << level
-        anchors = np.full(len(rows), np.inf, points.dtype)
-        if level >= len(tree.levels) or size > tree.tokens:
-            return anchors
-        homes = [] if self._sorting.is_square else [tree.descend(points, level)]
+        rank = self.relevance.rank
+        if self._hides_only_own:  # one of the keys that a row finds may be its own
+            rank += 1
+        needed_keys = PROBES * rank if settings.probes else rank
+        level = ((needed_keys - 1) // tree.cell).bit_length()
+        node_keys = tree.cell << level
+        if level >= len(tree.levels) or node_keys > tree.tokens:
+            return np.full(len(rows), np.inf, points.dtype)
+
+        # The homes of a row are nodes that are probably near it: by its point, by its index, or both.
+        homes = []
+        if not self._sorting.is_square:
+            homes.append(tree.descend(points, level))
         if self._sorting.is_square or not self._hides_nothing:
-            homes.append(np.arange(rows.start, rows.stop) // size)
-        last_node = tree.tokens // size - 1
+            homes.append(np.arange(rows.start, rows.stop) // node_keys)
         coordinates = np.ascontiguousarray(points.T)
         if settings.probes:
-            by_node = cast(SortedCloud, keys).points[: (last_node + 1) * size].reshape(-1, size, len(self._factors))
-            nodes = homes[0].clip(0, last_node)
-            for some in self.resources.slices(len(rows), size * self._factors.nbytes):
-                squares = tree.distances(coordinates[:, some.slice], by_node.take(nodes[some.slice], axis=0))
-                anchors[some.slice] = np.sort(squares)[:, rank - 1]
-            return np.fmin(anchors, np.inf)
-        for layer in [None] if self._hides_nothing or self._hides_only_own else self.attention.mask.of(*head).layers:
+            return self._anchors_by_keys(cast(SortedCloud, keys), tree, level, coordinates, homes[0], rank)
+        return self._anchors_by_corners(head, tree, level, rows, coordinates, homes)
+
+    def _anchors_by_keys(
+        self, keys: SortedCloud, tree: Tree, level: int, points: np.ndarray, homes: np.ndarray, rank: int
+    ) -> np.ndarray:
+        """Return the distance of each of the ``points`` (D, n) from the ``rank``-th nearest key of its home node."""
+        node_keys = tree.cell << level
+        full_nodes = tree.tokens // node_keys
+        by_node = keys.points[: full_nodes * node_keys].reshape(-1, node_keys, len(self._factors))
+        nodes = homes.clip(0, full_nodes - 1)
+        anchors = np.full(len(nodes), np.inf, points.dtype)
+        for some in self.resources.slices(len(nodes), node_keys * self._factors.nbytes):
+            squares = tree.distances(points[:, some.slice], by_node.take(nodes[some.slice], axis=0))
+            anchors[some.slice] = np.sort(squares)[:, rank - 1]
+        return np.fmin(anchors, np.inf)  # NaN becomes inf
+
+    def _anchors_by_corners(
+        self, head: Head, tree: Tree, level: int, rows: Range, points: np.ndarray, homes: Sequence[np.ndarray]
+    ) -> np.ndarray:
+        """Return the distance of each of the ``points`` (D, n) from the far corner of the best node beside its homes.
+
+        A node counts only if the row sees all its keys, and none of them is special.
+        """
+        node_keys = tree.cell << level
+        last_node = tree.tokens // node_keys - 1
+        has_special = tree.levels[level].special
+        sees_all = self._hides_nothing or self._hides_only_own
+        layers = [None] if sees_all else self.attention.mask.of(*head).layers
+        anchors = np.full(len(rows), np.inf, points.dtype)
+        for layer in layers:
             low, high = (0, tree.tokens) if layer is None else layer.bounds(rows).clip(0, tree.tokens)
-            first = -(-low // size)
-            last = high // size - 1
-            for nodes in (home + step for home in homes for step in (-1, 0, 1)):
-                nodes = nodes.clip(first, last).clip(0, last_node)
-                bounds = np.where(
-                    tree.levels[level].special.take(nodes), np.inf, tree.farthest(coordinates, level, nodes)
-                )
+            # The first and the last node that lie entirely within the interval of each row.
+            first = -(-low // node_keys)
+            last = high // node_keys - 1
+            for home, step in product(homes, (-1, 0, 1)):
+                nodes = (home + step).clip(first, last).clip(0, last_node)
+                bounds = np.where(has_special.take(nodes), np.inf, tree.farthest(points, level, nodes))
                 np.fmin(anchors, bounds, out=anchors, where=first <= last)
         return anchors

@@ -1,4 +1,4 @@
-"""Lower bounds on the score with which a row compares all others: its best, or its ``rank``-th best."""
+"""A row's *floor* is a lower bound on its best score, or on its ``rank``-th best. Keys far below it are skipped."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from .reading import Resources
 
 
 def widened(scores: np.ndarray | float, direction: int, dtype: str) -> np.ndarray:
-    """Return ``scores`` or weights, moved up (1) or down (-1) by more than a kernel rounds a sum with them."""
+    """Move ``scores`` or weights up (``direction`` 1) or down (-1), by more than a kernel's error in adding them."""
     error = direction * ROUNDINGS * float(np.finfo(dtype).eps)
     return scores * (1 + error * np.sign(scores, dtype=np.float64))
 
 
 @dataclass(frozen=True)
 class Floors:
-    """Finds ``rank`` visible keys for each row in given nodes, and bounds their scores with their ``weights``.
+    """Finds ``rank`` visible keys for each row in given nodes, and bounds their scores, ``weights`` included.
 
-    The ``layers`` say which keys a row sees; None: all. ``keys`` (n, D) are the points, if they may be measured one by
-    one. Otherwise the far corners of boxes serve, which leave 2 to 6 times the pairs.
+    ``layers`` say which keys a row sees; None means all. If the points of the ``keys`` (n, D) are given, they are
+    measured one by one. Otherwise the far corners of boxes stand in for them, which leaves 2 to 6 times the pairs.
     """
 
     tree: Tree
@@ -42,14 +42,16 @@ class Floors:
         if self.keys is None:
             return self.by_corners(rows, points, level, nodes)
         floors = np.full(len(rows), -np.inf)
-        size = min(self.tree.cell << level, self.tree.tokens)
-        keys = size * nodes.shape[1]
-        if keys >= self.rank:
-            for some in self.resources.slices(len(rows), keys * max(8, len(points) * points.itemsize)):
-                floors[some.slice] = self._by_keys(points[:, some.slice], nodes[some.slice], size)
+        node_keys = min(self.tree.cell << level, self.tree.tokens)
+        keys_per_row = node_keys * nodes.shape[1]
+        if keys_per_row >= self.rank:
+            row_bytes = keys_per_row * max(8, len(points) * points.itemsize)
+            for some in self.resources.slices(len(rows), row_bytes):
+                floors[some.slice] = self._by_keys(points[:, some.slice], nodes[some.slice], node_keys)
         return floors
 
     def _by_keys(self, points: np.ndarray, nodes: np.ndarray, size: int) -> np.ndarray:
+        """Return the floors from the distances to all keys of the ``nodes``, which hold ``size`` keys each."""
         assert self.keys is not None
         squares = self.tree.distances(points, _of_nodes(self.keys, nodes, size))
         if self.weights is None and self.decay.is_monotonic:
@@ -57,10 +59,13 @@ class Floors:
         scores = self.decay.floor_at(squares)
         if self.weights is not None:
             scores += widened(_of_nodes(self.weights, nodes, size), -1, points.dtype.name)
-        return np.fmax(-_ranked(-scores, self.rank), -np.inf)
+        return np.fmax(-_ranked(-scores, self.rank), -np.inf)  # NaN becomes -inf
 
     def by_corners(self, rows: np.ndarray, points: np.ndarray, level: int, nodes: np.ndarray) -> np.ndarray:
-        """Return such floors from the boxes of the ``nodes``, or of the nearest ones that a row sees whole."""
+        """Like ``in_nodes``, but from the boxes of the ``nodes`` alone.
+
+        If a row does not see all keys of a node, each layer of the mask offers the nearest node that it shows in full.
+        """
         tokens = self.tree.tokens
         size = self.tree.cell << level
         last_node = (tokens - 1) // size
@@ -69,6 +74,7 @@ class Floors:
         floors = np.full(len(rows), -np.inf)
         for layer in self.layers:
             low, high = layer.bounds(Range(int(rows[0]), int(rows[-1]) + 1))[:, rows - rows[0]].clip(0, tokens)
+            # The first and the last node that lie entirely within the interval of each row.
             first = -(-low // size)
             last = np.where(high == tokens, last_node, high // size - 1)
             for column in nodes.T:
@@ -77,6 +83,7 @@ class Floors:
         return floors
 
     def _by_corner(self, points: np.ndarray, level: int, nodes: np.ndarray) -> np.ndarray:
+        """Return the floor of each point from the far corner of its node; -inf if the node has too few keys."""
         _, _, counts, lightest, heaviest = self.tree.levels[level]
         floors = self.decay.floor_within(self.tree.farthest(points, level, nodes))
         weights = heaviest if self.rank == 1 else lightest
@@ -87,11 +94,12 @@ class Floors:
 
 def _of_nodes(array: np.ndarray, nodes: np.ndarray, size: int) -> np.ndarray:
     """Return the entries (n, m * size, ...) of ``nodes`` (n, m) of ``size`` keys each; NaN beyond the last key."""
-    whole, rest = divmod(len(array), size)
-    entries = array[: whole * size].reshape(whole, size, *array.shape[1:]).take(nodes, axis=0, mode="clip")
-    if (is_beyond := nodes >= whole).any():
+    full_nodes, rest = divmod(len(array), size)
+    entries = array[: full_nodes * size].reshape(full_nodes, size, *array.shape[1:]).take(nodes, axis=0, mode="clip")
+    is_beyond = nodes >= full_nodes
+    if is_beyond.any():
         entries[is_beyond] = np.nan
-        entries[nodes == whole, :rest] = array[whole * size :]
+        entries[nodes == full_nodes, :rest] = array[full_nodes * size :]
     return entries.reshape(len(nodes), -1, *array.shape[1:])
 
 

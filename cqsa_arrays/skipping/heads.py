@@ -15,14 +15,15 @@ from ..storage.inputs import Inputs
 from .arrangement import KEY_KINDS, QUERY_KINDS, Arrangement
 from .boxes import Tree, boxes_of
 from .clouds import ORDINARY, Cloud, SortedCloud, StoredCloud
-from .reading import Head, Resources, Side
+from .reading import Head, Resources, Side, key_head_of
 from .visibility import Visibility
 
 
 class HeadClouds(NamedTuple):
-    """The ``queries`` of a head, whose kind changes only at ``borders`` if there are any, and its ``keys``.
+    """The ``queries`` and the ``keys`` of one head.
 
-    The ``layers`` say which keys a row sees. If they are None it sees all, but its own only if it ``sees_own``.
+    In sorted order, the kind of the queries changes only at ``borders``; in stored order there are no borders.
+    ``layers`` say which keys a row sees. None means all keys, except the row's own unless it ``sees_own``.
     """
 
     queries: Cloud
@@ -34,7 +35,7 @@ class HeadClouds(NamedTuple):
 
 def stored_head(queries: Side, keys: Side, visibility: Visibility, head: Head, resources: Resources) -> HeadClouds:
     """Return a query ``head`` in stored order."""
-    key_head = head[0], head[1] * keys.points.shape[1] // queries.points.shape[1]
+    key_head = key_head_of(head, queries.points, keys.points)
     intervals = visibility.intervals.of(*head)
     hides_pairs = visibility.pairs(intervals) < queries.tokens * keys.tokens
     return HeadClouds(
@@ -50,16 +51,16 @@ def sorted_head(
     inputs: Inputs, of_queries: Arrangement, of_keys: Arrangement, head: Head, dtype: str, *, sees_own: bool
 ) -> HeadClouds:
     """Return a query ``head`` of the sorted ``inputs``, without the hidden keys at their end."""
-    key_head = head[0], head[1] * inputs.k.shape[1] // inputs.q.shape[1]
-    keys = of_keys.visible_keys(key_head)
-    weights = None if inputs.bias is None else array_of(inputs.bias)[head][0, :keys]
+    key_head = key_head_of(head, inputs.q, inputs.k)
+    key_count = of_keys.visible_keys(key_head)
+    weights = None if inputs.bias is None else array_of(inputs.bias)[head][0, :key_count]
     if inputs.masks:
-        is_visible = array_of(inputs.masks[0])[head][0, :keys]
-        weights = np.where(is_visible, np.zeros(keys, dtype) if weights is None else weights, -np.inf)
-    key_kinds = KEY_KINDS.repeat(of_keys.group_sizes[key_head])[:keys]
+        is_visible = array_of(inputs.masks[0])[head][0, :key_count]
+        weights = np.where(is_visible, np.zeros(key_count, dtype) if weights is None else weights, -np.inf)
+    key_kinds = KEY_KINDS.repeat(of_keys.group_sizes[key_head])[:key_count]
     return HeadClouds(
         queries=SortedCloud(array_of(inputs.q)[head], dtype, QUERY_KINDS.repeat(of_queries.group_sizes[head])),
-        keys=SortedCloud(array_of(inputs.k)[key_head][:keys], dtype, key_kinds, weights),
+        keys=SortedCloud(array_of(inputs.k)[key_head][:key_count], dtype, key_kinds, weights),
         borders=np.cumsum(of_queries.group_sizes[head]),
         layers=None,
         sees_own=sees_own,
@@ -80,6 +81,7 @@ def largest_square(queries: Cloud, tree: Tree, factors: np.ndarray, resources: R
         return boxes_of(points, kinds == ORDINARY, np.zeros(1, np.intp))
 
     boxes = resources.map(box, resources.slices(queries.tokens, factors.nbytes))
+    # Along each axis: the highest key minus the lowest query, and the highest query minus the lowest key.
     sides = -np.add(np.min(boxes, axis=0), np.roll(tree.box, len(factors), axis=0), dtype=np.float64)
     longest = sides.reshape(2, -1).max(axis=0).clip(0)
     return np.square(longest * factors).sum()

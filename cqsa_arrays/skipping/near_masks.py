@@ -1,4 +1,4 @@
-"""Makes masks of the findings of a search."""
+"""Turns the findings of a search into masks."""
 
 from __future__ import annotations
 
@@ -20,16 +20,18 @@ def near_mask(runs: Sequence[np.ndarray], visible: Mask, heads: int) -> Mask:
     """Return the ``visible`` pairs among the ``runs`` of each batch entry and each of its ``heads``."""
     masks = []
     for number, (rows, low, high) in enumerate(runs):
-        firsts, starts = runs_of(rows)
-        near = of_intervals(starts, np.diff(firsts, append=len(rows)), low, high, (ANY, ANY))
-        mask, is_exact = algebra.combined("and", near, visible.of(*divmod(number, heads)))
+        entry, head = divmod(number, heads)
+        first_runs, leaf_starts = runs_of(rows)
+        runs_per_leaf = np.diff(first_runs, append=len(rows))
+        near = of_intervals(leaf_starts, runs_per_leaf, low, high, (ANY, ANY))
+        mask, is_exact = algebra.combined("and", near, visible.of(entry, head))
         assert is_exact, "the visible pairs have few layers"
         masks.append(mask)
     return _of_heads(masks, heads)
 
 
 def sorted_intervals(queries: Arrangement, keys: Arrangement, hides_own: Callable[[Head], bool]) -> Mask:
-    """Return the caller's mask in the new order, in which hidden tokens are whole groups."""
+    """Return the caller's mask in sorted order, where each group of tokens is all hidden or all shown."""
     batch, heads, _ = queries.order.shape
     _, key_heads, key_tokens = keys.order.shape
     masks = []
@@ -39,6 +41,7 @@ def sorted_intervals(queries: Arrangement, keys: Arrangement, hides_own: Callabl
         is_shown = QUERY_KINDS[sizes > 0] != HIDDEN
         mask: Mask = Full()
         if visible_keys < key_tokens or not is_shown.all():
+            # A group of shown queries sees one interval, the visible keys. A hidden group sees none.
             starts = (np.cumsum(sizes) - sizes)[sizes > 0]
             low = np.zeros(len(starts), np.int64)
             mask = of_intervals(starts, is_shown.astype(np.int64), low, low + visible_keys, (ANY, ANY))
@@ -49,4 +52,5 @@ def sorted_intervals(queries: Arrangement, keys: Arrangement, hides_own: Callabl
 
 
 def _of_heads(masks: Sequence[Mask], heads: int) -> Mask:
+    """Return one mask from a flat list that has ``heads`` masks for each batch entry."""
     return head_masks([masks[first : first + heads] for first in range(0, len(masks), heads)])

@@ -1,4 +1,4 @@
-"""The order of points that are sorted in space, and how results return to the caller's."""
+"""The order of points that are sorted in space, and how results return to the caller's order."""
 
 from __future__ import annotations
 
@@ -26,10 +26,11 @@ else:
 
 @dataclass(frozen=True, eq=False)
 class Order:
-    """Sorted ``inputs``, and the caller's token at each place of ``queries`` and ``keys``, (batch, heads, tokens).
+    """The sorted ``inputs`` of a call, and the order in which they are sorted.
 
-    ``outputs`` says of each output whether it lies along the keys. Restoring its order takes ``spare_bytes``, and a
-    file in ``scratch`` if that is too little. ``reads`` are the bytes that this has read.
+    ``queries`` and ``keys`` (batch, heads, tokens) hold the caller's index of the token at each place. ``outputs`` says
+    of each output whether it lies along the keys. Restoring an output uses ``spare_bytes`` of memory, and a file in
+    ``scratch`` if it does not fit. ``reads`` lists the bytes that restoring has read.
     """
 
     inputs: Inputs
@@ -43,7 +44,7 @@ class Order:
 
     @property
     def bytes_read(self) -> int:
-        """What was read so far besides the caller's inputs: to sort them, of their copies, and to restore outputs."""
+        """The bytes read so far besides the caller's inputs: for sorting, from sorted copies, and for restoring."""
         return sum(self.reads) + self.inputs.bytes_read
 
     def of_output(self, name: str) -> np.ndarray:
@@ -82,7 +83,10 @@ class Order:
         self._restore(len(order), 1, array.shape[1] * array.itemsize, read, write)
 
     def _restore_run(self, order: np.ndarray, data_set: stored.Rows, position: int, file: RawFile) -> None:
-        """Restore the heads that a file interleaves all at once, so that each byte is read once. Most have one."""
+        """Restore the heads that are stored together at ``position``; in most files, that is one head.
+
+        Interleaved heads are restored together, so that each byte is read once.
+        """
         heads, tokens = order.shape
         vector_bytes = data_set.row_bytes // heads
 
@@ -90,7 +94,8 @@ class Order:
             vectors = np.empty((len(tokens), heads, vector_bytes), np.uint8)
             file.read_into(vectors, position + tokens.start * data_set.row_bytes)
             self.reads.append(vectors.nbytes)
-            return Rows(order[:, tokens.slice].T.astype(np.int64) * heads + np.arange(heads), vectors)
+            places = order[:, tokens.slice].T.astype(np.int64) * heads + np.arange(heads)
+            return Rows(places, vectors)
 
         def write(places: Range, vectors: np.ndarray) -> None:
             file.write_from(vectors, position + places.start * vector_bytes)
@@ -105,6 +110,7 @@ class Order:
         read: Callable[[Range], Rows],
         write: Callable[[Range, np.ndarray], None],
     ) -> None:
+        """Permute ``tokens * heads`` vectors in place. All are read before the first is written."""
         block_tokens = max(1, self.resources.slice_bytes // (heads * max(8, vector_bytes)))
         blocks = map(read, each_block(Range(0, tokens), block_tokens))
         room_bytes = max(self.spare_bytes, self.resources.slice_bytes)

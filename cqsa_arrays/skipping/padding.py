@@ -10,8 +10,9 @@ from ..scoring.masking.base import ANY, Mask
 from ..scoring.masking.intervals import Full
 from ..scoring.masking.patterns import of_intervals
 
-# A run of at least this many hidden keys is padding, and up to so many such runs are cut out between visible keys.
+# A run of at least this many hidden keys is padding.
 MIN_PADDING_KEYS = 256
+# At most this many runs of padding between visible keys are cut out, the longest first.
 MAX_CUTS = 3
 # The memory of ``unpadded`` for each key.
 KEY_BYTES = 32
@@ -20,8 +21,8 @@ KEY_BYTES = 32
 class Unpadded(NamedTuple):
     """The ``intervals`` that hold all visible keys of a head.
 
-    Within an interval, any ``span`` consecutive keys have as many visible ones as a row needs. Their weights lie from
-    ``lightest`` to ``heaviest``.
+    Within an interval, any ``span`` consecutive keys include as many visible keys as a row needs. The weights of the
+    visible keys lie from ``lightest`` to ``heaviest``.
     """
 
     intervals: Mask
@@ -31,14 +32,15 @@ class Unpadded(NamedTuple):
 
 
 def unpadded(weights: np.ndarray | None, rank: int) -> Unpadded:
-    """Return the visible keys, whose ``weights`` are not -inf, for rows that need ``rank`` of them."""
+    """Cut the padding out of the keys of a head. A weight of -inf hides its key; a row needs ``rank`` visible keys."""
     if weights is None:
         return Unpadded(Full(), rank, 0.0, 0.0)
     is_visible = weights != -np.inf
     visible = np.flatnonzero(is_visible)
     steps = np.diff(visible)
     long_steps = np.flatnonzero(steps > MIN_PADDING_KEYS)
-    cuts = np.sort(long_steps[np.argsort(-steps[long_steps], kind="stable")[:MAX_CUTS]]) + 1
+    longest_steps = long_steps[np.argsort(-steps[long_steps], kind="stable")[:MAX_CUTS]]
+    cuts = np.sort(longest_steps) + 1
     del steps
     parts = [part for part in np.split(visible, cuts) if len(part)]
     low = np.array([part[0] for part in parts], np.int64)
@@ -49,10 +51,12 @@ def unpadded(weights: np.ndarray | None, rank: int) -> Unpadded:
     span = max((_span(part, rank) for part in parts), default=rank)
     if not parts:
         return Unpadded(intervals, span, 0.0, 0.0)
-    return Unpadded(intervals, span, float(weights.min(where=is_visible, initial=np.inf)), float(weights.max()))
+    lightest = float(weights.min(where=is_visible, initial=np.inf))
+    return Unpadded(intervals, span, lightest, float(weights.max()))
 
 
 def _span(visible: np.ndarray, rank: int) -> int:
+    """Return how many consecutive keys always include ``rank`` of the ``visible`` ones, or all of them if fewer."""
     if len(visible) <= rank:
         return int(visible[-1] - visible[0]) + 1
     return int((visible[rank:] - visible[:-rank]).max())

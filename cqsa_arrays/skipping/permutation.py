@@ -11,9 +11,9 @@ from ..scoring.ranges import Range
 from ..system.maps import allocate
 from .scratch import ScratchFile
 
-# In the scratch file, each row follows the number of its place.
+# A record in the scratch file is a row's destination, in this many bytes, followed by the row.
 PLACE_BYTES = 8
-# Sorting the rows of a buffer by their buckets takes so much for each.
+# The temporary memory for each row while a buffer is sorted by bucket.
 SORTING_BYTES = 24
 # The scratch file is read and written in pieces of at most this size, or of one row.
 PIECE_BYTES = 128 << 10
@@ -27,7 +27,7 @@ class Rows(NamedTuple):
 
 
 def scatter(target: np.ndarray, rows: Rows) -> None:
-    """``target[places] = vectors``, with each row as one element, which is several times as fast for short ones."""
+    """``target[places] = vectors``. Copying each row as one element is several times as fast for short rows."""
     _as_elements(target)[rows.places.ravel()] = _as_elements(rows.vectors)
 
 
@@ -38,11 +38,11 @@ def _as_elements(vectors: np.ndarray) -> np.ndarray:
 def permuted(
     blocks: Iterable[Rows], count: int, row_bytes: int, room_bytes: int, file: ScratchFile, offset: int = 0
 ) -> Iterator[tuple[Range, np.ndarray]]:
-    """Yield ascending ranges of the ``count`` places, with the bytes (n, row_bytes) that ``blocks`` send there.
+    """Move the rows of ``blocks`` to their places. Yield ascending ranges of places, with their bytes (n, row_bytes).
 
-    Each place must get one row. All blocks are read before the first range is yielded, and each range overwrites the
-    bytes of the one before. The ``file`` is used from ``offset`` on; the caller may write each range to its place in
-    it.
+    Each of the ``count`` places must get one row. All blocks are read before the first range is yielded, and all ranges
+    share one buffer. The ``file`` is used from ``offset`` on. The caller may write each range to its final place in the
+    same file.
     """
     if count * row_bytes <= room_bytes:
         target = allocate((count, row_bytes), np.uint8)
@@ -50,6 +50,8 @@ def permuted(
             scatter(target, rows)
         yield Range(0, count), target
         return
+
+    # First append each row to the bucket of its place, in the file. Then put each bucket in order, in memory.
     record = np.dtype([("place", np.int64), ("vector", np.void, row_bytes)])
     bucket_rows = max(1, room_bytes // row_bytes)
     buckets = _Buckets(file, offset, record, np.arange(0, count, bucket_rows), bucket_rows)
@@ -63,7 +65,10 @@ def permuted(
 
 
 class _Buckets(NamedTuple):
-    """Bucket i collects the records for ``rows`` places from ``i * rows`` on. Its next one goes to ``ends[i]``."""
+    """Regions of a file. Bucket i collects the records for the ``rows`` places from ``i * rows`` on.
+
+    ``ends[i]`` is the position of its next record, counted in records from ``offset``.
+    """
 
     file: ScratchFile
     offset: int
@@ -76,15 +81,15 @@ class _Buckets(NamedTuple):
         return max(1, PIECE_BYTES // self.record.itemsize)
 
     def append(self, records: np.ndarray) -> None:
-        numbers = records["place"] // self.rows
-        order = np.argsort(numbers, kind="stable")
-        counts = np.bincount(numbers)
+        buckets = records["place"] // self.rows
+        order = np.argsort(buckets, kind="stable")
+        counts = np.bincount(buckets)
         stops = np.cumsum(counts)
-        for number in np.flatnonzero(counts).tolist():
-            for piece in Range(int(stops[number] - counts[number]), int(stops[number])).split(self.piece_rows):
-                position = self.offset + int(self.ends[number]) * self.record.itemsize
+        for bucket in np.flatnonzero(counts).tolist():
+            for piece in Range(int(stops[bucket] - counts[bucket]), int(stops[bucket])).split(self.piece_rows):
+                position = self.offset + int(self.ends[bucket]) * self.record.itemsize
                 self.file.write(records.take(order[piece.slice]), position)
-                self.ends[number] += len(piece)
+                self.ends[bucket] += len(piece)
 
 
 def _distribute(blocks: Iterable[Rows], buckets: _Buckets, buffer_rows: int) -> None:

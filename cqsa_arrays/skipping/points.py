@@ -1,4 +1,4 @@
-"""Scores of distances: sorts the points, finds the keys near each block of queries, and makes a mask of them."""
+"""The first pass for distances: sorts the points, finds the keys near each leaf of queries, and makes a mask."""
 
 from __future__ import annotations
 
@@ -36,22 +36,32 @@ from .verdict import SORTED, STORED, Verdict
 RUN_BYTES = 224
 # While the tree exists, a run is only three numbers, which are copied once.
 FOUND_RUN_BYTES = 48
-# About so many bytes of runs for each query are stored with a job.
+# A job stores about this many bytes of runs for each query.
 STORED_RUN_BYTES = 4
-# So many pairs of a sample must be negligible, in so many of the heads.
-MIN_FAR_SHARE, MIN_HEAD_SHARE = 0.5, 0.25
-# Queries that share a search: a panel of the CPU kernel, or a part of a GPU's launch; more if there are too many.
-CPU_LEAF, GPU_LEAF, MAX_LEAVES = 48, 384, 1 << 19
-# For each of its rows, a run takes as long as so many operations besides those of its pairs.
+# The pass is made if a sample finds MIN_FAR_SHARE of the pairs negligible, in at least MIN_HEAD_SHARE of the heads.
+MIN_FAR_SHARE = 0.5
+MIN_HEAD_SHARE = 0.25
+# The queries in a leaf, which share one search: a panel of the CPU kernel, or a part of a GPU's launch.
+CPU_LEAF = 48
+GPU_LEAF = 384
+# Leaves grow if a head would have more of them than this.
+MAX_LEAVES = 1 << 19
+# The overhead of a run for each of its rows, in operations.
 RUN_FLOPS = 7000
+# These set how many keys make a leaf worth a second search; see ``PointPass._costly_keys``.
 COSTLY_KEYS = 512
 COSTLY_KEYS_PER_RANK = 16
+# At least this much of the budget is left to the plan.
 MIN_PLAN_BYTES = 7 << 19
 NO_LIMIT = 2**62
 
 
 class Settings(NamedTuple):
-    """Whether a search ``sorts`` the points, the queries of a ``leaf``, and whether each ``probes`` single keys."""
+    """The choices that determine a search. A job's record stores them.
+
+    ``sorts``: the points are sorted in space. ``leaf``: the number of queries that share a search. ``probes``: a query
+    finds its floor by measuring single keys, not boxes.
+    """
 
     sorts: bool
     leaf: int
@@ -80,14 +90,14 @@ class Settings(NamedTuple):
 
 
 class Arranged(NamedTuple):
-    """The tokens of a search: in an ``order`` by their ``arrangements``, or as they are stored if there are none."""
+    """The ``arrangements`` of the tokens and the ``order`` with the sorted inputs; ``((), None)`` in stored order."""
 
     arrangements: tuple[Arrangement, ...]
     order: Order | None
 
 
 class PointPass(FirstPass):
-    """Searches a tree of boxes. Its parameters are the queries of a leaf, and any ``PROBES``."""
+    """Searches a tree of boxes. Its stored parameters are the size of a leaf, then ``PROBES`` if it probes keys."""
 
     def check_shapes(self) -> None:
         super().check_shapes()
@@ -97,72 +107,90 @@ class PointPass(FirstPass):
             self._require_few_layers()
 
     def check_sample(self) -> None:
-        if self._saves(0, passes=100):  # the larger the call, the less is risked
+        # The larger the call, the less a useless pass matters, so the sample is judged more optimistically.
+        if self._saves(0, passes=100):
             return
-        looseness = 2 - sum(self._saves(0, passes) for passes in (2, 5)) / 2
+        if self._saves(0, passes=5):
+            looseness = 1.0
+        elif self._saves(0, passes=2):
+            looseness = 1.5
+        else:
+            looseness = 2.0
         sample = Sample(
             self.queries, self.keys, self.visibility, self._score, self._factors, self._gap, looseness, self.resources
         )
         if not self._has_far_pairs(sample, in_stored_order=False):
             raise NoSkipping("in a sample of the points, too few keys are provably negligible")
-        obstacle = self._compared._obstacle
-        if obstacle and not self._has_far_pairs(sample, in_stored_order=True):
-            raise NoSkipping(f"points that follow each other are not near, and they keep their order: {obstacle}")
+        why_unsorted = self._with_shared_points._why_unsorted
+        if why_unsorted and not self._has_far_pairs(sample, in_stored_order=True):
+            raise NoSkipping(f"points that follow each other are not near, and they keep their order: {why_unsorted}")
 
     def _has_far_pairs(self, sample: Sample, *, in_stored_order: bool) -> bool:
-        lacking = MIN_HEAD_SHARE * len(self.queries.heads)
+        """Whether enough heads have enough negligible pairs in the ``sample``."""
+        needed_heads = MIN_HEAD_SHARE * len(self.queries.heads)
+        sparse_heads = 0
         for head in self.queries.heads:
-            lacking -= sample.far_share(head, in_stored_order=in_stored_order) >= MIN_FAR_SHARE
-            if lacking <= 0:
+            if sample.far_share(head, in_stored_order=in_stored_order) >= MIN_FAR_SHARE:
+                sparse_heads += 1
+            if sparse_heads >= needed_heads:
                 return True
         return False
 
     def describe(self) -> str:
-        order = f"in stored order: {self._obstacle}" if self._obstacle else "sorted in space"
+        order = f"in stored order: {self._why_unsorted}" if self._why_unsorted else "sorted in space"
         return f"distant keys, after a first pass, with the points {order}"
 
     def disk_bytes(self, output_bytes: Mapping[str, int], *, durable: bool) -> int:
-        rows = len(self.queries.heads) * self.queries.tokens
-        of_job = STORED_RUN_BYTES * rows
-        if self._obstacle:
-            return of_job * durable
-        of_job += self._sorting.order_bytes + sum(output_bytes.values())  # it restores the order in a copy
-        to_restore = 0
+        run_bytes = STORED_RUN_BYTES * len(self.queries.heads) * self.queries.tokens
+        if self._why_unsorted:
+            return run_bytes if durable else 0
+        # Outputs are restored one at a time. One that does not fit in memory passes through a scratch file.
+        restore_bytes = 0
         for name, size_bytes in output_bytes.items():
             if size_bytes > self._sorting.spare_bytes:
                 side = self.keys if self.outputs[name] else self.queries
-                to_restore = max(to_restore, size_bytes + PLACE_BYTES * len(side.heads) * side.tokens)
-        return self._sorting.disk_bytes + to_restore + of_job * durable
+                restore_bytes = max(restore_bytes, size_bytes + PLACE_BYTES * len(side.heads) * side.tokens)
+        total_bytes = self._sorting.disk_bytes + restore_bytes
+        if durable:  # a job stores its findings, and restores the order in a copy of the outputs
+            total_bytes += run_bytes + self._sorting.order_bytes + sum(output_bytes.values())
+        return total_bytes
 
     def _decide(self) -> Verdict:
         leaf = GPU_LEAF if self.on_gpu else CPU_LEAF
         leaf <<= (self.queries.tokens // (leaf * MAX_LEAVES)).bit_length()
-        sorts = not self._compared._obstacle
-        # A slice must hold the probes of a query. The host of a GPU has no time for them.
+        search = self._with_shared_points
+        sorts = not search._why_unsorted
         min_slice_tokens = max(MAX_NODES, MIN_SLICE_BYTES // self.keys.point_bytes)
-        probes = sorts and not self.on_gpu and 2 * PROBES * (self.relevance.rank + 1) <= min_slice_tokens
-        return self._compared._search(Settings(sorts, leaf, probes))
+        probes_fit_slice = 2 * PROBES * (self.relevance.rank + 1) <= min_slice_tokens
+        probes = sorts and probes_fit_slice and not self.on_gpu  # beside a GPU, the host is too slow to probe
+        return search._search(Settings(sorts, leaf, probes))
 
     def _search(self, settings: Settings) -> Verdict:
-        """Search for the keys near each leaf of queries, with larger leaves while the mask does not fit."""
+        """Search for the keys near each leaf of queries. Double the leaves until the mask fits the budget."""
         if not settings.sorts:
             self._require_few_layers()
-        arranged = self._arranged(self._arrange() if settings.sorts else ())
-        while settings.leaf <= max(CPU_LEAF, GPU_LEAF, min(self.queries.tokens, self.keys.tokens)):
+        arranged = self._sort_inputs(self._arrange() if settings.sorts else ())
+        max_leaf = max(CPU_LEAF, GPU_LEAF, min(self.queries.tokens, self.keys.tokens))
+        while settings.leaf <= max_leaf:
             runs = self._runs(arranged, settings, self._max_runs(arranged, settings))
-            if runs is not None and (verdict := self._verdict(arranged, settings, runs)) is not None:
-                return verdict
+            if runs is not None:
+                verdict = self._verdict(arranged, settings, runs)
+                if verdict is not None:
+                    return verdict
             settings = settings._replace(leaf=2 * settings.leaf)
         raise NoSkipping("the list of the near keys does not fit the budget")
 
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
-        if (settings := Settings.from_record(stored)) is None or type(stored.get("checksum")) is not int:
+        settings = Settings.from_record(stored)
+        if settings is None or type(stored.get("checksum")) is not int:
             return None
-        search = self._compared
+        search = self._with_shared_points
         sides = search._sorting.sides if settings.sorts else ()
-        if (findings := Findings.read(findings_path, stored["checksum"], sides, len(self.queries.heads))) is not None:
-            return search._verdict(search._arranged(findings.arrangements), settings, findings.runs)
-        arranged = search._arranged(search._arrange() if settings.sorts else ())
+        findings = Findings.read(findings_path, stored["checksum"], sides, len(self.queries.heads))
+        if findings is not None:
+            return search._verdict(search._sort_inputs(findings.arrangements), settings, findings.runs)
+        # The file is missing or damaged, so search again.
+        arranged = search._sort_inputs(search._arrange() if settings.sorts else ())
         runs = search._runs(arranged, settings, NO_LIMIT)
         return None if runs is None else search._verdict(arranged, settings, runs)
 
@@ -180,22 +208,29 @@ class PointPass(FirstPass):
         return self.relevance.score_gap(self.keys.dtype, self.keys.tokens)
 
     @lazy_attribute
-    def _compared(self) -> Self:
-        """This pass, with k in place of q if they have the same elements."""
-        q, k, dtype = self.queries.points, self.keys.points, self.keys.dtype
-        if self._sorting.is_square or q.shape != k.shape:
+    def _with_shared_points(self) -> Self:
+        """This pass, with k in place of q if both have the same elements. Queries and keys then share one order.
+
+        Finding that out may read q and k in full.
+        """
+        if self._sorting.is_square or not self._q_equals_k():
             return self
-        for head in self.keys.heads:
-            for some in self.resources.slices(self.keys.tokens, self.keys.point_bytes):
-                if not np.array_equal(
-                    read_block(q, head, some, dtype), read_block(k, head, some, dtype), equal_nan=True
-                ):
-                    return self
-        return replace(self, queries=self.queries.reading({"q": k}))
+        return replace(self, queries=self.queries.reading({"q": self.keys.points}))
+
+    def _q_equals_k(self) -> bool:
+        q, k = self.queries.points, self.keys.points
+        if q.shape != k.shape:
+            return False
+        dtype = self.keys.dtype
+        return all(
+            np.array_equal(read_block(q, head, some, dtype), read_block(k, head, some, dtype), equal_nan=True)
+            for head in self.keys.heads
+            for some in self.resources.slices(self.keys.tokens, self.keys.point_bytes)
+        )
 
     @property
     def _held_room_bytes(self) -> int:
-        """What the sorted inputs and the mask may take. The rest is left to the plan."""
+        """The memory that the sorted inputs and the mask may take. The rest is left to the plan."""
         return min(int(self.room_bytes * (1 - 2 * RESERVED_SHARE)), self.room_bytes - MIN_PLAN_BYTES)
 
     @lazy_attribute
@@ -207,25 +242,26 @@ class PointPass(FirstPass):
         )
 
     @lazy_attribute
-    def _hides_own(self) -> dict[Mask, bool]:
-        """The intervals of the heads in which not all rows see the same keys, and whether each only lacks its own."""
+    def _row_dependent_masks(self) -> dict[Mask, bool]:
+        """The heads' masks whose rows differ in their keys. Each maps to whether it hides only the row's own key."""
         distinct = {self.visibility.intervals.of(*head) for head in self.queries.heads}
         return {mask: self.visibility.hides_only_own(mask) for mask in distinct if self.visibility.hidden_pairs(mask)}
 
     def _leaves_one_out(self, head: Head) -> bool:
-        return self._hides_own.get(self.visibility.intervals.of(*head), False)
+        """Whether the rows of a ``head`` see the same keys, except that none sees its own."""
+        return self._row_dependent_masks.get(self.visibility.intervals.of(*head), False)
 
     @property
     def _is_separable(self) -> bool:
         """Whether the mask only selects queries and keys, and perhaps hides the diagonal."""
-        return all(self._hides_own.values())
+        return all(self._row_dependent_masks.values())
 
     @lazy_attribute
-    def _obstacle(self) -> str | None:
-        """Why the points stay in stored order, if they do."""
+    def _why_unsorted(self) -> str | None:
+        """The reason why the points must keep their stored order; None if they can be sorted."""
         if not self.may_sort:
             return "this kernel needs it"
-        if not self._is_separable or (self._hides_own and not self._sorting.is_square):
+        if not self._is_separable or (self._row_dependent_masks and not self._sorting.is_square):
             return "the mask depends on it"
         if max(self.queries.tokens, self.keys.tokens) > MAX_TOKENS:
             return "they are too many to sort"
@@ -235,21 +271,25 @@ class PointPass(FirstPass):
         return None
 
     def _arrange(self) -> tuple[Arrangement, ...]:
+        """Return the sorted order of each side."""
         sorting = self._sorting
         keys_for_nan = 0
-        # Of equal scores, top_k returns the first keys. One more stands in for the query's own.
-        is_enough = not any(self.outputs.values()) and not sorting.needs_booleans
-        if is_enough and nan_has_no_weight(self._score, self.queries.points.shape[1]):
+        has_key_outputs = any(self.outputs.values())
+        query_heads = self.queries.points.shape[1]
+        if not has_key_outputs and not sorting.needs_booleans and nan_has_no_weight(self._score, query_heads):
+            # Among equal scores, top_k returns the first keys. One more is needed if the query's own key is hidden.
             keys_for_nan = self.relevance.rank + 1
         return Arranger(
             self.queries, self.keys, self.visibility, sorting.is_square, keys_for_nan, self._factors, self.resources,
             sorting.spare_bytes,
         ).run()  # fmt: skip
 
-    def _arranged(self, arrangements: tuple[Arrangement, ...]) -> Arranged:
+    def _sort_inputs(self, arrangements: tuple[Arrangement, ...]) -> Arranged:
+        """Copy the inputs in the order of the ``arrangements``, if there are any."""
         if not arrangements:
             return Arranged((), None)
-        return Arranged(arrangements, self._sorting.run([each.order for each in arrangements], self.outputs))
+        orders = [arrangement.order for arrangement in arrangements]
+        return Arranged(arrangements, self._sorting.run(orders, self.outputs))
 
     def _room_for_mask(self, arranged: Arranged) -> int:
         return self._sorting.room_bytes - (0 if arranged.order is None else self._sorting.held_bytes)
@@ -263,7 +303,7 @@ class PointPass(FirstPass):
         has_weights = self.visibility.has_weights
         search_bytes = Tree.size_bytes(self.keys.tokens, settings.cell, self._factors.nbytes, has_weights=has_weights)
         search_bytes += self.visibility.size_bytes
-        if settings.sorts:  # with the kind of each token
+        if settings.sorts:  # the sorted inputs, and a byte for the kind of each token
             search_bytes += self._sorting.held_bytes + self.queries.tokens + self.keys.tokens
         beside_tree = (self._sorting.peak_room_bytes - search_bytes) // FOUND_RUN_BYTES
         mask_bytes = self._room_for_mask(arranged)
@@ -275,9 +315,10 @@ class PointPass(FirstPass):
         """Return the runs of each query head; None if they are more than ``max_runs``."""
         of_heads = []
         for head in self.queries.heads:
-            if max_runs < self.queries.tokens // settings.leaf:
+            if max_runs < self.queries.tokens // settings.leaf:  # each leaf has at least one run
                 return None
-            if (runs := self._runs_of_head(self._clouds(arranged, head), settings, head, max_runs)) is None:
+            runs = self._runs_of_head(self._clouds(arranged, head), settings, head, max_runs)
+            if runs is None:
                 return None
             of_heads.append(runs.astype(np.int64, copy=False))
             max_runs -= runs.shape[1]
@@ -292,12 +333,13 @@ class PointPass(FirstPass):
         return sorted_head(arranged.order.inputs, of_queries, of_keys, head, self.keys.dtype, sees_own=sees_own)
 
     def _runs_of_head(self, clouds: HeadClouds, settings: Settings, head: Head, max_runs: int) -> np.ndarray | None:
+        """Build the tree of one head and search it. Return the runs (3, n); None if they exceed ``max_runs``."""
         if not clouds.keys.tokens:
-            return np.zeros((3, 1), np.int64)
+            return np.zeros((3, 1), np.int64)  # one empty run for all rows
         tree = Tree(clouds.keys, settings.cell, self._factors, self.resources)
         rounding = Rounding.of(len(self._factors), self.keys.dtype)
         limit = np.inf
-        if self._score.formula is not None:
+        if self._score.formula is not None:  # a formula is bounded only up to the largest distance that occurs
             limit = float(rounding.raised(largest_square(clouds.queries, tree, self._factors, self.resources)))
         rank = self.relevance.rank
         if clouds.layers is None and not clouds.sees_own:  # one of the keys that a row finds may be its own
@@ -327,16 +369,22 @@ class PointPass(FirstPass):
 
     @property
     def _run_keys(self) -> float:
+        """The overhead of a run, as the number of keys that take as long."""
         return RUN_FLOPS / pair_flops(self._score, len(self._factors), self._value_dim)
 
     def _overhead(self, verdict: Verdict) -> float:
         assert verdict.findings is not None
-        return self._run_keys * verdict.parameters[0] * sum(runs.shape[1] for runs in verdict.findings.runs)
+        leaf = verdict.parameters[0]
+        return self._run_keys * leaf * sum(runs.shape[1] for runs in verdict.findings.runs)
 
     def _costly_keys(self, settings: Settings) -> float:
-        """Return the keys of a leaf that take as long as a closer search. Near keys double with each coordinate."""
+        """Return how many keys of a leaf take as long as a closer search.
+
+        The number of near keys doubles with each coordinate. The result must not depend on the device, because a job
+        may continue on another one.
+        """
         keys = max(COSTLY_KEYS, COSTLY_KEYS_PER_RANK * self.relevance.rank) * 2.0 ** min(len(self._factors), 64)
-        return keys * settings.leaf / CPU_LEAF  # not by the device, which a job may change
+        return keys * settings.leaf / CPU_LEAF
 
     def _verdict(self, arranged: Arranged, settings: Settings, runs: Sequence[np.ndarray]) -> Verdict | None:
         """Return the verdict in which each leaf sees its ``runs``; None if its mask cannot be used."""
@@ -347,13 +395,13 @@ class PointPass(FirstPass):
         if not self._is_usable(live):
             return None
         findings = Findings(arranged.arrangements, tuple(runs))
-        mask_bytes = self._run_bytes * sum(each.shape[1] for each in runs)
+        mask_bytes = self._run_bytes * sum(head_runs.shape[1] for head_runs in runs)
         asked = self.attention.mask
         verdict = Verdict(settings.method, settings.parameters, asked, live, findings.checksum, findings=findings)
         if arranged.order is None:
             return replace(verdict, live=self.visibility.within(live), held_bytes=mask_bytes)
         order = replace(arranged.order, spare_bytes=self._room_for_mask(arranged) - mask_bytes)
-        if order.inputs.masks:
+        if order.inputs.masks:  # the sorted booleans of the keys
             live = Condition(FIRST_ARRAY, live)
             visible = Condition(FIRST_ARRAY, visible)
         return replace(

@@ -17,8 +17,10 @@ from ..system.workers import reusable_workers
 T = TypeVar("T")
 R = TypeVar("R")
 Head = tuple[int, int]  # a batch entry and a head
-# A thread's temporary arrays are at most this many slices large. Longer slices than the largest would leave the cache.
-TEMPORARY_SLICES, MIN_SLICE_BYTES, MAX_SLICE_BYTES = 12, 64 << 10, 1 << 20
+# The temporary arrays of a thread take at most this many slices.
+TEMPORARY_SLICES = 12
+MIN_SLICE_BYTES = 64 << 10
+MAX_SLICE_BYTES = 1 << 20  # larger slices would not stay in the cache
 # The flags of a token. A special one has a NaN or an infinity in some input, or numbers whose products may overflow.
 IS_SPECIAL = 1
 HAS_NAN_POINT = 2
@@ -34,10 +36,11 @@ class Resources:
 
     @classmethod
     def within(cls, room_bytes: int, threads: int, min_slice_bytes: int) -> Resources:
-        """Return resources whose temporary arrays take at most ``room_bytes``, if one thread can do with so few."""
-        slices_bytes, least = room_bytes // TEMPORARY_SLICES, max(MIN_SLICE_BYTES, min_slice_bytes)
-        threads = max(1, min(threads, slices_bytes // least))
-        return cls(threads, max(least, min(MAX_SLICE_BYTES, slices_bytes // threads)))
+        """Return resources whose temporary arrays fit ``room_bytes``, but at least one thread and its slices."""
+        all_slices_bytes = room_bytes // TEMPORARY_SLICES
+        min_bytes = max(MIN_SLICE_BYTES, min_slice_bytes)
+        threads = max(1, min(threads, all_slices_bytes // min_bytes))
+        return cls(threads, max(min_bytes, min(MAX_SLICE_BYTES, all_slices_bytes // threads)))
 
     @property
     def size_bytes(self) -> int:
@@ -57,11 +60,13 @@ class Resources:
 
     def map(self, work: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Return ``work(item)`` of each item, in order. Infinite bounds are expected, so NumPy does not warn."""
-        numbered, results = list(enumerate(items)), dict[int, R]()
+        numbered = list(enumerate(items))
+        results: dict[int, R] = {}
 
-        def run(item: tuple[int, T]) -> None:
+        def run(numbered_item: tuple[int, T]) -> None:
+            number, item = numbered_item
             with np.errstate(all="ignore"):
-                results[item[0]] = work(item[1])
+                results[number] = work(item)
 
         if len(numbered) == 1:
             run(numbered[0])
@@ -105,15 +110,18 @@ class Side:
 
     @property
     def distinct(self) -> dict[Hashable, TokenSource]:
-        """The inputs to read, by their content. The largest score "m" may be -inf, and is NaN only with others."""
-        return {identity(one): one for name, one in self.sources.items() if name != "m"}
+        """The inputs to check, each content once.
+
+        The largest score "m" is left out: it may be -inf, and it is NaN only if another input is.
+        """
+        return {identity(source): source for name, source in self.sources.items() if name != "m"}
 
     @property
     def heads(self) -> list[Head]:
         return list(product(range(self.points.shape[0]), range(self.points.shape[1])))
 
     def reading(self, others: Mapping[str, TokenSource]) -> Side:
-        """Return this side with ``others`` in place of its inputs of their names."""
+        """Return this side with the inputs that ``others`` names replaced."""
         return Side({name: others.get(name, source) for name, source in self.sources.items()}, self.dtype)
 
     def read(self, head: Head, tokens: Range, resources: Resources) -> Scan:
@@ -142,12 +150,14 @@ class Side:
             for batch, heads in stored_together(source):
                 token_bytes = len(heads) * max(8, source.shape[3] * np.dtype(self.dtype).itemsize)
                 tokens = resources.block_tokens(source, token_bytes, spare_bytes // resources.threads)
-                shares = Range(0, self.tokens).split(-(-self.tokens // (tokens * resources.threads)) * tokens)
+                blocks_per_thread = -(-self.tokens // (tokens * resources.threads))
+                shares = Range(0, self.tokens).split(blocks_per_thread * tokens)
                 resources.map(partial(flag, source, batch, heads, tokens), shares)
 
     def _flags(self, source: TokenSource, vectors: np.ndarray, norms: np.ndarray) -> np.ndarray:
+        """Return the flags of ``vectors`` of one input, whose squared ``norms`` are given."""
         is_special = ~(norms < np.finfo(self.dtype).max / 16)
-        flags = is_special.astype(np.uint8)
+        flags = is_special.astype(np.uint8)  # IS_SPECIAL is 1
         if not is_special.any():
             return flags
         if identity(source) == identity(self.points):
@@ -158,8 +168,14 @@ class Side:
 
 
 def identity(source: TokenSource) -> Hashable:
-    """Return what is equal for sources that are known to have the same elements."""
+    """Return a key that is equal for sources that are known to have the same elements."""
     return source.content_key or id(source)
+
+
+def key_head_of(head: Head, q: TokenSource, k: TokenSource) -> Head:
+    """Return the head of ``k`` that a ``head`` of ``q`` uses. Consecutive query heads share a key head."""
+    entry, query_head = head
+    return entry, query_head * k.shape[1] // q.shape[1]
 
 
 def each_block(tokens: Range, size: int) -> Iterator[Range]:
@@ -168,7 +184,7 @@ def each_block(tokens: Range, size: int) -> Iterator[Range]:
 
 
 def stored_together(source: TokenSource) -> Iterator[tuple[int, Range]]:
-    """Yield each batch entry with the heads that a read of one of them would read anyway."""
+    """Yield each batch entry with each range of heads that the source stores, and so reads, together."""
     batch, heads, _, _ = source.shape
     return product(range(batch), Range(0, heads).split(source.cell[1]))
 
@@ -176,8 +192,10 @@ def stored_together(source: TokenSource) -> Iterator[tuple[int, Range]]:
 def read_heads(source: TokenSource, batch: int, heads: Range, tokens: Range, dtype: str | np.dtype) -> np.ndarray:
     """Return the vectors (heads, n, D) of a batch entry. They may be a view of the caller's array."""
     entry = Range(batch, batch + 1)
-    if source.in_place and source.dtype == dtype and isinstance(view := source.view(entry, heads, tokens), np.ndarray):
-        return view[0]
+    if source.in_place and source.dtype == dtype:
+        view = source.view(entry, heads, tokens)
+        if isinstance(view, np.ndarray):
+            return view[0]
     block = np.empty((1, len(heads), len(tokens), source.shape[3]), dtype)
     source.read(entry, heads, tokens, block)
     return block[0]

@@ -12,13 +12,17 @@ from ..storage import HostSource
 from .arrangement import CELL
 from .decay import Rounding, decay_of
 from .first_pass import SAMPLE_POINTS
-from .reading import MIN_SLICE_BYTES, Head, Resources, Side, read_block
+from .reading import MIN_SLICE_BYTES, Head, Resources, Side, key_head_of, read_block
 from .visibility import Visibility
 
 
 @dataclass(frozen=True)
 class Sample:
-    """The boxes of a search overstate the distance of the nearest key by ``looseness`` times the spacing of keys."""
+    """Predicts the result of a search from ``SAMPLE_POINTS`` keys and half as many queries of a head.
+
+    The boxes of a search overstate the distance of the nearest key. The sample assumes that they do so by ``looseness``
+    times the spacing of the keys.
+    """
 
     queries: Side
     keys: Side
@@ -32,13 +36,15 @@ class Sample:
     @np.errstate(all="ignore")
     def far_share(self, head: Head, *, in_stored_order: bool) -> float:
         """Estimate the share of the pairs of a query ``head`` that can be skipped."""
-        key_head = head[0], head[1] * self.keys.points.shape[1] // self.queries.points.shape[1]
+        key_head = key_head_of(head, self.queries.points, self.keys.points)
         key_places, query_places = self._places(head)
         keys = _points_at(self.keys, key_head, key_places)
         squares = self._squares(_points_at(self.queries, head, query_places), keys)
         squares = squares[np.isfinite(squares).any(axis=1)]
-        if not squares.size:  # the pass will tell
+        if not squares.size:  # the sample says nothing, so let the pass decide
             return 1.0
+
+        # Estimate the distance at which a search would find each query's floor.
         between_keys = self._squares(keys, keys)
         np.fill_diagonal(between_keys, np.inf)
         spacing = _median(np.sqrt(np.fmin.reduce(between_keys)))
@@ -50,6 +56,7 @@ class Sample:
             spacing = max(spacing, extent)
         nearest += self.looseness * np.minimum(nearest, spacing)
 
+        # Count the pairs whose scores are a gap below that floor.
         squares = np.where(np.isfinite(squares), squares, np.nan)
         rounding = Rounding.of(len(self.factors), self.keys.dtype)
         decay = decay_of(self.score, head[1], float(np.nanmax(squares)), rounding)
@@ -57,16 +64,19 @@ class Sample:
         return np.count_nonzero(squares > decay.reach(thresholds)) / np.count_nonzero(squares >= 0)
 
     def _places(self, head: Head) -> tuple[np.ndarray, np.ndarray]:
-        """Return evenly spread keys, and half as many queries between them. Padding is left out."""
+        """Return the indices of evenly spread keys, and of half as many queries between them. Padding is left out."""
         rows, keys = self.visibility.extent(self.visibility.intervals.of(*head))
         if not len(rows):
             return np.zeros(1, np.intp), np.zeros(1, np.intp)
         steps = np.arange(SAMPLE_POINTS)
-        key_places = keys[0, 0] + steps * (keys[-1, 1] - keys[0, 0]) // SAMPLE_POINTS
-        query_places = rows[0, 0] + (2 * steps[::2] + 1) * (rows[-1, 1] - rows[0, 0]) // (2 * SAMPLE_POINTS)
+        first_key, key_stop = keys[0, 0], keys[-1, 1]
+        first_row, row_stop = rows[0, 0], rows[-1, 1]
+        key_places = first_key + steps * (key_stop - first_key) // SAMPLE_POINTS
+        query_places = first_row + (2 * steps[::2] + 1) * (row_stop - first_row) // (2 * SAMPLE_POINTS)
         if self.visibility.has_weights:
             key_places = _spread_among(self.visibility.visible_keys(head), key_places)
-        if (shown := self.visibility.shown_queries(head).flags) is not None:
+        shown = self.visibility.shown_queries(head).flags
+        if shown is not None:
             query_places = _spread_among(shown, query_places)
         return key_places, query_places
 
@@ -84,7 +94,10 @@ def _median(numbers: np.ndarray) -> float:
 
 
 def _spread_among(shown: np.ndarray, places: np.ndarray) -> np.ndarray:
-    """Return the first token that is ``shown`` from each of the ascending ``places`` up to the next."""
+    """Move each of the ascending ``places`` to the first ``shown`` token up to the next place.
+
+    Places without such a token are dropped. If that would drop all, they are returned unchanged.
+    """
     stops = np.append(places[1:], len(shown))
     moved = np.array([start + shown[start : stop + 1].argmax() for start, stop in zip(places, stops, strict=True)])
     return moved[shown[moved]] if shown[moved].any() else places
@@ -94,6 +107,9 @@ def _points_at(side: Side, head: Head, places: np.ndarray) -> np.ndarray:
     """Return the points at ascending ``places``. Those that are near each other are read together."""
     if side.points.in_place and isinstance(side.points, HostSource):
         return side.points.array[head][places]
-    reads = np.split(places, np.flatnonzero(np.diff(places * side.point_bytes // MIN_SLICE_BYTES)) + 1)
-    blocks = (read_block(side.points, head, Range(int(at[0]), int(at[-1]) + 1), side.dtype)[at - at[0]] for at in reads)
-    return np.concatenate(list(blocks))
+    slice_numbers = places * side.point_bytes // MIN_SLICE_BYTES
+    blocks = []
+    for nearby in np.split(places, np.flatnonzero(np.diff(slice_numbers)) + 1):
+        tokens = Range(int(nearby[0]), int(nearby[-1]) + 1)
+        blocks.append(read_block(side.points, head, tokens, side.dtype)[nearby - nearby[0]])
+    return np.concatenate(blocks)

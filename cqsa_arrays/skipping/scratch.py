@@ -25,7 +25,7 @@ _REMEDY = "Choose a directory with room for the sorted arrays."
 
 
 class ScratchFile:
-    """A file in ``directory``, which is made at its first use and ends with this object. Raises StorageError."""
+    """A file in ``directory``, created at first use and deleted with this object. Its methods raise StorageError."""
 
     def __init__(self, directory: str | None) -> None:
         self._directory = directory
@@ -75,7 +75,7 @@ class ScratchSource(TokenSource):
 
     @property
     def bytes_read(self) -> int:  # type: ignore[override]
-        """Also those that were read to sort the file."""
+        """The bytes read from the file, including those read to sort it."""
         return self._file.bytes_read
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:

@@ -15,22 +15,26 @@ from .decay import Rounding
 from .floors import Floors, widened
 from .reading import Resources
 
-# The distances that a sorted query computes for each key that it needs.
+# For each key that it needs, a query of sorted points measures this many.
 PROBES = 3
-# The search of a head ends if all but one of so many leaves from all over it cost more than this share of the keys.
-TRIALS, DENSE_SHARE = 7, 0.6
+# TRIALS leaves from all over a head are searched first. The head stays dense unless at least two of them cost at most
+# DENSE_SHARE of the keys.
+TRIALS = 7
+DENSE_SHARE = 0.6
 # A row looks for no better floor if it can gain at most this share of the gap.
 GOOD_FLOOR_SHARE = 0.25
-# The nodes in which a costly leaf looks for better floors, and the most on one level that it tests for each query.
+# The number of nodes in which a costly leaf looks for better floors.
 BEAM_NODES = 4
+# A search that tests each query of a leaf stops at a level with more live nodes than this.
 MAX_ROW_NODES = 32
 
 
 class _Leaves(NamedTuple):
     """Consecutive queries, in leaves that begin at ``starts``.
 
-    Each query has a number in ``rows``, ``points`` (D, n) and a floor; +inf if it needs only the special keys.
-    ``boxes`` (2 D, leaves) hold the ordinary queries.
+    ``rows``, ``points`` (D, n) and ``floors`` have an entry for each query. The floor of a query that is not ordinary
+    is +inf. ``boxes`` (2 D, leaves) bound the ordinary queries of each leaf. A leaf that ``has_special`` queries needs
+    all keys.
     """
 
     rows: np.ndarray
@@ -47,11 +51,13 @@ class _Leaves(NamedTuple):
 
 @dataclass(frozen=True)
 class HeadSearch:
-    """A key may go if its score is ``gap`` below the floor of each query of a leaf.
+    """The search of one head. A key is skipped if its score is ``gap`` below the floor of each query of a leaf.
 
-    Leaves begin at the multiples of ``leaf`` and at the ``borders``. One with more than ``costly_keys`` is searched
-    again, more closely. Each run takes as long as ``run_keys``. If the problem ``is_square``, query i is key i,
-    and ``sees_own`` says that the intervals of the mask show it.
+    Leaves begin at the multiples of ``leaf`` and at the ``borders``. A leaf with more than ``costly_keys`` keys is
+    searched again, more closely. A run takes as long as ``run_keys`` more keys. If the problem ``is_square``, query i
+    is key i, and ``sees_own`` says whether the intervals of the mask show that pair.
+
+    Until ``_runs_of`` returns them, runs name their leaf by its index in ``_Leaves``, not by its first row.
     """
 
     queries: Cloud
@@ -94,31 +100,40 @@ class HeadSearch:
 
     @np.errstate(all="ignore")
     def _is_dense(self) -> bool:
+        """Whether trial leaves need so many keys that the search is not worth making. Small heads skip the trials."""
         leaves = self.queries.tokens // self.leaf
         if leaves <= 32 * TRIALS:
             return False
         cheap_leaves = 0
         for trial in range(TRIALS):
-            start = (2 * trial + 1) * leaves // (2 * TRIALS) * self.leaf
+            start = (2 * trial + 1) * leaves // (2 * TRIALS) * self.leaf  # the middle of one of TRIALS equal parts
             rows, low, high = self._runs_of(Range(start, start + self.leaf))
-            cheap_leaves += (high - low + self.run_keys)[rows == start].sum() <= DENSE_SHARE * self._tree.tokens
+            cost_in_keys = (high - low + self.run_keys)[rows == start].sum()  # a border may have split the leaf
+            if cost_in_keys <= DENSE_SHARE * self._tree.tokens:
+                cheap_leaves += 1
             if cheap_leaves > 1:
                 return False
         return True
 
     def _runs_of(self, rows: Range) -> np.ndarray:
+        """Return the runs of the leaves of ``rows``, in the form of ``runs``."""
         points, kinds = self.queries.read(rows)
         borders = self.borders[(self.borders > rows.start) & (self.borders < rows.stop)]
         starts = np.union1d(np.arange(0, len(rows), self.leaf), borders - rows.start)
         leaves = self._leaves(rows, points, kinds, starts)
         visible = np.flatnonzero(np.logical_or.reduceat(kinds != HIDDEN, starts))
-        runs = self._improved(leaves, self._live_runs(visible, self._test_of_boxes(leaves), MAX_NODES))
-        empty = np.flatnonzero(np.bincount(runs[0], minlength=len(starts)) == 0)
-        runs = np.hstack([runs, empty * np.array([[1], [0], [0]])])
-        homes = self._homes(leaves.rows[starts], points[starts], 0)[runs[0]] * self._tree.cell
-        is_nearest = (runs[1] <= homes) & (homes < runs[2])
+        runs = self._refine(leaves, self._live_runs(visible, self._test_of_boxes(leaves), MAX_NODES))
+
+        # A leaf without keys gets one empty run.
+        empty_leaves = np.flatnonzero(np.bincount(runs[0], minlength=len(starts)) == 0)
+        runs = np.hstack([runs, empty_leaves * np.array([[1], [0], [0]])])
+
+        # Sort the runs by leaf. The run that holds the home of the leaf's first query comes first.
+        first_rows = leaves.rows[starts]
+        home_keys = self._homes(first_rows, points[starts], 0)[runs[0]] * self._tree.cell
+        is_nearest = (runs[1] <= home_keys) & (home_keys < runs[2])
         runs = runs[:, np.argsort(2 * runs[0] - is_nearest, kind="stable")]
-        runs[0] = leaves.rows[starts][runs[0]]
+        runs[0] = first_rows[runs[0]]
         return runs
 
     def _leaves(self, rows: Range, points: np.ndarray, kinds: np.ndarray, starts: np.ndarray) -> _Leaves:
@@ -127,8 +142,10 @@ class HeadSearch:
         is_ordinary = kinds == ORDINARY
         floors = np.where(is_ordinary, self._own_floors(rows), np.inf)
         coordinates = np.ascontiguousarray(points.T)
-        if len(poor := np.flatnonzero(floors < self._good_floor)):
-            level = self._tree.level_of(self.floors.rank * (1 if self.floors.keys is None else PROBES))
+        poor = np.flatnonzero(floors < self._good_floor)
+        if len(poor):
+            needed_keys = self.floors.rank if self.floors.keys is None else PROBES * self.floors.rank
+            level = self._tree.level_of(needed_keys)
             nodes = self._nodes_around(numbers[poor], points.take(poor, axis=0), level)
             nearby = self.floors.in_nodes(numbers[poor], coordinates.take(poor, axis=1), level, nodes)
             floors[poor] = np.fmax(floors[poor], nearby)
@@ -142,7 +159,7 @@ class HeadSearch:
         return max(float(best) - GOOD_FLOOR_SHARE * self.gap, -float(np.finfo(np.float64).max))
 
     def _own_floors(self, rows: Range) -> np.ndarray:
-        """Return the scores of the rows with their own keys, if these serve as floors."""
+        """Return the floor that each row gets from its own key; -inf if that key cannot serve."""
         floors = np.full(len(rows), -np.inf)
         if not (self.is_square and self.sees_own and self.floors.rank == 1):
             return floors
@@ -150,33 +167,36 @@ class HeadSearch:
         floors[: len(keys)] = self.floors.decay.floor_at(np.zeros(1))
         if self.floors.weights is not None:
             floors[: len(keys)] += widened(self.floors.weights[keys.slice], -1, self._rounding.dtype)
-        return np.fmax(floors, -np.inf)
+        return np.fmax(floors, -np.inf)  # NaN becomes -inf
 
     def _homes(self, rows: np.ndarray, points: np.ndarray, level: int) -> np.ndarray:
-        """Return for each row a node of ``level`` that is probably near its point."""
+        """Return the *home* of each row: a node of ``level`` that is probably near its point."""
         if not self.is_square:
             return self._tree.descend(points, level)
         homes = rows // (self._tree.cell << level)
-        if (is_hidden_key := rows >= self._tree.tokens).any():
+        is_hidden_key = rows >= self._tree.tokens  # sorted last, and not in the tree
+        if is_hidden_key.any():
             homes[is_hidden_key] = self._tree.descend(points[is_hidden_key], level)
         return homes
 
     def _nodes_around(self, rows: np.ndarray, points: np.ndarray, level: int) -> np.ndarray:
+        """Return the nodes (n, m) of ``level`` in which each row looks for its floor."""
         homes = self._homes(rows, points, level)[:, None]
         if self.floors.keys is not None:
             return homes
-        if self.floors.layers is not None and not self.is_square:  # tokens that are near often are so in space
+        if self.floors.layers is not None and not self.is_square:
+            # Also try the keys with indices like the row's: they are often near in space, too.
             homes = np.hstack([homes, rows[:, None] // (self._tree.cell << level)])
         return np.hstack([homes - 1, homes, homes + 1])
 
     def _thresholds(self, floors: np.ndarray) -> np.ndarray:
-        """Return the scores below which keys do not matter. A score of -inf never does."""
+        """Return the scores below which keys do not matter. They are finite, so a score of -inf never matters."""
         thresholds = widened(floors, -1, self._rounding.dtype) - self.gap
         may_overflow = thresholds < -float(np.finfo(self._rounding.dtype).max)
         return np.maximum(np.where(may_overflow, -np.inf, thresholds), -np.finfo(np.float64).max)
 
     def _test_of_boxes(self, leaves: _Leaves) -> IsFar:
-        """Return the test whether the best score that a node may have for a leaf is below its lowest threshold."""
+        """Return a test by boxes: a node is far if its best score for a leaf is below the leaf's lowest threshold."""
         thresholds = self._thresholds(np.minimum.reduceat(leaves.floors, leaves.starts))
         thresholds[leaves.has_special] = -np.inf
         reaches = self.floors.decay.reach(thresholds)
@@ -192,11 +212,12 @@ class HeadSearch:
         return is_far
 
     def _test_of_rows(self, leaves: _Leaves) -> IsFar:
-        """Return the test whether a node is beyond the reach of each single query of a leaf.
+        """Return a closer test: a node is also far if it is beyond the reach of each single query of a leaf.
 
         Seen from afar, all keys of a cluster are nearly equally distant: the box of a leaf cannot tell them apart.
         """
         heaviest = widened(self._tree.heaviest, 1, self._rounding.dtype)
+        # The queries (leaves, leaf) of each leaf. A short leaf repeats its last query.
         rows = leaves.starts[:, None] + np.minimum(np.arange(self.leaf), leaves.sizes[:, None] - 1)
         reaches = self.floors.decay.reach(self._thresholds(leaves.floors) - heaviest)[rows]
         points = leaves.points[:, rows]
@@ -208,12 +229,14 @@ class HeadSearch:
             for some in self.resources.slices(len(undecided), self.leaf * max(8, self.factors.nbytes)):
                 pairs = undecided[some.slice]
                 squares = self._tree.nearest(points.take(owners[pairs], axis=1), level, nodes[pairs])
-                far[pairs] = ~(squares <= reaches.take(owners[pairs], axis=0)).any(axis=1)  # NaN: no ordinary query
+                # A NaN counts as far: it comes from a query that is not ordinary.
+                far[pairs] = ~(squares <= reaches.take(owners[pairs], axis=0)).any(axis=1)
             return far
 
         return is_far
 
     def _live_runs(self, leaves: np.ndarray, is_far: IsFar, max_nodes: int) -> np.ndarray:
+        # The search ends at the highest level whose nodes hold at most half a leaf.
         lowest = (self.leaf // 2 // self._tree.cell).bit_length() - 1
         slices = self.resources.slices(len(leaves), max_nodes * max(8, self.factors.nbytes))
         runs = [self._tree.live_runs(leaves[some.slice], is_far, lowest, max_nodes) for some in slices]
@@ -222,15 +245,18 @@ class HeadSearch:
     def _costly(self, leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
         """Return the leaves that have many keys, perhaps only because they are far from all or have poor floors."""
         is_settled = np.logical_and.reduceat(leaves.floors >= self._good_floor, leaves.starts)
-        return np.flatnonzero((_keys_of(leaves, runs) > self.costly_keys) & ~is_settled & ~leaves.has_special)
+        return np.flatnonzero((_key_counts(leaves, runs) > self.costly_keys) & ~is_settled & ~leaves.has_special)
 
-    def _improved(self, leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
+    def _refine(self, leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
         """Return ``runs`` with fewer keys for the costly leaves: by better floors, and then by testing each query."""
-        if not len(costly := self._costly(leaves, runs)):
+        costly = self._costly(leaves, runs)
+        if not len(costly):
             return runs
         self._raise_floors(leaves, costly)
         runs = _with_better(leaves, runs, costly, self._live_runs(costly, self._test_of_boxes(leaves), MAX_NODES))
-        if not len(costly := self._costly(leaves, runs)):
+
+        costly = self._costly(leaves, runs)
+        if not len(costly):
             return runs
         return _with_better(leaves, runs, costly, self._live_runs(costly, self._test_of_rows(leaves), MAX_ROW_NODES))
 
@@ -238,7 +264,10 @@ class HeadSearch:
         return -squares if weights is None else self.floors.decay.floor_at(squares) + weights
 
     def _raise_floors(self, leaves: _Leaves, chosen: np.ndarray) -> None:
-        """Try the best nodes of each ``chosen`` leaf, and their ancestors while these have too few visible keys."""
+        """Raise the floors of the ``chosen`` leaves in place, from the best nodes of a beam search.
+
+        A row that still has no floor tries the ancestors of its best node, until one has enough visible keys.
+        """
         dim = len(self.factors)
         level = self._tree.level_of(self.floors.rank)
         centres = (leaves.boxes[:dim, chosen] - leaves.boxes[dim:, chosen]) / 2
@@ -255,12 +284,13 @@ class HeadSearch:
             leaves.floors[rows] = self.floors.by_corners(leaves.rows[rows], leaves.points[:, rows], higher, nodes)
 
 
-def _keys_of(leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
+def _key_counts(leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
+    """Return the number of keys in the ``runs`` of each leaf."""
     return np.bincount(runs[0], runs[2] - runs[1], len(leaves.starts))
 
 
 def _with_better(leaves: _Leaves, runs: np.ndarray, searched: np.ndarray, new_runs: np.ndarray) -> np.ndarray:
-    """Return the ``new_runs`` of the ``searched`` leaves that have fewer keys in them, and else the ``runs``."""
+    """Return ``runs``, replaced by the ``new_runs`` for each ``searched`` leaf that has fewer keys in those."""
     is_better = np.zeros(len(leaves.starts), bool)
-    is_better[searched] = (_keys_of(leaves, new_runs) < _keys_of(leaves, runs))[searched]
+    is_better[searched] = (_key_counts(leaves, new_runs) < _key_counts(leaves, runs))[searched]
     return np.hstack([runs[:, ~is_better[runs[0]]], new_runs[:, is_better[new_runs[0]]]])

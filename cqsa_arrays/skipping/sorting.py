@@ -21,12 +21,12 @@ from .scratch import ScratchFile, ScratchSource
 from .visibility import Visibility
 
 MAX_TOKENS = 2**31 - 1
-# The room that must be left for the mask, for each query. With less, thousands of queries would share their keys.
+# The memory for each query that must be left for the mask. With less, thousands of queries would share their keys.
 MIN_MASK_BYTES = 1
 
 
 class _Copy(NamedTuple):
-    """A ``source``, whether it is sorted like the keys, and the ``names`` of the inputs that it is."""
+    """A ``source`` to sort, whether it takes the order of the keys, and the ``names`` of the inputs that share it."""
 
     source: TokenSource
     like_keys: bool
@@ -43,9 +43,9 @@ class _Copy(NamedTuple):
 
 @dataclass(frozen=True)
 class Sorting:
-    """How the inputs are sorted: all in memory, or else only q and k, and the others in files.
+    """Sorts the inputs in memory. If they do not fit, all but q and k *spill* to scratch files.
 
-    The result may take ``room_bytes``. The work may take ``peak_room_bytes``, because no plan runs meanwhile.
+    The result may take ``room_bytes``. While it is made, no plan runs, so the work may take ``peak_room_bytes``.
     """
 
     queries: Side
@@ -84,18 +84,23 @@ class Sorting:
         return sum(4 * math.prod(side.points.shape[:3]) for side in self.sides)
 
     def _held_bytes(self, *, spills: bool) -> int:
-        key_bytes = np.dtype(self.keys.dtype).itemsize * (self.visibility.bias is not None) + self.needs_booleans
-        of_keys = key_bytes * len(self.queries.heads) * self.keys.tokens
-        return (
-            self.order_bytes + of_keys + sum(copy.size_bytes for copy in self._copies if copy.is_points or not spills)
-        )
+        bytes_per_key = 0
+        if self.visibility.bias is not None:
+            bytes_per_key += np.dtype(self.keys.dtype).itemsize
+        if self.needs_booleans:
+            bytes_per_key += 1
+        bias_and_mask_bytes = bytes_per_key * len(self.queries.heads) * self.keys.tokens
+        copy_bytes = sum(copy.size_bytes for copy in self._copies if copy.is_points or not spills)
+        return self.order_bytes + bias_and_mask_bytes + copy_bytes
 
     def _peak_bytes(self, *, spills: bool) -> int:
-        """Besides what is held: an entry for each token of a head, or the places in the heads that are read at once."""
+        """Return the most memory in use while the tokens are arranged and the inputs are copied."""
         tokens = max(self.queries.tokens, self.keys.tokens)
-        token_bytes = max(8, *(4 * min(copy.source.cell[1], copy.source.shape[1]) for copy in self._copies))
-        to_arrange = self.order_bytes + max(self.order_bytes, tokens * self.keys.point_bytes)
-        return max(self._held_bytes(spills=spills), to_arrange) + token_bytes * tokens + self.visibility.size_bytes
+        # Arranging takes an int64 for each token of one head. Copying takes an int32 in each head that is read at once.
+        heads_at_once = max(min(copy.source.cell[1], copy.source.shape[1]) for copy in self._copies)
+        index_bytes = max(8, 4 * heads_at_once) * tokens
+        arranging_bytes = self.order_bytes + max(self.order_bytes, tokens * self.keys.point_bytes)
+        return max(self._held_bytes(spills=spills), arranging_bytes) + index_bytes + self.visibility.size_bytes
 
     @property
     def _spills(self) -> bool:
@@ -116,7 +121,7 @@ class Sorting:
 
     @property
     def lacking_bytes(self) -> int:
-        """By how much the room is too small, if this is positive."""
+        """How much more room sorting needs; at most 0 if it fits."""
         mask_bytes = MIN_MASK_BYTES * len(self.queries.heads) * self.queries.tokens
         return max(self.held_bytes + mask_bytes - self.room_bytes, self.peak_bytes - self.peak_room_bytes)
 
@@ -128,9 +133,10 @@ class Sorting:
 
     def run(self, orders: Sequence[np.ndarray], outputs: Mapping[str, bool]) -> Order:
         """Sort the inputs by the ``orders`` of the ``sides``. Raises StorageError if ``scratch`` has no room."""
+        query_order, key_order = orders[0], orders[-1]
         sources: dict[str, TokenSource] = {}
         for copy in self._copies:
-            order = orders[-1] if copy.like_keys else orders[0]
+            order = key_order if copy.like_keys else query_order
             name = " and ".join(copy.names)
             source: TokenSource
             if self._spills and not copy.is_points:
@@ -139,10 +145,10 @@ class Sorting:
             else:
                 source = _as_source(sorted_copy(copy.source, order, self.resources, self.spare_bytes), name)
             sources |= dict.fromkeys(copy.names, source)
-        sources |= self._sorted_pairs(orders[-1])
-        return Order(Inputs(**sources), orders[0], orders[-1], outputs, self.resources, self.scratch)
+        sources |= self._sorted_bias_and_mask(key_order)
+        return Order(Inputs(**sources), query_order, key_order, outputs, self.resources, self.scratch)
 
-    def _sorted_pairs(self, order: np.ndarray) -> dict[str, TokenSource]:
+    def _sorted_bias_and_mask(self, order: np.ndarray) -> dict[str, TokenSource]:
         """Return the bias and the booleans of the keys of each query head, if there are any."""
         batch, heads, _, _ = self.queries.points.shape
         readers = {}
@@ -172,7 +178,7 @@ class Sorting:
             blocks = _blocks(source, batch, heads, order, self.resources, self.spare_bytes // 2)
             for places, vectors in permuted(blocks, len(heads) * tokens, row_bytes, room_bytes, file, offset):
                 file.write(vectors, offset + places.start * row_bytes)
-            del vectors  # before the next are allocated
+            del vectors  # before the buffer of the next heads is allocated
         return file
 
 
@@ -192,12 +198,12 @@ def sorted_copy(source: TokenSource, order: np.ndarray, resources: Resources, sp
 def _blocks(
     source: TokenSource, batch: int, heads: Range, order: np.ndarray, resources: Resources, spare_bytes: int
 ) -> Iterator[Rows]:
-    """Yield all vectors of some ``heads`` with their places, which are counted through these heads."""
+    """Yield all vectors of some ``heads`` with their sorted places. Head i's places begin at ``i * tokens``."""
     _, _, tokens, dim = source.shape
-    places = allocate((len(heads), tokens), np.int32)
-    for of_head, head_order in zip(places, order[batch, heads.slice], strict=True):
+    places = allocate((len(heads), tokens), np.int32)  # the inverse of the order
+    for head_places, head_order in zip(places, order[batch, heads.slice], strict=True):
         for some in resources.slices(tokens, 8):
-            of_head[head_order[some.slice]] = np.arange(some.start, some.stop)
+            head_places[head_order[some.slice]] = np.arange(some.start, some.stop)
     first_places = np.arange(len(heads))[:, None] * tokens
     token_bytes = len(heads) * max(8, dim * source.dtype.itemsize)
     # A block is still in use while the next is read.

@@ -11,14 +11,14 @@ from .findings import Findings
 from .order import Order
 
 WINDOW, STORED, SORTED = "window", "stored", "sorted"
-# It rises whenever the same parameters give another mask, because unfinished jobs must keep theirs.
+# Raise this whenever the same parameters give another mask, because unfinished jobs must keep their masks.
 VERSION = 2
 
 
 class Relevance(NamedTuple):
-    """Keys may be left out if their weights add up to less than ``2**-bits`` of the ``rank``-th largest of the row.
+    """Keys may be left out if their weights add up to less than ``2**-bits`` of the row's ``rank``-th largest weight.
 
-    ``bits`` are those for float32 and for float64. Without any, it is enough that each weight is smaller.
+    ``bits`` has one number for float32 and one for float64. If it is None, any smaller weight may be left out.
     """
 
     bits: tuple[int, int] | None
@@ -30,23 +30,30 @@ class Relevance(NamedTuple):
         >>> WEIGHTS.score_gap("float32", 2**20), NORMALIZER.score_gap("float64", 2**20)
         (84, 52)
         """
-        return 0 if self.bits is None else math.ceil(self.bits[dtype == "float64"] * math.log(2) + math.log(terms))
+        if self.bits is None:
+            return 0
+        float32_bits, float64_bits = self.bits
+        bits = float64_bits if dtype == "float64" else float32_bits
+        return math.ceil(bits * math.log(2) + math.log(terms))
 
 
 # Kernels count smaller weights as 0.
 WEIGHTS = Relevance((100, 960))
-# Less does not change the rounded sum of the weights.
+# A smaller share does not change the rounded sum of the weights.
 NORMALIZER = Relevance((25, 54))
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The mask of the ``live`` pairs, and how it came from the one that the caller has ``asked`` for.
+    """The result of a first pass: the mask of the ``live`` pairs, which replaces the one the caller ``asked`` for.
 
-    ``parameters`` make the same mask again: the reach of each window, or the rows that share a search for points and
-    any probes. The ``checksum`` of the ``findings`` of that search shows whether they did. ``held_bytes`` is the memory
-    of the mask, and of any ``order`` with its sorted inputs. In that order, the caller's mask shows the ``visible``
-    pairs, and the points have the ``points_checksum``.
+    ``method`` and ``parameters`` are enough to make the same mask again. The parameters of a window are its reaches.
+    Those of a search for points are the size of a leaf and any probes; the ``checksum`` of its ``findings`` shows
+    whether a repeated search has found the same. ``held_bytes`` is the memory of the mask, the order and the sorted
+    inputs.
+
+    If the points are sorted, ``order`` has the sorted inputs, ``visible`` is the caller's mask in that order, and
+    ``points_checksum`` is the checksum of the sorted points.
     """
 
     method: str

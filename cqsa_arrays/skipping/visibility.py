@@ -28,20 +28,24 @@ _FIRST = Range(0, 1)
 
 
 class Extent(NamedTuple):
-    """The runs (n, 2) of the ``rows`` that may see a key under some intervals, and of the ``keys`` that a row sees."""
+    """The runs (n, 2) of the ``rows`` that may see a key, and of the ``keys`` that some row sees."""
 
     rows: np.ndarray
     keys: np.ndarray
 
 
 class Shown(NamedTuple):
-    """The tokens of a head that occur in visible pairs: they lie in sorted ``runs`` (n, 2), and have any ``flags``."""
+    """The tokens of a head that occur in visible pairs: those in the sorted ``runs`` (n, 2) whose ``flags`` are set.
+
+    Without flags, all tokens of the runs are shown.
+    """
 
     runs: np.ndarray
     flags: np.ndarray | None
 
     def within(self, tokens: Range) -> np.ndarray:
         """Return which of the ``tokens`` are shown."""
+        # Hidden and shown stretches alternate between the edges, beginning with a hidden one.
         edges = self.runs.ravel().clip(tokens.start, tokens.stop)
         lengths = np.diff(edges, prepend=tokens.start, append=tokens.stop)
         shown = np.repeat(np.arange(len(lengths)) % 2 == 1, lengths)
@@ -70,22 +74,32 @@ class Visibility:
         if inputs.bias is not None and "query" in _axes_of(inputs.bias):
             raise NoSkipping("the bias array differs from query to query, so it can raise any score")
         intervals = intervals_of(mask)
-        conditions: dict[str, list[Node]] = {"key": [], "query": []}
-        for part in parts_of("and", mask.node) if isinstance(mask, Condition) else ():
+        key_conditions = []
+        query_conditions = []
+        parts = parts_of("and", mask.node) if isinstance(mask, Condition) else []
+        for part in parts:
             arrays = [inputs.masks[number] for _, number in nodes_of(part, "array")]
-            axes = (variables_of(part) & conditions.keys()).union(*map(_axes_of, arrays))
-            if len(axes) < 2:
-                conditions["query" if "query" in axes else "key"].append(part)
-                continue
-            if not arrays:
-                intervals &= resolved(Condition(part), inputs.lengths)
-            if arrays or isinstance(intervals, Condition):
-                raise NoSkipping("the mask selects single pairs, so it can hide the nearest keys of any query")
+            axes = (variables_of(part) & {"query", "key"}).union(*map(_axes_of, arrays))
+            if "query" not in axes:
+                key_conditions.append(part)
+            elif "key" not in axes:
+                query_conditions.append(part)
+            else:  # a condition on both must be expressible as intervals
+                if not arrays:
+                    intervals &= resolved(Condition(part), inputs.lengths)
+                if arrays or isinstance(intervals, Condition):
+                    raise NoSkipping("the mask selects single pairs, so it can hide the nearest keys of any query")
         if not is_listed(intervals):
             raise NoSkipping("the mask is of a class of your own")
-        of_keys = tuple(conditions["key"])
         return cls(
-            mask, intervals, of_keys, tuple(conditions["query"]), inputs.masks, inputs.bias, inputs.lengths, dtype
+            mask=mask,
+            intervals=intervals,
+            key_conditions=tuple(key_conditions),
+            query_conditions=tuple(query_conditions),
+            arrays=inputs.masks,
+            bias=inputs.bias,
+            lengths=inputs.lengths,
+            dtype=dtype,
         )
 
     @property
@@ -96,14 +110,19 @@ class Visibility:
     def size_bytes(self) -> int:
         """The memory in which the weights and flags of one head are made."""
         flag_bytes = 3 + len(self.arrays)
-        key_bytes = (2 * np.dtype(self.dtype).itemsize + flag_bytes) * self.has_weights
-        return key_bytes * self.lengths["key"] + flag_bytes * bool(self.query_conditions) * self.lengths["query"]
+        total_bytes = 0
+        if self.has_weights:
+            total_bytes += (2 * np.dtype(self.dtype).itemsize + flag_bytes) * self.lengths["key"]
+        if self.query_conditions:
+            total_bytes += flag_bytes * self.lengths["query"]
+        return total_bytes
 
     def differs_by(self, axis: str) -> bool:
-        """Whether the "batch" entries, or each "head", may see other keys or give them other weights."""
-        number = ("batch", "head").index(axis)
+        """Whether the visible keys or their weights may differ along ``axis``, which is "batch" or "head"."""
+        mask_differs = self.mask.by_batch if axis == "batch" else self.mask.by_head
+        dimension = ("batch", "head").index(axis)
         sources = self.arrays if self.bias is None else (*self.arrays, self.bias)
-        return (self.mask.by_batch, self.mask.by_head)[number] or any(source.shape[number] > 1 for source in sources)
+        return mask_differs or any(source.shape[dimension] > 1 for source in sources)
 
     def within(self, intervals: Mask) -> Mask:
         """Return the caller's mask with these narrower ``intervals``."""
@@ -138,6 +157,7 @@ class Visibility:
         return self.shown_keys(head).within(Range(0, self.lengths["key"]))
 
     def _fulfils(self, conditions: Iterable[Node], head: Head, axis: str) -> np.ndarray:
+        """Return for each token of ``axis``, "query" or "key", whether it fulfils all ``conditions``."""
         shown = np.ones(self.lengths[axis], bool)
         for condition in conditions:
             node = substituted(condition, {"batch": float(head[0]), "head": float(head[1])})
@@ -158,19 +178,21 @@ class Visibility:
         rows, keys, _ = tables.rectangles(layers, Range(0, self.lengths["query"]))
         keys = keys.clip(0, self.lengths["key"])
         has_keys = keys[0] < keys[1]
-        return Extent(*(tables.bridged(np.sort(ends[:, has_keys]).T, 0) for ends in (rows, keys)))
+        row_runs = tables.bridged(np.sort(rows[:, has_keys]).T, 0)
+        key_runs = tables.bridged(np.sort(keys[:, has_keys]).T, 0)
+        return Extent(row_runs, key_runs)
 
     def hidden_pairs(self, intervals: Mask) -> int:
-        """Return how many pairs of its rows and keys the ``intervals`` of one head hide."""
+        """Return how many pairs the ``intervals`` of one head hide, among the rows and keys of their ``extent``."""
         rows, keys = self.extent(intervals)
         return _length(rows) * _length(keys) - self.pairs(intervals)
 
     def hides_only_own(self, intervals: Mask) -> bool:
-        """Whether each of its rows sees all its keys but the one of the same number, as in leave-one-out estimates."""
+        """Whether the ``intervals`` hide just the diagonal within their ``extent``, as in leave-one-out estimates."""
         rows, keys = self.extent(intervals)
-        either = tables.bridged(np.sort(np.concatenate([rows, keys]), axis=0), 0)
-        both = _length(rows) + _length(keys) - _length(either)
-        return self.hidden_pairs(intervals) == both > 0 and self.pairs(intervals & Window(0, 0)) == 0
+        rows_or_keys = tables.bridged(np.sort(np.concatenate([rows, keys]), axis=0), 0)
+        diagonal_pairs = _length(rows) + _length(keys) - _length(rows_or_keys)
+        return self.hidden_pairs(intervals) == diagonal_pairs > 0 and self.pairs(intervals & Window(0, 0)) == 0
 
     def pairs(self, intervals: Mask) -> int:
         return intervals.pairs(Range(0, self.lengths["query"]), Range(0, self.lengths["key"]))
@@ -181,7 +203,7 @@ def _length(runs: np.ndarray) -> int:
 
 
 def _axes_of(source: TokenSource) -> set[str]:
-    """Return whether an array of pairs varies with the "query" and with the "key". A broadcast one does not."""
+    """Return the axes, "query" and "key", along which a mask or bias array varies. Broadcast axes do not count."""
     stored = unconverted(source)
     strides = stored.array.strides if isinstance(stored, HostSource) else (1, 1, 1, 1)
     return {name for axis, name in ((2, "query"), (3, "key")) if source.shape[axis] > 1 and strides[axis]}
