@@ -1,4 +1,4 @@
-"""The attention to compute, as one value: every package passes it on, only this one and the kernels look inside."""
+"""The attention to compute, as one value. Other packages pass it on; only this one and the kernels look inside."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ class Attention:
 
     >>> from cqsa_arrays.scoring.masking.intervals import Causal
     >>> from cqsa_arrays.scoring.scores.score import DotProduct
-    >>> one = Attention(Causal(), DotProduct(0.125))
-    >>> one.to_dict()
+    >>> attention = Attention(Causal(), DotProduct(0.125))
+    >>> attention.to_dict()
     {'mask': {'kind': 'causal', 'offset': 0}, 'scale': 0.125}
-    >>> Attention.from_dict(one.to_dict()) == one
+    >>> Attention.from_dict(attention.to_dict()) == attention
     True
     """
 
     mask: Mask
     score: Score
     bias: DistanceBias | None = None
-    # The names in ``to_dict``.
+    # The keys that ``to_dict`` may have.
     facts: ClassVar[tuple[str, ...]] = ("mask", "scale", "softcap", "score", "formula", "distance_bias")
 
     def work(self, queries: Range, keys: Range) -> int:
@@ -37,19 +37,23 @@ class Attention:
 
     def of(self, batch: int, heads: Range) -> Attention:
         """Return the attention of some heads of a batch entry, which all see the same keys."""
-        return Attention(self.mask.of(batch, heads.start), self.score.of(heads), self.bias and self.bias.of(heads))
+        bias = None if self.bias is None else self.bias.of(heads)
+        return Attention(self.mask.of(batch, heads.start), self.score.of(heads), bias)
 
     def among(self, batch: Range, heads: Range) -> Attention:
         """Return the attention of some batch entries and heads, whose masks may differ."""
-        return Attention(self.mask.among(batch, heads), self.score.of(heads), self.bias and self.bias.of(heads))
+        bias = None if self.bias is None else self.bias.of(heads)
+        return Attention(self.mask.among(batch, heads), self.score.of(heads), bias)
 
     def shifted(self, rows: int) -> Attention:
         """Return the attention of the queries from row ``rows`` on, which are then counted from 0."""
-        return Attention(self.mask.shifted(rows), self.score.shifted(rows), self.bias and self.bias.shifted(rows))
+        bias = None if self.bias is None else self.bias.shifted(rows)
+        return Attention(self.mask.shifted(rows), self.score.shifted(rows), bias)
 
     def transposed(self) -> Attention:
         """Return the attention of the keys over the queries. The caller transposes mask and bias arrays."""
-        return Attention(self.mask.transposed(), self.score.transposed(), self.bias and self.bias.transposed())
+        bias = None if self.bias is None else self.bias.transposed()
+        return Attention(self.mask.transposed(), self.score.transposed(), bias)
 
     def to_dict(self) -> dict[str, Any]:
         """Return JSON-compatible values, for plans, records and the attributes of outputs."""

@@ -141,7 +141,7 @@ class BlockStatistics:
         the state invalid.
         """
         self._check_out(out)
-        # 0 / 0 of rows that saw no key, NaN rows, overflow of a narrow dtype
+        # Do not warn of 0 / 0 in rows that saw no key, of NaN rows, or of overflow in a narrow dtype.
         with scope_of(self.acc), np.errstate(all="ignore"):
             out = array_namespace(self.acc).divide(self.acc, self.l[..., None], out=out)
             out[self.saw_no_key] = 0
@@ -153,13 +153,15 @@ class BlockStatistics:
         It is written to ``out``, which may be ``m``, or to a new array.
         """
         self._check_out(out)
-        log, rows = _functions(array_namespace(self.l)).log, max(1, self.m.shape[-1])
-        with scope_of(self.m), np.errstate(all="ignore"):  # log(0) is the -inf that is wanted
-            found = array_namespace(self.m).empty_like(self.m) if out is None else out
-            for start in range(0, rows, step := max(1, LSE_ROWS * rows // max(1, self.m.size))):
+        log = _functions(array_namespace(self.l)).log
+        rows = max(1, self.m.shape[-1])
+        step = max(1, LSE_ROWS * rows // max(1, self.m.size))  # about LSE_ROWS rows over all leading axes
+        with scope_of(self.m), np.errstate(all="ignore"):  # log(0) gives the intended -inf
+            result = array_namespace(self.m).empty_like(self.m) if out is None else out
+            for start in range(0, rows, step):
                 part = (..., slice(start, start + step))
-                found[part] = self.m[part] + log(self.l[part].astype("f8"))
-        return found
+                result[part] = self.m[part] + log(self.l[part].astype("f8"))
+        return result
 
     def _check_out(self, out: Array | None) -> None:
         if out is not None and (is_cupy(out) or is_cupy(self.m)) and _place(out, "out") != _place(self.m):
@@ -202,13 +204,14 @@ def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
             "b", _describe(b.acc), f"a state like a, {_describe(a.acc)}", "Merge states of the same query rows."
         )
     with scope_of(a.acc):
-        if _place(b.acc) != _place(a.acc):  # through the host: that follows the current streams of both GPUs
+        if _place(b.acc) != _place(a.acc):  # copy through the host, which respects the current streams of both GPUs
             b = BlockStatistics(*(xp.asarray(to_host(part)) for part in (b.acc, b.m, b.l)))
-        with np.errstate(all="ignore"):  # -inf - -inf of rows that saw no key, which are replaced below; NaN rows
+        # Do not warn of NaN rows, or of -inf - -inf in rows that saw no key, which are replaced below.
+        with np.errstate(all="ignore"):
             m, l, weight_a, weight_b = _merged_scalars(a, b, xp)  # noqa: E741
             acc = xp.multiply(a.acc, weight_a[..., None], out=xp.empty_like(a.acc))
             acc += xp.multiply(b.acc, weight_b[..., None], out=xp.empty_like(b.acc))
-        # Selected, not multiplied by 0 and added: that would turn -0.0 into 0.0, and -inf - -inf into NaN.
+        # If one side saw no key, select the other. A weighted sum would turn -0.0 into 0.0, and -inf - -inf into NaN.
         only_a, only_b = b.saw_no_key, a.saw_no_key
         return BlockStatistics(
             acc=xp.where(only_b[..., None], b.acc, xp.where(only_a[..., None], a.acc, acc)),
@@ -228,12 +231,13 @@ def _merged_scalars(a: BlockStatistics, b: BlockStatistics, xp: ModuleType) -> t
     exp, log = _functions(xp).exp, _functions(xp).log
     weight_a, weight_b = exp(m_a - top), exp(m_b - top)
     total = l_a * weight_a + l_b * weight_b
-    usual = (total > 0) & xp.isfinite(top)
-    m = xp.where(usual, top + log(total), top).astype(a.m.dtype)
-    moved = xp.where(usual, exp(top - m), 1)
-    l = (total * moved).astype(a.l.dtype)  # noqa: E741
-    moved = xp.where(usual, l / total, moved)
-    return m, l, weight_a * moved, weight_b * moved
+    is_regular = (total > 0) & xp.isfinite(top)
+    # Move the base from ``top`` to the log-sum-exp, rounded to the dtype of the state.
+    m = xp.where(is_regular, top + log(total), top).astype(a.m.dtype)
+    rescale = xp.where(is_regular, exp(top - m), 1)
+    l = (total * rescale).astype(a.l.dtype)  # noqa: E741
+    rescale = xp.where(is_regular, l / total, rescale)
+    return m, l, weight_a * rescale, weight_b * rescale
 
 
 def _functions(xp: ModuleType) -> ModuleType:

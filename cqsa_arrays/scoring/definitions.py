@@ -23,12 +23,12 @@ from .ranges import Range
 from .scores.bias import DistanceBias
 from .scores.score import Distance, DotProduct, Score
 
-# NumPy sums the squares of longer vectors pairwise: the error of a running sum would exceed that of a kernel.
+# For vectors longer than this, NumPy sums the squares pairwise: a running sum would be less accurate than a kernel.
 LONG_DIM = 1024
 
 
 def key_intervals(mask: Mask, batch: int, head: int, rows: Array) -> Array:
-    """Return ``low`` and ``high``, (2, intervals, R): a row sees no keys but those with ``low <= j < high``."""
+    """Return ``low`` and ``high``, (2, intervals, R): a row sees only keys with ``low <= j < high``."""
     match mask:
         case Full():
             low, high = -FAR, FAR
@@ -73,6 +73,7 @@ def meets_condition(mask: Mask, batch: int, head: int, rows: Array, keys: Array,
 
 
 def _integers(node: Node, variables: Mapping[str, Any], arrays: Sequence[Array]) -> Array:
+    """Return the value of a condition's tree, computed in int64 and booleans."""
     match node:
         case str():
             return np.asarray(variables[node], np.int64)
@@ -83,11 +84,13 @@ def _integers(node: Node, variables: Mapping[str, Any], arrays: Sequence[Array])
         case ("within", mask, *indices):
             query, key, batch, head = (_integers(index, variables, arrays) for index in indices)
             visible = in_intervals(key_intervals(mask, int(batch), int(head), query.ravel()), key.ravel())
-            return visible if query.shape[1] == key.shape[0] == 1 else visible.T
+            is_transposed = query.shape[1] != 1 or key.shape[0] != 1
+            return visible.T if is_transposed else visible
         case (name, *arguments):
             parts = [_integers(argument, variables, arrays) for argument in arguments]
-            is_logical = name in ("and", "or", "not")
-            return FUNCTIONS[name](*(parts if is_logical else (np.asarray(part, np.int64) for part in parts)))
+            if name in ("and", "or", "not"):
+                return FUNCTIONS[name](*parts)
+            return FUNCTIONS[name](*(np.asarray(part, np.int64) for part in parts))
     return np.asarray(node, np.int64)
 
 
@@ -95,7 +98,8 @@ def base_of(score: Score, queries: Array, keys: Array) -> Array:
     """Return the scaled products (..., R, n) of vectors (..., R, D) and (n, D), or their squared distances."""
     if isinstance(score, DotProduct):
         return (score.scale * queries) @ keys.T
-    total, widths = np.zeros((*queries.shape[:-1], len(keys))), bandwidths(score, keys.shape[1])
+    total = np.zeros((*queries.shape[:-1], len(keys)))
+    widths = bandwidths(score, keys.shape[1])
     if len(widths) > LONG_DIM:
         for row, key in product(np.ndindex(queries.shape[:-1]), range(0, len(keys), 8)):  # 8 keys stay in the cache
             total[row][key : key + 8] = np.square((queries[row] - keys[key : key + 8]) / widths).sum(axis=1)
@@ -114,32 +118,41 @@ def bandwidths(score: Score, dim: int) -> Array:
 def scores_of(
     attention: Attention, heads: Range, base: Array, sizes: Array, rows: Array, keys: Array, unit: float
 ) -> tuple[Array, Array]:
-    """Return the scores (heads, R, n) from their ``base``, and their sizes from its ``sizes``.
+    """Return the scores (heads, R, n) and their sizes, from their ``base`` and the ``sizes`` of the base.
 
-    Rounding in a kernel moves a number by at most ``unit`` times its size. With a ``unit`` of 0, sizes have no meaning.
+    The *size* of a number bounds its error: rounding in a kernel moves it by at most ``unit`` times its size. With a
+    ``unit`` of 0, the sizes that are returned have no meaning.
     """
-    score, head, scores = attention.score, np.arange(heads.start, heads.stop), base
+    score = attention.score
+    head = np.arange(heads.start, heads.stop)
+    scores = base
     if score.formula is not None:
         variables = {"query": rows[:, None], "key": keys, "head": score.first_head + head[:, None, None]}
         scores, sizes = evaluate(score.formula, variables | {score.variable: base}, {score.variable: sizes}, unit)
     elif isinstance(score, Distance) and score.kind == "gaussian":
-        scores, sizes = -base / 2, sizes / 2
+        scores = -base / 2
+        sizes = sizes / 2
     elif isinstance(score, Distance):
         scores = -np.sqrt(base)
-        sizes = unit and np.where(base > 0, sizes / (-2 * scores) - scores, 0.0)
+        sizes = np.where(base > 0, sizes / (-2 * scores) - scores, 0.0) if unit else 0.0
     elif isinstance(score, DotProduct) and score.softcap is not None:
         scores = score.softcap * np.tanh(base / score.softcap)
-        sizes = unit and sizes + np.abs(scores)
+        sizes = sizes + np.abs(scores) if unit else 0.0
     if attention.bias is not None:
         added = _bias_by_distance(attention.bias, head, keys - rows[:, None])
-        scores, sizes = scores + added, unit and sizes + np.abs(added)
-    return np.broadcast_to(scores, base.shape) if np.shape(scores) != base.shape else scores, sizes
+        scores = scores + added
+        sizes = sizes + np.abs(added) if unit else 0.0
+    if np.shape(scores) != base.shape:
+        scores = np.broadcast_to(scores, base.shape)
+    return scores, sizes
 
 
 def _bias_by_distance(bias: DistanceBias, head: Array, distances: Array) -> Array:
     """Return the nearest entry of the table, plus a slope for each token by which a distance lies beyond it."""
     numbers = bias.numbers[head % len(bias.numbers)]
-    before, after, table = numbers[:, 0, None, None], numbers[:, 1, None, None], numbers[:, 2:]
+    before = numbers[:, 0, None, None]
+    after = numbers[:, 1, None, None]
+    table = numbers[:, 2:]
     nearest = np.clip(distances - bias.first, 0, table.shape[1] - 1)
     beyond = distances - bias.first - nearest
     return table[:, nearest] + np.where(beyond < 0, -before, after) * beyond
@@ -161,7 +174,9 @@ def _with_slope(node: Node, variables: Mapping[str, Any], variable: str) -> tupl
     if not isinstance(node, tuple) or node[0] == "table":
         return evaluate(node, variables, {})[0], np.float64(node == variable)
     values, slopes = zip(*[_with_slope(argument, variables, variable) for argument in node[1:]], strict=True)
-    value = np.asarray(FUNCTIONS[node[0]](*values), float)
-    partials = PARTIALS[node[0]](value, *values) if node[0] in PARTIALS else [0] * len(values)
+    name = node[0]
+    value = np.asarray(FUNCTIONS[name](*values), float)
+    partials = PARTIALS[name](value, *values) if name in PARTIALS else [0] * len(values)
+    # The chain rule, in which 0 times inf or NaN is 0.
     terms = zip(partials, slopes, strict=True)
     return value, sum(np.where((partial == 0) | (slope == 0), 0.0, partial * slope) for partial, slope in terms)

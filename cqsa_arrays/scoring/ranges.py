@@ -29,7 +29,7 @@ class Range:
         return Range(start, max(start, min(self.stop, other.stop)))
 
     def within(self, outer: Range) -> slice:
-        """Return the place of these tokens in an array of the tokens ``outer``."""
+        """Return the slice that selects these tokens from an array of the tokens ``outer``."""
         return slice(self.start - outer.start, self.stop - outer.start)
 
     def scaled(self, factor: int | Fraction) -> Range:
@@ -46,7 +46,8 @@ class Range:
 
     def split_at_multiples(self, size: int) -> list[Range]:
         """Return consecutive ranges whose inner borders are the multiples of ``size``."""
-        return [part & self for part in Range(self.start - self.start % size, self.stop).split(size) if len(self)]
+        aligned = Range(self.start - self.start % size, self.stop)
+        return [part & self for part in aligned.split(size) if len(self)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +78,8 @@ class Cut:
         [[0, 2, 6], [2, 6, 10]]
         """
         tiles = -(-self.tokens // self.tile)
-        return np.minimum(
-            tiles * np.stack([indices, indices + 1]).astype(np.int64) // self.parts * self.tile, self.tokens
-        )
+        border_tiles = tiles * np.stack([indices, indices + 1]).astype(np.int64) // self.parts
+        return np.minimum(border_tiles * self.tile, self.tokens)
 
     def index_of(self, token: AnyInteger) -> AnyInteger:
         """Return the index of the chunk that holds ``token``, which may be an array."""
@@ -89,14 +89,17 @@ class Cut:
 
     def overlapping(self, ranges: Iterable[Range]) -> Iterator[Range]:
         """Yield the chunks that hold tokens of ``ranges``, which must be sorted and disjoint: once each, in order."""
-        following = 0
-        for part in (tokens & Range(0, self.tokens) for tokens in ranges):
-            if len(part):
-                last = self.index_of(part.stop - 1)
-                for index in range(max(following, self.index_of(part.start)), last + 1):
-                    if len(chunk := self[index]):
-                        yield chunk
-                following = last + 1
+        next_index = 0
+        for tokens in ranges:
+            part = tokens & Range(0, self.tokens)
+            if not len(part):
+                continue
+            last = self.index_of(part.stop - 1)
+            for index in range(max(next_index, self.index_of(part.start)), last + 1):
+                chunk = self[index]
+                if len(chunk):
+                    yield chunk
+            next_index = last + 1
 
     @property
     def longest(self) -> int:

@@ -1,4 +1,4 @@
-"""Masks and scores that remember their labelled arguments, so that a call can make them again in its own order."""
+"""Masks and scores remember their labelled arguments, so that a call can rebuild them in the order of its inputs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """A call of ``function``. ``partners`` has the input and axis, such as "qn", for the last axes of each argument."""
+    """The call of ``function`` that made a mask or score.
+
+    ``partners`` names, for the last axes of each argument, the input and axis that they belong to, such as "qn".
+    """
 
     function: Callable[..., Any]
     arguments: Mapping[str, Any]
@@ -33,7 +36,7 @@ def has_labels(value: object) -> bool:
 
 
 def keeps_labels(**partners: tuple[str, ...]) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Give a function's result a Recipe if an argument has one, or if one of those named here has labels."""
+    """Attach a Recipe to a function's result if an argument has one, or has labels and ``partners`` are named."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @wraps(function)

@@ -18,9 +18,9 @@ State = dict[str, Array]
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """What each row has in a state or an output: ``width`` elements, or one without an axis if that is None.
+    """One array of a state or an output. Each row has ``width`` elements, or a scalar if ``width`` is None.
 
-    A row that has seen nothing holds ``empty``. With None, kernels do not read the field of such a row.
+    A row that has seen no key holds the value ``empty``. If that is None, kernels do not read the field of such a row.
     """
 
     name: str
@@ -53,8 +53,9 @@ def rows_of_state(state: State, rows: Any) -> State:
 
 @dataclass(frozen=True)
 class StateLayout:
-    """The state of some rows in one flat array of ``dtype``: one field of all rows after the other, wider types first.
+    """Packs the state of some rows into one flat array of ``dtype``.
 
+    The fields follow each other, each with all rows, and wider types come first.
     No field has a narrower type than ``dtype``.
 
     >>> StateLayout((Field("score", None, "float32"), Field("index", None, "int64")), "float32").row_bytes
@@ -86,15 +87,19 @@ class StateLayout:
 
     def view(self, memory: Array, shape: tuple[int, ...], first: Array | None = None) -> State:
         """Return the state of rows of ``shape`` at the start of ``memory``; ``first`` replaces the first field."""
-        flat, state, start = self.flat(memory, shape), {}, 0
+        flat = self.flat(memory, shape)
+        state = {}
+        start = 0
         for field in sorted(self.fields, key=lambda field: -field.itemsize):
-            elements = flat[start : (start := start + math.prod(shape) * field.row_bytes // flat.itemsize)]
+            stop = start + math.prod(shape) * field.row_bytes // flat.itemsize
+            elements = flat[start:stop]
             typed = elements if field.dtype == self.dtype else elements.view(field.dtype)
             state[field.name] = typed.reshape(*shape, *field.shape)
+            start = stop
         return state if first is None else state | {self.fields[0].name: first}
 
     def clear(self, state: State, *, whole: bool = False) -> None:
-        """Make ``state`` that of rows which have seen nothing. ``whole``: also zero the fields that no kernel reads."""
+        """Reset ``state`` to that of rows that saw no key. With ``whole``, also zero the fields no kernel reads."""
         for field in self.fields:
             if whole or field.empty is not None:
                 state[field.name][...] = field.empty or 0

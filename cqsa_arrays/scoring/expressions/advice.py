@@ -1,4 +1,4 @@
-"""What to write instead of a step or a parameter that a function of a score or mask cannot have."""
+"""Advice for error messages: what to write instead of a step or parameter that cannot be traced."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _SPELLINGS = {
     "fmin": "np.minimum(x, y)",
     "isin": "(x == 1) | (x == 2)",
 }
-# By what was found.
+# The advice for each step that cannot be traced, by the words in which tracing reports it.
 _STEPS = {
     **{f"np.{name}": f"Write it as in {spelling}." for name, spelling in _SPELLINGS.items()},
     **dict.fromkeys(("np.matmul", "np.dot", "np.sum", "np.norm", "np.einsum", "the attribute .sum"), _VECTORS),

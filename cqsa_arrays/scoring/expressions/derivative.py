@@ -11,7 +11,7 @@ from .tree import PREDICATES, Node
 def derivative(node: Node, variable: str) -> Node:
     """Return the derivative of a tree by ``variable``; a float if it is constant.
 
-    Steps have slope 0. So have ``abs`` and ``sqrt`` at 0. A tie of a minimum or maximum has the mean of both slopes.
+    Steps have slope 0, as do ``abs`` and ``sqrt`` at 0. A tie of a minimum or maximum has the mean of both slopes.
 
     >>> derivative(("add", ("multiply", 3.0, "product"), "key"), "product")
     3.0
@@ -23,7 +23,9 @@ def derivative(node: Node, variable: str) -> Node:
     slopes = [derivative(argument, variable) for argument in node[1:]]
     if all(slope == 0 for slope in slopes):
         return 0.0
-    a, b, da, db = node[1], node[-1], slopes[0], slopes[-1]
+    # The first and the last argument, and their derivatives.
+    a, b = node[1], node[-1]
+    da, db = slopes[0], slopes[-1]
     match node[0]:
         case "add":
             return _sum(da, db)
@@ -33,9 +35,12 @@ def derivative(node: Node, variable: str) -> Node:
             return _product(-1.0, da)
         case "multiply":
             return _sum(_product(da, b), _product(a, db))
-        case "divide":  # a divisor that overflows, as in a sigmoid, must not give 0 * inf
+        case "divide":
+            if isinstance(b, float) and b != 0:
+                return _product(1 / b, da)
+            # A divisor that overflows, as in a sigmoid, must not give 0 * inf.
             by_divisor = _where(("equal", node, 0.0), 0.0, _product(("negative", node), db))
-            return _product(1 / b, da) if isinstance(b, float) and b else ("divide", _sum(da, by_divisor), b)
+            return "divide", _sum(da, by_divisor), b
         case "minimum" | "maximum":
             below, above = (da, db) if node[0] == "minimum" else (db, da)
             return _where(("less", a, b), below, _where(("less", b, a), above, _product(0.5, _sum(da, db))))
@@ -57,7 +62,11 @@ def derivative(node: Node, variable: str) -> Node:
 def _sum(a: Node, b: Node) -> Node:
     if isinstance(a, float) and isinstance(b, float):
         return a + b
-    return b if a == 0 else a if b == 0 else ("add", a, b)
+    if a == 0:
+        return b
+    if b == 0:
+        return a
+    return "add", a, b
 
 
 def _product(a: Node, b: Node) -> Node:
@@ -65,7 +74,11 @@ def _product(a: Node, b: Node) -> Node:
         return 0.0
     if isinstance(a, float) and isinstance(b, float):
         return a * b
-    return b if a == 1 else a if b == 1 else ("multiply", a, b)
+    if a == 1:
+        return b
+    if b == 1:
+        return a
+    return "multiply", a, b
 
 
 def _where(condition: Node, a: Node, b: Node) -> Node:

@@ -61,6 +61,7 @@ def rounded_outward(value: Enclosure, dtype: str) -> Enclosure:
 
 
 def _rounded_up(bound: Array, dtype: str) -> Array:
+    """Return an upper ``bound`` that still holds after a kernel has rounded the value to ``dtype``."""
     info = np.finfo(dtype)
     tiny = 4 * float(info.tiny)  # the CPU's exponential flushes the smallest normal numbers, too
     largest = float(info.max)
@@ -86,6 +87,7 @@ def _add(a: Enclosure, b: Enclosure) -> Enclosure:
 
 
 def _of_corners(operation: np.ufunc, a: Enclosure, b: Enclosure, is_undefined: Array) -> Enclosure:
+    """Enclose an ``operation`` whose extremes lie at the ends of its operands. It gives NaN where ``is_undefined``."""
     corners = [operation(x, y) for x in (a.low, a.high) for y in (b.low, b.high)]
     return Enclosure(reduce(np.fmin, corners), reduce(np.fmax, corners), a.may_be_nan | b.may_be_nan | is_undefined)
 
@@ -130,14 +132,14 @@ def _maximum(a: Enclosure, b: Enclosure) -> Enclosure:
     return Enclosure(np.maximum(a.low, b.low), np.maximum(a.high, b.high), a.may_be_nan | b.may_be_nan)
 
 
-def _compared(a: Enclosure, b: Enclosure, *, always: Array, sometimes: Array) -> Enclosure:
-    """A comparison with NaN is false."""
+def _comparison(a: Enclosure, b: Enclosure, *, always: Array, sometimes: Array) -> Enclosure:
+    """Enclose a comparison that ``always`` or ``sometimes`` holds for numbers. With NaN, it is false."""
     return Enclosure(np.where(always & ~(a.may_be_nan | b.may_be_nan), 1.0, 0.0), np.where(sometimes, 1.0, 0.0))
 
 
 def _equal(a: Enclosure, b: Enclosure) -> Enclosure:
     overlap = (a.low <= b.high) & (b.low <= a.high)
-    return _compared(a, b, always=(a.low == b.high) & (a.high == b.low), sometimes=overlap)
+    return _comparison(a, b, always=(a.low == b.high) & (a.high == b.low), sometimes=overlap)
 
 
 def _where(condition: Enclosure, a: Enclosure, b: Enclosure) -> Enclosure:
@@ -165,8 +167,8 @@ _EXACT: Mapping[str, Callable[..., Enclosure]] = {
     "floor": lambda a: Enclosure(np.floor(a.low), np.floor(a.high), a.may_be_nan),
     "minimum": _minimum,
     "maximum": _maximum,
-    "less": lambda a, b: _compared(a, b, always=a.high < b.low, sometimes=a.low < b.high),
-    "less_equal": lambda a, b: _compared(a, b, always=a.high <= b.low, sometimes=a.low <= b.high),
+    "less": lambda a, b: _comparison(a, b, always=a.high < b.low, sometimes=a.low < b.high),
+    "less_equal": lambda a, b: _comparison(a, b, always=a.high <= b.low, sometimes=a.low <= b.high),
     "equal": _equal,
     "and": _minimum,
     "or": _maximum,

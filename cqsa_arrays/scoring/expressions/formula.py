@@ -12,11 +12,12 @@ from .tree import FUNCTIONS, Array, Node, Table, of_tokens, walk
 PRODUCT, SQUARE = "product", "squared_distance"
 VARIABLES = (PRODUCT, SQUARE, "query", "key", "head")
 OPERATIONS = FUNCTIONS.keys() - {"floor_divide", "remainder", "power"}
-# Entries of all tables, which a GPU gets with every launch.
+# The most entries in all tables of a formula, since a GPU gets them with every launch.
 MAX_ENTRIES = 1 << 16
 # What an operation costs, in additions; others cost one.
 _COSTS = {"exp": 25, "log": 35, "tanh": 40, "sqrt": 10, "divide": 6}
-# The derivatives by each argument, from the value and the arguments. A tie has the mean of both slopes.
+# Each function takes the value of an operation and its arguments, and returns the derivative by each argument.
+# A tie of a minimum or maximum has the mean of both slopes.
 PARTIALS: Mapping[str, Callable[..., Sequence[Array]]] = {
     "add": lambda *_: (1, 1),
     "subtract": lambda *_: (1, -1),
@@ -31,7 +32,7 @@ PARTIALS: Mapping[str, Callable[..., Sequence[Array]]] = {
     **dict.fromkeys(("minimum", "maximum"), lambda value, a, b: [np.where(a == b, 0.5, x == value) for x in (a, b)]),
     "where": lambda _value, condition, _a, _b: (0, condition != 0, condition == 0),
 }
-# Errors count as four standard deviations of random roundings, but a step is taken whole.
+# Sizes count as four standard deviations of random roundings. A jump occurs in full, so its size needs this factor.
 _STEP = 4
 # From here on, float32 has fewer than three decimals.
 _LARGE = 2.0**14
@@ -40,8 +41,10 @@ _TINY, _HUGE = float(np.finfo("f4").tiny), float(np.finfo("f4").max)
 
 def cost_of(node: Node) -> int:
     """Return the time of a tree for each pair, in additions."""
-    if not isinstance(node, tuple) or node[0] == "table":
-        return 1 if isinstance(node, tuple) else 0
+    if not isinstance(node, tuple):
+        return 0
+    if node[0] == "table":
+        return 1
     return _COSTS.get(node[0], 1) + sum(map(cost_of, node[1:]))
 
 
@@ -56,7 +59,7 @@ def evaluate(
     size: Array = 0.0
     value: Array = node
     match node:
-        case _ if unit and of_tokens(node) is not None:  # kernels round only the result
+        case _ if unit and of_tokens(node) is not None:  # kernels compute it in integers, and round only the result
             value = evaluate(node, variables, {})[0]
         case str():
             return np.asarray(variables[node], float), sizes.get(node, 0.0)
@@ -64,12 +67,13 @@ def evaluate(
             value = table.at(evaluate(index, variables, sizes)[0])
         case (name, *arguments):
             parts, errors = zip(*[evaluate(argument, variables, sizes, unit) for argument in arguments], strict=True)
-            if name == "where" and unit:  # -inf has no error, but a key that rounding may show must count
+            if name == "where" and unit:
+                # -inf has no error. But if rounding may flip the condition, the key must count, so make it finite.
                 lowest = np.where(np.abs(parts[0]) < unit * errors[0], -_HUGE, -np.inf)
                 parts = parts[0], *(np.where(branch == -np.inf, lowest, branch) for branch in parts[1:])
             value = np.asarray(FUNCTIONS[name](*parts), float)
-            size = _inherited(name, value, parts, errors, unit) if unit else 0.0
-            if name == "negative":
+            size = _inherited_size(name, value, parts, errors, unit) if unit else 0.0
+            if name == "negative":  # it adds no rounding
                 return value, size
     value = np.asarray(value, float)
     if not unit or isinstance(node, float):
@@ -78,17 +82,19 @@ def evaluate(
     return value, np.where(is_exact | ~np.isfinite(value), 0.0, size + np.abs(value))
 
 
-def _inherited(name: str, value: Array, parts: tuple[Array, ...], sizes: tuple[Array, ...], unit: float) -> Array:
+def _inherited_size(name: str, value: Array, parts: tuple[Array, ...], sizes: tuple[Array, ...], unit: float) -> Array:
     """Return the size that the errors of its arguments give to an operation."""
     match name:
         case "less" | "less_equal" | "equal" | "floor":  # near a step, a kernel may land on its other side
             gap = np.abs(parts[0] - (np.round(parts[0]) if name == "floor" else parts[1]))
             return ((gap > 0) & (gap < unit * sum(sizes))) * _STEP / unit
         case "where":
-            gain = np.where(parts[0], parts[2], parts[1]) - value
+            condition, if_true, if_false = parts
+            gain = np.where(condition, if_false, if_true) - value  # if a kernel takes the other branch
             step = np.where(gain < 0, np.minimum(-gain, 1), gain)  # a lower score can only lose its weight
-            return np.where(parts[0], *sizes[1:]) + np.where(np.abs(parts[0]) < unit * sizes[0], step * _STEP / unit, 0)
-        case "minimum" | "maximum":
+            may_flip = np.abs(condition) < unit * sizes[0]
+            return np.where(condition, *sizes[1:]) + np.where(may_flip, step * _STEP / unit, 0)
+        case "minimum" | "maximum":  # an argument counts if rounding may select it
             return sum(
                 np.where(np.abs(a - value) <= unit * size, size, 0) for a, size in zip(parts, sizes, strict=True)
             )
@@ -119,9 +125,13 @@ def _is_long_integer(node: Node, lengths: Mapping[str, int]) -> bool:
     return integers.is_of_indices(node) and integers.magnitude(node, lengths) > 2**24
 
 
-def _cancels(one: Node, other: Node) -> bool:
-    """Whether ``one`` has a table of large numbers that float32 rounds, such as times, and ``other`` is as large."""
-    tables = (part.numbers.clip(-_HUGE, _HUGE) for part in walk(one) if isinstance(part, Table))
-    others: Array = (getattr(part, "extremes", part) for part in walk(other) if isinstance(part, (float, Table)))
-    is_rounded = any(((abs(numbers) > _LARGE) & (numbers != numbers.astype("f4"))).any() for numbers in tables)
-    return is_rounded and any(np.abs(numbers).max() > _LARGE for numbers in others)
+def _cancels(a: Node, b: Node) -> bool:
+    """Whether ``a - b`` may lose digits: ``a`` has a table of large numbers that float32 rounds, and ``b`` is large.
+
+    Tables of times are an example.
+    """
+    tables = (part.numbers.clip(-_HUGE, _HUGE) for part in walk(a) if isinstance(part, Table))
+    if not any(((abs(numbers) > _LARGE) & (numbers != numbers.astype("f4"))).any() for numbers in tables):
+        return False
+    constants: Array = (getattr(part, "extremes", part) for part in walk(b) if isinstance(part, (float, Table)))
+    return any(np.abs(numbers).max() > _LARGE for numbers in constants)

@@ -19,7 +19,7 @@ from .tree import FUNCTIONS, PREDICATES, Array, Node, Table, of_tokens, variable
 Interval = tuple[Array, Array]  # the least and the largest value
 VARIABLES = ("batch", "head", "query", "key")
 _BOUNDS_AT_ONCE = 1024
-# Numbers that are compared with more than so many others are first converted to the shortest type, which is faster.
+# If each number is compared with more than this many others, converting them to the shortest type first is faster.
 _NARROWING_GAIN = 8
 
 
@@ -33,13 +33,16 @@ def _remainder(a: Interval, b: Interval) -> Interval:
 
 
 def _where(condition: Interval, a: Interval, b: Interval) -> Interval:
-    always, never = (condition[0] > 0) | (condition[1] < 0), (condition[0] == 0) & (condition[1] == 0)
-    return _extremes(*(np.where(first, x, y) for first in (always, ~never) for x, y in zip(a, b, strict=True)))
+    low, high = condition
+    always = (low > 0) | (high < 0)
+    never = (low == 0) & (high == 0)
+    # If the condition is undecided, ``always`` selects the ends of b, and ``~never`` those of a.
+    return _extremes(*(np.where(takes_a, x, y) for takes_a in (always, ~never) for x, y in zip(a, b, strict=True)))
 
 
-# Their second argument is a constant for each head, and at least this number.
+# The second argument of these operations must be constant for each head, and at least this number.
 MIN_OPERANDS = {"floor_divide": 1, "remainder": 1, "power": 0}
-# The values that an operation can have, from those of its arguments. None: it rises with each of them.
+# The interval of each operation, from those of its arguments. None means that it rises with every argument.
 OPERATIONS: Mapping[str, Callable[..., Interval] | None] = {
     **dict.fromkeys(("add", "minimum", "maximum", "floor_divide", "and", "or")),
     "subtract": lambda a, b: (a[0] - b[1], a[1] - b[0]),
@@ -69,7 +72,9 @@ def possible(node: Node, ranges: Mapping[str, Interval], dtype: type = np.int64)
             entries = table.extremes if first.ndim or last.ndim else table.numbers[first : last + 1]
             low, high = np.min(entries), np.max(entries)
         case (name, *arguments):
-            parts, rule = [possible(argument, ranges, dtype) for argument in arguments], OPERATIONS[name]
+            parts = [possible(argument, ranges, dtype) for argument in arguments]
+            rule = OPERATIONS[name]
+            # Without a rule, apply the operation to all lower ends, and to all upper ends.
             low, high = rule(*parts) if rule else map(FUNCTIONS[name], *parts)
     return np.asarray(low, dtype), np.asarray(high, dtype)
 
@@ -98,8 +103,12 @@ def is_of_difference(node: Node) -> bool:
     """Whether a tree depends on the tokens by ``key - query`` alone."""
     if not isinstance(node, tuple):
         return node not in ("query", "key")
-    tokens = of_tokens(("subtract", *node[1:]) if node[0] in ("less", "equal") else node)
-    return tokens[0] == -tokens[1] if tokens else node[0] != "array" and all(map(is_of_difference, node[1:]))
+    # A comparison depends only on the difference of its sides.
+    linear = of_tokens(("subtract", *node[1:]) if node[0] in ("less", "equal") else node)
+    if linear is not None:
+        query_factor, key_factor, _ = linear
+        return query_factor == -key_factor
+    return node[0] != "array" and all(map(is_of_difference, node[1:]))
 
 
 def values(node: Node, rows: Range, keys: Range, arrays: Sequence[Array] = ()) -> Array:
@@ -123,18 +132,25 @@ def values(node: Node, rows: Range, keys: Range, arrays: Sequence[Array] = ()) -
             if name in ("less", "equal") and max(part.size for part in parts) * _NARROWING_GAIN < len(rows) * len(keys):
                 narrow = np.min_scalar_type(-1 - max(int(abs(part).max()) for part in parts))
                 parts = [part.astype(narrow) for part in parts]
-            return FUNCTIONS[name](*parts, **({} if name in (*PREDICATES, "where") else {"dtype": np.int64}))
+            if name in PREDICATES or name == "where":
+                return FUNCTIONS[name](*parts)
+            return FUNCTIONS[name](*parts, dtype=np.int64)
     return np.array(node, np.int64)
 
 
 def _within(mask: Any, query: Array, key: Array, batch: Array, head: Array) -> Array:
-    """``query`` and ``key`` are consecutive numbers: a column and a row, or the reverse for a transposed mask."""
-    rows, layers = Range(int(query.min()), int(query.max()) + 1), mask.of(int(batch), int(head)).layers
-    shown, starts = np.zeros(query.size * key.size, bool), np.arange(query.size) * key.size
+    """Return which pairs a mask of intervals shows.
+
+    ``query`` and ``key`` are consecutive indices: a column and a row, or the reverse for a transposed mask.
+    """
+    rows = Range(int(query.min()), int(query.max()) + 1)
+    layers = mask.of(int(batch), int(head)).layers
+    shown = np.zeros(query.size * key.size, bool)
+    row_starts = np.arange(query.size) * key.size
     for some in Range(0, len(layers)).split(max(1, _BOUNDS_AT_ONCE // query.size)):
         bounds = (np.stack([layer.bounds(rows) for layer in layers[some.slice]]) - key.min()).clip(0, key.size)
         # With the rows laid end to end, hidden and visible runs alternate.
-        edges = np.sort(np.maximum.accumulate(bounds, 1) + starts, None)
+        edges = np.sort(np.maximum.accumulate(bounds, 1) + row_starts, None)
         shown |= np.repeat(np.arange(len(edges) + 1) % 2 == 1, np.diff(edges, prepend=0, append=len(shown)))
     shown = shown.reshape(query.size, key.size)
     return shown if query.ndim == 2 else shown.T
@@ -147,7 +163,14 @@ def pair_bytes(node: Node) -> tuple[int, int]:
     if node[0] == "within":
         return 1, 2
     held = peak = 0
-    for size, most in map(pair_bytes, node[1:]):
-        held, peak = held + size, max(peak, held + most)
-    own = 1 if node[0] in PREDICATES else 8 * ({"query", "key"} <= variables_of(node))
-    return own, max(peak, held + own)
+    for argument in node[1:]:
+        argument_bytes, argument_peak = pair_bytes(argument)
+        peak = max(peak, held + argument_peak)
+        held += argument_bytes
+    if node[0] in PREDICATES:
+        result_bytes = 1
+    elif {"query", "key"} <= variables_of(node):
+        result_bytes = 8
+    else:  # only a row or a column
+        result_bytes = 0
+    return result_bytes, max(peak, held + result_bytes)

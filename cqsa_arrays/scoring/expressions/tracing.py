@@ -25,7 +25,10 @@ class Refused(TypeError):
 
 @dataclass(frozen=True, slots=True)
 class Language:
-    """What a function that is passed as ``argument`` may use. ``rules`` write NumPy's functions by ``operations``."""
+    """The variables and operations that a function may use if it is passed as ``argument``.
+
+    ``rules`` rewrite other NumPy functions in terms of the ``operations``. ``kind`` and ``remedy`` go into errors.
+    """
 
     argument: str
     kind: str
@@ -47,8 +50,8 @@ def _logical(name: str, *arguments: Node) -> Node:
     return ("not", ("equal", *arguments)) if name == "xor" else (name, *arguments)
 
 
-def _compared(name: str, a: Node, b: Node) -> Node:
-    """Return the comparison; of tokens it is that of their difference, which is exact also where floats are not."""
+def _comparison(name: str, a: Node, b: Node) -> Node:
+    """Return a comparison. Indices are compared by their difference, which is exact even where floats are not."""
     difference = ("subtract", a, b)
     return (name, a, b) if of_tokens(difference) is None else (name, difference, 0.0)
 
@@ -60,12 +63,15 @@ def _by_constant(name: str, a: Node, b: Node) -> Node:
 
 
 def _power(base: Node, exponent: Node) -> Node:
+    """Return ``base ** exponent`` in the operations of formulas."""
     if not isinstance(exponent, float):
         return "where", exponent, _variable_power(base, exponent), 1.0
-    if exponent <= 0:
-        return ("divide", 1.0, _power(base, -exponent)) if exponent else 1.0
+    if exponent == 0:
+        return 1.0
+    if exponent < 0:
+        return "divide", 1.0, _power(base, -exponent)
     if exponent.is_integer():
-        factors = [base] * min(int(exponent), MAX_OPERATIONS + 2)  # enough to be refused
+        factors = [base] * min(int(exponent), MAX_OPERATIONS + 2)  # Symbol refuses a product this long anyway
         return reduce(lambda a, b: ("multiply", a, b), factors)
     return ("sqrt", base) if exponent == 0.5 else _by_logarithm(base, exponent)
 
@@ -75,15 +81,20 @@ def _by_logarithm(base: Node, exponent: Node) -> Node:
 
 
 def _variable_power(base: Node, exponent: Node) -> Node:
-    """Return the power for exponents other than 0. As in NumPy, whole exponents allow a negative base."""
-    is_signed = base < 0 if isinstance(base, float) else base not in (formula.SQUARE, *integers.VARIABLES)
-    size = ("where", ("equal", ("floor", exponent), exponent), ("absolute", base), base) if is_signed else base
-    power = _by_logarithm(size, exponent)
+    """Return the power for exponents other than 0. As in NumPy, integer exponents allow a negative base."""
+    may_be_negative = base < 0 if isinstance(base, float) else base not in (formula.SQUARE, *integers.VARIABLES)
+    is_integer_exponent = "equal", ("floor", exponent), exponent
+    unsigned_base = ("where", is_integer_exponent, ("absolute", base), base) if may_be_negative else base
+    power = _by_logarithm(unsigned_base, exponent)
     if all(integers.is_of_indices(part) and not integers.fractions_of(part).size for part in (base, exponent)):
-        whole = "floor", ("add", _by_logarithm(("absolute", base), ("absolute", exponent)), 0.5)  # 8, not 7.9999995
-        power = "where", ("less", exponent, 0.0), ("divide", 1.0, whole), whole
-    is_negative = "and", ("less", base, 0.0), ("equal", _FORMULA_RULES["remainder"](exponent, 2.0), 1.0)
-    return ("multiply", ("where", is_negative, -1.0, 1.0), power) if is_signed else power
+        # Round a power of integers, so that it is 8, not 7.9999995.
+        rounded = "floor", ("add", _by_logarithm(("absolute", base), ("absolute", exponent)), 0.5)
+        power = "where", ("less", exponent, 0.0), ("divide", 1.0, rounded), rounded
+    if not may_be_negative:
+        return power
+    is_odd_exponent = "equal", _FORMULA_RULES["remainder"](exponent, 2.0), 1.0
+    sign = "where", ("and", ("less", base, 0.0), is_odd_exponent), -1.0, 1.0
+    return "multiply", sign, power
 
 
 _RULES: dict[str, Callable[..., Node]] = {
@@ -93,7 +104,7 @@ _RULES: dict[str, Callable[..., Node]] = {
     **dict.fromkeys(("invert", "logical_not"), partial(_logical, "not")),
 }
 _FORMULA_RULES: dict[str, Callable[..., Node]] = {
-    **{name: partial(_compared, name) for name in ("less", "less_equal", "equal")},
+    **{name: partial(_comparison, name) for name in ("less", "less_equal", "equal")},
     "power": _power,
     "floor_divide": lambda a, b: ("floor", ("divide", a, b)),
     "remainder": lambda a, b: ("subtract", a, ("multiply", b, ("floor", ("divide", a, b)))),
@@ -119,16 +130,20 @@ class Symbol(Operators):
     def __init__(self, node: Node, language: Language) -> None:
         if _operations(node) > MAX_OPERATIONS:
             raise Refused(f"more than {MAX_OPERATIONS} operations")
-        self.node, self._language = node, language
+        self.node = node
+        self._language = language
 
     def _apply(self, name: str, *inputs: Any) -> Symbol:
+        """Return the symbol of the NumPy function ``name`` of the ``inputs``. Raises Refused."""
         if name.startswith("greater"):
             return self._apply(name.replace("greater", "less"), *inputs[::-1])
         if name == "not_equal":
             return self._apply("invert", self._apply("equal", *inputs))
-        rule, nodes = self._language.rules.get(name), map(_node_of, inputs)
+        rule = self._language.rules.get(name)
+        nodes = map(_node_of, inputs)
         node = rule(*nodes) if rule else (name, *nodes)
-        if {part[0] for part in walk(node) if isinstance(part, tuple)} - {"table", *self._language.operations}:
+        operations = {part[0] for part in walk(node) if isinstance(part, tuple)}
+        if not operations <= {"table", *self._language.operations}:
             raise Refused(f"np.{name}")
         return Symbol(node, self._language)
 
@@ -198,14 +213,18 @@ def _node_of(given: Any) -> Node:
 def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
     """Return the tree that ``function`` computes from the variables that its parameters name.
 
-    Other parameters keep their default values. Raises ArgumentError, with the line, for what ``language`` lacks.
+    Other parameters keep their default values. If the function uses something that ``language`` lacks, an
+    ArgumentError names the line.
     """
-    argument, kind, remedy = language.argument, language.kind, language.remedy
+    argument = language.argument
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError) as error:
-        raise ArgumentError(argument, f"type {type(function).__name__}", "a function", remedy) from error
-    call, fixed = signature.bind_partial(), function.keywords if isinstance(function, partial) else {}
+        raise ArgumentError(argument, f"type {type(function).__name__}", "a function", language.remedy) from error
+
+    # Bind a symbol to each parameter that names a variable, unless functools.partial has fixed it.
+    fixed = function.keywords if isinstance(function, partial) else {}
+    call = signature.bind_partial()
     call.apply_defaults()
     for name in signature.parameters:
         if name in language.variables and name not in fixed:
@@ -215,7 +234,8 @@ def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
             found = f"a function with the parameter {name}"
             raise ArgumentError(argument, found, expected, advice.parameter_advice(name, argument))
     symbols = {name: value for name, value in call.arguments.items() if isinstance(value, Symbol)}
-    is_positional = any(one.kind == one.POSITIONAL_ONLY for one in signature.parameters.values())
+    is_positional = any(parameter.kind == parameter.POSITIONAL_ONLY for parameter in signature.parameters.values())
+
     try:
         node = _node_of(function(*call.args, **call.kwargs) if is_positional else function(**symbols))
     except Exception as error:
@@ -224,7 +244,9 @@ def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
             raise
         raise refusal from error
     if not variables_of(node):
-        raise ArgumentError(argument, "a function that returns a constant", kind, "Return a score for each pair.")
+        raise ArgumentError(
+            argument, "a function that returns a constant", language.kind, "Return a score for each pair."
+        )
     return node
 
 
@@ -247,7 +269,8 @@ def _refusal(error: Exception, function: Callable[..., Any], language: Language)
 def trace_condition(function: Callable[..., Any]) -> Node:
     """Return the tree of ``function``. Raises ArgumentError if it is not a condition on integers."""
     node = trace(function, CONDITIONS)
-    if (wrong := integers.fractions_of(node)).size:
+    wrong = integers.fractions_of(node)
+    if wrong.size:
         raise ArgumentError("mask", f"the number {wrong[0]:g} in a condition", "whole numbers", advice.WHOLE_NUMBERS)
     if not _is_predicate(node):
         remedy = "Return a comparison, such as key <= query."
@@ -256,7 +279,7 @@ def trace_condition(function: Callable[..., Any]) -> Node:
 
 
 def check_tables(node: Node, lengths: Mapping[str, int], argument: str) -> None:
-    """Raise ArgumentError unless every table by a variable has a number for each of its values."""
+    """Raise ArgumentError unless each table that is indexed by a variable has an entry for each of its values."""
     for _, index, table in nodes_of(node, "table"):
         if len(table) != lengths.get(index, len(table)):
             expected = f"{lengths[index]}, one for each {index}"

@@ -17,7 +17,7 @@ Node = float | str | tuple[Any, ...]
 Array = Any  # numpy.ndarray, or a number
 DIFFERENCE = ("subtract", "key", "query")
 TRANSPOSED = {"query": "key", "key": "query"}
-# Parts that are used twice count twice: each use is a node of its own.
+# The most operations in a tree. Parts that are used twice count twice: each use is a node of its own.
 MAX_OPERATIONS = 200
 
 _UFUNCS = (
@@ -40,10 +40,12 @@ class Table:
         self._hash = zlib.crc32(self.numbers)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(vars(Table(state["_numbers"])) if "_numbers" in state else state)  # as 2f2028e pickled it
+        if "_numbers" in state:  # release 2f2028e pickled it this way
+            state = vars(Table(state["_numbers"]))
+        vars(self).update(state)
 
     def __getitem__(self, index: Any) -> Any:
-        if hasattr(index, "look_up"):
+        if hasattr(index, "look_up"):  # a symbol, while a function is traced
             return index.look_up(self)
         return self.numbers[index] != 0 if self.is_boolean else self.numbers[index]
 
@@ -70,9 +72,10 @@ def walk(node: Node) -> Iterator[Any]:
     """Yield a tree and all its parts, from left to right."""
     waiting = [node]
     while waiting:
-        yield (part := waiting.pop())
+        part = waiting.pop()
+        yield part
         if isinstance(part, tuple):
-            waiting += part[:0:-1]
+            waiting += part[:0:-1]  # the arguments, last first
 
 
 def depth_of(node: Node) -> int:
@@ -107,11 +110,14 @@ def of_tokens(node: Node) -> tuple[int, int, int] | None:
 
     Kernels compute it in 64-bit integers, and convert the result.
     """
-    found = _linear(node)
-    return found if found is not None and found[:2] != (0, 0) else None
+    coefficients = _linear(node)
+    if coefficients is None or coefficients[:2] == (0, 0):
+        return None
+    return coefficients
 
 
 def _linear(node: Node) -> tuple[int, int, int] | None:
+    """Like ``of_tokens``, but also for integer constants."""
     match node:
         case "query":
             return 1, 0, 0
@@ -120,10 +126,10 @@ def _linear(node: Node) -> tuple[int, int, int] | None:
         case float() if node.is_integer() and abs(node) < 2**53:
             return 0, 0, int(node)
         case ("add" | "subtract" as operation, a, b):
-            one, other = _linear(a), _linear(b)
-            if one is not None and other is not None:
+            left, right = _linear(a), _linear(b)
+            if left is not None and right is not None:
                 sign = 1 if operation == "add" else -1
-                return one[0] + sign * other[0], one[1] + sign * other[1], one[2] + sign * other[2]
+                return left[0] + sign * right[0], left[1] + sign * right[1], left[2] + sign * right[2]
     return None
 
 
@@ -137,13 +143,17 @@ def to_json(node: Any) -> Any:
     return node.to_dict() if hasattr(node, "to_dict") else node
 
 
+def _argument_count(operation: str) -> int:
+    return getattr(FUNCTIONS[operation], "nin", 3)  # np.where is not a ufunc
+
+
 def from_json(
     stored: object,
     variables: Collection[str],
     operations: Collection[str],
     read_leaf: Callable[[Any], Node | None] = lambda _: None,
 ) -> Node:
-    """Return the tree that ``to_json`` stored; ``read_leaf`` knows further nodes. Raises ValueError for all else."""
+    """Return the tree that ``to_json`` stored. ``read_leaf`` reads other kinds of nodes. Raises ValueError."""
 
     def read(part: object, depth: int) -> Node:
         match part:
@@ -156,9 +166,10 @@ def from_json(
             case ["table", index, [_, *_] as numbers] if all(type(number) is float for number in numbers):
                 table = Table(numbers)
                 return "table", table.by_difference if index == "difference" else read(index, depth + 1), table
-            case [str() as name, *rest] if name in operations and len(rest) == getattr(FUNCTIONS[name], "nin", 3):
+            case [str() as name, *rest] if name in operations and len(rest) == _argument_count(name):
                 return (name, *[read(argument, depth + 1) for argument in rest])
-        if (leaf := read_leaf(part)) is None:
+        leaf = read_leaf(part)
+        if leaf is None:
             raise ValueError(f"not a formula: {str(part)[:200]}")
         return leaf
 

@@ -1,4 +1,7 @@
-"""Intersect, unite, invert and transpose masks of intervals. If that would take long, the result shows more pairs."""
+"""Intersect, unite, invert and transpose masks of intervals.
+
+If the exact result would take long to compute, these functions return an inexact ``Outline``, which shows more pairs.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +20,10 @@ from .head_masks import HeadMasks, head_masks
 from .intervals import Full, PiecewiseMask, layered, piecewise
 from .patterns import FEW_LAYERS, MAX_LAYERS, Outline, everything, of_rectangles
 
-# Each pair of layers is an operation on tables. Any mask may meet one with the layers of a window and global tokens.
-_MAX_LAYER_PAIRS, _CHEAP_LAYERS = 128, 4
+# Combining two masks takes an operation on tables for each pair of their layers. This many pairs are cheap.
+_MAX_LAYER_PAIRS = 128
+# A mask with this many layers, such as a window with global tokens, is cheap to combine with any other.
+_CHEAP_LAYERS = 4
 
 
 def per_head(build: Callable[[int, int], Outline], batch: int, heads: int) -> Outline:
@@ -30,34 +35,52 @@ def per_head(build: Callable[[int, int], Outline], batch: int, heads: int) -> Ou
 
 def combined(operation: str, one: Mask, other: Mask) -> Outline:
     """Return the intersection ("and") or the union ("or"). Raises ArgumentError for masks of different sizes."""
-    batch, heads, *tokens = common_sizes(one, other)
+    batch, heads, queries, keys = common_sizes(one, other)
     for full, rest in ((one, other), (other, one)):
         if isinstance(full, Full) and (operation == "and" or rest.sizes == full.sizes):
             return Outline(rest if operation == "and" else full, True)
-    if (batch, heads) != (ANY, ANY) and is_listed(one) and is_listed(other):
-        once = cache(lambda a, b: combined(operation, layered(a.layers), layered(b.layers)))
-        return per_head(lambda b, h: once(one.of(b, h), other.of(b, h)), batch.start or 1, heads.start or 1)
+
+    if (batch, heads) != (ANY, ANY) and is_listed(one) and is_listed(other):  # head by head, each distinct pair once
+        combine = cache(lambda a, b: combined(operation, layered(a.layers), layered(b.layers)))
+        return per_head(lambda b, h: combine(one.of(b, h), other.of(b, h)), batch.start or 1, heads.start or 1)
+
+    tokens = queries, keys
     first, second = _layers(one), _layers(other)
-    if not (first and second):  # a mask of the user's own class
-        return Outline((other if first else one) if operation == "and" else everything(tuple(tokens)), False)
+    if not (first and second):  # a mask of the user's own class has no tables
+        if operation == "and":
+            return Outline(other if first else one, False)
+        return Outline(everything(tokens), False)
+
     fewer, more = sorted((first, second), key=len)
-    is_cheap = len(fewer) <= _CHEAP_LAYERS or len(fewer) * len(more) <= _MAX_LAYER_PAIRS
-    if not is_cheap:  # a pair lies in at most one piece of each mask
-        rows, keys, slopes = tables.rectangles([layer.table for layer in first + second], ANY)
-        intervals, is_exact = of_rectangles(rows, keys, tuple(tokens), depth=2 if operation == "and" else 1)
-        is_exact = is_exact and not slopes.any()
-        return Outline(intervals if is_exact or operation == "or" else layered(fewer), is_exact)
+    if len(fewer) > _CHEAP_LAYERS and len(fewer) * len(more) > _MAX_LAYER_PAIRS:
+        outline = _combine_rectangles(operation, first + second, tokens)
+        if outline.is_exact or operation == "or":
+            return outline
+        return Outline(layered(fewer), False)  # either operand holds the intersection
     if operation == "and":
         return Outline(layered(_common(a, b) for a, b in product(first, second)), True)
-    return Outline(_union(*((first, second) if len(first) <= FEW_LAYERS else (fewer, more)), tuple(tokens)), True)
+    if len(first) <= FEW_LAYERS:
+        return Outline(_union(first, second, tokens), True)
+    return Outline(_union(fewer, more, tokens), True)
+
+
+def _combine_rectangles(operation: str, layers: list[PiecewiseMask], tokens: tuple[Range, Range]) -> Outline:
+    """Combine the ``layers`` of two masks by the rectangles around their pieces. Sloped pieces make that inexact."""
+    rows, keys, slopes = tables.rectangles([layer.table for layer in layers], ANY)
+    # A pair lies in at most one piece of each mask, so both masks show it if it lies in two.
+    intervals, is_exact = of_rectangles(rows, keys, tokens, depth=2 if operation == "and" else 1)
+    return Outline(intervals, is_exact and not slopes.any())
 
 
 def inverted(mask: Mask) -> Outline:
     """Return the pairs that the mask of one head hides."""
-    if not 0 < len(layers := _layers(mask)) <= FEW_LAYERS:
+    layers = _layers(mask)
+    if not 0 < len(layers) <= FEW_LAYERS:
         return Outline(Full(), False)
-    sides = (layered(piecewise(side, layer.sizes[2:]) for side in tables.outside(layer.table)) for layer in layers)
-    return Outline(reduce(lambda a, b: combined("and", a, b).intervals, sides), True)
+    complements = (
+        layered(piecewise(side, layer.sizes[2:]) for side in tables.outside(layer.table)) for layer in layers
+    )
+    return Outline(reduce(lambda a, b: combined("and", a, b).intervals, complements), True)
 
 
 def transposed(mask: Mask) -> Outline:
@@ -65,15 +88,16 @@ def transposed(mask: Mask) -> Outline:
     batch, heads, queries, keys = mask.sizes
     if (batch, heads) != (ANY, ANY) and is_listed(mask):
         return per_head(lambda b, h: transposed(mask.of(b, h)), batch.start or 1, heads.start or 1)
-    if not (layers := _layers(mask)):
+    layers = _layers(mask)
+    if not layers:
         return Outline(everything((keys, queries)), False)
-    with suppress(ValueError):  # a bound falls
+    with suppress(ValueError):  # raised if a bound of a layer falls from one row to the next
         return Outline(layered(piecewise(tables.transposed(layer.table), (keys, queries)) for layer in layers), True)
     return _transposed_by_pieces([layer.table for layer in layers], (keys, queries))
 
 
 def is_listed(mask: Mask) -> bool:
-    """Whether the mask of every head is known, and made of tables. That of a user's class may not be."""
+    """Whether the mask of every head is known, and made of tables. A mask of a user's class may not be."""
     return isinstance(mask, HeadMasks) or bool(_layers(mask))
 
 
@@ -85,30 +109,48 @@ def _layers(mask: Mask) -> list[PiecewiseMask]:
 
 def _common(one: PiecewiseMask, other: PiecewiseMask) -> PiecewiseMask:
     """Return the pairs that both show: one of the two, if the other hides none of its pairs."""
-    table, sizes = tables.common(one.table, other.table), common_sizes(one, other)
-    same = [mask for mask in (one, other) if mask.sizes == sizes and np.array_equal(mask.table, table)]
-    return same[0] if same else piecewise(table, sizes[2:])
+    table = tables.common(one.table, other.table)
+    sizes = common_sizes(one, other)
+    for mask in (one, other):
+        if mask.sizes == sizes and np.array_equal(mask.table, table):
+            return mask
+    return piecewise(table, sizes[2:])
 
 
 def _union(layers: list[PiecewiseMask], rest: list[PiecewiseMask], tokens: tuple[Range, ...]) -> Mask:
     """Return all ``layers``, with what the ``rest`` shows outside of them."""
     for layer in layers:
         outside = [piecewise(table, tokens) for table in tables.outside(layer.table)]
-        rest = [part for each in rest for side in outside if (part := _common(each, side)).runs(ANY)]
+        parts = (_common(remaining, side) for remaining in rest for side in outside)
+        rest = [part for part in parts if part.runs(ANY)]
     return layered([*(piecewise(layer.table, tokens) for layer in layers), *rest])
 
 
 def _transposed_by_pieces(layers: list[tables.Table], tokens: tuple[Range, Range]) -> Outline:
-    """Return the transpose: rectangles are merged, and pieces with a slope go to the first layer that has room."""
-    _, keys, slopes = pieces = np.array(tables.rectangles(layers, ANY))
-    (start, stop), is_sloped = keys.clip(0, ANY.stop - 1), slopes.any(axis=0)
-    flat, is_exact = of_rectangles(keys[:, ~is_sloped], pieces[0][:, ~is_sloped], tokens)
-    heap: list[tuple[int, list[int]]] = []  # where each layer ends, and its pieces
-    for piece in sorted(np.flatnonzero(is_sloped & (start < stop)).tolist(), key=start.item):
-        group = heappop(heap)[1] if heap and heap[0][0] <= start[piece] else []
+    """Transpose layers piece by piece. ``tokens`` are the sizes of the result.
+
+    Rectangular pieces are merged. Each sloped piece joins a layer whose keys end before its own begin, or starts a new
+    layer. If there would be too many layers, the result is one inexact band.
+    """
+    rows, keys, slopes = np.array(tables.rectangles(layers, ANY))
+    first_key, key_stop = keys.clip(0, ANY.stop - 1)
+    is_sloped = slopes.any(axis=0)
+    flat, is_exact = of_rectangles(keys[:, ~is_sloped], rows[:, ~is_sloped], tokens)
+
+    heap: list[tuple[int, list[int]]] = []  # for each new layer: the key at which it ends, and its pieces
+    sloped_pieces = np.flatnonzero(is_sloped & (first_key < key_stop)).tolist()
+    for piece in sorted(sloped_pieces, key=first_key.item):
+        group: list[int] = []
+        if heap and heap[0][0] <= first_key[piece]:  # the layer that ends first has room
+            _, group = heappop(heap)
         group.append(piece)
-        heappush(heap, (stop[piece], group))
+        heappush(heap, (key_stop[piece], group))
+
     if not is_exact or len(heap) + len(flat.layers) > MAX_LAYERS:
-        return Outline(piecewise(tables.transposed(tables.envelope(layers, Range(0, tokens[1].stop))), tokens), False)
-    sloped = (piecewise(tables.transposed_pieces(*pieces[..., group]), tokens) for _, group in heap)
+        envelope = tables.envelope(layers, Range(0, tokens[1].stop))
+        return Outline(piecewise(tables.transposed(envelope), tokens), False)
+    sloped = (
+        piecewise(tables.transposed_pieces(rows[:, group], keys[:, group], slopes[:, group]), tokens)
+        for _, group in heap
+    )
     return Outline(layered([*_layers(flat), *sloped]), True)

@@ -1,4 +1,4 @@
-"""Masks between two straight lines, computed with Python integers because small calls ask them often."""
+"""Masks between two straight lines, computed with Python integers because small calls query them often."""
 
 from __future__ import annotations
 
@@ -27,9 +27,11 @@ class Line:
         """Return how many of ``keys`` lie below the bound, summed over ``rows``."""
         if self.slope == 0:
             return len(rows) * min(max(self.at - keys.start, 0), len(keys))
-        rising = rows & Range(keys.start - self.at, keys.stop - self.at)  # an arithmetic series, then a plateau
+        # While the bound rises through the keys, the counts form an arithmetic series. Later rows count all keys.
+        rising = rows & Range(keys.start - self.at, keys.stop - self.at)
         beyond = max(0, rows.stop - max(rows.start, keys.stop - self.at))
-        return beyond * len(keys) + (rising.start + rising.stop - 1 + 2 * (self.at - keys.start)) * len(rising) // 2
+        series = (rising.start + rising.stop - 1 + 2 * (self.at - keys.start)) * len(rising) // 2
+        return series + beyond * len(keys)
 
 
 class Band(IntervalMask):
@@ -50,25 +52,26 @@ class Band(IntervalMask):
         return np.stack([line.at + line.slope * tokens for line in (self.low, self.high)])
 
     def runs(self, rows: Range) -> tuple[Range, ...]:
-        seeing = self._seeing(rows)
+        seeing = self._rows_with_keys(rows)
         if not len(seeing):
             return ()
         run = Range(max(self.low.of(seeing.start), 0), self.high.of(seeing.stop - 1))
         return (run,) if run.start < run.stop else ()
 
     def runs_of_each(self, borders: NDArray[np.int64]) -> NDArray[np.int64]:
-        seeing, low, high = self._seeing(Range(-FAR, FAR)), self.low, self.high
+        seeing = self._rows_with_keys(Range(-FAR, FAR))
+        low, high = self.low, self.high
         start, stop = np.clip(borders, seeing.start, seeing.stop)
         runs = np.stack([np.maximum(low.at + low.slope * start, 0), high.at + high.slope * (stop - 1)])
         return np.where(start < stop, runs, 0)[None]
 
     def pairs(self, queries: Range, keys: Range) -> int:
-        seeing = self._seeing(queries)
+        seeing = self._rows_with_keys(queries)
         return self.high.keys_below(seeing, keys) - self.low.keys_below(seeing, keys)
 
-    def _seeing(self, rows: Range) -> Range:
+    def _rows_with_keys(self, rows: Range) -> Range:
         """Return those of ``rows`` that see a key, if every integer were the index of a key."""
-        gap = self.high.at - self.low.at
+        gap = self.high.at - self.low.at  # the width of the band at row 0
         match self.high.slope - self.low.slope:
             case 0:
                 return rows if gap > 0 else Range(rows.start, rows.start)

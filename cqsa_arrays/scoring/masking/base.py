@@ -48,7 +48,7 @@ def building_mask() -> Iterator[None]:
 
 
 class Operators(NamedTuple):
-    """What the operators of ``Mask`` call. They return any kind of mask, so ``condition``, the last, defines them."""
+    """The functions behind the operators of ``Mask``. They may return any kind of mask, so ``condition`` has them."""
 
     as_mask: Callable[[object], Mask]
     combined: Callable[[str, Mask, object], Mask]
@@ -67,8 +67,8 @@ class Mask(ABC):
     kind: ClassVar[str]
     kinds: ClassVar[dict[str, type[Mask]]] = {}
     operators: ClassVar[Operators]
-    # Whether batch entries, or heads, have masks of their own. The planner then uses the whole mask, which shows at
-    # least the pairs that any of them shows, in as many layers; code that computes uses ``of`` or ``among``.
+    # Whether batch entries, or heads, have masks of their own. Code that computes then selects one with ``of`` or
+    # ``among``. The planner uses the overall mask: it shows at least the pairs of each, in at least as many layers.
     by_batch: ClassVar[bool] = False
     by_head: ClassVar[bool] = False
     # Whether one launch on a GPU can have several of these masks.
@@ -101,7 +101,7 @@ class Mask(ABC):
         return self.of(batch.start, heads.start)
 
     def count(self, batches: int, heads: int) -> int:
-        """Return how many masks so many batch entries and heads have."""
+        """Return the number of separate masks among this many batch entries and heads."""
         return (batches if self.by_batch else 1) * (heads if self.by_head else 1)
 
     @abstractmethod
@@ -149,16 +149,17 @@ class Mask(ABC):
     def runs_of_each(self, borders: NDArray[np.int64]) -> NDArray[np.int64]:
         """Return ``runs`` of many ranges of rows, each from ``borders[0]`` to ``borders[1]``: (runs, 2, ranges).
 
-        Ranges with fewer runs than others are filled up with empty ones; a range without rows has only those.
+        Ranges with fewer runs than others are padded with empty runs. A range without rows has only empty runs.
         """
-        if len(layers := self.layers) == 1 and layers[0] is not self:  # a band computes all ranges at once
+        layers = self.layers
+        if len(layers) == 1 and layers[0] is not self:  # a band computes all ranges at once
             return layers[0].runs_of_each(borders)
         runs = [self.runs(Range(*rows)) if rows[0] < rows[1] else () for rows in borders.T.tolist()]
-        found = np.zeros((max(map(len, runs), default=0), 2, len(runs)), np.int64)
-        for number, runs_of_one in enumerate(runs):
-            for run, slot in zip(runs_of_one, found, strict=False):
+        padded = np.zeros((max(map(len, runs), default=0), 2, len(runs)), np.int64)
+        for number, runs_of_range in enumerate(runs):
+            for run, slot in zip(runs_of_range, padded, strict=False):
                 slot[:, number] = run.start, run.stop
-        return found
+        return padded
 
     def pairs(self, queries: Range, keys: Range) -> int:
         """Return the number of visible (row, key) pairs of the rectangle."""
@@ -188,8 +189,10 @@ class Mask(ABC):
     @staticmethod
     def from_dict(stored: object) -> Mask:
         """Return the mask that ``to_dict`` described. Raises ValueError for anything else, and for unknown kinds."""
-        if isinstance(stored, dict) and isinstance(kind := stored.get("kind"), str) and kind in Mask.kinds:
-            return Mask.kinds[kind].from_fields({name: value for name, value in stored.items() if name != "kind"})
+        if isinstance(stored, dict):
+            kind = stored.get("kind")
+            if isinstance(kind, str) and kind in Mask.kinds:
+                return Mask.kinds[kind].from_fields({name: value for name, value in stored.items() if name != "kind"})
         raise ValueError(f"not a mask: {str(stored)[:200]}")
 
     @classmethod
@@ -233,20 +236,22 @@ def joined(ranges: Iterable[Range]) -> tuple[Range, ...]:
     >>> joined([Range(5, 9), Range(0, 3), Range(3, 4), Range(7, 7)])
     (Range(start=0, stop=4), Range(start=5, stop=9))
     """
-    found: list[Range] = []
-    for one in sorted(each for each in ranges if each.start < each.stop):
-        if found and one.start <= found[-1].stop:
-            found[-1] = Range(found[-1].start, max(found[-1].stop, one.stop))
+    merged: list[Range] = []
+    for run in sorted(tokens for tokens in ranges if tokens.start < tokens.stop):
+        if merged and run.start <= merged[-1].stop:
+            merged[-1] = Range(merged[-1].start, max(merged[-1].stop, run.stop))
         else:
-            found.append(one)
-    return tuple(found)
+            merged.append(run)
+    return tuple(merged)
 
 
 def common_sizes(one: Mask, other: Mask) -> Sizes:
     """Return the sizes that both masks can be used for. Raise ArgumentError if there are none."""
     for free, rest in ((one, other), (other, one)):
-        if free.sizes == (ANY, ANY, ANY, ANY) and all(sizes := rest.sizes):
-            return sizes
+        if free.sizes == (ANY, ANY, ANY, ANY):  # a shortcut if one of the masks fits any arrays
+            sizes = rest.sizes
+            if all(sizes):
+                return sizes
     batch, heads, queries, keys = (a & b for a, b in zip(one.sizes, other.sizes, strict=True))
     for name, common, a, b in zip(AXES, (batch, heads, queries, keys), one.sizes, other.sizes, strict=True):
         if not len(common):

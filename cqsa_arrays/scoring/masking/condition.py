@@ -41,9 +41,11 @@ class GivenArray:
         array: Any = np.asarray(self.array) if isinstance(self.array, (list, tuple)) else self.array
         if not hasattr(array, "shape"):
             raise ValueError(f"the rows of {array} cannot be shifted: pass an open array")
-        after = () if self.is_transposed else (slice(None),)
-        has_rows = (1, 1, *array.shape)[-1 - len(after)] > 1
-        return replace(self, array=array[..., rows:, *after] if has_rows else array)
+        # The rows are the last axis of a transposed array, and otherwise the one before it.
+        row_axis = -1 if self.is_transposed else -2
+        if (1, 1, *array.shape)[row_axis] > 1:  # otherwise it is broadcast to all rows
+            array = array[..., rows:] if self.is_transposed else array[..., rows:, :]
+        return replace(self, array=array)
 
 
 @dataclass(frozen=True)  # no slots: lazy attributes live in the instance's dictionary
@@ -56,13 +58,15 @@ class Condition(Mask):
 
     def __post_init__(self) -> None:
         if expression.depth_of(self.node) > MAX_OPERATIONS:
-            found, expected = "too many nested masks", f"at most {MAX_OPERATIONS} levels of operations"
-            raise ArgumentError("mask", found, expected, "Look the cases up in a cqsa.table.")
+            expected = f"at most {MAX_OPERATIONS} levels of operations"
+            raise ArgumentError("mask", "too many nested masks", expected, "Look the cases up in a cqsa.table.")
 
     def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
-        if isinstance(state, list):  # 2f2028e pickled a tree, and the operators and masks that follow it
-            first = Condition(from_json(state[0], VARIABLES, OPERATIONS))
-            state = vars(reduce(lambda mask, step: step[0](mask, step[1]), state[1], first))
+        if isinstance(state, list):  # release 2f2028e pickled a tree, and the operators to apply to it
+            mask = Condition(from_json(state[0], VARIABLES, OPERATIONS))
+            for operator, operand in state[1]:
+                mask = operator(mask, operand)
+            state = vars(mask)
         vars(self).update(state)
 
     @lazy_attribute
@@ -103,7 +107,7 @@ class Condition(Mask):
 
     def keys_of(self, row: int, key_tokens: int) -> tuple[Range, ...]:
         runs = self.intervals.keys_of(row, key_tokens)
-        if self.arrays or self.by_batch or self.by_head:  # an upper bound
+        if self.arrays or self.by_batch or self.by_head:  # the tree cannot be evaluated, so return an upper bound
             return runs
         edges = (true_runs(values(self.node, Range(row, row + 1), keys), keys) for keys in runs)
         return joined(Range(*run) for some in edges for run in some.tolist())
@@ -162,7 +166,7 @@ def true_runs(shown: Any, tokens: Range) -> NDArray[np.int64]:
 
 
 def is_computed(mask: Mask) -> bool:
-    """Whether the booleans by which kernels select must be computed. Kernels read a single array themselves."""
+    """Whether the booleans of a mask must be computed for the kernel. Kernels read a single array directly."""
     return isinstance(mask, Condition) and mask.node != FIRST_ARRAY
 
 
@@ -175,25 +179,32 @@ def as_mask(given: Any) -> Mask:
     """Return the mask of a function, an array or the name of a data set. Raises ArgumentError for other things."""
     if isinstance(given, Mask):
         return given
-    if isinstance(given, str):
-        is_array = ":" in given or os.path.exists(given)
-    else:
-        protocols = ("shape", "__dlpack__", "__array_interface__", "__cuda_array_interface__", "__fspath__")
-        is_array = isinstance(given, (list, tuple)) or any(
-            hasattr(type(given), p) or hasattr(given, p) for p in protocols
-        )
-    if is_array or callable(given):
-        return Condition(("array", GivenArray(given)) if is_array else trace_condition(given))
+    if _is_array(given):
+        return Condition(("array", GivenArray(given)))
+    if callable(given):
+        return Condition(trace_condition(given))
     found = repr(given) if isinstance(given, (str, int, float)) else f"type {type(given).__name__}"
     expected = "a mask, such as causal(), a boolean array, or a data set, such as file.h5:/mask"
     raise ArgumentError("mask", found, expected, "Leave it out to see all keys.")
+
+
+def _is_array(given: Any) -> bool:
+    """Whether ``given`` is an array, or names a file or a data set."""
+    if isinstance(given, str):
+        return ":" in given or os.path.exists(given)
+    if isinstance(given, (list, tuple)):
+        return True
+    protocols = ("shape", "__dlpack__", "__array_interface__", "__cuda_array_interface__", "__fspath__")
+    return any(hasattr(type(given), name) or hasattr(given, name) for name in protocols)
 
 
 def tree_of(mask: Mask) -> Node:
     """Return the tree that holds for exactly the pairs of ``mask``."""
     if isinstance(mask, Condition):
         return mask.node if mask.intervals == _FULL else ("and", tree_of(mask.intervals), mask.node)
-    return "within", mask, "query", "key", "batch" if mask.by_batch else 0.0, "head" if mask.by_head else 0.0
+    batch = "batch" if mask.by_batch else 0.0
+    head = "head" if mask.by_head else 0.0
+    return "within", mask, "query", "key", batch, head
 
 
 def joined_by(operation: str, nodes: list[Node]) -> Node:
@@ -202,27 +213,37 @@ def joined_by(operation: str, nodes: list[Node]) -> Node:
 
 
 def combined(operation: str, one: Mask, other: Any) -> Mask:
-    """Return the mask of the pairs that ``one`` "and" ``other``, or ``one`` "or" ``other``, show."""
+    """Return the intersection ("and") or the union ("or") of two masks."""
     other = as_mask(other)
     intervals, is_exact = algebra.combined(operation, intervals_of(one), intervals_of(other))
     nodes = [mask.node for mask in (one, other) if isinstance(mask, Condition)]
     if not is_exact or (nodes and operation == "or"):
+        # The combined intervals show too many pairs, so the tree must also test the intervals of each operand.
         nodes = [tree_of(one), tree_of(other)]
     mask = Condition(joined_by(operation, nodes), intervals) if nodes else intervals
     if operation == "and" and not isinstance(mask, Causal):
-        first, second = causal_offsets(one), causal_offsets(other)
-        if offsets := tuple(np.minimum(first, second).tolist()) if first and second else first or second:
-            vars(mask := copy.copy(mask))["_causal_offsets"] = offsets
+        offsets = _common_offsets(causal_offsets(one), causal_offsets(other))
+        if offsets:
+            mask = copy.copy(mask)  # it may be one of the operands
+            vars(mask)["_causal_offsets"] = offsets
     return mask
 
 
-def causal_offsets(mask: Mask) -> tuple[int, ...]:
-    """Return the offset, or that of each batch entry, of ``causal`` or an intersection with it; else none.
+def _common_offsets(first: tuple[int, ...], second: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the causal offsets of an intersection, from those of its operands."""
+    if first and second:
+        return tuple(np.minimum(first, second).tolist())
+    return first or second
 
-    An offset says where the queries are, also if its diagonal hides no key. Records of masks keep only their pairs.
+
+def causal_offsets(mask: Mask) -> tuple[int, ...]:
+    """Return the offsets of a causal mask, or of an intersection with one; () for other masks.
+
+    There is one offset, or one for each batch entry. An offset gives the position of the queries, even if its diagonal
+    hides no key. The record of a mask stores only its pairs, not these offsets.
     """
     masks = [row[0] for row in mask.masks] if isinstance(mask, HeadMasks) and not mask.by_head else [mask]
-    offsets = tuple(one.offset for one in masks if isinstance(one, Causal))
+    offsets = tuple(entry.offset for entry in masks if isinstance(entry, Causal))
     return offsets if len(offsets) == len(masks) else vars(mask).get("_causal_offsets", ())
 
 
@@ -233,7 +254,7 @@ def transposed(mask: Mask) -> Mask:
 
 
 def inverted(mask: Mask) -> Mask:
-    """Return the mask of the pairs that ``mask`` hides. A call finds its intervals."""
+    """Return the mask of the pairs that ``mask`` hides. Its intervals are found later, for the sizes of a call."""
     return Condition(("not", tree_of(mask)))
 
 

@@ -18,7 +18,7 @@ from .intervals import Causal, Layers, PiecewiseMask, piecewise
 
 @dataclass(frozen=True)  # no slots: lazy attributes live in the instance's dictionary
 class HeadMasks(Mask):
-    """A mask for each batch entry and head, ``masks[batch][head]``; a single one along either axis is that of all."""
+    """A mask for each batch entry and head, ``masks[batch][head]``. An axis of length 1 is broadcast."""
 
     masks: tuple[tuple[Mask, ...], ...]
     kind: ClassVar[str] = "heads"
@@ -34,24 +34,26 @@ class HeadMasks(Mask):
 
     @lazy_attribute
     def sizes(self) -> Sizes:
-        axes = ((self.by_batch, len(self.masks)), (self.by_head, len(self.masks[0])))
-        batch, heads = (Range(size, size + 1) if own else ANY for own, size in axes)
-        _, _, *tokens = zip(*{mask.sizes for row in self.masks for mask in row}, strict=True)
-        queries, keys = (reduce(and_, each) for each in tokens)
-        return batch, heads, queries, keys
+        entries, heads = len(self.masks), len(self.masks[0])
+        batch_sizes = Range(entries, entries + 1) if self.by_batch else ANY
+        head_sizes = Range(heads, heads + 1) if self.by_head else ANY
+        _, _, query_sizes, key_sizes = zip(*{mask.sizes for row in self.masks for mask in row}, strict=True)
+        return batch_sizes, head_sizes, reduce(and_, query_sizes), reduce(and_, key_sizes)
 
     @lazy_attribute
     def layers(self) -> tuple[IntervalMask, ...]:
-        """Intervals that hold those of all masks."""
-        every = zip_longest(*{mask.layers: None for row in self.masks for mask in row})
-        tables_of = ([each.table for each in layer if isinstance(each, PiecewiseMask)] for layer in every)
-        return tuple(
-            piecewise(tables.envelope(parts, Range(0, self.sizes[2].stop)), self.sizes[2:]) for parts in tables_of
-        )
+        """Layer i is an envelope that holds layer i of every mask."""
+        distinct_layers = dict.fromkeys(mask.layers for row in self.masks for mask in row)
+        _, _, queries, keys = self.sizes
+        envelopes = []
+        for layers in zip_longest(*distinct_layers):
+            parts = [layer.table for layer in layers if isinstance(layer, PiecewiseMask)]
+            envelopes.append(piecewise(tables.envelope(parts, Range(0, queries.stop)), (queries, keys)))
+        return tuple(envelopes)
 
     @lazy_attribute
     def with_causal(self) -> Mask:
-        """This mask and ``Causal()``. Combining them takes longer than a small call, and each layer of a model asks."""
+        """``self & Causal()``, cached: it takes longer than a small call, and each layer of a model needs it."""
         return self & Causal()
 
     def of(self, batch: int, head: int) -> Mask:
@@ -72,12 +74,12 @@ class HeadMasks(Mask):
     def shifted(self, rows: int) -> Mask:
         return head_masks([[mask.shifted(rows) for mask in row] for row in self.masks])
 
-    def __hash__(self) -> int:  # planners ask often, and there may be many masks
+    def __hash__(self) -> int:  # of only two masks: planners hash often, and there may be many
         return hash((len(self.masks), self.masks[0][0], self.masks[-1][-1]))
 
     def __str__(self) -> str:
         axes = [("batch entry", self.by_batch), ("head", self.by_head)]
-        return f"masks of each {' and '.join(name for name, own in axes if own)}, the first: {self.masks[0][0]}"
+        return f"masks of each {' and '.join(name for name, differs in axes if differs)}, the first: {self.masks[0][0]}"
 
     def to_dict(self) -> dict[str, Any]:
         return {"kind": self.kind, "masks": [[mask.to_dict() for mask in row] for row in self.masks]}
@@ -93,13 +95,13 @@ class HeadMasks(Mask):
         raise ValueError(f"not a mask of kind {cls.kind!r}: {str(stored)[:200]}")
 
 
-@plan_cache(maxsize=4)  # each step of a group asks, and a new mask would compute its layers again
-def _among(whole: HeadMasks, batch: Range, heads: Range) -> Mask:
-    if (len(batch), len(heads)) == (len(whole.masks), len(whole.masks[0])):
-        return whole
-    return head_masks([row[heads.slice] for row in whole.masks[batch.slice]])
+@plan_cache(maxsize=4)  # each step of a group calls this, and a new mask would compute its layers again
+def _among(mask: HeadMasks, batch: Range, heads: Range) -> Mask:
+    if (len(batch), len(heads)) == (len(mask.masks), len(mask.masks[0])):
+        return mask
+    return head_masks([row[heads.slice] for row in mask.masks[batch.slice]])
 
 
 def head_masks(masks: Sequence[Sequence[Mask]]) -> Mask:
-    """Return the mask of these masks, ``masks[batch][head]``: the first if there is no other."""
+    """Return one mask from ``masks[batch][head]``. A single mask is returned as it is."""
     return masks[0][0] if len(masks) == len(masks[0]) == 1 else HeadMasks(tuple(map(tuple, masks)))

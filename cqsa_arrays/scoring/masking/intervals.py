@@ -43,9 +43,11 @@ class BandMask(Band, PiecewiseMask):
 
     @lazy_attribute
     def table(self) -> Table:
-        low, high = ((min(max(line.at, -END), END), line.slope) for line in (self.low, self.high))
-        table = np.array([[-END, *low, *high]], np.int64).T
-        return table if low[0] < high[0] else tables.simplified(table)
+        low, high = self.low, self.high
+        low_at = min(max(low.at, -END), END)
+        high_at = min(max(high.at, -END), END)
+        table = np.array([[-END, low_at, low.slope, high_at, high.slope]], np.int64).T
+        return table if low_at < high_at else tables.simplified(table)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,9 +114,9 @@ class Window(BandMask):
 
     @classmethod
     def from_fields(cls, stored: Mapping[str, Any]) -> Self:
-        widths = [width for side in ("left", "right") if (width := stored.get(side)) is not None]
-        whole = all(type(x) is int and abs(x) <= MAX_REACH for x in (*widths, stored.get("offset")))
-        if stored.keys() != {"left", "right", "offset"} or not whole or min(widths, default=0) < 0:
+        widths = [stored[side] for side in ("left", "right") if stored.get(side) is not None]
+        are_integers = all(type(x) is int and abs(x) <= MAX_REACH for x in (*widths, stored.get("offset")))
+        if stored.keys() != {"left", "right", "offset"} or not are_integers or min(widths, default=0) < 0:
             raise ValueError(f"not a mask of kind {cls.kind!r}: {stored!r}")
         return cls(**stored)
 
@@ -123,7 +125,7 @@ class Window(BandMask):
 class Pieces(PiecewiseMask):
     """A mask that is given by its table; ``tokens`` are the numbers of queries and keys that it can be used for.
 
-    The memory is 40 bytes per piece, the time to answer proportional to the pieces of the rows.
+    It takes 40 bytes per piece. A query about some rows takes time in proportion to their pieces.
     """
 
     table: Table
@@ -150,7 +152,8 @@ class Pieces(PiecewiseMask):
         return isinstance(other, Pieces) and self.tokens == other.tokens and np.array_equal(self.table, other.table)
 
     def __hash__(self) -> int:
-        return hash((self.tokens, self.table.shape, self.table[:, :: 1 + self.table.shape[1] // 64].tobytes()))
+        sample = self.table[:, :: 1 + self.table.shape[1] // 64]
+        return hash((self.tokens, self.table.shape, sample.tobytes()))
 
     def __str__(self) -> str:
         return f"intervals of keys, {self.table.shape[1]} pieces"
@@ -170,12 +173,17 @@ class Pieces(PiecewiseMask):
 
 
 def piecewise(table: Table, tokens: tuple[Range, ...] = (ANY, ANY)) -> PiecewiseMask:
-    """Return the mask of a table, for these numbers of queries and keys: a window if it is one."""
+    """Return the mask of a table, for these numbers of queries and keys.
+
+    The result is ``Full``, ``Causal`` or a ``Window`` if one of them shows the same pairs and fits the same sizes.
+    """
     queries, keys = tokens
     if table.shape[1] > 1 or tokens != (ANY, ANY):
         return Pieces(table, (queries, keys))
     _, low, low_slope, high, high_slope = table[:, 0].tolist()
-    if not (low_slope or low == -END) or not (high_slope or high == END):
+    has_fixed_low = not low_slope and low != -END
+    has_fixed_high = not high_slope and high != END
+    if has_fixed_low or has_fixed_high:
         return Pieces(table)
     if not low_slope:
         return Causal(high - 1) if high_slope else Full()
@@ -218,7 +226,8 @@ class Layers(Mask):
 
     @classmethod
     def from_fields(cls, stored: Mapping[str, Any]) -> Self:
-        if stored.keys() == {"layers"} and isinstance(layers := stored["layers"], list) and layers:
+        layers = stored.get("layers")
+        if stored.keys() == {"layers"} and isinstance(layers, list) and layers:
             masks = tuple(mask for mask in map(Mask.from_dict, layers) if isinstance(mask, PiecewiseMask))
             if len(masks) == len(layers) and len({mask.sizes for mask in masks}) == 1:
                 return cls(masks)
@@ -227,9 +236,13 @@ class Layers(Mask):
 
 def layered(layers: Iterable[PiecewiseMask]) -> Mask:
     """Return the mask of the pairs that any of ``layers`` shows. No two of them show the same pair."""
-    every = tuple(layers)
-    some = tuple(layer for layer in every if len(every) == 1 or _shows_keys(layer)) or every[:1]
-    return some[0] if len(some) == 1 else Layers(some)
+    all_layers = tuple(layers)
+    if len(all_layers) == 1:
+        return all_layers[0]
+    kept = tuple(layer for layer in all_layers if _shows_keys(layer))
+    if not kept:  # one empty layer stands for the empty mask
+        kept = all_layers[:1]
+    return kept[0] if len(kept) == 1 else Layers(kept)
 
 
 def _shows_keys(layer: PiecewiseMask) -> bool:

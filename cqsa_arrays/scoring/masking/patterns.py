@@ -16,8 +16,11 @@ from .tables import END, NOTHING, bridged, distinct, table_of
 Integers = NDArray[np.int64]
 # The most intervals of keys that a row may see: each is a pass over the rows.
 MAX_LAYERS = 1024
-# Beyond so many intervals that lie closer than NEAR_KEYS, one pass that selects pairs is faster.
-FEW_LAYERS, NEAR_KEYS, TILE = 8, 32, 128
+# If a row has more than FEW_LAYERS intervals, it is faster to merge those at most NEAR_KEYS apart, and select pairs.
+FEW_LAYERS = 8
+NEAR_KEYS = 32
+# Inexact intervals are shared by groups of about this many rows.
+TILE = 128
 _MAX_RECTANGLES = 1 << 22
 
 
@@ -44,39 +47,56 @@ def first_tokens(keys: int | None, queries: int | None) -> PiecewiseMask:
 
 def common_segments(query_ids: Integers, key_ids: Integers) -> Outline:
     """Return the intervals of the pairs with equal ids: exact ones, unless ids recur in many short runs."""
-    (row_starts, row_ids), (starts, ids) = runs_of(query_ids), runs_of(key_ids)
-    order = np.argsort(ids, kind="stable")
-    first, last = (np.searchsorted(ids[order], row_ids, side) for side in ("left", "right"))
-    counts, low, high = last - first, starts[order], np.append(starts[1:], len(key_ids))[order]
+    row_starts, row_ids = runs_of(query_ids)
+    key_starts, key_run_ids = runs_of(key_ids)
+    # Sort the runs of keys by id. Each run of rows then sees the runs of keys from ``first`` up to ``last``.
+    order = np.argsort(key_run_ids, kind="stable")
+    first, last = (np.searchsorted(key_run_ids[order], row_ids, side) for side in ("left", "right"))
+    counts = last - first
+    low = key_starts[order]
+    high = np.append(key_starts[1:], len(key_ids))[order]
     tokens = Range(len(query_ids), len(query_ids) + 1), Range(len(key_ids), len(key_ids) + 1)
     if counts.max() <= min(MAX_LAYERS, FEW_LAYERS * len(query_ids) // len(row_starts)):  # few pieces for each token
         seen = _ranges(first, counts)
         return Outline(of_intervals(row_starts, counts, low[seen], high[seen], tokens), True)
-    groups = runs_of(row_starts // TILE)[0]
+
+    # Otherwise the rows of each tile get one interval, from the first key that any of them sees to the last.
+    groups, _ = runs_of(row_starts // TILE)
     low = np.minimum.reduceat(np.where(counts, low.take(first, mode="clip"), END), groups)
     high = np.maximum.reduceat(np.where(counts, high[last - 1], -END), groups)
-    rising = np.minimum.accumulate(low[::-1])[::-1], np.maximum.accumulate(high)
-    if (rising[1] - rising[0]).clip(0).sum() <= 1.25 * (high - low).clip(0).sum():  # their transpose is one layer
-        low, high = rising
+    # Bounds that never fall have a transpose of one layer. Use them if they add at most a quarter of the keys.
+    rising_low = np.minimum.accumulate(low[::-1])[::-1]
+    rising_high = np.maximum.accumulate(high)
+    if (rising_high - rising_low).clip(0).sum() <= 1.25 * (high - low).clip(0).sum():
+        low, high = rising_low, rising_high
     return Outline(piecewise(table_of(row_starts[groups], low, high), tokens), False)
 
 
 def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...], depth: int = 1) -> Outline:
-    """Return the pairs in at least ``depth`` rectangles, whose starts and stops are ``rows`` and ``keys``, (2, n)."""
-    rows, keys = rows.clip(0, ANY.stop - 1), keys.clip(0, ANY.stop - 1)
-    starts, edges = distinct(np.zeros(1, np.int64), *rows), distinct(np.zeros(1, np.int64), *keys)
+    """Return the pairs in at least ``depth`` rectangles, whose starts and stops are ``rows`` and ``keys``, (2, n).
+
+    If that takes too many pieces or layers, the result shows all pairs, and is inexact.
+    """
+    rows = rows.clip(0, ANY.stop - 1)
+    keys = keys.clip(0, ANY.stop - 1)
+    # The sides of all rectangles form a grid: strips of rows begin at ``starts``, and columns of keys at ``edges``.
+    starts = distinct(np.zeros(1, np.int64), *rows)
+    edges = distinct(np.zeros(1, np.int64), *keys)
     first, last = np.searchsorted(starts, rows)
-    heights = (last - first) * (keys[0] < keys[1])
-    if heights.sum() <= _MAX_RECTANGLES:
-        # With the strips of rows laid end to end, this is a union of intervals.
-        low, high = np.sort(np.searchsorted(edges, keys).repeat(heights, 1) + _ranges(first, heights) * len(edges))
-        low, high = low[depth - 1 :], high[: len(high) - depth + 1]
-        low, high = bridged(np.stack([low, high], 1)[low < high], 0).T
-        counts = np.bincount(low // len(edges), minlength=len(starts))
-        if counts.max() <= MAX_LAYERS:
-            low, high = edges[low % len(edges)], edges[high % len(edges)]
-            return Outline(of_intervals(starts, counts, low, high, tokens), True)
-    return Outline(everything(tokens), False)
+    heights = (last - first) * (keys[0] < keys[1])  # in strips; 0 for a rectangle without keys
+    if heights.sum() > _MAX_RECTANGLES:
+        return Outline(everything(tokens), False)
+
+    # With the strips laid end to end, a rectangle is one interval of cells in each of its strips. Once all starts and
+    # all stops are sorted, the cells from start i + depth - 1 up to stop i lie in at least ``depth`` intervals.
+    low, high = np.sort(np.searchsorted(edges, keys).repeat(heights, 1) + _ranges(first, heights) * len(edges))
+    low, high = low[depth - 1 :], high[: len(high) - depth + 1]
+    low, high = bridged(np.stack([low, high], 1)[low < high], 0).T
+    counts = np.bincount(low // len(edges), minlength=len(starts))
+    if counts.max() > MAX_LAYERS:
+        return Outline(everything(tokens), False)
+    low, high = edges[low % len(edges)], edges[high % len(edges)]
+    return Outline(of_intervals(starts, counts, low, high, tokens), True)
 
 
 def visible_blocks(where: tuple[Integers, ...], blocks: tuple[int, int], size: tuple[int, int]) -> Mask:
@@ -86,9 +106,11 @@ def visible_blocks(where: tuple[Integers, ...], blocks: tuple[int, int], size: t
     visible = distinct(rows * width + columns)
     first, end = bridged(np.stack([visible, visible + 1], 1), 0).T
     counts = np.bincount(first // width, minlength=blocks[0])
-    if (most := counts.max(initial=0)) > MAX_LAYERS:
-        found = f"a row that sees {most} separate ranges of keys"
+    max_ranges = counts.max(initial=0)
+    if max_ranges > MAX_LAYERS:
+        found = f"a row that sees {max_ranges} separate ranges of keys"
         raise ArgumentError("blocks", found, f"at most {MAX_LAYERS}", "Use larger blocks.")
+    # The last block along each axis may be incomplete.
     tokens = [
         Range((number - 1) * length + 1, number * length + 1) for number, length in zip(blocks, size, strict=True)
     ]
@@ -108,10 +130,17 @@ def _ranges(first: Integers, counts: Integers) -> Integers:
 
 
 def of_intervals(starts: Integers, counts: Integers, low: Integers, high: Integers, tokens: tuple[Range, ...]) -> Mask:
-    """Return the mask in which rows from ``starts[i]`` on see the next ``counts[i]`` of the intervals low to high."""
-    before, layers = np.cumsum(counts) - counts, []
+    """Return the mask in which the rows from ``starts[i]`` on see ``counts[i]`` intervals of keys.
+
+    ``low`` and ``high`` list the intervals of all these groups of rows, in order. Layer n has the n-th of each group.
+    """
+    first_intervals = np.cumsum(counts) - counts
+    layers = []
     for number in range(max(1, counts.max(initial=0))):
-        rows, first, last = np.flatnonzero(counts > number), np.full(len(starts), END), np.full(len(starts), -END)
-        first[rows], last[rows] = low[before[rows] + number], high[before[rows] + number]
-        layers.append(piecewise(table_of(starts, first, last), tokens))
+        groups = np.flatnonzero(counts > number)
+        layer_low = np.full(len(starts), END)
+        layer_high = np.full(len(starts), -END)
+        layer_low[groups] = low[first_intervals[groups] + number]
+        layer_high[groups] = high[first_intervals[groups] + number]
+        layers.append(piecewise(table_of(starts, layer_low, layer_high), tokens))
     return layered(layers)

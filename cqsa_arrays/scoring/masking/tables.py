@@ -1,7 +1,8 @@
-"""Piecewise straight bounds as one array, so that masks of millions of pieces answer in milliseconds.
+"""Piecewise straight bounds as one array, so that operations on millions of pieces take milliseconds.
 
-A table has a column for each piece: its first row, then ``at`` and ``slope`` of its lower and of its upper bound. Row r
-sees the keys ``low_at + low_slope * r <= j < high_at + high_slope * r``.
+A table has five rows, and a column for each piece: ``start, low_at, low_slope, high_at, high_slope``. A piece holds the
+rows of the mask from its ``start`` to that of the next piece; the first piece starts at ``-END``. Row r sees the keys
+``low_at + low_slope * r <= j < high_at + high_slope * r``. Slopes are 0 or 1.
 """
 
 from __future__ import annotations
@@ -19,9 +20,13 @@ from .base import ANY
 # int64; Python integers where numbers of pairs exceed 64 bits.
 Table = NDArray[Any]
 # Tokens are fewer than MAX_TOKENS. Bounds beyond END are cut to it, so that all sums fit 64 bits.
-MAX_TOKENS, END = ANY.stop, 2 * ANY.stop
-START, LOW, HIGH = 0, (1, 2), (3, 4)  # ``at`` and ``slope`` of each bound
-# What a row without keys sees: no bound of another mask lies outside.
+MAX_TOKENS = ANY.stop
+END = 2 * ANY.stop
+# The rows of a table. LOW and HIGH are those of ``at`` and ``slope`` of each bound.
+START = 0
+LOW = (1, 2)
+HIGH = (3, 4)
+# The bounds of a piece without keys. They are the most extreme ones, so they win in every intersection.
 NOTHING = (END, 0, -END, 0)
 # Long tables are processed in slices of this many pieces: temporary arrays take some 200 bytes for each.
 SLICE_PIECES = 1 << 15
@@ -36,10 +41,11 @@ def table_of(starts: NDArray[np.int64], low: NDArray[np.int64], high: NDArray[np
 
 
 def simplified(table: Table) -> Table:
-    """Return ``table``, which is overwritten, without pieces that continue the one before. Empty ones are all equal."""
+    """Give all empty pieces the bounds ``NOTHING``, and merge neighbours with equal bounds. Overwrites ``table``."""
     ends = _ends(table)
     for some in Range(0, len(ends)).split(SLICE_PIECES):
-        start, end = _rows_with_keys(pieces := table[:, some.slice], ends[some.slice])
+        pieces = table[:, some.slice]
+        start, end = _rows_with_keys(pieces, ends[some.slice])
         pieces[1:, start >= end] = np.array(NOTHING)[:, None]
     changes = np.concatenate([[True], (table[1:, 1:] != table[1:, :-1]).any(axis=0)])
     return table if changes.all() else table[:, changes]
@@ -47,7 +53,7 @@ def simplified(table: Table) -> Table:
 
 def bounds(table: Table, rows: Range) -> NDArray[np.int64]:
     """Return the first key of each row, and the one after its last: (2, rows)."""
-    pieces, ends = _between([table], rows)
+    pieces, ends = _pieces_within([table], rows)
     counts = ends - np.maximum(pieces[START], rows.start)
     low, low_slope, high, high_slope = np.repeat(pieces[1:], counts, axis=1)
     tokens = np.arange(rows.start, rows.stop)
@@ -55,28 +61,35 @@ def bounds(table: Table, rows: Range) -> NDArray[np.int64]:
 
 
 def rectangles(layers: Sequence[Table], rows: Range) -> tuple[Table, Table, Table]:
-    """Return rows, keys and slopes, each (2, pieces), of the pieces that show keys: starts and stops, low and high."""
-    pieces, ends = _between(layers, rows)
+    """Return the bounding rectangle of each piece that shows keys to some of ``rows``.
+
+    The results are the rows (start, stop), the keys (start, stop) and the slopes (low, high), each (2, pieces).
+    """
+    pieces, ends = _pieces_within(layers, rows)
     start, end = _rows_with_keys(pieces, ends, rows.start)
     _, low, low_slope, high, high_slope = pieces
-    found = np.array([start, end, low + low_slope * start, high + high_slope * (end - 1), low_slope, high_slope])
-    found = found[:, start < end]
-    return found[:2], found[2:4], found[4:]
+    columns = np.array([start, end, low + low_slope * start, high + high_slope * (end - 1), low_slope, high_slope])
+    columns = columns[:, start < end]
+    return columns[:2], columns[2:4], columns[4:]
 
 
 def runs(layers: Sequence[Table], rows: Range) -> tuple[Range, ...]:
     """Return sorted, disjoint ranges that hold all keys that any of ``rows`` sees in one of the layers."""
-    found = []
+    parts = []
     for some in _slices(layers, rows):
         keys = np.maximum(rectangles(layers, some)[1], 0)
-        found.append(bridged(np.sort(keys[:, keys[0] < keys[1]]).T, 0))
-    every = found[0] if len(found) == 1 else bridged(np.sort(np.concatenate(found), axis=0), 0)
-    return tuple(Range(*run) for run in every.tolist())
+        parts.append(bridged(np.sort(keys[:, keys[0] < keys[1]]).T, 0))
+    merged = parts[0] if len(parts) == 1 else bridged(np.sort(np.concatenate(parts), axis=0), 0)
+    return tuple(Range(*run) for run in merged.tolist())
 
 
 def shows_keys(table: Table) -> bool:
     """Whether any row sees a key."""
-    return any((rectangles([table], some)[1][1] > 0).any() for some in _slices([table], ANY))
+    for some in _slices([table], ANY):
+        _, (_, key_stops), _ = rectangles([table], some)
+        if (key_stops > 0).any():
+            return True
+    return False
 
 
 def _slices(layers: Sequence[Table], rows: Range) -> Iterator[Range]:
@@ -99,8 +112,8 @@ def pairs(layers: Sequence[Table], queries: Range, keys: Range) -> int:
 
 
 def _pairs(layers: Sequence[Table], queries: Range, keys: Range) -> int:
-    pieces, ends = _between(layers, queries)
-    if len(queries) * len(keys) >= 1 << 62:
+    pieces, ends = _pieces_within(layers, queries)
+    if len(queries) * len(keys) >= 1 << 62:  # the count may overflow int64
         pieces = pieces.astype(object)
     start, end = _rows_with_keys(pieces, ends, queries.start)
     high, low = (_keys_below(pieces[at], pieces[slope], start, end, keys) for at, slope in (HIGH, LOW))
@@ -119,18 +132,25 @@ def shifted(table: Table, rows: int) -> Table:
 def envelope(layers: Sequence[Table], rows: Range) -> Table:
     """Return the narrowest band, cut to a range of keys, that holds all pairs that the layers show to ``rows``."""
     (start, end), (low, high), (low_slope, high_slope) = rectangles(layers, rows)
+    # The extremes of key - row. A constant lower bound reaches its own at the last row, an upper one at the first.
     lowest = (low - np.where(low_slope, start, end - 1)).min(initial=END)
     highest = (high - np.where(high_slope, end - 1, start)).max(initial=-END)
-    band, keys = (lowest, 1, highest, 1), (low.min(initial=END), 0, high.max(initial=-END), 0)
-    return common(*(np.array([(-END, *piece)]).T.clip(-END, END) for piece in (band, keys)))
+    band = np.array([(-END, lowest, 1, highest, 1)]).T
+    keys = np.array([(-END, low.min(initial=END), 0, high.max(initial=-END), 0)]).T
+    return common(band.clip(-END, END), keys.clip(-END, END))
 
 
 def outside(table: Table) -> tuple[Table, Table]:
-    """Return tables of the keys before the interval of each row, and of those after it; all lie before an empty one."""
-    seeing = np.concatenate(_rows_with_keys(table, _ends(table)))
-    starts = distinct(table[START], seeing[abs(seeing) < MAX_TOKENS])
-    _, low, low_slope, high, high_slope = _at(table, starts)
-    rows, flat = np.maximum(starts, -MAX_TOKENS), np.zeros_like(starts)
+    """Return two tables: the keys before the interval of each row, and the keys after it.
+
+    If the interval of a row is empty, all keys count as before it.
+    """
+    # Also cut the pieces where their intervals become empty, or stop being so.
+    changes = np.concatenate(_rows_with_keys(table, _ends(table)))
+    starts = distinct(table[START], changes[abs(changes) < MAX_TOKENS])
+    _, low, low_slope, high, high_slope = _pieces_at(table, starts)
+    rows = np.maximum(starts, -MAX_TOKENS)
+    flat = np.zeros_like(starts)
     empty = low + low_slope * rows >= high + high_slope * rows
     before = np.stack([starts, flat - END, flat, np.where(empty, END, low), np.where(empty, 0, low_slope)])
     after = np.stack([starts, np.where(empty, END, high), np.where(empty, 0, high_slope), flat + END, flat])
@@ -139,36 +159,50 @@ def outside(table: Table) -> tuple[Table, Table]:
 
 def transposed(table: Table) -> Table:
     """Return the table in which key j sees the rows that see it. Raises ValueError if a bound of ``table`` falls."""
-    start, first, first_slope, stop, stop_slope = table[:, 0].tolist()
-    if table.shape[1] == 1 and (first_slope or first == -END) and (stop_slope or stop == END):  # a window stays one
-        piece = start, 1 - stop if stop_slope else -END, stop_slope, 1 - first if first_slope else END, first_slope
-        return np.array([piece]).T
-    table, empty = table.copy(), table[LOW[0]] == END
-    reached = np.minimum(table[3] + table[4] * (np.append(table[START, 1:], MAX_TOKENS) - 1), END)
-    # Rows without keys lie between the keys of the rows before and after them.
+    start, low_at, low_slope, high_at, high_slope = table[:, 0].tolist()
+    if table.shape[1] == 1 and (low_slope or low_at == -END) and (high_slope or high_at == END):
+        # The transpose of a window is its mirror image.
+        new_low = 1 - high_at if high_slope else -END
+        new_high = 1 - low_at if low_slope else END
+        return np.array([(start, new_low, high_slope, new_high, low_slope)]).T
+
+    # Move each empty piece to the highest bound before it, so that empty pieces make no bound fall.
+    table = table.copy()
+    empty = table[LOW[0]] == END
+    last_high = np.minimum(table[HIGH[0]] + table[HIGH[1]] * (_ends(table) - 1), END)
     table[1:, empty] = 0
-    table[[LOW[0], HIGH[0]]] += np.where(empty, np.maximum.accumulate(np.where(empty, -END, reached)), 0)
-    low, high = (_first_rows_above(table[START], *table[list(bound)]) for bound in (LOW, HIGH))
-    starts = distinct(low[START], high[START])
-    parts = (each[1:, np.searchsorted(each[START], starts, "right") - 1] for each in (high, low))
+    table[[LOW[0], HIGH[0]]] += np.where(empty, np.maximum.accumulate(np.where(empty, -END, last_high)), 0)
+
+    # A key is seen from the first row whose upper bound is above it, until the first whose lower bound is.
+    stop_rows = _first_rows_above(table[START], *table[list(LOW)])
+    first_rows = _first_rows_above(table[START], *table[list(HIGH)])
+    starts = distinct(stop_rows[START], first_rows[START])
+    parts = (bound[1:, np.searchsorted(bound[START], starts, "right") - 1] for bound in (first_rows, stop_rows))
     return simplified(np.concatenate([starts[None], *parts]))
 
 
 def transposed_pieces(rows: Table, keys: Table, slopes: Table) -> Table:
-    """Return the transposed table of pieces as ``rectangles`` has them, whose keys follow each other."""
-    first = np.where(slopes[1], rows[1] - keys[1], -END), slopes[1]
-    stop = np.where(slopes[0], rows[0] - keys[0] + 1, END), slopes[0]
-    bands = np.stack([np.append(-END, keys[0, 1:]), *first, *stop])
+    """Return the transposed table of pieces in the form of ``rectangles``. Their keys must ascend without overlap.
+
+    Each transposed piece is the intersection of a band, from its sloped bounds, with its transposed rectangle.
+    """
+    low_slope, high_slope = slopes
+    new_low = np.where(high_slope, rows[1] - keys[1], -END)
+    new_high = np.where(low_slope, rows[0] - keys[0] + 1, END)
+    bands = np.stack([np.append(-END, keys[0, 1:]), new_low, high_slope, new_high, low_slope])
+
+    # The rectangles alternate with the empty gaps between them. Gaps of length 0 are dropped.
     starts = np.append(-END, keys.T.clip(0, MAX_TOKENS - 1))
     boxes = np.zeros((2, len(starts)), np.int64)
-    boxes[:, 1::2], kept = rows, np.diff(starts, append=END) > 0
+    boxes[:, 1::2] = rows
+    kept = np.diff(starts, append=END) > 0
     return common(bands, table_of(starts[kept], *boxes[:, kept]))
 
 
 def distinct(*values: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return the values of all arrays in ascending order, once each. ``np.unique`` takes ten times as long."""
-    found = np.sort(np.concatenate(values), kind="stable")  # most arrays are sorted, which makes it a merge
-    return found[np.append(True, found[1:] != found[:-1])] if len(found) else found
+    merged = np.sort(np.concatenate(values), kind="stable")  # most arrays are sorted, which makes it a merge
+    return merged[np.append(True, merged[1:] != merged[:-1])] if len(merged) else merged
 
 
 def common(one: Table, other: Table) -> Table:
@@ -176,35 +210,49 @@ def common(one: Table, other: Table) -> Table:
     if one.shape[1] == other.shape[1] == 1:
         return _common_of_pieces(one[:, 0].tolist(), other[:, 0].tolist())
     starts = distinct(one[START], other[START])
-    ends, slices = np.append(starts[1:], MAX_TOKENS), Range(0, len(starts)).split(SLICE_PIECES)
+    ends = np.append(starts[1:], MAX_TOKENS)
+    slices = Range(0, len(starts)).split(SLICE_PIECES)
     return simplified(np.concatenate([_common(one, other, starts[s.slice], ends[s.slice]) for s in slices], axis=1))
 
 
 def _common(one: Table, other: Table, starts: Table, ends: Table) -> Table:
-    """Return the pieces of ``common`` for ranges of rows in which neither table begins a piece."""
+    """Return the pieces of ``common`` for the rows from ``starts`` to ``ends``, within which no piece begins."""
+    # Cut the ranges where a sloped bound of one table crosses a constant bound of the other.
     crossings = [starts]
     for at, slope in (LOW, HIGH):
-        (a, m), (b, n) = (_at(table, starts)[[at, slope]] for table in (one, other))
-        row = (b - a) * (m - n)  # slopes are 0 or 1
-        crossings.append(row[(m != n) & (row > np.maximum(starts, -MAX_TOKENS)) & (row < ends)])
+        first_at, first_slope = _pieces_at(one, starts)[[at, slope]]
+        second_at, second_slope = _pieces_at(other, starts)[[at, slope]]
+        row = (second_at - first_at) * (first_slope - second_slope)  # dividing by 1 or -1 is the same as multiplying
+        crossings.append(row[(first_slope != second_slope) & (row > np.maximum(starts, -MAX_TOKENS)) & (row < ends)])
     starts = distinct(*crossings)
-    # Bounds that are equal at a row differ at the next one, unless the piece ends there.
-    rows, found = np.maximum(starts, -MAX_TOKENS), [starts]
-    pieces, choices = (_at(one, starts), _at(other, starts)), ((LOW, np.maximum), (HIGH, np.minimum))
-    for (at, slope), choose in choices:
-        values = [each[at] + each[slope] * rows for each in pieces]
-        ranks = [2 * value + each[slope] for value, each in zip(values, pieces, strict=True)]
-        first = choose(*ranks) == ranks[0]
-        found += [np.where(first, pieces[0][line], pieces[1][line]) for line in (at, slope)]
-    return np.stack(found)
+
+    # In each range, take the higher of the lower bounds and the lower of the upper bounds. Compare them at the first
+    # row. If they are equal there, their slopes decide, as they would at the next row.
+    rows = np.maximum(starts, -MAX_TOKENS)
+    first, second = _pieces_at(one, starts), _pieces_at(other, starts)
+    result = [starts]
+    for (at, slope), choose in ((LOW, np.maximum), (HIGH, np.minimum)):
+        first_rank, second_rank = (
+            2 * (pieces[at] + pieces[slope] * rows) + pieces[slope] for pieces in (first, second)
+        )
+        takes_first = choose(first_rank, second_rank) == first_rank
+        result.append(np.where(takes_first, first[at], second[at]))
+        result.append(np.where(takes_first, first[slope], second[slope]))
+    return np.stack(result)
 
 
 def _common_of_pieces(one: list[int], other: list[int]) -> Table:
-    """Return ``common`` of two single pieces, with Python's integers: loops combine such masks for each call."""
-    crossings = {(other[at] - one[at]) * (one[m] - other[m]) for at, m in (LOW, HIGH) if one[m] != other[m]}
-    starts, pieces, all_show_keys = [-END, *sorted(row for row in crossings if abs(row) < MAX_TOKENS)], [], True
+    """Return ``common`` of two single pieces. It uses Python's integers, because loops do this for each small call."""
+    crossings = {
+        (other[at] - one[at]) * (one[slope] - other[slope]) for at, slope in (LOW, HIGH) if one[slope] != other[slope]
+    }
+    starts = [-END, *sorted(row for row in crossings if abs(row) < MAX_TOKENS)]
+    pieces = []
+    all_show_keys = True
     for start, end in zip(starts, [*starts[1:], MAX_TOKENS], strict=True):
-        row, sample = max(start, -MAX_TOKENS), min(max(start, 0), end - 1)
+        row = max(start, -MAX_TOKENS)
+        sample = min(max(start, 0), end - 1)  # the row of the piece that is nearest to row 0
+        # Compare the bounds as (value at the first row, slope, at).
         _, low_slope, low = max((piece[1] + piece[2] * row, piece[2], piece[1]) for piece in (one, other))
         _, high_slope, high = min((piece[3] + piece[4] * row, piece[4], piece[3]) for piece in (one, other))
         pieces.append((start, low, low_slope, high, high_slope))
@@ -213,19 +261,22 @@ def _common_of_pieces(one: list[int], other: list[int]) -> Table:
     return table if all_show_keys else simplified(table)
 
 
-def _at(table: Table, rows: Table) -> Table:
+def _pieces_at(table: Table, rows: Table) -> Table:
     """Return the piece of each row."""
     return table[:, np.searchsorted(table[START], rows, "right") - 1]
 
 
 def _first_rows_above(start: Table, at: Table, slope: Table) -> Table:
-    """Return the first row at which a bound is above each key: first keys of pieces, ``at`` and ``slope``."""
+    """Invert a bound that never falls: return for each key the first row at which the bound is above it.
+
+    The bound is given by pieces of rows. The result (3, n) has pieces of keys: first key, ``at`` and ``slope``.
+    """
     begin = at + slope * np.maximum(start, -MAX_TOKENS)
     end = np.minimum(at + slope * (np.append(start[1:], MAX_TOKENS) - 1), END)
     before = np.append(-END, end[:-1])
     if (begin[1:] < before[1:]).any():
         raise ValueError("the rows that see a key are not an interval, because a bound of the mask falls")
-    # Up to where a piece begins, its first row is the first one above. From there on the rows follow the slope.
+    # Each piece gives two. The keys that the bound jumps over map to its first row; later keys follow the slope.
     keys = np.append(np.stack([before, begin], axis=1).ravel(), end[-1])
     rows = np.append(np.stack([start, 1 - at], axis=1).ravel(), END)
     slopes = np.append(np.stack([np.zeros_like(slope), np.ones_like(slope)], axis=1).ravel(), 0)
@@ -234,8 +285,8 @@ def _first_rows_above(start: Table, at: Table, slope: Table) -> Table:
     return np.stack([keys, rows, slopes])[:, kept]
 
 
-def _between(layers: Sequence[Table], rows: Range) -> tuple[Table, Table]:
-    """Return the pieces of all layers that have some of ``rows``, and where each ends among them."""
+def _pieces_within(layers: Sequence[Table], rows: Range) -> tuple[Table, Table]:
+    """Return the pieces of all layers that overlap ``rows``, and the row at which each ends within them."""
     if not len(rows):
         return layers[0][:, :0], layers[0][START, :0]
     places = [np.searchsorted(table[START], (rows.start + 1, rows.stop)) for table in layers]
@@ -249,10 +300,12 @@ def _rows_with_keys(pieces: Table, ends: Table, first: int = -MAX_TOKENS) -> tup
 
     ``ends`` are the rows after the last of each piece.
     """
-    start, end = np.maximum(pieces[START], first), ends
-    gap, widening = pieces[3] - pieces[1], pieces[4] - pieces[2]
+    # The interval of row r has gap + widening * r keys.
+    gap = pieces[HIGH[0]] - pieces[LOW[0]]
+    widening = pieces[HIGH[1]] - pieces[LOW[1]]
+    start = np.maximum(pieces[START], first)
     start = np.where(widening > 0, np.maximum(start, 1 - gap), start)
-    end = np.where(widening < 0, np.minimum(end, gap), end)
+    end = np.where(widening < 0, np.minimum(ends, gap), ends)
     return start, np.where((widening == 0) & (gap <= 0), start, np.maximum(start, end))
 
 
@@ -275,5 +328,6 @@ def is_table(rows: list[Any]) -> bool:
         return False
     if not all(type(x) is int and abs(x) <= 2 * END for row in rows for x in row):
         return False
-    starts, slopes = rows[START], {*rows[LOW[1]], *rows[HIGH[1]]}
+    starts = rows[START]
+    slopes = {*rows[LOW[1]], *rows[HIGH[1]]}
     return starts[0] == -END and starts == sorted(set(starts)) and slopes <= {0, 1}

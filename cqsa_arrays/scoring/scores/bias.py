@@ -14,7 +14,7 @@ from ...system.errors import ArgumentError
 from ..ranges import Range
 
 Floats = NDArray[np.float64]
-# The table of a sum has an entry for each distance between the tables of its terms.
+# The largest gap between the tables of two biases that are added: their sum needs an entry for each distance in it.
 _MAX_GAP = 1 << 16
 
 
@@ -22,9 +22,9 @@ _MAX_GAP = 1 << 16
 class DistanceBias:
     """What is added to the score of key j and query i, as a function of the distance ``j - i``.
 
-    ``numbers`` (heads, 2 + n) are two slopes and a table, which has the biases from distance ``first`` on. On both
-    sides it continues in straight lines: the slopes are what each further token adds before it and after it. One head
-    stands for all.
+    Each row of ``numbers`` (heads, 2 + n) holds two slopes and a table of the biases from distance ``first`` on. Beyond
+    both ends of the table, the bias continues in a straight line: each further token adds the first slope before the
+    table, and the second after it. A single row applies to all heads.
     """
 
     numbers: Floats
@@ -58,10 +58,11 @@ class DistanceBias:
 
     def at(self, distances: NDArray[np.int64]) -> Floats:
         """Return the biases of ``distances``, (heads, *distances.shape)."""
-        before, after = np.maximum(self.first - distances, 0), np.maximum(distances - self.last, 0)
-        inside = self.table[:, np.clip(distances - self.first, 0, self.table.shape[1] - 1)]
-        left, right = self.slopes.T.reshape(2, -1, *[1] * distances.ndim)
-        return inside + left * before + right * after
+        tokens_before = np.maximum(self.first - distances, 0)
+        tokens_after = np.maximum(distances - self.last, 0)
+        nearest_entry = self.table[:, np.clip(distances - self.first, 0, self.table.shape[1] - 1)]
+        slope_before, slope_after = self.slopes.T.reshape(2, -1, *[1] * distances.ndim)
+        return nearest_entry + slope_before * tokens_before + slope_after * tokens_after
 
     def of(self, heads: Range) -> DistanceBias:
         """Return the bias of some heads, which are then counted from 0."""
@@ -84,9 +85,11 @@ class DistanceBias:
         if len({self.heads, other.heads} - {1}) > 1:
             found = f"biases for {self.heads} and {other.heads} heads"
             raise ArgumentError("bias", found, "biases for the same heads", "Make both for the heads of q.")
-        if (gap := max(self.first - other.last, other.first - self.last)) > _MAX_GAP:
+        gap = max(self.first - other.last, other.first - self.last)
+        if gap > _MAX_GAP:
             raise ArgumentError("bias", f"offsets {gap} apart", f"at most {_MAX_GAP}", "Write one into the score.")
-        distances = np.arange(first := min(self.first, other.first), max(self.last, other.last) + 1)
+        first = min(self.first, other.first)
+        distances = np.arange(first, max(self.last, other.last) + 1)
         return DistanceBias(np.hstack([self.slopes + other.slopes, self.at(distances) + other.at(distances)]), first)
 
     __radd__ = __add__
@@ -131,7 +134,7 @@ class BiasSum:
 
 
 def _numbers(rows: list[Any]) -> Floats | None:
-    """Return ``rows``, from a record, as an array; None unless they are equally many finite floats each."""
+    """Return ``rows``, from a record, as an array; None unless they are equally long lists of finite floats."""
     if not all(isinstance(row, list) and len(row) == len(rows[0]) for row in rows):
         return None
     finite = all(type(x) is float and math.isfinite(x) for row in rows for x in row)

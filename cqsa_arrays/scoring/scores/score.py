@@ -29,7 +29,9 @@ class Score(ABC):
     variable: ClassVar[str]
 
     def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
-        vars(self).update(vars(type(self)(*state)) if isinstance(state, list) else state)  # as 2f2028e pickled it
+        if isinstance(state, list):  # release 2f2028e pickled a list of the fields
+            state = vars(type(self)(*state))
+        vars(self).update(state)
 
     @property
     @abstractmethod
@@ -51,11 +53,11 @@ class Score(ABC):
 
     def shifted(self, rows: int) -> Self:
         """Return the score of the queries from row ``rows`` on, which are then counted from 0."""
-        return replace(self, formula=self.formula and shifted(self.formula, rows))
+        return replace(self, formula=shifted(self.formula, rows) if self.formula else self.formula)
 
     def transposed(self) -> Self:
         """Return the score with queries and keys exchanged."""
-        return replace(self, formula=self.formula and substituted(self.formula, TRANSPOSED))
+        return replace(self, formula=substituted(self.formula, TRANSPOSED) if self.formula else self.formula)
 
     def to_dict(self) -> dict[str, Any]:
         """Return JSON-compatible values, which ``score_from_dict`` reads."""
@@ -118,8 +120,10 @@ class Distance(Score):
         return {"score": {"kind": self.kind, "bandwidth": list(self.bandwidth)}}
 
     def __str__(self) -> str:
+        if self.formula is not None:
+            return super().__str__()
         width = f"{self.bandwidth[0]:.6g}" if len(self.bandwidth) == 1 else f"{len(self.bandwidth)} coordinates"
-        return super().__str__() or f", {self.kind} of bandwidth {width}"
+        return f", {self.kind} of bandwidth {width}"
 
 
 def score_from_dict(stored: Mapping[str, Any]) -> Score:
@@ -128,6 +132,7 @@ def score_from_dict(stored: Mapping[str, Any]) -> Score:
     match facts:
         case {"formula": {"node": tree, "of": str() as variable, "scale": float() as scale, **more}, **others}:
             node = from_json(tree, (variable, "query", "key", "head"), OPERATIONS)
+            # A table is indexed by the head, or by tokens with factors of at most 1, such as key - query.
             indices = [of_tokens(index) for _, index, _ in nodes_of(node, "table") if index != "head"]
             readable = all(tokens and max(map(abs, tokens[:2])) == 1 for tokens in indices)
             if readable and variable in (PRODUCT, SQUARE) and math.isfinite(scale) and not (more or others):
@@ -136,7 +141,8 @@ def score_from_dict(stored: Mapping[str, Any]) -> Score:
             if kind in DISTANCES and all(map(_is_positive, widths)) and not more:
                 return Distance(kind, tuple(widths))
         case {"scale": float() as scale} if "score" not in facts and math.isfinite(scale):
-            if (softcap := facts.get("softcap")) is None or _is_positive(softcap):
+            softcap = facts.get("softcap")
+            if softcap is None or _is_positive(softcap):
                 return DotProduct(scale, softcap)
     raise ValueError(f"not a score: {str(facts)[:200]}")
 
