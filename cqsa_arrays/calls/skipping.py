@@ -74,7 +74,7 @@ def plan_with_skipping_note(job: Job) -> Plan:
         first = _allowed_pass(job)
     except NoSkipping as reason:
         return replace(job.plan, why_all_pairs=str(reason))
-    return replace(job.plan, possible_first_pass=first.describe(), skipping_disk_bytes=_disk_bytes(job, first))
+    return replace(job.plan, may_skip=first.describe(), skipping_disk_bytes=_disk_bytes(job, first))
 
 
 @contextmanager

@@ -142,7 +142,7 @@ def _begin(request: Request) -> _BegunJob | CqsaError:
             if name in PAIRS and not operand.on_disk:  # other workers could not read it
                 raise not_in_a_file(name.rstrip(digits), "an array in memory")
         ended, stored_plan = work_on(request, BEGIN, Stop(None, time.monotonic()))
-        may_search = any(plan.possible_first_pass and plan.problem.attention.bias is None for plan in plans)
+        may_search = any(plan.may_skip and plan.problem.attention.bias is None for plan in plans)
         if len(plans) == 1:  # an existing job may have another plan than a new one
             plans = (stored_plan,)
         merge_parts = max(1, *(plan.merge_parts for plan in plans))

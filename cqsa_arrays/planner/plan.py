@@ -94,7 +94,7 @@ class Plan:
     # How contiguous data sets were asked to be read; see ``read_methods``.
     reads: str = "auto"
     # What a run may skip after its first pass over the inputs. The plan counts every pair, so its time is a bound.
-    possible_first_pass: str = ""
+    may_skip: str = ""
     # Why a large run skips nothing.
     why_all_pairs: str = ""
     # The disk space for sorted inputs, for putting outputs into the caller's order, and for the search of a job.
@@ -264,8 +264,8 @@ class Plan:
         }
         if self.problem.skipping:
             values["skipped"] = self.problem.skipping.to_dict()
-        if self.possible_first_pass:
-            values["possible_first_pass"] = self.possible_first_pass
+        if self.may_skip:
+            values["may_skip"] = self.possible_first_pass
         if self.why_all_pairs:
             values["why_all_pairs"] = self.why_all_pairs
         return values
@@ -287,7 +287,7 @@ class Plan:
 
     def __repr__(self) -> str:
         memory = f"{format_bytes(self.memory_bytes)} of {format_bytes(self.budget.memory_bytes)}"
-        bound = "at most" if self.possible_first_pass else "about"
+        bound = "at most" if self.may_skip else "about"
         time = f"{bound} {format_seconds(self.expected_s)}"
         return f"<Plan {self.identity}: {self.chosen.cover} on {self.device}, {memory}, {time}>"
 
@@ -306,8 +306,8 @@ class Plan:
         lines.append(f"  arithmetic   {types}, {problem.flops:.3g} floating-point operations")
         if problem.skipping:
             lines.append(f"  skipped      {problem.skipping}")
-        if self.possible_first_pass:
-            lines.append(f"  may skip     {self.possible_first_pass}")
+        if self.may_skip:
+            lines.append(f"  may skip     {self.may_skip}")
         if self.why_all_pairs:
             lines.append(f"  all pairs    {self.why_all_pairs}")
         if self.kernel:
@@ -410,7 +410,7 @@ class Plan:
         if self.alternative is not None:
             seconds = self.measured_s[1] if self.measured_s else self.alternative.estimated_s
             rows.append(self._cost_row(self.alternative, seconds, "not chosen"))
-        if self.possible_first_pass:
+        if self.may_skip:
             rows.append("  time         an upper bound, with every pair computed")
         if self.skipping_disk_bytes:
             rows.append(f"  disk space   includes about {format_bytes(self.skipping_disk_bytes)} for skipping")

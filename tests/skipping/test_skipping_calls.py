@@ -287,7 +287,7 @@ def test_wide_values_are_sorted_in_a_file_whose_space_the_plan_counts(tmp_path, 
     x = np.zeros((tokens, 2), "f")
     v = np.broadcast_to(np.ones(columns, "f"), (tokens, columns))
     plan = cqsa.plan(x, x, v, score=NARROW, memory=memory, out=tmp_path / "out.h5")
-    assert "sorted in space" in plan.possible_first_pass
+    assert "sorted in space" in plan.may_skip
     assert plan.skipping_disk_bytes == pytest.approx(2 * v.nbytes, rel=0.01)
 
 
