@@ -138,9 +138,13 @@ class PointPass(FirstPass):
 
     def describe(self) -> str:
         order = f"in stored order: {self._why_unsorted}" if self._why_unsorted else "sorted in space"
+        if self._sorts_only_if_q_equals_k:
+            order = f"sorted in space if q equals k, else {order}"
         return f"distant keys, after a first pass, with the points {order}"
 
     def disk_bytes(self, output_bytes: Mapping[str, int], *, durable: bool) -> int:
+        if self._sorts_only_if_q_equals_k:  # sorting takes more space
+            return self._with_k_as_q.disk_bytes(output_bytes, durable=durable)
         run_bytes = STORED_RUN_BYTES * len(self.queries.heads) * self.queries.tokens
         if self._why_unsorted:
             return run_bytes if durable else 0
@@ -207,15 +211,28 @@ class PointPass(FirstPass):
     def _gap(self) -> int:
         return self.relevance.score_gap(self.keys.dtype, self.keys.tokens)
 
-    @lazy_attribute
+    @property
     def _with_shared_points(self) -> Self:
         """This pass, with k in place of q if both have the same elements. Queries and keys then share one order.
 
         Finding that out may read q and k in full.
         """
-        if self._sorting.is_square or not self._q_equals_k():
-            return self
+        return self._with_k_as_q if self._q_is_copy_of_k else self
+
+    @lazy_attribute
+    def _with_k_as_q(self) -> Self:
         return replace(self, queries=self.queries.reading({"q": self.keys.points}))
+
+    @lazy_attribute
+    def _q_is_copy_of_k(self) -> bool:
+        return not self._sorting.is_square and self._q_equals_k()
+
+    @property
+    def _sorts_only_if_q_equals_k(self) -> bool:
+        """Whether the order depends on that comparison, which a plan does not make."""
+        if not self._why_unsorted or self._sorting.is_square or self.queries.points.shape != self.keys.points.shape:
+            return False
+        return not self._with_k_as_q._why_unsorted
 
     def _q_equals_k(self) -> bool:
         q, k = self.queries.points, self.keys.points

@@ -291,6 +291,29 @@ def test_wide_values_are_sorted_in_a_file_whose_space_the_plan_counts(tmp_path, 
     assert plan.skipping_disk_bytes == pytest.approx(2 * v.nbytes, rel=0.01)
 
 
+def test_the_plan_counts_the_disk_space_of_queries_that_may_be_a_copy_of_the_keys(tmp_path):
+    x = np.zeros((20_000, 2), "f")
+    leave_one_out = cqsa.visible(lambda query, key: query != key)
+    call = {"score": NARROW, "mask": leave_one_out, "out": tmp_path / "out.h5", "options": cqsa.Options(durable=True)}
+    same, copied = (cqsa.plan(q, x, x, **call) for q in (x, x.copy()))
+    assert "sorted in space" in same.may_skip
+    assert "sorted in space if q equals k" in copied.may_skip
+    assert copied.skipping_disk_bytes == same.skipping_disk_bytes
+
+
+def test_a_search_lets_go_of_its_inputs_without_the_garbage_collector(verdicts, monkeypatch):
+    passes, decide = [], points.PointPass._decide
+    monkeypatch.setattr(points.PointPass, "_decide", lambda self: passes.append(weakref.ref(self)) or decide(self))
+    x = np.random.default_rng(0).random((3000, 2), "f")
+    gc.disable()
+    try:
+        cqsa.attention(x, x, x, score=NARROW)
+        verdicts.clear()
+        assert [reference() for reference in passes] == [None]
+    finally:
+        gc.enable()
+
+
 @pytest.mark.parametrize("keywords", [{"score": epanechnikov}, {"score": NARROW, "mask": np.zeros(3000, bool)}])
 def test_a_call_in_which_no_pair_matters_gives_empty_rows(verdicts, keywords):
     assert not assert_same(cqsa.attention, OTHERS + 2, X, VALUES, **keywords).any()
