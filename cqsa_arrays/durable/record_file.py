@@ -216,6 +216,7 @@ class Fields:
         try:
             value = self.text(name, pattern)
             os.fsencode(value)
+            value.encode("utf-8", "surrogateescape")  # Windows encodes any surrogate, but HDF5 needs UTF-8
         except UnicodeEncodeError:  # a lone surrogate
             raise self.wrong(name) from None
         return value

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from contextlib import closing
 from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
 from support.command_line import run_command
+from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import conversion
@@ -104,14 +106,16 @@ def test_a_changed_input_is_copied_from_its_beginning(arrays, monkeypatch) -> No
         if done > total / 2:
             raise KeyboardInterrupt
 
-    with pytest.raises(KeyboardInterrupt):
-        convert({"q": dataset("in.h5:/q").source(), "k": dataset("in.h5:/k").source()}, "out.h5", progress=stop)
+    q, k = dataset("in.h5:/q").source(), dataset("in.h5:/k").source()
+    with closing(q), closing(k), pytest.raises(KeyboardInterrupt):
+        convert({"q": q, "k": k}, "out.h5", progress=stop)
     with h5py.File("in.h5", "r+") as file:
         file["q"][...] = arrays["q"] = arrays["q"] + 1
     convert({"q": dataset("in.h5:/q").source(), "k": dataset("in.h5:/k").source()}, "out.h5")
     assert np.array_equal(cqsa.open("out.h5").q, arrays["q"].swapaxes(0, 1))
 
 
+@needs_posix("symbolic links for ordinary users")
 def test_links_are_kept(arrays, capsys) -> None:
     """A symbolic link to the output stays one, and a file that is read through an external link is an input."""
     Path("link.h5").symlink_to("target.h5")
@@ -129,7 +133,7 @@ BAD = {
     "-o out.h5": "found nothing to copy",
     "in.h5 --q in.h5:/k -o out.h5": "found both a file and arrays",
     "in.h5 -o out.zarr": "which has the extension of Zarr files",
-    "no.h5 -o out.h5": "No such file",
+    "no.h5 -o out.h5": "No such file|File not found",
     "in.h5:/x -o out.h5": "/x in .*in.h5 is missing",
 }
 

@@ -22,6 +22,7 @@ from support.cases.durable_cases import (
 )
 from support.cases.durable_steps import first_and_middle, system_calls
 from support.cases.fault_cases import CASE, broken, goes_on, refused
+from support.systems import require_linux
 
 from cqsa_arrays.storage.content import BLOCKS
 
@@ -188,6 +189,7 @@ def test_a_budget_that_is_too_small_to_go_on(begun) -> None:
 @pytest.fixture
 def small_disk(here):
     """Mounts a file system of so many KiB at ``disk``; skips where that is not allowed."""
+    require_linux("tmpfs")
     place = here / "disk"
     place.mkdir()
 

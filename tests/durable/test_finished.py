@@ -24,6 +24,7 @@ from support.cases.durable_cases import (
     run_and_read,
     unbroken,
 )
+from support.systems import require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import opening, waiting
@@ -142,6 +143,7 @@ def test_another_file_with_the_same_samples_is_not_it(here) -> None:
     assert run(argv) == 0, log()
     assert run(["two/qkv.h5" if word == "qkv.h5" else word for word in command(CASE)]) == 2
     assert EXISTS in log()
+    require_posix("symbolic links for ordinary users")
     os.symlink("one", "now")
     await_next_file_time()
     argv = ["now/qkv.h5" if word == "qkv.h5" else word for word in command(CASE)]

@@ -13,6 +13,7 @@ import pytest
 from support.cases.durable_cases import command, digest, folder, log, make, run
 from support.cases.fault_cases import refused
 from support.cases.input_cases import CASE, NAMED, VERIFY, finished, move_inputs, touch
+from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 
@@ -77,6 +78,7 @@ def test_data_sets_of_one_name_in_files_in_memory_are_not_taken_for_one(here) ->
         cqsa.verify("out.h5", q="in.h5:/k", k="in.h5", v="in.h5")
 
 
+@needs_posix("symbolic links for ordinary users")
 def test_an_output_is_found_through_links(here) -> None:
     with folder(here / "real"):
         make(CASE)

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from support.cases.durable_cases import CASES, Fault, KilledAtCommit, command, digest, log, make, run, start, unbroken
 from support.cases.durable_steps import expire_claims
+from support.systems import needs_posix
 
 from cqsa_arrays.calls.resumable import share as resumable
 from cqsa_arrays.durable import attempt, claims
@@ -136,6 +137,7 @@ def test_what_is_left_of_a_job_that_is_over_goes_with_the_next_run(here, again, 
     assert os.path.exists("out.h5.job") == bool(machine)
 
 
+@needs_posix("fork and zombies")
 def test_a_zombie_that_still_has_threads_is_not_dead_for_certain() -> None:
     """Its main thread is over, another one may be amid a write."""
     process = os.fork()

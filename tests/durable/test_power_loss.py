@@ -18,6 +18,7 @@ import pytest
 from support.cases.durable_cases import CASES, Case, command, digest, log, make, run, unbroken
 from support.cases.durable_steps import serialize_commits
 from support.disks.power_loss import Recorder, Recording, ToFile, lay_out
+from support.systems import needs_posix
 
 from cqsa_arrays.cli import main
 from cqsa_arrays.durable import attempt
@@ -142,6 +143,7 @@ HARMS = {
 @pytest.mark.parametrize(
     "missing", [pytest.param(name, marks=() if name == "states" else pytest.mark.slow) for name in HARMS]
 )
+@needs_posix("pwrite, which the model of a power loss records")
 def test_a_missing_sync_would_be_seen(here, missing, monkeypatch) -> None:
     """The same with a run that commits what it has not synced."""
     case, harm = HARMS[missing]

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from support.cases.durable_cases import CASES, KilledAtCommit, command, digest, log, make, run, unbroken, wait
+from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -198,6 +199,7 @@ def _interrupt_when_computing() -> None:
     HostAttention.accumulate = accumulate
 
 
+@needs_posix("fork")
 def test_ctrl_c_in_python_commits_what_is_done(here) -> None:
     assert interrupted_in_python() == 0
     found = cqsa.status("out.h5")

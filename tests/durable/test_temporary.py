@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable.temporary import remove_abandoned, temporary_folder
@@ -59,6 +60,7 @@ def test_a_call_in_another_container_is_dead_only_if_its_lock_says_so(is_local, 
         assert os.path.isdir(other) == (is_locked or not is_local)
 
 
+@needs_posix("symbolic links for ordinary users")
 def test_a_link_in_place_of_the_folder_is_not_followed():
     os.mkdir("elsewhere")
     os.symlink("elsewhere", f"cqsa-{os.getuid()}.passes")
