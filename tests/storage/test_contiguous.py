@@ -26,11 +26,13 @@ from support.cases.storage_files import (
 )
 from support.effort import examples
 from support.fresh_process import in_fresh_process
+from support.systems import needs_posix
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, Layout, dataset, open_file
 from cqsa_arrays.storage.contiguous import ContiguousSource
 from cqsa_arrays.system.errors import ArgumentError, StorageError
+from cqsa_arrays.system.platforms import host
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
@@ -163,12 +165,13 @@ def test_narrowing_is_refused(tmp_path):
 def test_short_system_reads_are_completed(tmp_path, monkeypatch):
     array = normal((100, 64))
     source = open_file(qkv(tmp_path / "x.h5", array)).q.source()
-    whole_read = os.preadv
-    monkeypatch.setattr(os, "preadv", lambda fd, buffers, at: whole_read(fd, [buffers[0][:1000]], at))
+    read_at = host.read_at
+    monkeypatch.setattr(host, "read_at", lambda fd, target, at: read_at(fd, target[:1000], at))
     assert np.array_equal(read(source)[0, 0], array)
     source.close()
 
 
+@needs_posix("preadv and posix_fadvise, which this test takes away")
 def test_systems_without_positioned_calls_read_the_same(tmp_path, monkeypatch):
     array = normal((100, 64), "f2")
     source = open_file(qkv(tmp_path / "x.h5", array)).q.source()
@@ -180,6 +183,7 @@ def test_systems_without_positioned_calls_read_the_same(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("can_send", [True, False])
+@needs_posix("preadv and sendfile, which this test records")
 def test_prefetch_reads_joined_runs_in_order(tmp_path, monkeypatch, can_send):
     array = normal((1, 4, 10_007, 64))
     q = open_file(qkv(tmp_path / "x.h5", array)).q

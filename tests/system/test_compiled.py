@@ -13,6 +13,7 @@ import numba
 import pytest
 from numba.core.compiler import CompileResult
 from numba.core.registry import CPUDispatcher, cpu_target
+from support.systems import IS_WINDOWS
 
 import cqsa_arrays
 from cqsa_arrays.engine.cuda import native
@@ -132,7 +133,7 @@ def test_where_nothing_can_be_written_it_is_compiled_in_memory(named, process, m
     assert process.call(REAL, 1.25) == (2.5, False)
     warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     assert len(warnings) == 1
-    assert "Not a directory" in warnings[0]
+    assert ("already exists" if IS_WINDOWS else "Not a directory") in warnings[0]
     assert "NUMBA_CACHE_DIR" in warnings[0]
 
 

@@ -30,7 +30,7 @@ POSITIVE = np.concatenate(
 @pytest.mark.parametrize(("name", "x", "most"), [("exp", EXPONENTS, 1), ("log", POSITIVE, 2)])
 def test_they_are_close_to_the_true_ones(name: str, x: np.ndarray, most: int) -> None:
     if np.finfo(np.longdouble).eps > 1e-18:
-        pytest.skip("nothing here is more exact")
+        pytest.skip("this system lacks a long double that is more exact than float64")
     found, true = getattr(exponentials, name)(x), getattr(np, name)(x.astype(np.longdouble))
     normal = np.isfinite(found) & (np.abs(found) > 1e-300)
     assert (np.abs(found[normal] - true[normal]) <= most * np.spacing(np.abs(found[normal]))).all()

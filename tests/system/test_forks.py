@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.systems import require_posix
 
 import cqsa_arrays
 
@@ -67,6 +68,7 @@ x = np.random.default_rng(0).standard_normal((2, 300, 16)).astype("f4")
 
 def run(code: str, folder: Path) -> list[str]:
     """What the program ``code`` prints; it ends with ``os._exit``, because threads of it go on."""
+    require_posix("fork")
     command = [
         sys.executable,
         "-W",

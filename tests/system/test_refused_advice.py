@@ -25,7 +25,8 @@ def refusing(monkeypatch, tmp_path):
     """Make the system refuse all advice. Linux answers EINVAL to one that it does not know."""
     monkeypatch.chdir(tmp_path)
     for name in ("MADV_HUGEPAGE", "MADV_DONTNEED", "MADV_WILLNEED"):
-        monkeypatch.setattr(mmap, name, 9999, raising=False)
+        if hasattr(mmap, name):  # Windows takes no advice
+            monkeypatch.setattr(mmap, name, 9999)
     for name in ("posix_fadvise", "posix_fallocate", "sched_setaffinity"):
         monkeypatch.setattr(os, name, refuse, raising=False)
 

@@ -9,6 +9,7 @@ from argparse import Namespace
 from pathlib import Path
 
 import pytest
+from support.systems import IS_WINDOWS
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.parser import build_parser
@@ -42,6 +43,8 @@ NAMED = [
 def test_both_write_it(named, python, command) -> None:
     spell = spelling_of(build_parser(), "attend")
     assert str(named) == python
+    if IS_WINDOWS:  # cmd knows only double quotes
+        command = command.replace("'", '"')
     assert Phrase.of(named).spelled(spell) == command
 
 
@@ -92,7 +95,8 @@ def messages() -> list[tuple[str, str]]:
         tree = ast.parse(path.read_text())
         alone = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
         texts = (node for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str))
-        found += [(f"{path.relative_to(PACKAGE)}:{node.lineno}", node.value) for node in texts if id(node) not in alone]
+        name = path.relative_to(PACKAGE).as_posix()
+        found += [(f"{name}:{node.lineno}", node.value) for node in texts if id(node) not in alone]
     return found
 
 
