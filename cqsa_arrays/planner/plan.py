@@ -265,7 +265,7 @@ class Plan:
         if self.problem.skipping:
             values["skipped"] = self.problem.skipping.to_dict()
         if self.may_skip:
-            values["may_skip"] = self.possible_first_pass
+            values["may_skip"] = self.may_skip
         if self.why_all_pairs:
             values["why_all_pairs"] = self.why_all_pairs
         return values
