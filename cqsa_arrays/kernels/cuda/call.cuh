@@ -217,12 +217,13 @@ __device__ __forceinline__ bool any_shown(const unsigned char* bytes, int64 stri
     return shown;
 }
 
-// Fill `key_map` for the keys `seen`, one cell per thread. All THREADS threads must call. Ends with a barrier.
+// Fill `key_map` for the keys `seen`: set the bit of each cell of keys in which `call.mask` shows a key to any of the
+// block's `rows` rows. A thread scans one cell at a time. All THREADS threads must call. Ends with a barrier.
 template <int THREADS>
 __device__ __forceinline__ void map_keys(const Call& call, const Place& block, int rows, const Interval seen) {
     const unsigned char* mask = call.mask + element_of(call.mask_strides, block, block.row);
     const int64 stride = call.mask_strides.token;
-    rows = stride ? int(min64(rows, call.query_tokens - block.row)) : 1;
+    rows = stride ? int(min64(rows, call.query_tokens - block.row)) : 1;  // with stride 0, all rows share a mask
     // A token as an offset in a piece, clamped to the piece.
     auto in_piece = [&](int piece, int64 token) {
         return max64(0, min64(token - call.pieces[piece].start, call.pieces[piece].tokens));
@@ -239,7 +240,7 @@ __device__ __forceinline__ void map_keys(const Call& call, const Place& block, i
     static_assert(MAP_CELLS / MAX_PIECES % 32 == 0, "all lanes of a warp work on the same piece");
 #pragma unroll 1
     for (int bit = threadIdx.x; bit < piece_bits * call.piece_count; bit += THREADS) {
-        // The cell that uses this bit, and its keys that are in view.
+        // The cell that uses this bit, and its keys that are in view. Cell c uses bit  c % piece_bits  of its piece.
         const int piece = bit / piece_bits;
         const int64 low = in_piece(piece, seen.low);
         const int64 first_cell = low >> shift;
@@ -248,6 +249,7 @@ __device__ __forceinline__ void map_keys(const Call& call, const Place& block, i
         const int64 end = min64((cell + 1) << shift, in_piece(piece, seen.high));
         bool shown = false;
         if (begin < end) {
+            // Keys past the end of the mask use its last byte.
             const int64 column = min64(call.pieces[piece].start + begin - call.mask_start, call.mask_keys - 1);
             const int columns = int(min64(end - begin, call.mask_keys - column));
             const unsigned char* bytes = mask + offset_of_key(column, call.mask_step);
@@ -291,24 +293,28 @@ __device__ __forceinline__ int next_shown_tile(int piece, int offset, int end) {
 #endif
 }
 
-// Compute the view of a block of `rows` rows, ignoring rows past the end of the launch. The result is in shared memory.
+// Compute the view of a block of `rows` rows: the keys that all of them see (`inner`), and a range that holds the keys
+// that any of them sees (`outer`). Rows past the end of the launch are ignored. The result is in shared memory.
 // Also sets `first_bound` and `key_map`. All THREADS threads must call. Ends with a barrier.
 template <int THREADS>
 __device__ const BlockView& view_of_rows(const Call& call, const Place& block, int rows) {
     __shared__ BlockView views[THREADS / 32];
-    constexpr int64 FAR = 1ll << 62;
+    constexpr int64 FAR = 1ll << 62;  // beyond any token
+
+    // Find where the bounds of the block's head begin in `row_low` and `row_high`. A batch entry of the launch stands
+    // for one key head of one of the caller's batch entries.
     const BoundSteps& steps = call.bound_steps;
-    int64 first = block.head * steps.head;
+    int64 bounds_index = block.head * steps.head;
     if (steps.batch | steps.key_head) {
         const uint32 batch = block.batch;
         const uint32 key_heads = steps.key_heads;
-        first += batch / key_heads * steps.batch + batch % key_heads * steps.key_head;
+        bounds_index += batch / key_heads * steps.batch + batch % key_heads * steps.key_head;
     }
 
     // Join the rows of each thread, then the lanes of each warp, then the warps.
-    BlockView view = {{-FAR, FAR}, {FAR, -FAR}};
+    BlockView view = {{-FAR, FAR}, {FAR, -FAR}};  // of no rows: joining it changes nothing
     for (int64 row = block.row + threadIdx.x; row < min64(block.row + rows, call.query_tokens); row += THREADS) {
-        Interval seen = visible_keys(call, row, first);
+        Interval seen = visible_keys(call, row, bounds_index);
         view = join_views(view, {seen, seen});
     }
     for (int offset = 16; offset; offset >>= 1) {
@@ -320,7 +326,7 @@ __device__ const BlockView& view_of_rows(const Call& call, const Place& block, i
     if (threadIdx.x % 32 == 0) views[threadIdx.x / 32] = view;
     __syncthreads();
     if (threadIdx.x == 0) {
-        first_bound = first;
+        first_bound = bounds_index;
         for (int warp = 1; warp < THREADS / 32; ++warp) views[0] = join_views(views[0], views[warp]);
 #ifdef HIDES  // any score may be -inf, so no key is certain to be seen
         views[0].inner = {FAR, -FAR};

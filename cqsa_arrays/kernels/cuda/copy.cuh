@@ -46,6 +46,8 @@ __device__ __forceinline__ void wait_for_copies() {}
 // The tile has ROWS rows of WIDTH elements, PITCH elements apart. The rest of it is filled with zeros. THREADS threads
 // call this, and `thread` is the caller's index among them. Pass UNROLLED = false for a rare copy, because unrolling
 // takes registers from the loop around it.
+//
+// If the rows are `aligned` to 16 bytes, the copy is asynchronous. Otherwise it goes element by element, at once.
 template <int ROWS, int WIDTH, int PITCH, int THREADS, bool UNROLLED = true, typename ELEMENT_TYPE>
 __device__ __forceinline__ void copy_rows(
     ELEMENT_TYPE* to, const ELEMENT_TYPE* from, int64 stride, int count, int columns, bool aligned,
@@ -60,8 +62,8 @@ __device__ __forceinline__ void copy_rows(
             int word = thread + i * THREADS;
             int row = word / WORDS;
             int column = word % WORDS * WORD;
-            if (ROWS * WORDS % THREADS != 0 && word >= ROWS * WORDS) break;
-            bool wanted = row < count && column < columns;
+            if (ROWS * WORDS % THREADS != 0 && word >= ROWS * WORDS) break;  // the last pass may be incomplete
+            bool wanted = row < count && column < columns;  // otherwise `copy_word` writes zeros
             copy_word(
                 shared_address(to + row * PITCH + column), wanted ? from + row * stride + column : from, wanted);
         }

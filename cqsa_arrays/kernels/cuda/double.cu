@@ -13,6 +13,10 @@
 // The second product is transposed so that nothing has to move between registers. The scores already have the layout
 // of a B operand, and 16 bytes of a value vector are two neighbouring elements of an A operand.
 //
+// A row's weights are 2^((s - base) c / 16 - HEADROOM_BITS), where s is a score and c = 16 scale log2(e). So s c counts
+// sixteenths of a power of two, the steps of the table `powers`. The base is the row's largest score when it was last
+// moved. It moves again when a weight may have grown by 2^GROWTH_BITS. The headroom keeps sums of large values finite.
+//
 // Shared memory (struct Shared) holds the table of the exponential, the position of the walk, two K tiles and two V
 // tiles. The first KEPT columns of the queries stay in registers. The other columns are in shared memory, with the
 // elements of rows r and r + 8 stored as pairs.
@@ -82,19 +86,19 @@ __device__ __forceinline__ float high_word(double x) { return __int_as_float(__d
 
 // The running softmax of a thread. The accumulators are transposed, so they belong to other rows than the statistics.
 // Counted from the warp's first row and first value column:
-//   best[i], limit[i], sum[i]   row 8 i + lane / 4
+//   base[i], limit[i], sum[i]   row 8 i + lane / 4
 //   acc[n][i][2 c + e]          row 8 i + 2 (lane % 4) + e, column 16 n + 2 (lane / 4) + c
 struct Rows {
-    double best[ROWS];  // the base: the row's largest unscaled score at the time when the base last moved
+    double base[ROWS];  // the row's largest unscaled score at the time when the base last moved
     float limit[ROWS];  // a score whose `high_word` is below this certainly needs no new base
-    double sum[ROWS];   // the sum of this lane's weights, exp(scale (s - best)) 2^-HEADROOM_BITS
+    double sum[ROWS];   // the sum of this lane's weights, exp(scale (s - base)) 2^-HEADROOM_BITS
     double acc[COLUMN_TILES][ROWS][4];
 
     __device__ void clear() {
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            best[i] = negative_infinity(0.0);
-            limit[i] = high_word(best[i]);
+            base[i] = negative_infinity(0.0);
+            limit[i] = high_word(base[i]);
             sum[i] = 0;
             for (int n = 0; n < COLUMN_TILES; ++n)
                 for (int e = 0; e < 4; ++e) acc[n][i][e] = 0;
@@ -212,7 +216,7 @@ __device__ __forceinline__ void raise_bases(const Scores& scores, Rows& rows, do
     const double plus_inf = -minus_inf;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        double best = rows.best[i];
+        double best = rows.base[i];
 #pragma unroll
         for (int n = 0; n < SCORE_TILES; ++n)
             for (int e = 0; e < 2; ++e) {
@@ -220,18 +224,22 @@ __device__ __forceinline__ void raise_bases(const Scores& scores, Rows& rows, do
                 best = score <= best ? best : score < plus_inf ? score : plus_inf;  // a maximum in which NaN is +inf
             }
 #pragma unroll
-        for (int offset = 1; offset < 4; offset *= 2) {
+        for (int offset = 1; offset < 4; offset *= 2) {  // over the four lanes that share the row
             double other = __shfl_xor_sync(~0u, best, offset);
             best = other > best ? other : best;
         }
-        double base = best == minus_inf ? 0.0 : best;
-        double alpha = best == plus_inf ? minus_inf + plus_inf /* NaN */ : factor_of(rows.best[i] - base, c, powers);
-        rows.best[i] = best;
+        double base_or_zero = best == minus_inf ? 0.0 : best;  // for a row without keys, -inf - -inf would be NaN
+        // The factor that converts the row's sums to the new base: 2^((old base - new base) c / 16).
+        double alpha =
+            best == plus_inf ? minus_inf + plus_inf /* NaN */ : factor_of(rows.base[i] - base_or_zero, c, powers);
+        rows.base[i] = best;
+        // The score whose weight is 2^GROWTH_BITS times that of `best`; 16 / c more in a score doubles its weight.
         rows.limit[i] = high_word(best + 16 * GROWTH_BITS / c);
         rows.sum[i] *= alpha;
 #pragma unroll
         for (int e = 0; e < 2; ++e) {
-            // The accumulators belong to other rows, whose factors come from other lanes.
+            // The accumulators are transposed: they belong to row 8 i + 2 (lane % 4) + e, whose `alpha` is in the
+            // lanes from 4 (2 (lane % 4) + e) on.
             double factor = __shfl_sync(~0u, alpha, threadIdx.x % 4 * 8 + e * 4);
 #pragma unroll
             for (int n = 0; n < COLUMN_TILES; ++n) {
@@ -245,6 +253,7 @@ __device__ __forceinline__ void raise_bases(const Scores& scores, Rows& rows, do
 // One step of the online softmax: replace the scores by their weights. The weights of the step are summed first, so
 // that the running sum has few terms.
 __device__ __forceinline__ void update_softmax(Scores& scores, Rows& rows, double c, const double* powers) {
+    // Compare only the high 32 bits of the scores with the limit above which a row needs a new base.
     bool may_need_base = false;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
@@ -258,20 +267,21 @@ __device__ __forceinline__ void update_softmax(Scores& scores, Rows& rows, doubl
     if (__any_sync(~0u, may_need_base)) raise_bases(scores, rows, c, powers);
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        double base = rows.best[i] == negative_infinity(0.0) ? 0.0 : rows.best[i];
+        double base_or_zero = rows.base[i] == negative_infinity(0.0) ? 0.0 : rows.base[i];  // -inf - -inf would be NaN
         double sum = 0;
 #pragma unroll
         for (int n = 0; n < SCORE_TILES; ++n) {
             double* pair = &scores[n][2 * i];
-            pair[0] = weight_of(pair[0] - base, c, powers);
-            pair[1] = weight_of(pair[1] - base, c, powers);
+            pair[0] = weight_of(pair[0] - base_or_zero, c, powers);
+            pair[1] = weight_of(pair[1] - base_or_zero, c, powers);
             sum += pair[0] + pair[1];
         }
         rows.sum[i] += sum;
     }
 }
 
-// O^T += V^T P^T. `values` points to the first element that this lane reads.
+// O^T += V^T P^T. `values` points to the first element that this lane reads. Each product sums over 4 SLOTS keys, of
+// which a lane holds one per slot: in `a` two columns of the key's value, and in `b` its weight.
 __device__ __forceinline__ void add_values(Rows& rows, const Scores& weights, const double* values) {
 #pragma unroll
     for (int k = 0; k < STEP_KEYS; k += 4 * SLOTS) {
@@ -302,7 +312,7 @@ __device__ __forceinline__ void add_values(Rows& rows, const Scores& weights, co
 // The totals are used once per span, and live in local memory. So they take no registers. They take no memory of the
 // plan either, because the driver reserves local memory for every resident thread anyway.
 struct Totals {
-    double best[ROWS];
+    double base[ROWS];
     double sum[ROWS];
     double acc[ROWS][4][COLUMN_TILES];
 
@@ -324,8 +334,8 @@ __device__ __forceinline__ void add_to_total(double& total, double factor, doubl
 // The factor that converts the totals of row `i` to the row's current base.
 __device__ __forceinline__ double factor_of_totals(
     const Rows& rows, const Totals& totals, int i, double c, const double* powers) {
-    double before = totals.best[i];
-    return before == rows.best[i] ? 1 : factor_of(before - rows.best[i], c, powers);
+    double before = totals.base[i];
+    return before == rows.base[i] ? 1 : factor_of(before - rows.base[i], c, powers);
 }
 
 // The factor for acc[..][i][e], given each lane's factor for sum[i]. It comes from a lane that has the sum of that row.
@@ -333,7 +343,8 @@ __device__ __forceinline__ double accumulator_factor(double row_factor, int e) {
     return __shfl_sync(~0u, row_factor, threadIdx.x % 4 * 8 + e % 2 * 4);
 }
 
-// End a span that is not the last: add its sums to the totals. The first span finds the totals uninitialized.
+// End a span that is not the last: convert the totals to the rows' current bases, and add the span's sums to them.
+// `rows` keeps only the rounding errors, from which the next span starts. In the first span, `totals` is uninitialized.
 __device__ __forceinline__ void close_span(
     Rows& rows, Totals& totals, bool first_span, double c, const double* powers) {
 #pragma unroll
@@ -341,7 +352,7 @@ __device__ __forceinline__ void close_span(
         double row_factor = first_span ? 0 : factor_of_totals(rows, totals, i, c, powers);
         double sum = first_span ? 0 : totals.sum[i];
         add_to_total(sum, row_factor, rows.sum[i]);
-        totals.best[i] = rows.best[i];
+        totals.base[i] = rows.base[i];
         totals.sum[i] = sum;
 #pragma unroll
         for (int e = 0; e < 4; ++e) {
@@ -379,23 +390,26 @@ __device__ __forceinline__ void join_totals(Rows& rows, const Totals& totals, do
 }
 
 // Merge the warp's rows into the state, or finish them (state.cuh). Each lane stores the rows of its accumulators.
+// These are transposed (see `Rows`), so it gets their bases and sums from other lanes. For `block_lse`, see
+// `end_of_row`.
 __device__ __forceinline__ void end_block(Rows& rows, const Call& call, const Place& block, double* block_lse) {
     int quad = not_hoisted(threadIdx.x % 32 / 4);
     int quad_lane = not_hoisted(threadIdx.x % 4);
     int first_column = warp_part() * COLUMNS + 2 * quad;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        double sum = rows.sum[i];
+        double sum = rows.sum[i];  // of row 8 i + quad, whose four lanes add up their sums
         sum += __shfl_xor_sync(~0u, sum, 1);
         sum += __shfl_xor_sync(~0u, sum, 2);
 #pragma unroll
         for (int e = 0; e < 2; ++e) {
             int source = quad_lane * 8 + e * 4;  // a lane that has the base and the sum of this row
-            Base base = base_of(call.scale, __shfl_sync(~0u, rows.best[i], source), HEADROOM_BITS * LN2);
+            // All that was subtracted from the row's scaled scores, in natural units.
+            Base base = base_of(call.scale, __shfl_sync(~0u, rows.base[i], source), HEADROOM_BITS * LN2);
             double total = __shfl_sync(~0u, sum, source);
             int64 row = block.row + not_hoisted(warp_first_row()) + 8 * i + 2 * quad_lane + e;
             bool exists = row < call.query_tokens;
-            bool writer = exists && quad == 0 && warp_part() == 0;
+            bool writer = exists && quad == 0 && warp_part() == 0;  // one thread stores the row's m and l, or lse
             RowEnd end = end_of_row<double>(call, block, row, base, total, exists, writer, block_lse);
             if (!exists) continue;
             end_elements<double, 2 * COLUMN_TILES>(
@@ -459,8 +473,10 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         next.step(call, view);
         no_more_tiles = !next.more(call);
         span_keys += BLOCK_KEYS;
+        // Start to copy the next tile into the other stage.
         if (!no_more_tiles) fetch(call, block, next, shared.keys[stage ^ 1], shared.values[stage ^ 1]);
         if (threadIdx.x == 0) shared.tiles[stage ^ 1] = next;
+        // Unless every row sees every key, clear infinities and NaN in the values: a weight of 0 would not hide them.
         bool full = tile.full(call, view);
         if (!full) {
             clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(
@@ -488,6 +504,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         __syncthreads();
     }
     if (!first_span) join_totals(rows, totals, c, shared.powers);
+    // Store the rows, then add the cleared values to the rows that see them (irregular.cuh).
     end_and_restore<double, THREADS>(call, block, view, memory, [&](double* lse) {
         // All warps that share rows read their old m and l. Part 0 overwrites these, so it takes the last turn.
         for (int turn = PARTS - 1; turn >= 0; --turn) {

@@ -198,7 +198,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     const Place block = place_of<BLOCK_ROWS>(call);
     reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
-    const float c = float(call.scale * LOG2E);
+    const float c = float(call.scale * LOG2E);  // the factor from products to exponents of 2
 
     // Load the first tile and the queries.
     Walk<TILE_KEYS> walk(call, view);
@@ -212,25 +212,25 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     wait_for_copies();
     __syncthreads();
 
-    int span_keys = 0;
+    int span_keys = 0;  // this warp's keys in the current span
     bool first_span = true;
-    Totals totals;
-    Origins<ROWS> origins;
-    Rows rows;
+    Totals totals;          // the sums of the closed spans
+    Origins<ROWS> origins;  // subtracted from very large scores (origin.cuh)
+    Rows rows;              // the sums of the current span
     while (walk.more(call)) {
         Scores scores;
         Weights weights;
         score_keys(scores, shared.queries, keys);
         const int64 token = walk.token(call) + threadIdx.x / 32 * BLOCK_KEYS;
         const int count = walk.count(call) - threadIdx.x / 32 * BLOCK_KEYS;
-        const bool full = walk.full(call, view);
+        const bool full = walk.full(call, view);  // whether every row sees every key of the tile
         walk.step(call, view);  // from here on, `walk` is at the next tile
         span_keys += BLOCK_KEYS;
         const bool more = walk.more(call);
         if (more) keys.load(call, WarpTile(call, block, walk));
-        if (SCORED) score(scores, call, block, token);
+        if (SCORED) score(scores, call, block, token);  // the score hook (score.cuh)
         if (!full) {
-            values.clear_irregular(view, token);
+            values.clear_irregular(view, token);  // a weight of 0 would not hide an infinity or NaN
             apply_mask(scores, call, block.row, token, count);
         }
         update_softmax(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
@@ -245,10 +245,12 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     }
     close_span(rows, totals, first_span, /*last=*/true);
 
+    // Merge the sums of all warps into warp 0. Their bases are comparable only with the same origins.
     share_origins(rows, origins, shared, c);
     join_warps(rows, shared);
     // The value column of a thread's accumulator n; see "outputs" at the top of this file.
     auto column = [](int n) { return n / 16 * 64 + (threadIdx.x % 4 * 2 + n % 2) * 8 + n / 2 % 8; };
+    // Warp 0 stores the rows. Then all warps add the cleared values to the rows that see them (irregular.cuh).
     end_and_restore<float, THREADS>(call, block, view, memory, [&](double* lse) {
         if (threadIdx.x < 32) end_block(rows, origins, call, block, lse, column);
     });

@@ -153,10 +153,10 @@ struct Totals {
     }
 };
 
-// Sum `parts` over the lanes of a group, and give each lane the sums that it owns. `parts` is overwritten.
-// In each round a lane keeps one half of its parts, and trades the other half with a partner. Once a single part is
-// left, both partners keep its sum.
-__device__ __forceinline__ void reduce_scatter(REAL (&sums)[LANE_SCORES], REAL (&parts)[GROUP_SCORES]) {
+// Sum the `partial` dot products over the lanes of a group, and give each lane the `sums` that it owns. `partial` is
+// overwritten. In each round a lane keeps one half of its partial sums, and trades the other half with a partner. Once
+// a single one is left, both partners keep its sum.
+__device__ __forceinline__ void reduce_scatter(REAL (&sums)[LANE_SCORES], REAL (&partial)[GROUP_SCORES]) {
     int count = GROUP_SCORES;
 #pragma unroll
     for (int offset = LANES / 2; offset; offset /= 2) {
@@ -165,22 +165,22 @@ __device__ __forceinline__ void reduce_scatter(REAL (&sums)[LANE_SCORES], REAL (
             bool keeps_upper = threadIdx.x & offset;
 #pragma unroll
             for (int i = 0; i < count; ++i) {
-                REAL sent = keeps_upper ? parts[i] : parts[i + count];
-                REAL kept = keeps_upper ? parts[i + count] : parts[i];
-                parts[i] = kept + __shfl_xor_sync(~0u, sent, offset);
+                REAL sent = keeps_upper ? partial[i] : partial[i + count];
+                REAL kept = keeps_upper ? partial[i + count] : partial[i];
+                partial[i] = kept + __shfl_xor_sync(~0u, sent, offset);
             }
         } else {
-            parts[0] += __shfl_xor_sync(~0u, parts[0], offset);
+            partial[0] += __shfl_xor_sync(~0u, partial[0], offset);
         }
     }
 #pragma unroll
-    for (int i = 0; i < LANE_SCORES; ++i) sums[i] = parts[i];
+    for (int i = 0; i < LANE_SCORES; ++i) sums[i] = partial[i];
 }
 
 // Compute the dot products or squared distances of all rows and the warp's keys. `scores` gets those of this lane.
 __device__ __forceinline__ void score_keys(
     REAL (&scores)[LANE_SCORES], const Vector (&queries)[ROWS], const Tile& keys, const Call& call) {
-    REAL parts[GROUP_SCORES];
+    REAL partial[GROUP_SCORES];
 #pragma unroll
     for (int r = 0; r < ROWS; ++r)
 #pragma unroll
@@ -191,13 +191,14 @@ __device__ __forceinline__ void score_keys(
                 int word = n / WORD;
                 int e = n % WORD;
                 int column = (word * LANES + threadIdx.x % LANES) * WORD + e;
+                // Only distances have factors. Columns past `head_dim` are zeros, so any factor will do for them.
                 sum = with_coordinate(
                     queries[r].words[word][e], keys.steps[s].words[word][e],
                     factor_at<REAL>(call, min(column, call.head_dim - 1)), sum);
             }
-            parts[r * STEPS + s] = sum;
+            partial[r * STEPS + s] = sum;
         }
-    reduce_scatter(scores, parts);
+    reduce_scatter(scores, partial);
 }
 
 // Apply the score hook (score.cuh) to the lane's products, and set the scores of hidden keys to -inf.
@@ -218,7 +219,7 @@ __device__ __forceinline__ void apply_hook_and_mask(
 }
 
 // One step of the online softmax: replace the scores by their weights. A row with a new largest score takes it as its
-// base, and its sums are rescaled.
+// base, and its sums are rescaled. A lane has the base and the sum of its own row, but accumulators of all rows.
 __device__ __forceinline__ void update_softmax(REAL (&scores)[LANE_SCORES], Rows& rows, REAL c) {
     REAL best = scores[0];
 #pragma unroll
@@ -226,12 +227,12 @@ __device__ __forceinline__ void update_softmax(REAL (&scores)[LANE_SCORES], Rows
     if (__any_sync(~0u, best > rows.base)) {
         best = reduce_over_row(best, [](REAL a, REAL b) { return a > b ? a : b; });
         REAL base = best > rows.base ? best : rows.base;
-        REAL alpha = power_of(rows.base - base, c);
+        REAL alpha = power_of(rows.base - base, c);  // e^(scale (old base - new base))
         rows.base = base;
         rows.sum *= alpha;
 #pragma unroll
         for (int r = 0; r < ROWS; ++r) {
-            REAL row_alpha = value_for_row(alpha, r);
+            REAL row_alpha = value_for_row(alpha, r);  // from a lane that owns row r
 #pragma unroll
             for (int n = 0; n < LANE_COLUMNS; ++n) rows.acc[r][n / WORD][n % WORD] *= row_alpha;
         }
@@ -294,8 +295,9 @@ __device__ __forceinline__ void end_rows(
         }
         const bool exists = row < call.query_tokens;
         const bool saw_no_key = top == LOWEST && sum == 0;
+        // Weights have an extra factor of 2^-UNIT (plain.cuh), which counts as a part of the base.
         Base base = base_of(call.scale, top, saw_no_key ? negative_infinity(0.0) : UNIT * LN2);
-        const bool writer = exists && threadIdx.x % 32 == 0;
+        const bool writer = exists && threadIdx.x % 32 == 0;  // the lane that stores m and l, or lse
         RowEnd end = end_of_row<REAL>(call, block, row, base, sum, exists, writer, block_lse);
         for (int column = threadIdx.x % 32; exists && column < call.value_dim; column += 32) {
             double value = 0;
@@ -311,8 +313,9 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     const Place block = place_of<BLOCK_ROWS>(call);
     reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
-    const REAL c = sizeof(REAL) == 4 ? REAL(call.scale * LOG2E) : REAL(call.scale);  // as `power_of` takes it
-    const int warp_offset = threadIdx.x / 32 * BLOCK_KEYS;                           // the warp's first key in a tile
+    // The factor from products to exponents: of 2 in float, and of e in double.
+    const REAL c = sizeof(REAL) == 4 ? REAL(call.scale * LOG2E) : REAL(call.scale);
+    const int warp_offset = threadIdx.x / 32 * BLOCK_KEYS;  // the warp's first key in a tile
 
     Walk<TILE_KEYS> walk(call, view);
     Tile keys;
@@ -342,8 +345,8 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
             static_cast<const REAL*>(call.queries) + element_of(call.query_strides, block, block.row + r),
             call.head_dim, block.row + r < call.query_tokens);
 
-    Totals totals;
-    Rows rows;
+    Totals totals;  // the sums of the closed spans
+    Rows rows;      // the sums of the current span
     rows.base = LOWEST;
     rows.clear_sums();
     int span_keys = 0;
@@ -352,14 +355,14 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         score_keys(scores, queries, keys, call);
         const int64 token = walk.token(call) + warp_offset;
         const int count = walk.count(call) - warp_offset;
-        const bool full = walk.full(call, view);
+        const bool full = walk.full(call, view);  // whether every row sees every key of the tile
         walk.step(call, view);  // from here on, `walk` is at the next tile
         span_keys += BLOCK_KEYS;
         const bool more = walk.more(call);
         if (more) load_keys();
         apply_hook_and_mask(scores, call, block, token, count, full);
         update_softmax(scores, rows, c);
-        if (!full) values.clear_irregular(view, token);
+        if (!full) values.clear_irregular(view, token);  // a weight of 0 would not hide an infinity or NaN
         add_values(rows, scores, values);
         if (more) load_values();
         if (!more || span_keys >= call.span_keys) {
@@ -369,6 +372,8 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         }
     }
 
+    // Each warp leaves its totals in shared memory. `end_rows` combines and stores them. Then the cleared values are
+    // added to the rows that see them (irregular.cuh).
     leave(totals, shared);
     __syncthreads();
     __shared__ RestoreScratch restoring;  // not in `memory`, which `end_rows` still reads

@@ -68,7 +68,8 @@ struct Span {
     // The sum that corresponds to `Totals::acc[i][c]`.
     __device__ __forceinline__ REAL& sum(int i, int c) { return c < COLUMNS ? values.acc[i][c] : weight_sum[i]; }
 
-    // Turn the scores `x` into weights, in place, and add these to `weight_sum`.
+    // Turn the scores `x` into weights, in place, and add these to `weight_sum`. x[i][n] belongs to this thread's row i
+    // and key n. The weights of the tile are summed first, so that the running sum has few terms.
     __device__ __forceinline__ void update_softmax(Pairs& x) {
         REAL row_max[ROWS];
         bool base_lags = false;
@@ -176,20 +177,21 @@ __device__ __forceinline__ void end_rows(const Block& block, Totals& totals, dou
 extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_constant__ Call call) {
     extern __shared__ __align__(16) unsigned char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
-    Arrays no_arrays = {};
+    Arrays no_arrays = {};  // `Block` takes the extra arrays of other operations; attention has none
     no_arrays.heads_per_key = 1;  // the host has made each key head a batch entry
     reset_cleared_keys();
     const Block block(call, no_arrays);
-    const Factors<false> keys(block, shared.keys[0]);
+    const Factors</*VALUES=*/false> keys(block, shared.keys[0]);  // copies and multiplies queries and keys
     Totals totals;
     Span span;
-    KeptTiles<ROWS * KEYS> kept = {call};
+    KeptTiles<ROWS * KEYS> kept = {call};  // scores that the first slice of long values stores for the others
 
+    // The callbacks of `block.walk`: start to copy a tile's keys, do nothing when they arrive, and compute the tile.
     auto fetch = [&](const Tile& tile) { keys.fetch(tile); };
     auto arrived = [](const Tile&) {};
     auto compute = [&](const Tile& tile, const Tile& next) {
 #if VALUE_DIM
-        Copies<true>{block}.copy_columns(shared.values, tile, 0);
+        Copies</*VALUES=*/true>{block}.copy_columns(shared.values, tile, /*first=*/0);  // waited for below
 #endif
         Pairs x;  // scores, then weights
         auto compute_scores = [&] {
@@ -200,7 +202,8 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         [[maybe_unused]] const bool loaded = kept.load_or_compute<MAY_KEEP>(compute_scores, each_score);
         span.update_softmax(x);
 #if VALUE_DIM
-        if (!CHUNKED || loaded) {  // otherwise the wait for the chunks of keys has covered the values
+        // Wait for the values. If long keys were just multiplied in chunks, the waits for those have covered them.
+        if (!CHUNKED || loaded) {
             commit_copies();
             wait_for_copies();
             __syncthreads();
@@ -210,16 +213,20 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
                 shared.values, block.view, tile.token(call), thread_now());
             __syncthreads();
         }
-        span.values.add(x, nullptr, shared.values, false, shared.exchange, call, 0);
+        span.values.add(
+            x, /*rows=*/nullptr, shared.values, /*has_nonfinite=*/false, shared.exchange, call, /*first=*/0);
 #endif
         const uint32 span_keys = call.span_keys;
+        // Close the span if the next tile lies in another one. After the last tile, `next.piece` differs too.
         if (next.piece != tile.piece || next.offset / span_keys != tile.offset / span_keys) span.close(totals);
     };
     block.walk(fetch, arrived, compute);
 
+    // A total that is not finite can be an overflow only if a value is huge, which no float16 value is.
     if constexpr (ELEMENT != FLOAT16 && VALUE_DIM > 0)
         if (has_nonfinite_total(totals) && has_huge_value(call, block.place, block.view))
             return simple_rows<ELEMENT, REAL, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block.place, block.view);
+    // Store the rows, then add the cleared values to the rows that see them (irregular.cuh).
     end_and_restore<REAL, THREADS>(
         call, block.place, block.view, memory, [&](double* lse) { end_rows(block, totals, lse); });
 }

@@ -38,7 +38,8 @@ struct Operands {
     uint32 query_fragments[QUERIES_IN_REGISTERS ? HEAD_DIM / 16 : 1][ROW_TILES][4];
 };
 
-// S = Q K^T, with the keys in the slot at byte offset `slot`.
+// S = Q K^T, with the keys in the slot at byte offset `slot`. Each k is 16 coordinates, each t 16 rows, and each n
+// 8 keys. Addresses count bytes, two per element.
 __device__ __forceinline__ void score_tile(Scores& scores, const Operands& operands, uint32 slot) {
     scores = {};
 #pragma unroll
@@ -53,7 +54,7 @@ __device__ __forceinline__ void score_tile(Scores& scores, const Operands& opera
             }
         }
 #pragma unroll
-        for (int n = 0; n < SCORE_TILES; n += 2) {
+        for (int n = 0; n < SCORE_TILES; n += 2) {  // one ldmatrix loads two fragments of keys
             uint32 b[4];
             load_matrices(b, operands.keys + slot + 2 * (n * 8 * KEY_PITCH + k * 16));
 #pragma unroll
@@ -109,7 +110,8 @@ __device__ __forceinline__ uint32 value_slot_after(uint32 slot) {
     return slot == 2 * VALUE_TILE_BYTES ? 0 : slot + VALUE_TILE_BYTES;
 }
 
-// The main loop: process all tiles of a stretch, after `begin_stretch`. Ends with a barrier.
+// The main loop: process all tiles of a stretch, after `begin_stretch`. Ends with a barrier. `progress.stretch` is the
+// copy of `stretch` in shared memory, which takes no registers.
 __device__ __forceinline__ void attend_stretch(
     const Call& call, const BlockView& view, const Progress& progress, const Stretch& stretch, Shared& shared,
     Streams& streams, const Operands& operands, Rows& rows, Totals& totals, Origins<ROWS>& origins, float c,
@@ -123,7 +125,7 @@ __device__ __forceinline__ void attend_stretch(
     uint32 value_slot = 0;
     uint32 next_value_slot = VALUE_TILE_BYTES;
     if (group == 0 && remaining > 0) {
-        streams.copy_part(call, KEY_TILE_BYTES, VALUE_TILE_BYTES, 0, 1, true);
+        streams.copy_part(call, KEY_TILE_BYTES, VALUE_TILE_BYTES, /*part=*/0, /*parts=*/1, /*enabled=*/true);
         commit_copies();
     }
     Scores scores;
@@ -134,7 +136,10 @@ __device__ __forceinline__ void attend_stretch(
     while (true) {
         // While the other group multiplies, turn the scores into weights.
         if (SCORED) score(scores, call, progress.block, token_of(call, progress.stretch, remaining));
-        if (__builtin_expect(remaining < progress.stretch.full_low || remaining >= progress.stretch.full_high, 0)) {
+        // Mask a tile unless every row sees every key. Clear its infinite and NaN values too, which a weight of 0 would
+        // not hide (irregular.cuh). `value_slot / 2` converts bytes to elements.
+        if (__builtin_expect(
+                remaining < progress.stretch.unmasked_low || remaining >= progress.stretch.unmasked_high, 0)) {
             clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(
                 shared.values[0] + value_slot / 2, view, token_of(call, progress.stretch, remaining), thread_now());
             __syncthreads();
@@ -152,7 +157,7 @@ __device__ __forceinline__ void attend_stretch(
         uint32 free_value_slot = value_slot_after(next_value_slot);
         uint32 free_key_slot = key_slot;
         int copies = group == 0 && remaining > 0;
-        key_slot = KEY_TILE_BYTES - key_slot;
+        key_slot = KEY_TILE_BYTES - key_slot;  // the other of the two slots
         add_values(rows, weights, operands, value_slot, [&](int k) {
             streams.copy_part(call, free_key_slot, free_value_slot, k, BLOCK_KEYS / 16, copies);
         });
@@ -209,17 +214,20 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         progress.block = block;
         progress.walk = Walk<BLOCK_KEYS>(call, view);
         progress.all_done = !progress.walk.more(call);
-        progress.span_done = true;
+        progress.span_done = true;  // so that the first stretch begins a span
     }
     const Operands operands = begin_block(call, block, shared);
+    // A group has 128 threads. The shuffle tells the compiler that all lanes of a warp are in the same group.
     const int group = GROUPS == 1 ? 0 : __shfl_sync(~0u, threadIdx.x / 128, 0);
     const float c = float(call.scale * LOG2E);  // the factor from products to exponents of 2
     Streams streams(shared);
-    Totals totals;
-    Origins<ROWS> origins;
-    Rows rows;
-    for (bool first = true; !progress.all_done; first = false) {  // each span
-        do {                                                      // each stretch of the span
+    Totals totals;          // the sums of the closed spans
+    Origins<ROWS> origins;  // subtracted from very large scores (origin.cuh)
+    Rows rows;              // the sums of the current span
+
+    // A span of keys is summed from zero. It consists of stretches: consecutive tiles of one piece (half.cuh).
+    for (bool first_span = true; !progress.all_done; first_span = false) {
+        do {  // each stretch of the span
             // Every thread advances its own copy. Thread 0 writes it back after all have read the shared one.
             Progress advanced = progress;
             if (advanced.span_done) advanced.keys_in_span = 0;
@@ -229,8 +237,9 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             begin_stretch(call, advanced.block, stretch, shared, streams);
             attend_stretch(call, view, progress, stretch, shared, streams, operands, rows, totals, origins, c, group);
         } while (!progress.span_done);
-        close_span(rows, totals, first, progress.all_done);
+        close_span(rows, totals, first_span, /*last=*/progress.all_done);
     }
+    // Store the rows, then add the cleared values to the rows that see them (irregular.cuh).
     end_and_restore<float, THREADS>(call, progress.block, view, memory, [&](double* lse) {
         end_block(rows, origins, call, progress.block, lse);
     });

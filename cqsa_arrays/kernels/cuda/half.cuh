@@ -113,10 +113,11 @@ __device__ __forceinline__ void pass_turn(int group) {
 // number of tiles after it in the stretch.
 struct Stretch {
     int piece;
-    int offset;               // of the first tile in the piece
+    int offset;  // of the first tile in the piece
     int tiles;
-    int tile_keys;            // BLOCK_KEYS, unless the tile is incomplete
-    int full_low, full_high;  // tiles with  full_low <= remaining < full_high  need no mask
+    int tile_keys;  // BLOCK_KEYS, unless the tile is incomplete
+    // Tiles with  unmasked_low <= remaining < unmasked_high  need no mask.
+    int unmasked_low, unmasked_high;
 };
 
 // The first token of the tile that has `remaining` tiles after it.
@@ -133,11 +134,13 @@ struct Progress {
     bool span_done;  // the current stretch is the last of its span
     bool all_done;   // the current stretch is the last of the block
 
-    // Return the stretch that begins at the walk's tile, and advance the walk past it.
+    // Return the stretch that begins at the walk's tile, and advance the walk past it. It is as long as possible within
+    // the block's view, the complete tiles of the piece, and the span.
     __device__ __forceinline__ Stretch next_stretch(const Call& call, const BlockView& view) {
         const Piece& piece = call.pieces[walk.piece];
-        Stretch stretch = {walk.piece, walk.offset, 1, walk.count(call), 0, 0};
-        int end = int(min64(walk.end, piece.tokens));
+        Stretch stretch = {walk.piece, walk.offset, /*tiles=*/1, /*tile_keys=*/walk.count(call), 0, 0};
+        int end = int(min64(walk.end, piece.tokens));  // where the block's view ends in the piece
+        // The main loop copies only complete tiles of aligned vectors. Any other tile is a stretch by itself.
         if (call.aligned && stretch.tile_keys == BLOCK_KEYS) {
             int visible_tiles = (end - walk.offset + BLOCK_KEYS - 1) / BLOCK_KEYS;
             int complete_tiles = int(piece.tokens - walk.offset) / BLOCK_KEYS;
@@ -150,19 +153,21 @@ struct Progress {
             if (next_shown_tile<BLOCK_KEYS>(walk.piece, offset, offset + BLOCK_KEYS) != offset) stretch.tiles = tile;
         }
 #endif
-        // The range of full tiles, counted from the start of the stretch, and then from its end.
-        int64 full_begin = (view.inner.low - piece.start - walk.offset + BLOCK_KEYS - 1) / BLOCK_KEYS;
-        int64 full_end = (view.inner.high - piece.start - walk.offset) / BLOCK_KEYS;
-        if (view.inner.low - piece.start - walk.offset < 0) full_begin = 0;
-        if (view.inner.high - piece.start - walk.offset < 0) full_end = 0;
-        if (stretch.tile_keys < BLOCK_KEYS) full_end = 0;
-        int clamped_begin = int(min64(full_begin, stretch.tiles));
-        int clamped_end = int(min64(full_end, stretch.tiles));
-        stretch.full_low = stretch.tiles - clamped_end;
-        stretch.full_high = stretch.tiles - clamped_begin;
+        // Every row sees the keys of `view.inner`, so complete tiles inside it need no mask. Find their range, counted
+        // from the start of the stretch.
+        int64 unmasked_begin = (view.inner.low - piece.start - walk.offset + BLOCK_KEYS - 1) / BLOCK_KEYS;
+        int64 unmasked_end = (view.inner.high - piece.start - walk.offset) / BLOCK_KEYS;
+        if (view.inner.low - piece.start - walk.offset < 0) unmasked_begin = 0;
+        if (view.inner.high - piece.start - walk.offset < 0) unmasked_end = 0;
+        if (stretch.tile_keys < BLOCK_KEYS) unmasked_end = 0;
+        int clamped_begin = int(min64(unmasked_begin, stretch.tiles));
+        int clamped_end = int(min64(unmasked_end, stretch.tiles));
+        // The main loop counts down, so count the range from the end of the stretch.
+        stretch.unmasked_low = stretch.tiles - clamped_end;
+        stretch.unmasked_high = stretch.tiles - clamped_begin;
 
         keys_in_span += stretch.tiles * BLOCK_KEYS;
-        walk.offset += (stretch.tiles - 1) * BLOCK_KEYS;
+        walk.offset += (stretch.tiles - 1) * BLOCK_KEYS;  // to the last tile of the stretch
         walk.step(call, view);
         all_done = !walk.more(call);
         span_done = all_done || keys_in_span >= call.span_keys;

@@ -104,18 +104,19 @@ __device__ __forceinline__ bool attend_in_sequence(
     for (;;) {
         Scores scores;
         Weights weights;
-        discard(scores.at[0]);
+        discard(scores.at[0]);  // the product overwrites them, so their old values need not be kept
         issue_scores(scores, shared, group, ring);
         const int flags = read_tile_field(shared.tiles[ring.stage].flags);
         await(shared.value_full, ring);
-        wait_for_products<0>(scores.at[0]);
+        wait_for_products<0>(scores.at[0]);  // until 0 products are in flight
 
+        // This also releases the keys of the stage.
         compute_weights(
             scores, softmax, call, shared, ring, flags, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
         pack(weights, scores);
 
         issue_values(rows, weights, shared, ring);
-        if (!(flags & LAST)) await(shared.key_full, ring.next());
+        if (!(flags & LAST)) await(shared.key_full, ring.next());  // for the next tile, even of another span
         wait_for_products<0>(rows.acc.at[0]);
         release(shared.value_empty, ring);
         ring = ring.next();
@@ -139,12 +140,12 @@ __device__ __forceinline__ bool attend_overlapped(
     if (!(flags & LAST)) await(shared.key_full, ring.next());
 
     while (!(flags & ENDS_SPAN)) {
-        const RingPosition next = ring.next();
+        const RingPosition next = ring.next();  // `weights` belong to the tile at `ring`
         issue_scores(scores, shared, group, next);
         await(shared.value_full, ring);
         issue_values(rows, weights, shared, ring);
         flags = read_tile_field(shared.tiles[next.stage].flags);
-        wait_for_products<1>(scores.at[0]);
+        wait_for_products<1>(scores.at[0]);  // for the scores only; the 1 later product stays in flight
 
         // The product with the values is still writing the accumulators, so their rescaling must wait.
         bool needs_rescale = false;
@@ -154,7 +155,7 @@ __device__ __forceinline__ bool attend_overlapped(
             for (int i = 0; i < ROWS; ++i) alpha[i] = factors[i];
         });
         // The wait for the keys also keeps the assembler from moving the wait for the product above the exponentials.
-        pin(scores.at[0]);
+        pin(scores.at[0]);  // the exponentials must be computed before this point
         if (!(flags & LAST)) await(shared.key_full, next.next());
         wait_for_products<0>(rows.acc.at[0]);
         release(shared.value_empty, ring);
@@ -197,17 +198,20 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1)
     extern __shared__ __align__(1024) char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Place block = place_of<BLOCK_ROWS>(call);
+    // The copying thread, the first after the computing ones, sets up the barriers and starts to copy the queries.
+    // A launch without pieces only finishes the rows of a state, and has no queries.
     if (threadIdx.x == COMPUTING_THREADS && call.piece_count) begin_block(call, maps, block, shared);
     reset_cleared_keys();
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     const bool computing = threadIdx.x < COMPUTING_THREADS;
     if (computing && call.piece_count) barrier_wait(shared_address(&shared.query_full), 0);
 
-    if (!Walk<BLOCK_KEYS>(call, view).more(call)) {  // the block sees no key
+    if (!Walk<BLOCK_KEYS>(call, view).more(call)) {  // the block sees no key: end its rows with empty sums
         if (!computing) return;
         Rows rows;
         return end_block(rows, Origins<ROWS>(), call, block, nullptr);
     }
+    // The copying group gives up registers, and the computing groups take them.
     if (!computing) {
         asm volatile("setmaxnreg.dec.sync.aligned.u32 %0;" ::"n"(COPYING_REGISTERS));
         // The shuffle tells the assembler that no warp diverges here. Without it, the computing loop spills registers.

@@ -106,11 +106,12 @@ __device__ __forceinline__ void copy_values(
 }
 
 // The work of the copying thread: copy all tiles that the block sees. Keys run one tile ahead of values.
+// Each copy first waits until the computing groups have released its stage. The block must see at least one tile.
 __device__ __forceinline__ void copy_tiles(
     const Call& call, const TensorMaps& maps, const BlockView& view, Shared& shared) {
     Walk<BLOCK_KEYS> walk(call, view);
     // All stages start empty: on a new barrier, a wait with parity 1 returns at once.
-    RingPosition key_position = {0, 1};
+    RingPosition key_position = {/*stage=*/0, /*parity=*/1};
     RingPosition value_position = key_position;
     int keys_in_span = 0;
     for (int first = true; walk.more(call); first = false) {
@@ -123,14 +124,15 @@ __device__ __forceinline__ void copy_tiles(
             keys_in_span = 0;
         }
         copy_keys(call, maps, shared, key_position, tile);
-        if (!first) copy_values(call, maps, shared, value_position);
+        if (!first) copy_values(call, maps, shared, value_position);  // of the previous tile
         value_position = key_position;
         key_position = key_position.next();
     }
-    copy_values(call, maps, shared, value_position);
+    copy_values(call, maps, shared, value_position);  // of the last tile
 }
 
-// The work of the clearing threads: remove infinities and NaN from the values of each PARTIAL tile, then mark it full.
+// The work of the clearing threads: remove infinities and NaN from the values of each PARTIAL tile, then tell the
+// computing groups that they are ready (`value_full`). A tile is PARTIAL unless every row sees every key of it.
 //
 // No thread can miss a phase of `value_arrived`. The next copy to a stage waits until the computing groups release it,
 // and they can use it only after all clearing threads have finished with it.
@@ -140,16 +142,17 @@ __device__ __forceinline__ void clear_tiles(const Call& call, const BlockView& v
     uint32 parities = 0;  // a bit for each stage, because only PARTIAL tiles flip the phase of `value_arrived`
 #pragma unroll 1
     for (Walk<BLOCK_KEYS> walk(call, view); walk.more(call); walk.step(call, view)) {
-        if (walk.full(call, view)) {
+        if (walk.full(call, view)) {  // not PARTIAL: skip all such tiles in a row, and the stages that they use
             stage = (stage + walk.skip_full(call, view)) % STAGES;
             continue;
         }
         await(value_arrived, {stage, parities >> stage & 1});
         parities ^= 1 << stage;
 #pragma unroll 1
-        for (auto& atom : shared.values[stage])
-            clear_tile<BLOCK_KEYS, ATOM, ATOM, CLEARING_THREADS, 2>(
+        for (auto& atom : shared.values[stage])  // 64 value columns each
+            clear_tile<BLOCK_KEYS, ATOM, ATOM, CLEARING_THREADS, /*AT_ONCE=*/2>(
                 atom[0], view, walk.token(call), threadIdx.x - FIRST_CLEARING_THREAD);
+        // Make the zeros visible to the tensor cores, and wait for all clearing threads, before one of them signals.
         fence_async();
         __syncwarp();
         asm volatile("bar.sync 1, %0;" ::"n"(CLEARING_THREADS) : "memory");

@@ -172,7 +172,8 @@ __device__ __forceinline__ void restore_pair(
     }
 }
 
-// Add the irregular values of `cleared_keys` to the stored rows, THREADS keys at a time.
+// Add the irregular values of `cleared_keys` to the stored rows, THREADS keys at a time. `shared.lse` must hold the
+// log-sum-exp of each row, from which `restore_pair` computes the weights.
 template <typename REAL, int THREADS>
 #ifdef NO_CALLS
 __forceinline__
@@ -187,9 +188,10 @@ __device__ void restore_values(const Call& call, const Place block, const BlockV
         const int64 begin = max64(max64(cleared_keys.low, view.outer.low) - piece.start, 0);
         const int64 end = min64(min64(cleared_keys.high, view.outer.high) - piece.start, piece.tokens);
 #pragma unroll 1
-        for (int64 first = begin; first < end; first += THREADS) {
-            // Each thread checks one key.
-            const int64 key = first + threadIdx.x;
+        for (int64 first_key = begin; first_key < end; first_key += THREADS) {
+            // Each thread checks one key: whether its value is irregular, unless the mask and bias arrays hide it from
+            // all rows. `cleared_keys` is only a range, and may include regular keys.
+            const int64 key = first_key + threadIdx.x;
             bool irregular = false;
             if (key < end && arrays_show(call, block, rows, piece.start + key))
                 irregular = any_value<REAL>(call, piece, block, key, [](REAL value) { return !isfinite(value); });
@@ -206,7 +208,7 @@ __device__ void restore_values(const Call& call, const Place block, const BlockV
                     for (uint32 bits = shared.irregular_keys[warp]; bits; bits &= bits - 1) {
                         const int lane = __popc(~bits & (bits - 1));  // the lowest set bit
                         restore_pair<REAL>(
-                            call, piece, block, block.row + row, first + 32 * warp + lane, shared.lse[row]);
+                            call, piece, block, block.row + row, first_key + 32 * warp + lane, shared.lse[row]);
                     }
             sync_threads<THREADS>();
         }

@@ -37,14 +37,14 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const __grid_consta
     const int columns = call.value_dim;
     const int64 part_rows = int64(call.batches) * call.heads * call.query_tokens;
     const int64 row = (int64(place.batch) * call.heads + place.head) * call.query_tokens + place.row;
-    // The row's state in part 0.
+    // The row's state in part 0. `call.merged` is the number of parts, each of which has `part_rows` rows.
     const REAL* acc = static_cast<const REAL*>(call.partial) + row * columns;
     const REAL* m = static_cast<const REAL*>(call.partial) + call.merged * part_rows * columns + row;
     const REAL* l = m + call.merged * part_rows;
-    const double base = highest_base(m, part_rows, call.merged);
-    __shared__ RowEnd end;
-    int begin = 0;
-    do {  // runs once even if there are no values
+    const double base = highest_base(m, part_rows, call.merged);  // all parts are converted to this base
+    __shared__ RowEnd row_end;  // the factors that merge the row's columns into its state, or finish them
+    int first_column = 0;
+    do {  // a pass for each COLUMNS value columns; one pass even if there are no values
         // Each warp sums its parts.
         double sum = 0;
         double lane_acc[LANE_COLUMNS] = {};
@@ -56,7 +56,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const __grid_consta
             sum += weight * part_l;
 #pragma unroll
             for (int i = 0; i < LANE_COLUMNS; ++i) {
-                int column = begin + lane + 32 * i;
+                int column = first_column + lane + 32 * i;
                 if (column < columns) lane_acc[i] += weight * acc[part * part_rows * columns + column];
             }
         }
@@ -68,19 +68,20 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const __grid_consta
         // In the first pass, warp 0 ends the row's statistics and shares the factors.
         sum = 0;
         for (int from = 0; from < WARPS; ++from) sum += sums[from][COLUMNS];
-        if (begin == 0 && warp == 0) {
-            RowEnd factors = end_of_row<REAL>(call, place, place.row, {base, 0}, sum, true, lane == 0);
-            if (lane == 0) end = factors;
+        if (first_column == 0 && warp == 0) {
+            RowEnd factors =
+                end_of_row<REAL>(call, place, place.row, {base, 0}, sum, /*exists=*/true, /*writer=*/lane == 0);
+            if (lane == 0) row_end = factors;
         }
         __syncthreads();
 
         // Each thread sums one column over the warps, and stores it.
-        if (begin + threadIdx.x < columns) {
+        if (first_column + threadIdx.x < columns) {
             double total = 0;
             for (int from = 0; from < WARPS; ++from) total += sums[from][threadIdx.x];
-            end_element<REAL>(call, place, place.row, begin + threadIdx.x, end, total);
+            end_element<REAL>(call, place, place.row, first_column + threadIdx.x, row_end, total);
         }
         __syncthreads();
-        begin += COLUMNS;
-    } while (begin < columns);
+        first_column += COLUMNS;
+    } while (first_column < columns);
 }

@@ -36,17 +36,18 @@ __device__ __forceinline__ float lowered_base(float base, float rise, float c) {
 
 // Raise the origins for a tile, and subtract them from its `scores(i, n)` and from `best`, each row's largest score.
 //
-// `scores` and `best` are in units of `unit`, a power of 2. `lower_bases(i, rise)` is called for each row. `shifted`
-// tracks whether any origin of the warp is not 0, and must start as true. All lanes of the warp must call.
+// `scores` and `best` are in units of `unit`, a power of 2. `lower_bases(i, rise)` must adjust the bases of row i to
+// the rise of its origin. `shifted` tracks whether any origin of the warp is not 0. It must start as true, because the
+// origins start at the lowest float32. All lanes of the warp must call.
 template <int KEYS, int ROWS, typename ScoreAt, typename LowerBases>
 __device__ __forceinline__ void subtract_origins(
     Origins<ROWS>& origins, bool& shifted, float (&best)[ROWS], float c, float unit, ScoreAt& scores,
     LowerBases lower_bases) {
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) shifted |= best[i] * unit * c >= MAX_BASE;
-    if (__builtin_expect(!__any_sync(~0u, shifted), 1)) return;
+    if (__builtin_expect(!__any_sync(~0u, shifted), 1)) return;  // all origins are 0, and stay 0
 
-    const float inverse_unit = __int_as_float((254 << 23) - __float_as_int(unit));  // negates the exponent
+    const float inverse_unit = __int_as_float((254 << 23) - __float_as_int(unit));  // 1 / unit: negates the exponent
     bool any_nonzero = false;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {

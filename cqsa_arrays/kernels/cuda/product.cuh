@@ -4,7 +4,8 @@
 #pragma once
 #include "element.cuh"
 
-// sum (16 x 8) += a (16 x 16) b (16 x 8)
+// sum (16 x 8) += a (16 x 16) b (16 x 8). Each lane passes its share of the matrices. A register of `a` or `b` holds
+// two elements of KIND, FLOAT16 or BFLOAT16.
 template <int KIND = ELEMENT>
 __device__ __forceinline__ void multiply(float (&sum)[4], const uint32 (&a)[4], uint32 b0, uint32 b1) {
 #if __CUDA_ARCH__ >= 800
@@ -17,7 +18,7 @@ __device__ __forceinline__ void multiply(float (&sum)[4], const uint32 (&a)[4], 
             : "+f"(sum[0]), "+f"(sum[1]), "+f"(sum[2]), "+f"(sum[3])
             : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "r"(b0), "r"(b1));
     }
-#else
+#else  // Turing
     static_assert(KIND == FLOAT16, "the host chooses plain arithmetic");
 #pragma unroll
     for (int half = 0; half < 2; ++half)

@@ -90,8 +90,8 @@ template <bool MASKED>
 __device__ __forceinline__ void attend_keys(
     Rows& rows, const Call& call, const Place& block, const Shared& shared, int stage, int64 token, int count, REAL c) {
     const int warp_offset = threadIdx.x / 32 * WARP_KEYS;
-    REAL tile_acc[ROWS][COLUMNS] = {};
-    TileKeys seen[ROWS] = {};
+    REAL tile_acc[ROWS][COLUMNS] = {};  // the sums of this tile alone
+    TileKeys seen[ROWS] = {};           // the keys that each row sees, counted from the start of the tile
 #pragma unroll
     for (int i = 0; MASKED && i < ROWS; ++i)
         seen[i] = seen_in_tile(call, block.row + row_of(i), token, count, BLOCK_KEYS);
@@ -125,7 +125,7 @@ __device__ __forceinline__ void attend_keys(
 #pragma unroll
             for (int i = 0; i < ROWS; ++i) {
                 if (MASKED && scores[i][j] == negative_infinity(REAL(0))) continue;
-                REAL weight = weight_of(scores[i][j] - rows.base[i], c);
+                REAL weight = weight_of(scores[i][j] - rows.base[i], c);  // e^(scale (score - base)) 2^-UNIT
                 tile_acc[i][SUM_COLUMN] += weight;
 #pragma unroll
                 for (int n = 0; n < VALUE_DIM; ++n) tile_acc[i][n] = fma(weight, value.elements[n], tile_acc[i][n]);
@@ -191,6 +191,7 @@ __device__ __forceinline__ void join_warps(Rows& rows, Shared& shared, REAL c) {
             }
             __syncthreads();
             if (warp > 0) continue;
+            // Convert both sums to the higher base. `high` is a rounded sum, and `low` the sum of its rounding errors.
             if (sent.base[lane] > rows.base[i]) rows.raise_base(i, sent.base[lane], c);
             const REAL alpha = power_of(sent.base[lane] - rows.base[i], c);
 #pragma unroll
@@ -222,9 +223,10 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Place block = place_of<BLOCK_ROWS>(call);
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
-    const REAL c = sizeof(REAL) == 4 ? REAL(call.scale * LOG2E) : REAL(call.scale);  // as `power_of` takes it
+    // The factor from products to exponents: of 2 in float, and of e in double.
+    const REAL c = sizeof(REAL) == 4 ? REAL(call.scale * LOG2E) : REAL(call.scale);
 
-    // Load the queries. Rows beyond the last one repeat it.
+    // Load the queries. Rows beyond the last one repeat it. A launch that only finishes a state has no queries.
     Rows rows;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
@@ -252,12 +254,12 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
     for (int stage = 0; walk.more(call); stage ^= 1) {
         const int64 token = walk.token(call);
         const int count = walk.count(call);
-        const bool full = walk.full(call, view);
+        const bool full = walk.full(call, view);  // whether every row sees every key of the tile
         walk.step(call, view);  // from here on, `walk` is at the next tile
         const bool more = walk.more(call);
         if (more) prefetch();
-        if (full) attend_keys<false>(rows, call, block, shared, stage, token, count, c);
-        else attend_keys<true>(rows, call, block, shared, stage, token, count, c);
+        if (full) attend_keys</*MASKED=*/false>(rows, call, block, shared, stage, token, count, c);
+        else attend_keys</*MASKED=*/true>(rows, call, block, shared, stage, token, count, c);
         if (more) {
             keys.write(shared.keys[stage ^ 1]);
             values.write(shared.values[stage ^ 1]);
@@ -265,5 +267,5 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         __syncthreads();
     }
     join_warps(rows, shared, c);
-    if (threadIdx.x < 32) end_block(rows, call, block);
+    if (threadIdx.x < 32) end_block(rows, call, block);  // warp 0 now has the sums of all warps
 }

@@ -143,7 +143,8 @@ __device__ __forceinline__ void add_bias(
     // How far index `first` lies before and after the table.
     const REAL before = REAL(-first);
     const REAL after = REAL(first - last);
-    if (first >= last || first + width <= 0) {  // all keys are on the same line
+    if (first >= last || first + width <= 0) {  // all keys are on the line after the table, or all on the one before it
+        // `slope` is the change from one key to the next, and `first_bias` the bias at index `first`.
         REAL slope = first >= last ? numbers[1] : -numbers[0];
         REAL first_bias = first >= last ? fma(slope, after, numbers[2 + last]) : fma(-slope, before, numbers[2]);
 #pragma unroll
@@ -152,6 +153,7 @@ __device__ __forceinline__ void add_bias(
     }
 #pragma unroll
     for (int n = 0; n < KEYS; ++n) {
+        // The nearest entry of the table, plus the line if the key lies `left` or `right` of the table.
         int entry = min(max(int(first) + step(n), 0), last);
         REAL left = before - step(n);
         REAL right = after + step(n);
@@ -171,23 +173,24 @@ __device__ __forceinline__ void score_pairs(
     if constexpr (SCORED) {
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
-            const PairAt<REAL> first = {call, block, min64(block.row + row(i), call.query_tokens - 1), key, 0};
+            const PairAt<REAL> first_pair = {call, block, min64(block.row + row(i), call.query_tokens - 1), key, 0};
             auto score = [&](int n) -> REAL& { return scores(i, n); };
 #pragma unroll
             for (int n = 0; n < KEYS; ++n) {
-                const PairAt<REAL> pair = {call, block, first.row, key, step(n)};
+                const PairAt<REAL> pair = {call, block, first_pair.row, key, step(n)};
                 score(n) = score_of<REAL>(score(n) * unit, pair);
             }
-            if constexpr (NEAR >= 0) {
-                int64 distance = key - (call.query_start + first.row);
+            if constexpr (NEAR >= 0) {  // NEAR and PAIRS are -1 if they are not used
+                int64 distance = key - (call.query_start + first_pair.row);
                 add_bias<REAL, KEYS>(
-                    first.head_numbers() + NEAR, distance - call.bias_first, int(call.bias_last - call.bias_first),
+                    first_pair.head_numbers() + NEAR, distance - call.bias_first, int(call.bias_last - call.bias_first),
                     width, step, score);
             }
             if constexpr (PAIRS >= 0) {
                 const void* biases = element_at<PAIRS>(
-                    call.pairs, element_of(call.pair_strides, block, first.row) + offset_of_key(key, call.pair_step));
-                int last = int(min64(call.pair_keys - 1 - key, width));
+                    call.pairs,
+                    element_of(call.pair_strides, block, first_pair.row) + offset_of_key(key, call.pair_step));
+                int last = int(min64(call.pair_keys - 1 - key, width));  // later keys use the row's last number
 #pragma unroll
                 for (int n = 0; n < KEYS; ++n) {
                     const auto index = offset_of_key(min(step(n), last), call.pair_step);
@@ -197,9 +200,9 @@ __device__ __forceinline__ void score_pairs(
             }
 #ifdef SELECTS
             const int64 column = min64(key - call.mask_start, call.mask_keys - 1);
-            const unsigned char* shown =
-                call.mask + element_of(call.mask_strides, block, first.row) + offset_of_key(column, call.mask_step);
-            const int end = int(min64(call.mask_keys - 1 - column, width));
+            const unsigned char* shown = call.mask + element_of(call.mask_strides, block, first_pair.row) +
+                                         offset_of_key(column, call.mask_step);
+            const int end = int(min64(call.mask_keys - 1 - column, width));  // later keys use the row's last byte
 #pragma unroll
             for (int n = 0; n < KEYS; ++n) {
                 // Unsigned, because a signed index needs a second register for its sign.

@@ -67,7 +67,7 @@ struct CompensatedSum {
 // The running softmax of a row, as one lane holds it. The sums are doubles, whatever REAL is.
 template <typename REAL>
 struct SimpleRow {
-    REAL m;                                    // the largest score so far
+    REAL m;                                           // the largest score so far
     CompensatedSum<double> l;                         // the sum of the weights
     CompensatedSum<double> acc[SIMPLE_COLUMNS / 32];  // acc[i] belongs to value column first_column + lane + 32 i
 };
@@ -90,9 +90,9 @@ __device__ void simple_keys(
         best = best > other ? best : other == other ? other : best;  // the larger one, or `best` if `other` is NaN
     }
     REAL m = best > state.m ? best : state.m;
-    REAL base = m == minus_inf ? REAL(0) : m;
+    REAL base = m == minus_inf ? REAL(0) : m;  // for a row without keys, -inf - -inf would be NaN
     double lane_weight = visible ? exp_of(score - base) * SIMPLE_MAX_WEIGHT : 0.0;
-    double alpha = state.m == minus_inf ? 0.0 : exp(double(state.m) - double(base));
+    double alpha = state.m == minus_inf ? 0.0 : exp(double(state.m) - double(base));  // converts to the new base
     state.m = m;
     state.l.scale(alpha);
     for (CompensatedSum<double>& sum : state.acc) sum.scale(alpha);
@@ -103,7 +103,7 @@ __device__ void simple_keys(
     double acc[SIMPLE_COLUMNS / 32] = {};
     for (int j = 0; j < count; ++j) {
         double weight = __shfl_sync(~0u, lane_weight, j);
-        if (!(visible_bits >> j & 1)) continue;
+        if (!(visible_bits >> j & 1)) continue;  // a weight of 0 would not hide an infinite or NaN value
         l += weight;
         int64 value_start = element_of(call.value_strides, place, first_key + j);
         for (int i = 0; i < SIMPLE_COLUMNS / 32; ++i) {
@@ -122,7 +122,7 @@ template <int KIND, typename REAL, int TILE>
 __device__ __forceinline__ void simple_row(const Call& call, const Place& block, const BlockView& view, int64 row) {
     const REAL minus_inf = negative_infinity(REAL(0));
     const int lane = threadIdx.x % 32;
-    RowEnd end;
+    RowEnd end;  // the factors that merge the row's columns into its state, or finish them
     int first_column = 0;
     do {  // runs once even if there are no values
         SimpleRow<REAL> state = {minus_inf, {}, {}};
@@ -131,6 +131,7 @@ __device__ __forceinline__ void simple_row(const Call& call, const Place& block,
                 simple_keys<KIND, REAL>(
                     call, call.pieces[walk.piece], block, row, walk.offset + key, min(walk.count(call) - key, 32),
                     first_column, state);
+        // The scores are already scaled. The weights' factor SIMPLE_MAX_WEIGHT counts as a part of the base.
         Base base = base_of(1.0, state.m, -log(SIMPLE_MAX_WEIGHT));
         // Every pass finds the same m and l. Only the first stores them, and the others reuse its factors.
         if (first_column == 0)

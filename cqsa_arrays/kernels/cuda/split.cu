@@ -62,8 +62,10 @@ struct Weights {
 };
 
 // S = Q K^T for the warp's rows, with Q and K still scaled. `queries` and `keys` are the addresses in the high parts
-// that this lane passes to ldmatrix.
+// that this lane passes to ldmatrix. They count bytes, two per element. Each k is 16 coordinates, each t 16 rows, and
+// each n 8 keys.
 __device__ __forceinline__ void score_tile(Scores& scores, uint32 queries, uint32 keys) {
+    // The bytes from a high part to its low part.
     constexpr uint32 QUERY_LOW_OFFSET = sizeof(Shared::queries) / 2;
     constexpr uint32 KEY_LOW_OFFSET = sizeof(Shared::keys) / 2;
     scores = {};
@@ -97,10 +99,12 @@ __device__ __forceinline__ void score_tile(Scores& scores, uint32 queries, uint3
 }
 
 // Compute the weights 2^(score * step - tile_base + TOP) of a tile, and split them. Return whether this lane has a
-// small weight (split.cuh); a weight of 0 counts as small.
+// small weight: one below 2^(TOP - SMALL_WEIGHT_BITS), whose parts lose digits. A weight of 0 counts as small.
+// TOP = 15 puts a row's largest weight near the top of the float16 range.
 //
 // The weights of the tile are summed first, so that the running sum has few terms. `row_factor` converts that sum to
-// the row's base. A tile that `repeats` adds nothing to the running sum, because its last repetition will.
+// the row's base. A tile `repeats` if it will be computed again for its deferred values. It then adds nothing to the
+// running sum, because its last repetition will.
 __device__ __forceinline__ bool split_weights(
     Weights& weights, const Scores& scores, Rows& rows, const float (&tile_base)[ROWS], const float (&row_factor)[ROWS],
     float step, bool repeats) {
@@ -114,6 +118,7 @@ __device__ __forceinline__ bool split_weights(
             float x = weight(0);
             float y = weight(1);
             sum[i] = n == 0 ? x + y : sum[i] + (x + y);
+            // The registers of the A operands for row i and these two keys.
             uint32& high = weights.high[i / 2][n / 2][n % 2 * 2 + i % 2];
             uint32& low = weights.low[i / 2][n / 2][n % 2 * 2 + i % 2];
             split(high, low, x, y);
@@ -140,7 +145,7 @@ __device__ __forceinline__ bool split_residuals(
             uint32 high, low;
 #pragma unroll 1
             for (int earlier = 0; earlier < round; ++earlier) {
-                x = keep_if_small(x);
+                x = keep_if_small(x);  // other weights have lost nothing that matters
                 y = keep_if_small(y);
                 split(high, low, x, y);
                 x = split_residual(x, high, low) * power_of_two(RESIDUAL_BITS);
@@ -156,13 +161,13 @@ __device__ __forceinline__ bool split_residuals(
 
 // O += P V * common_factor * row_factor. The factors are applied one after the other, because their product may be too
 // small for float32. `common_factor` is a power of two, usually 1. `values` is the address in the high parts that this
-// lane passes to ldmatrix.
+// lane passes to ldmatrix. It counts bytes, two per element.
 __device__ __forceinline__ void add_values(
     Rows& rows, const Weights& weights, uint32 values, float common_factor, const float (&row_factor)[ROWS]) {
     constexpr uint32 LOW_OFFSET = sizeof(Shared::values) / 2;
 #pragma unroll
     for (int n = 0; n < VALUE_TILES; n += GROUP) {
-        float sum[ROW_TILES][GROUP][4] = {};
+        float sum[ROW_TILES][GROUP][4] = {};  // GROUP x 8 columns, summed from zero because tensor cores truncate
 #pragma unroll
         for (int k = 0; k < KEY_STEPS; ++k) {
             uint32 value_high[GROUP / 2][4], value_low[GROUP / 2][4];
@@ -206,12 +211,14 @@ __device__ __forceinline__ void attend_tile(
     bool repeats) {
     float tile_base[ROWS];
     float row_factor[ROWS];   // converts the tile's weights to the row's base
-    float last_factor[ROWS];  // the same, and as a rule it also undoes the scale of the values
+    float last_factor[ROWS];  // the same, and unless `unscale_first`, it also undoes the scale of the values
     const float unscale = power_of_two(-value_exponent);
+    // If `unscale` is tiny, apply it separately: its product with `row_factor` could be too small for float32.
     const bool unscale_first = value_exponent > MAX_FUSED_EXPONENT;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         tile_base[i] = ceil_base(best[i] * step);
+        // The tile's weights have an extra factor of 2^TOP, and the row's sums one of 2^-SPAN_BITS.
         row_factor[i] = exp2_of(tile_base[i] - rows.base[i] - (TOP + SPAN_BITS));
         last_factor[i] = unscale_first ? row_factor[i] : row_factor[i] * unscale;
     }
@@ -219,6 +226,8 @@ __device__ __forceinline__ void attend_tile(
     bool has_small_weight = split_weights(weights, scores, rows, tile_base, row_factor, step, repeats);
     add_values(rows, weights, values, unscale_first ? unscale : 1, last_factor);
     if (__builtin_expect(!__any_sync(~0u, has_small_weight), 1)) return;
+
+    // Small weights have lost digits in their two parts. Multiply the values by these residuals too.
 #pragma unroll 1
     for (int round = 1; round <= RESIDUAL_ROUNDS; ++round)
         if (__any_sync(~0u, split_residuals(weights, scores, tile_base, step, round)))
@@ -236,6 +245,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
     const BlockView& view = view_of_rows<THREADS>(call, block, BLOCK_ROWS);
     Walk<BLOCK_KEYS> walk(call, view);
     if (walk.more(call)) fetch(shared, call, block, walk);
+    // The queries are scaled by 2^query_exponent. It is QUERIES_TOO_LARGE if one of them reaches 2^63.
     const int query_exponent = walk.more(call) ? split_queries(call, block, shared, warp_maxima) : 0;
 
     // ldmatrix takes the address of one row of 8 elements from each lane:
@@ -250,24 +260,24 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
     uint32 keys = shared_address(shared.keys.high + (lane % 8 + lane / 16 * 8) * KEY_PITCH + lane / 8 % 2 * 8);
     uint32 values = shared_address(shared.values.high + lane_row * VALUE_PITCH + lane_column);
 
-    const float c = float(call.scale * LOG2E);
-    Totals totals;
-    Origins<ROWS> origins;
-    Rows rows;
+    const float c = float(call.scale * LOG2E);  // the factor from products to exponents of 2
+    Totals totals;                              // the sums of the closed spans
+    Origins<ROWS> origins;                      // subtracted from very large scores (origin.cuh)
+    Rows rows;                                  // the sums of the current span
     int span_keys = 0;
     bool first = true;  // whether this is the first span
-    bool queries_checked = false;
+    bool queries_checked = false;  // `has_imprecise_key_or_query` checks them only once
     while (walk.more(call)) {
-        bool full = walk.full(call, view);
+        bool full = walk.full(call, view);  // whether every row sees every key of the tile
         int64 token = walk.token(call);
         int count = walk.count(call);
 
-        // Wait for the raw tile, and find its largest finite magnitudes.
+        // Wait for the raw tile, and find its largest finite magnitudes. They are the bits of |x|, as integers.
         wait_for_copies();
         if (!call.aligned) __syncthreads();  // other threads have copied this thread's share
         uint32 key_max = thread_max<KEY_ELEMENTS>(shared.raw_keys);
         Magnitudes largest = block_max(warp_maxima, key_max, thread_max<VALUE_ELEMENTS>(shared.raw_values));
-        const bool irregular = max(largest.key, largest.value) >= INFINITE;
+        const bool irregular = max(largest.key, largest.value) >= INFINITE;  // the tile has an infinity or NaN
         if (__builtin_expect(irregular, 0)) {
             clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_DIM, THREADS>(shared.raw_values, view, token, thread_now());
             __syncthreads();  // all threads have read `warp_maxima`
@@ -276,9 +286,11 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         }
 
         // Choose the scales. If parts cannot represent the numbers, start over with the simple kernel.
+        // The limit of 126 keeps the factors that undo the scales, of Q K^T and of V, normal float32 numbers.
         int key_exponent = scale_exponent(largest.key, 126 - query_exponent);
         int value_exponent = scale_exponent(largest.value, 126);
         bool falls_back = max(largest.key, largest.value) >= TOO_LARGE || query_exponent == QUERIES_TOO_LARGE;
+        // What 1 in a scaled product adds to a weight's exponent. Above MAX_STEP, the errors of the parts may show.
         const float step = c * power_of_two(-query_exponent - key_exponent);
         if (__builtin_expect(!falls_back && step > MAX_STEP, 0))
             falls_back =
@@ -288,7 +300,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
 
         // Split the tile. If a value is deferred, the next iteration repeats the tile with the deferred values alone.
         split_tile<KEY_ELEMENTS, HEAD_DIM>(shared.keys, shared.raw_keys, power_of_two(key_exponent));
-        if (__builtin_expect(irregular, 0)) split_infinities<BLOCK_KEYS, 4>(shared.keys);
+        if (__builtin_expect(irregular, 0)) split_infinities<BLOCK_KEYS, /*RUN=*/4>(shared.keys);
         const bool deferred = split_tile<VALUE_ELEMENTS, VALUE_DIM, /*DEFERS=*/true>(
             shared.values, shared.raw_values, power_of_two(value_exponent));
         const bool repeats = __syncthreads_or(deferred);
@@ -306,7 +318,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         score_tile(scores, queries, keys);
         float unit = power_of_two(-query_exponent - key_exponent);
         if (SCORED) {
-            score(scores, call, block, token, unit);
+            score(scores, call, block, token, unit);  // the score hook (score.cuh), which returns true scores
             unit = 1;
         }
         if (!full) apply_mask(scores, call, block.row, token, count);
@@ -320,6 +332,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         }
     }
     close_last_span(rows, totals, first);
+    // Store the rows, then add the cleared values to the rows that see them (irregular.cuh).
     end_and_restore<float, THREADS>(
         call, block, view, memory, [&](double* lse) { end_block<SPAN_BITS>(rows, origins, call, block, lse); });
 }

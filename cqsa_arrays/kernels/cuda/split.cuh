@@ -131,8 +131,8 @@ __device__ __forceinline__ void keep_deferred(float* raw, float scale) {
 }
 
 // Scale and split this thread's share of a raw tile of COUNT numbers. Raw rows have WIDTH numbers, and rows of `parts`
-// are WIDTH + 8 apart. With DEFERS, numbers that would lose digits get the parts 0, and wait for a repetition
-// of the tile. Return whether this thread has deferred a number.
+// are WIDTH + 8 apart. With DEFERS, numbers that are too small for `scale` and would lose digits get the parts 0. The
+// kernel then repeats the tile for them, with a larger scale. Return whether this thread has deferred a number.
 template <int COUNT, int WIDTH, bool DEFERS = false, typename PARTS>
 __device__ __forceinline__ bool split_tile(PARTS& parts, const float* raw, float scale) {
     bool any_deferred = false;
@@ -143,7 +143,7 @@ __device__ __forceinline__ bool split_tile(PARTS& parts, const float* raw, float
     };
 #pragma unroll
     for (int i = 0; i < COUNT; i += 4 * THREADS) {
-        int from = i + 4 * threadIdx.x;
+        int from = i + 4 * threadIdx.x;  // a thread's share is every THREADS-th word of 4 numbers
         float4 word = *reinterpret_cast<const float4*>(raw + from);
         uint2 high, low;
         split(high.x, low.x, scaled(word.x), scaled(word.y));
@@ -210,14 +210,16 @@ __device__ __noinline__ int split_queries(
                 const float x = query[i / HEAD_DIM * call.query_strides.token + i % HEAD_DIM];
                 if (!finite_only || isfinite(x)) magnitude = max_magnitude(magnitude, x);
             }
-        return block_max(warp_maxima, magnitude, 0).key;
+        return block_max(warp_maxima, magnitude, 0).key;  // only the first of its two maxima is used
     };
     uint32 largest = largest_query(/*finite_only=*/false);
-    const bool irregular = largest >= INFINITE;
+    const bool irregular = largest >= INFINITE;  // a query has an infinity or NaN, which must not set the scale
     if (irregular) {
         __syncthreads();  // all threads have read `warp_maxima`
         largest = largest_query(/*finite_only=*/true);
     }
+    // Scale the largest query to 2^14 .. 2^15. The exponents of queries and keys may sum to 126, so the limit of 112
+    // leaves at least 14 for the keys.
     int exponent = scale_exponent(largest, 112);
     for (int i = threadIdx.x; i < BLOCK_ROWS * HEAD_DIM; i += THREADS) {
         int row = i / HEAD_DIM;
@@ -225,11 +227,11 @@ __device__ __noinline__ int split_queries(
         bool exists = row < count && column < call.head_dim;
         float x = exists ? query[row * call.query_strides.token + column] * power_of_two(exponent) : 0;
         uint32 high, low;
-        split(high, low, x, 0);
+        split(high, low, x, 0);  // it splits two numbers; the second is unused
         shared.queries.high[row * KEY_PITCH + column] = uint16(high);
         shared.queries.low[row * KEY_PITCH + column] = uint16(low);
     }
-    if (irregular) split_infinities<BLOCK_ROWS, 1>(shared.queries);
+    if (irregular) split_infinities<BLOCK_ROWS, /*RUN=*/1>(shared.queries);
     __syncthreads();
     return largest >= TOO_LARGE ? QUERIES_TOO_LARGE : exponent;
 }

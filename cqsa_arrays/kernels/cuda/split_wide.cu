@@ -155,15 +155,17 @@ __device__ __forceinline__ bool has_nan(const Scores& scores) {
     return __any_sync(~0u, sum != sum);
 }
 
-// O += P V. `values` points to this lane's first word in the value of key 2 t of the tile.
+// O += P V. `values` points to this lane's first word in the value of key 2 t of the tile, where t = lane % 4. The lane
+// has keys 2 t + 0, 1, 8 and 9, after which v0 to v9 are named.
 __device__ __forceinline__ void add_values(Rows& rows, const Scores& weights, int value_dim, const float* values) {
     const float(&p0)[4] = weights.at[0][0];  // keys 0 .. 7
     const float(&p8)[4] = weights.at[0][1];  // keys 8 .. 15
     OperandA a[2];
-    split_a(a, {p0[0], p0[1], p8[0], p8[1]}, {p0[2], p0[3], p8[2], p8[3]});
+    split_a(a, {p0[0], p0[1], p8[0], p8[1]}, {p0[2], p0[3], p8[2], p8[3]});  // rows g and g + 8
 #pragma unroll
-    for (int n = 0; n < VALUE_TILES; n += 4) {
-        // This branch is rarely taken. It keeps the compiler from loading further ahead than it has registers for.
+    for (int n = 0; n < VALUE_TILES; n += 4) {  // 4 units of 8 value columns at a time
+        // The remaining columns are padding. This branch is rarely taken, but it keeps the compiler from loading
+        // further ahead than it has registers for.
         if (8 * n >= value_dim) break;
         // Load four columns of the lane's four keys, and transpose them: each column goes to another unit.
         const float* value = values + 8 * n;
@@ -235,14 +237,14 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
     int g = threadIdx.x % 32 / 4;
     int t = threadIdx.x % 4;
     const float* queries = shared.queries + row_of(threadIdx.x, 0) * KEY_PITCH + 4 * t;
-    const float c = float(call.scale * LOG2E);
-    Totals totals;
-    Origins<ROWS> origins;
-    Rows rows;
+    const float c = float(call.scale * LOG2E);  // the factor from products to exponents of 2
+    Totals totals;                              // the sums of the closed spans
+    Origins<ROWS> origins;                      // subtracted from very large scores (origin.cuh)
+    Rows rows;                                  // the sums of the current span
     const int span_tiles = int(call.span_keys / BLOCK_KEYS);
     int tile = 0;        // the number of tiles computed so far
     int span_start = 0;  // the first tile of the current span
-    while (walk.more(call)) {
+    while (walk.more(call)) {  // each span
         for (; tile < span_start + span_tiles && walk.more(call); ++tile) {
             const int stage = tile % 2;
             const Walk<BLOCK_KEYS> current = walk;
@@ -257,11 +259,13 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             if (!current.full(call, view))
                 apply_mask(scores, call, block.row, current.token(call), current.count(call));
             float best[ROWS];
+            // The online softmax: rescale the rows that have a new largest score, and turn the scores into weights.
             raise_bases(scores, best, rows, totals, origins, c, /*unit=*/1);
             exponentiate<SPAN_BITS>(scores, rows, c);
             add_values(rows, scores, call.value_dim, shared.values[stage] + 2 * t * VALUE_PITCH + 4 * g);
             await_tile(shared, stage ^ 1, call, view, walk);
         }
+        // Start over with the simple kernel if a finite value was too large. No state has been written yet.
         if (has_overflowed_row(rows))
             return simple_rows<ELEMENT, float, BLOCK_ROWS, BLOCK_KEYS, THREADS>(call, block, view);
         if (walk.more(call)) {
@@ -270,6 +274,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         }
     }
     close_last_span(rows, totals, /*first=*/span_start == 0);
+    // Store the rows, then add the cleared values to the rows that see them (irregular.cuh).
     end_and_restore<float, THREADS>(call, block, view, memory, [&](double* lse) {
         end_block<SPAN_BITS>(rows, origins, call, block, lse, [](int n) { return column_of(n); });
     });

@@ -1,7 +1,7 @@
 // The last step of a launch: merge each row's statistics into its state, or finish the row.
 //
 // For each row, a kernel calls `end_of_row`, which writes m and l, or lse, and returns two factors. `end_element` or
-// `end_elements` then combines each element of acc with these:   acc' = old * acc + fresh * accumulated.
+// `end_elements` then combines each element of acc with these:  acc' = old_factor * acc + new_factor * accumulated.
 //
 // A state is stored with l near 1, by moving its base m. Thus acc is a mean of values and no larger than they are,
 // whereas a sum of many large values could overflow. The rounding errors of m and l are folded into the factors, so a
@@ -36,21 +36,21 @@ __device__ __forceinline__ Base base_of(double scale, REAL product, double offse
 
 // How to combine the elements of a row. If the row is finished, both factors include 1 / l.
 struct RowEnd {
-    double old;      // the factor for acc of the state
-    double fresh;    // the factor for the sums of this launch
-    bool has_old;    // the row saw a key in an earlier launch
-    bool has_fresh;  // the row saw a key in this launch
-    bool skip;       // the state stays unchanged, bit for bit
+    double old_factor;  // for acc of the state
+    double new_factor;  // for the sums of this launch
+    bool has_old;       // the row saw a key in an earlier launch
+    bool has_new;       // the row saw a key in this launch
+    bool skip;          // the state stays unchanged, bit for bit
 };
 
 // Finish a row whose weights sum to `l` on the base `m`: divide the factors of `end` by `l`, and store the lse.
 template <typename REAL>
 __device__ __forceinline__ void finish_row(
     const Call& call, const Place& place, int64 row, RowEnd& end, double m, double l, bool writer) {
-    bool saw_keys = end.has_old || end.has_fresh;
+    bool saw_keys = end.has_old || end.has_new;
     double inverse = saw_keys ? 1 / l : 0;
-    end.old *= inverse;
-    end.fresh *= inverse;
+    end.old_factor *= inverse;
+    end.new_factor *= inverse;
     if (!writer || !call.lse) return;
     int64 index = element_of(call.lse_strides, place, row);
     static_cast<REAL*>(call.lse)[index] = saw_keys ? REAL(m + double(log_of(REAL(l)))) : negative_infinity(REAL(0));
@@ -71,43 +71,46 @@ __device__ RowEnd end_of_row(
     double m_old = minus_infinity;
     double l_old = 0;
     int64 index = state_element_of(call, call.stat_strides, place, row);
+    // Read the state, unless there is none, or the launch is `fresh` and its state not yet initialised.
     if (call.m && exists && !call.fresh) {
         m_old = static_cast<REAL*>(call.m)[index];
         l_old = static_cast<REAL*>(call.l)[index];
     }
     __syncwarp();  // all threads of the row must read m and l before its writer changes them
     if (base.high == minus_infinity && sum > 0) sum = 0;  // the products were finite, but the scaled scores are -inf
+    // Whether the row saw a key in earlier launches, and in this one.
     const bool has_old = !(m_old == minus_infinity && l_old == 0);
-    const bool has_fresh = !(base.high == minus_infinity && sum == 0);
-    RowEnd end = {1, 1, has_old, has_fresh, false};
+    const bool has_new = !(base.high == minus_infinity && sum == 0);
+    RowEnd end = {/*old_factor=*/1, /*new_factor=*/1, has_old, has_new, /*skip=*/false};
 
-    // Bring the state and this launch to a common base m. Without a state, the factors usually stay 1.
+    // Bring the state and this launch to a common base m. Without an old state, the factors stay 1, except in two
+    // cases: the base has a `low` part, which m cannot hold, or it is +inf, which must make the row NaN.
     double m = base.high;
     double l = sum;
-    if (end.has_old || (end.has_fresh && (base.low != 0 || m == -minus_infinity))) {
-        m = end.has_fresh && base.high > m_old ? base.high : m_old;
-        end.old = exp(m_old - m);
-        end.fresh = exp(base.high - m + base.low);
-        l = l_old * end.old + (end.has_fresh ? sum * end.fresh : 0);
+    if (end.has_old || (end.has_new && (base.low != 0 || m == -minus_infinity))) {
+        m = end.has_new && base.high > m_old ? base.high : m_old;
+        end.old_factor = exp(m_old - m);
+        end.new_factor = exp(base.high - m + base.low);
+        l = l_old * end.old_factor + (end.has_new ? sum * end.new_factor : 0);
     }
     if (block_lse && writer) block_lse[row - place.row] = m + double(log_of(REAL(l)));
-    if (call.out) {
+    if (call.out) {  // this launch finishes the rows, and writes no state
         finish_row<REAL>(call, place, row, end, m, l, writer);
         return end;
     }
 
     // Move m so that l is near 1, and fold the rounding of both into the factors.
-    end.skip = !end.has_fresh && !call.fresh;
+    end.skip = !end.has_new && !call.fresh;  // without new keys, an initialised state stays as it is
     REAL m_new = REAL(m);
     REAL l_new = REAL(l);
-    if (l > 0 && l <= 1.7976931348623157e308 && end.has_fresh) {  // an infinite or NaN sum is stored as it is
+    if (l > 0 && l <= 1.7976931348623157e308 && end.has_new) {  // an infinite or NaN sum is stored as it is
         m_new = REAL(m + log(l));
         double factor = exp(m - double(m_new));
         double l_exact = l * factor;
         l_new = REAL(l_exact);
         factor *= double(l_new) / l_exact;
-        end.old *= factor;
-        end.fresh *= factor;
+        end.old_factor *= factor;
+        end.new_factor *= factor;
     }
     if (writer && !end.skip) {
         static_cast<REAL*>(call.m)[index] = m_new;
@@ -120,9 +123,9 @@ __device__ RowEnd end_of_row(
 // `before` is ignored if the state is empty. The result is rounded once.
 template <typename REAL, typename TOTAL>
 __device__ __forceinline__ REAL merge_element(const RowEnd& end, TOTAL accumulated, REAL before) {
-    TOTAL fresh = end.has_fresh ? accumulated * TOTAL(end.fresh) : TOTAL(0);
-    return end.has_old ? REAL(fma(double(before), end.old, end.has_fresh ? accumulated * end.fresh : 0.0))
-                       : REAL(fresh);
+    TOTAL new_term = end.has_new ? accumulated * TOTAL(end.new_factor) : TOTAL(0);
+    return end.has_old ? REAL(fma(double(before), end.old_factor, end.has_new ? accumulated * end.new_factor : 0.0))
+                       : REAL(new_term);
 }
 
 // Merge or finish one element, and store it. The row must exist.
@@ -180,12 +183,12 @@ __device__ __forceinline__ void store_row(void* to, int64 first, int columns, RE
 template <typename REAL, int COUNT, bool PAIRED = false, typename Column, typename Value>
 __device__ __forceinline__ void end_elements(
     const Call& call, const Place& place, int64 row, const RowEnd& end, Column column, Value value) {
-    if (end.skip) return;
+    if (end.skip) return;  // the row saw no key in this launch, and its state stays as it is
     const int64 acc_index = state_element_of(call, call.acc_strides, place, row);
     const int columns = call.value_dim;
     // Without an old state, the factor is applied while storing. Otherwise `merge_element` applies it.
-    const REAL factor = end.has_old || !end.has_fresh ? REAL(1) : REAL(end.fresh);
-    if (!end.has_old && !end.has_fresh) {
+    const REAL factor = end.has_old || !end.has_new ? REAL(1) : REAL(end.new_factor);
+    if (!end.has_old && !end.has_new) {  // the row has seen no key in any launch
 #pragma unroll
         for (int n = 0; n < COUNT; ++n) value(n) = 0;  // a weight of 0 times an infinite value may have left a NaN
     }
@@ -195,7 +198,7 @@ __device__ __forceinline__ void end_elements(
         for (int n = 0; n < COUNT; ++n)
             if (column(n) < columns) value(n) = merge_element<REAL, REAL>(end, value(n), before[column(n)]);
     }
-    const auto [to, kind, first] = destination_of<REAL>(call, place, row);
+    const auto [to, kind, first] = destination_of<REAL>(call, place, row);  // the output, or acc of the state
     switch (kind) {
         case FLOAT16: return store_row<FLOAT16, COUNT, PAIRED>(to, first, columns, factor, column, value);
         case BFLOAT16: return store_row<BFLOAT16, COUNT, PAIRED>(to, first, columns, factor, column, value);

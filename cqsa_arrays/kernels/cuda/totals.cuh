@@ -71,12 +71,13 @@ __device__ __forceinline__ void add_compensated(float& total, float factor, floa
     total = sum;
 }
 
-// End a span that is not the last: add the thread's sums to the totals. All numbers must be finite.
+// End a span that is not the last: add the thread's sums to the totals, and leave the rounding errors in `rows`.
+// In the `first` span, the sums of `totals` are uninitialized. All numbers must be finite.
 __device__ __forceinline__ void close_span(Rows& rows, Totals& totals, bool first) {
     bool too_large = false;
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
-        float factor = first ? 0 : exp2_of(totals.base[i] - rows.base[i]);
+        float factor = first ? 0 : exp2_of(totals.base[i] - rows.base[i]);  // converts the totals to the current base
         float sum = first ? 0 : totals.sum[i];
         add_compensated(sum, factor, rows.sum[i]);
         totals.base[i] = rows.base[i];
@@ -98,7 +99,8 @@ __device__ __forceinline__ void close_span(Rows& rows, Totals& totals, bool firs
         }
     }
     if (!__any_sync(~0u, too_large)) return;
-    // Raise only the bases of rows whose own total is too large. The weights of other rows would underflow.
+    // Raise the base by 1, which halves the sums, so that weighted sums of large values cannot overflow. Do so only in
+    // rows whose own total is too large. The weights of other rows would underflow.
 #pragma unroll
     for (int i = 0; i < ROWS; ++i)
         move_base(rows, i, quad_max(totals.sum[i]) > MAX_LANE_SUM ? rows.base[i] + 1 : rows.base[i]);
