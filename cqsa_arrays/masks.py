@@ -239,7 +239,10 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     array([2. , 2. , 4.5, 4.5])
     """
     sides = block if isinstance(block, tuple) and len(block) == 2 else (block, block)
-    rows, columns = (as_whole(side, "block", Range(1, _COUNTS.stop), "128 is a good size.") for side in sides)
+    block_queries, block_keys = (
+        as_whole(side, "block", Range(1, _COUNTS.stop), "128 is a good size.") for side in sides
+    )
+    block_shape = (block_queries, block_keys)
     check_open(blocks, "blocks")
     if type(blocks).__module__.startswith("cupyx."):  # a sparse matrix on a GPU
         blocks = blocks.get()
@@ -247,10 +250,10 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
         blocks = blocks.tocsr(copy=True)
         blocks.sum_duplicates()
         blocks.eliminate_zeros()
-    if hasattr(blocks, "indptr") and hasattr(blocks, "indices"):
+    if hasattr(blocks, "indptr") and hasattr(blocks, "indices"):  # compressed sparse rows (CSR)
         indptr, indices = (as_numpy(part, "blocks").astype(np.int64) for part in (blocks.indptr, blocks.indices))
         block_rows = np.repeat(np.arange(blocks.shape[0]), np.diff(indptr))
-        return visible_blocks((block_rows, indices), blocks.shape, (rows, columns))
+        return visible_blocks((block_rows, indices), blocks.shape, block_shape)
     visible = read_whole(blocks, "blocks")
     if visible.dtype != bool or not 2 <= visible.ndim <= 4:
         found = f"{visible.dtype} of shape {visible.shape}"
@@ -260,7 +263,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     with_batch_and_heads = visible.reshape((1,) * (4 - visible.ndim) + visible.shape)
     shape = visible.shape[-2:]
     return head_masks(
-        [[visible_blocks(np.nonzero(head), shape, (rows, columns)) for head in entry] for entry in with_batch_and_heads]
+        [[visible_blocks(np.nonzero(head), shape, block_shape) for head in entry] for entry in with_batch_and_heads]
     )
 
 

@@ -73,8 +73,10 @@ def _check_source(source: TokenSource, array: np.ndarray, what: str) -> None:
         read_bytes = source.bytes_read - read_before
         if place == everything:
             assert read_bytes == array.nbytes, f"{what}: {read_bytes} bytes were read of {array.nbytes}"
+        # Prefetching has no result to check: it only must not fail.
         for _ in source.prefetch(*place):
             pass
+    # Jobs recognize their inputs by this hash, so it must not depend on how the elements are stored.
     with closing(as_source(np.ascontiguousarray(array), "array", "bhnd")) as plain:
         assert sampled_hash(source) == sampled_hash(plain), f"{what}: jobs would not know it again"
 

@@ -45,7 +45,10 @@ def _add_masks(parser: Parser) -> None:
 
 
 def _add_scores(parser: Parser) -> None:
-    """Options for the other masks, for scores and for biases."""
+    """Add the options for masks other than --causal, for scores and for biases.
+
+    The arguments of ``add`` are the flag, the kind of its value, its help, and the default as the help shows it.
+    """
     add = parser.add_option
     add(
         "--offset", WHOLE, "shift the queries by N tokens, for --causal, --window, --alibi and --relative-bias; without"

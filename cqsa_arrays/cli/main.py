@@ -50,7 +50,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _main(argv: Sequence[str] | None, began: float) -> int:
-    """Run the subcommand, and turn its outcome or its error into an exit code."""
+    """Run the subcommand, and turn its outcome or its error into an exit code.
+
+    ``began`` is the monotonic time at which the command started. A job's time limit counts from it.
+    """
     parser = build_parser()
     arguments = parsed(parser, argv)
     arguments.began = began
@@ -62,23 +65,26 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
         if arguments.command in RUNS_JOBS or host.own_limits():  # OpenBLAS ends the process if memory is refused
             process.limit_reservations()
         check_not_empty(parser, arguments)
+        # Imported only now: they load NumPy, which must come after the limits above.
         from . import commands
         from .trial import try_inputs
 
-        try_inputs(arguments)
+        try_inputs(arguments)  # in child processes, because a damaged file can crash or hang its reader
         subcommand = commands.operation if arguments.command in OPERATIONS else getattr(commands, arguments.command)
         outcome = subcommand(arguments)
         sys.stdout.flush()
         return EXIT_CODES[outcome]
-    except JobBusyError as error:  # this process has finished its share
+    except JobBusyError as error:  # other processes are doing all remaining work, which is no failure
         _print_error(arguments, str(error))
         return DONE
     except JobStopped as error:
         _print_error(arguments, f"{error}{_resume_hint(arguments)}")
-        return EXIT_CODES.get(str(error), UNFINISHED)
+        stop_reason = str(error)
+        return EXIT_CODES.get(stop_reason, UNFINISHED)
     except CqsaError as error:
         message = message_for(error, parser, arguments)
-        hint = "" if str(START_OVER) in str(error) else _resume_hint(arguments)
+        cannot_continue = str(START_OVER) in str(error)  # the message advises starting the job over
+        hint = "" if cannot_continue else _resume_hint(arguments)
         _print_error(arguments, message.removesuffix(".") + hint if hint else message)
         return ERROR
     except KeyboardInterrupt:

@@ -69,10 +69,10 @@ def check_cover(cover: Cover, rows: Range | None = None) -> CoverReport:
     if rows is None and isinstance(cover, CqsCover) and cover.task_count > COUNTED_CHUNKS:
         return check_residues(cover)
     tallies = {queries: _Tally() for queries in finished if len(queries if rows is None else queries & rows)}
-    hashes = defaultdict[int, int](partial(Random(0).getrandbits, 64))
+    hashes = defaultdict[int, int](partial(Random(0).getrandbits, 64))  # h(t), drawn when a border is first met
     for step in _checked_steps(cover, finished):
         tally = tallies.get(step.queries)
-        if tally is None:
+        if tally is None:  # outside ``rows``
             continue
         for keys in step.keys:
             pairs = cover.mask.work(step.queries, keys)
@@ -88,7 +88,7 @@ def check_cover(cover: Cover, rows: Range | None = None) -> CoverReport:
         pairs = cover.mask.work(queries, Range(0, cover.keys.tokens))
         visible += pairs
         if tally.pairs != pairs or (pairs and tally.balance != hashes[tally.last] - hashes[tally.first]):
-            _count_each_key(cover, queries)
+            _count_each_key(cover, queries)  # does not raise if the gaps and overlaps hold only hidden keys
     if counted != visible:
         raise CoverError(f"the mask contradicts itself: {visible} pairs over all keys, {counted} over their parts")
     return CoverReport(cover.name, cover.task_count, cover.task_count, visible, counted)
@@ -115,9 +115,12 @@ def _finishing_tasks(cover: Cover) -> dict[Range, int]:
 
 
 def _checked_steps(cover: Cover, finished: Mapping[Range, int]) -> Iterator[Step]:
-    """Yield the steps that a run would execute. Raise CoverError unless their tasks are in order and as declared."""
+    """Yield the steps that a run would execute. Raise CoverError unless their tasks are in order and as declared.
+
+    ``finished`` maps each query range to the index of the task that completes it.
+    """
     previous = -1
-    finishing = set(finished.values())
+    finishing = set(finished.values())  # the tasks that complete rows and have not been met yet
     for task in cover.tasks():
         if not previous < task.index < cover.task_count:
             raise CoverError(f"task {task.index} comes after task {previous} of {cover.task_count}")
@@ -214,12 +217,16 @@ def _owner_marks(cover: CqsCover) -> NDArray[np.int64]:
 
 
 def _check_task(cover: CqsCover, index: int, owners: NDArray[np.int64]) -> int:
-    """Return the number of visible pairs of one task. Raise CoverError if a pair is not where its owner puts it."""
+    """Return the number of visible pairs of one task. Raise CoverError if a pair is not where its owner puts it.
+
+    The residue of a pair is its key chunk minus its query chunk, modulo the number of chunks ``c``. The task ``index``
+    must hold one pair of each residue: that of the query chunk ``owners[residue] + index``, unless the mask hides it.
+    """
     c = cover.task_count
-    chunks = ((cover.marks + index) % c).tolist()
+    chunks = ((cover.marks + index) % c).tolist()  # the task's quorum: the difference set, shifted
     query_chunk = {cover.queries[chunk]: chunk for chunk in chunks}
     key_chunk = {cover.keys[chunk]: chunk for chunk in chunks}
-    times = np.zeros(c, dtype=np.int64)
+    times = np.zeros(c, dtype=np.int64)  # how often the task holds each residue
     pairs = 0
     steps = (step for task in cover.tasks(range(index, index + 1)) for step in task.steps())
     for step in steps:

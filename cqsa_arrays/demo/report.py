@@ -133,7 +133,7 @@ class DemoReport:
         memory = self.memory
         peak = "not measured here" if memory.peak_bytes is None else f"{format_bytes(memory.peak_bytes)} measured"
         ratio = memory.score_matrix_bytes / memory.budget_bytes
-        times = f"{ratio:,.1f} times the budget" if ratio >= 1 else "less than the budget"
+        against_budget = f"{ratio:,.1f} times the budget" if ratio >= 1 else "less than the budget"
         heading = "passed" if self.error.passed else HEADINGS[self.error.verdict]
         judged = f"float64 over {counted(self.error.rows, 'row')}: {heading}"
         lines = [
@@ -149,7 +149,7 @@ class DemoReport:
             f"  time       {format_seconds(self.elapsed_s)}, {self.flops / self.elapsed_s / 1e9:.0f} GFLOP/s",
             f"  memory     {peak}, {format_bytes(memory.planned_bytes)} planned,"
             f" budget {format_bytes(memory.budget_bytes)};"
-            f" the matrix of all scores would take {format_bytes(memory.score_matrix_bytes)} ({times})",
+            f" the matrix of all scores would take {format_bytes(memory.score_matrix_bytes)} ({against_budget})",
             f"  error      {self.error.frobenius:.2g} relative (tolerance {self.error.allowed}), against {judged}",
         ]
         if self.plot is not None:

@@ -96,11 +96,12 @@ def run_demo(
         inputs = Path(folder, "cqsa_demo_qkv.h5")
         output = Path(folder, "cqsa_demo_out.h5")
         write_windows(inputs, noisy)
+        # Attention replaces each window by a weighted mean of similar windows.
         averaged, plan, elapsed_s, peak_bytes = _attend(inputs, output, bandwidth(noisy), memory, progress)
         denoised = overlap_average(averaged, noisy)
         del averaged  # Windows does not remove a mapped file
         error = verify(output, rows=256, seed=seed)
-    width = _best_width(clean, noisy)
+    width = _best_width(clean, noisy)  # of a moving average, the baseline for the report
     signals = Signals(clean, noisy, recording.moving_average(noisy, width), denoised)
     signal_report = _signal_report(signals, width)
     memory_report = MemoryReport(

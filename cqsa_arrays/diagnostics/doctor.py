@@ -135,8 +135,8 @@ def _rates() -> Iterator[Finding]:
         device = "cpu" if gpu is None else gpu.name
         dtypes = ("float32", "float64") if gpu is None else arguments.FLOATS
         for dtype in dtypes:
-            rate, key, share = _rate(gpu, dtype)
-            shares[key] = share
+            rate, speed_key, share = _rate(gpu, dtype)
+            shares[speed_key] = share
             text = f"{rate / 1e9:,.0f} GFLOP/s, {share:.0%} of what plans assume"
             yield Finding(f"{device}, {dtype}", text, number=rate)
     disk = disk_rates(".")

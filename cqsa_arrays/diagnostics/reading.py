@@ -103,13 +103,14 @@ def disk_rates(folder: str) -> tuple[float, float] | None:
         file = RawFile.of_descriptor(unnamed.fileno(), folder)
         read_s = []
         write_s = []
-        for _ in range(2):
+        for _ in range(2):  # the faster trial counts
             began = time.perf_counter()
             for position in range(0, DISK_TRIAL_BYTES, len(block)):
                 file.write_from(block, position)
             file.sync()
             write_s.append(time.perf_counter() - began)
-            if not host.drop_from_cache(file.descriptor, 0, 0):  # reading would measure the memory
+            # Drop the whole file from the page cache. If that fails, reading would measure the memory.
+            if not host.drop_from_cache(file.descriptor, 0, 0):
                 return None
             began = time.perf_counter()
             list(file.read_ahead([(0, DISK_TRIAL_BYTES)]))

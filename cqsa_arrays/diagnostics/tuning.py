@@ -67,6 +67,7 @@ class TuningReport:
 def try_plans(request: Request) -> TuningReport:
     """Run ``request``, whose result is a file, with each of a few plans, and keep the fastest for later ones.
 
+    Plan 0 is the planner's usual choice. It stays unless another saves at least the share ``MIN_GAIN`` of its time.
     The results are written beside the output file, and removed.
     """
     folder = os.path.dirname(os.path.abspath(request.out))

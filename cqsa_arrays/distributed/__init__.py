@@ -186,6 +186,7 @@ def _run(client: Any, request: Request, lanes: int | None, retries: int, resourc
         raise ArgumentError("client", f"type {type(client).__name__}", expected, "Connect to a cluster first.")
     from .dask import lazy_result, run_on_dask
 
+    # Dask arrays are first copied to files. The cluster computes these copies.
     copies = Copies(lambda array: client.compute(array, retries=retries).result())
     results = attend_on(run_on_dask(client, resources or {}), request, copies, retries)
     first_input = next(iter(request.arrays.values()))

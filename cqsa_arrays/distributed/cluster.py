@@ -66,19 +66,20 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
     request = _for_workers(replace(request, out=path), copies)
     with closing(Supervisor(path, retries)) as supervisor:
         begun = run(_begin, (request,), 1, supervisor)[0]
-        if isinstance(begun, CqsaError):
+        if isinstance(begun, CqsaError):  # returned, not raised, so that the cluster does not try again
             raise begun
         lanes_left, merge_parts, may_search = begun
         if shows_progress and finished(path) is None:
             supervisor.show_progress()
         # Workers restore the request from the job's record, unless it has a function of the caller.
-        with_function = None if request.keeps_alive is None else request
+        has_function = request.keeps_alive is not None
+        with_function = request if has_function else None
         while finished(path) is None:
             if lanes_left:
                 share = Share(most_lanes=None if may_search else 1, finishes=False)
                 task_count = lanes_left
             else:
-                share = Share(most_lanes=0)
+                share = Share(most_lanes=0)  # no lane, only the final step
                 task_count = merge_parts
             arguments = (path, share, request.memory, request.options.check_inputs, with_function)
             run(_take_lane, arguments, task_count, supervisor)

@@ -67,6 +67,7 @@ class Copies:
             with as_storage_error(f"{argument} cannot be copied to {store}"):
                 _copy(array, argument, store, request, self._compute if is_distributed else _compute_here)
         self._written.add(store)
+        # The copy of an xarray array is a Zarr group, which holds its labels beside the values.
         return store if is_lazy(array) else os.path.join(store, VALUES)
 
 
@@ -82,6 +83,7 @@ def _copy(array: Any, argument: str, store: str, request: Request, compute: Call
     """Write ``array`` to a temporary Zarr store, which then replaces ``store``.
 
     If ``store`` already has the same content, it is kept: the output may exist already, and refer to that copy.
+    ``array`` is a Dask array, or an xarray array that wraps one.
     """
     os.makedirs(os.path.dirname(store), exist_ok=True)
     temporary = f"{store}.{secrets.token_hex(4)}"
@@ -96,10 +98,12 @@ def _copy(array: Any, argument: str, store: str, request: Request, compute: Call
         new = _create(array, argument, temporary, lazy.chunksize)
         old = _comparable_array(store, name, new)
         write = partial(_write_block, new=new, old=old, argument=argument)
+        # Each block is written by a task, whose result is one boolean: whether it differs from ``old``.
         meta = np.empty((0,) * lazy.ndim, bool)
         task_name = f"cqsa-copy-{secrets.token_hex(16)}"
         block_differs = lazy.map_blocks(write, chunks=(1,) * lazy.ndim, meta=meta, dtype=bool, name=task_name)
         if compute(block_differs.any()):
+            # Raise before the old copy is lost, if an existing output may not be replaced.
             check_target(request.out, (), overwrite=request.options.overwrite, of_job=True)
             shutil.rmtree(store, ignore_errors=True)
             host.rename(temporary, store)

@@ -97,17 +97,20 @@ class _Tasks:
             self._client.cancel(tasks)
 
     def _dispatch(self, left: int, new_history: TaskHistory) -> None:
-        """Give tasks to idle workers, until ``left`` workers have one."""
+        """Give tasks to idle workers, until ``left`` workers have one.
+
+        A task that replaces that of a dead worker inherits its count of deaths. Others begin with ``new_history``.
+        """
         processing = self._client.processing()  # the keys of the tasks of each worker
         if processing.keys() != self._workers:
             self._update_workers(set(processing))
-        keys = {task.key for task in self._pending}
+        our_keys = {task.key for task in self._pending}
         # Dask gives the task of a dead worker to another one, where it may wait behind a second task.
-        busy = {address for address, assigned in processing.items() if not keys.isdisjoint(assigned)}
+        busy = {address for address, assigned in processing.items() if not our_keys.isdisjoint(assigned)}
         taken = busy | {assignment.worker for assignment in self._pending.values()}
         idle: list[str | None] = [address for address in self._threads if address not in taken]
-        idle.sort(key=lambda address: len(processing.get(address, ())))
-        unassigned = keys.difference(*processing.values())
+        idle.sort(key=lambda address: len(processing.get(address, ())))  # those with the least other work first
+        unassigned = our_keys.difference(*processing.values())  # submitted, but with no worker yet
         if idle:
             unassigned -= self._cancel_stranded(unassigned)
         elif not self._pending:

@@ -66,9 +66,9 @@ class Forecast:
         return self.alone_s / self.expected_s
 
     def __str__(self) -> str:
-        share = self.read_bytes / max(1, self.input_bytes)
+        share_read = self.read_bytes / max(1, self.input_bytes)
         together = format_bytes(self.all_read_bytes)
-        each = f"{format_bytes(self.read_bytes)} of {format_bytes(self.input_bytes)} ({share:.0%})"
+        each = f"{format_bytes(self.read_bytes)} of {format_bytes(self.input_bytes)} ({share_read:.0%})"
         lines = [
             f"  workers      {self.workers}, which share {counted(self.lanes, 'lane')}",
             f"    each reads {each}, all together {together}",
@@ -78,9 +78,9 @@ class Forecast:
         time = f"{format_seconds(self.expected_s)}, {self.speedup:.1f} times as fast as one"
         lines.append(f"    expected   {time}, with a disk of {self.disk_rate / 1e9:.1f} GB/s for all")
         if self.read_s > self.compute_s:
-            needed = self.all_read_bytes / self.compute_s
+            needed_rate = self.all_read_bytes / self.compute_s
             lines.append(
-                f"    limit      the disk: it would have to read {needed / 1e9:.3g} GB/s for workers not to wait"
+                f"    limit      the disk: it would have to read {needed_rate / 1e9:.3g} GB/s for workers not to wait"
             )
         elif self.lanes < self.workers:
             lines.append(f"    limit      the lanes: only {self.lanes:,} workers can work at a time")
@@ -107,11 +107,13 @@ def forecast(plan: Plan, workers: int, *, disk_rate: float = Rates().disk_read_b
         raise ArgumentError("workers", workers, "at least 1", "One worker computes all lanes in turn.")
     problem = plan.problem
     active = min(workers, plan.lanes)
-    lane_s = plan.expected_s / plan.lanes
-    rounds = -(-plan.lanes // active)
-    compute_s = max(rounds * lane_s, longest_lane(problem, plan.chosen, plan.lanes) * lane_s)
+    lane_s = plan.expected_s / plan.lanes  # of an average lane
+    rounds = -(-plan.lanes // active)  # the most lanes that one worker computes
+    longest_lane_s = longest_lane(problem, plan.chosen, plan.lanes) * lane_s
+    compute_s = max(rounds * lane_s, longest_lane_s)
     read_bytes = _read_bytes(plan, workers)
-    if problem.file_bytes > machine_bytes() // 2:  # more than the page cache of a worker like this machine
+    page_cache_bytes = machine_bytes() // 2  # assumed, for a worker like this machine
+    if problem.file_bytes > page_cache_bytes:  # blocks do not stay cached, so they are read again
         read_bytes = max(read_bytes, lanes_read_bytes(problem, plan.chosen, plan.lanes) // active)
     merged_bytes = shared_rows(problem, plan.chosen, plan.lanes) * plan.chosen.residency.state_row_bytes
     return Forecast(

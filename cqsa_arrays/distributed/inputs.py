@@ -26,6 +26,7 @@ def in_files(request: Request, copies: Copies) -> Request:
     """Return ``request`` with DiskArrays as inputs. Raises ArgumentError for those that workers cannot reach."""
 
     def open_array(array: Any, argument: str, layout: str | None = None) -> Any:
+        # A place is the name of an array in a file, such as "x.h5:/q". Dask and xarray arrays are copied to get one.
         place = copies.place_of(array, argument, request)
         if not place:
             place = _place_of_open(array, argument)
@@ -52,12 +53,15 @@ def not_in_a_file(argument: str, found: str, remedy: str = "Write it to a file t
 
 
 def _place_of_open(array: Any, argument: str) -> str | None:
-    """Return the name of an array that h5py, zarr or NumPy has opened; None if it is in no file."""
+    """Return the name of an array that h5py, zarr or NumPy has opened; None if it is in no file.
+
+    Raises ArgumentError for an array that is in a file, but that workers could not open by a name.
+    """
     library = library_of(array)
     if is_dataset(array):
         return _place_of_dataset(array, argument)
     if library == "zarr" and hasattr(array, "shape"):
-        if hasattr(array.store, "root"):
+        if hasattr(array.store, "root"):  # a store in a local folder
             return os.path.join(array.store.root, array.path)
         if type(array.store).__name__ == "ZipStore":
             return f"{array.store.path}:{array.path}" if array.path else str(array.store.path)

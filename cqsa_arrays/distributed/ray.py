@@ -39,6 +39,8 @@ def run_on_ray(ray: ModuleType, request: Request, resources: Mapping[str, float]
                     try:
                         results += ray.get([task])
                     except tuple(getattr(ray.exceptions, name) for name in _DEATHS):
+                        # Ray has given up after the first attempt and all retries. The supervisor allows a
+                        # new task only if the job has committed work meanwhile.
                         successor = supervisor.after_deaths(history, supervisor.retries + 1)
                         if successor is None:
                             raise

@@ -56,12 +56,12 @@ class TaskArray:
             f"--mem={memory_mib}M",
             "--requeue",
             "--open-mode=append",
-            f"--signal=B:USR1@{WARNING_S}",
+            f"--signal=B:USR1@{WARNING_S}",  # before the time limit, to the batch shell alone
         ]
         if self.gpu:
             directives.append("--gres=gpu:1")
         if self.time_s is not None:
-            directives.append(f"--time={int(self.time_s // 60)}")
+            directives.append(f"--time={int(self.time_s // 60)}")  # minutes
         directives.extend(self.directives)
         lines = [f"#SBATCH {directive}" for directive in directives]
         return "\n".join(["#!/bin/bash", *lines, _BODY.format(out=shlex.quote(self.out))])
@@ -99,15 +99,16 @@ def task_array(
     memory budget: the default budget of the machine that began it says nothing about other machines.
     """
     path = os.path.abspath(target_of(out))
-    stored, known, _ = stored_request(path)
-    if any(record.dataset is None for record in known.values()):
+    stored, input_records, _ = stored_request(path)
+    if any(record.dataset is None for record in input_records.values()):
         remedy = "Save its arrays to files that all nodes see, and begin the job with these."
         raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)
-    if "fingerprint" in stored.get("reduction", {}):
+    if "fingerprint" in stored.get("reduction", {}):  # of a function of the caller, which a record cannot hold
         remedy = "Let each task run the script that calls map_rows: they share the job."
         raise ArgumentError("out", f"a job of map_rows, {out}", "a job that needs no function", remedy)
     options = stored["options"]
     gpu = stored["device"] != "cpu"
+    # SLURM reserves RAM. On a GPU, ``memory`` is the budget of the device, and ``host_memory`` that of the RAM.
     argument = "host_memory" if gpu else "memory"
     budget = options["host_memory"] if gpu else stored["memory"]
     if budget is None:

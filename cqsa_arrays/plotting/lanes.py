@@ -22,9 +22,9 @@ def draw_lanes(path: str | os.PathLike[str], *, chunks: int = 13) -> None:
     As SVG, PNG or PDF by the suffix of ``path``. Raises PlotError if Matplotlib is missing.
     """
     lanes = len(COLORS)
-    cut = Cut(chunks, chunks, 1)
-    tasks = owners(CqsCover(cut, cut, Full()))
-    lane_of = np.array(
+    cut = Cut(chunks, chunks, 1)  # one token in each chunk
+    task_of_pair = owners(CqsCover(cut, cut, Full()))
+    lane_of_task = np.array(
         [next(lane for lane in range(lanes) if task in LaneTasks(chunks, lanes, lane)) for task in range(chunks)]
     )
     figure = new_figure(10, 4.4)
@@ -35,7 +35,7 @@ def draw_lanes(path: str | os.PathLike[str], *, chunks: int = 13) -> None:
         axes.set_title(title, color=INK, fontsize=11)
         axes.spines[:].set_visible(False)
     for lane, color in enumerate(COLORS):
-        in_lane = lane_of[tasks] == lane
+        in_lane = lane_of_task[task_of_pair] == lane
         fill(pairs, np.argwhere(in_lane), color)
         fill(states, [(row, lane) for row in np.flatnonzero(in_lane.any(axis=1))], color)
         first, stop = lane * chunks // lanes, (lane + 1) * chunks // lanes

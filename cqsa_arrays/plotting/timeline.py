@@ -46,12 +46,13 @@ def plot_file(source: str | os.PathLike[str], out: str | os.PathLike[str]) -> No
 def draw_timeline(trace: Mapping[str, Any]) -> Figure:
     """Draw a row for each thread, and what it did when. Raises PlotError if Matplotlib is missing."""
     # In Chrome's trace format, "X" marks an event with a duration, "M" the name of a thread.
+    # Times are in microseconds.
     events = [event for event in trace["traceEvents"] if event["ph"] == "X"]
     names = {event["tid"]: event["args"]["name"] for event in trace["traceEvents"] if event["ph"] == "M"}
-    total = defaultdict[str, float](float)
+    total_s = defaultdict[str, float](float)
     for event in events:
-        total[event["name"]] += event["dur"] / 1e6
-    kinds = sorted(total, key=total.__getitem__, reverse=True)
+        total_s[event["name"]] += event["dur"] / 1e6
+    kinds = sorted(total_s, key=total_s.__getitem__, reverse=True)
     rows = {thread: row for row, thread in enumerate(names)}
     figure = new_figure(10, 1.6 + 0.42 * len(rows))
     axes = figure.subplots()
@@ -61,8 +62,8 @@ def draw_timeline(trace: Mapping[str, Any]) -> Figure:
             of_row = [event for event in events if event["name"] == kind and event["tid"] == thread]
             times = [(event["ts"] / 1e6, event["dur"] / 1e6) for event in of_row]
             axes.broken_barh(times, (row - 0.35, 0.7), color=color, linewidth=0)
-        if color != FAINT:
-            axes.plot([], [], color=color, linewidth=6, label=f"{kind}, {format_seconds(total[kind])}")
+        if color != FAINT:  # an empty line gives the legend its entry
+            axes.plot([], [], color=color, linewidth=6, label=f"{kind}, {format_seconds(total_s[kind])}")
     axes.set_yticks(range(len(rows)), names.values())
     axes.set_xlim(left=0)
     axes.set_xlabel("seconds", color=INK)

@@ -47,9 +47,9 @@ def _compare_blocks(out: Any, reference: Any, tolerance: Tolerance) -> ErrorRepo
     error_norm = 0.0
     reference_norm = 0.0
     nans = infs = mismatches = 0
-    worst_row = RowError((), -1.0)
+    worst_row = RowError((), -1.0)  # any real error is larger
     worst_element = ElementError((), -1.0, 0.0, 0.0)
-    for leading, part in _blocks(shape):
+    for leading, part in _blocks(shape):  # an index of the first axes, and a range of the next one
         key = (*leading, part.slice)
         stored = read_block(out, key, "out")
         stored_reference = read_block(reference, key, "reference")
@@ -60,7 +60,7 @@ def _compare_blocks(out: Any, reference: Any, tolerance: Tolerance) -> ErrorRepo
         if tolerance is _EQUAL:  # float64 does not hold all integers
             mismatch = stored != stored_reference
 
-        errors = norms(difference)
+        errors = norms(difference)  # of each row, along the last axis
         sizes = norms(finite(expected))
         error_norm = math.hypot(error_norm, float(norms(errors.ravel())))
         reference_norm = math.hypot(reference_norm, float(norms(sizes.ravel())))
@@ -69,11 +69,12 @@ def _compare_blocks(out: Any, reference: Any, tolerance: Tolerance) -> ErrorRepo
         mismatches += int(mismatch.sum())
 
         with np.errstate(over="ignore"):  # an overflow is an infinite error
-            errors = errors / row_scale(sizes)
+            errors = errors / row_scale(sizes)  # now relative
         row = argmax(errors)
         if errors[row] > worst_row.error:
             index = (*leading, part.start + row[0], *row[1:]) if row else leading  # a block may be a single row
-            worst_row = RowError(index, float(errors[row]), tolerance.row_of(shape[-1]) - tolerance.row)
+            short_row_extra = tolerance.row_of(shape[-1]) - tolerance.row
+            worst_row = RowError(index, float(errors[row]), short_row_extra)
         element = argmax(difference)
         if difference[element] > worst_element.error:
             index = (*leading, part.start + element[0], *element[1:])

@@ -120,9 +120,13 @@ def _check_place(
     sampler: LaneSampler, place: Place, rows: np.ndarray, out: np.ndarray, lse: np.ndarray, tolerance: float | None,
     progress: bool,
 ) -> ErrorReport:  # fmt: skip
-    """Compare ``out`` and ``lse`` of some ``rows`` with float64 attention over the keys that ``place`` has seen."""
+    """Compare ``out`` and ``lse`` of some ``rows`` with float64 attention over the keys that ``place`` has seen.
+
+    A place is a range of rows of one group of heads that have all seen the same keys.
+    """
     problem = sampler.job.plan.problem
-    job_fact = sampler.saved.fact
+    job_record = sampler.saved.fact
+    # A job that has sorted its points counts rows and keys in that order.
     inputs = exact_sources(problem.order.inputs if problem.order else sampler.job.inputs)
     attention = _attention_of(problem, place)
     takes_long = len(rows) * _keys_seen(place) >= LONG_PAIRS
@@ -130,16 +134,17 @@ def _check_place(
         reference = reference_rows(
             inputs.q, inputs.k, inputs.v, rows, attention=attention, bias=inputs.bias, masks=inputs.masks,
             only=(place.group, place.keys), arithmetic=problem.compute_dtype, progress=bar.reach,
-            loops=NUMBA not in job_fact.arithmetic.split(),
+            loops=NUMBA not in job_record.arithmetic.split(),  # the Numba loops must not check themselves
         )  # fmt: skip
-    if SYMMETRIC in job_fact.arithmetic and not place.finished:
+    # Symmetric mode flushes small weights by the score of a row's own key, even if the state has not seen that key.
+    if SYMMETRIC in job_record.arithmetic and not place.finished:
         out, lse = _without_flushing(out, lse, reference, _keys_seen(place))
         if reference.infinities is not None:  # weights are relative to that of the row's own key, which is 1
             log_factors = np.minimum(finite(reference.lse), 0.0)
             reference = replace(reference, infinities=reference.infinities.scaled(log_factors))
     # The dtype of a state is that of the arithmetic.
     dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)
-    has_used_only_cpus = job_fact.device == "cpu" and not job_fact.moves
+    has_used_only_cpus = job_record.device == "cpu" and not job_record.moves  # moves to another device
     return compare_rows(
         out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=tolerance,
         has_float16_weights=inputs.q.dtype == np.float16 and not has_used_only_cpus,

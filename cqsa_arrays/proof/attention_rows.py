@@ -50,8 +50,9 @@ def compare_rows(
     got = as_numpy(comparable(out, "out"), "out").astype(np.float64)
     check_shape("out", got.shape, reference.out.shape)
     expected, excused = _expected_and_excused(got, reference, has_float16_weights)
+    # A mismatch is a NaN or an infinity on either side that the other side does not have.
     difference, mismatch = differences(got, np.where(excused, got, expected))
-    # In rows that are not determined, only mismatches count.
+    # A row is not determined if rounding its scores may change it too much to judge it. There, only mismatches count.
     difference = np.where(allowed.out_determined[..., None] | mismatch, difference, 0.0)
 
     determined = allowed.out_determined

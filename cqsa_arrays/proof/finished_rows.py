@@ -40,6 +40,7 @@ def check_finished_rows(
     passes = planned_passes(request, request.out + PASSES_SUFFIX)
     with ExitStack() as stack:
         stored_device = stored_request(request.out)[0]["device"]
+        # The last pass describes the whole call. The job's own device decides the tolerance.
         last_job = stack.enter_context(prepared(passes[-1].request))
         computation = replace(computation_of(last_job), device=stored_device)
         earlier = {
@@ -48,8 +49,8 @@ def check_finished_rows(
             for output in finished_pass.outputs
         }
 
-        patches: dict[str, list[Patch]] = {}
-        if JobFolder(paths[current]).exists:
+        patches: dict[str, list[Patch]] = {}  # the sampled rows of the current pass, by output
+        if JobFolder(paths[current]).exists:  # else the current pass has no job to sample
             current_request = replace(passes[current].request, out=paths[current]).with_arrays(earlier)
             job = stack.enter_context(prepared(current_request))
             job = stack.enter_context(skipping(job))
@@ -59,6 +60,7 @@ def check_finished_rows(
         complete = {
             name: stack.enter_context(closing(array.source())) for name, array in earlier.items() if name in shapes
         }
+        # Which rows of each output count.
         filters: dict[str, RowFilter] = dict.fromkeys(complete, every_row)
         filters |= {name: partial(_is_patched, shapes[name], patches[name]) for name in patches if name in shapes}
         if not filters:
@@ -66,6 +68,7 @@ def check_finished_rows(
             raise ArgumentError("path", f"{request.out}, of which no row is finished yet", "finished rows", remedy)
 
         def rows_to_check(tokens: int) -> np.ndarray:
+            # Random rows are only useful in complete outputs.
             random_rows = sampled(rows if complete else 1, seed)(tokens)
             patched_rows = [patch.rows for of_output in patches.values() for patch in of_output]
             unique = np.unique(np.concatenate([random_rows, *patched_rows]))

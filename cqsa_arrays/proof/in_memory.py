@@ -47,7 +47,8 @@ def verify_result(
     asked = checked_request(asked)
     arrays = _arrays(result, asked)
     # The results take the place of ``out``, so that their batch axes are merged like those of the inputs.
-    request = merged_batches(replace(asked, out=tuple(arrays.values())))[0]
+    request, _ = merged_batches(replace(asked, out=tuple(arrays.values())))
+    # Nothing runs, so no budget or choice of cover may make the planning fail.
     options = replace(asked.options, host_memory=NO_LIMIT, lanes=1, cpu_lanes=0, cover="auto", chunks=None)
     unlimited = replace(request, out=None, memory=NO_LIMIT, options=options, dry_run=True)
     passes = planned_passes(unlimited, None, compares_devices=True)
@@ -57,12 +58,13 @@ def verify_result(
         device = "cuda" if any(map(is_on_gpu, request.out)) else job.plan.device
         computation = replace(computation_of(job), device=device, by_numba=_uses_numba(job))
         expected = {output.name: output for planned in passes for output in planned.outputs}
-        if isinstance(result, BlockStatistics):
+        if isinstance(result, BlockStatistics):  # checked as output and log-sum-exp, which have these shapes
             expected = {"out": expected["acc"], "lse": expected["m"]}
         outputs = {
             name: stack.enter_context(closing(_source(array, name, expected[name], job.request)))
             for name, array in zip(arrays, request.out, strict=True)
         }
+        # Gradients and column sums: their files also hold statistics of the first pass, which calls do not return.
         if any(declared.copied for declared in request.reduction.inputs):
             outputs |= _forward_statistics(passes[0], computation)
         verifier = verifier_for(computation.reduction)
@@ -79,7 +81,7 @@ def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any
     function: Any = api.statistics if isinstance(result, BlockStatistics) else api.attention
     if arguments and callable(arguments[0]):
         function, *arguments = arguments
-    if not hasattr(function, "request"):
+    if not hasattr(function, "request"):  # ``operation`` gives this method to the function of each operation
         found = f"the function {getattr(function, '__name__', function)}"
         raise ArgumentError(
             "arguments", found, "an operation, such as cqsa.top_k", "To compare two arrays use compare."
@@ -91,7 +93,7 @@ def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any
         remedy = "Pass them after the result, as in verify(out, q, k, v)."
         raise ArgumentError("arguments", str(error), f"those of {function.__name__}", remedy) from None
     request = function.request(*arguments, **keywords)
-    if isinstance(request.options, Options):
+    if isinstance(request.options, Options):  # anything else is refused when the request is checked
         options = replace(request.options, durable=False, restart=False, max_time_s=None, trace=None)
         request = replace(request, options=options)
     return request

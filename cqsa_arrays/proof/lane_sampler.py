@@ -61,6 +61,8 @@ class LaneSampler:
     def _read_lane(self, number: int, listing: Listing | None, read: Callable[[SavedLane], list[T]]) -> list[T]:
         """Call ``read`` on the last commit of a lane.
 
+        ``listing`` holds the commits that were listed earlier. With None, they are listed now.
+
         A read may fail because a newer commit has replaced its data, or because the job is ending. Then it starts
         again. If the commit is still the same and no process works on the job, the error of the read is raised.
         """
@@ -74,9 +76,9 @@ class LaneSampler:
                 listing = None  # the next attempt lists the commits again
                 latest = self._latest_commit(number)
                 if tried is None or latest is None or latest.record != tried.record:
-                    continue
+                    continue  # the commit may have been replaced
                 if saved.is_ending:
-                    saved.require_unpublished()
+                    saved.require_unpublished()  # raises once the output is finished
                     time.sleep(ENDING_S)
                 elif saved.is_worked_on:
                     text = f"lane {number}: the last commit cannot be read while a process works on the job. Try again."

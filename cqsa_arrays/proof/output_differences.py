@@ -101,6 +101,7 @@ def differences_of(
         error_norm = math.hypot(error_norm, float(norms(errors)))
         other_norm = math.hypot(other_norm, float(norms(sizes)))
         relative = errors / (np.maximum(sizes, 1) if is_lse else row_scale(sizes))
+        # A share is a row's error divided by the allowed error, so a row above 1 fails.
         # Integers have no tolerance: any share above 1 marks a row that differs.
         shares = np.nan_to_num(np.where(errors > 0, 2.0 if holds_integers else relative / row_limit, 0.0))
         beyond_row_limit += int((shares > 1).sum())
@@ -112,10 +113,10 @@ def differences_of(
     frobenius = float(np.nan_to_num(error_norm / (other_norm or 1.0)))
     row_count = batch * heads * tokens
     failed = beyond_row_limit
-    if not frobenius <= frobenius_limit:
+    if not frobenius <= frobenius_limit:  # all rows together fail, so at least one must count as failed
         failed = max(beyond_row_limit, beyond_frobenius_limit, 1)
     undetermined = 0
-    if holds_integers and failed <= row_count // 100:  # near ties may explain a few different indices
+    if holds_integers and failed <= row_count // 100:  # near ties may explain different indices in 1 % of the rows
         undetermined = failed
         failed = 0
     share, b, h, token = worst[0]

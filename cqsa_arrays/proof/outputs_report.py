@@ -95,14 +95,14 @@ def output_errors(
     values = expected.values[counted]
     allowed = finite(expected.allowed[counted])
     excused = np.zeros(got.shape, bool)
-    if expected.may_be_nan is not None:
+    if expected.may_be_nan is not None:  # an infinite value of negligible weight may give its infinity or NaN
         excused = expected.may_be_nan[counted] & (np.isnan(got) | (got == values))
         values = np.where(excused, got, values)
 
     sizes = norms(finite(values))
     total_size = norms(sizes.ravel())
     typical_size = float(total_size) / np.sqrt(sizes.size)  # the root mean square
-    scales = np.maximum(sizes, typical_size)
+    scales = np.maximum(sizes, typical_size)  # errors are relative to these, so rows near 0 do not fail
     can_be_undetermined = tolerance is None and typical_size > 0
     undetermined = (allowed > UNDETERMINED_SHARE * scales) & can_be_undetermined
 
@@ -110,16 +110,18 @@ def output_errors(
     if is_float:
         info = ml_dtypes.finfo(dtype)
         underflow = np.sqrt(got.shape[1]) * float(info.smallest_subnormal)
+        # Storing rounds each element by up to half a unit in the last place, or a subnormal step.
         with_rounding = allowed + sizes * float(info.eps) / 2 + underflow
         allowed = with_rounding if tolerance is None else tolerance * scales
         rounded = values.astype(dtype).astype(np.float64)
         values = np.where(np.isinf(rounded), rounded, values)  # a value too large for the dtype is stored as infinity
 
-    errors, shares = _errors_and_shares(got, values, allowed)
+    errors, shares = _errors_and_shares(got, values, allowed)  # a share above 1 exceeds the allowed error
     frobenius = float(np.nan_to_num(norms(errors.ravel()) / (total_size or 1.0)))
     if is_float and can_be_undetermined:
         limit = max(MAX_ERRORS[dtype.name], MAX_ERRORS[arithmetic])
         total_is_too_large = frobenius > limit + underflow / typical_size
+        # If all rows together exceed the limit, a lower one for rows marks those that contribute most.
         row_limit = limit / 2 if total_is_too_large else ROW_FACTOR * limit
         undetermined |= (shares <= 1) & ((errors - underflow) / scales > row_limit)
 

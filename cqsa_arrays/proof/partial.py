@@ -35,8 +35,8 @@ def verify_partial(
 ) -> Report:
     """Compare sampled rows of the unfinished job of ``path`` with float64.
 
-    A few places of each lane, of at most 64 lanes, are sampled with ``seed``. Their finished rows are read from the
-    file, and the outputs of earlier passes are checked too. This gives an ``OutputsReport``. Attention gives a
+    A few ranges of rows of each lane, of at most 64 lanes, are sampled with ``seed``. Their finished rows are read from
+    the file, and the outputs of earlier passes are checked too. This gives an ``OutputsReport``. Attention gives a
     ``PartialReport``, with about ``rows`` rows per lane. Its saved states are checked over the keys seen so far.
 
     ``tolerance`` replaces the error allowed for the output, as in ``verify``, and ``locking`` the setting of the job.
@@ -52,6 +52,7 @@ def verify_partial(
     path = target_of(os.fspath(path))
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     depth: Depth = "full" if check_inputs == "full" else "sampled"
+    # Restore the job's request only to open its inputs. Nothing runs, so it needs neither its GPU nor its budget.
     request = resumed(path, device="cpu", memory=NO_LIMIT, options=Options(locking=locking), named=named, depth=depth)
     request = replace(request, dry_run=True)
     verifier = verifier_for(request.reduction)

@@ -54,12 +54,12 @@ def compare_recomputed_rows(
         chosen = consecutive_rows(tokens, rows, seed)
         return np.arange(chosen.start, chosen.stop)
 
-    stored = check_outputs(computation, outputs, rows_to_check)
+    stored_report = check_outputs(computation, outputs, rows_to_check)
     on_device = replace(computation, device=device)
     dtype = outputs[computation.reduction.returns[0]].dtype
     arithmetic = coarsest(computation.arithmetic, on_device.arithmetic)
-    differences: list[OutputErrors] = []
-    errors: list[OutputErrors] = []
+    differences: list[OutputErrors] = []  # of the stored rows from the recomputed ones
+    errors: list[OutputErrors] = []  # of the recomputed rows from float64
     for reduction in Verified.of(computation.reduction).row_owners() or [computation.reduction]:
         tokens = computation.inputs[reduction.inputs[0].name].shape[2]
         chosen = consecutive_rows(tokens, rows, seed)
@@ -78,8 +78,8 @@ def compare_recomputed_rows(
                 differences.append(difference)
         only = dict.fromkeys(patched_outputs, every_row)
         errors += check_outputs(on_device, outputs.updated(**patched_outputs), rows_to_check, only=only).outputs
-    checks = {"stored": stored, f"{device} again": OutputsReport(stored.reduction, tuple(errors))}
-    return OutputComparison(f"{stored.reduction}, stored rows against {device}", tuple(differences), checks)
+    checks = {"stored": stored_report, f"{device} again": OutputsReport(stored_report.reduction, tuple(errors))}
+    return OutputComparison(f"{stored_report.reduction}, stored rows against {device}", tuple(differences), checks)
 
 
 def recompute(
@@ -91,13 +91,16 @@ def recompute(
     ``arrays`` are the inputs and outputs of the file. Only the results that the file also has are returned.
     """
     given = _inputs_of_rows(computation.inputs, reduction, rows, arrays)
+    # The new call counts its rows from 0, so masks and biases are shifted. ``shifted`` moves queries; to move keys,
+    # the two are exchanged before and after.
     if _rows_are_keys(reduction):
         attention = computation.attention.transposed().shifted(rows.start).transposed()
     else:
         attention = computation.attention.shifted(rows.start)
-    reduction = Verified.of(reduction).of_rows(rows) or reduction
+    reduction = Verified.of(reduction).of_rows(rows) or reduction  # None if positions do not matter to it
+    # No job is resumed: ``resumes`` makes the call take the inputs as they are, without matching their labels again.
     request = Request(reduction=reduction, attention=attention, device=device, dtype=dtype, resumes=True)
-    results: dict[str, Any] = {}
+    results: dict[str, Any] = {}  # of the passes so far, which are inputs of the next
     for planned in planned_passes(request.with_arrays(given), None):
         with prepared(planned.request.with_arrays(results)) as job:
             computed, _ = compute(job)

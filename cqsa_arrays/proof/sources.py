@@ -68,7 +68,7 @@ def patched(
             common_heads = heads & patch.heads
             if not len(common_batch) or not len(common_heads):
                 continue
-            in_block = slice(*patch.rows.searchsorted((tokens.start, tokens.stop)))
+            in_block = slice(*patch.rows.searchsorted((tokens.start, tokens.stop)))  # ``patch.rows`` ascend
             values = patch.values[common_batch.within(patch.batch), common_heads.within(patch.heads), in_block]
             rows = patch.rows[in_block] - tokens.start
             block[common_batch.within(batch), common_heads.within(heads), rows] = values

@@ -55,7 +55,12 @@ def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:
 
 
 class Report(ABC):
-    """What all reports share. The first line of their text is the summary."""
+    """What all reports share. The first line of their text is the summary.
+
+    The subclasses are in this folder: ``ErrorReport`` (error_report.py), ``OutputsReport`` (outputs_report.py),
+    ``OutputComparison`` (output_differences.py), ``PartialReport`` (attention_partial.py) and ``PathComparison``
+    (attention_recomputation.py).
+    """
 
     __slots__ = ()
 
@@ -174,13 +179,15 @@ def allowance(reference: ReferenceRows, dtype: str, tolerance: Tolerance, *, wit
     """Return the errors that a result in ``dtype`` may have in addition to ``tolerance``, row by row.
 
     The errors that rounded scores cause in the output are included only ``with_scores``. The formulas are those of
-    "What is allowed" in docs/design/exactness.md.
+    "What is allowed" in docs/design/exactness.md. For each row, ``rounding.spread`` (T there) is about the norm that
+    it would have if the values had random signs, ``rounding.running`` (R) is the largest norm of its running sum, and
+    ``rounding.out`` and ``rounding.lse`` are the errors that rounded scores may cause.
     """
     row_norms = norms(finite(reference.out))
     dim = reference.out.shape[-1]
     short_row_extra = tolerance.row_of(dim) - tolerance.row
     rounding = reference.rounding
-    if rounding is None:
+    if rounding is None:  # a reference without bounds: only the tolerance applies, and all rows are determined
         zeros = np.zeros(row_norms.shape)
         all_rows = np.ones(row_norms.shape, bool)
         return Allowance(row_scale(row_norms), zeros + short_row_extra, zeros, 0.0, all_rows, all_rows)

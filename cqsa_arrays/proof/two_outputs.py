@@ -52,11 +52,11 @@ def compare_files(
             if result_call is not None and reference_call is not None:
                 return _compare_outputs(result_call, reference_call, tolerance, seed)
             call = calls[name]
-            if call is None:
+            if call is None:  # not an output file either
                 raise
-            takes_several = has_several_arrays(result, "result") or has_several_arrays(reference, "reference")
-            if len(call.reduction.returns) > 1 and not takes_several:
-                raise
+            other_has_several = has_several_arrays(result, "result") or has_several_arrays(reference, "reference")
+            if len(call.reduction.returns) > 1 and not other_has_several:
+                raise  # the caller must name one of the file's arrays
             arrays = tuple(
                 dataset(f"{path}:/{output}", argument=name, layout=layout, locking=locking)
                 for output in call.reduction.returns
@@ -126,7 +126,8 @@ def _check_both(
 ) -> dict[str, ErrorReport | OutputsReport]:
     """Check both files against float64, and return the reports by path.
 
-    Both are held to the same call: that of ``reference``, or that of ``result`` if only its inputs are found.
+    Both are held to the same call: that of ``reference``, or that of ``result`` if only its inputs are found. The rows
+    checked are ``worst_tokens``, in which the files differ most, and a random sample.
     """
 
     def rows_to_check(tokens: int) -> np.ndarray:

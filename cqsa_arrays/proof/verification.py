@@ -120,7 +120,7 @@ def verify(
     first = path[0] if isinstance(path, tuple) and path else path
     if isinstance(first, DiskArray) and not (arguments or keywords or given):  # what a call with out= has returned
         path = first.stored.path
-    if not isinstance(path, (str, bytes, os.PathLike)):
+    if not isinstance(path, (str, bytes, os.PathLike)):  # a result in memory
         request = request_of(path, arguments, keywords | given)
         return verify_result(path, request, chosen, seed=reported_seed, tolerance=tolerance, progress=progress)
     if arguments or keywords:
@@ -192,6 +192,7 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
         attention = Attention.from_dict(facts)
         reduction = Reduction.from_dict(facts)
         needed = {declared.name for declared in reduction.inputs if not declared.made_by}
+        # The record must name every input that no earlier pass makes, and beside these only a bias and masks.
         if not needed <= inputs.keys() <= {*needed, *PAIRS}:
             raise ValueError(f"it does not name {', '.join(sorted(needed))}")
     except (KeyError, ValueError, RecursionError) as error:  # deeply nested JSON
@@ -199,6 +200,7 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
         raise ArgumentError(
             "path", f"{path} without a record of its inputs ({error})", expected, "To compare arrays use compare."
         ) from error
+    # The plan only tells how the result was computed: the device, the kernel and the type of the inputs.
     plan = {}
     dtype = SUPPORTED["float64"]
     with suppress(KeyError, TypeError, ValueError, RecursionError):  # the plan may be missing or damaged

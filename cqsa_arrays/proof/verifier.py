@@ -19,7 +19,8 @@ from .tolerance import Report
 class Verifier:
     """Checks the results of any reduction against its ``reference``.
 
-    An operation with bounds or reports of its own has a subclass, which ``verifiers.py`` lists.
+    An operation with bounds or reports of its own has a subclass, which ``verifiers.py`` lists. Those of attention
+    and its statistics are in ``attention_verifier.py``.
     """
 
     def compared_outputs(self, reduction: Reduction) -> tuple[str, ...]:
