@@ -98,4 +98,4 @@ def _operation(request: Request) -> str:
 
 @lru_cache  # logs each message once per process
 def _warn(cause: str) -> None:
-    logger.warning("%s. The Numba kernel computes instead, about ten times as slowly. %s", cause, _REPORT)
+    logger.warning("%s. The Numba kernel computes instead, much more slowly. %s", cause, _REPORT)
