@@ -67,11 +67,13 @@ class Attempt:
 
         The old checkpoint stays valid until this attempt commits: the states that it names are not overwritten before.
         """
+        # An attempt that has not ended may still write its file. Without ``versions``, no states were saved.
         if not (self.record.attempt in self._ended and self.record.versions):
             return None
         old_path = self._old_states_path
         try:
-            # Only one attempt can create this link, so the file has one writer. (If the reply is lost, copy the file.)
+            # The link ".heir" is the right to adopt. Only one attempt can create it, so the file has one writer.
+            # If a network file system loses the reply, the caller copies the file instead.
             host.link(old_path, f"{old_path}.heir")
             self._is_successor = True
             host.link(old_path, self._states_path)
@@ -142,11 +144,11 @@ class Attempt:
         if self._commits:
             obsolete.append(self._paths.checkpoint(record.lane, self.name, self._commits))
         remove_if_present(*obsolete)
-        if is_first and self._is_successor:
+        if is_first and self._is_successor:  # until now, the checkpoint of the adopted attempt had to stay valid
             listing = list_files(self._paths.directory)
             remove_attempts(self._paths, record.lane, listing, [self._resumed_from.attempt])
         if at_end:
-            # The first claim has had no earlier attempts, so it skips the listing.
+            # Under the first claim of a lane there are no earlier attempts to list.
             attempts = attempts_with_states(self._paths, record.lane) if self.claim > 1 else [self.name]
             remove_unneeded_states(self._paths, self._plan, record.lane, attempts)
         self.record = record

@@ -116,12 +116,15 @@ class LaneCheckpoint:
         4. Check that the inputs have not changed: else the results may mix old and new data.
         5. Write, sync and rename the checkpoint.
         6. Release the slots of the previous commit.
+
+        Runs in the commit thread. ``written`` is keyed by group and first row; ``record`` has only the older states.
+        ``saving_s`` is the time that step 1 took in the computing thread.
         """
         attempt = self._attempt
         began = time.perf_counter()
         try:
             versions = self.states.checked(written)
-            if record.journals != attempt.record.journals:
+            if record.journals != attempt.record.journals:  # rows were written since the last commit
                 self._output.sync()
                 attempt.journal.sync()
             if versions:
@@ -133,7 +136,7 @@ class LaneCheckpoint:
             needed = {(group, row): version for (group, row), version in all_versions.items() if group >= first_group}
             attempt.commit(replace(record, by=this_process(), versions=needed), at_end=record.position == self._end)
         except BaseException as error:
-            self.states.failed(error)
+            self.states.failed(error)  # the computing thread gets the error at its next read or write of a state
             raise
         self.states.committed(versions)
         self._commit_s = saving_s + time.perf_counter() - began

@@ -50,6 +50,7 @@ class CommittedOutput:
             for entry in read_entries(path, extent):
                 if entry.position < place.start or entry.stop > place.stop or not 0 < entry.size_bytes <= entry.stride:
                     raise damaged(path, f"it has an invalid entry that ends at byte {entry.stop} of the output")
+                # An entry either holds vectors of border pages, or has none and stands for one run of whole pages.
                 self.size_bytes += entry.size_bytes * max(1, entry.vectors)
                 if entry.vectors:
                     vector_entries.extend((*entry, journal_number))
@@ -61,6 +62,7 @@ class CommittedOutput:
         # sorted by position. The table is column-major, because each search would otherwise copy a column.
         table = np.array(vector_entries, np.int64).reshape(-1, len(Entry._fields) + 1)
         self._vector_entries = np.asfortranarray(table[np.argsort(table[:, _POSITION], kind="stable")])
+        # ``_entries_within`` looks back this far for entries that begin before its range.
         self._longest_entry_bytes = int((table[:, _STOP] - table[:, _POSITION]).max(initial=0))
 
     def check(self, output: RawFile, threads: int, check_stop: Callable[[], None]) -> None:
@@ -104,13 +106,14 @@ class CommittedOutput:
         margin = max((entry.size_bytes for entry, _ in entries), default=0)
         padded = np.pad(window, margin)
         with ExitStack() as stack:
+            # Each journal is opened once, when it is first needed.
             open_journal = cache(lambda number: stack.enter_context(closing(RawFile(self._paths[number], "journal"))))
             for entry, journal_number in entries:
                 shift = entry.position - start  # of the entry's first vector in the window; may be negative
                 # The vectors from ``first`` up to ``last``, exclusive, overlap the window.
                 first = max(0, (-shift - entry.size_bytes) // entry.stride + 1)
                 last = min(entry.vectors, -((shift - len(window)) // entry.stride))
-                if first < last:
+                if first < last:  # else the window lies between two vectors
                     vectors = np.empty((last - first, entry.size_bytes), np.uint8)
                     open_journal(journal_number).read_into(vectors, entry.offset + first * entry.size_bytes)
                     offset = margin + shift + first * entry.stride

@@ -74,7 +74,7 @@ def convert(
     outputs = [
         _output_for(name, source, dtype or SUPPORTED.get(source.dtype.name, common)) for name, source in sources.items()
     ]
-    mark = _mark(sources, outputs)
+    mark = _mark(sources, outputs)  # a resumed copy must have the same mark
     record = out + PART_SUFFIX + ".done"
     file, done_blocks = _open_or_create(out, outputs, mark, record, overwrite=overwrite)
     total_bytes = sum(output.size_bytes for output in outputs)
@@ -85,7 +85,7 @@ def convert(
         for index, (output, block) in enumerate(blocks):
             source = sources[output.name]
             shape = (*map(len, block), source.shape[3])
-            if index >= done_blocks:
+            if index >= done_blocks:  # earlier blocks were copied by an interrupted run
                 elements = allocate(shape, source.dtype)
                 source.read(*block, elements)
                 file.write(output.name, *block, elements)
@@ -94,11 +94,12 @@ def convert(
             progress(copied_bytes, total_bytes)
             if time.monotonic() > committed_at + COMMIT_S:
                 file.sync()
+                # The count must not go back while this run passes over the blocks of an earlier one.
                 write_record(record, {"mark": mark, "done": max(done_blocks, index + 1)})
                 committed_at = time.monotonic()
         file.finish()
     finally:
-        file.keep()
+        file.keep()  # close it; an unfinished file stays for the next run
     remove_if_present(record)
 
 

@@ -81,6 +81,7 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
     appeared_message = f"{folder.out} has appeared meanwhile. Move it away, and resume the job."
     if not overwrite and os.path.lexists(folder.out) and not was_finished(folder.out, job):
         raise StorageError(appeared_message)
+    # If the output has neither name, another process has published or dropped it.
     if not (rename_if_present(paths.output, paths.finished) or exists_now(paths.finished)):
         _require_published(folder, job)
         raise JobEnded
@@ -95,12 +96,12 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
                     raise StorageError(appeared_message)
             elif overwrite:
                 host.replace(paths.finished, folder.out)
-            elif link_once(paths.finished, folder.out):
+            elif link_once(paths.finished, folder.out):  # unlike a rename, a link never replaces a file
                 sync_directory(os.path.dirname(folder.out))  # sync the new name before the old one is removed
                 remove_if_present(paths.finished)
             else:
                 raise StorageError(appeared_message)
-        except FileNotFoundError:
+        except FileNotFoundError:  # another process has taken "finished"
             _require_published(folder, job)
     sync_directory(os.path.dirname(folder.out))
 
@@ -251,20 +252,20 @@ def drop(folder: JobFolder, stop: Stop, *, overwrite: bool) -> None:
     if not os.path.isdir(folder.path):
         return
     folder.make()  # raises an error if the folder holds other files
-    if folder.is_old:
+    if folder.is_old:  # a job of format 1
         format1.discard(folder, stop)
     require_idle(folder, stop, "restart", "True")
     try:
         job = read_job_record(folder)
     except StorageError as error:
         logger.info("dropping a job whose record cannot be read: %s", error)
-        _remove_record(folder, "")
+        _remove_record(folder, key="")
         job = None
     if job is None:
         remove_remains(folder)
         return
     paths = job.paths(folder)
-    rename_if_present(paths.output, paths.dropped)
+    rename_if_present(paths.output, paths.dropped)  # does nothing if the output has been renamed to "finished"
     # Publish a complete output. For a Zarr output, only while its store is still in the job's directory.
     if os.path.exists(paths.finished) and (not zarr_output.is_zarr_name(folder.out) or exists_now(paths.store)):
         with suppress(JobEnded):
@@ -318,7 +319,10 @@ def drop_call(out: str, stop: Stop, *, overwrite: bool) -> None:
 
 
 def remove_ended_passes(out: str) -> None:
-    """Remove what finished and dropped calls have left. Any process may do so at any time. Other files stay."""
+    """Remove the earlier passes that finished and dropped calls have left beside ``out``.
+
+    Any process may do so at any time. The passes of an unfinished call stay, and so do files that no call has written.
+    """
     folder = out + PASSES_SUFFIX
     if not os.path.isdir(folder):
         return
@@ -330,7 +334,7 @@ def remove_ended_passes(out: str) -> None:
             sync_directory(folder)
     # List first: a directory is made after its record, so if there is no record afterwards, all these are unused.
     calls = _jobs_of_calls(out)
-    if exists_now(record_path(out)):
+    if exists_now(record_path(out)):  # a call is unfinished, or has just begun
         return
     for directory, jobs in calls.items():
         for job in jobs:
@@ -339,7 +343,7 @@ def remove_ended_passes(out: str) -> None:
                 if leftover is not None:
                     remove_job(job, leftover)  # with its states in a scratch directory
         shutil.rmtree(directory, ignore_errors=True)
-    remove_files(folder, re.compile(rf"call\.new-{NAME}"))
+    remove_files(folder, re.compile(rf"call\.new-{NAME}"))  # temporary names of the record
 
 
 def _jobs_of_calls(out: str) -> dict[str, list[JobFolder]]:

@@ -54,7 +54,7 @@ class Finder:
         return array
 
     def _search(self, name: str, stored: KnownInput) -> DiskArray:
-        """Return the array of the first candidate file that matches ``stored``."""
+        """Return the array of the first candidate file that matches ``stored``; else raise the error of the first."""
         if stored.dataset is None:
             remedy = "Compare with compare instead."
             raise ArgumentError("path", f"{name} was an array in memory", "inputs in files", remedy)

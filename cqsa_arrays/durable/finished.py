@@ -48,6 +48,7 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
     input_names: Any = setup.output.attributes["inputs"]
     current = {name: setup.watch.known[name] for name in input_names}
     dtypes = {dataset.name.strip("/"): dataset.dtype for dataset in output.datasets}
+    # ``stored_mask`` is the output's mask in today's form. Arrays with a ``source`` are copied, not computed.
     is_same = (
         _facts({**output.attributes, "mask": stored_mask}) == _facts(setup.output.attributes)
         and stored.keys() == current.keys()
@@ -58,12 +59,13 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
         return False
     if trust_samples:
         return True
-    if output.attributes.get("creator") != setup.output.attributes["creator"]:
+    if output.attributes.get("creator") != setup.output.attributes["creator"]:  # the package version
         return False
     if any(now.full is not None and stored[name].full is None for name, now in current.items()):
         return False  # the caller asks for a full check, but the output has only a sampled hash
     if not all(_is_in_place(stored[name], now, setup.out) for name, now in current.items()):
         return False
+    # No input file may have changed since the output was written. An array in memory has no times to prove that.
     return all(now.hints is not None and now.hints.ctime_ns < written_ns for now in current.values())
 
 

@@ -164,6 +164,7 @@ def require_hdf5_name(out: str) -> None:
 
 
 def _read_ledger(folder: JobFolder) -> Ledger | None:
+    """Read the job of format 1 in ``folder``; None if it has no ledger. Raises StorageError if that is unreadable."""
     if not folder.is_old:
         return None
     import sqlite3  # some builds of Python lack it, and no other job needs it
@@ -179,10 +180,12 @@ def _read_ledger(folder: JobFolder) -> Ledger | None:
     except (sqlite3.Error, ValueError, TypeError, RecursionError) as error:
         if not exists_now(path):  # another process has just migrated the job
             return None
+        # A locked or inaccessible ledger is not damaged. The generic SQLITE_ERROR, as for a missing table, is damage.
         if isinstance(error, sqlite3.OperationalError) and error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
             raise StorageError(f"{path}: {error}. The committed work is kept.") from error
         raise damaged(path, str(error)) from error
     job = entries.within("job")
+    # Adapt the entry to today's parser. Format 1 has not recorded its arithmetic.
     changes = {"format": 1, "arithmetic": "", "package": job.text("package") + VERSION_SUFFIX}
     return Ledger(folder, entries, parse_job(Fields({**job.found, **changes}, path)))
 
@@ -197,19 +200,20 @@ def locked(folder: JobFolder, stop: Stop) -> Iterator[Ledger | None]:
         wait = Wait(folder.out, "another process, which holds the lock of the job")
         while not _lock(os.path.join(folder.path, "setup.lock"), locks):
             stop.check()
-            wait.sleep(0)
+            wait.sleep(0)  # ``_lock`` has waited; this only logs a long wait
         ledger = _read_ledger(folder)
         states = [ledger.states_path(lane) for lane in range(ledger.job.lanes)] if ledger else []
         lane_locks = [f"{path}.lock" for path in states]
         if ledger:
             for path in (*lane_locks, os.path.join(folder.path, "finish.lock")):
+                # The locks of lanes are in the scratch directory, which may be gone.
                 if os.path.isdir(os.path.dirname(path)) and not _lock(path, locks):
                     raise JobBusyError(f"{folder.out}: an earlier version of cqsa_arrays is computing this job")
         # Read the ledger again: the last holder of a lock may have committed since.
         yield None if exists_now(folder.record) else _read_ledger(folder)
         sync_directory(folder.path)  # the new record must be on the disk before the old files go
         if not host.REMOVES_OPEN_FILES:
-            locks.close()  # that release never ran on such a system
+            locks.close()  # lock files must be closed to be removed; format 1 never ran on such a system
         remove_if_present(*states, *lane_locks, *(f"{path}-journal" for path in lane_locks))
         _remove_old_files(folder)
 
@@ -286,6 +290,7 @@ def _check_inputs(ledger: Ledger, setup: Setup) -> None:
         begun_ns = stored.get("mtime_ns")
         if begun_ns == now.get("mtime_ns"):
             continue
+        # Another time at the same path means that the file was written. At another path, it may be a copy.
         if stored.get("path") == now.get("path") and isinstance(begun_ns, int):
             raise StorageError(
                 f"{name}: {now['path']} was written since the job of {setup.out} began, and its record has too few"
@@ -320,8 +325,8 @@ def _migrate_lane(ledger: Ledger, lane: int, plan: Plan, output: OutputFile, sto
         with closing(ledger.open_states(plan, lane)) as old, closing(make_states(path, plan, lane)) as new:
             new.copy_from(old, record.versions)
             new.sync()
-        Path(f"{path}.over").touch()
-    journal_name = f"{CLAIM}-{lane:08x}"
+        Path(f"{path}.over").touch()  # marks the attempt as ended, so that the next one can adopt its states
+    journal_name = f"{CLAIM}-{lane:08x}"  # has the form of an attempt's name, but differs for each lane
     with closing(Journal(paths.journal(journal_name), journal_name)) as journal:
         for group, tokens, checksum in ledger.finished_rows(lane, plan):
             computed = _journal_rows(output, plan.groups[group], tokens, journal, stop)
@@ -330,6 +335,7 @@ def _migrate_lane(ledger: Ledger, lane: int, plan: Plan, output: OutputFile, sto
         extent = journal.seal()
         journal.sync()
     record = replace(record, journals=(extent,) if extent.size_bytes else ())
+    # A claim by a worker that does not exist: the next worker gets claim 2, and so looks for checkpoints.
     Path(claim_path(paths.directory, f"lane-{lane}", CLAIM)).write_text(json.dumps({"name": WORKER}))
     is_done = record.position == Schedule.of(plan).end
     write_record(paths.done(lane) if is_done else paths.checkpoint(lane, ATTEMPT, 1), record.to_dict())

@@ -108,12 +108,13 @@ def describe_inputs(
     ``given`` maps them to the arguments that named them, of which text and paths are recorded. A data set used for
     several inputs is read once. ``check`` is called often, and may raise an error to stop.
     """
+    # Records describe the elements as stored (``unconverted``), not in the type in which the call reads them.
     by_place: dict[object, KnownInput] = {}
     records = {}
     for name, source in inputs.named.items():
         path = source.identity.get("path")
         dataset = source.identity.get("dataset")
-        if not (isinstance(path, str) and isinstance(dataset, str)):
+        if not (isinstance(path, str) and isinstance(dataset, str)):  # no data set that could be opened again
             records[name] = describe_input(unconverted(source), full=full, check=check)
             continue
         place = (path, dataset, source.layout.name)
@@ -218,6 +219,7 @@ class _InputFields(Fields):
         shape = self.checked("shape", (list,), lambda shape: all(type(n) is int and 0 < n < LARGEST for n in shape))
         if not 1 <= len(shape) <= 4:
             raise self.wrong("shape")
+        # The layout must have a different letter of "bhnd" for each axis.
         distinct_axes = set(layout) & set("bhnd")
         if not len(distinct_axes) == len(layout) == len(shape):
             raise self.wrong("layout")

@@ -143,6 +143,7 @@ def read_entries(path: str, extent: Extent) -> Iterator[Entry]:
     checksum = offset = 0
 
     def read(size_bytes: int) -> bytes:
+        """Read on in ``file``, which is opened below, and add the bytes to the checksum."""
         nonlocal checksum, offset
         data = file.read(size_bytes)
         checksum = crc32(data, checksum)
@@ -160,10 +161,10 @@ def read_entries(path: str, extent: Extent) -> Iterator[Entry]:
                 while offset < vectors_stop:  # read the vectors only for the journal's checksum
                     read(min(vectors_stop - offset, _BUFFER_BYTES))
                 stop = position + stride * max(0, vectors - 1) + size_bytes
-                if vectors <= 1:
+                if vectors <= 1:  # these entries need no stride, and may store 0, but readers divide by it
                     stride = size_bytes
                 yield Entry(position, stop, size_bytes, stride, vectors, pages_checksum, vectors_start)
-    except StorageError:
+    except StorageError:  # it is an OSError, too, but has its message already
         raise
     except OSError as error:
         remedy = (" If you have a copy, put it back. ", START_OVER) if isinstance(error, FileNotFoundError) else ()

@@ -76,19 +76,20 @@ def parse_lane_record(fields: Fields, key: str, lane: int) -> LaneRecord:
     # The checkpoint must name this job and this lane.
     fields.text("key", key)
     fields.integer("lane", least=lane, most=lane)
-    positions = fields.rows("position", 4)
+    positions = fields.rows("position", columns=4)  # group, task, step, rows
     if len(positions) != 1:
         raise fields.wrong("position")
     versions: dict[tuple[int, int], Version] = {}
-    for group, start, slot, size_bytes, rows, checksum in fields.rows("states", 6):
-        if slot > 1 or checksum >= 1 << 32:
+    for group, start, slot, size_bytes, rows, checksum in fields.rows("states", columns=6):
+        if slot > 1 or checksum >= 1 << 32:  # a state has the slots 0 and 1, and a CRC-32
             raise fields.wrong("states")
         versions[group, start] = Version(slot, size_bytes, rows, checksum)
-    moments = tuple(map(Moment._make, fields.rows("moments", 3, (int, float))))
+    moments = tuple(map(Moment._make, fields.rows("moments", columns=3, kinds=(int, float))))
     if any(type(moment.pairs) is not int for moment in moments):
         raise fields.wrong("moments")
     journals = fields.mapping("journals")
-    extents = Fields({"journals": list(journals.values())}, fields.path).rows("journals", 2)
+    # ``journals`` maps each attempt to its committed size and checksum. Validate these pairs like any other rows.
+    extents = Fields({"journals": list(journals.values())}, fields.path).rows("journals", columns=2)
     if not all(re.fullmatch(ATTEMPT, name) for name in journals):
         raise fields.wrong("journals")
     return LaneRecord(

@@ -49,10 +49,11 @@ class Ended:
 def run_lanes(opened: OpenJob, progress: Progress) -> Ended:
     """Run the lanes of this process's share that no other one runs, one after the other, until none is left."""
     share = opened.setup.share
-    device_lanes = opened.job.lanes_for(opened.plan)
+    device_lanes = opened.job.lanes_for(opened.plan)  # a job may divide its lanes between GPUs and processors
     if share.lane is not None and share.lane not in device_lanes:
         expected = f"a number from {device_lanes[0]} to {device_lanes[-1]}"
         raise ArgumentError("lane", share.lane, expected, "Leave it out for the next one.")
+    # The lanes that this process may run, by the name under which each is claimed.
     lane_of = {f"lane-{lane}": lane for lane in device_lanes if share.lane in (None, lane)}
     claims = opened.claim_each(lambda listing: [item for item, lane in lane_of.items() if lane not in listing.done])
     report = NO_WORK
@@ -67,15 +68,15 @@ def run_lanes(opened: OpenJob, progress: Progress) -> Ended:
                     break
                 item, claim = claimed
                 lane = lane_of[item]
-                with suppress(ClaimLost):
+                with suppress(ClaimLost):  # another process has taken the lane over: go on with the next
                     lane_report = _run_lane(opened, lane, claim, progress)
                     if lane_report is not None:
                         report += lane_report
                         completed.append(lane)
-                    if not exists_now(opened.paths.done(lane)):
+                    if not exists_now(opened.paths.done(lane)):  # whoever has ended it must have marked it
                         raise opened.unstable_files_error(lane)
         except HeldByOthers as held:
-            others = held.args
+            others = held.args  # texts that say who computes each remaining lane
         left = len(set(range(opened.plan.lanes)) - opened.list_files().done)
     if not left:
         others = ()
@@ -89,7 +90,8 @@ def run_lanes(opened: OpenJob, progress: Progress) -> Ended:
 def _run_lane(opened: OpenJob, lane: int, claim: int, progress: Progress) -> RunReport | None:
     """Run a lane from its newest checkpoint to its end; return None if another process had done so.
 
-    An earlier holder of the lane may still be running, and replace its checkpoint. The lookup then starts again.
+    ``claim`` counts the claims of this lane from 1. An earlier holder may still be running, and replace its checkpoint.
+    The lookup then starts again.
     """
     paths = opened.paths
     plan = opened.plan
@@ -112,6 +114,7 @@ def _run_lane(opened: OpenJob, lane: int, claim: int, progress: Progress) -> Run
         # The states of the newest checkpoint are needed, also under the names of attempts that have adopted them.
         needed = {record.attempt, *successors_of(paths, lane, record.attempt, ended)}
         remove_attempts(paths, lane, listing, ended - needed)
+        # Verify the rows that the lane has committed, so that damage is found before more work is done.
         with closing(opened.reopen_output()) as output_now:
             opened.committed_output([record]).check(output_now, plan.chosen.residency.threads, opened.stop.check)
         with ExitStack() as stack:
@@ -119,7 +122,7 @@ def _run_lane(opened: OpenJob, lane: int, claim: int, progress: Progress) -> Run
                 attempt = stack.enter_context(Attempt(paths, plan, record, claim, ended))
             except OSError:
                 if newest_checkpoint_now(paths, plan, lane, opened.list_afresh(), opened.list_afresh) == record:
-                    raise
+                    raise  # no newer checkpoint explains the error
                 continue  # the files that it names are gone, because its writer has committed a newer one
             return _run_attempt(opened, attempt, progress)
     raise opened.unstable_files_error(lane)
@@ -147,6 +150,7 @@ def _run_attempt(opened: OpenJob, attempt: Attempt, progress: Progress) -> RunRe
         check_claim()
 
     def check_claim() -> None:
+        # A process takes a lane over by creating the claim with the next number.
         if os.path.exists(claim_path(opened.paths.directory, f"lane-{resumed_from.lane}", attempt.claim + 1)):
             raise ClaimLost
 
@@ -157,5 +161,6 @@ def _run_attempt(opened: OpenJob, attempt: Attempt, progress: Progress) -> RunRe
         except OSError:  # the process that has claimed the lane since may have removed the files
             check_claim()
             raise
+    # Report only the operations of this attempt: its share of the pairs of the job.
     done_pairs = attempt.record.last.pairs - resumed_from.last.pairs
     return replace(report, flops=plan.problem.flops * done_pairs // max(1, plan.problem.pairs))

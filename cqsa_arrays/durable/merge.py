@@ -77,7 +77,7 @@ def last_checkpoints(opened: OpenJob, listing: Listing) -> list[LaneRecord]:
 
 def _lane_states(opened: OpenJob) -> StatesOf:
     """Return the reader of saved states for ``merge_lanes``. It raises StorageError if a checksum does not match."""
-    paths = {}
+    paths = {}  # of the state files, by lane
     # A table with a row for each state: group, first row, lane, position in the lane's file, size, checksum.
     lane_tables = [np.empty((0, 6), np.int64)]
     for lane, record in enumerate(last_checkpoints(opened, opened.list_files())):
@@ -86,19 +86,20 @@ def _lane_states(opened: OpenJob) -> StatesOf:
             paths[lane] = opened.paths.states(lane, record.attempt)
             with closing(open_states(paths[lane], opened.plan, lane)) as states:
                 positions = states.where(record.versions)
-            rows = [
-                (*key, lane, positions[key], version.size_bytes, version.checksum)
-                for key, version in record.versions.items()
+            entries = [
+                (group, start, lane, positions[group, start], version.size_bytes, version.checksum)
+                for (group, start), version in record.versions.items()
             ]
-            lane_tables.append(np.array(rows, np.int64))
+            lane_tables.append(np.array(entries, np.int64))
     table = np.concatenate(lane_tables)
-    table = table[np.lexsort(table[:, 2::-1].T)]  # by group, then first row, then lane
+    # Sort by group, then first row, then lane. ``lexsort`` takes these three columns in reverse order.
+    table = table[np.lexsort(table[:, 2::-1].T)]
 
     def states_of(group: Group, chunk: Range, flat: np.ndarray) -> Iterator[None]:
         """Read each lane's state of ``chunk`` into ``flat``, in lane order, and yield after each."""
-        group_rows = _rows_with(table, column=0, value=group.index)
-        chunk_rows = _rows_with(group_rows, column=1, value=chunk.start)
-        for _, _, lane, position, size_bytes, checksum in chunk_rows.tolist():
+        group_states = _rows_with(table, column=0, value=group.index)
+        chunk_states = _rows_with(group_states, column=1, value=chunk.start)
+        for _, _, lane, position, size_bytes, checksum in chunk_states.tolist():
             with closing(RawFile(paths[lane], "states")) as file:
                 if size_bytes == flat.nbytes:
                     file.read_into(flat, position)

@@ -76,24 +76,24 @@ def open_job(setup: Setup, worker: Worker, stop: Stop) -> OpenJob:
     Raises JobEnded if another process has finished it.
     """
     folder = setup.folder
-    if folder.is_old:
+    if folder.is_old:  # a job of format 1
         _migrate(setup, stop)
     wait = Wait(setup.out, f"the job to be begun, or for {FOR_WORKER}")
-    while True:
+    while True:  # other processes may begin or end the job at any time, so read its record again after each step
         stop.check()
         job = read_job_record(folder)
         if job is None:
-            if setup.resumes:
+            if setup.resumes:  # ``resume`` never begins a job
                 ending.raise_no_job(folder)
             if worker.claim(folder.path, "begin", list_files(folder.path)):
                 _create_job(setup)
-            else:
+            else:  # another worker is beginning it
                 wait.sleep()
         elif job.paths(folder).find_output():
             return _open_output(setup, job, worker, stop)
         elif _has_ended(folder, job, stop):
             _remove_ended_job(setup, job)
-            setup.check_target()
+            setup.check_target()  # the ended job may have published an output that must not be overwritten
 
 
 def _remove_ended_job(setup: Setup, job: JobRecord) -> None:
@@ -155,6 +155,7 @@ def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> Op
     paths = job.paths(setup.folder)
     plan = _plan_to_resume(setup, job)
     _warn_if_over_budget(plan)
+    # ``_check_same`` has refused another device, unless the caller allows the job to move.
     if not job.uses_device_of(plan) or (setup.moves and job.device != plan.device):
         job = _move_job(setup, job, plan, worker, stop)
     if is_unbound(job.arithmetic):
@@ -162,7 +163,8 @@ def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> Op
     # Outputs of format 1 name their inputs by absolute paths and times.
     is_migrated = job.package.endswith(format1.VERSION_SUFFIX)
     record_version(paths, job.package, {"inputs": setup.output.attributes["inputs"]} if is_migrated else {})
-    with suppress(OSError):  # the findings only save work
+    # Restore the results of the search for pairs to skip, if their file is missing or damaged. They only save work.
+    with suppress(OSError):
         store_findings(paths, plan)
     output = _reopen_output(setup, job, paths, paths.output)
     with suppress(OSError):  # no hard links on this disk, or the link exists
@@ -201,7 +203,11 @@ def _reopen_output(setup: Setup, job: JobRecord, paths: JobPaths, path: str) -> 
 
 
 def _create_job(setup: Setup) -> None:
-    """Create the job directory, then link its record into the folder, which begins the job. Clean up on an error."""
+    """Create the job directory, then link its record into the folder, which begins the job.
+
+    Another process may get there first. After such an early return, as after an error, the directory is withdrawn. The
+    caller reads the folder's record to learn which job has begun.
+    """
     _check_may_begin(setup)
     folder = setup.folder
     job = _new_job_record(setup)
@@ -210,7 +216,7 @@ def _create_job(setup: Setup) -> None:
         undo.callback(ending.withdraw, folder, paths)
         try:
             if not _create_job_directory(setup, job, paths.directory):
-                return
+                return  # another process, which considered this one gone, has removed the directory
             remove_leftover(setup.out + PART_SUFFIX)
             if not (remove_other_jobs(folder, paths.directory) and link_once(paths.record, folder.record)):
                 return  # another process has begun the job first
@@ -221,9 +227,9 @@ def _create_job(setup: Setup) -> None:
         undo.pop_all()
     sync_directory(folder.path)
     sync_directory(os.path.dirname(folder.path))
-    folder.refresh()
+    folder.refresh()  # a network file system must not answer the next check from its cache
     try:
-        _check_may_begin(setup)
+        _check_may_begin(setup)  # again, now that no other job can begin
     except ArgumentError:  # another job has finished meanwhile, and its output must not be overwritten
         ending.rename_if_present(paths.output, paths.dropped)
         ending.remove_job(folder, job)
@@ -252,9 +258,9 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
         ).keep()  # fmt: skip
         if zarr_output.is_zarr_name(setup.out):
             with suppress(FileExistsError):
-                os.mkdir(new.store)
-        require_space(job.states or new.directory, setup.plan)
-        store_findings(new, setup.plan)
+                os.mkdir(new.store)  # only here: a late process must not be able to create the store again
+        require_space(job.states or new.directory, setup.plan)  # for the states; ``job.states`` is a scratch directory
+        store_findings(new, setup.plan)  # the results of the search for pairs to skip, if there was one
         write_record(new.record, job.to_dict())
         sync_directory(new.directory)
         host.rename(new.directory, directory)
@@ -266,6 +272,7 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
 
 
 def _new_job_record(setup: Setup) -> JobRecord:
+    """Return the record of a new job. Its ``mark`` identifies its output; its random ``key`` names its directory."""
     plan = setup.plan
     inputs = setup.watch.known
     # The mark is equal for equal jobs in any folder and at any time.
@@ -278,7 +285,7 @@ def _new_job_record(setup: Setup) -> JobRecord:
         device=plan.device,
         arithmetic=plan.arithmetic,
         lanes=plan.lanes,
-        chosen=choice(plan),
+        chosen=choice(plan),  # the cover and sizes that a resumed run must adopt
         problem=setup.problem,
         inputs={name: known.record for name, known in inputs.items()},
         request=dict(setup.request),
@@ -289,7 +296,7 @@ def _new_job_record(setup: Setup) -> JobRecord:
         begun=time.time(),
         cpu_lanes=plan.cpu_lanes,
         cpu_arithmetic=plan.cpu_arithmetic,
-        deal=plan.deal,
+        deal=plan.deal,  # how tasks are assigned to lanes
     )
 
 

@@ -43,9 +43,9 @@ def run_durable(setup: Setup, stop: Stop) -> Ended:
     except JobEnded:
         return Ended(NO_WORK, _who_finishes(setup))
     except OSError as error:
-        if _was_overtaken(setup, error):
+        if _was_overtaken(setup, error):  # other processes have finished the job, and removed its files
             return Ended(NO_WORK)
-        if isinstance(error, CqsaError):
+        if isinstance(error, CqsaError):  # it has a message for the user already
             raise
         raise failed(error.filename or setup.folder.path, error) from error
     except ArgumentError:
@@ -54,7 +54,8 @@ def run_durable(setup: Setup, stop: Stop) -> Ended:
             raise
         return Ended(NO_WORK)
     except DeviceMemoryError as error:  # raised before anything is computed
-        if setup.share != Share():  # others work on the job, or are about to begin
+        # Begin again with a smaller plan, unless this process has only a share: then others rely on the present plan.
+        if setup.share != Share():
             raise
         return run_durable(begin_smaller(setup, error, stop), stop)
 
@@ -116,7 +117,7 @@ def _join_job(setup: Setup, stop: Stop) -> Ended:
         worker = stack.enter_context(Worker(observer))
         observer.live_workers()  # start observing now: by the end, paused workers are known to be gone
         opened = open_job(setup, worker, stop)
-        stack.callback(opened.output.keep)
+        stack.callback(opened.output.keep)  # closes the output without removing it
         done_pairs = _done_pairs(opened)
         progress = setup.progress(done_pairs)
         progress_scope = nullcontext() if setup.share.has_siblings else closing(progress)  # siblings share the display
@@ -125,7 +126,7 @@ def _join_job(setup: Setup, stop: Stop) -> Ended:
         try:
             if setup.share.finishes and not ended.left:
                 _finish(opened)
-        except HeldByOthers as held:
+        except HeldByOthers as held:  # its arguments say which processes finish the job
             return replace(ended, others=held.args)
         except JobEnded:
             return replace(ended, others=_who_finishes(setup))

@@ -180,17 +180,18 @@ def _unfinished_places(plan: Plan, record: LaneRecord) -> Iterator[Place]:
     position = record.position
     # The rectangular cover keeps states only for its current task.
     first_task = position.task if plan.cover_name == "rectangular" else 0
-    for index in sorted({index for index, _ in record.versions}):
+    for index in sorted({index for index, _ in record.versions}):  # states are keyed by group and first row
         group = plan.groups[index]
         seen_keys: dict[Range, list[Range]] = {}  # by query chunk
         for work in schedule.works(Position(index, first_task)):
             if work.position >= position or work.position.group != index:
                 break
-            if work.step is None:
+            if work.step is None:  # the task only completes rows that see no key
                 continue
             chunk = work.step.queries
             if (index, chunk.start) not in record.versions:
                 continue
+            # Compare the positions without their rows: is this the step of the lane's position?
             if position.rows and work.position == replace(position, rows=work.position.rows):
                 # The lane has stopped within this step: only the rows before ``split`` have seen its keys.
                 split = chunk.start + position.rows

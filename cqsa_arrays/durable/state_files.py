@@ -119,17 +119,21 @@ def remove_states_of(paths: JobPaths, lane: int, attempt: str) -> None:
 
 
 def _state_file(file: RawFile, plan: Plan, lane: int) -> StateFile:
-    """Lay out the states of a lane in ``file``. If lanes share rows, it has slots only for the chunks of this lane."""
+    """Lay out the states of a lane in ``file``, by a function from a chunk's group and first token to its row there.
+
+    If lanes share rows, the states of all groups must stay until they are merged. The file then has room only for the
+    chunks that this lane computes.
+    """
     row_bytes = plan.chosen.residency.state_row_bytes
     if not plan.lanes_share_rows:
-        # The rectangular cover keeps the states of a single tile, at row 0.
+        # The "cqs" cover keeps each chunk at its first token. The rectangular one keeps a single tile, at row 0.
         first_row = by_rows if plan.cover_name == "cqs" else lambda group, start: 0
         return StateFile(file, state_rows(plan.problem, plan.chosen), row_bytes, first_row)
     # The first row of the slot of each query chunk, by its group and its first token.
     first_rows: dict[tuple[int, int], int] = {}
     rows = 0
     for work in Schedule.of(plan, lane).works():
-        if work.step is None:
+        if work.step is None:  # the task only completes rows that see no key
             continue
         key = (work.group.index, work.step.queries.start)
         if key not in first_rows:

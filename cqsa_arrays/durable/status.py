@@ -237,7 +237,7 @@ def _job_status(folder: JobFolder) -> JobStatus | None:
 
 def _read_status(folder: JobFolder) -> JobStatus:
     """One try of ``status``. Raises FileNotFoundError if the job commits or ends meanwhile."""
-    ledger = format1.unmigrated(folder)
+    ledger = format1.unmigrated(folder)  # None unless the job has format 1
     job = ledger.job if ledger else require_job(folder)
     paths = job.paths(folder)
     has_output = paths.find_output() is not None or (ledger is not None and os.path.exists(ledger.output))
@@ -254,9 +254,10 @@ def _read_status(folder: JobFolder) -> JobStatus:
         for lane in range(job.lanes)
         if lane in listing.done or lane in listing.checkpoints
     }
-    runners = _runners(folder, paths, listing)
+    runners = _runners(folder, paths, listing)  # live workers, by what they have claimed: "lane-3", "merge-0", "finish"
     lanes = tuple(
-        _lane_status(records.get(lane) or LaneRecord("", lane), paths, listing, runners) for lane in range(job.lanes)
+        _lane_status(records.get(lane) or LaneRecord("", lane), paths, listing, runners)  # empty if it has no commit
+        for lane in range(job.lanes)
     )
     rate = _job_rate(lanes)
     done_pairs = sum(lane.pairs or 0 for lane in lanes)
@@ -340,17 +341,20 @@ def finished_status(out: str) -> JobStatus:
         flops = int(plan["flops"])
         device = str(plan["device"])
         problem = plan["problem"]
-        lanes = range(min(int(plan.get("lanes", 0)), MAX_LANES))
+        lanes = range(min(int(plan.get("lanes", 0)), MAX_LANES))  # a damaged file may claim any number
         if "pairs" in plan:
             pairs = int(plan["pairs"])
-        else:
+        else:  # an output of an earlier release: attention takes 2 operations per pair and coordinate of q and v
             query_dim = int(problem["q"]["shape"][3])
             value_dim = int(problem["v"]["shape"][3])
             pairs = flops // (2 * (query_dim + value_dim))
     except (LookupError, TypeError, ValueError, RecursionError, ZeroDivisionError, AttributeError) as error:
         found = f"{out}, which no job has written"
         raise ArgumentError("out", found, "the output of a job", "Name the file that the job writes.") from error
-    done = tuple(LaneStatus(lane, None, None, True, None, None, None) for lane in lanes)
+    done = tuple(
+        LaneStatus(lane, pairs=None, computed_s=None, done=True, running=None, running_since=None, committed_at=None)
+        for lane in lanes
+    )
     return JobStatus(
         out, "finished", pairs=pairs, done_pairs=pairs, flops=flops, rate=None, left_s=None, computed_s=None,
         begun=None, device=device, lanes=done,
@@ -363,12 +367,14 @@ def _passes_status(record: PassesRecord) -> JobStatus:
     path = record.outputs[number]
     size = record.sizes[number]
     current = _job_status(JobFolder(path))
-    if current is None:
+    if current is None:  # the job of this pass has not begun, or has just ended
         current = JobStatus(
             path, "stopped", pairs=0, done_pairs=0, flops=0, rate=None, left_s=None, computed_s=0.0, begun=None,
             device=str(record.request.get("device")), lanes=(),
         )  # fmt: skip
-    if path != record.out and os.path.exists(path):  # the pass has finished meanwhile
+    # If an earlier pass has finished meanwhile, ``current_pass`` is now the next. The last output proves nothing,
+    # because it may be an old file that is to be overwritten.
+    if path != record.out and os.path.exists(path):
         return _passes_status(record)
     done_pairs = sum(earlier.pairs for earlier in record.sizes[:number])
     # Scale to the planned pairs: a pass that skips computes fewer.
@@ -377,6 +383,7 @@ def _passes_status(record: PassesRecord) -> JobStatus:
     if left_s is not None and current.rate and size.flops:
         # Estimate the later passes by their operations, because their pairs may cost more or less.
         later_flops = sum(later.flops for later in record.sizes[number + 1 :])
+        # ``current.pairs / current.rate`` is the time that the whole current pass takes.
         left_s += later_flops / size.flops * current.pairs / current.rate
     pairs = sum(each.pairs for each in record.sizes)
     flops = sum(each.flops for each in record.sizes)

@@ -26,9 +26,9 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
     """
     first = setups[0]
     start = time.monotonic()
-    # Once for all workers: begin the job, discard an old one, or move it to these devices.
+    # Once for all workers: begin the job, discard an old one, or move it to these devices. BEGIN computes no lane.
     begun = run_durable(replace(first, share=BEGIN), stop)
-    if not begun.left and not os.path.isdir(first.folder.path):
+    if not begun.left and not os.path.isdir(first.folder.path):  # ``left`` counts the unfinished lanes
         return begun  # the job is finished already
     if 0 < begun.left < len(setups):
         logger.warning("only %d of %d GPUs compute: the job has too few unfinished lanes", begun.left, len(setups))
@@ -54,6 +54,7 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
         ]
         try:
             # The others may have left before a worker failed. They then run again, to take over its lane.
+            # ``workers`` keeps only those that have never failed.
             while True:
                 results = list(pool.map(work, workers))
                 workers = [worker for worker, result in zip(workers, results, strict=True) if result is not None]
@@ -64,7 +65,7 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
                 if finished or not has_failure or not workers:
                     break
         except BaseException:
-            stop.ask("interrupted")
+            stop.ask("interrupted")  # else leaving the pool would wait until the workers have finished the job
             raise
     if stopped := [error for error in errors if isinstance(error, JobStopped)]:
         raise stopped[0]
@@ -75,6 +76,7 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
         smaller = begin_smaller(first, errors[0], stop)
         plans = (replace(smaller.plan, device=setup.plan.device) for setup in setups)
         return run_together([replace(smaller, plan=plan) for plan in plans], stop)
+    # The workers overlap in time and share their inputs, so these two are measured here and not summed.
     elapsed_s = time.monotonic() - start
     read_bytes = first.inputs.bytes_read - bytes_read_before
     report = replace(sum(reports[1:], reports[0]), elapsed_s=elapsed_s, input_read_bytes=read_bytes)

@@ -57,7 +57,7 @@ class InputWatch:
         verified: set[object] = set()  # several inputs may be the same data set, which is hashed once
         hints_of = cache(Hints.of)
         for name, known in self.known.items():
-            if known.hints is None:
+            if known.hints is None:  # an array in memory: only files have an inode and times
                 continue
             identity = self._sources[name].identity
             path = str(identity["path"])
@@ -75,7 +75,7 @@ class InputWatch:
                 if content_key not in verified and not self._has_content(name, known, hints):
                     raise _changed_error(name, path)
                 verified.add(content_key)
-                if not resamples:
+                if not resamples:  # remember the new times, so that the next check need not hash again
                     self.known[name] = replace(known, hints=hints)
 
     def _has_content(self, name: str, known: KnownInput, hints: Hints) -> bool:
