@@ -172,15 +172,16 @@ def _host_array(array: object, argument: str) -> np.ndarray:
     if hasattr(array, "__dlpack__") and hasattr(array, "__dlpack_device__"):
         refuse_negated(array, argument)
         try:
-            is_on_host = array.__dlpack_device__()[0] in HOST_DEVICES
-            imported = import_dlpack(array, np.from_dlpack) if is_on_host else None
+            device_type = array.__dlpack_device__()[0]
+            imported = import_dlpack(array, np.from_dlpack) if device_type in HOST_DEVICES else None
         except DLPACK_ERRORS as error:
             reason = f"{type_name(array)} that NumPy cannot convert ({error})"
             raise ArgumentError(argument, reason, EXPECTED, "Convert it explicitly.") from error
-        if imported is None:
+        if imported is None:  # ``as_array`` has already dealt with NVIDIA GPUs
             elsewhere = f"{type_name(array)} on a device that is not an NVIDIA GPU"
             raise ArgumentError(argument, elsewhere, EXPECTED, "Copy it to the host first.")
         return imported
+    # NumPy's scalars have the array interface, too, but are refused like other numbers.
     if not isinstance(array, np.generic) and hasattr(array, "__array_interface__"):
         return np.asarray(array)
     raise ArgumentError(argument, type_name(array), EXPECTED, conversion_advice(array, argument))

@@ -31,7 +31,7 @@ def conversion_advice(value: Any, argument: str) -> str:
         return f"Convert it with np.atleast_1d({argument})."
     if library_of(value) == "anndata":
         return f"Pass its matrix, {argument}.X, or an embedding such as {argument}.obsm['X_pca']."
-    if hasattr(kind, "to_dask_array"):
+    if hasattr(kind, "to_dask_array"):  # a data frame of Dask
         return f"Pass {argument}.to_dask_array(lengths=True)."
     if _holds_arrays(value):
         return f"Pass one of its arrays: {argument}[name]."
@@ -54,18 +54,18 @@ def _holds_arrays(value: Any) -> bool:
 
 def dtype_advice(dtype: np.dtype, argument: str) -> str:
     """Return advice on how to convert an array of ``dtype`` to real numbers."""
-    if dtype.names:
-        numeric = [name for name in dtype.names if dtype[name].base.kind in "biuf"]
+    if dtype.names:  # a structured type
+        numeric = [name for name in dtype.names if dtype[name].base.kind in "biuf"]  # bool, int, uint, float
         return (
             "Join the fields that you need:"
             f" numpy.lib.recfunctions.structured_to_unstructured({argument}[:][{numeric}], float)."
         )
     labels = f"number labels with np.unique({argument}, return_inverse=True)[1]"
-    if dtype.kind == "O":
+    if dtype.kind == "O":  # Python objects
         return f"If it holds numbers or vectors, pass np.array(list({argument}), float). Otherwise {labels}."
-    if dtype.kind in "SUT":
+    if dtype.kind in "SUT":  # bytes and strings
         return f"If the text spells numbers, pass np.asarray({argument}).astype(float). Otherwise {labels}."
-    if dtype.kind == "c":
+    if dtype.kind == "c":  # complex
         if argument in ("q", "k", "v"):
             return "Pass the real and imaginary parts as separate coordinates."
         return f"Pass its real part, np.real({argument})."

@@ -57,13 +57,13 @@ class ChangeWatch:
                 # A variable of netCDF4 does not tell whether its file is open for writing.
                 if getattr(source, "is_writable", False) or library_of(array) == "netCDF4":
                     self._watch_samples(name, str(path or "its file"), source)
-                elif isinstance(path, str) and os.path.basename(path) in ZARR_METADATA:
+                elif isinstance(path, str) and os.path.basename(path) in ZARR_METADATA:  # its chunks are in that folder
                     self._watch_name(name, os.path.dirname(path))
                 elif isinstance(path, str):
                     self._watch_open_file(name, path, source)
                     if path.lower().endswith(ARCHIVES):
                         self._watch_name(name, path)
-                else:
+                else:  # an array in memory, or one that another library reads from files
                     for path in filter(os.path.exists, _files_of(array)):
                         self._watch_name(name, os.path.abspath(path))
             except FileNotFoundError:
@@ -139,7 +139,7 @@ def _fingerprint(path: str) -> int:
 
 def _files_of(array: Any) -> Iterator[str]:
     """Yield the local files and folders from which an array of another library reads, as far as they can be traced."""
-    with suppress(AttributeError, KeyError, TypeError, ValueError):
+    with suppress(AttributeError, KeyError, TypeError, ValueError):  # an array without these attributes is not traced
         match library_of(array):
             case "zarr":
                 yield os.path.join(array.store.root, array.path)
@@ -147,9 +147,9 @@ def _files_of(array: Any) -> Iterator[str]:
                 yield array.kvstore.path
             case "netCDF4":
                 yield array.group().filepath()
-            case "h5py" if (dataset := viewed_dataset(array)) is not None:
+            case "h5py" if (dataset := viewed_dataset(array)) is not None:  # a view, such as dataset.astype("f8")
                 yield from _files_of(dataset)
-            case "h5py" if array.file.mode == "r":
+            case "h5py" if array.file.mode == "r":  # a file open for writing gets new times without new data
                 yield array.file.filename
             case "dask":  # it stores what it slices under these keys
                 for key in (key for key in array.dask.layers if key.startswith("original-")):

@@ -67,24 +67,24 @@ def sample_blocks(shape: Shape4) -> list[Block]:
     [7, 64, 64]
     """
     batch, heads, tokens, dim = shape
-    pairs = batch * heads
+    pairs = batch * heads  # of a batch entry and a head
     max_tokens = min(BLOCK_TOKENS, max(1, BLOCK_ELEMENTS // dim))
     # Each sample is a range of tokens, and the flat index of a (batch, head) pair.
     if pairs * tokens <= BLOCKS * max_tokens:
-        samples = {(part, pair) for part in Range(0, tokens).split(max_tokens) for pair in range(pairs)}
+        samples = {(block_tokens, pair) for block_tokens in Range(0, tokens).split(max_tokens) for pair in range(pairs)}
     else:
         length = min(tokens, max_tokens)
         ends = (Range(0, length), Range(tokens - length, tokens))
-        samples = {(part, pair) for part in ends for pair in _border_pairs(batch, heads)}
-        sections = BLOCKS - len(samples)
-        step = _stride(pairs)
+        samples = {(block_tokens, pair) for block_tokens in ends for pair in _border_pairs(batch, heads)}
+        sections = BLOCKS - len(samples)  # one for each block that the ends have left
+        pair_stride = _stride(pairs)
         for section in range(sections):
             low = tokens * section // sections
             high = tokens * (section + 1) // sections
             possible_starts = max(1, high - low - length + 1)
             start = min(low + _random(section) % possible_starts, tokens - length)
-            samples.add((Range(start, start + length), section * step % pairs))
-    return [Block(*divmod(pair, heads), part) for part, pair in sorted(samples)]
+            samples.add((Range(start, start + length), section * pair_stride % pairs))
+    return [Block(*divmod(pair, heads), block_tokens) for block_tokens, pair in sorted(samples)]
 
 
 def _border_pairs(batch: int, heads: int) -> set[int]:

@@ -217,7 +217,7 @@ def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) ->
         return
     shape = dataset.shape or ()
     usual = DEFAULT_LAYOUTS.get(len(shape))
-    if usual is None:  # ``parse_layout`` reports that
+    if usual is None:  # a vector has no order of axes, and ``parse_layout`` refuses other ranks
         return
     stored = " x ".join(map(str, shape))
     seen = " x ".join(map(str, shape[::-1]))
@@ -257,7 +257,7 @@ def shown(value: Any) -> str:
 
 def _has_no_effect(name: str, value: Any, dataset: h5py.Dataset) -> bool:
     """Whether the attribute ``name``, spelled as in _VALUE_ATTRIBUTES, leaves all values unchanged."""
-    if name == "unsigned":
+    if name == "unsigned":  # _Unsigned = "true" would make signed integers stand for unsigned ones
         return shown(value).strip("'").lower() == "false"
     try:
         numbers = np.atleast_1d(np.asarray(value)).astype(np.float64)
@@ -265,7 +265,7 @@ def _has_no_effect(name: str, value: Any, dataset: h5py.Dataset) -> bool:
         return False
     if name in ("scalefactor", "addoffset"):
         return bool((numbers == (1 if name == "scalefactor" else 0)).all())
-    if name in _FILLS:
+    if name in _FILLS:  # NaN is read as missing anyway, and booleans are taken as they are
         return dataset.dtype == np.bool_ or bool(np.isnan(numbers).all())
     # A valid range has no effect if it includes every finite number of the type.
     low, high = -np.inf, np.inf

@@ -23,7 +23,10 @@ logger = logging.getLogger("cqsa_arrays")
 
 
 class ConvertedSource(TokenSource):
-    """A TokenSource with the elements of ``original`` as ``dtype``. Narrowing clips finite numbers to its range."""
+    """A TokenSource with the elements of ``original`` as ``dtype``. Narrowing clips finite numbers to its range.
+
+    ``RepeatedHeads`` and ``MissingAsNan``, below, override ``read``.
+    """
 
     def __init__(self, original: TokenSource, dtype: np.dtype) -> None:
         self.original = original

@@ -46,7 +46,7 @@ def create_contiguous(
         with ExitStack() as undo:
             descriptor = host.open_file(part, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o666)
             undo.callback(host.remove, part)  # O_EXCL ensures that the file is ours
-            with open(descriptor, "wb", buffering=0):
+            with open(descriptor, "wb", buffering=0):  # only to close the descriptor
                 if extension in FLAT_FORMATS:
                     offsets = _write_headers(descriptor, extension, outputs, attributes)
                 else:

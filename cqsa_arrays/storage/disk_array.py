@@ -250,11 +250,12 @@ def dataset_in(
 
     def inspect_array(path: str, name: str) -> StoredArray:
         """Find the array through an index of shards or external links, and return its properties."""
-        visited: list[str] = []
+        visited: list[str] = []  # the files that lead to the one with the array
         shard = flat.shard_of(path, name, argument)
         if shard != path:
             visited.append(os.path.abspath(path))
             path = shard
+        # Try the flat formats (.npy, safetensors, ...), then Zarr. Each returns None for a file of another format.
         stored = flat.stored(path, name, argument, layout)
         if stored is None:
             stored = zarr_store.stored(path, name, argument, layout, undecoded)

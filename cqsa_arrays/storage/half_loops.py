@@ -27,15 +27,23 @@ BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 _WIDENINGS = [(half, np.dtype(wide)) for half in (FLOAT16, BFLOAT16) for wide in ("f4", "f8")]
 _PAIRS = [*_WIDENINGS, *(pair[::-1] for pair in _WIDENINGS)]
 _REALS = {32: F32, 64: F64}
+# Bit patterns of float16, which has a sign, 5 bits of exponent with the bias 15, and 10 bits of fraction.
+_HALF_MAGNITUDE = 0x7FFF
+_HALF_INFINITY = 0x7C00
+_HALF_MIN_NORMAL = 0x400
 # A conversion takes a vector of floats as integers, and the number of bits of a result. It returns the results as
 # integers, and flags for the lanes that NumPy must convert again (None if that is never needed).
 Conversion = Callable[[Value, int], tuple[Value, Value | None]]
 
 
 def _from_float16(x: Value, width: int) -> tuple[Value, None]:
-    """Widen with integer arithmetic. Only the upper 32 bits of a float64 are computed: the others are 0."""
+    """Widen the float16 bits ``x`` to the bits of floats of ``width``, with integer arithmetic.
+
+    Only the upper 32 bits of a float64 are computed: the others are 0. They hold 20 bits of its fraction, and an
+    exponent with the bias 1023. A float32 has 23 bits of fraction, and the bias 127.
+    """
     where = x.builder.where
-    x = x.astype(I32)
+    x = x.astype(I32)  # copies the sign into bit 31
     # ``shift`` aligns the fraction with that of the result, and ``rebias`` corrects the bias of the exponent.
     if width == 32:
         shift = 13
@@ -43,14 +51,15 @@ def _from_float16(x: Value, width: int) -> tuple[Value, None]:
     else:
         shift = 10
         rebias = (1023 - 15) << 20
-    magnitude = x & 0x7FFF
+    magnitude = x & _HALF_MAGNITUDE
     normal = (magnitude << shift) + rebias
     # For infinity and NaN, adding it again sets all bits of the exponent.
-    normal = normal + where(magnitude >= 0x7C00, x.builder.value(rebias, x.type), 0)
+    normal = normal + where(magnitude >= _HALF_INFINITY, x.builder.value(rebias, x.type), 0)
+    # A subnormal float16 is its fraction times 2^-24, which is a normal float32.
     subnormal = (magnitude.astype(F32) * 2.0**-24).view(I32)
-    if width == 64:
+    if width == 64:  # turn that float32 into the upper half of a float64
         subnormal = where(magnitude == 0, 0, (subnormal >> 3) + ((1023 - 127) << 20))
-    unsigned = where(magnitude >= 0x400, normal, subnormal)
+    unsigned = where(magnitude >= _HALF_MIN_NORMAL, normal, subnormal)
     sign = x & -(1 << 31)
     upper = unsigned | sign
     if width == 32:
@@ -64,7 +73,7 @@ def _to_float16(x: Value, _width: int) -> tuple[Value, Value]:
     width = x.type.element.width
     fraction_bits = 23 if width == 32 else 52
     bias = 127 if width == 32 else 1023
-    dropped_bits = fraction_bits - 10
+    dropped_bits = fraction_bits - 10  # float16 keeps 10
     infinity = (2 * bias + 1) << fraction_bits
     min_normal = (bias - 14) << fraction_bits  # the smallest normal float16, in the type of x
     rebias = (bias - 15) << fraction_bits
@@ -72,15 +81,16 @@ def _to_float16(x: Value, _width: int) -> tuple[Value, Value]:
 
     magnitude = x & ((1 << (width - 1)) - 1)
     truncated = magnitude >> dropped_bits
+    # Adding just under half a unit rounds to nearest. Adding the last kept bit then sends a tie to the even result.
     rounded = (magnitude + (truncated & 1) + (below_half - rebias)) >> dropped_bits
-    # To round a subnormal result, add a float whose last bit is worth 2^-24.
+    # To round a subnormal result, add a float whose last bit is worth 2^-24. The low 11 bits of the sum are the result.
     subnormal = (magnitude.view(_REALS[width]) + 2.0 ** (fraction_bits - 24)).view(x.type.element) & 0x7FF
-    number = e.where(magnitude < min_normal, subnormal, e.minimum(rounded, 0x7C00))
+    number = e.where(magnitude < min_normal, subnormal, e.minimum(rounded, _HALF_INFINITY))
     # A NaN keeps the upper bits of its fraction, and stays a NaN if these are all 0.
-    unsigned = e.where(magnitude > infinity, e.maximum(truncated & 0x7FFF, 0x7C01), number)
+    unsigned = e.where(magnitude > infinity, e.maximum(truncated & _HALF_MAGNITUDE, _HALF_INFINITY + 1), number)
     sign = (x >> (width - 16)) & 0x8000
     result = (unsigned | sign).astype(I16)
-    overflowed = (magnitude < infinity) & (unsigned == 0x7C00)
+    overflowed = (magnitude < infinity) & (unsigned == _HALF_INFINITY)
     return result, overflowed
 
 
@@ -132,7 +142,11 @@ def _write_loop(
     types: tuple[np.dtype, np.dtype], e: Builder, source: Value, out: Value, rows: Value, length: Value,
     source_stride: Value, out_stride: Value,
 ) -> Value:  # fmt: skip
-    """Emit the loop that converts between these two ``types``. ``load_loops`` describes its arguments and result."""
+    """Emit the loop that converts ``rows`` of ``length`` elements from the first of the ``types`` to the second.
+
+    ``source`` and ``out`` are addresses, and the strides of their rows are in bytes. ``length`` is at least ``LANES``,
+    the elements of a vector. The loop returns nonzero if it has flagged an element that NumPy must convert again.
+    """
     convert = _conversion(*types)
     source_bytes, out_bytes = (dtype.itemsize for dtype in types)
 
@@ -149,9 +163,9 @@ def _write_loop(
                     flags.value = flags.value | flagged
         return e.reduce("or", flags.value).astype(I8)
 
-    if convert in (_from_f16c, _to_f16c, _from_bfloat16):
+    if convert in (_from_f16c, _to_f16c, _from_bfloat16):  # the cheap conversions; see LONG_LANES
         with e.when(length >= LONG_LANES):
-            e.leave(convert_rows(LONG_LANES))
+            e.leave(convert_rows(LONG_LANES))  # returns from the emitted function
     return convert_rows(LANES)
 
 

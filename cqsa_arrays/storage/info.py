@@ -185,7 +185,7 @@ def _describe_dataset(name: str, dataset: Any) -> DatasetInfo:
     stored_bytes = 0
     try:
         if isinstance(dataset, CqsaError):
-            raise dataset
+            raise dataset  # reported below, like the errors of ``inspect``
         with storage_errors(name):
             # One assignment, so that an error leaves all three at their defaults.
             shape, kind, stored_bytes = tuple(dataset.shape or ()), storage_kind(dataset), dataset.id.get_storage_size()

@@ -63,11 +63,12 @@ def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of
     last = Range(max(window.stop, len(labels) - WINDOW), len(labels))
     sample, wanted_sample = _read(labels, wanted, [window, last] if len(last) else [window])
     position = {label: i for i, label in enumerate(sample.tolist())}
+    # For each label that both samples have: how far apart its two places are.
     shifts = {position[label] - i for i, label in enumerate(wanted_sample.tolist()) if label in position}
     found = _preview(sample)
     expected = _preview(wanted_sample)
-    are_feature_names = of_features and sample.dtype == object
-    if shifts <= {0}:  # no label has moved
+    are_feature_names = of_features and sample.dtype == object  # names are strings, which pandas stores as objects
+    if shifts <= {0}:  # no label has moved: any that both axes have are in the same places
         logger.warning("%s has the labels %s, but %s has %s: paired by position", argument, found, partner, expected)
     elif (len(shifts) == 1 and not are_feature_names) or _has_constant_lag(sample, wanted_sample):
         logger.warning("the labels of %s are those of %s, shifted: paired by position", argument, partner)

@@ -141,10 +141,11 @@ def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
     if isinstance(text, Layout):
         if len(text.name) == rank:
             return text
-        text = text.name
-    vector = "d" if argument in PAIR_INPUTS else "n"
-    if rank == 1 and text in (None, "nd", vector):
-        return Layout(vector)
+        text = text.name  # it may still fit a vector; else its name goes into the error
+    # A mask or bias has its keys on the axis "d". Other vectors have a number for each token.
+    vector_axis = "d" if argument in PAIR_INPUTS else "n"
+    if rank == 1 and text in (None, "nd", vector_axis):
+        return Layout(vector_axis)
     if text is None:
         remedy = "Give it 2 (tokens, head_dim), 3 (heads, tokens, head_dim) or 4 axes."
         raise ArgumentError(argument, f"{rank} dimensions", "1 to 4 dimensions", remedy)

@@ -113,19 +113,22 @@ def match_rows(
 
     ``labelled`` has, for each array, the letters of the axes that must match those of the first array. ``features``
     names what the last one or two axes of each array hold. If such an axis has the same labels as an earlier axis of
-    the same feature, it is reordered to match that axis.
+    the same feature, it is reordered to match that axis. Letters are those of layouts: "d" is the last axis of the
+    features, and "n" the one before it.
     """
     with ExitStack() as stack:
         axes_by_name = {name: _axes_of(array, name, layouts[name], stack) for name, array in arrays.items()}
         first_name, first_axes = next(iter(axes_by_name.items()))
-        if layouts[first_name] is None:
+        if layouts[first_name] is None:  # choose its axes by their names; there are no keys to compare with
             _choose_query_axes(first_axes, first_axes)
         matched = {}
         earlier_axes: dict[str, list[tuple[str, Any]]] = defaultdict(list)  # (array name, labels), by feature
         for name, axes in axes_by_name.items():
             letters = labelled.get(name, "")
+            # A dimension that has the same name in the first array gets the same letter.
             shared = {dimension: letter for dimension, letter in first_axes.letter_by_name.items() if letter in letters}
             axes.letters = axes.letters_for(shared)
+            # By letter: the indices that put an axis into the order of the first array, or None to leave it.
             orders = {
                 letter: _reordering(axes.labels_of(letter), first_axes.labels_of(letter), name, first_name + letter)
                 for letter in letters
@@ -135,7 +138,7 @@ def match_rows(
                 if labels is not None and orders.get(letter) is None:
                     orders[letter] = _feature_order(labels, name, earlier_axes[feature])
                     earlier_axes[feature].append((name, labels))
-            if axes.letters:
+            if axes.letters:  # an array without names or labels has none
                 positions = {letter: order for letter, order in orders.items() if order is not None}
                 matched[name] = MatchedArray(arrays[name], Layout(axes.letters), positions)
         return matched
@@ -227,20 +230,21 @@ def _choose_query_axes(q: _Axes, k: _Axes) -> None:
     A dimension named like "head" becomes the head axis. If q and k then disagree, the one whose token axis has a usual
     name, such as "time", is right. Raises ArgumentError if that holds for both or for neither.
     """
-    agreed = _names_agree(q, k)
+    agreed_before = _names_agree(q, k)
     for axes in (q, k):
         head = next((name for name in axes.letter_by_name if _HEADS.fullmatch(str(name))), None)
         if not head or "h" not in axes.letters:
             continue
-        if axes.name_of("b") == head:  # batch entries and heads are computed alike
+        if axes.name_of("b") == head:  # no need to move it: batch entries and heads are computed alike
             continue
-        if agreed and _has_usual_token_name(axes):  # the order is plausible, so "head" may mean the head dimension
+        if agreed_before and _has_usual_token_name(axes):  # a plausible order: "head" may mean the head dimension
             continue
         axes.letters = axes.letters_for({head: "h"})
     if _names_agree(q, k):
         return
     q_fits = _has_usual_token_name(q)
     k_fits = _has_usual_token_name(k)
+    # If only q fits, it keeps its letters, and the caller matches k to them.
     if k_fits and not q_fits:
         q.letters = q.letters_for(k.letter_by_name)
     elif q_fits == k_fits:

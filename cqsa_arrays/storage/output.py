@@ -27,14 +27,17 @@ from .zarr import output as zarr_output
 
 
 class Sink(Protocol):
-    """The destination of results: blocks of rows of named outputs, each written once, in any order."""
+    """The destination of results: blocks of rows of named outputs, each written once, in any order.
+
+    ``ArraySink`` and ``OutputFile``, below, implement it.
+    """
 
     def write(self, name: str, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
         """Store ``block``, (batch, heads, tokens) with or without a fourth axis, in the type of the output."""
 
 
 class Writer(Protocol):
-    """Writes arrays to the file of an output."""
+    """Writes arrays to the file of an output: ``rawfile.RawFile``, or ``PagedFile`` of ``durable/journal.py``."""
 
     def write_from(self, array: np.ndarray, position: int) -> None:
         """Write C-contiguous ``array`` at ``position``; raises StorageError."""
@@ -108,15 +111,15 @@ class OutputFile:
                 raise ArgumentError("dtype", output.dtype, NAMES, "Leave it out for that of the inputs.")
         part = part or path + PART_SUFFIX
         remove_leftover(part)
-        if zarr_output.is_zarr_name(path):
+        if zarr_output.is_zarr_name(path):  # ``part`` is then an .npy file, which is copied to the store at the end
             zarr_output.require_space(part, sum(output.size_bytes for output in outputs))
             attributes = {**attributes, zarr_output.DIMENSIONS: [output.dimensions for output in outputs]}
         offsets = create_contiguous(part, extension_of(path), outputs, attributes, links, sync=sync)
         output_file = cls(path, part, outputs, offsets, overwrite=overwrite, write=True)
         with ExitStack() as undo:
-            undo.enter_context(output_file)
+            undo.enter_context(output_file)  # removes the file after an error
             output_file.file.is_temporary = not sync
-            if not is_of_job:
+            if not is_of_job:  # a job's workers share their file; any other is locked, so that no other call removes it
                 mark_in_use(output_file.file.descriptor, part)
             copied = [output for output in outputs if output.source is not None]
             if copied:
@@ -174,13 +177,13 @@ class OutputFile:
             self._finish_store()
             return
         if os.path.exists(self.path) and not self._overwrite:
-            self.file.close()
+            self.file.close()  # so that ``abandon`` does not remove it
             raise StorageError(f"{self.path} was created during the run. The result is {self.part}: rename it.")
         try:
             host.replace(self.part, self.path)
         except OSError as error:
             refusal = f"{self.part} cannot be renamed to {self.path}: {error.strerror}."
-            if not host.is_held_open(error):
+            if not host.is_held_open(error):  # Windows cannot replace a file that some process has open
                 raise StorageError(refusal) from error
             self.file.close()  # so that ``abandon`` does not remove it
             raise StorageError(f"{refusal} It is the complete result: close the other file, and rename it.") from error

@@ -87,11 +87,11 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
     """Return all values of a small array of any library or file. Raises ArgumentError or StorageError."""
     if isinstance(values, (str, os.PathLike)):
         path, name = resolve_reference(os.fspath(values), argument)
-        for read_elements in (flat.elements, zarr_store.elements):
+        for read_elements in (flat.elements, zarr_store.elements):  # each returns None for a file of another format
             array = read_elements(path, name, argument)
             if array is not None:
                 return array
-        with opened(path, None) as file:
+        with opened(path, None) as file:  # HDF5, with its default locking
             from .h5.links import External, find
 
             target = find(file, name, argument)
@@ -101,6 +101,7 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
     check_open(values, argument)
     if is_dataset(values) or is_sliced(values):
         return read_slice(values, (slice(None),) * len(values.shape or ()), argument)
+    # These are copied to a NumPy array. ``as_array`` would leave the first on its GPU, and may refuse the second.
     if is_on_gpu(values) or (hasattr(values, "__array__") and not hasattr(values, "__dlpack__")):
         return as_numpy(values, argument)
     return as_array(values, argument)

@@ -76,6 +76,7 @@ def check_name(path: str) -> None:
         remedy = f"Write {os.path.splitext(path)[0]}.h5, and convert it afterwards."
         found = f"{path}, which has the extension of {_OTHER_FORMATS[extension]} files"
         raise ArgumentError("out", found, expected, remedy)
+    # "out.h5:/result" names a data set, as for an input. "a.h5:b.h5" is only a file with a colon in its name.
     file, colon, rest = path.rpartition(":")
     if colon and file.lower().endswith(_HDF5_EXTENSIONS) and not rest.lower().endswith(_HDF5_EXTENSIONS):
         instead = file

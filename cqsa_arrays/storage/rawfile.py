@@ -31,6 +31,7 @@ class RawFile:
 
     ``label`` names the file and data set in errors. If ``is_temporary`` is set, the file is never flushed. Otherwise,
     if ``flushes_early`` is set, it is also flushed in the background while it is being written.
+    ``archives.UnpackedFile`` extends it to compressed members of archives.
     """
 
     is_temporary = flushes_early = False

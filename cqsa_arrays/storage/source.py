@@ -15,7 +15,18 @@ from .layout import Layout, Shape4
 
 
 class TokenSource(ABC):
-    """An input that is read block by block. ``read`` and ``prefetch`` may run in different threads at the same time."""
+    """An input that is read block by block. ``read`` and ``prefetch`` may run in different threads at the same time.
+
+    ``adapters.as_source`` chooses the subclass, which implements ``read`` and may override the other methods:
+
+    - ``contiguous.ContiguousSource``: contiguous data in a file
+    - ``h5.chunked.ChunkedSource``: other HDF5 data sets
+    - ``libraries.host.HostSource`` and ``MemmapSource``: NumPy arrays and memory maps
+    - ``libraries.device.DeviceSource``: arrays on a GPU
+    - ``libraries.sliced.SlicedSource``: Zarr, and arrays of other libraries
+
+    The classes of ``converted`` wrap another source. ``skipping/scratch.py`` has one more, ``ScratchSource``.
+    """
 
     shape: Shape4  # (batch, heads, tokens, head_dim)
     dtype: np.dtype  # as the user sees it: floats, integers or booleans. The engine gets no integers
@@ -66,7 +77,10 @@ class TokenSource(ABC):
 
 
 class MemorySource(TokenSource):
-    """A source over a NumPy or CuPy ``array`` of logical shape. Attributes that only plans and records use are lazy."""
+    """A source over a NumPy or CuPy ``array`` of logical shape. Attributes that only plans and records use are lazy.
+
+    ``libraries.host.HostSource`` and ``libraries.device.DeviceSource`` implement ``read``.
+    """
 
     array: Any
 

@@ -22,15 +22,16 @@ def compact_slices(
     [(slice(0, 100, None), slice(0, 1, None)), (slice(0, 100, None), slice(1, 2, None))]
     """
     axes = sorted(range(len(shape)), key=lambda axis: -abs(strides[axis]))  # outermost first
-    # Grow a slice from one element, innermost axis first. ``steps`` is its shape; it spans ``span_bytes``.
-    steps = [1] * len(shape)
+    # Grow a slice from one element, innermost axis first. ``slice_shape`` is its shape; it spans ``span_bytes``.
+    slice_shape = [1] * len(shape)
     span_bytes = itemsize
     for axis in reversed(axes):
         stride = abs(strides[axis])
-        gap_bytes = stride - span_bytes
-        if gap_bytes <= max_gap_bytes:
-            max_steps = 1 + (max_bytes - span_bytes) // max(1, stride)
-            steps[axis] = max(1, min(shape[axis], max_steps))
-            span_bytes += (steps[axis] - 1) * stride
-    for parts in itertools.product(*(Range(0, shape[axis]).split(steps[axis]) for axis in axes)):
-        yield tuple(parts[axes.index(axis)].slice for axis in range(len(shape)))
+        gap_bytes = stride - span_bytes  # unused bytes between two neighbours on this axis
+        if gap_bytes <= max_gap_bytes:  # else a slice has a single index of this axis
+            max_length = 1 + (max_bytes - span_bytes) // max(1, stride)
+            slice_shape[axis] = max(1, min(shape[axis], max_length))
+            span_bytes += (slice_shape[axis] - 1) * stride
+    for ranges in itertools.product(*(Range(0, shape[axis]).split(slice_shape[axis]) for axis in axes)):
+        # ``ranges`` is in the order of storage; put it back into the order of ``shape``.
+        yield tuple(ranges[axes.index(axis)].slice for axis in range(len(shape)))

@@ -151,7 +151,7 @@ def make_inputs(
     if extension_of(path) in FLAT_FORMATS:
         found = f"{path}, which has the extension of another format"
         raise ArgumentError("out", found, "the name of a new HDF5 file", "Choose another extension.")
-    links = {"/k": "/q", "/v": "/q"} if spec.shared else {}
+    links = {"/k": "/q", "/v": "/q"} if spec.shared else {}  # further names of the one data set
     create = partial(OutputFile.create, path, attributes={"synthetic": asdict(spec)}, overwrite=overwrite)
     written_bytes = 0
     total_bytes = spec.size_bytes
@@ -238,6 +238,7 @@ def _write_chunks(dataset: Any, array: Output, spec: InputSpec, report: _Report)
         """Generate a block. Return it and its gzip chunks; there are none if HDF5 is to encode it."""
         batch, heads, tokens = where
         chunk_count = -(-len(tokens) // chunk_tokens)
+        # HDF5 stores whole chunks, so the last one is padded with zeros.
         padded = np.zeros((1, chunk_heads, chunk_count * chunk_tokens, dim), array.dtype)
         block = padded[:, :, : len(tokens)]
         copy_elements(block, normal_block(spec, array.name, batch.start, heads, tokens))
@@ -256,7 +257,8 @@ def _write_chunks(dataset: Any, array: Output, spec: InputSpec, report: _Report)
             dataset[key] = layout.physical(block).view(dataset.dtype)
         report(block.nbytes)
 
-    # Limit the number of chunks in a write, because HDF5 allocates kilobytes for each.
+    # A block is a quarter of the usual slice (``block_rows``), or one chunk if that is larger. It has at most 256
+    # chunks, because HDF5 allocates kilobytes for each chunk of a write.
     tokens_at_once = chunk_tokens * min(256, block_rows(4 * chunk_tokens * rows.row_bytes))
     in_order(rows.blocks(tokens_at_once), encode, write, _threads(rows, tokens_at_once))
 

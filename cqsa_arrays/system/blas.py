@@ -86,14 +86,17 @@ def _restore(limits: dict[Any, int]) -> None:
 
 @contextmanager
 def single_threaded_blas() -> Iterator[None]:
-    """Limit BLAS to one thread in this process. Threads that call it also need ``single_threaded_blas_here``."""
+    """Limit BLAS to one thread in this process. Threads that call it also need ``single_threaded_blas_here``.
+
+    Runs may overlap. They share a ``_Hold``, which remembers the user's limits until its last run ends.
+    """
     _libraries()  # no import while the lock is held
-    run = object()
+    run = object()  # stands for this run in ``hold.runs``
     hold = _Hold({})
     try:
         with _lock:
             hold.limits = _lower_limits(per_thread=False)
-            if hold.limits or not _holds:
+            if hold.limits or not _holds:  # the user has raised a limit, or no other run is active
                 _holds.append(hold)
             hold = _holds[-1]  # if the limits were 1 already, share the newest hold
             hold.runs.add(run)

@@ -86,10 +86,12 @@ def multiply_transposed(a: Matrices, b: Matrices, out: Matrices, shape: tuple[in
     handle = _cuda().get_cublas_handle()
     count, rows, depth, columns = shape
     real, compute = (ctypes.c_double, _COMPUTE_64F) if out.dtype == "float64" else (ctypes.c_float, _COMPUTE_32F)
+    # cuBLAS computes alpha * product + beta * out. It reads both numbers by address, in the type of its sums.
     alpha = real(1)
     beta = real(1 if adds else 0)
     previous_mode = library.getMathMode(handle)
     # cuBLAS is column-major, so it computes the transposed product: ``b`` comes first, and is transposed.
+    # Each operand is (address, type, pitch), and its stride if there are several matrices.
     first, second, result = (_gemm_arguments(matrices, batched=count != 1) for matrices in (b, a, out))
     product = (
         _TRANSPOSED, _NOT_TRANSPOSED, columns, rows, depth,

@@ -77,7 +77,7 @@ def resolve_device(device: object, here: int | None) -> Gpu | None:
     match = re.fullmatch(r"cuda(?::(\d+))?", device) if isinstance(device, str) else None
     if device not in ("auto", "cpu") and match is None:
         raise _unknown_device_error(device)
-    index = int(match[1]) if match and match[1] else None
+    index = int(match[1]) if match and match[1] else None  # the number in "cuda:1"
     if here is not None:
         if device == "cpu" or index not in (None, here):
             remedy = "Leave the device out, or copy the arrays to the host first."
@@ -89,7 +89,7 @@ def resolve_device(device: object, here: int | None) -> Gpu | None:
         return _require_usable(index)
     # The device is "auto" or "cuda": take the first usable GPU.
     is_auto = match is None
-    if is_auto and cupy_obstacle() is NO_CUPY:
+    if is_auto and cupy_obstacle() is NO_CUPY:  # CuPy is not installed, which needs no warning
         return None
     usable = usable_gpus()
     if usable:
@@ -97,7 +97,7 @@ def resolve_device(device: object, here: int | None) -> Gpu | None:
     if not is_auto:
         return _require_usable(0)  # raises an error that says why no GPU is usable
     obstacle = cupy_obstacle() or kernel_obstacle(describe_gpu(0).capability)
-    if obstacle is not None and not obstacle.ordinary:
+    if obstacle is not None and not obstacle.ordinary:  # an ordinary one only means that there is no GPU
         warn_of_cpu(obstacle)
     return None
 
@@ -114,7 +114,7 @@ def resolve_devices(device: object, here: int | None, *, planned: bool = False) 
     "cuda" stands for all GPUs like the first one. "cuda:0,cuda:1", or a list of such names, stands for these; a GPU
     that is named twice computes two lanes at a time. Other names are those of ``resolve_device``, or of
     ``planned_device`` if the run is only ``planned``. Raises ArgumentError for GPUs of different kinds, which would
-    give different bits.
+    give different bits. ``here`` is the number of the GPU that holds the caller's arrays, if any.
     """
     resolve = planned_device if planned else resolve_device
     names = device.split(",") if isinstance(device, str) else device
@@ -124,6 +124,7 @@ def resolve_devices(device: object, here: int | None, *, planned: bool = False) 
         first = resolve(names[0], here)
         if first is None:
             return ()
+        # Only "cuda" asks for more GPUs. Arrays on a GPU are computed there, and a model (no index) is no device.
         if device != "cuda" or here is not None or first.index is None:
             return (first,)
         return (first, *(other for other in gpus() if other.index != first.index and other.kind == first.kind))

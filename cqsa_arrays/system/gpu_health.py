@@ -86,9 +86,11 @@ def _driver_obstacle() -> Obstacle | None:
             return FORKED
         if error.status != _INSUFFICIENT_DRIVER:
             return Obstacle(f"CuPy finds no GPU ({error})", check_visibility, ordinary=error.status == _NO_DEVICE)
+    # The driver is insufficient. Its version is that of the newest CUDA it supports: 1000 * major + 10 * minor.
     version = runtime.driverGetVersion()
     if not version:  # CUDA reports a missing driver as one that is too old
         return Obstacle("there is no NVIDIA driver", "For an NVIDIA GPU, install its driver.", ordinary=True)
+    # If a build of CuPy exists for that CUDA, the wrong build is installed.
     remedy = _REINSTALL if version // 1000 in CUPY_REQUIREMENTS else "Update the NVIDIA driver."
     return Obstacle(f"the driver, {driver_version()}, is too old for this CuPy", remedy)
 

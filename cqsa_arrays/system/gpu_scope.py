@@ -39,7 +39,10 @@ def scope_of(array: Any) -> AbstractContextManager[Any]:
 
 @contextmanager
 def gpu_scope(index: int | None) -> Iterator[Any]:
-    """Make GPU ``index`` the current one, and yield its ``cupy.cuda.Device``. Raises DeviceError for errors of CUDA."""
+    """Make GPU ``index`` the current one, and yield its ``cupy.cuda.Device``. Raises DeviceError for errors of CUDA.
+
+    None keeps the current GPU. If CuPy's memory pool cannot allocate, the error is DeviceMemoryError.
+    """
     import cupy
 
     try:
@@ -51,7 +54,8 @@ def gpu_scope(index: int | None) -> Iterator[Any]:
                 f"cuda:{index} has no room for the result: {error} Free memory there, or pass NumPy arrays: their"
                 " result stays on the host."
             )
-            raise DeviceMemoryError(message, cupy.cuda.runtime.memGetInfo()[0]) from error
+            free_bytes = cupy.cuda.runtime.memGetInfo()[0]
+            raise DeviceMemoryError(message, free_bytes) from error
         finally:
             # Switching back opens the previous GPU, which may be full or exclusive. Keep the result if that fails.
             with suppress(runtime_error()):
@@ -59,6 +63,6 @@ def gpu_scope(index: int | None) -> Iterator[Any]:
     except library_errors() as error:
         raise DeviceError(f"cuda:{index}: {error}. The run was stopped. ", USE_THE_CPU) from error
     except OSError as error:
-        if not is_cache_error(error):
+        if not is_cache_error(error):  # only the folder of CuPy's compiled kernels gets advice
             raise
         raise DeviceError(f"cuda:{index}: {error}. {WRITABLE_CACHE}") from error

@@ -50,7 +50,7 @@ def in_order(
     def run(item: Item) -> Result:
         if not hasattr(this_thread, "number"):  # its first item
             this_thread.number = next(thread_numbers)
-            host.move_to_processor(this_thread.number)
+            host.move_to_processor(this_thread.number)  # Linux may leave new threads on one processor for seconds
         return compute(item)
 
     pool = Pool(threads, "stream")

@@ -73,7 +73,7 @@ def _output_file(arrays: list[FlatArray], record: bytes) -> FlatFile:
 
 def read_header(file: IO[bytes], path: str) -> FlatArray:
     """Read the header at the position of ``file``. Raises StorageError if it is damaged."""
-    start = file.read(len(_MAGIC) + 2)
+    start = file.read(len(_MAGIC) + 2)  # ends with the major and the minor version; the major one is start[-2]
     length_bytes = _LENGTH_BYTES.get(start[-2]) if len(start) > len(_MAGIC) + 1 else None
     if not start.startswith(_MAGIC) or length_bytes is None:
         raise damaged(path, "it does not begin as an .npy file")
@@ -83,6 +83,7 @@ def read_header(file: IO[bytes], path: str) -> FlatArray:
     dtypes = _DTYPE.findall(text)
     orders = _ORDER.findall(text)
     shapes = _SHAPE.findall(text)
+    # The lengths of the axes: "3, 4" or "3,". ``shapes`` has one item unless the header is damaged.
     length_texts = "".join(shapes).strip().removesuffix(",").split(",")
     length_matches = [_LENGTH.fullmatch(length_text) for length_text in length_texts if length_text]
     has_each_field_once = len(dtypes) == len(orders) == len(shapes) == 1

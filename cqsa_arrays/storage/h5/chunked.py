@@ -43,9 +43,9 @@ class ChunkedSource(TokenSource):
         self.layout = stored.layout
         chunk = stored.layout.logical_shape(stored.chunks) if stored.chunks else None
         self._grid = ChunkGrid(self.shape, chunk, self.dtype.itemsize, token_major=self.token_major)
-        self._file = RawFile(stored.path, stored.label) if stored.on_disk else None
-        self._map: ChunkMap | None = None
-        self._inflater = chunk_inflater(dataset, stored.dtype)
+        self._file = RawFile(stored.path, stored.label) if stored.on_disk else None  # only for ``prefetch``
+        self._map: ChunkMap | None = None  # where the chunks are in the file; built by the first ``prefetch``
+        self._inflater = chunk_inflater(dataset, stored.dtype)  # None unless gzip can be decoded outside h5py
         self._threads = 1
         how = ", ".join((stored.not_mapped or stored.kind, *stored.filters))
         self.description = f"{stored.description}, {how}, block reads through h5py"
@@ -56,7 +56,7 @@ class ChunkedSource(TokenSource):
         self.held_bytes = LIBRARY_BYTES
         self.touched_bytes = CHUNKS_AT_ONCE * CHUNK_BYTES if stored.chunks else 0
         if stored.chunks and not owns_file:  # the caller's file has HDF5's larger caches
-            chunk_cache_bytes = dataset.id.get_access_plist().get_chunk_cache()[1]
+            _, chunk_cache_bytes, _ = dataset.id.get_access_plist().get_chunk_cache()
             self.held_bytes += chunk_cache_bytes + INDEX_ENTRY_BYTES * chunk_count(dataset)
 
     def use_threads(self, threads: int, allowed_bytes: int) -> None:
@@ -88,9 +88,10 @@ class ChunkedSource(TokenSource):
 
         Returns False if HDF5 must read the block instead, for example to fill an unwritten chunk or report an error.
         """
+        # The range of each axis, and ``out``, in the order of the axes of the data set.
         wanted = self.layout.order((*block, Range(0, self.shape[3])))
         physical_out = self.layout.physical(out)
-        failed: list[tuple[int, ...]] = []
+        failed: list[tuple[int, ...]] = []  # shared by the threads: after one failure, they skip the other chunks
 
         def copy_chunk(index: tuple[int, ...]) -> None:
             if failed or not inflater.copy(index, wanted, physical_out):

@@ -32,17 +32,19 @@ class ChunkMap:
 
     def __init__(self, dataset: h5py.Dataset) -> None:
         self._chunks = dataset.chunks
+        # The number of chunks along each axis. Chunks are numbered in C order; all divisions round up.
         self._grid = tuple(-(-n // size) for n, size in zip(dataset.shape, self._chunks, strict=True))
         self._chunks_per_extent = -(-math.prod(self._grid) // MAX_EXTENTS)
-        count = -(-math.prod(self._grid) // self._chunks_per_extent)
+        extent_count = -(-math.prod(self._grid) // self._chunks_per_extent)
         # For each extent: its first and past-the-last byte, and the bytes of its chunks, which may have gaps between.
-        start = np.full(count, np.iinfo(np.int64).max)
-        stop = np.zeros(count, np.int64)
-        stored_bytes = np.zeros(count, np.int64)
+        start = np.full(extent_count, np.iinfo(np.int64).max)
+        stop = np.zeros(extent_count, np.int64)
+        stored_bytes = np.zeros(extent_count, np.int64)
 
         def add_chunk(chunk: h5py.h5d.StoreInfo) -> None:
+            # ``chunk_offset`` is the chunk's first element on each axis; ``byte_offset`` is its place in the file.
             extent = self._extent([n // size for n, size in zip(chunk.chunk_offset, self._chunks, strict=True)])
-            if extent >= count:  # the file is damaged: reading it will raise the error
+            if extent >= extent_count:  # the file is damaged: reading it will raise the error
                 return
             start[extent] = min(start[extent], chunk.byte_offset)
             stop[extent] = max(stop[extent], chunk.byte_offset + chunk.size)

@@ -41,16 +41,16 @@ class ChunkInflater:
     def copy(self, index: tuple[int, ...], wanted: tuple[Range, ...], block: np.ndarray) -> bool:
         """Copy the chunk ``index`` to its place in ``block``, which holds the ``wanted`` range of each axis.
 
-        Return False if the chunk is unwritten, damaged, or has skipped a filter.
+        ``index`` counts chunks on each axis. Return False if the chunk is unwritten, damaged, or has skipped a filter.
         """
-        extent = [Range(i * size, (i + 1) * size) for i, size in zip(index, self._shape, strict=True)]
-        overlap = [chunk_range & wanted_range for chunk_range, wanted_range in zip(extent, wanted, strict=True)]
-        in_chunk = tuple(map(Range.within, overlap, extent))
+        chunk_ranges = [Range(i * size, (i + 1) * size) for i, size in zip(index, self._shape, strict=True)]
+        overlap = [chunk_range & wanted_range for chunk_range, wanted_range in zip(chunk_ranges, wanted, strict=True)]
+        in_chunk = tuple(map(Range.within, overlap, chunk_ranges))
         in_block = tuple(map(Range.within, overlap, wanted))
         out = block[in_block]
         try:
             with h5py_lock:  # older releases of h5py do not take it here, and HDF5 is not thread-safe
-                skipped_filters, data = self._id.read_direct_chunk(tuple(axis.start for axis in extent))
+                skipped_filters, data = self._id.read_direct_chunk(tuple(axis.start for axis in chunk_ranges))
             if skipped_filters:
                 return False
             data = deflate.zlib_decompress(data, self._chunk_bytes)
@@ -64,8 +64,9 @@ class ChunkInflater:
             return True
         # The shuffle filter stores the first bytes of all elements, then the second bytes, and so on.
         planes = np.frombuffer(data, np.uint8).reshape(chunk.itemsize, *self._shape)[:, *in_chunk]
-        for part in compact_slices(chunk.shape, chunk.strides, chunk.itemsize, max_bytes=_UNSHUFFLE_BYTES):
-            _copy_rows(out[part], _unshuffle(planes[:, *part]).view(self._dtype))
+        # ``chunk`` gives only the shape and strides here: its bytes are still shuffled.
+        for piece in compact_slices(chunk.shape, chunk.strides, chunk.itemsize, max_bytes=_UNSHUFFLE_BYTES):
+            _copy_rows(out[piece], _unshuffle(planes[:, *piece]).view(self._dtype))
         return True
 
 

@@ -56,42 +56,42 @@ def find(file: h5py.File, name: str, argument: str) -> h5py.Dataset | External:
     Raises ArgumentError, listing the data sets present, if there is none of that name; StorageError for a damaged file.
     """
     location = f"{file.filename}:{name}"
-    parts = _parts(encoded(name))
+    link_names = _link_names(encoded(name))  # the components of the path that remain to be followed
     soft_links = 0
     with storage_errors(location):
         node = file["/"]
-    while parts:
-        part = parts.pop(0)
+    while link_names:
+        link_name = link_names.pop(0)
         with storage_errors(location):
-            if not isinstance(node, h5py.Group) or not node.id.links.exists(part):
+            if not isinstance(node, h5py.Group) or not node.id.links.exists(link_name):
                 raise _missing(file, name, argument)
-            kind = node.id.links.get_info(part).type
+            kind = node.id.links.get_info(link_name).type
             if kind == h5l.TYPE_HARD:
-                node = node[part]
+                node = node[link_name]
                 continue
-            target = node.id.links.get_val(part)
+            target = node.id.links.get_val(link_name)
         if kind == h5l.TYPE_EXTERNAL:
             target_file, target_path = target
-            rest = b"/".join([*_parts(target_path), *parts])
+            rest = b"/".join([*_link_names(target_path), *link_names])
             return External(os.fsdecode(target_file), "/" + decoded(rest))
         soft_links += 1
         if kind != h5l.TYPE_SOFT:
             raise StorageError(f"{location} leads through a link of an unknown type. Name the data set directly.")
         if soft_links > MAX_LINKS:
             raise StorageError(f"{location} leads through more than {MAX_LINKS} soft links, probably in a cycle.")
-        parts = _parts(target) + parts
-        if target.startswith(b"/"):
+        link_names = _link_names(target) + link_names
+        if target.startswith(b"/"):  # a relative target starts from the group that holds the link
             node = file["/"]
     if isinstance(node, h5py.Group):
         with storage_errors(location):
-            refuse_group(node, location, argument)
+            refuse_group(node, location, argument)  # gives a better message for a sparse matrix or an Octave variable
     if not isinstance(node, h5py.Dataset):
         raise _missing(file, name, argument, "a group" if isinstance(node, h5py.Group) else "a data type")
     return node
 
 
-def _parts(path: bytes) -> list[bytes]:
-    return [part for part in path.split(b"/") if part not in (b"", b".")]
+def _link_names(path: bytes) -> list[bytes]:
+    return [link_name for link_name in path.split(b"/") if link_name not in (b"", b".")]
 
 
 def follow(link: External, origin: str, visited: list[str], *, anywhere: bool) -> str:

@@ -54,7 +54,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         properties = dataset.id.get_create_plist()
         kind = storage_kind(dataset)
         _refuse_foreign_data(location, kind, properties.get_external_count())
-        ignored_encoding = describe_encoding(dataset) if undecoded else ""
+        ignored_encoding = describe_encoding(dataset) if undecoded else ""  # attributes such as scale_factor, as text
         if not ignored_encoding:
             refuse_decoded_values(dataset, location, argument)
         dtype = stored_dtype(dataset, argument)
@@ -62,16 +62,17 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
             refuse_reversed_axes(dataset, location, argument)
         shape = dataset.shape
         chunks = dataset.chunks
-        filters = tuple(properties.get_filter(i)[3].decode() for i in range(properties.get_nfilters()))
+        pipeline = (properties.get_filter(i) for i in range(properties.get_nfilters()))
+        filters = tuple(filter_name.decode() for _, _, _, filter_name in pipeline)
         layout_attribute = dataset.attrs.get("layout") if layout is None else None
         unreadable = missing_filters(dataset)
         dimension_names = dimensions(dataset)
         fill = netcdf_fill(dataset)
-    if shape is None:
+    if shape is None:  # HDF5's null dataspace
         raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", "Write data to it.")
-    status = _file_on_disk(dataset.file)
+    status = _file_on_disk(dataset.file)  # its ``os.stat`` result, or None
     size = math.prod(shape) * dtype.itemsize
-    not_mapped = _why_not_mapped(dataset, kind, size, status is not None)
+    not_mapped = _why_not_mapped(dataset, kind, size, status is not None)  # a reason, or None
     offset = dataset.id.get_offset() if not_mapped is None else None
     if status and offset is not None and status.st_size < offset + size:
         raise StorageError(
@@ -166,24 +167,25 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     stores ml_dtypes arrays so), the tag bfloat16, or the attribute.
     """
     stored = dataset.id.get_type()
+    # Masks may be booleans. For q, k and v, they are refused below.
     if stored == h5t.py_create(np.dtype(bool)) and argument not in VECTOR_INPUTS:
         return np.dtype(bool)
     kind = stored.get_class()
     size = stored.get_size()
     dtype_attribute = dataset.attrs.get("dtype") if size == 2 and kind in (h5t.INTEGER, h5t.OPAQUE) else None
     is_bfloat16_bits = kind == h5t.INTEGER and _is_text(dtype_attribute, "bfloat16")
-    is_hdf5_bfloat16 = (
+    is_hdf5_bfloat16 = (  # 127 is the bias of its exponent
         kind == h5t.FLOAT and size == 2 and stored.get_fields() == _BFLOAT16_FIELDS and stored.get_ebias() == 127
     )
     if kind == h5t.OPAQUE:
         _check_opaque(stored, dtype_attribute, dataset.name, argument)
         return BFLOAT16
-    if not is_bfloat16_bits:
+    if not is_bfloat16_bits:  # these would match uint16
         for dtype in _NUMBERS:
             if stored == h5t.py_create(dtype):
                 return element_dtype(dtype, argument)
     if is_bfloat16_bits or is_hdf5_bfloat16:
-        if stored.get_order() == h5t.NATIVE_FLOAT.get_order():
+        if stored.get_order() == h5t.NATIVE_FLOAT.get_order():  # this machine's byte order
             return BFLOAT16
     elif kind != h5t.FLOAT:
         remedy = _conversion_advice(dataset, kind, argument)

@@ -49,7 +49,7 @@ def as_cupy(array: Any, argument: str) -> Any:
     refuse_negated(array, argument)
     kind = f"{type(array).__module__}.{type(array).__qualname__} on a GPU"
     copy_it = f"copy the array with {argument}.get() or {argument}.cpu() first."
-    obstacle = cupy_obstacle()
+    obstacle = cupy_obstacle()  # why CuPy cannot use a GPU, or None
     if obstacle is not None:
         raise ArgumentError(
             argument, kind, f"an array on the host, as {obstacle.cause}", f"{obstacle.remedy} Or {copy_it}"
@@ -61,6 +61,7 @@ def as_cupy(array: Any, argument: str) -> Any:
             return convert(array)
         except (*DLPACK_ERRORS, KeyError) as error:
             errors.append(error)
+    # PyTorch does not export a tensor that requires gradients.
     remedy = f"Pass {argument}.detach()." if hasattr(array, "detach") else f"Convert it, or {copy_it}"
     expected = "an array with DLPack or the CUDA array interface"
     raise ArgumentError(argument, f"{kind} that cannot be converted ({errors[0]})", expected, remedy) from errors[0]

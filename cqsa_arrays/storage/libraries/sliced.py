@@ -164,11 +164,11 @@ def element_type(array: Any, argument: str) -> np.dtype:
     """
     missing_marks(array, argument)  # only for its error
     array = sliceable(array, argument)
-    if getattr(array.dtype, "kind", None) == "M":  # times with a zone slice to objects
+    if getattr(array.dtype, "kind", None) == "M":  # times; a slice would give objects if they have a time zone
         return np.dtype("datetime64[ns]")
-    if argument in VECTOR_INPUTS:
-        check_zero_fill(array, argument)
-    with suppress(TypeError):  # a type of the library's own
+    if argument in VECTOR_INPUTS:  # q, k and v, as opposed to masks and biases
+        check_zero_fill(array, argument)  # zeros in a Zarr array may mean "missing"
+    with suppress(TypeError):  # a type of the library's own, which NumPy does not know
         declared = np.dtype(array.dtype)
         if declared.name in SUPPORTED:
             return SUPPORTED[declared.name]  # in this machine's byte order, to which slices are converted
@@ -176,6 +176,7 @@ def element_type(array: Any, argument: str) -> np.dtype:
     key = (slice(0, 1),) * len(array.shape)
     with read_errors(argument, key):
         dtype = _stored_slice(array, key, argument).dtype
+    # netCDF4 shows the attributes of a variable as its ``__dict__``.
     attributes = array.__dict__ if library_of(array) == "netCDF4" else getattr(array, "attrs", None)
     if dtype.kind in "iu" and isinstance(attributes, Mapping) and str(attributes.get("dtype")) == "bfloat16":
         remedy = f"Pass an HDF5 data set by name, or np.asarray({argument}).view(ml_dtypes.bfloat16)."
@@ -220,10 +221,10 @@ class SlicedSource(TokenSource):
         shape = tuple(map(int, self._array.shape))
         self.shape = layout.logical_shape(shape)
         self._lock = NETCDF_LOCK if library_of(array) == "netCDF4" else nullcontext()
-        dataset = viewed_dataset(array)
+        dataset = viewed_dataset(array)  # None unless ``array`` is a view of h5py, such as dataset.astype("f8")
         chunks = chunks_of(self._array)
         if dataset is not None and dataset.chunks is not None:
-            chunks = (*dataset.chunks, *shape[dataset.ndim :])
+            chunks = (*dataset.chunks, *shape[dataset.ndim :])  # a field of vectors has further axes, stored whole
         chunk = None if chunks is None else layout.logical_shape(chunks)
         self._grid = ChunkGrid(self.shape, chunk, dtype.itemsize, token_major=self.token_major)
         self.cell = self._grid.cell

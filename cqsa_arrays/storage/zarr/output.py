@@ -134,9 +134,10 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
     attributes = dict(header.attributes)
     if header.arrays.keys() - _OUTPUT_FILES:  # list unusual arrays, so that a later job may overwrite them
         attributes[ARRAYS] = " ".join(header.arrays)
+    # The names of the axes of each array. The attribute that has carried them is not copied to the store.
     dimensions = _dimensions(header.arrays, json.loads(str(attributes.pop(DIMENSIONS))))
     chunk_lengths = _chunk_lengths(header.arrays, dimensions)
-    members = {}
+    members = {}  # the metadata of each array, which the group repeats
     with closing(RawFile(part, part)) as source:
         for name, array in header.arrays.items():
             folder = os.path.join(store, name)
@@ -145,7 +146,7 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
                 os.mkdir(folder)
             chunk_counts = [math.ceil(length / step) for length, step in zip(array.shape, chunk, strict=True)]
             for index in product(*map(range, chunk_counts)):
-                path = os.path.join(folder, ".".join(["c", *map(str, index)]))
+                path = os.path.join(folder, ".".join(["c", *map(str, index)]))  # Zarr's key, such as "c.0.3"
                 if not os.path.exists(path):
                     with _new_file(path, staging) as target:
                         _copy_chunk(source, array, chunk, index, target)

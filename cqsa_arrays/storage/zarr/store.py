@@ -274,5 +274,5 @@ def open_array(file: str, name: str, argument: str) -> Any:
     if 0 in (*array.chunks, *(array.shards or ())) and 0 not in array.shape:
         raise damaged(store, "its chunks have an axis of length 0")
     if array.dtype == np.uint16 and array.attrs.get("dtype") == "bfloat16":
-        return _Bfloat16Array(array)
+        return _Bfloat16Array(array)  # Zarr has no such type, so its bits are stored as integers
     return array

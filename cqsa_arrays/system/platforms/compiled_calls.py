@@ -12,7 +12,7 @@ _MASK_BITS = 1024
 
 
 class PosixCalls:
-    """Only functions that the C libraries of macOS and Linux both have."""
+    """Only functions that the C libraries of macOS and Linux both have. The two classes below override some."""
 
     def post(self, e: Builder, semaphore: Value) -> None:
         """Wake one waiter of a ``host.Semaphore``, given by its handle."""

@@ -246,15 +246,15 @@ def failure_in_child(call: Callable[[], object], cpu_seconds: int) -> str | None
             _prepare_child(cpu_seconds)
             call()
         finally:
-            os._exit(0)
+            os._exit(0)  # also after an exception: only a crash or a hang counts
     try:
         _, status = os.waitpid(child, 0)
     except BaseException:  # interrupted
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
         raise
-    signal_number = -os.waitstatus_to_exitcode(status)
-    if signal_number == signal.SIGXCPU:
+    signal_number = -os.waitstatus_to_exitcode(status)  # the exit code of a killed process is minus its signal
+    if signal_number == signal.SIGXCPU:  # it has reached the limit that ``_prepare_child`` sets
         return "hangs"
     if signal_number in CRASHES:
         return f"crashes ({signal.Signals(signal_number).name})"
