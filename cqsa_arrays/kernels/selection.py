@@ -59,7 +59,7 @@ def computed_tiles(
     """
     width = tile_keys(chunk_rows)
     memory = np.empty(len(rows) * min(width, max(len(block.tokens) for block in blocks)), bool)
-    runs = mask.runs(rows)
+    runs = mask.runs(rows)  # the mask's intervals hide all other keys from these rows
     _, peak_pair_bytes = pair_bytes(mask.node)
     pairs_at_once = temporary_bytes(len(memory)) // (1 + peak_pair_bytes)
     for block in blocks:
@@ -68,6 +68,7 @@ def computed_tiles(
             columns = slice(live.start - first_key, live.stop - first_key)
             on_host = [to_host(part_of(array, slice(None), columns)) for array in arrays]
             shown[:] = False
+            # Evaluate the condition on the ``live`` keys, in strips of rows whose temporary arrays fit.
             for strip in rows.split(max(1, pairs_at_once // len(live))):
                 index = strip.within(rows)
                 shown[index, live.within(keys)] = values(mask.node, strip, live, [part_of(a, index) for a in on_host])

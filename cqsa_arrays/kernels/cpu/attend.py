@@ -3,6 +3,9 @@
 Each span of ``SPAN_KEYS`` keys is accumulated from zero, and then merged into float64 totals. Their precision keeps the
 error from growing with the number of spans; in float64 arithmetic, each total has a high and a low part. The totals are
 merged into the state once, at the end.
+
+A call without a ``normalizer`` has no state: it writes the output to ``acc``. ``Layout`` describes the scratch of a
+panel, which begins at ``panel.queries``.
 """
 
 from __future__ import annotations
@@ -28,7 +31,8 @@ MAX_VALUE_STRIDE = 512
 def attend_panels(e: Emitter, call: AttentionCall, work: Work) -> None:
     """Emit the function that computes one work item.
 
-    The scratch holds the item's panels, then alpha, a block of scores and a block of values.
+    The scratch holds the item's panels, then alpha, a block of scores and a block of values. alpha is the factor by
+    which the online softmax rescales the earlier sums of each row.
 
     A row whose sum is not finite may have overflowed, so a second attempt computes it with a margin. If that does not
     help, the row's inputs are not finite, and a third attempt computes it without the margin.
@@ -36,7 +40,7 @@ def attend_panels(e: Emitter, call: AttentionCall, work: Work) -> None:
     item = attention_item(e, call, work)
     layout = Layout(e.tile, call.head_dim, call.value_dim)
     alpha = work.scratch + call.max_panels * layout.size
-    scores = alpha + e.tile.rows * (4 * e.itemsize + 2 * 8)  # as ``Tile.panel_bytes`` counts
+    scores = alpha + e.tile.rows * (4 * e.itemsize + 2 * 8)  # the room that ``Tile.panel_bytes`` leaves for alpha
     with groups(e, call, item, work.workspace, work.scratch, layout.size) as group:
         attempt = e.variable(0)
         pending = e.variable(1)
@@ -44,6 +48,7 @@ def attend_panels(e: Emitter, call: AttentionCall, work: Work) -> None:
         with e.repeat(lambda: pending.value != 0):
             with scored_blocks(e, call, item, group, scores) as (panel, block):
                 with e.when(attempt.value > 0), e.loop(panel.vectors) as v:
+                    # A larger maximum makes all weights of the row smaller.
                     margins = e.load(panel.queries + layout.margins, 0, v)
                     e.store(e.load(block.maxima, 0, v) + margins, block.maxima, 0, v)
                 # At a panel's first block, prefetch its output rows unless other rows are being prefetched.
@@ -70,23 +75,27 @@ def _add_block(e: Emitter, call: AttentionCall, panel: Panel, block: Block, alph
     is_new_span = panel.span != block.span
     with e.when(is_new_span):
         with e.when(panel.span >= 0):
+            # Only a panel's last merge is checked, so alpha takes the unused checks.
             _merge_span(e, call, panel, panel.queries, alpha, value_dim + 1)
         _begin_span(e, call, panel, block.span)
-    acc = e.at(panel.queries + layout.sums, 1)
-    copied_values = e.at(block.scores, BLOCK_KEYS)
+    acc = e.at(panel.queries + layout.sums, 1)  # the sums begin with l
+    copied_values = e.at(block.scores, BLOCK_KEYS)  # after the scores
     weights(e, block, panel.vectors, panel.queries + layout.m, panel.queries + layout.sums, alpha)
     with e.when(value_dim == 0):
         e.leave(was_finite)
     is_masked = block.is_masked != 0
     is_finite = Variable(was_finite)
+    # The values of a masked block are copied to learn whether they are finite; see also MAX_VALUE_STRIDE.
     not_yet_copied = block.values.astype(I64) != copied_values.astype(I64)
     with e.when(not_yet_copied & (is_masked | (block.value_stride > MAX_VALUE_STRIDE))):
         is_finite.value = copy_values(e, block, copied_values, layout.columns * e.itemsize + ALIGNMENT, value_dim)
-    # If the block's first part is skipped, rescale acc separately, which rounds as that part would have.
+    # Values are added in parts of PART_KEYS keys. If the panel skips the block's first part, rescale acc separately,
+    # which rounds as that part would have.
     with e.when((block.offset >= PART_KEYS) & ~is_new_span), e.loop(panel.vectors) as v:
         with e.loop(value_dim) as column:
             e.store(e.fma(e.load(acc, column, v), e.load(alpha, 0, v), 0), acc, column, v)
         e.store(e.splat(1), alpha, 0, v)
+    # A hidden value that is not finite needs the masked loop, because its weight of 0 would turn it into NaN.
     with e.either(is_masked & (is_finite.value == 0)) as (masked, plain):
         with masked, e.loop(panel.vectors) as v:
             values(e, block, value_dim, alpha, acc, v, width=1, masked=True)
@@ -118,12 +127,15 @@ def _total_pointers(e: Emitter, layout: Layout, totals: Value, v: Value) -> list
 def _merge_span(e: Emitter, call: AttentionCall, panel: Panel, totals: Value, checks: Value, widened: Value) -> None:
     """Emit code that merges the current span of a panel into the totals in the panel scratch at ``totals``.
 
-    The sum of the weights stays at most 1. If it would be larger, all sums and the unit are multiplied by a power of 2,
-    which is exact. ``checks`` become NaN for rows with a total that is not finite, and 0 for other rows. If this is the
-    panel's first span, only the first ``widened`` sums are converted to totals.
+    The totals (``high`` and ``low``) are relative to the score ``top``, and multiplied by ``unit``. The total of the
+    weights stays at most 1. If it would be larger, all totals and the unit are multiplied by a power of 2, which is
+    exact.
+
+    ``checks`` become NaN for rows with a total that is not finite, and 0 for other rows. If this is the panel's first
+    span, only the first ``widened`` sums are converted to totals.
     """
     layout = Layout(e.tile, call.head_dim, call.value_dim)
-    columns = call.value_dim + 1
+    columns = call.value_dim + 1  # l, then acc
     with e.loop(panel.vectors) as v:
         top, unit, high, low = _total_pointers(e, layout, totals, v)
         sums = e.at(panel.queries + layout.sums, 0, v)
@@ -189,9 +201,11 @@ def _finish(e: Emitter, call: AttentionCall, item: Item, panel: Panel, spare: Va
     totals = e.where(panel.has_totals != 0, panel.queries, spare)
     checks = e.stack(e.vector, e.tile.vectors)
     from_sums = (panel.has_totals == 0) & (e.itemsize < 8)
-    _merge_span(e, call, panel, totals, checks, e.where(from_sums, 1, call.value_dim + 1))
+    widened = e.where(from_sums, 1, call.value_dim + 1)  # results from the sums need only the total of the weights
+    _merge_span(e, call, panel, totals, checks, widened)
     panel.span = -1
     panel.has_totals = 0
+    # Rows that are not finite get a margin after attempt 0, and lose it after attempt 1. Attempt 2 is final.
     with e.when(attempt < 2), e.loop(panel.vectors) as v:
         failed = (e.load(checks, 0, v) != 0) & e.below(panel.rows - v * e.lanes)
         margins = e.at(panel.queries + layout.margins, 0, v)
@@ -215,6 +229,7 @@ def _write_vector(
     row = panel.first_row + v * e.lanes
     count = panel.rows - v * e.lanes
     value_dim = call.value_dim
+    # The new acc is ``acc * old + totals * new``. A negative factor marks a side that has seen no key.
     factors = merge_weights(e, call, item, row, count, top.load(e.wide), high.load(e.wide), unit.load(e.wide))
     out = call.acc.row(item.state_batch, item.head, row)
     acc = e.at(panel.queries + layout.sums, 1, v)
@@ -222,6 +237,7 @@ def _write_vector(
     saw_no_key = factors.new < 0
 
     def total(column: Value) -> Value:
+        # Total 0 is that of the weights.
         return wide.load_sum(e, e.at(high, column + 1, 0, e.wide), e.at(low, column + 1, 0, e.wide))
 
     # The old acc matters for rows that saw no key in this call, and for rows that had seen one before it.
@@ -230,7 +246,7 @@ def _write_vector(
         with e.either(has_state & needs_old_acc) as (merged, fresh):
             with merged:
                 with e.when(from_sums):
-                    _begin_totals(e, e.at(acc, -1), unit, high, low, value_dim + 1)
+                    _begin_totals(e, e.at(acc, -1), unit, high, low, value_dim + 1)  # from l on
                 to_lanes(e, acc, out, call.acc.row_stride, count, e.itemsize, value_dim)
                 with e.loop(value_dim) as column:
                     e.store(merged_acc(e, e.load(acc, column, 0), total(column), factors), acc, column, 0)

@@ -65,12 +65,14 @@ class Descriptor:
         key_records = b""
         for start, keys, values in blocks:
             key_batches, key_heads, tokens, value_dim = values.shape
+            # ``strided`` broadcasts keys and values that have one batch entry; ``array_fields`` is faster.
             fields_of = array_fields if len(keys) == key_batches == batches else strided
             key_records += Keys.layout.pack(start, tokens, *fields_of(keys), *fields_of(values))
             key_tokens += tokens
+        # The fields hold raw addresses, so keep the objects that own that memory alive.
         self._owners: list[Any] = [queries, blocks, attention, bias, booleans, key_records]
-        mask = _FULL_FIELDS if type(attention.mask) is Full else self._mask(attention.mask, query_start, rows)
-        _, self.layer_count, _, _ = mask
+        mask_fields = _FULL_FIELDS if type(attention.mask) is Full else self._mask(attention.mask, query_start, rows)
+        _, self.layer_count, _, _ = mask_fields
         self.dtype = dtype
         self.by_rows = by_rows
         self.key_tokens = key_tokens
@@ -85,7 +87,7 @@ class Descriptor:
         score_code = 0 if by_rows else address_of(score_block, dtype, self.variant)
         self.fields = (
             batches, heads, rows, head_dim, value_dim, heads // key_heads, query_start,
-            bytes_address(key_records), len(blocks), *mask,
+            bytes_address(key_records), len(blocks), *mask_fields,
             score_code, *self._score(attention, head_dim), *array_fields(queries), *bias_fields, *boolean_fields,
         )  # fmt: skip
 

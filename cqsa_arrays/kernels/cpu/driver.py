@@ -76,22 +76,24 @@ def compute(
 ) -> None:
     """Compute the attention of ``inputs`` into ``targets``. ``acc`` is not read for rows that have seen no key yet.
 
-    ``whole`` is (rows of the whole step, keys of the whole problem); it decides how keys are divided into segments.
+    If rows are too few for the threads, the keys are divided into segments, whose states are joined at the end.
+    ``whole`` is (rows of the whole step, keys of the whole problem), which decides that division; (0, 0) prevents it.
     ``scratches`` has the address of each thread's scratch, for ``max_panels`` panels; the default is the pool's memory.
     With a ``stream``, ``inputs`` has a single key block, of which only the shapes and strides are used.
     """
     batches, heads, rows, head_dim, value_dim = shape = inputs.shape
     acc, m, normalizer = targets
     step_rows, problem_keys = whole
-    keys = inputs.key_tokens or 1  # in one segment
+    keys = inputs.key_tokens or 1  # the keys in each segment
     segments = 1
     if problem_keys >= MIN_SEGMENT_KEYS:
         keys = segment_keys(host_tile(inputs.dtype), batches * heads, step_rows, value_dim, problem_keys, keys)
         segments = -(-inputs.key_tokens // keys) or 1
     if segments > 1:  # each segment gets its own state, as if it were another batch entry
-        parts = BlockStatistics.empty((segments, batches, heads, rows), value_dim, inputs.dtype)
+        segment_states = BlockStatistics.empty((segments, batches, heads, rows), value_dim, inputs.dtype)
         shape = segments * batches, *shape[1:]
-        acc, m, normalizer = (x.reshape(shape[0], *x.shape[2:]) for x in (parts.acc, parts.m, parts.l))
+        arrays = segment_states.acc, segment_states.m, segment_states.l
+        acc, m, normalizer = (x.reshape(shape[0], *x.shape[2:]) for x in arrays)
     item_rows, max_panels, scratch_bytes = work_items(inputs.dtype, shape, threads, max_panels)
     all_heads = segments * batches * heads
     items = all_heads * -(-rows // item_rows)
@@ -105,11 +107,13 @@ def compute(
     flops = all_heads * (rows + READING_ROWS) * keys * (2 * (head_dim + value_dim) + EXP_FLOPS)
     workspace_bytes = layer_bytes + (stream.size_bytes if stream else 0)
     scratch = scratch_bytes if scratches is None else scratches
+    # Whether each thread begins with its own range of items. A stream needs them in order, to read its file forwards.
     in_parts = not stream and (all_heads % threads == 0 or items >= MANY_ITEMS * threads)
+    # With segments, no row is finished before the join.
     report = progress.report if progress and segments == 1 else None
     run_items(function, call, items, threads, flops, workspace_bytes, scratch, in_parts, report)
     if segments > 1:
-        join(parts, *targets, threads)
+        join(segment_states, *targets, threads)
     if progress:
         progress.finish()
 

@@ -49,8 +49,11 @@ def finalize(
 
 
 def finalize_rows(e: Emitter, call: FinalizeCall, work: Work) -> None:
-    """Emit the function that finalises one work item: at most ``ITEM_ROWS`` rows of one head."""
-    head = work.item // call.groups
+    """Emit the function that finalises one work item: at most ``ITEM_ROWS`` rows of one head.
+
+    It writes ``acc / l`` to ``out`` and ``m + log(l)`` to ``lse``, if the call has these arrays.
+    """
+    head = work.item // call.groups  # counted over all batch entries
     first = work.item % call.groups * ITEM_ROWS
     count = e.minimum(call.rows - first, ITEM_ROWS)
     value_dim = call.value_dim
@@ -69,6 +72,7 @@ def finalize_rows(e: Emitter, call: FinalizeCall, work: Work) -> None:
                 quotient = (acc + row * acc_stride + d * acc_step).load(kind) / divisor
                 (out + row * out_stride + d * out_step).store(quotient)
             with e.when(divisor == 0):
+                # The output of a row that saw no key is 0, not 0 / 0.
                 saw_no_key = (m + row * m_stride).load(e.scalar) == -np.inf
                 with e.when(saw_no_key), e.loop(stop, step, start) as d:
                     (out + row * out_stride + d * out_step).store(e.value(0, kind))

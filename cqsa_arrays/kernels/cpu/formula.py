@@ -22,6 +22,8 @@ from .emitter import Emitter
 _PADDING = 128
 # Each step is an operation and its arguments: the indices of earlier steps or, for a leaf, an offset in the parameters.
 Steps = tuple[tuple[Any, ...], ...]
+# The struct codes of parameters, each of 8 bytes.
+_INT64, _FLOAT64 = "q", "d"
 
 
 class Program:
@@ -46,30 +48,31 @@ class Program:
     def _step(self, node: Node) -> tuple[Any, ...]:
         """Return the step of ``node``, after adding its arguments and parameters.
 
-        An index of tokens is ``a * query + b * key + c``. The step holds a and b, and c is a parameter.
+        An index of tokens is ``a * query + b * key + c``. The step holds a and b, and c is a parameter. The parameters
+        of a table are the c of its index, its length and its address.
         """
         tokens = of_tokens(node)
         if tokens is not None:
             a, b, c = tokens
-            return "tokens", self._offset("q", c), a, b
+            return "tokens", self._append_parameters(_INT64, c), a, b
         match node:
-            case str():
+            case str():  # a variable other than query and key
                 return (node,)
             case ("table", index, table):
-                a, b, c = of_tokens(index) or (0, 0, 0)
+                a, b, c = of_tokens(index) or (0, 0, 0)  # the only other index is "head"
                 numbers = table.numbers.astype(self._dtype)
                 if a < 0:  # reverse the table, because the rows of a vector must read it forwards
                     a, b, c = -a, -b, len(table) - 1 - c
                     numbers = numbers[::-1]
                 padded = np.pad(numbers, _PADDING, mode="edge")
-                self._tables.append(padded)
-                offset = self._offset("3q", c, len(table), padded[_PADDING:].ctypes.data)
+                self._tables.append(padded)  # keeps its address valid
+                offset = self._append_parameters(3 * _INT64, c, len(table), padded[_PADDING:].ctypes.data)
                 return "table", offset, a, b, index == "head"
             case (operation, *arguments):
                 return operation, *map(self._add, arguments)
-        return "number", self._offset("d", node)
+        return "number", self._append_parameters(_FLOAT64, node)
 
-    def _offset(self, codes: str, *numbers: Any) -> int:
+    def _append_parameters(self, codes: str, *numbers: Any) -> int:
         """Append ``numbers`` to the parameters, packed by the struct ``codes``. Return their offset in bytes."""
         self.parameters += struct.pack(codes, *numbers)
         return len(self.parameters) - 8 * len(numbers)
@@ -87,6 +90,11 @@ def formula(e: Emitter, steps: Steps, parameters: Value, head: Value, query: Val
     numbers = {offset: e.splat((parameters + offset).load(F64).astype(e.scalar)) for offset in number_offsets}
 
     def evaluate(score: Value, key: Value) -> Value:
+        """Emit all steps, and return the value of the last. Lane i has the query ``query + i``.
+
+        An index of tokens is ``a * query + b * key + c``, with c at ``offset`` in the parameters. For a table, its
+        length and its address follow.
+        """
         values: list[Value] = []
         for step in steps:
             match step:
@@ -100,6 +108,7 @@ def formula(e: Emitter, steps: Steps, parameters: Value, head: Value, query: Val
                     length = (parameters + offset + 8).load(I64)
                     table = (parameters + offset + 16).load(POINTER)
                     entry = table + e.clip(first, -_PADDING, length) * e.itemsize
+                    # If the index depends on the query, the lanes read consecutive entries; else they share one.
                     value = e.splat(entry.load(e.vector if a else e.scalar))
                 case ("head",):
                     value = e.splat(head.astype(e.scalar))
@@ -120,6 +129,7 @@ def _operate(e: Emitter, operation: str, *arguments: Value) -> Value:
         "subtract": lambda a, b: a - b,
         "multiply": lambda a, b: a * b,
         "divide": lambda a, b: a / b,
+        # As in NumPy, a NaN on either side gives NaN.
         "minimum": lambda a, b: e.where(a != a, a, e.minimum(a, b)),
         "maximum": lambda a, b: e.where(a != a, a, e.maximum(a, b)),
         "less": lambda a, b: e.where(a < b, e.splat(1), 0),
@@ -135,4 +145,5 @@ def _operate(e: Emitter, operation: str, *arguments: Value) -> Value:
         "log": e.log,
         "tanh": e.tanh,
     }
+    # On 0 and 1, "and" is a product and "or" is a maximum.
     return operations[{"and": "multiply", "or": "maximum"}.get(operation, operation)](*arguments)

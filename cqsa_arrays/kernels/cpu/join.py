@@ -41,9 +41,13 @@ def join(
 
 
 def join_rows(e: Emitter, call: JoinCall, work: Work) -> None:
-    """Emit the function that merges the segments of one vector of rows. The workspace holds each segment's weights."""
+    """Emit the function that merges the segments of one vector of rows. The workspace holds each segment's weights.
+
+    ``part_acc``, ``part_m`` and ``part_normalizer`` are the states of the segments. Their sum is merged into the state
+    of the call. If the call has no ``normalizer``, it has no state, and ``acc`` gets the output.
+    """
     item = Item.on_stack(e)
-    head = work.item // call.groups
+    head = work.item // call.groups  # counted over all batch entries
     row = work.item % call.groups * e.lanes
     item.state_batch, item.head = head // call.heads, head % call.heads
 
@@ -61,6 +65,7 @@ def join_rows(e: Emitter, call: JoinCall, work: Work) -> None:
     with e.loop(call.segments) as segment:
         top.value = e.maximum(read(call.part_m, segment), top.value)
     with e.loop(call.segments) as segment:
+        # If no segment saw a key, subtracting 0 instead of -inf gives weight 0, not NaN.
         weight = wide.exp(e, read(call.part_m, segment) - e.where(top.value == -np.inf, 0, top.value)) * unit
         e.store(weight, work.workspace, 0, segment)
         total.value += read(call.part_normalizer, segment) * weight
@@ -70,5 +75,6 @@ def join_rows(e: Emitter, call: JoinCall, work: Work) -> None:
         with e.loop(call.segments) as segment:
             weighted.value += read(call.part_acc, segment, column) * e.load(work.workspace, 0, segment, e.wide)
         merged = merged_acc(e, gather(e, *column_at(call.acc, column)), weighted.value, factors)
+        # A negative factor marks a row that saw no key.
         output = e.where(factors.new < 0, 0, (weighted.value * factors.new).astype(e.scalar) / factors.normalizer)
         scatter(e, e.where(call.normalizer.data.is_set, merged, output), *column_at(call.acc, column))

@@ -91,7 +91,8 @@ class OrderedItem:
         """Emit ``scored_blocks``, with the scores at the start of the scratch.
 
         ``begin`` emits the code that runs before each cache block. ``add`` emits the code that runs after it, when it
-        is this item's turn; its argument points to the block's rows of the shared sums.
+        is this item's turn; its argument points to the block's rows of the shared sums. A call without ``sums`` does
+        not run that code.
         """
         e = self._e
         call = self._call
@@ -107,6 +108,7 @@ class OrderedItem:
                 add(target)
 
         with scored_blocks(e, call, self.item, group, self._work.scratch, *around) as (panel, block):
+            # A block comes once for each panel and layer, so only another start means a new block.
             with e.when(block.start != target.start):
                 end_block()
                 # Only the item's last group may pass keys: a later group would start at the first key again.
@@ -195,7 +197,7 @@ def sum_weights(e: Emitter, call: KeySumsCall, work: Work, keeps_scores: bool = 
     """Emit the function that adds the weights of a work item to the float64 sums of their keys.
 
     The scratch holds a block of scores, the sums of each key by lane, and the panels. A panel's queries are followed by
-    its m and 1 / l.
+    its m and 1 / l, at the indices ``head_dim`` and ``head_dim + 1``.
 
     With ``keeps_scores``, the call needs no statistics. A first loop over the keys stores the scores after the panels
     and finds the statistics, with the bits that attention gives for one span of keys. The second loop reads the stored
@@ -203,7 +205,7 @@ def sum_weights(e: Emitter, call: KeySumsCall, work: Work, keeps_scores: bool = 
     """
     ordered = OrderedItem(e, call, work)
     vector_bytes = e.lanes * e.itemsize
-    padded_keys = BLOCK_KEYS + 16
+    padded_keys = BLOCK_KEYS + 16  # unrolled loops touch some keys past the end of a block
     lane_sums = e.at(work.scratch, padded_keys)
     row_bytes = e.tile.rows * e.itemsize
 
@@ -255,6 +257,7 @@ def sum_weights(e: Emitter, call: KeySumsCall, work: Work, keeps_scores: bool = 
             keep = partial(next_kept, is_new=True)
             with scored_blocks(e, call, ordered.item, group, work.scratch, keep) as (panel, block):
                 m, normalizer = (e.at(panel.queries, call.head_dim + i) for i in range(2))
+                # Nothing needs alpha, so it goes to the unused scores at the start of the scratch.
                 weights(e, block, panel.vectors, m, normalizer, work.scratch, stores=False)
             kept_cursor.value = first_kept
         # Put m and 1 / l after the queries of each panel.
@@ -270,7 +273,7 @@ def sum_weights(e: Emitter, call: KeySumsCall, work: Work, keeps_scores: bool = 
         around = [partial(next_kept, is_new=False)] if keeps_scores else []
         with ordered.blocks(group, begin, add, *around) as (panel, block), e.loop(panel.vectors) as v:
             m, factor = (e.load(panel.queries, call.head_dim + i, v) for i in range(2))
-            is_padding = ~e.below(panel.rows - v * e.lanes)
+            is_padding = ~e.below(panel.rows - v * e.lanes)  # lanes past the last row
             first = lane_sums + block.offset * vector_bytes
             for key, weight, is_hidden in weights_of(e, block, v, m, factor):
                 lane_sum = first + key * vector_bytes

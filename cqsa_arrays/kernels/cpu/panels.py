@@ -36,8 +36,9 @@ class Group(NamedTuple):
 def groups(e: Emitter, call: Call, item: Item, workspace: Value, scratch: Value, panel_bytes: Value) -> Iterator[Group]:
     """Emit a loop over the rows of an item, and yield them as groups of panels.
 
-    An item is a single group, unless the mask cuts panels short. Each panel gets ``panel_bytes`` of the ``scratch``,
-    which begin with its queries.
+    A group has at most ``call.max_panels`` panels. That is the whole item, unless the mask cuts panels short. Each
+    panel gets ``panel_bytes`` of the ``scratch``, which begin with its queries. The ``workspace`` gets the reaches: the
+    range of keys that each panel sees in each layer of the mask.
     """
     panels = Panel.on_stack(e, GROUP_PANELS)
     reaches = Reach(workspace)
@@ -56,7 +57,7 @@ def groups(e: Emitter, call: Call, item: Item, workspace: Value, scratch: Value,
             panel.queries = scratch + size.value * panel_bytes
             panel.is_packed = 0
             panel.is_pending = 1
-            panel.span = -1
+            panel.span = -1  # it has seen no key yet
             panel.has_totals = 0
             row.value += rows
             size.value += 1
@@ -75,12 +76,14 @@ def scored_blocks(
     ``around`` gets each block and a function that emits its scoring. It may call that function or emit other code.
     """
     block = Block.on_stack(e)
+    # Spans continue across key blocks: the span in which the current key block begins, and the keys already in it.
     first_span = e.variable(0)
     span_keys = e.variable(0)
     maxima = e.stack(e.vector, e.tile.vectors)
     block.scores = scores
     block.maxima = maxima
     block.bits = e.stack(e.words, e.tile.vectors * BLOCK_KEYS // PART_KEYS)
+    # ``next_key`` is the next key that a panel may see. FAR lies beyond all keys.
     with e.loop(group.size) as index:
         group.panels[index].next_key = e.where(group.panels[index].is_pending != 0, 0, FAR)
     with key_blocks(e, call, item, block) as (first_key, tokens, keys, values):
@@ -107,10 +110,10 @@ def scored_blocks(
                 panel = group.panels[index]
                 reaches = group.reaches[index * call.layer_count]
                 with _layers_within(e, call, item, panel, reaches, block) as (layer, reach):
-                    with e.when(panel.is_packed == 0):
+                    with e.when(panel.is_packed == 0):  # queries are packed at their first use
                         _pack(e, call, item, panel, block.during_scores)
                     around(block, partial(e.call, call.score_block, call, item, panel, layer, reach, block))
-                    with e.when(block.count > 0):
+                    with e.when(block.count > 0):  # scoring may find that no key is visible
                         yield panel, block
                 next_key.value = e.minimum(next_key.value, panel.next_key)
             # Go to the next block in which any panel may see a key.

@@ -246,7 +246,8 @@ def attention_item(e: Builder, call: AttentionCall, work: Work) -> Item:
 def key_blocks(e: Builder, call: Call, item: Item, block: Block) -> Iterator[tuple[Value, Value, Value, Value]]:
     """Emit a loop over the key blocks in an item's segment, and yield (first token, tokens, keys, values).
 
-    It also sets the strides of ``block``. A stream's only key block is read and yielded in pieces.
+    It also sets the strides of ``block``. Keys in memory are yielded at once. Attention may instead have a stream,
+    which reads its only key block from a file and yields it in pieces.
     """
     # ``segment_start`` counts from the first key of the current key block.
     segment_start = e.variable(item.segment * call.segment_keys)
@@ -263,7 +264,7 @@ def key_blocks(e: Builder, call: Call, item: Item, block: Block) -> Iterator[tup
             block.keys, block.values = (array.row(item.batch, head, position.value) for array in arrays)
             block.tokens = stop - position.value
             if isinstance(call, AttentionCall):
-                with e.when(call.stream.piece_keys > 0):
+                with e.when(call.stream.piece_keys > 0):  # 0 means that there is no stream
                     _read_piece(e, call, item, block, position.value)
             first_token = key_block.start + position.value
             tokens = block.tokens

@@ -54,7 +54,11 @@ def sum_bytes(e: Emitter, value_dim: Value) -> tuple[Value, Value]:
 
 @subroutine
 def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *, rows: int, biased: bool) -> None:
-    """Emit code that adds the keys of a step to the ``sums`` of one or two rows, and updates their maxima ``tops``."""
+    """Emit code that adds the keys of a step to the ``sums`` of one or two rows, and updates their maxima ``tops``.
+
+    The sums are float64 (8 bytes), laid out as ``sum_bytes`` says. ``high`` points to a sum, and its rounding error
+    lies ``low_offset`` further on.
+    """
     scores = [e.stack(e.vector, STEP_KEYS // e.lanes) for _ in range(rows)]
     low_offset, row_bytes = sum_bytes(e, step.value_dim)
     rescales = []
@@ -69,14 +73,14 @@ def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *
         with e.when(e.reduce("or", maxima > old_top)):
             top.value = e.largest_lane(maxima)
             (tops + row * e.itemsize).store(top.value)
-            with e.when(old_top > -np.inf):
+            with e.when(old_top > -np.inf):  # before its first key, a row has nothing to rescale
                 factor.value = wide.exp(e, old_top.astype(F64) - top.value.astype(F64))
         rescales.append(e.splat(factor.value))
         total = _to_weights(e, scores[row], count, top.value, step.unit)
         high = sums + row_bytes * row
         wide.add_to_sum(e, high, high + low_offset, rescales[row], total.astype(F64))
     # The weighted values: first several vectors of columns at a time, then the remaining vectors one by one.
-    wide_columns = value_dim & -(SUMS // rows * e.lanes)
+    grouped_columns = value_dim & -(SUMS // rows * e.lanes)
     values = step.values
     ahead = step.ahead * stride
     if biased:
@@ -84,7 +88,7 @@ def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *
         biases = step.biases
         for v in range(SUMS):
             e.store(e.splat(0), zeros, 0, v)
-    for start, stop, vectors in ((e.value(0), wide_columns, SUMS // rows), (wide_columns, value_dim, 1)):
+    for start, stop, vectors in ((e.value(0), grouped_columns, SUMS // rows), (grouped_columns, value_dim, 1)):
         with e.range(start, stop, vectors * e.lanes) as d:  # taking many vectors at once reads memory in order
             totals = [[e.variable(0, e.vector) for _ in range(vectors)] for _ in range(rows)]
             with e.loop(count) as i:
@@ -98,13 +102,13 @@ def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *
                 loaded = [e.load(first, 0, v) for v in range(vectors)]
                 for row in range(rows):
                     weight = e.splat((scores[row] + i * e.itemsize).load(e.scalar))
-                    for value, part in zip(loaded, totals[row], strict=True):
-                        part.value = e.fma(weight, value, part.value)
+                    for value, column_sum in zip(loaded, totals[row], strict=True):
+                        column_sum.value = e.fma(weight, value, column_sum.value)
             for row in range(rows):
                 first = sums + row_bytes * row + d * 8
-                for v, part in enumerate(totals[row], 1):  # vector 0 is the sum of the weights
+                for v, column_sum in enumerate(totals[row], 1):  # vector 0 is the sum of the weights
                     high = e.at(first, 0, v, e.wide)
-                    wide.add_to_sum(e, high, high + low_offset, rescales[row], part.value.astype(F64))
+                    wide.add_to_sum(e, high, high + low_offset, rescales[row], column_sum.value.astype(F64))
 
 
 def _scores(e: Emitter, step: Step, queries: Value, scores: list[Value], biased: bool) -> list[Value]:
@@ -115,6 +119,7 @@ def _scores(e: Emitter, step: Step, queries: Value, scores: list[Value], biased:
     lanes = e.lanes
     rows = len(scores)
     count = step.count
+    # ``e.sums`` reduces ``lanes`` products to one vector of scores, and the rows share these products evenly.
     keys_at_once = max(lanes, SUMS) // rows
     maxima = [e.variable(-np.inf, e.vector) for _ in scores]
     with e.loop(count, max(lanes, keys_at_once)) as first:
@@ -129,6 +134,7 @@ def _scores(e: Emitter, step: Step, queries: Value, scores: list[Value], biased:
             row, v = divmod(i, len(vectors) // rows)
             if biased:
                 by_distance, bias = (e.load(x + first * e.itemsize, 0, v) for x in (step.distance_biases, step.biases))
+                # A hidden key gets -inf even if its product is NaN.
                 vector = e.where(bias == -np.inf, bias, vector + by_distance + bias)
             vector = e.where(e.below(count - first - v * lanes), vector, -np.inf)
             e.store(vector, scores[row] + first * e.itemsize, 0, v)
@@ -169,7 +175,10 @@ def _to_weights(e: Emitter, scores: Value, count: Value, top: Value, unit: Value
 
 @subroutine
 def read_biases(e: Emitter, call: Call, item: Item, step: Step, row: Value, first_key: Value) -> Value:
-    """Emit code that fills ``step.biases`` and ``step.distance_biases``. It returns 1 if the row sees a key, else 0."""
+    """Emit code that fills ``step.biases`` and ``step.distance_biases``. It returns 1 if the row sees a key, else 0.
+
+    ``biases`` are those of the call's bias array, or 0; keys that its booleans hide get -inf.
+    """
     kind = ir.VectorType(e.scalar, STEP_KEYS)
 
     def read(array: Strided, element: ir.Type, itemsize: int) -> Value:
@@ -188,6 +197,7 @@ def read_biases(e: Emitter, call: Call, item: Item, step: Step, row: Value, firs
     with e.when(call.booleans.data.is_set):
         biases.value = e.where(read(call.booleans, I8, 1) != 0, biases.value, -np.inf)
     with e.when(call.distance_bias.data.is_set):
+        # ``distance_biases`` counts down from the largest key - query, so reverse its result.
         farthest = first_key + (STEP_KEYS - 1) - (call.query_start + row)
         descending = distance_biases(e, call, item, farthest, e.value(STEP_KEYS)).load(kind)
         by_distance.value = e.shuffled(descending, descending, list(range(STEP_KEYS))[::-1])

@@ -64,6 +64,8 @@ def attend_rows(e: Emitter, call: AttentionCall, work: Work, biased: bool) -> No
     Scores are dot products, and both dimensions are whole vectors. The sums of each ``STEP_KEYS`` keys are added up in
     float64, together with their rounding errors. Keys outside a row's intervals are not read. Only the ``biased``
     version reads biases and booleans.
+
+    The scratch holds the scaled queries, and then their sums. ``tops`` has the largest score of each row.
     """
     item = attention_item(e, call, work)
     step = Step.on_stack(e)
@@ -78,11 +80,11 @@ def attend_rows(e: Emitter, call: AttentionCall, work: Work, biased: bool) -> No
     sums = work.scratch + query_bytes * e.tile.rows
     scale = e.splat(call.scale)
     # Take as many rows at a time as a panel has, so that their sums stay in the first-level cache.
-    with e.loop(item.stop_row, e.tile.rows, item.first_row) as first:
+    with e.loop(item.stop_row, step=e.tile.rows, start=item.first_row) as first:
         count = e.minimum(item.stop_row - first, e.tile.rows)
         for v in range(e.tile.vectors):
             e.store(e.splat(-np.inf), tops, 0, v)
-        with e.loop(count * row_bytes, e.lanes * 8) as offset:
+        with e.loop(count * row_bytes, e.lanes * 8) as offset:  # clear the float64 sums
             (sums + offset).store(e.value(0, e.wide))
         with e.loop(count) as row:
             query = call.queries.row(item.batch, item.head, first + row)
@@ -122,6 +124,7 @@ def _add_keys(
         step.key_stride, step.value_stride = block.key_stride, block.value_stride
         step.ahead = e.where(tokens > MEMORY_KEYS, KEYS_AHEAD, 0)
         first, stop = (e.clip(key.value - first_key, 0, tokens) for key in (lowest_key, highest_key))
+        # Steps begin at multiples of STEP_KEYS, so the sums of a row do not depend on the other rows.
         with e.range(first & -STEP_KEYS, stop, STEP_KEYS) as start, e.loop(call.layer_count) as index:
             row = e.variable(0)
             end = e.minimum(start + STEP_KEYS, tokens)
@@ -135,6 +138,7 @@ def _add_keys(
                 i = row.value
                 low, high = seen(i)
                 next_low, next_high = seen(e.minimum(i + 1, rows - 1))
+                # Two neighbouring rows that see the same keys share their loads.
                 rows_at_once = e.where((i + 1 < rows) & (low == next_low) & (high == next_high), 2, 1)
                 step.keys, step.values = keys + low * step.key_stride, values + low * step.value_stride
                 count = high - low
@@ -149,7 +153,7 @@ def _add_keys(
                         with e.when(sees_a_key):
                             add_step(e, step, query, top, row_sums, rows=1, biased=True)
                 else:
-                    for number in (1, 2):
+                    for number in (1, 2):  # ``add_step`` is compiled for each number of rows
                         with e.when((low < high) & (rows_at_once == number)):
                             add_step(e, step, query, top, row_sums, rows=number, biased=False)
                 row.value += 1 if biased else rows_at_once
@@ -159,7 +163,11 @@ def _add_keys(
 def _write_rows(
     e: Emitter, call: AttentionCall, item: Item, first_row: Value, rows: Value, tops: Value, sums: Value, unit: Value
 ) -> None:
-    """Emit code that merges the sums of at most one vector of rows into their state, or writes their output."""
+    """Emit code that merges the sums of at most one vector of rows into their state, or writes their output.
+
+    The sums of a row are float64 (8 bytes): a vector for the weights, then the weighted values. In float64 arithmetic,
+    the rounding error of each lies ``low_offset`` further on.
+    """
     low_offset, row_bytes = sum_bytes(e, call.value_dim)
     weights = e.stack(e.wide)
     weights.store(e.value(0, e.wide))
@@ -184,8 +192,6 @@ def _write_rows(
                 with state:
                     target.store(merged_acc(e, target.load(e.vector), total, row_factors))
                 with output:
-                    target.store(
-                        e.where(
-                            row_factors.new < 0, 0, (total * row_factors.new).astype(e.scalar) / row_factors.normalizer
-                        )
-                    )
+                    saw_no_key = row_factors.new < 0
+                    mean = (total * row_factors.new).astype(e.scalar) / row_factors.normalizer
+                    target.store(e.where(saw_no_key, 0, mean))

@@ -75,38 +75,43 @@ def score_block(
 
 
 def _transform(e: Emitter, call: Call, item: Item, panel: Panel, block: Block, variant: Variant) -> None:
-    """Emit one pass over the scores that applies the root, softcap or formula, and adds the distance bias."""
+    """Emit one pass over the scores that applies the root, softcap or formula, and adds the distance bias.
+
+    It also recomputes the row maxima.
+    """
     query = call.query_start + panel.first_row
     first_key = block.start + block.offset
     count = block.count
     if variant.form == CAPPED:
-        inverse, cap = (e.splat((call.factors + i * e.itemsize).load(e.scalar)) for i in range(2))
+        inverse_cap, cap = (e.splat((call.factors + i * e.itemsize).load(e.scalar)) for i in range(2))
     if variant.has_distance_bias:
+        # Entry i is the bias at the largest key - query minus i. So the lanes of one key read consecutive entries.
         diagonals = distance_biases(e, call, item, first_key + count - 1 - query, count + e.tile.rows)
     with e.loop(panel.vectors) as v:
         evaluate = formula(e, variant.steps, call.formula_parameters, call.first_head + item.head, query + v * e.lanes)
         scores = e.at(block.scores, 0, v)
-        best = e.variable(-np.inf, e.vector)
+        maxima = e.variable(-np.inf, e.vector)
         with e.loop(count) as key:
             score = e.load(scores, key, 0)
             if variant.form == DISTANCES:
-                score = -e.intrinsic("sqrt", -score)
+                score = -e.intrinsic("sqrt", -score)  # it was minus the squared distance
             if variant.form == CAPPED:
-                score = e.tanh(score * inverse) * cap
+                score = e.tanh(score * inverse_cap) * cap
             if variant.steps:
                 score = evaluate(score, first_key + key)
             if variant.has_distance_bias:
                 score += e.load(diagonals + (count - 1 - key) * e.itemsize, 0, v)
             e.store(score, scores, key, 0)
-            best.value = e.maximum(score, best.value)
-        e.store(best.value, block.maxima, 0, v)
+            maxima.value = e.maximum(score, maxima.value)
+        e.store(maxima.value, block.maxima, 0, v)
 
 
 def distance_biases(e: Emitter, call: Call, item: Item, farthest: Value, count: Value) -> Value:
     """Emit code that computes the biases of ``count`` distances, from ``farthest`` down. Return a pointer to them.
 
-    All pairs on a diagonal have the same distance, and so the same bias. The numbers of a head are the slopes before
-    and after its table, and then the table. Outside the table, the bias continues linearly.
+    A distance is key - query, so all pairs on a diagonal have the same bias. The numbers of a head are two slopes, for
+    before and after its table, and then the table of the distances ``first`` to ``last``. Outside the table, the bias
+    continues linearly.
     """
     diagonals = e.stack(e.scalar, BLOCK_KEYS + e.tile.rows)
     numbers = call.distance_bias
@@ -120,14 +125,15 @@ def distance_biases(e: Emitter, call: Call, item: Item, farthest: Value, count: 
     def entry(distance: Value) -> Value:
         return (row + (e.clip(distance, first, last) - first + 2) * step).load(F64)
 
+    # If all distances lie on one side of the table, their biases are one line, which is computed in vectors.
     with e.either((farthest < first) | (farthest - count >= last)) as (outside_table, near_table):
         with outside_table:
             slope = e.where(farthest < first, -slope_before, slope_after)
             end = e.clip(farthest, first, last)
             end_bias = entry(farthest)
-            tokens = (farthest - end).astype(F64)
+            past_end = (farthest - end).astype(F64)
             with e.loop(count, e.lanes) as i:
-                line = end_bias + slope * (tokens - (e.lane_numbers() + i.astype(I32)).astype(F64))
+                line = end_bias + slope * (past_end - (e.lane_numbers() + i.astype(I32)).astype(F64))
                 (diagonals + i * e.itemsize).store(line.astype(e.scalar))
         with near_table, e.loop(count) as i:
             distance = farthest - i

@@ -74,7 +74,10 @@ def failure_of(error_of: Callable[..., float], dtype: str, *features: object) ->
 
 
 def probe(dtype: str, by_rows: bool, variant: Variant) -> float:
-    """Return the error of a causal problem with the kinds of score, bias and booleans of the ``variant``."""
+    """Return the error of a causal problem with the kinds of score, bias and booleans of the ``variant``.
+
+    ``by_rows`` tests the row kernel instead of the panels. The scale, softcap, bandwidth and biases are arbitrary.
+    """
     dim = DIM + SEGMENT_DIM if variant.is_long else DIM
     rows = 2 if by_rows else ROWS
     q, k, v, bias = _arrays(dtype, (rows, dim), (KEYS, dim), (KEYS, DIM), (1, KEYS))
@@ -82,7 +85,7 @@ def probe(dtype: str, by_rows: bool, variant: Variant) -> float:
     if variant.form in (SQUARES, DISTANCES):
         score = Distance("gaussian" if variant.form == SQUARES else "laplacian", (dim**0.5 / 3,))
     by_distance = DistanceBias(np.array([[-0.002, -0.004, 0.5, 0.0, 1.0]]), -1) if variant.has_distance_bias else None
-    attention = Attention(Causal(KEYS - rows), score, by_distance)
+    attention = Attention(Causal(KEYS - rows), score, by_distance)  # the last row sees all keys
     booleans = bias > -0.5 if variant.has_booleans else np.ones(bias.shape, bool)
     out = np.full((1, 1, rows, DIM), np.nan, dtype)
     lse = np.full((1, 1, rows), np.nan, dtype)
@@ -95,7 +98,10 @@ def probe(dtype: str, by_rows: bool, variant: Variant) -> float:
         booleans=booleans if variant.has_booleans else None,
         by_rows=by_rows,
     )
-    compute(inputs, (out, lse, None), 1, (0, 0))
+    threads = 1
+    without_segments = 0, 0
+    compute(inputs, (out, lse, None), threads, without_segments)
+    # The reference takes the bias and the booleans as one term, which is -inf for a hidden key.
     added = np.where(booleans, bias if variant.has_bias else np.zeros_like(bias), -np.inf).ravel()
     return _error(attention, added, *(array[0, 0] for array in (q, k, v, out, lse)))
 

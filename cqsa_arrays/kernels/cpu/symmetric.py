@@ -73,6 +73,8 @@ class SymmetricKernel:
 
         In the first step of a task, the rows' own chunk is the first block. In other steps it is the last block, and
         the rows do not attend to it.
+
+        First ``sum_tiles`` completes the totals of the rows, then ``write_rows`` merges these into the state.
         """
         is_first_step = blocks[0].start <= rows.start < blocks[0].tokens.stop
         if is_first_step:
@@ -89,6 +91,7 @@ class SymmetricKernel:
         tiles = -(-tokens // SYMMETRIC_TILE_TOKENS)
         if offset == 0 and is_first_step:
             self._begin_task(mirrors=heads * tiles * len(seen) >= MIN_TILES_PER_THREAD * threads)
+        # A complete chunk has already mirrored its pairs into the totals of these rows.
         chunks = [self._placed(chunk) for chunk in (row_chunk, *seen) if chunk.start not in self._complete]
 
         # The tiles that cover the rows and were not computed for an earlier part.
@@ -99,13 +102,15 @@ class SymmetricKernel:
         threads_per_head = -(-threads // heads)
         tile_count = min(tile_count + -tile_count % threads_per_head, tiles - first_tile)
         items = tile_count * heads
-        passed = np.zeros(items, np.int64)
+        passed = np.zeros(items, np.int64)  # the progress of each item, for which the next tile waits
 
         row_chunk_offset, _, _ = chunks[0]
+        # This kernel computes its own scores, so ``by_rows`` saves compiling the score code.
         inputs = Descriptor(row_chunk.part(rows).keys, row_chunk_offset + offset, chunks, attention, by_rows=True)
         # Weights are scaled by ``unit``, so that the longest sum of values in the element type cannot overflow.
         terms = self._tokens if row_chunk.keys.itemsize == 8 else SYMMETRIC_TILE_TOKENS
         unit = 0.5 ** terms.bit_length() if value_dim else 1
+        # The first three fields are ``item_rows``, ``max_panels`` and ``segment_keys``.
         call = SymmetricCall.layout.pack(
             WRITTEN_ROWS, 0, tokens, *inputs.fields, *state_fields(state.acc, state.m, state.l), *NO_STREAM,
             self._totals.ctypes.data, self._totals.strides[0], first_tile, items, self._mirrors, unit,
@@ -126,6 +131,7 @@ class SymmetricKernel:
             report(min(rows.stop, row_chunk.start + next_tile * SYMMETRIC_TILE_TOKENS))
 
         summing, writing = load(inputs.dtype, attention.score, value_dim)
+        # The rows do not attend to the first of the ``chunks``, which only supplies their points.
         pairs = items * SYMMETRIC_TILE_TOKENS * (inputs.key_tokens - tokens)
         if pairs:
             flops = pairs * (2 * (head_dim + value_dim) + EXP_FLOPS)

@@ -54,28 +54,29 @@ def _total(e: Emitter, call: SymmetricCall, head: Value, column: Any, token: Val
 def sum_tiles(e: Emitter, call: SymmetricCall, work: Work, roots: bool, has_values: bool) -> None:
     """Emit the function that completes the totals of one tile of rows.
 
-    With ``roots``, scores are minus distances instead of minus squared distances. The scratch holds a square of
-    weights, a square for their transpose, the sums of the row tile, the sums of the key tile, and the packed queries.
+    With ``roots``, scores are minus distances instead of minus squared distances. A tile is computed in squares of
+    ``SQUARE_TOKENS`` rows and keys. The scratch holds a square of weights, a square for their transpose, the sums of
+    the row tile, the sums of the key tile, and the packed queries. The sums of a token are l and then acc.
     """
     key_blocks = Keys(call.key_blocks)
     row_chunk = key_blocks[0]
     heads = call.batches * call.heads
-    number = call.items - 1 - work.item
+    number = call.items - 1 - work.item  # threads take items from last to first, and earlier tiles must start first
     head = number % heads
     start = (call.first_tile + number // heads) * SYMMETRIC_TILE_TOKENS
     rows = e.minimum(row_chunk.tokens - start, SYMMETRIC_TILE_TOKENS)
-    sum_bytes = (call.value_dim + 1) * e.itemsize
-    square_bytes = SQUARE_TOKENS * e.itemsize
+    token_sum_bytes = (call.value_dim + 1) * e.itemsize
+    square_row_bytes = SQUARE_TOKENS * e.itemsize
     block = Block.on_stack(e)
     batch_and_head = (head // call.heads, head % call.heads)
-    weights, mirrored, row_sums = (work.scratch + i * SQUARE_TOKENS * square_bytes for i in range(3))
-    key_sums, queries = (row_sums + sum_bytes * (i * SYMMETRIC_TILE_TOKENS) for i in (1, 2))
+    weights, mirrored, row_sums = (work.scratch + i * SQUARE_TOKENS * square_row_bytes for i in range(3))
+    key_sums, queries = (row_sums + token_sum_bytes * (i * SYMMETRIC_TILE_TOKENS) for i in (1, 2))
     maxima = e.stack(e.vector, e.tile.vectors)
     may_mirror = call.mirrors != 0
     block.maxima = maxima
     # Pack the rows of the tile as panels.
     with e.loop(rows, e.tile.rows) as row, e.loop(e.tile.vectors) as v:
-        first = e.minimum(row + v * e.lanes, rows - 1)
+        first = e.minimum(row + v * e.lanes, rows - 1)  # vectors past the end repeat the last row
         packed = e.at(queries + row * call.head_dim * e.itemsize, 0, v)
         source = row_chunk.keys.row(*batch_and_head, start + first)
         to_lanes(e, packed, source, row_chunk.keys.row_stride, rows - first, e.itemsize, call.head_dim)
@@ -95,9 +96,9 @@ def sum_tiles(e: Emitter, call: SymmetricCall, work: Work, roots: bool, has_valu
         key_stride = keys.keys.row_stride
         block.count = width
         block.key_stride = key_stride
-        with e.loop(first_row + height, e.tile.rows, first_row) as row:
-            panel_weights = weights + (row - first_row) * square_bytes
-            sums = row_sums + row * sum_bytes
+        with e.loop(first_row + height, step=e.tile.rows, start=first_row) as row:
+            panel_weights = weights + (row - first_row) * square_row_bytes
+            sums = row_sums + row * token_sum_bytes
             block.scores = panel_weights
             panel = queries + row * call.head_dim * e.itemsize
             _set_weights(e, call, block, panel, first_key, roots=roots, scales=has_values)
@@ -107,9 +108,10 @@ def sum_tiles(e: Emitter, call: SymmetricCall, work: Work, roots: bool, has_valu
         # Rows past the end of the chunk get the weight 0.
         with e.range(height, e.value(SQUARE_TOKENS)) as row, e.loop(SQUARE_TOKENS) as j:
             lane = row % e.tile.rows
-            (e.at(weights + (row - lane) * square_bytes, j) + lane * e.itemsize).store(e.value(0, e.scalar))
+            (e.at(weights + (row - lane) * square_row_bytes, j) + lane * e.itemsize).store(e.value(0, e.scalar))
+        # Mirror, a panel of keys at a time: the keys act as rows, and add the values of the rows.
         with e.when(mirrors), e.loop(block.count, e.tile.rows) as column:
-            sums = key_sums + (key + column) * sum_bytes
+            sums = key_sums + (key + column) * token_sum_bytes
             _add_along_rows(e, e.at(weights, column), sums)
             if has_values:
                 _transpose(e, e.at(weights, column), mirrored)
@@ -121,19 +123,19 @@ def sum_tiles(e: Emitter, call: SymmetricCall, work: Work, roots: bool, has_valu
         is_row_chunk = key_blocks[index].start == row_chunk.start
         key_tokens = keys.tokens
         first_key_tile = e.where(may_mirror & is_row_chunk, start, 0)
-        with e.loop(key_tokens, SYMMETRIC_TILE_TOKENS, first_key_tile) as key_tile:
+        with e.loop(key_tokens, step=SYMMETRIC_TILE_TOKENS, start=first_key_tile) as key_tile:
             tokens = e.minimum(keys.tokens - key_tile, SYMMETRIC_TILE_TOKENS)
             mirrors = may_mirror & (~is_row_chunk | (key_tile > start))  # not the tile on the diagonal
-            passed = index * call.part_stride + key_tile
-            clear(e, row_sums, sum_bytes * (2 * SYMMETRIC_TILE_TOKENS))
+            position = index * call.part_stride + key_tile  # it grows with each key tile, also across key blocks
+            clear(e, row_sums, token_sum_bytes * (2 * SYMMETRIC_TILE_TOKENS))  # also clears ``key_sums``
             with e.loop(rows, SQUARE_TOKENS) as first_row, e.loop(tokens, SQUARE_TOKENS) as key:
                 add_square(keys, key_tile, first_row, key, mirrors)
             with e.when(may_mirror & (number >= heads)):  # wait for the previous row tile of this head
-                wait_turn(e, call.passed, work.item, heads, passed, work.item + heads)
+                wait_turn(e, call.passed, work.item, heads, position, work.item + heads)
             _add_to_totals(e, call, row_sums, head, row_chunk.start + start, rows)
             with e.when(mirrors):
                 _add_to_totals(e, call, key_sums, head, keys.start + key_tile, tokens)
-            update_atomic("xchg", call.passed + work.item * 8, passed)
+            update_atomic("xchg", call.passed + work.item * 8, position)  # lets the next row tile add here
 
 
 @subroutine

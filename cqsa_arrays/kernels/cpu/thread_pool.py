@@ -158,45 +158,47 @@ def run_items(
 ) -> None:
     """Call the machine code ``function(call, Work)`` for each item, on at most ``threads`` threads including this one.
 
-    ``flops`` estimates the total work. ``scratch`` is the number of bytes that each thread needs, or an array with the
-    address of each thread's scratch. Threads take items from last to first; with ``in_parts``, each thread begins with
-    its own range of items.
+    ``flops`` estimates the total work, and limits how many threads are woken. Each thread gets ``workspace_bytes`` of
+    the pool's memory. ``scratch`` is the number of further bytes that each thread needs, or an array with the address
+    of each thread's scratch. Threads take items from last to first; with ``in_parts``, each thread begins with its own
+    range of items.
 
     During a long call, ``report`` receives a boolean for each item that says whether it is finished. After an exception
     or an interrupt, this function first waits for the items that have begun.
     """
-    use = load_queue()
+    run_command = load_queue()
     threads = min(threads, items, MAX_THREADS) or 1
     scratch_bytes = scratch if isinstance(scratch, int) else 0
     scratch_addresses = 0 if isinstance(scratch, int) else scratch.ctypes.data
+    # Round up to whole cache lines.
     workspace_bytes += -workspace_bytes % LINE_BYTES
     thread_bytes = workspace_bytes + scratch_bytes + -scratch_bytes % LINE_BYTES
     finished = None if report is None else np.zeros(items, bool)
     try:
         pool = _SOLO.pop() if threads == 1 else _IDLE.popleft()
-    except IndexError:
+    except IndexError:  # no pool is idle
         pool = ThreadPool(CONCURRENT_WAKING_FLOPS)
     try:
         if len(pool.memory) < threads * thread_bytes:
             pool.reserve(threads * thread_bytes)
-        woken = min(threads, flops // pool.waking_flops)
+        woken = min(threads, flops // pool.waking_flops)  # including the caller
         if woken > len(pool.helpers) + 1:
             pool.start_helpers(woken - 1)
-        parts = min(threads, MAX_PARTS) if in_parts else 1
+        item_ranges = min(threads, MAX_PARTS) if in_parts else 1
         finished_address = 0 if finished is None else finished.ctypes.data
         launch = Launch.layout.pack(
-            RUN, function, bytes_address(call), items, threads, woken, parts,
+            RUN, function, bytes_address(call), items, threads, woken, item_ranges,
             pool.memory_address, thread_bytes, workspace_bytes, scratch_addresses, finished_address, SLICE_NS,
         )  # fmt: skip
         began = trace.now()
-        while use(pool.queue_address, launch):  # returns after each time slice
+        while run_command(pool.queue_address, launch):  # returns after each time slice
             if report is not None and finished is not None:
                 report(finished.copy())
         if trace.is_recording():
             for thread, ended in enumerate(pool.states[:threads, ThreadState.ended_ns.offset // 8].tolist()):
                 trace.add_span("kernel", began, f"cqsa-kernel_{thread}", max(began, ended))
     except BaseException:
-        use(pool.queue_address, _STOP)  # must come first, so that Python handles no second signal before it
+        run_command(pool.queue_address, _STOP)  # must come first, so that Python handles no second signal before it
         raise
     finally:
         give_back(pool, threads)

@@ -42,6 +42,7 @@ def merge_weights(
         (array.row(item.state_batch, item.head, row), array.row_stride, count) for array in (call.m, call.normalizer)
     )
     has_state = call.normalizer.data.is_set
+    # These initial values apply to a fresh row, whose state has seen no key. ``Factors`` explains the -1.
     top = e.variable(base)
     total = e.variable(weights / unit)
     acc_factor = e.variable(-1, e.wide)
@@ -61,9 +62,10 @@ def merge_weights(
                 e.where(is_fresh, 1, sums_factor),
             )
     new_top = top.value
-    exact = total.value
-    m, normalizer, is_regular = normalized(e, new_top, exact)
-    rounding = e.where(is_regular, normalizer.astype(F64) / exact, 1)
+    unrounded_total = total.value
+    m, normalizer, is_regular = normalized(e, new_top, unrounded_total)
+    # This takes sums that are relative to ``new_top`` to the rounded m and l, so that acc / l stays the same.
+    rounding = e.where(is_regular, normalizer.astype(F64) / unrounded_total, 1)
     saw_no_key = (base == -np.inf) & (weights == 0)
     with e.when(has_state):
         scatter(e, e.where(saw_no_key, old_m.value, m), *m_rows)

@@ -25,6 +25,7 @@ def to_lanes(
     ``add``, they are added to the panel.
     """
     pointers = e.following(rows, e.value(0), count, stride, e.lanes)
+    # Contiguous columns are transposed a vector at a time; their tail and all other columns, a scalar at a time.
     vector_columns = e.where(step == e.itemsize, columns & -e.lanes, 0)
 
     def put(vector: Value, target: Value) -> None:

@@ -8,7 +8,8 @@ Vector lanes are query rows, so a softmax row lives in one lane and no step redu
     weights   S <- exp(S - m),  l <- l * alpha + sum(S),  alpha = exp(m_old - m)
     values    At (Dv, R)   = At * alpha + V^T (Dv, keys) @ S (keys, R)
 
-At the end of every span of blocks, ``totals`` adds At and l to sums in float64.
+Within a block, ``parts`` divides the keys into runs of at most ``PART_KEYS`` (32). Each is summed from zero, which
+limits the rounding error. At the end of every span of blocks, ``totals`` adds At and l to sums in float64.
 
 Keys and values are read one scalar broadcast at a time, with the caller's token stride. Both products use the same
 register tile: ``tile.keys`` scalars against ``tile.vectors`` vectors, accumulators in registers. Everything is plain
@@ -83,8 +84,8 @@ def products(
 ) -> None:  # fmt: skip
     """Emit code that sets the scores and maxima of a block from ``dim`` coordinates.
 
-    With ``add``, the products are added to the scores that are there. With ``squares``, scores are minus squared
-    distances.
+    The panel of ``queries`` is ``width`` vectors wide. With ``add``, the products are added to the scores that are
+    there. With ``squares``, scores are minus squared distances, whose differences are multiplied by ``factors``.
     """
     count = block.count
     stride = block.key_stride
@@ -95,16 +96,17 @@ def products(
     with e.loop(count, tile_scalars(e, width)) as first:
         if prefetches:
             block.during_scores.advance(e, tile_scalars(e, width))
+        # An incomplete tile repeats the last key, which changes no maximum.
         pointers = e.following(keys, first, count, stride, tile_scalars(e, width))
         tile = multiply_tile(e, pointers, e.itemsize, queries, dim, width, factors=factors if squares else None)
         out = e.at(scores, first)
         for v in range(width):
-            best = e.load(maxima, 0, v)
+            row_maxima = e.load(maxima, 0, v)
             for j, sums in enumerate(tile):
                 score = e.load(out, j, v) + sums[v] if add else sums[v]
                 e.store(score, out, j, v)
-                best = e.maximum(score, best)
-            e.store(best, maxima, 0, v)
+                row_maxima = e.maximum(score, row_maxima)
+            e.store(row_maxima, maxima, 0, v)
 
 
 def all_products(
@@ -135,7 +137,8 @@ def weights(
 ) -> None:
     """Emit one step of the online softmax: update m and l, and set ``alpha``, the factor that rescales old sums.
 
-    With ``stores``, the weights overwrite the scores.
+    The panel has ``vectors`` vectors of rows, and l is at ``normalizer``. With ``stores``, the weights overwrite the
+    scores.
     """
     offset = block.offset
     count = block.count
@@ -149,7 +152,7 @@ def weights(
         e.store(e.exp(old_m - base), alpha, 0, v)
         scores = e.at(block.scores, 0, v)
         total = e.variable(0, e.vector)
-        with parts(e, offset, count) as (first, keys):
+        with parts(e, offset, count) as (first, keys):  # sum each run of at most 32 keys from zero
             part_sum = e.variable(0, e.vector)
             tail_start = first + (keys & -EXP_KEYS)
             # Groups of EXP_KEYS keys, then the remaining keys one by one.
@@ -171,14 +174,15 @@ def values(
 ) -> None:
     """Emit ``acc = acc * alpha + weighted values``, for ``width`` vectors of rows from ``vector`` on.
 
-    The products of ``PART_KEYS`` keys are summed from zero, then added to the accumulator. The masked variant replaces
-    invisible values by 0 before it multiplies: weight 0 times NaN would be NaN in a row that does not see the value.
+    The products of each part of ``PART_KEYS`` keys are summed from zero, then added to the accumulator. The masked
+    variant replaces invisible values by 0 before it multiplies: weight 0 times NaN would be NaN in a row that does not
+    see the value.
     """
     offset = block.offset
     stride = block.value_stride
     bits = block.bits
     scores, alpha, acc = (e.at(array, 0, vector) for array in (block.scores, alpha, acc))
-    columns = e.tile.keys if masked else tile_scalars(e, width)
+    columns = e.tile.keys if masked else tile_scalars(e, width)  # of one register tile
     ones = e.stack(e.vector, width)
     for v in range(width):
         e.store(e.splat(1), ones, 0, v)
@@ -187,8 +191,8 @@ def values(
         row = block.values + (offset + first) * stride
         panel = e.at(scores, first)
         visible = (lambda i: sees(e, bits, offset + first + i, vector)) if masked else None
-        with e.loop(e.minimum(strip + STRIP_COLUMNS, value_dim), columns, strip) as column:
-            block.during_values.advance(e, columns // 2)
+        with e.loop(e.minimum(strip + STRIP_COLUMNS, value_dim), step=columns, start=strip) as column:
+            block.during_values.advance(e, columns // 2)  # prefetch a few of the rows that are needed next
             pointers = e.following(row, column, value_dim, e.itemsize, columns)
             tile = multiply_tile(e, pointers, stride, panel, keys, width, visible)
             # The accumulator is padded only to a multiple of ``tile.keys`` columns, and this tile may be wider.

@@ -1,4 +1,8 @@
-"""Emits the code that finds which keys the rows of a panel see: from mask tables, booleans, and biases of -inf."""
+"""Emits the code that finds which keys the rows of a panel see: from mask tables, booleans, and biases of -inf.
+
+A layer of a mask shows each row one range of keys. Its table has pieces: ranges of rows in which both bounds are
+constant or rise by one key for each row. A word of 32 bits holds the flags of ``PART_KEYS`` keys.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,8 @@ def cut_panel(e: Emitter, call: Call, layers: Layer, reaches: Reach, first_row: 
 
     A panel computes every key that any of its rows sees. So it ends before a piece of at least one vector of rows whose
     first row shares no key with the row before it.
+
+    A reach has the range of keys that any row sees, and the range that all rows see.
     """
     start = call.query_start + first_row
     stop = e.variable(start + max_rows)
@@ -77,6 +83,7 @@ def cut_panel(e: Emitter, call: Call, layers: Layer, reaches: Reach, first_row: 
         reach.all_low = 0
         reach.all_high = FAR
         with pieces(e, layer, reach.piece, start, stop.value) as (piece, token, end):
+            # Bounds never fall within a piece, so its first and its last row have the extremes.
             low, high = bounds(layer, piece, token)
             reach.any_low, reach.all_high = e.minimum(reach.any_low, low), e.minimum(reach.all_high, high)
             low, high = bounds(layer, piece, e.minimum(end, stop.value) - 1)
@@ -91,8 +98,11 @@ def find_visible(
 ) -> None:  # fmt: skip
     """Emit code that sets ``offset``, ``count``, ``is_masked`` and ``bits`` of a block.
 
-    ``count`` is not positive if the panel sees no key. If all rows see the same range, ``bits`` is not needed.
-    Otherwise each row gets a word for each ``PART_KEYS`` keys, with a set bit for each visible key.
+    The panel sees only keys among the ``count`` from ``offset`` on; ``is_masked`` says whether any of these pairs is
+    hidden. ``count`` is not positive if the panel sees no key.
+
+    If all rows see the same range, ``bits`` is not needed. Otherwise each row gets a word for each ``PART_KEYS`` keys,
+    with a set bit for each visible key.
     """
     start = block.start
     tokens = block.tokens
@@ -128,6 +138,7 @@ def find_visible(
             all_rows.value &= e.where(is_row, word, -1)
         common.value += e.intrinsic("ctpop", e.reduce("and", all_rows.value)).astype(I64)
         seen = e.reduce("or", any_row.value)
+        # The lowest and the highest set bit are the first and the last key that any row sees.
         with e.when(seen != 0):
             first.value = e.minimum(first.value, key + e.intrinsic("cttz", seen, zero_is_poison).astype(I64))
             stop.value = key + PART_KEYS - e.intrinsic("ctlz", seen, zero_is_poison).astype(I64)
@@ -156,7 +167,8 @@ def _read_flags(
 ) -> Value:
     """Emit words like ``block.bits``, with a set bit for each pair whose entry in ``array`` is not ``hidden``.
 
-    The entries have the type ``kind``. The array may be broadcast along rows or keys.
+    The entries have the type ``kind``. A stride of 0 broadcasts the array along rows or keys; only the first row or key
+    is then read.
     """
     row_stride = array.row_stride
     key_stride = array.column_stride
@@ -177,7 +189,7 @@ def _read_flags(
                     shown = (flags + (key + i) * key_stride).load(kind) != hidden
                     word.value |= shown.astype(I32) << i.astype(I32)
                 word.value = e.where(key_stride == 0, -word.value, word.value)  # broadcast: 1 becomes all bits
-        (e.at(bits, key // PART_KEYS, 0, e.words) + row * 4).store(word.value)
+        (e.at(bits, key // PART_KEYS, 0, e.words) + row * 4).store(word.value)  # the lane of this row
         with e.when(row_stride == 0):
             for v in range(e.tile.vectors):
                 e.store(e.splat(word.value), bits, key // PART_KEYS, v)

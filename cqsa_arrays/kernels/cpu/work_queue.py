@@ -126,7 +126,8 @@ def _open(e: Builder, queue: Queue, launch: Launch) -> None:
 def _take_items(e: Builder, queue: Queue, thread: Value, deadline_ns: Value) -> Value:
     """Emit a loop that computes items. It returns 0 if none is left, or 1 if the caller's deadline has passed.
 
-    A thread begins with its own part and then helps with the others. It takes the last item of a part first.
+    The items are divided into ``launch.parts`` ranges. A thread begins with its own part and then helps with the
+    others. It takes the last item of a part first, by counting the part's counter down. Thread 0 is the caller.
     """
     launch = Launch(queue.launch)
     work = Work.on_stack(e)
@@ -153,7 +154,11 @@ def _take_items(e: Builder, queue: Queue, thread: Value, deadline_ns: Value) -> 
 
 
 def _help(e: Builder, queue: Queue, thread: Value) -> None:
-    """Emit the main loop of a helper: take items of each new call, and sleep if none comes for a while."""
+    """Emit the main loop of a helper: take items of each new call, and sleep if none comes for a while.
+
+    ``queue.pointer`` addresses the count of working helpers, which is negative while there is no call.
+    ``state.pointer`` addresses this thread's ``is_asleep``.
+    """
     last_call = e.variable(0)
     polls = e.variable(0)
     sleep_at = e.variable(_now(e, SPIN_NS))
@@ -164,17 +169,17 @@ def _help(e: Builder, queue: Queue, thread: Value) -> None:
 
     with e.repeat(lambda: load_atomic(queue.pointer + Queue.is_ending.offset) == 0):
         with e.when((polls.value % YIELD_POLLS == 0) & (queue.may_move != 0)):
-            calls.leave_processor(e, queue.caller_cpu)
+            calls.leave_processor(e, queue.caller_cpu)  # Linux may leave this thread on the caller's core
         with e.when(has_new_call()):
             # The caller neither returns nor changes the call while a helper takes part in it.
             with e.when(update_atomic("add", queue.pointer, 1) >= 0):
                 last_call.value = queue.number
-                with e.when(thread < Launch(queue.launch).threads):
+                with e.when(thread < Launch(queue.launch).threads):  # a call may want fewer threads
                     _take_items(e, queue, thread, 0)
                     sleep_at.value = _now(e, SPIN_NS)
             update_atomic("add", queue.pointer, -1)
         polls.value += 1
-        with e.when(_wait(e, polls.value, sleep_at.value) != 0):
+        with e.when(_wait(e, polls.value, sleep_at.value) != 0):  # it is time to sleep
             update_atomic("xchg", state.pointer, 1)
             with e.when(~has_new_call()):  # the caller of a new call may have seen this thread awake
                 calls.wait(e, state.semaphore)

@@ -131,7 +131,8 @@ def pack_call(
 
     ``seen`` says which keys each row sees: two diagonals, or bounds that were copied to the device.
     ``pairs`` (batch, heads, rows, all keys) is added to the scores. The booleans ``mask`` have the same axes, from key
-    ``mask_start`` on. ``scale`` multiplies the products; it is 1 if the hook scales them with ``numbers``.
+    ``mask_start`` on. ``scale`` multiplies the products; it is 1 if score.cuh scales them with ``numbers``. The kernel
+    sums each ``span_keys`` keys from zero. With ``fresh``, no row has seen a key yet, so ``state`` is not read.
 
     Arrays have the axes (batch, heads, tokens, dim) and contiguous vectors, and are on one device. The launch computes
     a ``share`` of the heads; see ``shares_of``. Without ``queries`` and ``blocks``, it only finishes the rows of
@@ -140,6 +141,7 @@ def pack_call(
 
     def address(array: Any) -> int:
         """Return the address of the share's first element of ``array``."""
+        # ``array`` may have query heads or key heads. None and 0 both begin at the first head.
         first_head = share.key_head * array.shape[1] // blocks[0].keys.shape[1] if share.key_head else 0
         return array.data.ptr + (share.batch or 0) * array.strides[0] + first_head * array.strides[1]
 
@@ -160,7 +162,7 @@ def pack_call(
         piece.values = address(block.values)
         piece.start = block.start
         piece.tokens = block.keys.shape[2]
-        arrays["key"] = block.keys
+        arrays["key"] = block.keys  # any block will do, since only shapes and strides are read
         arrays["value"] = block.values
         aligned = aligned and is_aligned(block.keys) and is_aligned(block.values)
     if state is not None:
@@ -180,6 +182,7 @@ def pack_call(
         entry.tables = numbers.tables.data.ptr
         entry.table_length = numbers.tables.shape[1]
         entry.bias_first, entry.bias_last = numbers.bias_first, numbers.bias_last
+        # The field has room for doubles, but the kernel reads it in its own arithmetic type.
         np.frombuffer(entry.constants, numbers.constants.dtype)[: len(numbers.constants)] = numbers.constants
     if pairs is not None:
         entry.pairs = address(pairs)
@@ -230,7 +233,8 @@ def _lay_out(
 ) -> None:
     """Set ``batches``, ``heads``, strides and bounds of ``entry``; ``shape`` is (batch, heads, rows, ...).
 
-    If query heads share key heads, every key head becomes a batch entry of the launch, with its query heads as heads.
+    ``arrays`` are named by the prefix of their field of strides, and these count elements. With ``regroup``, if query
+    heads share key heads, every key head becomes a batch entry of the launch, with its query heads as heads.
     """
     key_heads = arrays["key"].shape[1] if "key" in arrays else shape[1]
     grouped = regroup and key_heads < shape[1]
@@ -247,14 +251,14 @@ def _lay_out(
             head = head if heads_per_key > 1 else 0
         step = getattr(entry, f"{name}_strides")
         step.batch, step.head, step.token = batch, head, token
-    entry.tokens = shape[2]
+    entry.tokens = shape[2]  # the rows of one head, which folding does not change
     if max(shape[0] * shape[1], shape[2]) >= 1 << 31:  # ctypes would silently truncate the numbers
         raise OverflowError(f"too many rows for one launch: {shape[:3]}")
     if isinstance(seen, Diagonals):
         entry.low_diagonal, entry.high_diagonal = seen.low, seen.high
     else:
         _lay_out_bounds(entry, seen, share, entries_per_batch)
-    if grouped and not entry.bound_steps.head:
+    if grouped and not entry.bound_steps.head:  # only heads with the same bounds can share a tile
         _fold_heads(entry, arrays)
 
 

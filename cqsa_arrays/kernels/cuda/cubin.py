@@ -48,7 +48,7 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
     text = flattened(variant.path)
     name = f"the kernel {variant.source} for {variant.element}"
     cache_key = text, options
-    require_no_failure(cache_key, device_index)
+    require_no_failure(cache_key, device_index)  # a kernel that has failed on such a machine is not tried again
     try:
         code = compiled(text, options, log_compilation)
     except KernelError as error:
@@ -60,11 +60,12 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
         function = _raw_kernel(code, digest)
         function.max_dynamic_shared_size_bytes = variant.shared_bytes
     except library_errors() as error:
-        if is_out_of_memory(error):
+        if is_out_of_memory(error):  # that is no fault of the kernel, so it is not recorded
             raise
         cupy.cuda.get_current_stream().synchronize()  # if earlier work has crashed, raise that error instead
         raise record_failure(cache_key, device_index, f"{name} cannot be loaded: {error}", options) from error
-    # With fewer registers than these, warps would wait forever for registers that the others cannot release.
+    # Warps that hand registers to each other need all of a multiprocessor's, which threads get in multiples of 8. With
+    # fewer, they would wait forever for registers that the others cannot release.
     registers = _REGISTERS // variant.threads // 8 * 8
     if variant.shares_registers and function.num_regs != registers:
         cause = f"{name} is compiled for {function.num_regs} registers instead of {registers}, and would hang"

@@ -36,10 +36,15 @@ class ForwardVariant(TiledVariant):
         return self.stages * self.vector_bytes(self.head_dim) + (values + exchange if self.value_dim else 0)
 
     def candidates(self) -> Iterator[tuple[TiledVariant, int]]:
-        """Prefer large register tiles to unchunked vectors, because loads from shared memory limit small tiles."""
+        """Yield the tiles that fit the registers, best first, each with the warps that a multiprocessor must hold.
+
+        Large register tiles come before unchunked vectors, because loads from shared memory limit small tiles.
+        ``tensor`` says whether tensor cores multiply.
+        """
         widths = PADDED if self.tensor else (8, 16, *PADDED)
         value_dim = 0
         if self.value_dim:
+            # Pad the values to the next width. Longer ones are computed in slices of the largest.
             value_dim = next((width for width in widths if width >= self.value_dim), widths[-1])
         warp_rows: tuple[int, ...]
         if self.tensor:
@@ -48,11 +53,14 @@ class ForwardVariant(TiledVariant):
             warp_rows = (16, 8)
         else:
             warp_rows = (32, 16, 8)
+        # The rows and keys of one warp.
         tiles = [*product(warp_rows[:2], (64,)), *product(warp_rows[1:], (32, 16))]
-        for resident, (rows, keys), padded, warps in product((8, 4), tiles, self._padded(widths), (4, 8)):
-            pair_tiles = 2 if padded.chunked else 1
-            numbers = rows * (value_dim + keys * pair_tiles) // 32  # of one thread
-            registers = numbers * self.real.itemsize // 4
+        resident_warps = 8, 4
+        block_warps = 4, 8
+        for resident, (rows, keys), padded, warps in product(resident_warps, tiles, self._padded(widths), block_warps):
+            pair_tiles = 2 if padded.chunked else 1  # the second holds the sums of earlier chunks
+            numbers = rows * (value_dim + keys * pair_tiles) // 32  # of one of the warp's 32 threads
+            registers = numbers * self.real.itemsize // 4  # a register has 4 bytes
             if not self.tensor:
                 registers += rows  # plain arithmetic also holds 16 bytes of each row
             if registers <= _TILE_REGISTERS:

@@ -118,6 +118,7 @@ class CudaKernel:
         load(self.variant, device.id)  # compile now, so that a failure comes before anything is computed
         self._device = device.id
         self._check = check
+        # ``copy_to_next`` takes these slots in turn.
         self._bounds = deque(bounds)
         self._numbers = deque(numbers)
         self._tiles = deque(tiles)
@@ -145,9 +146,11 @@ class CudaKernel:
         With ``fresh``, the state is not initialised yet. With ``finish``, the blocks hold all keys of the rows, and the
         finished rows are written there. A state is then needed only if there are several launches; each layer of the
         mask takes at least one. ``loaded`` is called before the first launch, and makes the stream wait for the blocks.
+        ``masks`` are the boolean arrays to which the mask of ``attention`` refers.
         """
         rows = Range(query_start, query_start + queries.shape[2])
         mask = attention.mask
+        # The kernel itself reads intervals, and a mask that is a single array.
         if not (isinstance(mask, Condition) and is_computed(mask)):
             calls, copied = self.calls(
                 queries, query_start, blocks, state, attention=attention, bias=bias, fresh=fresh, finish=finish,
@@ -209,16 +212,19 @@ class CudaKernel:
         Within a share, only the first call is ``fresh`` and only the last one finishes the rows.
         """
         pieces = blocks
+        # Pieces are the blocks in token order, cut so that kernels can count their tokens in 32 bits.
         if len(blocks) > 1 or blocks[0].keys.shape[2] > PIECE_TOKENS:
             pieces = [block.part(keys) for block in in_token_order(blocks) for keys in block.tokens.split(PIECE_TOKENS)]
         rows = Range(query_start, query_start + queries.shape[2])
         numbers, copied = score_numbers(self.variant, attention, queries.shape, self._numbers)
         bias, mask = (a if a is None else cupy.broadcast_to(a, (*queries.shape[:3], a.shape[-1])) for a in (bias, mask))
+        # For each layer of the mask: which keys each row sees.
         seen = [on_device(layer, self._bounds) for layer in live_bounds(attention.mask, rows, blocks)]
         scale = 1.0  # with numbers, the kernel's hook scales the products
         if numbers is None and isinstance(attention.score, DotProduct):
             scale = attention.score.scale
         launches = list(product(seen, range(0, len(pieces), MAX_PIECES)))
+        # The strides of all arrays decide whether the heads need several shares.
         other_arrays = [bias, mask]
         if state is not None:
             other_arrays += [state.acc, state.m]
@@ -292,18 +298,23 @@ class CudaKernel:
         return variant
 
     def _slices(self, variant: Variant, call: np.ndarray) -> list[Launch]:
-        """Return a launch for each slice of the values that ``variant`` can compute at once."""
+        """Return a launch for each slice of the values that ``variant`` can compute at once.
+
+        A slice is a range of ``variant.value_dim`` columns, which is 0 for a kernel without values.
+        """
         entry = fields_of(call)
         if not 0 < variant.value_dim < entry.value_dim:
             return [Launch.of(variant, self._device, call)]
-        sizes = {
+        itemsizes = {
             "values": _KIND_BYTES[ELEMENT_KINDS[variant.element]],
             "acc": 8 if variant.element == "float64" else 4,
             "out": _KIND_BYTES[entry.out_kind],
         }
+        # Only forward.cu can store scores, if the plan has memory for them. Otherwise each slice computes them again.
         if self._scores is None or variant.source != FORWARD or not entry.piece_count:
             return [
-                Launch.of(variant, self._device, slice_call) for slice_call in sliced(call, variant.value_dim, sizes)
+                Launch.of(variant, self._device, slice_call)
+                for slice_call in sliced(call, variant.value_dim, itemsizes)
             ]
         # The first slice stores its scores and the others load them, for as many thread blocks at a time as fit.
         unsliced = Launch.of(variant, self._device, call)
@@ -312,7 +323,7 @@ class CudaKernel:
         wave = resident_blocks(variant)
         launches = []
         for blocks in in_waves(call, unsliced.blocks, wave, variant.block_keys, scores.data.ptr, score_tiles):
-            for number, slice_call in enumerate(sliced(call, variant.value_dim, sizes)):
+            for number, slice_call in enumerate(sliced(call, variant.value_dim, itemsizes)):
                 fields_of(slice_call).loads_scores = number > 0
                 launches.append(replace(unsliced, call=slice_call, blocks=len(blocks)))
         return launches
@@ -338,10 +349,12 @@ def score_numbers(
 
     ``shape`` is that of the queries, (batch, heads, rows, D).
     """
+    # A kernel without the macros of score.cuh only scales its products.
     if not variant.hook:
         return None, None
     score = attention.score
     bias = attention.bias
+    # One array carries the numbers of each head, then the factors of the coordinates, then the tables.
     layout = layout_of(attention, shape[1], shape[3])
     real = "f8" if variant.element == "float64" else "f4"
     copied = numbers_of(attention, layout, shape[3]).astype(real)

@@ -109,31 +109,31 @@ def sliced(call: np.ndarray, width: int, sizes: Mapping[str, int]) -> Iterator[n
 def in_parts(call: np.ndarray, part: int, room: int, itemsize: int) -> tuple[np.ndarray, np.ndarray]:
     """Divide ``call`` into two launches: the kernel with ``part`` keys for each block, and the one that merges.
 
-    ``room`` is the address of the memory for the states of all parts, whose numbers have ``itemsize`` bytes. ``call``
-    itself is changed into the second launch.
+    Each part of the keys gets a fresh state. These lie at the address ``room``: all acc, then all m, then all l, in
+    numbers of ``itemsize`` bytes. ``call`` itself is changed into the second launch, which has no keys.
     """
-    first = copy_call(call)
-    entry = fields_of(first)
+    computing_call = copy_call(call)
+    computing = fields_of(computing_call)
     merging = fields_of(call)
     parts = -(-key_count(call) // part)
-    batches = entry.batches
-    heads = entry.heads
-    rows = entry.query_tokens
-    dim = entry.value_dim
+    batches = computing.batches
+    heads = computing.heads
+    rows = computing.query_tokens
+    dim = computing.value_dim
     states = parts * batches * heads * rows
-    entry.parts = parts
-    entry.part_keys = part
-    entry.fresh = 1
-    entry.acc = room
-    entry.m = room + states * dim * itemsize
-    entry.l = room + states * (dim + 1) * itemsize
-    entry.acc_strides = heads * rows * dim, rows * dim, dim
-    entry.stat_strides = heads * rows, rows, 1
-    entry.out = entry.lse = 0
+    computing.parts = parts
+    computing.part_keys = part
+    computing.fresh = 1
+    computing.acc = room
+    computing.m = room + states * dim * itemsize
+    computing.l = room + states * (dim + 1) * itemsize
+    computing.acc_strides = heads * rows * dim, rows * dim, dim
+    computing.stat_strides = heads * rows, rows, 1
+    computing.out = computing.lse = 0  # only the second launch may finish the rows
     merging.partial = room
     merging.merged = parts
     merging.piece_count = 0
-    return first, call
+    return computing_call, call
 
 
 def is_one_run(call: np.ndarray) -> bool:

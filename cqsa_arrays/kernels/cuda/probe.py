@@ -104,12 +104,16 @@ def make_probe(
     With ``divided``, the second launch has enough keys for two parts, which the merging kernel combines.
     """
     rng = np.random.default_rng(0)
+    # Shorten long vectors, but keep their incomplete end.
     head_dim = min(head_dim, _LONG_HEAD_DIM + head_dim % 128)
     value_dim = min(value_dim, _LONG_VALUE_DIM + value_dim % 128)
+    # The keys of a thread block's tile. In the kernels for few rows, each warp has its own ``block_keys``.
     tile = max(32, variant.block_keys * (variant.warps if variant.source in (FEW, FEW_PLAIN) else 1))
+    # The odd numbers make rows and keys end inside a tile.
     rows = variant.block_rows + 7
     border = tile + 5  # between the keys of the two launches
     keys = border + (PART_UNIT if divided else 2 * SPAN_TILES * tile) + 13
+    # In the second launch, each row sees all but a few keys at both ends.
     low, high = border + rng.integers(0, 9, rows), keys - rng.integers(0, 21, rows)
     high[1] = low[1]  # the second row sees no key
     launches = (
@@ -125,6 +129,7 @@ def make_probe(
     fallback = None
     for factor, signs in product((1, 2.0**-3, 2.0**-7, 2.0**3), (np.positive, np.abs)):
         spread = factor * _spread(attention.score, head_dim)
+        # np.positive keeps the signs, and np.abs makes all products positive.
         queries, points = (signs(spread * vectors).astype(variant.element) for vectors in (q, k))
         probe = Probe(queries, points, v, bias, attention, launches, shown)
         expected = _expected(probe)
@@ -210,22 +215,26 @@ def _expected(probe: Probe) -> Expected:
 
 
 def probe_scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
-    """Return the float64 scores (heads, rows, keys), and by how much those of a sound kernel may differ."""
+    """Return the float64 scores (heads, rows, keys), and by how much those of a sound kernel may differ.
+
+    Each step may add a relative error of ``rounding``. A sum over the coordinates may add more, the longer it is.
+    """
     q = probe.q[0, :, rows.slice].astype("f8")
     k = probe.k[0].astype("f8")
     score = probe.attention.score
     query, key = np.arange(rows.start, rows.stop)[:, None], np.arange(k.shape[1])
     rounding = 8 * float(np.finfo(probe.real).eps)
-    scores = base_of(score, q, k[0])
+    scores = base_of(score, q, k[0])  # scaled products, or squared distances
     if isinstance(score, Distance):
         if score.kind == "gaussian":
             scores = scores / 2  # its variable includes the half
         sizes = scores
     else:
+        # Terms may cancel, so the error scales with the sum of their magnitudes.
         sizes = np.abs(base_of(score, np.abs(q), np.abs(k[0])))
     errors = rounding * (1 + q.shape[2] / 128) * sizes
     tokens = {"query": query, "key": key, "head": np.arange(HEADS)[:, None, None]}
-    if not score.is_product:
+    if not score.is_product:  # a distance, a softcap or a formula
         scores, errors = _formula_scores(score, scores, errors, tokens, probe.real)
     errors += rounding * _finite_size(scores)
     by_distance = probe.attention.bias

@@ -59,13 +59,16 @@ def _map(
 
     ``pieces`` are (address, tokens), and ``outer`` is (length, stride) of the batch and head axes. Strides are in
     elements.
+
+    The axes of the map are (column, token, run). A run is the tokens of one head in one piece. All runs are aligned at
+    the end of the token axis, and a run's index is the address at which it ends, in steps of ``unit`` from ``lowest``.
     """
     stride_bytes = stride * _ELEMENT_BYTES
     longest = max(1, *(tokens for _, tokens in pieces))
     ends = [address + tokens * stride_bytes for address, tokens in pieces]
     # The third axis must reach the end of every run. Its step is the largest power of 2 that divides their distances.
     lowest, highest = min(ends), max(ends)
-    distance_bits = _MAX_STRIDE_BYTES
+    distance_bits = _MAX_STRIDE_BYTES  # this bit limits the step
     for end in ends:
         distance_bits |= end - lowest
     for length, step in outer:
@@ -76,11 +79,12 @@ def _map(
             distance_bits |= step * _ELEMENT_BYTES
     unit = distance_bits & -distance_bits  # the lowest set bit
     runs = (highest - lowest) // unit + 1
-    pitch = stride_bytes if longest > 1 else 16
+    pitch = stride_bytes if longest > 1 else 16  # for a single token, any valid stride will do
     if runs > _MAX_RUNS or not 0 < pitch <= _MAX_STRIDE_BYTES:
         return None
     descriptor = encode(lowest - longest * stride_bytes, (columns, longest, runs), (pitch, unit), tile_tokens)
-    return struct.pack("128sqii48x", descriptor, lowest, longest, unit.bit_length() - 1)
+    shift = unit.bit_length() - 1
+    return struct.pack("128sqii48x", descriptor, lowest, longest, shift)  # padded to _MAP_BYTES
 
 
 def encode(address: int, shape: tuple[int, int, int], strides: tuple[int, int], tile_tokens: int) -> bytes:

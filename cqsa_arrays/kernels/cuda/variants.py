@@ -171,13 +171,14 @@ def variant_for(
     ``general``: use forward.cu, because the specialised kernel does not work on this GPU.
     """
     score = attention.score
-    hook = hook_of(attention, pairs)
+    hook = hook_of(attention, pairs)  # the macros of score.cuh; none for plain scaled products
+    # The kernel for few rows multiplies 16-bit elements on tensor cores, which not every GPU can.
     can_multiply = dtype in ("float32", "float64") or has_products(dtype, capability)
     if isinstance(score, Distance) and max(head_dim, value_dim) <= LONGEST_ROW[dtype] and not general:
         variant = rows_variant(dtype, head_dim, value_dim, capability)
     elif isinstance(score, Distance):  # tensor cores cannot compute distances
         variant = forward_variant(dtype, head_dim, value_dim, capability, distances=True)
-        if has_one_factor(score):
+        if has_one_factor(score):  # one bandwidth for all coordinates
             hook += (ONE_FACTOR,)
     elif general or (not hook and isinstance(score, DotProduct) and score.scale < MIN_SCALE):
         variant = forward_variant(dtype, head_dim, value_dim, capability)
@@ -220,7 +221,7 @@ def choose_variant(
 ) -> Variant:
     """Return the kernel for products of many rows of type ``dtype``, on a device of compute capability ``capability``.
 
-    ``aligned``: see ``variant_for``. ``scored``: the kernel gets a hook.
+    ``aligned``: see ``variant_for``. ``scored``: the kernel gets a hook, the macros of score.cuh.
 
     >>> choose_variant("float16", 80, 128, (9, 0))  # doctest: +NORMALIZE_WHITESPACE
     Variant(source='half.cu', element='float16', head_dim=96, value_dim=128, block_rows=256, block_keys=64, warps=8,
@@ -231,8 +232,9 @@ def choose_variant(
         raise ArgumentError("device", f"compute capability {asked}", "7.5 or newer", "Compute on the CPU instead.")
     sliced_dim = min(value_dim, value_slice(dtype, head_dim))
     dim = max(head_dim, sliced_dim)
-    warp_groups = aligned and capability == HOPPER and head_dim % 8 == 0 and sliced_dim % 8 == 0
-    name = _family(dtype, dim, warp_groups)
+    # Whether hopper.cu can read the vectors: it copies whole words of 16 bytes, or 8 elements.
+    suits_hopper = aligned and capability == HOPPER and head_dim % 8 == 0 and sliced_dim % 8 == 0
+    name = _family(dtype, dim, suits_hopper)
     family = FAMILIES["scored hopper" if scored and name == "hopper" else name]
     if dim <= max(family.tiles) and capability >= AMPERE:
         if name == "hopper" and dim <= 16:
@@ -247,6 +249,7 @@ def choose_variant(
                 return Variant(
                     family.source, dtype, padded_head, padded_value, *shape, shared_bytes, stages=tile.stages
                 )
+    # The vectors are too long, the GPU is too old, or no tile fits.
     return forward_variant(dtype, head_dim, value_dim, capability)
 
 

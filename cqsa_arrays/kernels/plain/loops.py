@@ -60,7 +60,7 @@ def products(queries: np.ndarray, keys: np.ndarray, out: np.ndarray) -> None:
 @njit(nogil=True, fastmath=FUSED)
 def squared_distances(queries: np.ndarray, keys: np.ndarray, factors: np.ndarray, out: np.ndarray) -> None:
     """Write the squared distances to ``out`` (R, n). The differences of coordinates are multiplied by ``factors``."""
-    if keys.shape[1] > SEGMENT_DIM:
+    if keys.shape[1] > SEGMENT_DIM:  # long vectors: sum each segment of coordinates from zero
         out[:] = 0.0
         for first in range(0, keys.shape[1], SEGMENT_DIM):
             part = slice(first, first + SEGMENT_DIM)
@@ -68,6 +68,7 @@ def squared_distances(queries: np.ndarray, keys: np.ndarray, factors: np.ndarray
                 for i in range(len(queries)):
                     out[i, j] += squared_distance(queries[i, part], keys[j, part], factors[part])
         return
+    # A span of keys is transposed to (D, keys), so that the innermost loop runs along the keys and is vectorised.
     for start in range(0, len(keys), SPAN):
         span = transposed(keys[start : start + SPAN])
         for i in range(len(queries)):

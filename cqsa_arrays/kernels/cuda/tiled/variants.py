@@ -34,7 +34,11 @@ class TiledProbe:
 
 @dataclass(frozen=True)
 class TiledVariant(Variant):
-    """A variant of block.cuh, which describes the flags. Each kernel has a subclass beside its source."""
+    """A variant of block.cuh, which describes the flags. Each kernel has a subclass beside its source.
+
+    These are ``ForwardVariant`` in ``kernels/cuda/forward.py``, ``GradientsVariant`` and ``ColumnSumsVariant`` in
+    ``operations/backward/cuda.py``, and ``TopKVariant`` and ``ScreenedVariant`` in ``operations/top_k/cuda.py``.
+    """
 
     file: ClassVar[str]  # the kernel's source file
     pair_tiles: ClassVar[int] = 1  # how many tiles of pairs it holds in registers
@@ -70,7 +74,7 @@ class TiledVariant(Variant):
 
     @property
     def kept_tile_bytes(self) -> int:
-        """The bytes of each tile that the first slice stores for the other slices."""
+        """The bytes of each tile that the first slice stores for the other slices; only ``GradientsVariant`` has it."""
         raise NotImplementedError
 
     @staticmethod
@@ -95,7 +99,10 @@ class TiledVariant(Variant):
         return "half.cu" if self.tensor else "fma.cuh"
 
     def refined(self, attention: Attention, pairs: str | None) -> TiledVariant:
-        """Return this kernel, whose tiles are not chosen yet, or a faster one that computes the same."""
+        """Return this kernel, whose tiles are not chosen yet, or a faster one that computes the same.
+
+        ``TopKVariant`` overrides this.
+        """
         return self
 
     @staticmethod
@@ -143,7 +150,10 @@ class TiledVariant(Variant):
         return {"q": q, "grad_output": gradient, **pairs}, {"k": k, "v": v}
 
     def probe(self, probe: Probe) -> TiledProbe:
-        """Return the inputs of the self-test, and what the kernel must compute from them."""
+        """Return the inputs of the self-test, and what the kernel must compute from them.
+
+        The subclasses in ``operations/`` implement this. Attention has its probe in ``kernels/cuda/probe.py``.
+        """
         raise NotImplementedError
 
 
