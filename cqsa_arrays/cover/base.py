@@ -29,7 +29,10 @@ class Step:
 
 
 class Task(Protocol):
-    """A unit of work that needs no result of other tasks."""
+    """A unit of work that needs no result of other tasks.
+
+    ``QuorumTask`` in ``cqs.py`` and ``TileTask`` in ``rectangular.py`` implement it.
+    """
 
     @property
     def index(self) -> int:
@@ -49,6 +52,8 @@ class Cover(Protocol):
     """A partition of the visible (query, key) pairs into tasks 0 .. task_count - 1.
 
     Any two query ranges of a cover are the same or disjoint: a partial state belongs to one query range.
+
+    ``CqsCover`` in ``cqs.py`` and ``RectangularCover`` in ``rectangular.py`` implement it, on top of ``CoverBase``.
     """
 
     @property

@@ -82,6 +82,8 @@ def _singer_set(p: int, k: int) -> NDArray[np.int64]:
     With x a generator, x**c generates GF(q)*. The plane is where the k functionals z -> top(z x**(c j)), j < k,
     vanish; top takes the last of the 3k coefficients over GF(p). Giant steps a and baby steps b turn c powers into k
     matrix products: top(x**(c j) x**(side a + b)) = row(j, a) . column(b).
+
+    An element of the field is the vector of its coefficients, or the matrix that multiplies by it.
     """
     c = p ** (2 * k) + p**k + 1
     side = isqrt(c) + 1
@@ -89,8 +91,8 @@ def _singer_set(p: int, k: int) -> NDArray[np.int64]:
     giant = power(x, side, p)
     scalar = power(x, c, p)
     one = np.eye(3 * k)[0]
-    functional = np.eye(3 * k)[-1]
-    columns = orbit(x, one, side, p)
+    functional = np.eye(3 * k)[-1]  # top
+    columns = orbit(x, one, side, p)  # x**b for each b
     rows = []
     for _ in range(k):
         rows.append(orbit(giant.T, functional, side, p).T)
@@ -101,6 +103,7 @@ def _singer_set(p: int, k: int) -> NDArray[np.int64]:
         on_line = np.logical_and.reduce([_divisible(row[first_row : first_row + height] @ columns, p) for row in rows])
         blocks.append(np.flatnonzero(on_line) + first_row * side)
     logarithms = np.concatenate(blocks)
+    # The square of side * side powers goes beyond c. A shifted difference set is still one, so let it begin at 0.
     return logarithms[logarithms < c] - logarithms[0]
 
 

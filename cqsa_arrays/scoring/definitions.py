@@ -28,7 +28,10 @@ LONG_DIM = 1024
 
 
 def key_intervals(mask: Mask, batch: int, head: int, rows: Array) -> Array:
-    """Return ``low`` and ``high``, (2, intervals, R): a row sees only keys with ``low <= j < high``."""
+    """Return ``low`` and ``high``, (2, intervals, R): a row sees only keys with ``low <= j < high``.
+
+    A condition may hide more pairs within these intervals; see ``meets_condition``. ``FAR`` lies beyond every key.
+    """
     match mask:
         case Full():
             low, high = -FAR, FAR
@@ -37,12 +40,12 @@ def key_intervals(mask: Mask, batch: int, head: int, rows: Array) -> Array:
         case Window(left, right, offset):
             low = -FAR if left is None else rows + offset - left
             high = FAR if right is None else rows + offset + right + 1
-        case Pieces(table):
+        case Pieces(table):  # a column for each range of rows: its first row, and two straight bounds
             _, low, low_slope, high, high_slope = table[:, np.searchsorted(table[0], rows, "right") - 1]
             low, high = low + low_slope * rows, high + high_slope * rows
         case Layers(layers):
             return np.concatenate([key_intervals(layer, batch, head, rows) for layer in layers], axis=1)
-        case HeadMasks(masks):
+        case HeadMasks(masks):  # a grid (batch, heads), in which an axis of length 1 is broadcast
             return key_intervals(masks[batch % len(masks)][head % len(masks[0])], batch, head, rows)
         case Condition(_, intervals):
             return key_intervals(intervals, batch, head, rows)
@@ -52,6 +55,7 @@ def key_intervals(mask: Mask, batch: int, head: int, rows: Array) -> Array:
             for row, runs in enumerate(seen):
                 padded[:, : len(runs), row] = [run.start for run in runs], [run.stop for run in runs]
             return padded
+    # One interval. Broadcasting with ``rows`` gives a constant bound an entry for each row.
     return np.array(np.broadcast_arrays(low, high, rows)[:2], np.int64)[:, None]
 
 
@@ -120,8 +124,11 @@ def scores_of(
 ) -> tuple[Array, Array]:
     """Return the scores (heads, R, n) and their sizes, from their ``base`` and the ``sizes`` of the base.
 
+    The base is the scaled products, or the squared distances.
+
     The *size* of a number bounds its error: rounding in a kernel moves it by at most ``unit`` times its size. With a
-    ``unit`` of 0, the sizes that are returned have no meaning.
+    ``unit`` of 0, the sizes that are returned have no meaning. Each step scales the size by its slope, or a bound on
+    it. A step that rounds also adds a magnitude of its own.
     """
     score = attention.score
     head = np.arange(heads.start, heads.stop)
@@ -132,7 +139,7 @@ def scores_of(
     elif isinstance(score, Distance) and score.kind == "gaussian":
         scores = -base / 2
         sizes = sizes / 2
-    elif isinstance(score, Distance):
+    elif isinstance(score, Distance):  # Laplacian
         scores = -np.sqrt(base)
         sizes = np.where(base > 0, sizes / (-2 * scores) - scores, 0.0) if unit else 0.0
     elif isinstance(score, DotProduct) and score.softcap is not None:
@@ -142,7 +149,7 @@ def scores_of(
         added = _bias_by_distance(attention.bias, head, keys - rows[:, None])
         scores = scores + added
         sizes = sizes + np.abs(added) if unit else 0.0
-    if np.shape(scores) != base.shape:
+    if np.shape(scores) != base.shape:  # a formula need not depend on all axes
         scores = np.broadcast_to(scores, base.shape)
     return scores, sizes
 

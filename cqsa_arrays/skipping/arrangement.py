@@ -1,4 +1,7 @@
-"""Groups the tokens of each head by kind, and sorts each group into the order of a k-d tree."""
+"""Groups the tokens of each head by kind, and sorts each group into the order of a k-d tree.
+
+``clouds.py`` defines the kinds. Only ordinary tokens have bounds on their scores, so only they are sorted in space.
+"""
 
 from __future__ import annotations
 
@@ -76,6 +79,7 @@ class Arranger:
             of_keys.order[head] = self._key_kinds(head, of_keys.order[head], of_queries.order) * np.uint8(KINDS)
 
         if self.is_square:
+            # Each token is both a query and a key, so its group has both kinds.
             np.add(of_keys.order, of_queries.order, out=of_keys.order)
             del of_queries
             self._sort(self.keys, of_keys, (KEY_KINDS == ORDINARY) | (QUERY_KINDS == ORDINARY))
@@ -118,7 +122,7 @@ class Arranger:
         for head in side.heads:
             groups = arrangement.order[head]
             sizes = arrangement.group_sizes[head]
-            slices = self.resources.slices(side.tokens, 8)
+            slices = self.resources.slices(side.tokens, token_bytes=8)  # an int64 index for each token
             for some in slices:
                 sizes += np.bincount(groups[some.slice], minlength=GROUPS)
             borders = np.append(0, np.cumsum(sizes)).tolist()
@@ -165,11 +169,11 @@ def sort_in_space(
 
     The order is that of a k-d tree whose nodes are the aligned ranges of ``CELL * 2**n`` places. During the work, an
     entry is a sort key: a rounded coordinate in its high bits, and the token in its low bits. All keys are distinct,
-    so the order is the same on every machine.
+    so the order is the same on every machine. ``factors`` scale the axes, as they do in a distance.
     """
     tokens, dim = points.shape
     token_mask = (1 << tokens.bit_length()) - 1
-    slice_entries = resources.slice_bytes // 8
+    slice_entries = resources.slice_bytes // 8  # an entry has 8 bytes
 
     def sort_nodes(nodes: np.ndarray) -> None:
         """Sort each row of ``nodes`` (n, size) along the axis in which a sample of its points is widest."""
@@ -180,6 +184,7 @@ def sort_in_space(
         origins = np.take_along_axis(low, axes, 1)
         for some in Range(0, nodes.shape[1]).split(slice_entries):
             members = nodes[:, some.slice] & token_mask
+            # The bits of each member's coordinate on its node's axis, counted from the sample's lowest.
             bits = np.subtract(points.take(members * dim + axes), origins, dtype=np.float64).view(np.int64)
             bits ^= (bits >> 63) & np.iinfo(np.int64).max  # negative floats then compare like integers
             nodes[:, some.slice] = (bits & ~token_mask) | members
@@ -196,7 +201,7 @@ def sort_in_space(
                 if len(incomplete) > CELL:
                     sort_nodes(entries[None, incomplete.slice])
 
-    sizes = _node_sizes(tokens, dim)
+    sizes = _node_sizes(tokens, dim)  # of the levels that remain, the largest nodes first
     while sizes:
         # Threads share the nodes of one level. Once a node fits a slice, its thread also sorts all levels below it.
         fits_slice = sizes[0] * max(8, points[0].nbytes) <= resources.slice_bytes

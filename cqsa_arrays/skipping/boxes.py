@@ -66,7 +66,7 @@ class Tree:
         self.tokens = keys.tokens
         self.cell = cell
         self._dim = len(factors)
-        self._factors = np.tile(factors, 2)[:, None]
+        self._factors = np.tile(factors, 2)[:, None]  # for both halves of a box
         self._has_weights = keys.weights is not None
         leaves = self._empty_level(-(-self.tokens // cell))
 
@@ -83,6 +83,7 @@ class Tree:
                 leaves.lightest[nodes] = np.minimum.reduceat(np.where(is_ordinary, weights, np.inf), starts)
                 leaves.heaviest[nodes] = np.maximum.reduceat(np.where(is_ordinary, weights, -np.inf), starts)
 
+        # Slices begin at multiples of ``cell``, so no two threads share a leaf.
         resources.map(fill_leaves, resources.slices(self.tokens, factors.nbytes, cell))
         self.levels = [leaves]
         while len(self.levels[-1].special) > 2:
@@ -197,8 +198,10 @@ class Tree:
     def live_runs(self, boxes: np.ndarray, is_far: IsFar, lowest: int, max_nodes: int) -> np.ndarray:
         """Search the tree for each box of queries, and return the runs of keys that may matter to it.
 
-        ``boxes`` are the numbers by which ``is_far`` knows the boxes. A node is *live* if it has special keys or is not
-        far. A box's search ends at level ``lowest``, or at the first level with more than ``max_nodes`` live nodes.
+        ``boxes`` are the numbers by which ``is_far`` knows the boxes. A node is *live* if it is not far, or has special
+        keys, whose scores have no bounds. A box's search ends at level ``lowest``, or at the first level with more than
+        ``max_nodes`` live nodes.
+
         Each column of the result (3, n) is a run: the number of the box, the first key, and the key after the last.
         """
         top = len(self.levels) - 1
@@ -220,16 +223,16 @@ class Tree:
             owners = owners.take(live)
             nodes = nodes.take(live)
 
-            limit = max_nodes if number > lowest else 0
+            limit = max_nodes if number > lowest else 0  # at the lowest level, all searches end
             box_is_finished = np.bincount(owners) > limit
             if box_is_finished.any():
                 is_finished = box_is_finished.take(owners)
-                nodes_to_keys = np.array([[1], [node_keys], [node_keys]])
+                nodes_to_keys = np.array([[1], [node_keys], [node_keys]])  # the number of the box stays
                 finished_runs.append(_runs(owners[is_finished], nodes[is_finished]) * nodes_to_keys)
                 owners = owners[~is_finished]
                 nodes = nodes[~is_finished]
         runs = np.concatenate([np.zeros((3, 0), np.intp), *finished_runs], axis=1)
-        runs[2] = np.minimum(runs[2], self.tokens)
+        runs[2] = np.minimum(runs[2], self.tokens)  # the last node may be incomplete
         return runs
 
 

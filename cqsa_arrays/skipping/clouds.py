@@ -29,7 +29,10 @@ class Tokens(NamedTuple):
 
 
 class Cloud(Protocol):
-    """The queries or the keys of one head. ``tokens`` counts them. Any ``weights`` of keys add to their scores."""
+    """The queries or the keys of one head. ``tokens`` counts them. Any ``weights`` of keys add to their scores.
+
+    ``StoredCloud`` and ``SortedCloud``, below, implement it, as does ``_StoredCloud`` in ``first_verdicts.py``.
+    """
 
     @property
     def tokens(self) -> int: ...

@@ -50,7 +50,10 @@ class Rounding(NamedTuple):
 
 
 class Decay(ABC):
-    """Bounds on the score of one head, without a bias. A NaN among the ``squares`` has the floor -inf."""
+    """Bounds on the score of one head, without a bias. A NaN among the ``squares`` has the floor -inf.
+
+    ``BuiltInDecay`` and ``FormulaDecay``, below, implement it.
+    """
 
     # Whether a nearer key never has a lower score.
     is_monotonic: ClassVar[bool]

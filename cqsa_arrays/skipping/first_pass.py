@@ -1,7 +1,4 @@
-"""The first pass over the inputs, which looks for negligible pairs, and the rules for when it pays.
-
-``window.py`` and ``points.py`` have its two subclasses.
-"""
+"""The first pass over the inputs, which looks for negligible pairs, and the rules for when it pays."""
 
 from __future__ import annotations
 
@@ -90,6 +87,9 @@ class FirstPass(ABC):
     ``outputs`` says of each output whether it lies along the keys. The pass may keep ``room_bytes`` of host memory,
     less a reserve. ``may_sort`` says whether the kernel accepts the tokens in another order. If there is a faster way
     to compute all pairs, ``break_even`` is the share of the pairs that takes as long under a sparse mask.
+
+    The subclasses are ``WindowPass`` in ``window.py``, for a bias by the distance of tokens, and ``PointPass`` in
+    ``points.py``, for distances of points. Only ``PointPass`` overrides ``disk_bytes`` and ``_overhead``.
     """
 
     attention: Attention

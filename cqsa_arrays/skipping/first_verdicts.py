@@ -61,6 +61,7 @@ class _FirstWindows(WindowPass):
     """
 
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
+        """Narrow the mask to the ``stored`` reaches: how many tokens a window extends on each side of its row."""
         mask = self.attention.mask
         bias = cast(DistanceBias, self.attention.bias)
         reaches = stored["parameters"]
@@ -71,12 +72,12 @@ class _FirstWindows(WindowPass):
 
         @cache
         def narrow(head_mask: Mask, block_reaches: tuple[int, ...]) -> Mask:
-            if block_reaches == (UNBOUNDED,):
+            if block_reaches == (UNBOUNDED,):  # this head skips nothing
                 return head_mask
             layers = cast(Sequence[PiecewiseMask], head_mask.layers)
             return layered(_narrow_layer(layer, bias, block_reaches, rows, self.keys.tokens) for layer in layers)
 
-        reach_heads = min(heads, len(reaches))
+        reach_heads = min(heads, len(reaches))  # 1 if all heads share one reach
         head_reaches = [tuple(row) for row in np.reshape(reaches, (reach_heads, -1)).tolist()]
         mask_entries = batch if mask.by_batch else 1
         mask_heads = heads if mask.by_head else reach_heads
@@ -90,7 +91,11 @@ class _FirstWindows(WindowPass):
 def _narrow_layer(
     layer: PiecewiseMask, bias: DistanceBias, reaches: Sequence[int], rows: int, keys: int
 ) -> PiecewiseMask:
-    """Intersect a layer with a window around each row. There is one reach in all, or one for each block of rows."""
+    """Intersect a layer with a window around each row. There is one reach in all, or one for each block of rows.
+
+    The window holds the distances (key - row) of the bias's table, from ``bias.first`` to ``bias.last``, and ``width``
+    more on each side. ``tables`` describes the pieces; an empty one has the lower bound ``END``.
+    """
     existing_keys = np.array([[-tables.END, 0, 0, keys, 0]]).T
     starts, low, low_slope, high, high_slope = tables.common(layer.table, existing_keys)
 
@@ -161,6 +166,7 @@ class _FirstPoints(PointPass):
             checksum = zlib.crc32(runs[-1].data, checksum)
 
         asked = self.attention.mask
+        # The memory that stays in use: the mask, and any sorted inputs.
         held_bytes = self._run_bytes * sum(head_runs.shape[1] for head_runs in runs)
         if order is not None:
             held_bytes += self._sorting.held_bytes
@@ -237,6 +243,7 @@ class _FirstPoints(PointPass):
         points, kinds = queries.read(rows)
         leaf = settings.leaf
         starts = np.arange(0, len(rows), leaf)
+        # Exchange the two halves of each leaf's box, as ``Tree.gaps`` needs it.
         opposites = np.roll(boxes_of(points, kinds == ORDINARY, starts), len(self._factors), axis=0)
         leaf_anchors = np.maximum.reduceat(self._anchors(settings, head, keys, tree, rows, points), starts)
         radii = self._radii(leaf_anchors)
@@ -251,10 +258,11 @@ class _FirstPoints(PointPass):
         parts = []
         for some in self.resources.slices(len(starts), MAX_NODES * max(8, self._factors.nbytes)):
             runs = tree.live_runs(np.arange(some.start, some.stop), is_far, lowest, MAX_NODES)
-            home = homes[runs[0]]
-            runs[0] = rows.start + starts[runs[0]]
+            leaves, first_keys, key_stops = runs
+            home = homes[leaves]
+            runs[0] = rows.start + starts[leaves]  # the first row replaces the number of the leaf
             # Sort the runs by leaf. The run that holds the leaf's home comes first.
-            holds_home = (runs[1] <= home) & (home < runs[2])
+            holds_home = (first_keys <= home) & (home < key_stops)
             parts.append(runs[:, np.argsort(runs[0] - holds_home, kind="stable")])
         return np.hstack(parts)
 
@@ -268,14 +276,17 @@ class _FirstPoints(PointPass):
     def _anchors(
         self, settings: Settings, head: Head, keys: Cloud, tree: Tree, rows: Range, points: np.ndarray
     ) -> np.ndarray:
-        """Return for each row a squared distance within which it sees enough keys; inf if none is known."""
+        """Return for each row a squared distance within which it sees ``relevance.rank`` keys; inf if none is known.
+
+        With ``settings.probes``, a row measures single keys of a nearby node; otherwise it takes a node's far corner.
+        """
         if self._own_key_suffices:
             return np.zeros(len(rows), points.dtype)
         rank = self.relevance.rank
         if self._hides_only_own:  # one of the keys that a row finds may be its own
             rank += 1
         needed_keys = PROBES * rank if settings.probes else rank
-        level = ((needed_keys - 1) // tree.cell).bit_length()
+        level = ((needed_keys - 1) // tree.cell).bit_length()  # the lowest whose nodes hold that many keys
         node_keys = tree.cell << level
         if level >= len(tree.levels) or node_keys > tree.tokens:
             return np.full(len(rows), np.inf, points.dtype)

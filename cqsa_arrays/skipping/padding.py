@@ -32,24 +32,28 @@ class Unpadded(NamedTuple):
 
 
 def unpadded(weights: np.ndarray | None, rank: int) -> Unpadded:
-    """Cut the padding out of the keys of a head. A weight of -inf hides its key; a row needs ``rank`` visible keys."""
+    """Cut the padding out of the keys of a head. A weight of -inf hides its key; a row needs ``rank`` visible keys.
+
+    ``weights`` has the bias of each key. None means that all keys are visible, with bias 0.
+    """
     if weights is None:
         return Unpadded(Full(), rank, 0.0, 0.0)
     is_visible = weights != -np.inf
     visible = np.flatnonzero(is_visible)
-    steps = np.diff(visible)
+    steps = np.diff(visible)  # a long step jumps over padding
     long_steps = np.flatnonzero(steps > MIN_PADDING_KEYS)
     longest_steps = long_steps[np.argsort(-steps[long_steps], kind="stable")[:MAX_CUTS]]
     cuts = np.sort(longest_steps) + 1
-    del steps
-    parts = [part for part in np.split(visible, cuts) if len(part)]
-    low = np.array([part[0] for part in parts], np.int64)
-    high = np.array([part[-1] + 1 for part in parts], np.int64)
+    del steps  # to save memory
+    stretches = [stretch for stretch in np.split(visible, cuts) if len(stretch)]
+    low = np.array([stretch[0] for stretch in stretches], np.int64)
+    high = np.array([stretch[-1] + 1 for stretch in stretches], np.int64)
     intervals: Mask = Full()
     if (high - low).sum() < len(weights):
-        intervals = of_intervals(np.zeros(1, np.int64), np.array([len(parts)]), low, high, (ANY, ANY))
-    span = max((_span(part, rank) for part in parts), default=rank)
-    if not parts:
+        # All rows, from row 0 on, see the same intervals.
+        intervals = of_intervals(np.zeros(1, np.int64), np.array([len(stretches)]), low, high, (ANY, ANY))
+    span = max((_span(stretch, rank) for stretch in stretches), default=rank)
+    if not stretches:  # all keys are hidden
         return Unpadded(intervals, span, 0.0, 0.0)
     lightest = float(weights.min(where=is_visible, initial=np.inf))
     return Unpadded(intervals, span, lightest, float(weights.max()))

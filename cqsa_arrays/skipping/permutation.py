@@ -44,7 +44,7 @@ def permuted(
     share one buffer. The ``file`` is used from ``offset`` on. The caller may write each range to its final place in the
     same file.
     """
-    if count * row_bytes <= room_bytes:
+    if count * row_bytes <= room_bytes:  # all rows fit in memory, so the file is not needed
         target = allocate((count, row_bytes), np.uint8)
         for rows in blocks:
             scatter(target, rows)
@@ -54,7 +54,8 @@ def permuted(
     # First append each row to the bucket of its place, in the file. Then put each bucket in order, in memory.
     record = np.dtype([("place", np.int64), ("vector", np.void, row_bytes)])
     bucket_rows = max(1, room_bytes // row_bytes)
-    buckets = _Buckets(file, offset, record, np.arange(0, count, bucket_rows), bucket_rows)
+    bucket_starts = np.arange(0, count, bucket_rows)
+    buckets = _Buckets(file, offset, record, ends=bucket_starts, rows=bucket_rows)  # all are empty
     _distribute(blocks, buckets, max(1, room_bytes // (record.itemsize + SORTING_BYTES)))
     target = allocate((bucket_rows, row_bytes), np.uint8)
     for places in Range(0, count).split(bucket_rows):

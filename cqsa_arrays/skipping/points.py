@@ -350,7 +350,12 @@ class PointPass(FirstPass):
         return sorted_head(arranged.order.inputs, of_queries, of_keys, head, self.keys.dtype, sees_own=sees_own)
 
     def _runs_of_head(self, clouds: HeadClouds, settings: Settings, head: Head, max_runs: int) -> np.ndarray | None:
-        """Build the tree of one head and search it. Return the runs (3, n); None if they exceed ``max_runs``."""
+        """Build the tree of one head and search it. Return the runs (3, n); None if they exceed ``max_runs``.
+
+        A run is the first row of a leaf, the first key, and the key after the last. ``Floors`` bounds the ``rank``-th
+        best score of each query from below. The search drops the keys whose scores are a ``gap`` below that floor.
+        """
+        _, head_number = head
         if not clouds.keys.tokens:
             return np.zeros((3, 1), np.int64)  # one empty run for all rows
         tree = Tree(clouds.keys, settings.cell, self._factors, self.resources)
@@ -359,11 +364,12 @@ class PointPass(FirstPass):
         if self._score.formula is not None:  # a formula is bounded only up to the largest distance that occurs
             limit = float(rounding.raised(largest_square(clouds.queries, tree, self._factors, self.resources)))
         rank = self.relevance.rank
-        if clouds.layers is None and not clouds.sees_own:  # one of the keys that a row finds may be its own
+        # If a row sees all keys but its own, one of the keys that it finds may be that hidden one.
+        if clouds.layers is None and not clouds.sees_own:
             rank += 1
         floors = Floors(
             tree=tree,
-            decay=decay_of(self._score, head[1], limit, rounding),
+            decay=decay_of(self._score, head_number, limit, rounding),
             rank=rank,
             layers=clouds.layers,
             keys=cast(SortedCloud, clouds.keys).points if settings.probes else None,
@@ -404,21 +410,27 @@ class PointPass(FirstPass):
         return keys * settings.leaf / CPU_LEAF
 
     def _verdict(self, arranged: Arranged, settings: Settings, runs: Sequence[np.ndarray]) -> Verdict | None:
-        """Return the verdict in which each leaf sees its ``runs``; None if its mask cannot be used."""
+        """Return the verdict in which each leaf sees its ``runs``; None if its mask cannot be used.
+
+        ``visible`` is the caller's mask, and ``live`` the part of it within the runs. Both are in sorted order if the
+        points are.
+        """
         visible = self.visibility.intervals
         if arranged.order is not None:
-            visible = sorted_intervals(arranged.arrangements[0], arranged.arrangements[-1], self._leaves_one_out)
+            of_queries, of_keys = arranged.arrangements[0], arranged.arrangements[-1]  # they may be the same
+            visible = sorted_intervals(of_queries, of_keys, self._leaves_one_out)
         live = near_mask(runs, visible, self.queries.points.shape[1])
         if not self._is_usable(live):
             return None
+        # The orders and the runs, which a durable job stores so that it need not search again.
         findings = Findings(arranged.arrangements, tuple(runs))
         mask_bytes = self._run_bytes * sum(head_runs.shape[1] for head_runs in runs)
         asked = self.attention.mask
         verdict = Verdict(settings.method, settings.parameters, asked, live, findings.checksum, findings=findings)
-        if arranged.order is None:
+        if arranged.order is None:  # in stored order, the caller's conditions still apply
             return replace(verdict, live=self.visibility.within(live), held_bytes=mask_bytes)
         order = replace(arranged.order, spare_bytes=self._room_for_mask(arranged) - mask_bytes)
-        if order.inputs.masks:  # the sorted booleans of the keys
+        if order.inputs.masks:  # sorting has made one array of booleans for the keys, which kernels must read
             live = Condition(FIRST_ARRAY, live)
             visible = Condition(FIRST_ARRAY, visible)
         return replace(

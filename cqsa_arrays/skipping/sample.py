@@ -35,12 +35,15 @@ class Sample:
 
     @np.errstate(all="ignore")
     def far_share(self, head: Head, *, in_stored_order: bool) -> float:
-        """Estimate the share of the pairs of a query ``head`` that can be skipped."""
+        """Estimate the share of the pairs of a query ``head`` that can be skipped.
+
+        A query's *floor* is a lower bound on its best score. Keys whose scores are ``gap`` below it can be skipped.
+        """
         key_head = key_head_of(head, self.queries.points, self.keys.points)
         key_places, query_places = self._places(head)
         keys = _points_at(self.keys, key_head, key_places)
         squares = self._squares(_points_at(self.queries, head, query_places), keys)
-        squares = squares[np.isfinite(squares).any(axis=1)]
+        squares = squares[np.isfinite(squares).any(axis=1)]  # squared distances (queries, keys)
         if not squares.size:  # the sample says nothing, so let the pass decide
             return 1.0
 
@@ -49,7 +52,7 @@ class Sample:
         np.fill_diagonal(between_keys, np.inf)
         spacing = _median(np.sqrt(np.fmin.reduce(between_keys)))
         nearest = np.sqrt(np.fmin.reduce(squares, axis=1, keepdims=True))
-        if in_stored_order:  # the boxes of consecutive keys may be large
+        if in_stored_order:  # the box of a leaf of CELL consecutive keys may be large
             following = _points_at(self.keys, key_head, np.minimum(key_places + CELL - 1, self.keys.tokens - 1))
             extent = _median(np.linalg.norm((following - keys) * self.factors, axis=1))
             nearest = np.maximum(nearest, extent)
@@ -59,9 +62,12 @@ class Sample:
         # Count the pairs whose scores are a gap below that floor.
         squares = np.where(np.isfinite(squares), squares, np.nan)
         rounding = Rounding.of(len(self.factors), self.keys.dtype)
-        decay = decay_of(self.score, head[1], float(np.nanmax(squares)), rounding)
+        _, head_number = head
+        decay = decay_of(self.score, head_number, float(np.nanmax(squares)), rounding)
         thresholds = np.maximum(decay.floor_at(np.square(nearest)) - self.gap, -np.finfo(np.float64).max)
-        return np.count_nonzero(squares > decay.reach(thresholds)) / np.count_nonzero(squares >= 0)
+        far_pairs = np.count_nonzero(squares > decay.reach(thresholds))
+        finite_pairs = np.count_nonzero(squares >= 0)  # the others are NaN
+        return far_pairs / finite_pairs
 
     def _places(self, head: Head) -> tuple[np.ndarray, np.ndarray]:
         """Return the indices of evenly spread keys, and of half as many queries between them. Padding is left out."""

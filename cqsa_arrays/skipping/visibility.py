@@ -79,6 +79,7 @@ class Visibility:
         parts = parts_of("and", mask.node) if isinstance(mask, Condition) else []
         for part in parts:
             arrays = [inputs.masks[number] for _, number in nodes_of(part, "array")]
+            # The axes along which this part varies, by its variables or by its boolean arrays.
             axes = (variables_of(part) & {"query", "key"}).union(*map(_axes_of, arrays))
             if "query" not in axes:
                 key_conditions.append(part)
@@ -87,9 +88,10 @@ class Visibility:
             else:  # a condition on both must be expressible as intervals
                 if not arrays:
                     intervals &= resolved(Condition(part), inputs.lengths)
+                # ``resolved`` leaves a condition if it finds no exact intervals.
                 if arrays or isinstance(intervals, Condition):
                     raise NoSkipping("the mask selects single pairs, so it can hide the nearest keys of any query")
-        if not is_listed(intervals):
+        if not is_listed(intervals):  # their tables are not known
             raise NoSkipping("the mask is of a class of your own")
         return cls(
             mask=mask,

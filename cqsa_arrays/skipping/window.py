@@ -166,8 +166,11 @@ class WindowPass(FirstPass):
         return Shown(runs, flags)
 
     def _largest_norms(self, side: Side, head: Head, shown: Shown, tokens: int) -> np.ndarray:
-        """Return a bound on the norms in each block of the first ``tokens``; inf if a shown token is special."""
-        underflow = side.points.shape[3] * float(np.finfo(side.dtype).tiny)
+        """Return a bound on the norms in each block of the first ``tokens``; inf if a shown token is special.
+
+        A special token has a NaN, an infinity or a norm that may overflow. Only ``shown`` tokens count.
+        """
+        underflow = side.points.shape[3] * float(np.finfo(side.dtype).tiny)  # the most that a sum of squares can lose
         # A query with a NaN gets NaN from any key, and every window has a visible key. So it needs no wider window.
         ignores_nan = side is self.queries and self._rows_are_separate
 
@@ -177,12 +180,12 @@ class WindowPass(FirstPass):
                 is_counted = shown.within(some)
                 if not is_counted.any():
                     continue
-                _, norms, flags = side.read(head, some, self.resources)
+                _, squared_norms, flags = side.read(head, some, self.resources)
                 if ignores_nan:
                     is_counted &= (flags & HAS_NAN_POINT) == 0
                 if (is_counted & ((flags & IS_SPECIAL) > 0)).any():
                     return math.inf
-                bound = max(bound, math.sqrt(float(np.where(is_counted, norms, 0).max()) + underflow))
+                bound = max(bound, math.sqrt(float(np.where(is_counted, squared_norms, 0).max()) + underflow))
             return bound
 
         return np.array(self.resources.map(largest, blocks_of(min(tokens, side.tokens))))
@@ -237,7 +240,10 @@ class WindowPass(FirstPass):
         return Verdict(WINDOW, tuple(reaches), self.attention.mask, live)
 
     def _windows(self, intervals: Mask, reaches: Sequence[int]) -> Mask:
-        """Hide the keys of the ``intervals`` that lie beyond ``reaches``."""
+        """Hide the keys of the ``intervals`` that lie beyond ``reaches``.
+
+        There is one reach in all, one for each head, or one for each batch entry, head and block of rows.
+        """
         batch, heads, rows, _ = self.queries.points.shape
         bias = cast(DistanceBias, self.attention.bias)
 
@@ -296,7 +302,9 @@ def _narrow_layer(
 ) -> PiecewiseMask:
     """Narrow a layer to a window around each row. There is one reach in all, or one for each block of rows.
 
-    If a row lies outside of its interval of keys, its window lies at the nearer end of the interval.
+    The window holds the distances (key - row) of the bias's table, from ``bias.first`` to ``bias.last``, and ``width``
+    more on each side. If a row lies outside of its interval of keys, its window lies at the nearer end of the interval.
+    ``tables`` describes the pieces; an empty one has the lower bound ``END``.
     """
     existing_keys = np.array([[-tables.END, 0, 0, keys, 0]]).T
     visible = tables.common(layer.table, existing_keys)

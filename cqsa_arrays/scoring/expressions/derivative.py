@@ -18,6 +18,7 @@ def derivative(node: Node, variable: str) -> Node:
     >>> derivative(("log", "product"), "product")
     ('divide', 1.0, 'product')
     """
+    # The variable itself has slope 1. Other leaves, tables, and steps such as comparisons have slope 0.
     if not isinstance(node, tuple) or node[0] in ("table", "floor", *PREDICATES):
         return float(node == variable)
     slopes = [derivative(argument, variable) for argument in node[1:]]
@@ -42,12 +43,14 @@ def derivative(node: Node, variable: str) -> Node:
             by_divisor = _where(("equal", node, 0.0), 0.0, _product(("negative", node), db))
             return "divide", _sum(da, by_divisor), b
         case "minimum" | "maximum":
-            below, above = (da, db) if node[0] == "minimum" else (db, da)
-            return _where(("less", a, b), below, _where(("less", b, a), above, _product(0.5, _sum(da, db))))
-        case "where":
+            if_less, if_greater = (da, db) if node[0] == "minimum" else (db, da)
+            if_equal = _product(0.5, _sum(da, db))
+            return _where(("less", a, b), if_less, _where(("less", b, a), if_greater, if_equal))
+        case "where":  # a is the condition
             return _where(a, *slopes[1:])
         case "absolute":
-            return _product(("subtract", ("less", 0.0, a), ("less", a, 0.0)), da)
+            sign = "subtract", ("less", 0.0, a), ("less", a, 0.0)
+            return _product(sign, da)
         case "exp":
             return _product(node, da)
         case "log":

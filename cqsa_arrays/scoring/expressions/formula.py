@@ -57,7 +57,7 @@ def evaluate(
     Without a ``unit``, sizes are not computed.
     """
     size: Array = 0.0
-    value: Array = node
+    value: Array = node  # a constant matches no case below
     match node:
         case _ if unit and of_tokens(node) is not None:  # kernels compute it in integers, and round only the result
             value = evaluate(node, variables, {})[0]
@@ -66,18 +66,22 @@ def evaluate(
         case ("table", index, table):
             value = table.at(evaluate(index, variables, sizes)[0])
         case (name, *arguments):
-            parts, errors = zip(*[evaluate(argument, variables, sizes, unit) for argument in arguments], strict=True)
+            operands, operand_sizes = zip(*[evaluate(part, variables, sizes, unit) for part in arguments], strict=True)
             if name == "where" and unit:
+                # A condition is true unless it is 0. A comparison near a tie has so large a size that it may flip.
+                condition, condition_size = operands[0], operand_sizes[0]
                 # -inf has no error. But if rounding may flip the condition, the key must count, so make it finite.
-                lowest = np.where(np.abs(parts[0]) < unit * errors[0], -_HUGE, -np.inf)
-                parts = parts[0], *(np.where(branch == -np.inf, lowest, branch) for branch in parts[1:])
-            value = np.asarray(FUNCTIONS[name](*parts), float)
-            size = _inherited_size(name, value, parts, errors, unit) if unit else 0.0
+                lowest = np.where(np.abs(condition) < unit * condition_size, -_HUGE, -np.inf)
+                operands = condition, *(np.where(branch == -np.inf, lowest, branch) for branch in operands[1:])
+            value = np.asarray(FUNCTIONS[name](*operands), float)
+            size = _inherited_size(name, value, operands, operand_sizes, unit) if unit else 0.0
             if name == "negative":  # it adds no rounding
                 return value, size
     value = np.asarray(value, float)
+    # A constant counts as exact. Only the operation that uses it adds a rounding error, below.
     if not unit or isinstance(node, float):
         return value, 0.0
+    # Rounding the result adds its magnitude to the size, unless its arguments are exact and float32 holds it.
     is_exact = (size == 0) & (value == value.astype("f4"))
     return value, np.where(is_exact | ~np.isfinite(value), 0.0, size + np.abs(value))
 

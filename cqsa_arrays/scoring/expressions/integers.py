@@ -122,7 +122,8 @@ def values(node: Node, rows: Range, keys: Range, arrays: Sequence[Array] = ()) -
             return arrays[number]
         case ("within", mask, *indices):
             return _within(mask, *(values(index, rows, keys) for index in indices))
-        case tuple() if len(rows) > 1 and is_of_difference(node) and variables_of(node):  # once for each diagonal
+        case tuple() if len(rows) > 1 and is_of_difference(node) and variables_of(node):
+            # It depends on key - query alone. Compute it once for each diagonal; the rows are overlapping views.
             diagonals = values(node, Range(0, 1), Range(keys.start - rows.stop + 1, keys.stop - rows.start))
             return sliding_window_view(diagonals.ravel(), len(keys))[::-1]
         case ("table", index, table):
@@ -130,11 +131,12 @@ def values(node: Node, rows: Range, keys: Range, arrays: Sequence[Array] = ()) -
         case (name, *arguments):
             parts = [values(argument, rows, keys, arrays) for argument in arguments]
             if name in ("less", "equal") and max(part.size for part in parts) * _NARROWING_GAIN < len(rows) * len(keys):
+                # The shortest type that holds both sides; the negative argument makes it signed. See _NARROWING_GAIN.
                 narrow = np.min_scalar_type(-1 - max(int(abs(part).max()) for part in parts))
                 parts = [part.astype(narrow) for part in parts]
             if name in PREDICATES or name == "where":
                 return FUNCTIONS[name](*parts)
-            return FUNCTIONS[name](*parts, dtype=np.int64)
+            return FUNCTIONS[name](*parts, dtype=np.int64)  # arithmetic takes booleans as integers
     return np.array(node, np.int64)
 
 

@@ -234,8 +234,10 @@ def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
             found = f"a function with the parameter {name}"
             raise ArgumentError(argument, found, expected, advice.parameter_advice(name, argument))
     symbols = {name: value for name, value in call.arguments.items() if isinstance(value, Symbol)}
+    # Symbols are passed by name, unless a parameter does not allow that.
     is_positional = any(parameter.kind == parameter.POSITIONAL_ONLY for parameter in signature.parameters.values())
 
+    # The symbols record each operation, so the function's result holds the tree.
     try:
         node = _node_of(function(*call.args, **call.kwargs) if is_positional else function(**symbols))
     except Exception as error:

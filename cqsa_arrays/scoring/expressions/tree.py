@@ -163,6 +163,7 @@ def from_json(
                 return float(part)
             case str() if part in variables:
                 return part
+            # A table has at least one number. ``to_json`` stores its index by key - query as "difference".
             case ["table", index, [_, *_] as numbers] if all(type(number) is float for number in numbers):
                 table = Table(numbers)
                 return "table", table.by_difference if index == "difference" else read(index, depth + 1), table

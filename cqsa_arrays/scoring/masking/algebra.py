@@ -1,6 +1,8 @@
 """Intersect, unite, invert and transpose masks of intervals.
 
-If the exact result would take long to compute, these functions return an inexact ``Outline``, which shows more pairs.
+These functions return an ``Outline``: intervals, and whether they are exact. If the exact result would take long to
+compute, the outline is inexact and shows more pairs. The ``sizes`` of a mask are the ranges of the numbers of batch
+entries, heads, queries and keys that it can be used for; ``ANY`` allows every number.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ def per_head(build: Callable[[int, int], Outline], batch: int, heads: int) -> Ou
 def combined(operation: str, one: Mask, other: Mask) -> Outline:
     """Return the intersection ("and") or the union ("or"). Raises ArgumentError for masks of different sizes."""
     batch, heads, queries, keys = common_sizes(one, other)
+    # A full mask decides at once, except in a union that must keep the sizes of the other mask.
     for full, rest in ((one, other), (other, one)):
         if isinstance(full, Full) and (operation == "and" or rest.sizes == full.sizes):
             return Outline(rest if operation == "and" else full, True)
@@ -48,7 +51,7 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
     first, second = _layers(one), _layers(other)
     if not (first and second):  # a mask of the user's own class has no tables
         if operation == "and":
-            return Outline(other if first else one, False)
+            return Outline(other if first else one, False)  # that mask holds the intersection
         return Outline(everything(tokens), False)
 
     fewer, more = sorted((first, second), key=len)
@@ -59,6 +62,7 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
         return Outline(layered(fewer), False)  # either operand holds the intersection
     if operation == "and":
         return Outline(layered(_common(a, b) for a, b in product(first, second)), True)
+    # ``_union`` cuts its second operand around each layer of the first, so the first should have few.
     if len(first) <= FEW_LAYERS:
         return Outline(_union(first, second, tokens), True)
     return Outline(_union(fewer, more, tokens), True)
@@ -132,10 +136,11 @@ def _transposed_by_pieces(layers: list[tables.Table], tokens: tuple[Range, Range
     Rectangular pieces are merged. Each sloped piece joins a layer whose keys end before its own begin, or starts a new
     layer. If there would be too many layers, the result is one inexact band.
     """
+    # The rectangle around each piece, and the slopes of its two bounds: each (2, pieces).
     rows, keys, slopes = np.array(tables.rectangles(layers, ANY))
     first_key, key_stop = keys.clip(0, ANY.stop - 1)
     is_sloped = slopes.any(axis=0)
-    flat, is_exact = of_rectangles(keys[:, ~is_sloped], rows[:, ~is_sloped], tokens)
+    rectangular, is_exact = of_rectangles(keys[:, ~is_sloped], rows[:, ~is_sloped], tokens)
 
     heap: list[tuple[int, list[int]]] = []  # for each new layer: the key at which it ends, and its pieces
     sloped_pieces = np.flatnonzero(is_sloped & (first_key < key_stop)).tolist()
@@ -146,11 +151,11 @@ def _transposed_by_pieces(layers: list[tables.Table], tokens: tuple[Range, Range
         group.append(piece)
         heappush(heap, (key_stop[piece], group))
 
-    if not is_exact or len(heap) + len(flat.layers) > MAX_LAYERS:
+    if not is_exact or len(heap) + len(rectangular.layers) > MAX_LAYERS:
         envelope = tables.envelope(layers, Range(0, tokens[1].stop))
         return Outline(piecewise(tables.transposed(envelope), tokens), False)
     sloped = (
         piecewise(tables.transposed_pieces(rows[:, group], keys[:, group], slopes[:, group]), tokens)
         for _, group in heap
     )
-    return Outline(layered([*_layers(flat), *sloped]), True)
+    return Outline(layered([*_layers(rectangular), *sloped]), True)

@@ -35,7 +35,10 @@ class Line:
 
 
 class Band(IntervalMask):
-    """Row r sees the keys ``low.of(r) <= j < high.of(r)``."""
+    """Row r sees the keys ``low.of(r) <= j < high.of(r)``.
+
+    ``Full``, ``Causal`` and ``Window`` in ``intervals.py`` define the two lines.
+    """
 
     @property
     @abstractmethod

@@ -61,7 +61,10 @@ class Mask(ABC):
 
     ``&``, ``|`` and ``~`` combine masks, also with boolean arrays.
 
-    A subclass is a frozen dataclass of integers with a ``kind``, its name in records.
+    A subclass is a frozen dataclass of integers with a ``kind``, its name in records. The built-in ones are ``Full``,
+    ``Causal``, ``Window``, ``Pieces`` and ``Layers`` in ``intervals.py``, ``HeadMasks`` in ``head_masks.py``, and
+    ``Condition`` in ``condition.py``. Only the last two differ by batch entry or head, and override ``of`` and
+    ``among``.
     """
 
     kind: ClassVar[str]
@@ -207,7 +210,8 @@ class Mask(ABC):
 class IntervalMask(Mask):
     """Row r sees the keys ``low(r) <= j < high(r)``, if there are any.
 
-    Override ``pairs`` if a formula can count them.
+    Override ``pairs`` if a formula can count them. ``Band`` in ``band.py`` and ``Pieces`` in ``intervals.py`` implement
+    ``bounds`` and ``runs``.
     """
 
     @property

@@ -23,7 +23,7 @@ _FIRST, _LAST = Line(-FAR), Line(FAR)
 
 
 class PiecewiseMask(IntervalMask):
-    """A mask whose bounds are straight lines, or piecewise so."""
+    """A mask whose bounds are straight lines, or piecewise so. ``BandMask`` and ``Pieces``, below, implement it."""
 
     @property
     @abstractmethod

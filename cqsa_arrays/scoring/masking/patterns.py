@@ -55,13 +55,16 @@ def common_segments(query_ids: Integers, key_ids: Integers) -> Outline:
     counts = last - first
     low = key_starts[order]
     high = np.append(key_starts[1:], len(key_ids))[order]
+    # The mask fits exactly these numbers of queries and keys.
     tokens = Range(len(query_ids), len(query_ids) + 1), Range(len(key_ids), len(key_ids) + 1)
-    if counts.max() <= min(MAX_LAYERS, FEW_LAYERS * len(query_ids) // len(row_starts)):  # few pieces for each token
+    # Exact intervals take a table entry for each run of rows in each layer. Allow FEW_LAYERS entries for each token.
+    max_intervals = min(MAX_LAYERS, FEW_LAYERS * len(query_ids) // len(row_starts))
+    if counts.max() <= max_intervals:
         seen = _ranges(first, counts)
         return Outline(of_intervals(row_starts, counts, low[seen], high[seen], tokens), True)
 
     # Otherwise the rows of each tile get one interval, from the first key that any of them sees to the last.
-    groups, _ = runs_of(row_starts // TILE)
+    groups, _ = runs_of(row_starts // TILE)  # the first run of rows in each tile
     low = np.minimum.reduceat(np.where(counts, low.take(first, mode="clip"), END), groups)
     high = np.maximum.reduceat(np.where(counts, high[last - 1], -END), groups)
     # Bounds that never fall have a transpose of one layer. Use them if they add at most a quarter of the keys.
@@ -75,7 +78,7 @@ def common_segments(query_ids: Integers, key_ids: Integers) -> Outline:
 def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...], depth: int = 1) -> Outline:
     """Return the pairs in at least ``depth`` rectangles, whose starts and stops are ``rows`` and ``keys``, (2, n).
 
-    If that takes too many pieces or layers, the result shows all pairs, and is inexact.
+    ``tokens`` are the sizes of the mask. If it takes too many pieces or layers, it shows all pairs, and is inexact.
     """
     rows = rows.clip(0, ANY.stop - 1)
     keys = keys.clip(0, ANY.stop - 1)
@@ -91,8 +94,10 @@ def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...], dep
     # all stops are sorted, the cells from start i + depth - 1 up to stop i lie in at least ``depth`` intervals.
     low, high = np.sort(np.searchsorted(edges, keys).repeat(heights, 1) + _ranges(first, heights) * len(edges))
     low, high = low[depth - 1 :], high[: len(high) - depth + 1]
-    low, high = bridged(np.stack([low, high], 1)[low < high], 0).T
-    counts = np.bincount(low // len(edges), minlength=len(starts))
+    low, high = bridged(np.stack([low, high], 1)[low < high], 0).T  # merge intervals that touch or overlap
+
+    # Turn the cells back into strips and keys.
+    counts = np.bincount(low // len(edges), minlength=len(starts))  # the intervals of each strip
     if counts.max() > MAX_LAYERS:
         return Outline(everything(tokens), False)
     low, high = edges[low % len(edges)], edges[high % len(edges)]

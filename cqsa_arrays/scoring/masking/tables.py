@@ -161,21 +161,24 @@ def transposed(table: Table) -> Table:
     """Return the table in which key j sees the rows that see it. Raises ValueError if a bound of ``table`` falls."""
     start, low_at, low_slope, high_at, high_slope = table[:, 0].tolist()
     if table.shape[1] == 1 and (low_slope or low_at == -END) and (high_slope or high_at == END):
-        # The transpose of a window is its mirror image.
+        # A single piece whose bounds are sloped or open is a window. Its transpose is its mirror image.
         new_low = 1 - high_at if high_slope else -END
         new_high = 1 - low_at if low_slope else END
         return np.array([(start, new_low, high_slope, new_high, low_slope)]).T
 
     # Move each empty piece to the highest bound before it, so that empty pieces make no bound fall.
     table = table.copy()
-    empty = table[LOW[0]] == END
-    last_high = np.minimum(table[HIGH[0]] + table[HIGH[1]] * (_ends(table) - 1), END)
+    low_at_row, _ = LOW
+    high_at_row, high_slope_row = HIGH
+    empty = table[low_at_row] == END
+    last_high = np.minimum(table[high_at_row] + table[high_slope_row] * (_ends(table) - 1), END)
     table[1:, empty] = 0
-    table[[LOW[0], HIGH[0]]] += np.where(empty, np.maximum.accumulate(np.where(empty, -END, last_high)), 0)
+    table[[low_at_row, high_at_row]] += np.where(empty, np.maximum.accumulate(np.where(empty, -END, last_high)), 0)
 
     # A key is seen from the first row whose upper bound is above it, until the first whose lower bound is.
     stop_rows = _first_rows_above(table[START], *table[list(LOW)])
     first_rows = _first_rows_above(table[START], *table[list(HIGH)])
+    # Both are (first key, at, slope) for pieces of keys. Cut them at the same keys, and stack them as the two bounds.
     starts = distinct(stop_rows[START], first_rows[START])
     parts = (bound[1:, np.searchsorted(bound[START], starts, "right") - 1] for bound in (first_rows, stop_rows))
     return simplified(np.concatenate([starts[None], *parts]))
@@ -232,6 +235,7 @@ def _common(one: Table, other: Table, starts: Table, ends: Table) -> Table:
     first, second = _pieces_at(one, starts), _pieces_at(other, starts)
     result = [starts]
     for (at, slope), choose in ((LOW, np.maximum), (HIGH, np.minimum)):
+        # Twice the value plus the slope orders the bounds by value, and then by slope.
         first_rank, second_rank = (
             2 * (pieces[at] + pieces[slope] * rows) + pieces[slope] for pieces in (first, second)
         )

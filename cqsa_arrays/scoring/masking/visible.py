@@ -32,6 +32,7 @@ _ZERO = Range(0, 1)
 def resolved(mask: Condition, lengths: Mapping[str, int]) -> Mask:
     """Return ``mask`` with tight intervals, for axes of these ``lengths``. Raises ArgumentError if it does not fit."""
     check_tables(mask.node, lengths, "mask")
+    # Nothing is known about the boolean arrays of the call, so only the other parts can give intervals.
     parts = parts_of("and", mask.node)
     arrays = nodes_of(mask.node, "array")
     others = [part for part in parts if part not in arrays]
@@ -133,14 +134,17 @@ def _of_one_variable(variable: str, node: Node, queries: int, keys: int) -> Outl
     if runs is None:
         return None
     if variable == "query":  # rows that see no key alternate with rows that see all
+        # A piece begins at each end of a run. The first one is hidden, and stands for the rows before the first run.
         starts = np.append(-1, runs)
         high = np.resize([-END, END], len(starts))
         return Outline(piecewise(table_of(starts, -high, high)), True)
 
+    # Merging near runs saves layers, but also shows the keys between them, so the result is then inexact.
     kept = runs if len(runs) <= FEW_LAYERS else bridged(runs, NEAR_KEYS)
     if len(kept) > MAX_LAYERS:
         return None
-    # Each run becomes a layer of one piece. A run that reaches an end of the domain is open on that side.
+    # Each run becomes a layer of one piece: (first row, lower bound and its slope, upper bound and its slope). A run
+    # that reaches an end of the domain is open on that side; END lies beyond every token.
     slope = 1 if variable == "difference" else 0
     pieces = []
     for start, stop in kept.tolist():
