@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from ..kernels.cpu.tiles import MAX_ITEMS, MIN_SEGMENT_KEYS, SYMMETRIC_TILE_TOKENS
+from ..kernels.cpu.tiles import MAX_ITEMS, PROBLEM_KEYS_PER_SEGMENT, SYMMETRIC_TILE_TOKENS
 from ..scoring.ranges import Range
 from ..storage.inputs import PAIRS
 from .groups import COLUMNS, ROWS, WHOLE
@@ -123,7 +123,9 @@ def _host_compute_s(problem: Problem, residency: Residency, access: AccessPatter
         time_share = TIME_SHARE
     else:
         items = residency.query_heads * max(1, -(-access.rows_per_step // Compiled.of(problem.reduction).item_rows))
-        items *= max(1, min(problem.key_tokens // MIN_SEGMENT_KEYS, MAX_ITEMS // items))  # few rows divide the keys
+        items *= max(
+            1, min(problem.key_tokens // PROBLEM_KEYS_PER_SEGMENT, MAX_ITEMS // items)
+        )  # few rows divide the keys
         time_share = 1.0
     rounds = -(-items // residency.threads)
     imbalance = rounds * residency.threads / items

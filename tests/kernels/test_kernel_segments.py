@@ -9,7 +9,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu import driver, tiles
 from cqsa_arrays.kernels.cpu.join import join
 
-KEYS = 5 * tiles.MIN_SEGMENT_KEYS + 77
+KEYS = 5 * tiles.PROBLEM_KEYS_PER_SEGMENT + 77
 
 
 # Of whole vectors of lanes, one or two rows have a kernel of their own.

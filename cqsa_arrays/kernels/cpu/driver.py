@@ -19,7 +19,7 @@ from .reader import NO_STREAM, KeyStream
 from .records import AttentionCall
 from .rows import attend_rows
 from .thread_pool import run_items
-from .tiles import MIN_SEGMENT_KEYS, SHARING_PANELS, scratch_panels, segment_keys
+from .tiles import PROBLEM_KEYS_PER_SEGMENT, SHARING_PANELS, scratch_panels, segment_keys
 
 # With fewer items for each thread, some threads would wait for the others at the end.
 ITEMS_PER_THREAD = 16
@@ -86,7 +86,7 @@ def compute(
     step_rows, problem_keys = whole
     keys = inputs.key_tokens or 1  # the keys in each segment
     segments = 1
-    if problem_keys >= MIN_SEGMENT_KEYS:
+    if problem_keys >= PROBLEM_KEYS_PER_SEGMENT:
         keys = segment_keys(host_tile(inputs.dtype), batches * heads, step_rows, value_dim, problem_keys, keys)
         segments = -(-inputs.key_tokens // keys) or 1
     if segments > 1:  # each segment gets its own state, as if it were another batch entry

@@ -30,7 +30,7 @@ SHARING_PANELS = 4
 SQUARE_TOKENS = 48
 SYMMETRIC_TILE_TOKENS = 192
 # Limits on dividing keys into segments.
-MIN_SEGMENT_KEYS = 1 << 15  # a problem has at most key_tokens // MIN_SEGMENT_KEYS segments
+PROBLEM_KEYS_PER_SEGMENT = 1 << 15  # a problem has at most one segment for so many of its keys
 MAX_ITEMS = 64  # with this many work items, threads need no further segments
 MAX_SEGMENT_STATE_BYTES = 1 << 20  # the statistics of all segments together
 # Segments are shorter if a step has only some of the keys.
@@ -162,7 +162,7 @@ def segment_keys(tile: Tile, heads: int, rows: int, value_dim: int, key_tokens: 
     """
     items = heads * -(-rows // tile.rows)
     state_bytes = heads * rows * (value_dim + 2) * tile.itemsize
-    segments = min(key_tokens // MIN_SEGMENT_KEYS, step_keys // MIN_SEGMENT_KEYS)
+    segments = min(key_tokens // PROBLEM_KEYS_PER_SEGMENT, step_keys // MIN_SEGMENT_KEYS)
     segments = min(segments, MAX_ITEMS // items, MAX_SEGMENT_STATE_BYTES // state_bytes)
     if segments <= 1:
         return max(step_keys, 1)

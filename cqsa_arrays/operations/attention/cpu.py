@@ -22,7 +22,7 @@ from ...kernels.cpu.reader import KeyStream
 from ...kernels.cpu.rows import suits
 from ...kernels.cpu.scores import score_block, variant_of
 from ...kernels.cpu.thread_pool import load_queue
-from ...kernels.cpu.tiles import GROUP_PANELS, MIN_SEGMENT_KEYS, group_panels, scratch_panels, segment_keys
+from ...kernels.cpu.tiles import GROUP_PANELS, PROBLEM_KEYS_PER_SEGMENT, group_panels, scratch_panels, segment_keys
 from ...planner import Problem
 from ...planner.kernel import Block, Part, Slots
 from ...planner.symmetry import may_be_symmetric
@@ -55,7 +55,7 @@ def load_kernel(problem: Problem, needs_panels: bool) -> None:
     address_of(finalize_rows, dtype)
     if not single_rows:
         address_of(score_block, dtype, variant)
-    if problem.key_tokens >= 2 * MIN_SEGMENT_KEYS:
+    if problem.key_tokens >= 2 * PROBLEM_KEYS_PER_SEGMENT:
         join.load(dtype)
 
 
@@ -178,7 +178,9 @@ class HostWhole:
         result = outputs.get("out", outputs.get("lse"))
         if 0 in q.shape[:3]:
             return
-        if (mask.by_batch or mask.by_head) and (inputs["k"].shape[2] >= MIN_SEGMENT_KEYS or type(mask) is Condition):
+        if (mask.by_batch or mask.by_head) and (
+            inputs["k"].shape[2] >= PROBLEM_KEYS_PER_SEGMENT or type(mask) is Condition
+        ):
             self._run_each_mask(inputs, outputs)
         elif result is None:  # the outputs are the state itself
             for name, array in outputs.items():
