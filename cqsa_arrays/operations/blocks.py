@@ -61,12 +61,16 @@ class Scratch:
 
 @dataclass(frozen=True)
 class BlockReduction(Reduction, OnGpu, Blocked, Reshaping):
-    """Computes each block of rows on its own. The plan fixes the blocks, because the bits of BLAS depend on shapes."""
+    """Computes each block of rows on its own. The plan fixes the blocks, because the bits of BLAS depend on shapes.
+
+    The implementations are ``Layer`` in layers/layer.py and ``RowFunction`` in layers/function.py.
+    """
 
     queues_parts = True
 
     @abstractmethod
-    def block_rows(self, problem: Problem, *, gpu: bool) -> int: ...
+    def block_rows(self, problem: Problem, *, gpu: bool) -> int:
+        """Return the most rows of a block, counted over all its heads."""
 
     @abstractmethod
     def scratch_bytes(self, problem: Problem, heads: int, tokens: int) -> int:

@@ -28,7 +28,10 @@ class Call(Generic[Result]):
 
 
 class Operation(Protocol[Arguments, Result]):
-    """A public function. ``plan`` takes the same arguments, and returns the plan of each of its passes."""
+    """A public function. ``plan`` takes the same arguments, and returns the plan of each of its passes.
+
+    ``request`` returns the call without running it. The decorator ``operation`` below implements all three methods.
+    """
 
     __name__: str
 
@@ -61,6 +64,7 @@ def operation(describe: Callable[Arguments, Call[Result] | Request]) -> Operatio
     def request(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Request:
         return call_of(*args, **kwargs).request
 
+    # ``wraps`` has copied the return type ``Call[...]``. Show readers of ``help`` the type that they get.
     result_type = _result_type(describe)
     run.__annotations__ = {**describe.__annotations__, "return": result_type}
     signature = inspect.signature(describe).replace(return_annotation=result_type)

@@ -93,15 +93,16 @@ def score_tile(sample: Sample, batch: int, head: int, queries: np.ndarray, keys:
 
     def pairs(source: TokenSource) -> np.ndarray:
         rows = read_tokens(source, batch, head, queries)
-        return rows[:, keys] if rows.shape[1] > 1 else rows
+        return rows[:, keys] if rows.shape[1] > 1 else rows  # a single column is broadcast
 
     visible = in_intervals(key_intervals(attention.mask, batch, head, queries), keys)
     visible &= meets_condition(attention.mask, batch, head, queries, keys, list(map(pairs, inputs.masks)))
+    # An error may be four unit roundoffs of its size. Kernels compute the scores of 16-bit inputs in float32.
     unit = 4 * unit_roundoff("float64" if sample.arithmetic == "float64" else "float32")
-    base = base_of(score, q[None], k)
+    base = base_of(score, q[None], k)  # products or squared distances, with an axis for the one head
     # The sizes are the magnitudes of the numbers that a kernel rounds on the way to each score.
     sizes = np.abs(base_of(score, np.abs(q)[None], np.abs(k))) if isinstance(score, DotProduct) else 2 * base
-    sizes += np.sqrt(q.shape[1]) / 4 * np.abs(base)
+    sizes += np.sqrt(q.shape[1]) / 4 * np.abs(base)  # the running sum, whose D errors add up like a random walk
     scores, sizes = scores_of(attention, Range(head, head + 1), base, sizes, queries, keys, unit)
     sizes = np.where(np.isinf(base), 0.0, sizes)  # a cap turns an infinite base into a finite score, without rounding
     if inputs.bias is not None:

@@ -58,7 +58,10 @@ def launches(
 
 
 class PanelKernel(ABC):
-    """A HostKernel for at most ``chunk_rows`` queries at a time. It has one thread for each array of ``scratch``."""
+    """A HostKernel for at most ``chunk_rows`` queries at a time. It has one thread for each array of ``scratch``.
+
+    The implementations are ``HostAttention`` in attention/cpu.py and ``HostTopK`` in top_k/cpu.py.
+    """
 
     def __init__(self, scratch: Sequence[np.ndarray], chunk_rows: int) -> None:
         self.scratch = list(scratch)
@@ -82,7 +85,7 @@ class PanelKernel(ABC):
                 self.compute(*_of_rows(part, state, tokens), self.addresses, part.done)
 
     def accumulate_tiles(self, part: Part, state: State) -> None:
-        """Accumulate a part whose mask is computed."""
+        """Accumulate a part whose mask is computed. ``HostAttention`` overrides this, to divide the keys as well."""
         self.share([(part, state)], -(-len(part.rows.tokens) // len(self.scratch)))
 
     def share(self, parts: Sequence[tuple[Part, State]], max_rows: int) -> None:

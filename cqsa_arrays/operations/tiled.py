@@ -49,7 +49,10 @@ def _saves_bounds(sizes: Residency) -> bool:
 
 @dataclass(frozen=True)
 class TiledReduction(Reduction, Scored, Compiled, OnGpu):
-    """A reduction whose CUDA kernel is a ``cuda_family``. Subclasses add the CPU to ``workspace`` and ``load``."""
+    """A reduction whose CUDA kernel is a ``cuda_family``. Subclasses add the CPU to ``workspace`` and ``load``.
+
+    They are ``TopK`` in top_k/reduction.py and ``WeightedSums`` in backward/reduction.py.
+    """
 
     cuda_family: ClassVar[type[TiledVariant]]
     cpu_kernels = (VECTOR,)
@@ -59,20 +62,23 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         self_test.require_sound(problem.compute_dtype)
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
+        """Return the buffers on a GPU, whatever ``gpu`` is. A buffer that the problem does not need has no slots."""
         attention = _attention(problem)
         mask = attention.mask
         rows = sizes.query_chunk
-        heads = max(sizes.query_heads, sizes.key_heads)
+        heads = max(sizes.query_heads, sizes.key_heads)  # if keys own the rows, the plan swaps these names
         streams = 2  # each compute stream has its own slot
 
+        # The bounds are each row's interval of columns, for all heads whose masks share a launch.
         launch_heads = heads if mask.shares_launches and not _saves_bounds(sizes) else 1
         bounds = slot_shape(mask, launch_heads, max(problem.query_heads, problem.key_heads), rows)
         bound_slots = streams if bounded_layers(mask) else 0
-        numbers = layout_of(attention, heads, problem.head_dim).ends[-1]
+        numbers = layout_of(attention, heads, problem.head_dim).ends[-1]  # the parameters of the score and the bias
         number_slots = streams if numbers else 0
         tile_pairs = min(rows, DEVICE_TILE_ROWS) * min(sizes.key_chunk, TILE_KEYS)
         tile_slots = 1 if is_computed(mask) else 0
 
+        # One buffer holds either the weights that slices of long gradients share, or top-k's states of divided keys.
         kept_bytes = self._kept_bytes(problem, sizes)
         if kept_bytes:
             room_term = "kept weights"

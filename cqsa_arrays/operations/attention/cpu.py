@@ -210,7 +210,11 @@ class HostWhole:
             replace(self, attention=self.attention.of(b, group_heads)).run(group_inputs, group_outputs)
 
     def _launch(self, inputs: Mapping[str, Any], out: Any, m: np.ndarray | None, normalizer: np.ndarray | None) -> None:
-        """Write the ``driver.Targets``. Arrays whose last axis is not contiguous are copied."""
+        """Compute all rows with one launch. Arrays whose last axis is not contiguous are copied.
+
+        With a ``normalizer``, the three arrays receive acc, m and l of a state. Without one, ``out`` receives the
+        output and ``m`` the log-sum-exp, unless they are None.
+        """
         attention = self.attention
         q = inputs["q"]
         k = inputs["k"]
@@ -232,10 +236,12 @@ class HostWhole:
         allows_single_rows = not self.needs_panels and attention.score.is_product
         single_rows = allows_single_rows and suits(dtype, rows, head_dim, value_dim, keys, variant.is_biased)
         self_test.require_sound(dtype, single_rows, variant)  # first, because it remembers a failure to compile
+        # The queries, their single block of keys and the booleans all begin at token 0.
         launch = Descriptor(q, 0, ((0, k, v),), attention, bias, booleans, 0, single_rows)
 
         max_panels = 0  # the driver chooses
         if rows * keys * (head_dim + value_dim) > GROUP_PANELS * MAX_ITEM_PRODUCTS:
+            # The heads are so long that an interrupt could wait: keep each item to about MAX_ITEM_PRODUCTS.
             tile = host_tile(dtype)
             keys_per_row = 1 + attention.work(Range(0, rows), Range(0, keys)) // rows
             max_panels = 1 + MAX_ITEM_PRODUCTS // (tile.rows * keys_per_row * (head_dim + value_dim))

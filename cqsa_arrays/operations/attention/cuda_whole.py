@@ -27,6 +27,7 @@ class DeviceWhole:
     """The ``WholeKernel`` of attention on a GPU: the launches that the executor would make."""
 
     def __init__(self, inputs: Inputs, attention: Attention, *, keeps_state: bool) -> None:
+        """Size the workspace. Without a state of acc, m and l, one launch writes the finished output."""
         batch, heads, rows, self.head_dim = inputs.q.shape
         _, key_heads, keys, _ = inputs.k.shape
         mask = attention.mask
@@ -38,25 +39,28 @@ class DeviceWhole:
         self._real = "f8" if dtype == "float64" else "f4"
         self._keys = keys
         self._rows_per_key_head = rows * heads // key_heads
-        self._keeps_state = keeps_state or len(mask.layers) > 1
-        self._part_keys = part_keys(batch * key_heads, self._rows_per_key_head, keys)
+        self._keeps_state = keeps_state or len(mask.layers) > 1  # each layer is a launch that adds to the state
+        self._part_keys = part_keys(batch * key_heads, self._rows_per_key_head, keys)  # None: keys are not split
 
         # The sizes of the workspace, in elements.
         self._bounded_layers = bounded_layers(mask)
         self._bounds_shape = slot_shape(mask, batch * heads, heads, rows)
+        # The numbers are the parameters of a score or a bias. A plain product has none.
         is_plain = attention.bias is None and attention.score.is_product
         self._numbers_size = 0 if is_plain else layout_of(attention, batch * heads, self.head_dim).ends[-1]
-        state_size = batch * heads * rows * (self.value_dim + 2)
+        state_size = batch * heads * rows * (self.value_dim + 2)  # acc, m and l of each row
+        # Launches write partial states, which are merged later, if the keys are split or long values are sliced.
         is_merged = self._part_keys or (self._keeps_state and self.value_dim > value_slice(dtype, self.head_dim))
         parts = -(-keys // (self._part_keys or keys)) if is_merged else 0
         self._partial_size = parts * state_size
         self._scores_size = kept_scores(dtype, self.head_dim, self.value_dim, batch * heads, rows, keys)
 
+        # The budget counts as many slots as a plan has, although ``run`` allocates only one of each kind.
         reals = 2 * (self._partial_size + self._scores_size) + BOUND_SLOTS * self._numbers_size
         if self._keeps_state:
             reals += 3 * state_size
         masks, bounds = self._bounds_shape
-        bounds_bytes = BOUND_SLOTS * self._bounded_layers * masks * aligned(8 * bounds)
+        bounds_bytes = BOUND_SLOTS * self._bounded_layers * masks * aligned(8 * bounds)  # int64
         self.size_bytes = reals * (8 if dtype == "float64" else 4) + bounds_bytes + 5 * DEVICE_ALIGNMENT
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
@@ -66,7 +70,7 @@ class DeviceWhole:
         if k.shape[2] != self._keys:  # a cached call is repeated with another number of keys
             return DeviceWhole(Inputs(**inputs), self.attention, keeps_state=out is None).run(inputs, outputs)
         fields = []  # acc, m and l, if the call needs a state
-        if "m" in outputs:
+        if "m" in outputs:  # the outputs are the state itself; without values, acc has no columns
             acc = outputs["acc"] if "acc" in outputs else outputs["m"][..., None][..., :0]
             fields = [acc, outputs["m"], outputs["l"]]
         elif lse is not None:
@@ -83,7 +87,7 @@ class DeviceWhole:
             masks=[inputs["mask1"]] if "mask1" in inputs else [], fresh=True,
             finish=None if fields else Finish(out, None),
         )  # fmt: skip
-        if self._bounded_layers or self._numbers_size:
+        if self._bounded_layers or self._numbers_size:  # the stream has yet to copy these from the host
             keep_until_copied([copied])
         if state is not None and out is not None:
             kernel.finish(state, Finish(out, lse), fresh=False)

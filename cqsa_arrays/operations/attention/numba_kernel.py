@@ -66,8 +66,8 @@ def _accumulate_rows(part: Part, state: State, rows: Range, b: int, h: int, tile
     statistics = BlockStatistics(**part_of_state(state, b, h, row_slice))
     totals = _Totals(statistics)
     queries = _float64(part.rows["q"][b, h, row_slice])
-    runs = mask.runs(rows)
-    bounds = np.stack([layer.bounds(rows) for layer in mask.layers], axis=1)
+    runs = mask.runs(rows)  # the ranges of keys that any of the rows may see
+    bounds = np.stack([layer.bounds(rows) for layer in mask.layers], axis=1)  # the first and stop key of each row
     for block in part.columns:
         for keys, _ in live_tiles(block.tokens, runs, tile_keys):
             mask_arrays = [part_of(of_head(array), row_slice, keys.slice) for array in part.rows.masks]
@@ -77,7 +77,7 @@ def _accumulate_rows(part: Part, state: State, rows: Range, b: int, h: int, tile
             if bias is not None:
                 tile_bias = part_of(of_head(bias), row_slice, keys.slice)
                 scores += tile_bias
-                visible &= tile_bias != -np.inf
+                visible &= tile_bias != -np.inf  # such a bias hides its key, even one with a NaN score
             scores[~visible] = -np.inf
             totals.add(scores, visible, _float64(of_head(tile.values)))
     totals.store(statistics)

@@ -39,6 +39,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
 
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
+        // The lanes of a row add up their totals, and the first of them writes the result.
         const double sum = row_sum(double(totals[i]) + pending[i]);
         if (block.has_row(i) && first_key() == 0) *arrays.state[0].row_address<REAL>(block.place, block.row(i)) += sum;
     }

@@ -44,26 +44,30 @@ UNTABULATED_ROWS = 16 * ITEM_ROWS[-1]
 
 
 class Code:
-    """The machine code of a problem, and the last ``fields`` of a ``GradientCall``."""
+    """The machine code of a problem, and the last ``fields`` of a ``GradientCall``.
+
+    ``keeps_scores`` selects the code of ``WholeSums``, which finds m and l itself.
+    """
 
     def __init__(self, problem: Problem, keeps_scores: bool = False) -> None:
         load_queue()
         dtype = problem.compute_dtype
         score = problem.definition.score
-        if "v" not in problem.named:
+        if "v" not in problem.named:  # column sums, which need no gradients
             self.function = address_of(sum_weights, dtype, keeps_scores)
             return
         assert isinstance(score, (Distance, DotProduct))
         is_distance = isinstance(score, Distance)
-        slope = derivative(score.node, score.variable)
+        slope = derivative(score.node, score.variable)  # of the score, by the product or squared distance
         if isinstance(slope, float):  # a constant slope becomes part of the scales
             constant_slope = slope
-            slope_fields = 0, 0
+            slope_fields = 0, 0  # null pointers
         else:
             constant_slope = 1.0
             self._program = program_of(slope, dtype)
             slope_function = address_of(apply_slopes, dtype, self._program.steps, is_distance)
             slope_fields = slope_function, bytes_address(self._program.parameters)
+        # The constant factor in the derivative of the product or squared distance by each coordinate.
         scales = 2 * score.factors(problem.head_dim) ** 2 if isinstance(score, Distance) else score.scale
         self._scales = np.full(problem.head_dim, constant_slope * scales, np.float64).tobytes()
         self.function = address_of(gradient_panels, dtype, is_distance)
@@ -113,7 +117,8 @@ class HostSums:
         problem = self._problem
         group = part.group
         mask = problem.definition.mask
-        query_runs = part.attention.mask.runs(keys.tokens)
+        query_runs = part.attention.mask.runs(keys.tokens)  # the plan's mask is transposed
+        # One launch has one mask, so heads and batch entries whose masks differ are yielded one by one.
         has_arrays_by_head = is_computed(mask) and any(array.shape[:2] != (1, 1) for array in problem.masks)
         separates_heads = mask.by_head or has_arrays_by_head
         batches = group.batch.split(1 if separates_heads or mask.by_batch else len(group.batch))
@@ -161,6 +166,7 @@ class HostSums:
 
         batches, heads, rows, head_dim, value_dim = inputs.shape
         items_per_head = -(-len(queries.tokens) // self._item_rows)
+        # A ``Keys`` record has room for two arrays, so column sums name theirs twice. A pass for dq alone has none.
         first, second = ("dk", "dv") if value_dim else ("sums", "sums")
         sum_records = b"".join(
             Keys.layout.pack(block.tokens.start, len(block.tokens), *strided(block[first]), *strided(block[second]))
@@ -168,8 +174,8 @@ class HostSums:
             if first in block.arrays
         )
         sums_address = bytes_address(sum_records) if sum_records else 0
-        is_wide = bool(sum_records) and keys[0][first].itemsize == 8
-        passed = np.zeros((items_per_head, batches * heads), np.int64)  # see ``KeySumsCall``
+        is_wide = bool(sum_records) and keys[0][first].itemsize == 8  # the sums are float64
+        passed = np.zeros((items_per_head, batches * heads), np.int64)  # each item's progress through the keys
         fields = [
             self._item_rows, self._max_panels, inputs.key_tokens, *inputs.fields, *array_of_queries("m"),
             *array_of_queries("l"), sums_address, is_wide, passed.size, array_fields(passed)[0],
@@ -180,6 +186,7 @@ class HostSums:
             call = GradientCall.layout.pack(*fields, *self._code.fields)
         else:
             call = KeySumsCall.layout.pack(*fields)
+        # A rough estimate, for the thread pool.
         flops = batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS)
         progress = ItemProgress(done or (lambda _: None), inputs, self._item_rows)
         run_items(

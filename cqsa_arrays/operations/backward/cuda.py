@@ -99,11 +99,12 @@ def _sums_probe(variant: TiledVariant, probe: Probe) -> TiledProbe:
     """
     rng = np.random.default_rng(4)
     real = probe.real
-    scores, errors = probe_scores(probe, Range(0, probe.q.shape[2]))
+    scores, errors = probe_scores(probe, Range(0, probe.q.shape[2]))  # (heads, rows, columns)
     queries, keys = variant.probe_inputs(probe)
     row_values = keys["v"] if variant.transposed else queries["grad_output"]
 
     # Statistics are only data to the kernel, so any will do that keep the weights below 1.
+    # m is the largest score of each query, but at least the median of these.
     largest = np.fmax.reduce(scores, axis=(0, 1) if variant.transposed else 2, keepdims=True)
     m = np.fmax(largest, np.median(largest)).astype(real)
     l = rng.uniform(1.5, 3, m.shape).astype(real)  # noqa: E741
@@ -116,6 +117,7 @@ def _sums_probe(variant: TiledVariant, probe: Probe) -> TiledProbe:
     shown = (scores != -np.inf) | (errors != 0)  # near a step of a formula, the kernel may show a hidden pair
     p = np.where(shown, np.exp(scores - m) / l, 0)
     p_error = np.where(shown, np.exp(scores + errors - m) / l, 0) - p
+    # NaN leaves unchecked all results that depend on too uncertain a weight.
     p_error = np.where(p_error < MAX_UNCERTAINTY, p_error + tolerance * p, np.nan)
 
     if isinstance(variant, ColumnSumsVariant):
@@ -133,11 +135,13 @@ def _sums_probe(variant: TiledVariant, probe: Probe) -> TiledProbe:
             delta = terms.sum(2, keepdims=True)
             delta_size = np.abs(terms).sum(2, keepdims=True)
             second = _Result(delta, tolerance * delta_size)
+        # The first output is dq or dk, from dS = P * (dP - delta) * slope.
         slope, slope_error = _slopes(probe)
-        change = rows @ columns.T - delta
-        change_error = 8 * np.finfo(real).eps * (np.abs(rows) @ np.abs(columns.T) + delta_size)
-        ds_error = np.abs(change) * (p_error * np.abs(slope) + p * slope_error) + p * change_error * np.abs(slope)
-        results = [_gradient(probe, np.where(shown, p * change * slope, 0), np.where(shown, ds_error, 0)), second]
+        difference = rows @ columns.T - delta
+        difference_error = 8 * np.finfo(real).eps * (np.abs(rows) @ np.abs(columns.T) + delta_size)
+        factors_error = p_error * np.abs(slope) + p * slope_error
+        ds_error = np.abs(difference) * factors_error + p * difference_error * np.abs(slope)
+        results = [_gradient(probe, np.where(shown, p * difference * slope, 0), np.where(shown, ds_error, 0)), second]
 
     values = np.dstack([result.values for result in results])
     allowed = np.dstack([result.allowed for result in results])

@@ -37,6 +37,7 @@ def with_forward(request: Request, forward: Any) -> Request:
     if not isinstance(forward, (BlockStatistics, DiskArray, str, os.PathLike)):
         raise ArgumentError("forward", shown(forward), "the result of statistics, or a file of attention", LEAVE_OUT)
     with ExitStack() as stack:
+        # Open the inputs as the forward pass would, to learn their type and to compare a file with them.
         merged_request, _ = merged_batches(request)
         forward_request = replace(checked_request(merged_request), reduction=SavedStatistics())
         _, inputs, attention = open_inputs(forward_request, stack)
@@ -44,6 +45,7 @@ def with_forward(request: Request, forward: Any) -> Request:
             arrays: dict[str, Any] = {"acc": forward.acc, "m": forward.m, "l": forward.l}
         else:
             path = forward.stored.path if isinstance(forward, DiskArray) else split_reference(os.fspath(forward))[0]
+            # The array of a Zarr output names its metadata file. Go up to the folder of the output.
             path = path.removesuffix(os.sep + os.path.join("out", zarr_output.METADATA))
             arrays = _file_arrays(path, request, inputs.updated(grad_output=None), attention)
     dtype = compute_dtype(inputs.q.dtype)
@@ -51,12 +53,13 @@ def with_forward(request: Request, forward: Any) -> Request:
     if arrays["m"].dtype != dtype or acc.dtype.itemsize < np.dtype(dtype).itemsize:
         logger.warning("forward has %s, but the arithmetic is %s: the forward pass runs again", acc.dtype, dtype)
         return request
-    if "l" not in arrays and _has_large_numbers(arrays["m"]):
+    is_normalized = "l" not in arrays  # a file has the output as acc and the log-sum-exp as m, so l is 1
+    if is_normalized and _has_large_numbers(arrays["m"]):
         logger.warning("forward has a log-sum-exp beyond %d, which has lost digits: its pass runs again", MAX_LSE)
         return request
-    if "l" in arrays and acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
+    if not is_normalized and acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
         arrays["acc"] = MatchedArray(acc, Layout("bhnd"[-acc.ndim :]), {})
-    return replace(request, reduction=KeyGradients(normalized="l" not in arrays)).with_arrays(arrays)
+    return replace(request, reduction=KeyGradients(normalized=is_normalized)).with_arrays(arrays)
 
 
 def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attention) -> dict[str, DiskArray]:
@@ -69,14 +72,14 @@ def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attenti
         stored_facts = Attention.from_dict(stored_attention).to_dict()
     except (KeyError, ValueError, RecursionError):
         records = {}
-    if not records or "reduction" in attributes:
+    if not records or "reduction" in attributes:  # only other operations store a reduction
         raise ArgumentError("forward", path, "a file that attention has written", LEAVE_OUT)
     facts = attention.to_dict()
     current = describe_inputs(inputs, path, given={}, full=request.options.check_inputs == "full")
     changed = [name for name in Attention.facts if stored_facts.get(name) != facts.get(name)]
-    changed += sorted(records.keys() ^ current.keys())
+    changed += sorted(records.keys() ^ current.keys())  # inputs that only one of the calls has
     for name, record in current.items():
-        if set(differences(records.get(name, record), record)) - {"size"}:
+        if set(differences(records.get(name, record), record)) - {"size"}:  # the size is that of the input's file
             changed.append(name)
     if changed:
         actual = f"{path}, which was computed with another {' and '.join(changed)}"

@@ -51,16 +51,18 @@ struct Gradient {
             first());
     }
 
-    // Add the sums to the state in global memory, and leave the rounding errors in `sums`.
+    // Add the sums to the state in global memory, and leave the rounding errors in `sums`. dq or dk is state[0], and
+    // dv is state[1].
     __device__ __forceinline__ void end_span() {
         const Block& block = factors.block;
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
             REAL* state = block.arrays.state[VALUES].template row_address<REAL>(block.place, block.row(i)) + first();
             const int count = block.has_row(i) ? factors.dim() - first() : 0;  // coordinates that exist in `state`
+            // For float16, the sums carry a power of two that keeps small weights from underflowing. Else it is 1.
             const REAL scale = sums.scale(i);
             const REAL inverse_scale = 1 / scale;
-            constexpr int COLUMNS = SLICE / ROW_LANES;
+            constexpr int COLUMNS = SLICE / ROW_LANES;  // this thread's coordinates of the row
             constexpr int BATCH = COLUMNS % 4 ? COLUMNS : 4;  // loads in flight
 #pragma unroll
             for (int begin = 0; begin < COLUMNS; begin += BATCH) {
@@ -119,11 +121,12 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
     extern __shared__ __align__(alignof(Shared)) unsigned char memory[];
     Shared& shared = *reinterpret_cast<Shared*>(memory);
     const Block block(call, arrays);
+    // `keys` multiplies q with k, and `values` multiplies dO with v, whichever side owns the rows.
     const Factors<false> keys(block, shared.keys);
     const Factors<true> values(block, shared.values);
     Gradient<false> dq_or_dk = {keys};
     Gradient<true> dv = {values};  // only if TRANSPOSED
-    REAL row_scalars[ROWS][3] = {};
+    REAL row_scalars[ROWS][3] = {};  // m, 1 / l and delta, if the rows are queries
 #pragma unroll
     for (int i = 0; i < ROWS; ++i)
         if (!TRANSPOSED) read_row_scalars(row_scalars[i], block, i);
@@ -182,7 +185,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
         if (TRANSPOSED) dv.add(p, tile, has_nonfinite, shared.exchange);
         dq_or_dk.add(w, tile, has_nonfinite, shared.exchange);
 
-        // `span_keys` is a power of two, so the offsets of one span differ only in the bits below it.
+        // Return if the span continues. `span_keys` is a power of two, so its offsets differ only in the bits below it.
         if (next.piece == tile.piece && (next.offset ^ tile.offset) < call.span_keys) return;
         if (TRANSPOSED) dv.end_span();
         dq_or_dk.end_span();

@@ -104,11 +104,13 @@ def exact_sums(sample: Sample) -> dict[str, Expected]:
         stored[b, h] = read_tokens(sample.outputs[statistic], b, h, queries)
         _add_head(sample, b, h, queries, keys, sums)
         if v is not None:
+            # A sum over keys turns most infinities into NaN, so such deltas are computed again.
             deltas = exact_deltas(sample, b, h, queries, sums["delta"].values[b, h])
             sums["delta"].values[b, h] = deltas.values
             sums["delta"].is_flushed[b, h] = deltas.may_be_nan[:, 0]
     expected = {output: output_sums.expected(sample.arithmetic) for output, output_sums in sums.items()}
     total = expected.pop("total")
+    # Correct the stored statistic by the total. Without l, m is the log-sum-exp.
     if statistic == "m":
         return expected | {"m": Expected(queries, stored + np.log(total.values), total.allowed)}
     return expected | {"l": Expected(queries, stored * total.values, stored[..., 0] * total.allowed)}
@@ -127,7 +129,7 @@ def _add_head(
     def add_tile(indices: np.ndarray, tile: ScoreTile, *, of_keys: bool) -> None:
         for terms in _terms(sample, batch, head, tile, of_keys=of_keys, doubts_delta=doubts_delta):
             output_sums = sums[terms.output]
-            output_head = head * output_sums.values.shape[1] // heads
+            output_head = head * output_sums.values.shape[1] // heads  # dk and dv have key heads
             output_sums.add((batch, output_head, indices), terms)
 
     def report(head_share: float) -> None:
@@ -157,12 +159,16 @@ def _tiles_of_keys(sample: Sample, batch: int, head: int, keys: np.ndarray) -> I
 def _terms(
     sample: Sample, batch: int, head: int, tile: ScoreTile, *, of_keys: bool, doubts_delta: bool
 ) -> Iterator[_Terms]:
-    """Yield what a tile adds to each output of its keys or, unless ``of_keys``, of its queries."""
+    """Yield what a tile adds to each output of its keys or, unless ``of_keys``, of its queries.
+
+    With ``doubts_delta``, the terms of keys use the exact delta wherever the stored one is not finite.
+    """
     arrays = sample.inputs.named | sample.outputs.named
     dtype = "float64" if sample.arithmetic == "float64" else "float32"
     unit = unit_roundoff(dtype)
 
     def of_queries(name: str) -> Any:
+        """Return the tile's rows of an array. Only l may be absent, and is then 1."""
         return read_tokens(arrays[name], batch, head, tile.queries) if name in arrays else 1.0
 
     def visible(pairs: np.ndarray) -> np.ndarray:
@@ -173,11 +179,12 @@ def _terms(
     # The weights P, and their sums.
     m = of_queries("m")
     weights = np.exp(tile.scores - m) / of_queries("l")
+    # An error e of a score changes its weight by the factor exp(e). The cap of 80 keeps that finite.
     relative_errors = np.expm1(np.minimum(tile.errors + unit * (SUM_ROUNDINGS + np.abs(m)), 80))
     errors = weights * relative_errors + MIN_WEIGHTS[dtype]
     if not of_keys or "v" not in arrays:
         yield _Terms("sums" if of_keys else "total", visible(weights).sum(axis=1), visible(errors), visible(weights))
-    if "v" not in arrays:
+    if "v" not in arrays:  # column sums
         return
 
     # dv = P^T grad_output for keys, or delta = sum of P * (grad_output . v) for queries.
@@ -186,7 +193,7 @@ def _terms(
     v = read_tokens(arrays["v"], batch, head * arrays["v"].shape[1] // arrays["q"].shape[1], tile.keys)
     grad_nans = (grad * 0).sum(axis=1, keepdims=True)  # NaN for a query whose grad_output is not finite, else 0
     products = grad @ v.T
-    sizes = np.abs(grad) @ np.abs(v).T
+    sizes = np.abs(grad) @ np.abs(v).T  # the magnitudes that a kernel rounds in the products
     if of_keys:
         lengths = np.linalg.norm(grad, axis=1, keepdims=True)
         dv = visible(weights + grad_nans) @ finite(grad)
@@ -208,6 +215,7 @@ def _terms(
     if "delta_error" in arrays:  # this delta is not the one that the kernel used
         noise = noise + of_queries("delta_error")
     errors = np.abs(differences) * (errors * np.abs(slopes) + weights * slope_errors) + weights * noise * np.abs(slopes)
+    # Mark the rows with an infinite term that a kernel may turn into NaN, as by a weight or slope that it flushes to 0.
     is_flushed: Any = False
     is_infinite = np.isinf(differences)
     if is_infinite.any():

@@ -27,24 +27,25 @@ class Deltas(NamedTuple):
 def exact_deltas(sample: Sample, batch: int, head: int, queries: np.ndarray, deltas: np.ndarray) -> Deltas:
     """Return the ``deltas`` of ``queries``, with the exact value for each one that is not finite."""
     exact = Deltas(deltas.copy(), np.zeros(deltas.shape, bool))
-    places = np.flatnonzero(~np.isfinite(deltas))
-    if not places.size:
+    nonfinite = np.flatnonzero(~np.isfinite(deltas))
+    if not nonfinite.size:
         return exact
     inputs = sample.inputs
     key_head = _key_head(sample, head)
     group = Group(Range(batch, batch + 1), Range(head, head + 1), Range(key_head, key_head + 1))
-    rows = reference_rows(
-        inputs.q, inputs.k, inputs.v, queries[places], attention=sample.attention, bias=inputs.bias,
+    forward = reference_rows(
+        inputs.q, inputs.k, inputs.v, queries[nonfinite], attention=sample.attention, bias=inputs.bias,
         masks=inputs.masks, only=(group, [Range(0, inputs.k.shape[2])]), loops=False,
         arithmetic="float64" if sample.arithmetic == "float64" else "float32",
     )  # fmt: skip
-    out = rows.out[0, 0]
-    if rows.infinities is not None:
-        may_be_nan = rows.infinities.may_be_nan(MIN_WEIGHTS[sample.arithmetic])[0, 0]
-        out = np.where(may_be_nan, rows.infinities.sums[0, 0], out)
-        exact.may_be_nan[places, 0] = may_be_nan.any(axis=1)
-    grad = read_tokens(inputs["grad_output"], batch, head, queries[places])
-    exact.values[places, 0] = (grad * out).sum(axis=1)
+    out = forward.out[0, 0]
+    if forward.infinities is not None:
+        # Where a tiny weight decides between NaN and an infinity, take the infinity and note that NaN passes, too.
+        may_be_nan = forward.infinities.may_be_nan(MIN_WEIGHTS[sample.arithmetic])[0, 0]
+        out = np.where(may_be_nan, forward.infinities.sums[0, 0], out)
+        exact.may_be_nan[nonfinite, 0] = may_be_nan.any(axis=1)
+    grad = read_tokens(inputs["grad_output"], batch, head, queries[nonfinite])
+    exact.values[nonfinite, 0] = (grad * out).sum(axis=1)
     return Deltas(exact.values, exact.may_be_nan & np.isinf(exact.values))
 
 

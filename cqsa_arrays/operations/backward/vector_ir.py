@@ -68,21 +68,24 @@ def gradient_panels(e: Emitter, call: GradientCall, work: Work, squares: bool) -
     ordered = OrderedItem(e, call, work)
     layout = _layout(e, call)
     scratch = work.scratch  # it begins with the scores of a block, which become P
-    has_dq = call.dq.data.is_set
+    has_dq = call.dq.data.is_set  # likewise, ``call.sums`` is set if dk and dv are wanted
     keys, dk, dv, dscores = (scratch + offset for offset in (layout.keys, layout.dk, layout.dv, layout.dscores))
 
     def begin(block: Block) -> None:
+        """Before the panels of a block of keys: copy the keys, and clear their dk and dv in the scratch."""
         _copy_finite(e, keys, layout.q_stride, block.keys, block.key_stride, block.tokens, call.head_dim)
         with e.when(call.sums.is_set):
             clear(e, dk, block.tokens * layout.q_stride)
             clear(e, dv, block.tokens * layout.v_stride)
 
     def add(target: Keys) -> None:
+        """After them, in this item's turn: add dk and dv to the sums that all items share."""
         _add_rows(e, call, target.keys, dk, layout.q_stride, target.tokens, call.head_dim, scaled=True)
         _add_rows(e, call, target.values, dv, layout.v_stride, target.tokens, call.value_dim, scaled=False)
 
     with ordered.groups(scratch + layout.panels, e.value(layout.panel_bytes)) as group:
         with ordered.blocks(group, begin, add) as (panel, block):
+            # dq is summed from zero for each span of keys. A panel that has seen no key yet has a negative span.
             with e.when(panel.span != block.span):
                 with e.either(panel.span < 0) as (first, later):
                     with first:
@@ -90,15 +93,16 @@ def gradient_panels(e: Emitter, call: GradientCall, work: Work, squares: bool) -
                     with later:
                         _merge_span(e, call, panel)
                 panel.span = block.span
-            memory = panel.queries
+            memory = panel.queries  # the panel's scratch, which begins with its queries
             count = block.count
             key_offset = block.offset * layout.q_stride
-            for width in e.widths(panel.vectors):
+            for width in e.widths(panel.vectors):  # code for each number of vectors; only one runs
                 _value_products(e, block, memory + layout.grad, dscores, call.value_dim, width=width)
             _score_gradients(e, block, panel.vectors, memory + layout.numbers, dscores)
             with e.when(call.apply_slopes.is_set):
                 e.call(call.apply_slopes, call, ordered.item, panel, block)
             with e.when(call.sums.is_set):
+                # dV += P @ dO, and then dK += dS @ Q.
                 for pairs, rows, sums, stride, dim, of_differences in (
                     (scratch, layout.grad_rows, dv, layout.v_stride, call.value_dim, False),
                     (dscores, layout.q_rows, dk, layout.q_stride, call.head_dim, squares),
@@ -142,13 +146,14 @@ def _begin_panel(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> No
     value_dim = call.value_dim
     with e.loop(panel.vectors) as v:
         row = item.batch, item.head, panel.first_row + v * e.lanes
-        count = panel.rows - v * e.lanes
+        count = panel.rows - v * e.lanes  # the rows that are left, which may be fewer than the lanes
         grad = e.at(memory + layout.grad, 0, v)
         acc = e.at(memory + layout.grad_rows, 0, v)  # borrows this array, which is filled later
         to_lanes(e, grad, call.grad_output.row(*row), call.grad_output.row_stride, count, e.itemsize, value_dim)
         m, normalizer = statistics_of(e, call, item, panel, v)
         delta = e.variable(0, e.vector)
         factor = e.variable(e.splat(1) / normalizer)
+        # A pass for dq computes delta = grad_output . acc / l and stores it. A pass for the keys alone reads it.
         with e.either(call.dq.data.is_set) as (computed, given):
             with computed:
                 to_lanes(e, acc, call.acc.row(*row), call.acc.row_stride, count, e.itemsize, value_dim)
@@ -167,8 +172,8 @@ def _begin_panel(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> No
         for index, numbers in ((M, m), (FACTOR, factor.value), (DELTA, delta.value)):
             e.store(numbers, memory + layout.numbers, index, v)
     with e.when(call.dq.data.is_set):
-        clear(e, memory + layout.dq, layout.q_rows - layout.dq)
-    with e.when(call.sums.is_set):
+        clear(e, memory + layout.dq, layout.q_rows - layout.dq)  # dq, and its totals after it
+    with e.when(call.sums.is_set):  # dk and dv need copies with a row for each query
         for array, rows, stride, dim in (
             (call.queries, layout.q_rows, layout.q_stride, call.head_dim),
             (call.grad_output, layout.grad_rows, layout.v_stride, value_dim),
@@ -279,45 +284,49 @@ def _add_tile(
 def _query_products(
     e: Emitter,
     call: GradientCall,
-    panel: Value,
+    memory: Value,
     keys: Value,
     dscores: Value,
-    count: Value,
+    key_count: Value,
     *,
     width: int,
     squares: bool,
 ) -> None:
-    """Add K^T @ dS to the dq of a panel. For ``squares``, q - k takes the place of k."""
+    """Add K^T @ dS to dq in a panel's ``memory``, which begins with q. For ``squares``, q - k takes the place of k.
+
+    A register tile is ``e.tile.keys`` coordinates high, and ``width`` vectors of queries wide.
+    """
     layout = _layout(e, call)
     row_bytes = e.tile.rows * e.itemsize
     with e.loop(call.head_dim, e.tile.keys) as d:
 
         def factors(key: Value, gradient: Value, j: int, v: int) -> tuple[Value, Value]:
             if squares:
-                return e.load(e.at(panel, d), j, v) - key, gradient
+                return e.load(e.at(memory, d), j, v) - key, gradient
             return key, gradient
 
         scalars = _Scalars(keys + d * e.itemsize, layout.q_stride, e.itemsize)
-        out = _Vectors(e.at(panel + layout.dq, d), row_bytes)
-        _add_tile(e, (e.tile.keys, width), count, scalars, _Vectors(dscores, row_bytes), out, factors)
+        out = _Vectors(e.at(memory + layout.dq, d), row_bytes)
+        _add_tile(e, (e.tile.keys, width), key_count, scalars, _Vectors(dscores, row_bytes), out, factors)
 
 
 @subroutine
 def _key_products(
-    e: Emitter, pairs: Value, rows: Value, sums: Value, keys: Value, stride: Value, count: Value, queries: Value,
-    dim: Value, *, squares: bool,
+    e: Emitter, pairs: Value, rows: Value, sums: Value, keys: Value, stride: Value, key_count: Value,
+    query_count: Value, dim: Value, *, squares: bool,
 ) -> None:  # fmt: skip
     """Add ``pairs @ rows`` to ``sums``. For ``squares``, key - row takes the place of each row.
 
-    ``rows``, ``sums`` and ``keys`` have the same ``stride``.
+    ``pairs`` is P or dS, (keys, queries). ``rows`` is grad_output or q, (queries, dim), and ``sums`` is dv or dk,
+    (keys, dim). ``rows``, ``sums`` and ``keys`` have the same ``stride``.
     """
 
     def factors(pair: Value, row: Value, j: int, v: int) -> tuple[Value, Value]:
         if squares:
-            return pair, e.load(keys + offset + stride * j, 0, v) - row
+            return pair, e.load(keys + offset + stride * j, 0, v) - row  # the loop below sets ``offset``
         return pair, row
 
-    with e.loop(dim, SEGMENT_DIM) as first, e.loop(count, _tile_keys(e)) as key:
+    with e.loop(dim, SEGMENT_DIM) as first, e.loop(key_count, _tile_keys(e)) as key:
         length = e.minimum(dim - first, SEGMENT_DIM)
         # Tiles are two vectors wide up to this coordinate, and one vector wide after it.
         wide_stop = first + ((length + (e.lanes - 1)) & -(2 * e.lanes))
@@ -327,7 +336,7 @@ def _key_products(
                 offset = key * stride + d * e.itemsize
                 vectors = _Vectors(rows + d * e.itemsize, stride)
                 out = _Vectors(sums + offset, stride)
-                _add_tile(e, (_tile_keys(e), width), queries, scalars, vectors, out, factors)
+                _add_tile(e, (_tile_keys(e), width), query_count, scalars, vectors, out, factors)
 
 
 def _coordinates(e: Emitter, dim: Value) -> Iterator[tuple[Value, ir.Type, ir.Type]]:

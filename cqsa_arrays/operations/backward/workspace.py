@@ -32,7 +32,7 @@ class Scratch:
 
     def __init__(self, rows: int, itemsize: int, head_dim: Any, value_dim: Any) -> None:
         lane_bytes = rows * itemsize  # one number for each query of a panel
-        padded_dim = (head_dim + 7) & -8
+        padded_dim = (head_dim + 7) & -8  # a register tile of dq may reach beyond the last coordinate
         self.q_stride = _row_stride(head_dim * itemsize)
         self.v_stride = _row_stride(value_dim * itemsize)
 
@@ -40,11 +40,11 @@ class Scratch:
         q_bytes = head_dim * lane_bytes
         grad_bytes = value_dim * lane_bytes
         dq_bytes = padded_dim * lane_bytes
-        totals_bytes = head_dim * (rows * 8)
+        totals_bytes = head_dim * (rows * 8)  # dq in float64
         q_rows_bytes = self.q_stride * rows
         grad_rows_bytes = self.v_stride * rows
         self.numbers = q_bytes
-        self.grad = self.numbers + 3 * lane_bytes
+        self.grad = self.numbers + 3 * lane_bytes  # the numbers are m, 1 / l and delta
         self.dq = self.grad + grad_bytes
         self.totals = self.dq + dq_bytes
         self.q_rows = self.totals + totals_bytes
@@ -89,6 +89,7 @@ def slice_keys(problem: Problem, sizes: Residency) -> int:
 
 def host_workspace(problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
     """Return the buffers of the kernel, for any instruction set."""
+    # ``ITEM_ROWS[0]`` rows are whole panels for each of them. An offset is also the size of all arrays before it.
     layout = Scratch(ITEM_ROWS[0], problem.compute_itemsize, problem.head_dim, problem.value_dim)
     if problem.value_dim:
         shared_bytes = layout.panels
@@ -100,6 +101,7 @@ def host_workspace(problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
     scratch = Buffer("scratch", "kernel scratch", MEMORY, (sizes.threads, size_bytes), "uint8")
     if problem.axes["q"] == ROWS:
         return (scratch,)
+    # Keys own the rows, so the plan calls them queries and the reverse. A slice of them is summed at a time.
     keys = slice_keys(problem, sizes)
     tile_bytes = min(sizes.key_chunk, HOST_TILE_ROWS) * keys if is_computed(problem.definition.mask) else 0
     mask_bytes = tile_bytes + temporary_bytes(tile_bytes) if tile_bytes else 0

@@ -85,20 +85,23 @@ class Launcher:
         self._first_token = 0
 
     def compute(self, x: Any, residual: Any, out: Any, first_token: int, slice_tokens: int) -> None:
-        """Write the results of a block. Arrays are (batch, heads, tokens, dim); the ``residual`` may be None."""
+        """Write the results of a block. Arrays are (batch, heads, tokens, dim); the ``residual`` may be None.
+
+        The layer runs on ``slice_tokens`` tokens at a time, and each slice uses the scratch again.
+        """
         layer = self._layer
         batch, heads, tokens, _ = x.shape
         axes: tuple[int, int | None, int]  # the axes of the arrays along which rows lie, from outer to inner
-        if layer.row_has_all_heads:
+        if layer.row_has_all_heads:  # the heads lie within a row, so None stands for an axis of length 1
             axes = 0, None, 2
             shape = batch, 1, tokens
-        elif x.strides[1] < x.strides[2]:
+        elif x.strides[1] < x.strides[2]:  # follow the order in memory: here tokens come before heads
             axes = 0, 2, 1
             shape = batch, tokens, heads
         else:
             axes = 0, 1, 2
             shape = batch, heads, tokens
-        token_axis = axes.index(2)
+        token_axis = axes.index(2)  # where the tokens, axis 2 of the arrays, are in ``shape``
         self._input_dtype = _NAMES[x.dtype]
         self._shape = shape
         residual_rows = None if residual is None else _rows_of(residual, axes, out.shape[1])

@@ -155,11 +155,11 @@ class RowFunction(BlockReduction):
         if result.ndim not in (1, 2) or len(result) != rows or not result.size:
             actual = f"a result of shape {result.shape} for {rows} rows"
             raise ArgumentError("function", actual, f"({rows},) or ({rows}, features)", remedy)
-        if result.dtype.name not in FLOATS and result.dtype.kind not in "biu":
+        if result.dtype.name not in FLOATS and result.dtype.kind not in "biu":  # booleans and integers pass
             remedy = {
-                "c": "Return the real and imaginary parts as separate columns.",
-                "M": "Choose an origin and a unit: (times - origin) / np.timedelta64(1, 's').",
-                "m": "Choose a unit: durations / np.timedelta64(1, 's').",
+                "c": "Return the real and imaginary parts as separate columns.",  # complex
+                "M": "Choose an origin and a unit: (times - origin) / np.timedelta64(1, 's').",  # datetime64
+                "m": "Choose a unit: durations / np.timedelta64(1, 's').",  # timedelta64
             }.get(result.dtype.kind, "Return float64, or integer codes for text and other objects.")
             raise ArgumentError("function", f"a result of dtype {result.dtype}", "real numbers", remedy)
         return result
@@ -186,11 +186,12 @@ class RowFunction(BlockReduction):
 
         exact = apply(wide_arguments)
         rounded = apply(call_arguments)
-        if self.dtype not in FLOATS:
+        if self.dtype not in FLOATS:  # integers and booleans must be equal
             return {"out": Expected(rows, rounded, np.zeros(rounded.shape[:3]))}
         errors = _finite_norms(rounded - exact)
         sizes = _finite_norms(exact)
         unit = unit_roundoff("float64" if self.dtype == sample.arithmetic == "float64" else "float32")
+        # The means cover rows whose own error or norm happens to be small.
         allowed = ERROR_FACTOR * (errors + errors.mean() + unit * (sizes + sizes.mean()))
         return {"out": Expected(rows, exact, allowed)}
 
@@ -218,13 +219,16 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
         samples = _trial_rows(inputs, min(TRIAL_ROWS, rows or TRIAL_ROWS))
         result = _trial_result(reduction, samples, gpus[0].index if gpus else None)
 
+    # ``dtype`` is the type of the reduction's results, and ``request.dtype`` the float type of the output.
     dtype = compute_dtype(result.dtype) if result.dtype.name in FLOATS else "float64"
     integer_dtype = _integer_dtype(request, out, result)
     if integer_dtype is not None:
         request = replace(request, dtype=None)
         dtype = integer_dtype
     elif request.dtype is None and out is None and result.dtype != compute_dtype(inputs["array0"].dtype):
+        # By default the output has the type of the inputs, even 16 bits. But this function returns another type.
         request = replace(request, dtype=result.dtype)
+    # The fingerprint lets a durable job notice that it is continued with another function.
     code_and_result = _code_text(getattr(function, "__code__", None)).encode() + result.tobytes()
     reduction = replace(
         reduction,

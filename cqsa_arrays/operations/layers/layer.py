@@ -54,6 +54,9 @@ class Layer(BlockReduction):
     """A function of the rows of "x". ``given`` names its other inputs.
 
     With ``tokens_first``, a result with split heads has the token axis before the head axis.
+
+    The implementations are ``Norm`` in norm.py, ``Rotary`` in rotation.py, and the subclasses of ``Dense`` in dense.py.
+    They also override the defaults below.
     """
 
     accumulates_in_output = True

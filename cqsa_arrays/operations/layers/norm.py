@@ -45,9 +45,9 @@ class Norm(Layer):
     def transform(self, x: Any, out: Any, tokens: Range, weights: Mapping[str, Any], scratch: Scratch) -> None:
         x = self.as_matrix(x)
         out = self.as_matrix(out)
-        averaging = weights["averaging"]
+        averaging = weights["averaging"]  # a column of 1 / width: a product with it gives the mean of each row
         half = -(-len(x) // 2)
-        column = scratch.empty(2 * half, 1)  # one number for each row
+        column = scratch.empty(2 * half, 1)  # one number for each row, rounded up to two equal halves
         mean = column[: len(x)]
         work = scratch.empty(*x.shape) if self.centered else out
         if self.centered:
@@ -55,12 +55,13 @@ class Norm(Layer):
             np.matmul(np.subtract(x, x[:, :1], out=work), averaging, out=mean)
             x = np.subtract(x, np.add(mean, x[:, :1], out=mean), out=out)
             x -= np.matmul(x, averaging, out=mean)  # the rounding error of a large mean
-        _mean_squares(x, averaging, work, mean)
+        _mean_squares(x, averaging, work, mean)  # from here on, ``mean`` holds the mean squares
         mean += self.eps
         if _is_in_range(mean):
             np.multiply(x, np.reciprocal(np.sqrt(mean, out=mean), out=mean), out=out)
         else:
-            # Here a row needs two numbers, and the plan counts one. So take half of the rows at a time.
+            # Squares have overflowed or underflowed, so each row also needs a unit to scale it by. The plan counts only
+            # one number for a row, so take half of the rows at a time.
             for rows in Range(0, len(x)).split(half):
                 means = column[: len(rows)]
                 units = column[half : half + len(rows)]

@@ -77,16 +77,19 @@ def _mismatch(layer: Layer, dtype: str, result: str, probe: Probe) -> str:
     """Run one probe on the GPU. Return what is wrong, or "" if all rows are within their bounds."""
     tokens, width, is_scattered = probe
     arrays = _random_arrays(layer, dtype, result, probe)
+    # The layer gets these views of the arrays. For a scattered probe, they reverse the rows and skip the padding.
     views: dict[str, Any] = dict.fromkeys(arrays, np.s_[:, :, ::-1, 1:] if is_scattered else np.s_[:])
     views |= dict.fromkeys(layer.matrices, np.s_[..., int(is_scattered) :])  # their rows keep their order
     has_residual = "residual" in layer.given
 
+    # The scratch has room for eight temporary arrays of the widest type.
     frequencies, scratch, *copies = upload(np.empty(width), np.empty((8, tokens, width)), *arrays.values())
     uploaded = dict(zip(arrays, copies, strict=True))
     device = {name: array[views[name]] for name, array in uploaded.items()}
     weights = {name: device[name] for name in layer.given if name != "residual"}
     launcher = Launcher(layer, weights, frequencies, scratch)
-    launcher.compute(device["x"], device["residual"] if has_residual else None, device["out"], 0, tokens)
+    device_residual = device["residual"] if has_residual else None
+    launcher.compute(device["x"], device_residual, device["out"], first_token=0, slice_tokens=tokens)
 
     exact = {name: array[views[name]].astype(np.float64) for name, array in arrays.items()}
     exact_weights = {name: exact[name][0, 0] for name in weights}
@@ -95,5 +98,6 @@ def _mismatch(layer: Layer, dtype: str, result: str, probe: Probe) -> str:
 
     computed = uploaded["out"].get()[views["out"]].astype(np.float64)
     errors = np.linalg.norm(computed - values, axis=3)
+    # Also allow for rounding to the type of the result. NaN, as in a row that was not written, fails.
     ratio = (errors / (allowed + unit_roundoff(result) * np.linalg.norm(values, axis=3))).max()
     return "" if ratio <= 1 else f"the error of a row is {ratio:.2g} times the allowed one"

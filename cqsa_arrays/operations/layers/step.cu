@@ -152,7 +152,7 @@ struct ThreadPacks : Row<ALIGNED> {
         if (lanes <= 32) return total;
 
         // Several warps share the row. Its first thread is `threadIdx.x & -lanes`.
-        __syncthreads();
+        __syncthreads();  // an earlier call may still be reading `warp_totals`
         if (threadIdx.x % 32 == 0) warp_totals[threadIdx.x / 32] = total;
         __syncthreads();
         total = 0;
@@ -188,6 +188,7 @@ __device__ __forceinline__ void normalize(const Arguments& args, const ThreadPac
         mean_error = row.reduce([&](REAL x) { return (x - mean) * inverse_width; }, plus);
     }
 
+    // Scale by the largest deviation, or by the root of eps if that is larger. The limits keep the scale finite.
     const REAL size = row.reduce([&](REAL x) { return fabs(x - mean); }, larger);
     const REAL clamped_size = fmin(fmax(size, fmax(TINY, REAL(args.root_eps))), 1 / TINY);
     const REAL scale = 1 / power_of_two_below(clamped_size);
@@ -283,7 +284,7 @@ __device__ __forceinline__ void rotate(const Arguments& args) {
     const uint32 slot = thread % slots;
     const uint32 group_start = thread / slots % groups * group_width;
     const Row<ALIGNED> row(args, thread / slots / groups);
-    if (row.index[0] >= args.shape[0]) return;
+    if (row.index[0] >= args.shape[0]) return;  // past the last row
 
     // Find the columns of the two packs in a head, and how many elements follow there. With `split`, the first pack has
     // the first element of each pair, and the second pack the other. Otherwise the packs are adjacent.
@@ -313,8 +314,9 @@ __device__ __forceinline__ void rotate(const Arguments& args) {
     };
 
 #pragma unroll 1
-    for (uint32 head = group_start; head < min(group_start + group_width, args.width); head += args.head_dim) {
-        const uint32 columns[2] = {head + first, head + second};
+    for (uint32 head_start = group_start; head_start < min(group_start + group_width, args.width);
+         head_start += args.head_dim) {
+        const uint32 columns[2] = {head_start + first, head_start + second};
         Pack<INPUT> x[2] = {};
         REAL y[2][PACK] = {};
 #pragma unroll
@@ -325,6 +327,7 @@ __device__ __forceinline__ void rotate(const Arguments& args) {
             if (counts[n] > 0) row.add_bias(y[n], x[n], args.bias, columns[n], counts[n]);
 #pragma unroll
         for (int i = 0; i < PACK; ++i) {
+            // Without `split`, pair i is the elements 2i and 2i + 1 of the two packs together.
             if (split) rotate_pair(i, y[0][i], y[1][i]);
             else if (rotates) rotate_pair(i, y[2 * i / PACK][2 * i % PACK], y[2 * i / PACK][2 * i % PACK + 1]);
         }

@@ -89,6 +89,7 @@ def pack_step(
     rotation = rotation or Rotation()
     arrays = x, up, residual, out
     pack = 4 if variant.element in ("float32", "float64") else 8  # the elements that a thread reads at once
+    # Numbers are all multiples of a power of two if their bitwise OR is. A pack is read from a multiple of 16 bytes.
     is_aligned = (
         (weight | bias | up_bias) % 16 == 0
         and (rotation.head_dim | rotation.pairs) % pack == 0
@@ -96,6 +97,7 @@ def pack_step(
     )
     # The threads that share a row: the smallest power of two that keeps it in registers, up to a whole block.
     lanes = min(THREADS, 1 << ((out.width - 1) // (pack * KEPT_PACKS)).bit_length())
+    # Only the step "rotate" has a ``head_dim``.
     row_threads = _rotary_threads(rotation, out.width, pack) if rotation.head_dim else lanes
     array_fields = [field for rows in arrays for field in (rows.fields if rows else _ABSENT)]
     packed = _ARGUMENTS.pack(

@@ -115,13 +115,14 @@ def linear_attention(
         merged_request, _ = merged_batches(request)
         opened, inputs, attention = open_inputs(checked_request(merged_request), stack)
         batch, heads, queries, dim = inputs.q.shape
-        _, key_heads, keys, width = inputs.v.shape
+        _, key_heads, keys, value_dim = inputs.v.shape
     segments_of(attention.mask, batch, queries, keys)  # refuses other masks
     decays = _decays(decay, heads, key_heads)
+    # For the decay, query i counts as token i + offset. Without a decay, the offset does not matter.
     stated_offsets = (0,) if causal else causal_offsets(checked_mask(opened.mask))
     offsets = (0,) if decay is None else _offsets(stated_offsets, attention.mask, batch, queries)
-    chunk = chunk_tokens(keys, dim, width)
-    shape = queries, keys, dim, width
+    chunk = chunk_tokens(keys, dim, value_dim)
+    shape = queries, keys, dim, value_dim
     reduction = LinearAttention(feature_map, decays, normalize, chunk, shape, offsets)
     return Call(replace(request, reduction=reduction))
 

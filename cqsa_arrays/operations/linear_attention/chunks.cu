@@ -192,7 +192,7 @@ struct Block {
     const int keys = run.keys;
     const double decay = args.decays[key_place.head * args.variants + variant];
     const bool is_causal = run.is_causal;
-    const bool is_owner = warp_index() < OWNERS;                     // this warp owns a part of S
+    const bool owns_sum = warp_index() < OWNERS;                     // this warp owns a part of S
     const bool owns_ones = NORMALIZE && warp_index() == OWNERS - 1;  // that part is the column of ones
 
     __device__ __forceinline__ int key_tiles() const { return (keys + TILE - 1) / TILE; }
@@ -212,7 +212,7 @@ struct Block {
     __device__ __forceinline__ int value_coordinate(int i) const {
         const int coordinate = value_slice * VALUE_DIM + 16 * warp_index() + row_of(i);
         return owns_ones ? (row_of(i) ? -1 : args.value_dim)
-                         : (is_owner && coordinate < args.value_dim ? coordinate : -1);
+                         : (owns_sum && coordinate < args.value_dim ? coordinate : -1);
     }
 
     // Call `action(in_register, in_memory)` for each of this thread's elements of S that exists, with its counterpart
@@ -228,13 +228,13 @@ struct Block {
         });
     }
 
-    // Compute the run for the slice of the queries and keys that begins at coordinate `first`.
-    __device__ __forceinline__ void walk(int first) const {
+    // Compute the run for the slice of the queries and keys that begins at `first_coordinate`.
+    __device__ __forceinline__ void walk(int first_coordinate) const {
         Sum sum = {};
-        if (args.out.data && run.sums >= 0)
-            each_stored(sum, first, [](REAL& in_register, REAL& in_memory) { in_register = in_memory; });
-        Copy<HEAD_DIM, true> q(args.q, row_place, first, args.dim);
-        Copy<HEAD_DIM, true> k(args.k, key_place, first, args.dim);
+        if (args.out.data && run.sums >= 0)  // in the last pass, S begins as the prefix, if the run has one
+            each_stored(sum, first_coordinate, [](REAL& in_register, REAL& in_memory) { in_register = in_memory; });
+        Copy<HEAD_DIM, true> q(args.q, row_place, first_coordinate, args.dim);
+        Copy<HEAD_DIM, true> k(args.k, key_place, first_coordinate, args.dim);
         Copy<VALUE_DIM, false> v(args.v, key_place, value_slice * VALUE_DIM, args.value_dim);
         auto fetch = [&](int tile) {
             if (args.aligned && tile < tiles()) {
@@ -251,7 +251,7 @@ struct Block {
             const bool has_rows = tile_rows.low < tile_rows.high;
             if (!TENSOR) fetch(tile);
             if (has_rows) q.put(shared.q, tile_rows, args.aligned);
-            if (tile_keys.high != 0) {
+            if (tile_keys.high != 0) {  // the tile has keys
                 k.put(shared.k, tile_keys, args.aligned);
                 v.put(shared.v, tile_keys, args.aligned);
             }
@@ -259,30 +259,33 @@ struct Block {
             if (TENSOR) fetch(tile + 1);
             Results results;
             if (has_rows && is_causal) multiply_pairs(shared);
-            if (has_rows && is_owner) sum.multiply_queries(results, shared);
-            if (tile_keys.high != 0 && is_owner) sum.add_keys(shared, tile_keys.high, decay < 1);
+            // The rows use S before the tile's keys enter it. `finish` adds these keys from the pairs.
+            if (has_rows && owns_sum) sum.multiply_queries(results, shared);
+            if (tile_keys.high != 0 && owns_sum) sum.add_keys(shared, tile_keys.high, decay < 1);
             __syncthreads();
-            if (has_rows) finish(results, tile_rows, first);
+            if (has_rows) finish(results, tile_rows, first_coordinate);
         }
         // The first pass stores S. Every slice of the values has the column of ones, but only the first stores it.
         if (!args.out.data && !(owns_ones && value_slice != 0))
-            each_stored(sum, first, [](REAL& in_register, REAL& in_memory) { in_memory = in_register; });
+            each_stored(sum, first_coordinate, [](REAL& in_register, REAL& in_memory) { in_memory = in_register; });
     }
 
     // Complete the rows of a tile, whose `results` so far are phi(Q) S. Add the terms of the tile's own keys. In the
     // last slice of the keys, also normalise or decay the rows, and store them. Contains a barrier.
-    __device__ __forceinline__ void finish(Results& results, const Slots& slots, int first) const {
-        if (is_causal && is_owner) {
+    __device__ __forceinline__ void finish(Results& results, const Slots& slots, int first_coordinate) const {
+        if (is_causal && owns_sum) {
+            // S is decayed to the key before the tile, from which the row in slot s is s + 1 tokens away.
             if (decay < 1)
                 each_element<TILE / 8>([&](int n, int i) { results[n][i] *= shared.powers[column_of(n, i) + 1]; });
             add_pairs(results, shared);
         }
-        const bool is_last_slice = first + HEAD_DIM >= args.dim;
+        const bool is_last_slice = first_coordinate + HEAD_DIM >= args.dim;
         // Whether rows lie after their last key, and so decay further. With NORMALIZE, that factor would cancel.
         const bool decays_further = !NORMALIZE && decay < 1 && (run.gap || !is_causal);
-        if (args.dim > HEAD_DIM) sum_over_slices(results, slots, first, is_last_slice);
+        if (args.dim > HEAD_DIM) sum_over_slices(results, slots, first_coordinate, is_last_slice);
 
-        // fma(x, 0, x) turns an infinity into NaN, and leaves a finite x as it is.
+        // Set the last factor of each row. The sums of the weights are row 0 of the warp with the ones, in the elements
+        // i < 2. fma(x, 0, x) turns an infinity into NaN, and leaves a finite x as it is.
         if (owns_ones && row_of(0) == 0)
             each_element<TILE / 8>([&](int n, int i) {
                 const REAL weight_sum = results[n][i];

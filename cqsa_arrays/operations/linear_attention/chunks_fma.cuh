@@ -63,7 +63,7 @@ struct Sum {
         for (int receiver = 0; receiver < 4; ++receiver)
 #pragma unroll
             for (int group = 0; group < TILE / 8; ++group) {
-                REAL parts[4] = {};
+                REAL parts[4] = {};  // this lane's share of the receiver's `results[group]`
 #pragma unroll
                 for (int column = 0; column < 2; ++column)
                     each_element<HEAD_DIM / 8>([&](int n, int i) {
@@ -99,6 +99,7 @@ struct Sum {
                     tile_sums[n][i] = fma(value, read_coordinate(shared.k[key], first + n, i), tile_sums[n][i]);
                 });
             each_element<GROUP>([&](int n, int i) {
+                // Kahan's summation: `error` keeps what the addition loses, and decays with S.
                 REAL& total = elements[first + n][i];
                 REAL& error = errors[first + n][i];
                 const REAL before = total * factor;

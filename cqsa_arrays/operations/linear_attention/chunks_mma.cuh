@@ -65,7 +65,7 @@ __device__ __forceinline__ float unpacked(uint32 pair, int half) {
 // Set `shared.pairs` to the decayed lower triangle of Q K'. The last two warps compute 16 rows each, because they own
 // no part of S if the values are short.
 __device__ __forceinline__ void multiply_pairs(Shared& shared) {
-    const int top = 16 * (WARPS - 1 - warp_index());
+    const int top = 16 * (WARPS - 1 - warp_index());  // this warp's first row
     if (top >= TILE) return;
     Results pairs = {};
 #pragma unroll
@@ -75,9 +75,10 @@ __device__ __forceinline__ void multiply_pairs(Shared& shared) {
         multiply_by_rows(pairs, a, shared.k, d);
     }
     each_element<TILE / 8>([&](int n, int i) {
-        const int distance = top + row_of(i) - column_of(n, i);
+        const int distance = top + row_of(i) - column_of(n, i);  // from the key to the query
         pairs[n][i] = distance < 0 ? 0 : pairs[n][i] * shared.powers[max(distance, 0)];
     });
+    // Scale each row so that it fits 16 bits. Store two adjacent elements at a time, and the row's unit once.
     const Units units(pairs);
     each_element<TILE / 8>([&](int n, int i) {
         if (i % 2 == 0)
@@ -151,6 +152,7 @@ struct Sum {
             uint32 a[4];  // values
             uint32 b[4];  // keys
             load_transposed(a, square_address<false>(shared.v, key, 16 * warp_index()));
+            // One of the two values in register j, decayed from its key to the last. Empty slots hold 0.
             auto decayed = [&](int j, int half) {
                 return unpacked(a[j], half) * shared.powers[max(0, count - 1 - key - column_of(j / 2, half))];
             };

@@ -83,7 +83,11 @@ class Launcher:
     def _launch_runs(
         self, runs: Sequence[np.ndarray], decays: np.ndarray, heads: int, q: Any, k: Any, v: Any, sums: Any, out: Any
     ) -> None:
-        """Launch chunks.cu for as many runs at a time as the table holds. Without ``q`` and ``out``, it writes sums."""
+        """Launch chunks.cu for as many runs at a time as the table holds. Without ``q`` and ``out``, it writes sums.
+
+        ``runs`` has an array for each batch entry, or one for all. ``heads`` counts the query heads or, without ``q``,
+        the sums of a chunk: one for each key head and decay.
+        """
         variant = self.variant
         batch, key_heads, _, dim = k.shape
         value_dim = v.shape[3]
@@ -91,12 +95,12 @@ class Launcher:
         all_runs = np.concatenate(runs)
         all_runs["batch"] = np.repeat(np.arange(len(runs)), list(map(len, runs)))
         runs_at_once = min(MAX_RUNS, (self.table.nbytes - decays.nbytes) // RUN.itemsize)
-        slices = -(-value_dim // variant.value_dim)
+        slices = -(-value_dim // variant.value_dim)  # each slice of the values has its own thread blocks
         rows = 0 if out is None else out.shape[2]
         out_kind = 0 if out is None else _KINDS[out.dtype]
         weights_address = 0 if self.weights is None else self.weights.data.ptr
-        weights_fields = weights_address, heads * rows * slices, rows * slices, slices
-        pack = 4 if k.itemsize > 2 else 8
+        weights_fields = weights_address, heads * rows * slices, rows * slices, slices  # strides of batch, head and row
+        pack = 4 if k.itemsize > 2 else 8  # the elements that a thread reads at once
         aligned = all(is_aligned(array) and array.shape[3] % pack == 0 for array in (q, k, v) if array is not None)
         for part in Range(0, len(all_runs)).split(runs_at_once):
             decays_address, runs_address = self._upload(decays, all_runs[part.slice])

@@ -27,11 +27,13 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const __grid_consta
     const int64 thread = int64(blockIdx.x) * THREADS + threadIdx.x;
     const int64 width = args.variants * args.elements;
     const int64 element = thread % width;
+    // The thread's batch entry and head.
     const Place place = {int(thread / width / args.heads), int(thread / width % args.heads)};
     if (place.batch >= args.batches) return;
     const double factor = args.factors[thread / args.elements % (args.heads * args.variants)];
     const unsigned char* restarts = args.restarts + place.batch * args.restart_stride;
     double total = 0;  // the prefix of the current chunk
+    // Begin at the first column, or earlier if rows precede it: these get 0.
     for (int64 first = min64(0, args.first_row); first < args.stop_row; first += AHEAD) {
         ARITHMETIC sums[AHEAD];
 #pragma unroll
@@ -46,7 +48,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) attend(const __grid_consta
             if (chunk >= args.stop_row) return;
             if (chunk >= args.first_row && args.adds) static_cast<double*>(args.prefixes)[index] += total;
             else if (chunk >= args.first_row) static_cast<ARITHMETIC*>(args.prefixes)[index] = total;
-            total = chunk < 0 || restarts[chunk] ? sums[i] : fma(factor, total, double(sums[i]));
+            total = chunk < 0 || restarts[chunk] ? sums[i] : fma(factor, total, double(sums[i]));  // for the next chunk
         }
     }
 }

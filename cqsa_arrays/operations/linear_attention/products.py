@@ -97,14 +97,19 @@ class Products:
     def attend_causally(
         self, queries: Sequence[Array], prepared: Sequence[Array], outs: Sequence[Array], starts: Sequence[int]
     ) -> None:
-        """Write the outputs of causal runs. ``starts`` has, for each run, the last key that its first row sees."""
+        """Write the outputs of causal runs. ``starts`` has, for each run, the last key that its first row sees.
+
+        Each query is placed at the position of its last key, so the pairs of a block form a lower triangle.
+        ``prepared`` is the result of ``prepare``.
+        """
         k, v, sums = prepared
         blocks, block = k.shape[3:5]
         q = self._features(queries, blocks * block, block, starts=starts)
         weights = np.matmul(q, k.swapaxes(4, 5), out=self._empty(*k.shape[:5], block))
-        weights *= self._triangle(block)
+        weights *= self._triangle(block)  # hides later keys, and decays the others
         result = np.matmul(weights, v, out=self._empty(*v.shape))
         earlier = np.matmul(q, sums, out=self._empty(*v.shape))  # the part that comes from earlier blocks
+        # The sums are decayed to the key before the block, from which row i is i + 1 tokens away.
         result += self._decay(earlier, np.arange(1, block + 1)[None, :, None])
         if not np.isfinite(result).all():
             # A hidden pair gives 0 * NaN, which may have spoiled earlier rows. So multiply only the finite values

@@ -97,21 +97,21 @@ class _KeyHead:
 
     @np.errstate(all="ignore")
     def _sum(self, keys: Range) -> np.ndarray:
-        """Return the sums of one span, decayed to its last key."""
+        """Return the sums of one span, decayed to its last key, in the layout that the class describes."""
         values = self._buffer("values", (len(keys), self._v.shape[3]), np.float64)
         k = self._buffer("keys", (len(keys), self._k.shape[3]), self._k.dtype)
         with self._lock:
             self._v.read(self._batch, self._head, keys, values[None, None])
             self._k.read(self._batch, self._head, keys, k[None, None])
         features = self._buffer("features", k.shape, np.float64)
-        if k.itemsize == 2:
+        if k.itemsize == 2:  # look the features up by the bits of the keys
             bits = self._buffer("bits", k.shape, np.intp)
             np.copyto(bits, k.view(np.uint16))
             _features_of_halves(self._feature_map, k.dtype).take(bits, out=features, mode="wrap")
         else:
             np.copyto(features, k)
             features = FEATURE_MAPS[self._feature_map](features)
-        powers = self._powers[-len(keys) :]
+        powers = self._powers[-len(keys) :]  # the decay from each key to the last
         if self._decay < 1:
             values *= powers[:, None]
         products = np.dot(features.T, values)
@@ -149,9 +149,11 @@ def exact_rows(
         rows_by_keys = _rows_by_keys(sample, b, rows)
         q = np.array([read_tokens(sample.inputs.q, b, head, rows) for head in range(heads)[query_heads.slice]])
         q = FEATURE_MAPS[feature_map](q)
+        # The features of the queries for each of the ``sums``: signed for the first, and absolute for the bounds.
         features = np.array([q, np.abs(q), np.abs(q)][: len(sums)])
 
         def take(keys: Range, total: np.ndarray) -> None:
+            """Multiply the rows that see exactly these ``keys``, if there are any, by the ``total`` of the keys."""
             indices = rows_by_keys.get(keys)
             if indices:
                 if has_16_bits:
@@ -167,12 +169,13 @@ def exact_rows(
     with single_threaded_blas():
         for b, group in np.ndindex(batch, decays.size):
             add_group(b, group, decays.item(group))
+    # Infinities become NaN, as in the kernels. The last column holds the sum of the weights.
     values = np.where(np.isfinite(sums[0]), sums[0], np.nan)
     errors = _allowed_errors(sample, sums)
     if normalize:
         weights = np.where(values[..., -1:] == 0, np.inf, values[..., -1:])  # a row without weight gives zeros
         values = values / weights
-        errors = (errors + np.abs(values) * errors[..., -1:]) / np.abs(weights)
+        errors = (errors + np.abs(values) * errors[..., -1:]) / np.abs(weights)  # the error of a quotient
     return Expected(rows, values[..., :-1], np.hypot.reduce(np.nan_to_num(errors[..., :-1], posinf=0), axis=-1))
 
 

@@ -66,10 +66,11 @@ class Segments:
             stop = min(piece_stop, rows.stop)
             # Row ``stop - 1`` sees the keys from ``low`` to ``high``.
             high = piece_high - (piece_stop - stop) if is_causal else piece_high
+            # Causal rows end at consecutive keys. Other rows all end at the same one.
             final_keys = Range(high - (stop - first if is_causal else 1), high) & columns  # the last key of each row
             if not len(final_keys):
                 continue
-            for start in range(final_keys.start // chunk * chunk, final_keys.stop, chunk):
+            for start in range(final_keys.start // chunk * chunk, final_keys.stop, chunk):  # each chunk's first key
                 keys = Range(max(low, start), min(high, start + chunk))
                 if is_causal:
                     shift = stop - high  # from a row's last key to the row

@@ -56,12 +56,15 @@ class ChunkTasks:
                 yield partial(add, b, h, variant, rows)
 
     def prefix_sums(self, part: Part, prefixes: Array) -> Iterator[Task]:
-        """Add the sums of chunks to the prefixes of all later chunks that begin in the same segment."""
+        """Add the sums of chunks to the prefixes of all later chunks that begin in the same segment.
+
+        Rows and columns are both chunks here. A task scans the sums of one key head and one decay, its ``variant``.
+        """
         rows = part.rows.tokens
 
         def scan(b: int, h: int, variant: int, scratch: Array) -> None:
             entry = self.entries[part.group.batch.start + b]
-            factor = self.decays.item(part.group.key_heads.start + h, variant) ** self.chunk
+            factor = self.decays.item(part.group.key_heads.start + h, variant) ** self.chunk  # the decay over one chunk
             targets = self._unpacked(prefixes)[b, h, :, variant]
             first_chunk = entry.start_of(rows.start * self.chunk) // self.chunk  # of the first row's segment
             for block in part.columns:
@@ -70,6 +73,7 @@ class ChunkTasks:
                 total = np.zeros(sums.shape[1:], np.float64)
                 # Scan the block: each chunk gets the running total of the chunks before it.
                 for row in range(max(first_chunk, columns.start) + 1, min(rows.stop, columns.stop + 1)):
+                    # A segment that begins after the start of the previous chunk takes nothing from older chunks.
                     restarts = entry.start_of(row * self.chunk) > (row - 1) * self.chunk
                     total = sums[row - 1 - columns.start] + (np.zeros_like(total) if restarts else factor * total)
                     if row >= rows.start:
@@ -147,7 +151,11 @@ class _Outputs:
                 self._attend_runs(batch.slice, heads.slice, block, runs[stack.slice], scratch)
 
     def _attend_runs(self, batch: slice, heads: slice, block: Block, runs: list[Run], scratch: Array) -> None:
-        """Compute a stack of ``runs`` for each query head of these key ``heads``."""
+        """Compute a stack of ``runs`` for each query head of these key ``heads``.
+
+        ``member`` numbers the query heads of a key head. Methods of ``products`` use up its scratch, so those whose
+        arrays are temporary run on a copy, ``replace(products)``.
+        """
         chunks = self._chunks
         keys = [block["k"][batch, heads, run.keys.within(block.tokens)] for run in runs]
         values = [block["v"][batch, heads, run.keys.within(block.tokens)] for run in runs]
@@ -171,6 +179,7 @@ class _Outputs:
                 replace(products).attend_causally(queries, prepared, outs, starts)
             else:
                 replace(products).attend_to_sums(queries, self._latest_sums[id(scratch)].sums, outs)
+            # So far the rows are decayed to their last key. Decay them over the gap from there.
             for run, out in zip(runs, outs, strict=True):
                 products.fade(out, run.gap(self._offset), step=0 if is_causal else 1)
 

@@ -60,13 +60,14 @@ def chunks_variant(
     real_bytes = max(4, np.dtype(element).itemsize)
     operand_bytes = 2 if tensor else real_bytes
     owner_warps = value_dim // 16 + (1 if normalize else 0)  # each owns 16 columns of the sum, or that of the weights
+    # ``struct Shared``: each token has a row of q, k, v and pairs, each with 16 bytes of padding.
     tile_bytes = TILE_TOKENS * ((2 * dim + 16 * owner_warps + TILE_TOKENS) * operand_bytes + 4 * 16)
-    shared_bytes = tile_bytes + 4 * (TILE_TOKENS + 1) * real_bytes
+    shared_bytes = tile_bytes + 4 * (TILE_TOKENS + 1) * real_bytes  # its four vectors of factors
     variant = ChunksVariant(
         "chunks.cu", element, dim, value_dim, TILE_TOKENS, TILE_TOKENS, max(_MIN_WARPS, owner_warps), shared_bytes,
         feature_map=feature_map, normalize=normalize, tensor=tensor,
     )  # fmt: skip
-    # A second block computes while the first waits at a barrier.
+    # Small variants put two blocks on a multiprocessor: one computes while the other waits at a barrier.
     return replace(variant, blocks=2 if variant.warps <= 5 and dim <= 64 else 1)
 
 

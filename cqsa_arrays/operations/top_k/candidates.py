@@ -68,9 +68,9 @@ def partial_sort(e: Emitter, pointer: Value, start: Value, stop: Value, low: Val
     """Quicksort the entries from ``start`` to ``stop``, best first. It finishes only the places ``low`` to ``high``."""
     entries = Entries(pointer, bits)
     size = stop - start
-    with e.when((stop <= low) | (start >= high)):
+    with e.when((stop <= low) | (start >= high)):  # none of these places is wanted
         e.leave()
-    with e.when(size <= SHORT_LIST):
+    with e.when(size <= SHORT_LIST):  # insertion sort, without branches
         with e.range(start + 1, stop) as i:
             moving = e.variable(entries[i])
             with e.loop(i, start=start) as j:
@@ -81,9 +81,11 @@ def partial_sort(e: Emitter, pointer: Value, start: Value, stop: Value, low: Val
             entries[i] = moving.value
         e.leave()
     # The pivot is the median of three entries at hashed places, so that no pattern in the data takes quadratic time.
-    noise = (entries[start].astype(I64) + stop) * 0x5851F42D4C957F2D
+    noise = (entries[start].astype(I64) + stop) * 0x5851F42D4C957F2D  # an odd multiplier that mixes the bits
+    # Each 16 bits of the noise are a fraction of the range.
     a, b, c = (start + (((noise >> shift) & 0xFFFF) * size >> 16) for shift in (16, 32, 48))
     x, y, z = entries[a], entries[b], entries[c]
+    # An entry is the median if it beats exactly one of the other two.
     place = e.where((x > y) ^ (x > z), a, e.where((x > y) ^ (y > z), c, b))
     pivot = entries[place]
     border = e.variable(start)  # the entries before it beat the pivot

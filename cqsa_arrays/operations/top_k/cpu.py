@@ -116,21 +116,21 @@ class HostTopK(PanelKernel):
         keys = inputs.key_tokens
         threads = len(addresses)
         panels = min(GROUP_PANELS, -(-self._scratch.rows // self._tile.rows))
-        wanted_rows, _, _ = work_items(inputs.dtype, inputs.shape, threads, panels)
+        wanted_rows, _, _ = work_items(inputs.dtype, inputs.shape, threads, panels)  # the rows that balance the threads
         item_rows = min(self._scratch.rows, wanted_rows)
         items = batches * heads * -(-rows // item_rows)
 
         is_sorted = self._order is not None  # then most segments would be empty
         segments = 1 if is_sorted else _power_of_2(min(MAX_SEGMENTS, keys // BLOCK_KEYS))
-        segment_keys = -(-keys // (segments * BLOCK_KEYS)) * BLOCK_KEYS
-        segment_step = int(segments * SEGMENT_STEP) | 1
+        segment_keys = -(-keys // (segments * BLOCK_KEYS)) * BLOCK_KEYS  # in whole cache blocks
+        segment_step = int(segments * SEGMENT_STEP) | 1  # an odd step visits each of 2**n segments once
         # If there are few rows, several items have the same rows, and each takes a share of the segments.
         max_shares = min(segments, keys // max(MIN_SEGMENT_KEYS, MIN_KEYS_PER_PLACE * count))
         shares = _power_of_2(min(max_shares, ITEMS_PER_THREAD * (threads - 1) // items))
         mutex = np.zeros(1, np.int64)  # 1 while a thread holds it
 
         fields = list(inputs.fields)
-        if self._code.score_rows:
+        if self._code.score_rows:  # few rows: this function takes the place of ``score_block``
             fields[_SCORE_FIELD] = self._code.score_rows
         call = SearchCall.layout.pack(
             item_rows, panels, segment_keys, *fields,
@@ -139,6 +139,7 @@ class HostTopK(PanelKernel):
             self._factors.ctypes.data, *key_indices,
         )  # fmt: skip
         flops = items * item_rows * keys * 2 * head_dim
+        # Rows are done when all their shares are.
         progress = ItemProgress(done or (lambda _: None), inputs, item_rows)
         run_items(
             self._code.search, call, shares * items, threads, flops, LAYER_BYTES * inputs.layer_count, addresses,

@@ -17,7 +17,8 @@ MIN_BYTES_AHEAD = 8192
 def _lane_sums(e: Emitter, call: SearchCall, query: Value, key: Value, later_key: Value, kind: str) -> Value:
     """Return a vector whose lanes add up to a product or squared distance, and prefetch ``later_key``.
 
-    D must be at least the length of a vector.
+    A long running sum loses digits. So ``run_sum`` starts from zero every ``LANE_SEGMENT_DIM`` coordinates, and
+    ``earlier_runs`` adds up the finished runs. D must be at least the length of a vector.
     """
     dim = call.head_dim
     factors = call.coordinate_factors
@@ -34,15 +35,15 @@ def _lane_sums(e: Emitter, call: SearchCall, query: Value, key: Value, later_key
     last_vector = dim - e.lanes
     a, b = operands(last_vector)
     overlap = e.below(-dim % e.lanes)
-    total = e.variable(e.where(overlap, 0, a * b))
-    earlier = e.variable(-0.0, e.vector)
+    run_sum = e.variable(e.where(overlap, 0, a * b))
+    earlier_runs = e.variable(-0.0, e.vector)  # adding -0 changes no bit
     with e.range(0, last_vector, LANE_SEGMENT_DIM) as start:
         with e.when(start > 0):
-            earlier.value += total.value
-            total.value = 0
+            earlier_runs.value += run_sum.value
+            run_sum.value = 0
         with e.loop(e.minimum(start + LANE_SEGMENT_DIM, last_vector), e.lanes, start) as first:
-            total.value = e.fma(*operands(first), total.value)
-    return earlier.value + total.value
+            run_sum.value = e.fma(*operands(first), run_sum.value)
+    return earlier_runs.value + run_sum.value
 
 
 def _score(e: Emitter, total: Value, kind: str) -> Value:

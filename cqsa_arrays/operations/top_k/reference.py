@@ -49,6 +49,7 @@ def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> tupl
     scores = np.full(listed.shape, -np.inf)
     errors = np.zeros(listed.shape)
     best_unlisted = np.full(len(rows), -np.inf)  # a lower bound; NaN spreads through maxima, as it ranks first
+    # Find the exact score of each listed key, and the best of all other keys. A tile's keys are consecutive.
     for tile_rows, tile in tiles_of_queries(sample, batch, head, rows):
         columns = listed[tile_rows] - tile.keys[0]
         row, place = np.nonzero((columns >= 0) & (columns < len(tile.keys)))
@@ -66,7 +67,7 @@ def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> tupl
     later = np.column_stack([(scores - errors)[:, 1:], best_unlisted])
     best_later = np.maximum.accumulate(later[:, ::-1], axis=1)[:, ::-1].astype(dtype)
     is_right = np.isnan(scores) | ((scores + errors).astype(dtype) >= best_later)
-    is_right &= (scores == -np.inf) == (listed == -1)
+    is_right &= (scores == -np.inf) == (listed == -1)  # a place is empty, or has a visible key
     # The stored scores must be in order exactly, and no key may be listed twice.
     _, in_order = best_of(stored, listed, listed.shape[1])
     is_right &= in_order == listed

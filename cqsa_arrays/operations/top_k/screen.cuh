@@ -57,8 +57,10 @@ struct Screen {
                         if constexpr (DISTANCES) v[j] = (v[j] - centre[j]) * f[j];
                         square = fmaf(v[j], v[j], square);
                     }
-                    return {pack_pair<FLOAT16>(v[0] * scale, v[1] * scale), pack_pair<FLOAT16>(v[2] * scale, v[3] * scale)};
+                    return {
+                        pack_pair<FLOAT16>(v[0] * scale, v[1] * scale), pack_pair<FLOAT16>(v[2] * scale, v[3] * scale)};
                 };
+                // This thread's two rows, in the upper and the lower half of the fragment.
                 const uint2 upper = load_rounded(rows + row_of(0) * PITCH<HEAD_DIM>, row_scales[0], row_squares[0]);
                 const uint2 lower = load_rounded(rows + row_of(1) * PITCH<HEAD_DIM>, row_scales[1], row_squares[1]);
 #pragma unroll
@@ -70,6 +72,7 @@ struct Screen {
             }
         });
 
+        // e and the second term of A, from the top of this file.
         const float error = 0x1p-10f + 0x3p-23f * (call.head_dim + 256);
         const float underflow = square_root(call.head_dim) / 4;
         // Return a vector's term in the bound: |a|^2 - e A^2 for distances, else A. Also replace `square` by its sum
@@ -77,6 +80,7 @@ struct Screen {
         auto term_of = [&](float& square, float scale) {
             for (int offset = 1; offset < 4; offset *= 2) square += __shfl_xor_sync(~0u, square, offset);
             const float norm = square_root(square);
+            // A vector that may have overflowed float16 gets the size NaN.
             const float size = norm * scale < 0x1p15f ? fmaf(underflow, inverse(scale), norm) : not_a_number();
             const float term = DISTANCES ? square - error * size * size : size;
             if (!isfinite(square)) square = 0;
@@ -110,6 +114,7 @@ struct Screen {
                 }
             }
         }
+        // The longest key of this tile, over the whole warp, sets the scale of the next.
         for (int offset = 4; offset < 32; offset *= 2)
             largest_key_square = fmaxf(largest_key_square, __shfl_xor_sync(~0u, largest_key_square, offset));
         key_scale = scale_for(largest_key_square);
@@ -135,11 +140,12 @@ struct Screen {
 // The score of the query `row` and the key `token`, computed by one thread from global memory. It sums in the same
 // order and the same chunks as a tile does, so it has the same bits.
 __device__ __noinline__ float exact_score(const Call& call, Place place, int key_head, int64 row, int64 token) {
-    const Piece* piece = call.pieces;
+    const Piece* piece = call.pieces;  // find the block of keys that holds the token
     while (token < piece->start || token >= piece->start + piece->tokens) ++piece;
     const Element* query = static_cast<const Element*>(call.queries) + element_of(call.query_strides, place, row);
     const Element* key = static_cast<const Element*>(piece->keys) +
                          element_of(call.key_strides, {place.batch, key_head}, token - piece->start);
+    // `with_coordinate` adds a term of the product or squared distance. Chunks are added as in `Factors::multiply`.
     float earlier[1];
     ChunkSums<1> sums = {call.head_dim, {}, earlier};
 #pragma unroll 1

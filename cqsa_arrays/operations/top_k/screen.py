@@ -51,23 +51,24 @@ def choose_centre(e: Emitter, call: Call, item: Item, centre: Value) -> None:
 def pack_queries(e: Emitter, call: SearchCall, item: Item, panel: Panel, centre: Value, rows: Rows) -> None:
     """Fill a panel with w in place of its queries, and set their terms and errors."""
     queries = call.queries
-    panel.is_packed = 1
+    panel.is_packed = 1  # keeps ``scored_blocks`` from packing the plain queries
     with e.loop(panel.vectors) as v:
         packed = e.at(panel.queries, 0, v)
         first = queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
         to_lanes(e, packed, first, queries.row_stride, panel.rows - v * e.lanes, e.itemsize, call.head_dim)
         term = e.variable(0, e.vector)  # A + w . c
         size = e.variable(0, e.vector)  # the same with absolute values
+        # Each segment of coordinates is summed from zero, as ``relative_error`` assumes.
         with e.loop(call.head_dim, SEGMENT_DIM) as start:
-            part = e.variable(0, e.vector)
+            segment_sum = e.variable(0, e.vector)
             with e.loop(e.minimum(start + SEGMENT_DIM, call.head_dim), start=start) as d:
                 c, factor = ((x + d * e.itemsize).load(e.scalar) for x in (centre, call.coordinate_factors))
                 a = (e.load(packed, d, 0) - c) * factor
                 w = a * (2 * factor)
                 e.store(w, packed, d, 0)
-                part.value += e.fma(a, a, w * c)
+                segment_sum.value += e.fma(a, a, w * c)
                 size.value += e.fma(a, a, e.intrinsic("fabs", w * c))
-            term.value += part.value
+            term.value += segment_sum.value
         error = _error(e, call, size.value)
         e.store(error, rows.errors, 0, v)
         e.store(term.value - error, rows.terms, 0, v)

@@ -31,12 +31,13 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
     """Compute one work item. Candidates are entries of ``bits`` bits.
 
     ``distance`` is "gaussian" or "laplacian" if the call's scores are the products of ``screen``, and otherwise "".
+    Candidates then hold only upper bounds, until ``_score`` replaces them at the end.
     """
     item = item_of(e, call, work.item)
     # The scratch holds a block of scores, the panels, the candidates of each row, and the centre of the screen.
     panel_bytes = (call.head_dim * e.itemsize + ROW_BYTES) * e.tile.rows
     panels = e.at(work.scratch, BLOCK_KEYS)
-    first_turn = item.segment * call.item_segments
+    first_turn = item.segment * call.item_segments  # so far, ``item.segment`` numbers the item's share
     lists = panels + call.max_panels * panel_bytes
     centre = lists + call.item_rows * (call.capacity + 1) * (bits // 8)
     key_terms = e.stack(e.scalar, BLOCK_KEYS)
@@ -48,6 +49,7 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
             yield panel, Rows(e, call, item, panel, lists, bits), row
 
     with groups(e, call, item, work.workspace, panels, panel_bytes) as group:
+        # Each row begins without candidates. Its floor is the worst entry of its state.
         with _locked(e, call), each_row(group) as (panel, rows, row):
             rows.set_floor(row, state_entry(e, *_state_row(call, item, panel, row), call.count - 1, bits))
             (rows.sizes + row * 8).store(e.value(0))
@@ -56,6 +58,7 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
             with e.loop(group.size) as index:
                 panel = group.panels[index]
                 screen.pack_queries(e, call, item, panel, centre, Rows(e, call, item, panel, lists, bits))
+        # Collect candidates. The segments of the keys come in scattered order, so that sorted keys do not all pass.
         with e.loop(call.item_segments) as turn:
             item.segment = (first_turn + turn) * call.segment_step % call.segments
             with scored_blocks(e, call, item, group, work.scratch) as (panel, block):
@@ -64,18 +67,18 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
                         screen.set_key_terms(e, call, block, centre, key_terms)
                         terms_start.value = block.start
                 _add_block(e, call, item, panel, block, lists, key_terms, bits=bits, distance=distance)
-        if distance:
+        if distance:  # drop what the bounds rule out, and compute the distances of the rest
             with each_row(group) as (panel, _, row):
                 _prune(e, call, item, panel, lists, row, bits=bits, distance=distance)
-            last = Keys(call.key_blocks)[call.key_block_count - 1]
+            last_block = Keys(call.key_blocks)[call.key_block_count - 1]
             key_bytes = call.head_dim * e.itemsize
             first = Keys(call.key_blocks).start
-            stop = last.start + last.tokens
+            stop = last_block.start + last_block.tokens
             windows = 1 + e.minimum((stop - first) * key_bytes // WINDOW_BYTES, key_bytes // BYTES_PER_WINDOW)
-            tokens = (stop - first) // windows + 1
+            window_tokens = (stop - first) // windows + 1
             with e.loop(windows) as window, each_row(group) as (panel, _, row):
-                start = first + window * tokens
-                _score(e, call, item, panel, lists, row, start, start + tokens, bits=bits, distance=distance)
+                start = first + window * window_tokens
+                _score(e, call, item, panel, lists, row, start, start + window_tokens, bits=bits, distance=distance)
         with each_row(group) as (panel, _, row):
             _flush(e, call, item, panel, lists, row, bits=bits, distance=distance)
 
@@ -125,8 +128,9 @@ def _prune(
     entries = rows.candidates(row)
     size = rows.size(row)
     kept = e.variable(call.count)
-    with e.when(size <= call.count):
+    with e.when(size <= call.count):  # there is nothing to drop
         e.leave()
+    # Move the best ``count`` to the front, with the worst of them last.
     partial_sort(e, entries.pointer, 0, size, call.count - 1, call.count, bits=bits)
     floor = entries[call.count - 1]
     if distance:
@@ -137,10 +141,10 @@ def _prune(
             entry = entries[i]
             entries[kept.value] = entry
             kept.value += (decode(e, entry).score > bound).astype(I64)
-        if distance == "laplacian":
+        if distance == "laplacian":  # the floor is a score, but the bound is minus a squared distance
             bound = -e.intrinsic("sqrt", -bound)
-        floor = encode(e, bound, e.value(0), bits)
-    rows.set_floor(row, e.maximum(floor, entries[-1]))
+        floor = encode(e, bound, e.value(0), bits)  # with index 0, it wins all ties
+    rows.set_floor(row, e.maximum(floor, entries[-1]))  # ``entries[-1]`` is the floor so far
     (rows.sizes + row * 8).store(kept.value)
 
 
@@ -158,6 +162,7 @@ def _score(
     # loop scores the last one.
     pending = e.variable(-1)
     with e.loop(size + 1) as i:
+        # The extra turn reads nothing beyond the list, and takes ``start``, which passes the test below.
         token = e.where(i < size, decode(e, entries[i - (i == size).astype(I64)]).token, start)
         with e.when((token >= start) & (token < stop)):
             with e.when(pending.value >= 0):
@@ -179,7 +184,7 @@ def _flush(
     state = _state_row(call, item, panel, row)
     entries = rows.candidates(row)
     size = rows.size(row)
-    if distance:
+    if distance:  # replace tokens by the caller's indices, and keep only what beats the floor, ``entries[-1]``
         kept = e.variable(0)
         with e.range(0, size) as i:
             score, token = decode(e, entries[i])
@@ -253,9 +258,13 @@ def _add_block(
     e: Emitter, call: SearchCall, item: Item, panel: Panel, block: Block, lists: Value, key_terms: Value,
     *, bits: int, distance: str,
 ) -> None:  # fmt: skip
-    """Add the keys of a block that beat the floor of a row to its candidates."""
+    """Add the keys of a block that beat the floor of a row to its candidates.
+
+    It takes ``PART_KEYS`` keys at a time, here called a part, so that one word has a bit for each. With a ``distance``,
+    the block holds the products of ``screen``. Subtracting the terms of the key and the row gives upper bounds.
+    """
     rows = Rows(e, call, item, panel, lists, bits)
-    offset = block.offset
+    offset = block.offset  # of the first scored key within the cache block
     scores = block.scores
     start = block.start + offset
     passing_keys = e.stack(e.words, e.tile.vectors)  # for each row, a word with a bit for each key of a part
@@ -312,13 +321,15 @@ def _add_block(
 
     with parts(e, offset, block.count) as (first, keys):
         passing_rows = compare(first, keys)
-        with _set_bits(e, passing_rows & ((1 << panel.rows) - 1)) as row:
+        with _set_bits(e, passing_rows & ((1 << panel.rows) - 1)) as row:  # only rows that exist
             size, lacks_bound = append(row, first)
             # Make room if the next part might not fit.
             with e.when((size.value >= call.capacity - PART_KEYS) | (lacks_bound.value != 0)):
                 with e.when(lacks_bound.value == 0):
                     _prune(e, call, item, panel, lists, row, bits=bits, distance=distance)
-                if distance:  # the bounds cannot tell near ties apart
+                if distance:
+                    # Bounds cannot tell near ties apart, and a NaN bound says nothing. So compute the distances now if
+                    # pruning has freed no more than half of the room beyond ``count``, or if a bound is NaN.
                     is_crowded = 2 * rows.size(row) >= call.capacity - PART_KEYS + call.count
                     with e.when(is_crowded | (lacks_bound.value != 0)):
                         _score(e, call, item, panel, lists, row, 0, FAR, bits=bits, distance=distance)

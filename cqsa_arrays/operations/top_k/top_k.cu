@@ -119,6 +119,7 @@ __device__ __noinline__ void merge(Queue& queue, int waiting, List list, int64 c
         }
     }
 
+    // Insert the new entry behind the old and the new entries that precede it.
     if (position + rank < count) {
         scores[position + rank] = entry.score;
         tokens[position + rank] = entry.token;
@@ -142,6 +143,7 @@ __device__ __noinline__ void merge_parts(const Call& call, const Arrays& arrays,
         const Entry entry = list[min64(rank, arrays.width - 1)];
         const bool enters = rank < arrays.width && precedes(entry, state[arrays.width - 1]);
         const uint32 entering_lanes = __ballot_sync(~0u, enters);
+        // The entering lanes fill the queue without gaps.
         const uint32 slot = __popc(entering_lanes & ((1u << lane) - 1));
         if (enters) {
             queue.scores[slot] = entry.score;
@@ -187,6 +189,7 @@ struct Selection {
 #endif
             merge(queues[row], count, target_list(block, block.place.row + row), block.arrays.width);
         }
+        // The queue is empty now, and the merge may have raised the entry to beat.
         if (waiting > limit) {
             waiting = 0;
             read_last(block, i);
@@ -274,7 +277,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
 #if SCREENS
         screen.bound(scores, factors, tile);
         block.score(scores, tile);
-        exact = many_pass(scores, block, rows);
+        exact = many_pass(scores, block, rows);  // if so, score the whole tile
 #endif
         if (exact) {
             factors.multiply(scores, tile);
@@ -282,6 +285,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
         }
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
+            // Most tiles have no key that reaches the row's last entry. Ties and NaN go on to `enqueue`.
             bool all_worse = true;
 #pragma unroll
             for (int n = 0; n < KEYS; ++n) all_worse &= scores[i][n] < rows[i].last.score;
@@ -291,6 +295,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(
     };
     block.walk(fetch, arrived, compute);
 
+    // Merge all keys that still wait.
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) rows[i].merge_queues(block, shared.queues, i, 0);
 }

@@ -187,7 +187,7 @@ struct Block {
             __syncthreads();
             tile = next;
             next.step(call, view);
-            next.stage ^= 1;
+            next.stage ^= 1;  // the two tiles in shared memory take turns
         }
     }
 
@@ -289,9 +289,9 @@ struct Copies {
     template <int COUNT, typename Wanted>
     __device__ __forceinline__ void copy(
         Element* to, const Element* from, int64 stride, int count, int first, Wanted wanted) const {
-        const int length = dim() - first;
+        const int length = dim() - first;  // the coordinates that are left; later ones become 0
         from += first;
-        if (!block.call.aligned) {
+        if (!block.call.aligned) {  // copy element by element
 #pragma unroll 1
             for (int i = threadIdx.x; i < COUNT * WIDTH; i += THREADS) {
                 const int row = i / WIDTH;
@@ -310,6 +310,7 @@ struct Copies {
         for (int begin = 0; begin < COUNT; begin += THREADS / LANES) {
             const int row = begin + threadIdx.x / LANES;
             if (COUNT % (THREADS / LANES) && row >= COUNT) break;
+            // A word that is not `remaining` is filled with zeros. Its address stays in an existing vector.
             const Element* vector = from + min(row, count - 1) * stride + column;
             const int remaining = row < count && wanted(row) ? length - column : 0;
 #pragma unroll
@@ -350,7 +351,7 @@ struct Factors : Copies<VALUES> {
         if constexpr (!CHUNKED) {
             use(shared.rows, shared.columns[tile.stage], 0);
         } else {
-            __syncthreads();
+            __syncthreads();  // other threads may still read the chunks that the first copy overwrites
 #pragma unroll 1
             for (int first = -WIDTH; first < dim(); first += WIDTH) {  // the first iteration only copies
                 const uint32 next_chunk = uint32(first + WIDTH) / WIDTH;
@@ -368,7 +369,7 @@ struct Factors : Copies<VALUES> {
                     this->copy_columns(next.columns[0], tile, first + WIDTH);
                 }
                 commit_copies();
-                if (STAGES > 1) compute();
+                if (STAGES > 1) compute();  // while the next chunk is copied
                 if (first + WIDTH < dim()) {
                     wait_for_copies();
                     __syncthreads();

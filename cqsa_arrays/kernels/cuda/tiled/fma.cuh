@@ -57,11 +57,11 @@ __device__ __forceinline__ void multiply_vectors(
     // instead of three. The coordinates are scaled exactly, by a power of two of at most 1. The rest of the factor is
     // applied to the sums.
     const REAL factor = factor_at<REAL>(call, 0);
-    const REAL power = fminf(__int_as_float(__float_as_int(factor) & 0x7f800000), 1);
+    const REAL power = fminf(__int_as_float(__float_as_int(factor) & 0x7f800000), 1);  // without the mantissa
 #pragma unroll 2
     for (int d = 0; d < min(WIDTH, dim - first); d += PACK) {
-        REAL a[ROWS][PACK];
-        REAL b[PACK];
+        REAL a[ROWS][PACK];  // coordinates of the rows
+        REAL b[PACK];        // coordinates of a column
         REAL factors[PACK];
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) load_pack(a[i], rows + row_of(i) * PITCH<WIDTH> + d);
@@ -128,7 +128,8 @@ struct Sums {
         else add_exchanged<false>(rows, columns, exchange, call, first);
     }
 
-    // Add the terms of all columns of the tile, with the weights in `exchange`.
+    // Add the terms of all columns of the tile, with the weights in `exchange`. Here `key` counts these columns, while
+    // `c` and COLUMNS count this thread's coordinates. The vectors begin at coordinate `first`.
     template <bool HAS_NONFINITE>
     __device__ __forceinline__ void add_exchanged(
         const Element* rows, const Element* columns, const Exchange& exchange, const Call& call, int first) {

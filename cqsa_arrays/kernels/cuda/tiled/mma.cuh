@@ -82,6 +82,7 @@ __device__ __forceinline__ void multiply_vectors(
     for (int pair = 0; pair < ROWS * KEYS; ++pair) x[pair / KEYS][pair % KEYS] = 0;
 #pragma unroll
     for (int d = 0; d < WIDTH; d += 16) {
+        // Fragments of 16 rows each, and of 16 columns. A thread has 2 of these rows, and 4 of these columns.
         uint32 a[ROWS / 2][4];
         uint32 b[4];
 #pragma unroll
@@ -151,11 +152,12 @@ struct Sums {
         if (!__any_sync(~0u, overflows)) return;
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
+            // All lanes of a row must agree on its scale.
             for (int offset = 1; offset < ROW_LANES; offset *= 2)
                 largest[i] = fmaxf(largest[i], __shfl_xor_sync(~0u, largest[i], offset));
-            const int exponent = (__float_as_int(largest[i]) >> 23) - 127;
+            const int exponent = (__float_as_int(largest[i]) >> 23) - 127;  // floor(log2)
             const int scaled_exponent = exponent + MAX_POWER - halvings[i];
-            const int excess = scaled_exponent < 15 ? 0 : scaled_exponent - 12;
+            const int excess = scaled_exponent < 15 ? 0 : scaled_exponent - 12;  // halvings that bring it back to 2^12
             halvings[i] += excess;
 #pragma unroll
             for (int c = 0; c < COLUMNS; ++c) acc[i][c] *= two_to(-excess);
@@ -163,8 +165,11 @@ struct Sums {
     }
 
     // acc += a times the columns, with mma.sync. One load of `b` has 16 coordinates of 16 columns, for two products.
+    // A step has 16 columns. `c` counts this thread's coordinates, a quarter of all. Infinities and NaN in the columns
+    // count as 0; with PROPAGATES, only in hidden pairs.
     template <bool HAS_NONFINITE>
     __device__ __forceinline__ void add_fragments(const uint32 (&a)[KEYS / 4][ROWS / 2][4], const Element* columns) {
+        // `thread_now` keeps the compiler from holding the addresses of this rare case in registers.
         const uint32 thread = HAS_NONFINITE ? thread_now() : threadIdx.x;
         // The column and the coordinate that this lane addresses for ldmatrix.
         const uint32 key = thread % 16;

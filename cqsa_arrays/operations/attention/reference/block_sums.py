@@ -37,7 +37,7 @@ class Scores(NamedTuple):
 
 
 class BlockSums(threading.local):
-    """The steps whose time grows with the number of pairs. ``NumbaSums`` has the same steps as loops."""
+    """The steps whose time grows with the number of pairs. ``NumbaSums`` in numba_sums.py overrides them with loops."""
 
     rows_at_once = 64
 

@@ -75,18 +75,19 @@ class NumbaSums(BlockSums):
         if not (largest_value == 0 or 1e-100 < largest_value < 1e100):  # NumPy scales values before it squares them
             super().add_rounding(rounding, pairs, weights, buckets, values)
             return
+        # These have the layouts of ``ScoreRounding``. The loops add without signs, so each group has two buckets.
         lse = np.zeros(shift.shape)
         sums = np.zeros((2, *shift.shape, dim + 2))
-        groups = np.zeros((2 * GROUPS if rounding.repeats else 0, dim + 1, *shift.shape))  # one for each sign
+        groups = np.zeros((2 * GROUPS if rounding.repeats else 0, dim + 1, *shift.shape))
         is_first_order = rounding_sums(
             _matrix(pairs.scores), _matrix(sizes), _matrix(weights), shift.flatten(), values, buckets,
             rounding.score_error, lse.ravel(), sums.reshape(2, shift.size, -1),
             groups.reshape(len(groups), dim + 1, shift.size),
         )  # fmt: skip
         if is_first_order:
-            value_unit = 1.0 if largest_value > 0 else 0.0
+            value_unit = 1.0 if largest_value > 0 else 0.0  # the loops do not scale; 0 means that all values are 0
             rounding.add_sums(lse, sums, np.moveaxis(groups[::2] - groups[1::2], 1, -1), value_unit)
-        else:
+        else:  # some error is too large for the loops, so drop their sums
             super().add_rounding(rounding, pairs, weights, buckets, values)
 
     def hashes(self, keys: np.ndarray) -> np.ndarray:
@@ -124,7 +125,11 @@ def _normalized(vectors: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 @cached_on_disk
 @njit(nogil=True, fastmath=FUSED)
 def product_sizes(queries: np.ndarray, keys: np.ndarray, out: np.ndarray) -> None:
-    """Write ``BlockSums.sizes`` of each dot product to ``out`` (R, n). A bound needs few digits, so it uses float32."""
+    """Write ``BlockSums.sizes`` of each dot product to ``out`` (R, n). A bound needs few digits, so it uses float32.
+
+    The size is the norm of the product's terms, plus a multiple of the norm of its running sum, which is measured after
+    each of ``PARTIAL_SUMS`` nearly equal ranges of coordinates. Vectors are scaled, so that no square overflows.
+    """
     dim = keys.shape[1]
     rows, row_units = _normalized(queries)
     # For each key of a span: the running product, the sum of its squared terms, and that of its squared partial sums.
@@ -164,10 +169,11 @@ def rounding_sums(
     """Add the terms of ``ScoreRounding.add`` to first order. Return False if an error is too large for that.
 
     ``lse`` is (R,) and ``sums`` (2, R, Dv + 2). If keys repeat, each has one of the ``buckets`` of ``groups``
-    (buckets, Dv + 1, R).
+    (buckets, Dv + 1, R). ``sums[0]`` weights the ``_columns`` by the squared changes, and ``sums[1]`` by the squared
+    weights.
     """
     large_errors = 0
-    changes = np.empty((len(scores), SPAN))
+    changes = np.empty((len(scores), SPAN))  # how far the error of its score may move each weight
     squared_changes = np.empty(SPAN)
     squared_weights = np.empty(SPAN)
     for start in range(0, len(values), SPAN):
@@ -177,11 +183,12 @@ def rounding_sums(
             score = scores[i, start:]
             size = sizes[i, start:]
             weight = weights[i, start:]
-            base = largest[i]
+            row_largest = largest[i]
             total = 0.0
             for j in range(count):
-                error = score_error * min(size[j] + abs(score[j]) + abs(base), _LARGEST)
-                large_errors += (error >= 0.5) & (score[j] + error >= base + _MIN_EXPONENT)
+                error = score_error * min(size[j] + abs(score[j]) + abs(row_largest), _LARGEST)
+                # A large error matters only if the raised score has a weight above 0.
+                large_errors += (error >= 0.5) & (score[j] + error >= row_largest + _MIN_EXPONENT)
                 changes[i, j] = weight[j] * (1 + error) * error if weight[j] > 0 else 0.0
                 total += changes[i, j]
             for j in range(count):
@@ -198,7 +205,7 @@ def rounding_sums(
         if len(buckets):
             by_key = transposed(changes)
             for j in range(count):
-                for d in range(len(columns) - 1):
+                for d in range(len(columns) - 1):  # all but the squared norms
                     group = groups[buckets[start + j], d]
                     factor = columns[d, j]
                     for i in range(len(group)):

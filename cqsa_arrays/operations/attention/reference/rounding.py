@@ -86,6 +86,7 @@ class ScoreRounding:
         # A bias of finfo(float64).min hides a key: an overflow here would make it count.
         sizes = np.minimum(sizes + np.abs(scores) + np.abs(self.largest), np.finfo(np.float64).max)
         error = np.where(seen, self.score_error * sizes, 0.0)
+        # The largest weight that each key may get: to first order for a small error, else by the exponential, up to 1.
         max_weights = weights * (1 + error)
         if not error.max() < 0.5:  # also if it is NaN
             max_weights = np.where(error < 0.5, max_weights, np.exp(np.minimum(scores - self.largest + error, 0.0)))
@@ -95,10 +96,11 @@ class ScoreRounding:
             self._value_unit = float(np.abs(values).max())
         values = values / (self._value_unit or 1.0)
         columns = np.column_stack([values, np.ones(len(values)), np.square(values).sum(axis=1)])
-        changes = max_weights * np.minimum(error, 1.0)
+        changes = max_weights * np.minimum(error, 1.0)  # how far each weight may move
         squares = np.square(np.stack([changes, weights]))
         self._sums += (squares.reshape(-1, len(values)) @ columns).reshape(self._sums.shape)
         # With random signs, the squares of these sums are on average the sum of squares over distinct keys.
+        # There are groups only if keys repeat. The lowest bit of a bucket is the sign, and the rest is the group.
         for number, sums in enumerate(self._groups):
             in_group = buckets // 2 == number
             signs = 1 - 2 * (buckets[in_group] % 2)

@@ -71,7 +71,10 @@ _MAX_INTERPRETED_PRODUCTS = 1 << 22
 
 
 class TokenBlocks(Protocol):
-    """The interface through which the reference reads queries, keys and values."""
+    """The interface through which the reference reads queries, keys and values.
+
+    Each ``TokenSource`` of ``storage`` implements it.
+    """
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -204,9 +207,10 @@ def reference_rows(
     lse = np.empty(out.shape[:3])
     errors = np.empty((4, *lse.shape))  # the fields of ``Rounding``
     infinities: Infinities | None = None
+    # ``steps`` does the arithmetic of a block: by Numba loops, or by NumPy in a plain ``BlockSums``.
     steps = _steps(lse.size * sum(map(len, keys)) * dims) if loops else BlockSums()
     is_contiguous = all(isinstance(unconverted(cast("Any", x)), ContiguousSource) for x in (k, v))
-    lock = nullcontext() if is_contiguous else threading.Lock()
+    lock = nullcontext() if is_contiguous else threading.Lock()  # threads take turns to read other sources
     tasks_done = 0.0
 
     def advance(share: float) -> None:
@@ -226,7 +230,8 @@ def reference_rows(
         queries = np.broadcast_to(read_rows(q, b, heads, seen.rows), (len(heads), len(part), q.shape[3]))
         tokens = min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims)
         threads = 1  # NumPy's products start their own threads
-        if type(steps) is not BlockSums and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
+        uses_loops = type(steps) is not BlockSums
+        if uses_loops and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
             tokens, threads = _long_blocks(seen, len(heads), dims)
         target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
         results = HeadReference(
@@ -244,7 +249,7 @@ def reference_rows(
             if infinities is None:
                 infinities = Infinities.none(out.shape)
             infinities.merge(results.infinities, target)
-        advance(number - tasks_done)
+        advance(number - tasks_done)  # count the task as complete, also if it saw no key
     return ReferenceRows(rows, out, lse, None if arithmetic is None else Rounding(*errors), arithmetic, infinities)
 
 

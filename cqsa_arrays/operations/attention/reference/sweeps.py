@@ -79,7 +79,7 @@ class HeadReference:
     def results(self) -> HeadResults:
         """Return the results, with their rounding if there is an ``arithmetic``."""
         largest, repeats = self._first_sweep()
-        shift = np.where(largest == -np.inf, 0.0, largest)
+        shift = np.where(largest == -np.inf, 0.0, largest)  # -inf minus -inf would be NaN
         weight_sum = np.zeros(shift.shape)
         value_sum = np.zeros((*shift.shape, self.value_dim))
         rounding = self._rounding(shift, repeats)
@@ -93,6 +93,7 @@ class HeadReference:
         def take(_block: KeyBlock, block_sums: list[_Sums]) -> None:
             for sums in block_sums:
                 rows = sums.rows
+                # The first axis counts ranges of keys. The error bound needs the running sum after each.
                 running = value_sum[:, rows] + sums.value_sums.cumsum(axis=0)
                 value_sum[:, rows] = running[-1]
                 weight_sum[:, rows] += sums.weight_sums
@@ -106,6 +107,7 @@ class HeadReference:
         lse = largest + np.log(weight_sum)
         errors = 0.0 if rounding is None else rounding.result(out, lse, weight_sum)
         infinities.sums[~np.isfinite(lse)] = 0.0  # such rows are NaN or 0, whatever their values
+        # The weights of the infinite values are normalized, too.
         return HeadResults(out, lse, errors, infinities.scaled(-np.log(weight_sum)))
 
     def _block_sums(self, block: KeyBlock, shift: np.ndarray, repeats: bool, score_error: float) -> list[_Sums]:
@@ -128,7 +130,10 @@ class HeadReference:
         return sums
 
     def _first_sweep(self) -> tuple[np.ndarray, bool]:
-        """Return each row's largest score, and whether any key equals a nearby key or one of the first keys."""
+        """Return each row's largest score, and whether any key equals a nearby key or one of the first keys.
+
+        Equal keys have equal rounding errors, which do not average out. They are sought only with an ``arithmetic``.
+        """
         largest = np.full(self.queries.shape[:2], -np.inf)
         repeats = False
         first_hashes: np.ndarray | None = None
@@ -178,13 +183,16 @@ class HeadReference:
         return visible
 
     def _scores(self, block: KeyBlock, keys: np.ndarray, unit: float) -> Iterator[tuple[np.ndarray, Scores]]:
-        """Yield the indices of a few rows at a time, and their scores. Without a ``unit``, sizes are not computed."""
+        """Yield the indices of a few rows at a time, and their scores.
+
+        Rounding may move a score by ``unit`` times its size. If ``unit`` is 0, sizes are not computed.
+        """
         score = self.attention.score
         tokens = np.arange(block.tokens.start, block.tokens.stop)
         for part in Range(0, len(block.rows)).split(max(1, self.steps.rows_at_once // len(self.queries))):
             rows = block.rows[part.slice]
             queries = self.queries[:, rows]
-            base = self.steps.base(score, queries, keys)
+            base = self.steps.base(score, queries, keys)  # products or squared distances
             sizes = self.steps.sizes(score, queries, keys, base) if unit else np.zeros(1)
             scores, sizes = scores_of(self.attention, self.heads, base, sizes, self.seen.rows[rows], tokens, unit)
             if unit and not score.is_product:
