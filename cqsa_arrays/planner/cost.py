@@ -123,9 +123,8 @@ def _host_compute_s(problem: Problem, residency: Residency, access: AccessPatter
         time_share = TIME_SHARE
     else:
         items = residency.query_heads * max(1, -(-access.rows_per_step // Compiled.of(problem.reduction).item_rows))
-        items *= max(
-            1, min(problem.key_tokens // PROBLEM_KEYS_PER_SEGMENT, MAX_ITEMS // items)
-        )  # few rows divide the keys
+        segments = min(problem.key_tokens // PROBLEM_KEYS_PER_SEGMENT, MAX_ITEMS // items)  # few rows divide the keys
+        items *= max(1, segments)
         time_share = 1.0
     rounds = -(-items // residency.threads)
     imbalance = rounds * residency.threads / items

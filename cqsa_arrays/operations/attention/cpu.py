@@ -178,9 +178,8 @@ class HostWhole:
         result = outputs.get("out", outputs.get("lse"))
         if 0 in q.shape[:3]:
             return
-        if (mask.by_batch or mask.by_head) and (
-            inputs["k"].shape[2] >= PROBLEM_KEYS_PER_SEGMENT or type(mask) is Condition
-        ):
+        has_many_keys = inputs["k"].shape[2] >= PROBLEM_KEYS_PER_SEGMENT
+        if (mask.by_batch or mask.by_head) and (has_many_keys or type(mask) is Condition):
             self._run_each_mask(inputs, outputs)
         elif result is None:  # the outputs are the state itself
             for name, array in outputs.items():
