@@ -341,19 +341,19 @@ def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: S
     limits = {"memory": memory, "host_memory": options.host_memory}
     limit_bytes = {name: parse_bytes(value, name) for name, value in limits.items() if value is not None}
     scratch = _scratch_directory(options, out)
-    host_total, host_owner = _host_total()
+    host_total, host_owner = _host_total()  # bytes, and words such as "this machine's"
     default_host_bytes = int(host_total * DEFAULT_SHARE)
 
     if not gpus:
         if not limit_bytes:
             return Budget(default_host_bytes, f"half of {host_owner} {format_bytes(host_total)}", scratch)
         smallest = min(limit_bytes, key=lambda name: limit_bytes[name])
-        return Budget(limit_bytes[smallest], Choice(smallest, limits[smallest]), scratch, None, 1)
+        return Budget(limit_bytes[smallest], Choice(smallest, limits[smallest]), scratch)
 
-    gpu = gpus[0]
+    gpu = gpus[0]  # any others are of the same kind
     host_bytes = limit_bytes.get("host_memory", default_host_bytes)
     shared_bytes = max(default_host_bytes, sum(limit_bytes.values())) if gpu.shares_ram else None
-    origin: str | Choice
+    origin: str | Choice  # where the limit comes from, for plans and errors
     if memory is not None:
         device_bytes = limit_bytes["memory"]
         origin = Choice("memory", memory)
@@ -452,11 +452,11 @@ def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
         read_as = source.dtype
         in_place = source.device_index is not None and source.device_index == gpu.index
         if not in_place:
-            check_copied(source)
-    else:
+            check_copied(source)  # raises if it is on another GPU, and cannot be copied from there
+    else:  # a CPU converts all but masks to the type of the arithmetic
         read_as = source.dtype if source.dtype == np.bool_ else np.dtype(compute)
         in_place = source.in_place and source.dtype == read_as
-    window_bytes, map_obstacle = mapping_of(source)
+    window_bytes, map_obstacle = mapping_of(source)  # for a file: the window of its memory map, or why it has none
     return Operand(
         shape=source.shape,
         dtype=dtype_name(source.dtype),

@@ -25,9 +25,9 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
     merging them would need a copy.
     """
     axes = _batch_axes(request.row_array)
-    if len(axes) < 2 or request.layout is not None:
+    if len(axes) < 2 or request.layout is not None:  # a layout has at most one batch axis
         return request, lambda results: results
-    targets = given_arrays(request.out)
+    targets = given_arrays(request.out)  # empty if ``out`` is a path or None
     inputs = _merged_inputs(request, axes)
     mask = with_arrays(request.mask, lambda array: _broadcast(array, "mask", axes))
     out = request.out
@@ -36,10 +36,10 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
     bias = _broadcast(request.bias, "bias", axes)
 
     def restore(results: dict[str, Any]) -> dict[str, Any]:
-        if request.out is not None:
+        if request.out is not None:  # the caller's own arrays have their axes; the arrays of a file stay as they are
             return results | dict(zip(results, targets, strict=False))
         shaped = {name: array.reshape((*axes, *array.shape[1:])) for name, array in results.items()}
-        if not request.reduction.keeps_library:
+        if not request.reduction.keeps_library:  # such as statistics, which stay NumPy or CuPy arrays
             return shaped
         return {name: like(array, request.row_array) for name, array in shaped.items()}
 
@@ -104,9 +104,10 @@ def _broadcast(array: Any, name: str, axes: tuple[int, ...]) -> Any:
     The result is a view if a reshape is enough. Otherwise it is a lazy array that gathers each block when it is read.
     """
     array_axes = _batch_axes(array)
-    if not array_axes:
+    if not array_axes:  # None, or anything else without batch axes
         return array
     plain = as_array(array, name)
+    # One entry for all, or one for each: reshape. For an array on a GPU, ``_merged`` raises if that needs a copy.
     if math.prod(array_axes) == 1 or (array_axes == axes and (plain.flags.c_contiguous or is_on_gpu(plain))):
         return _merged(plain, name, array_axes)
     aligned_lengths = zip(reversed(array_axes), reversed(axes), strict=False)

@@ -120,13 +120,14 @@ _CALLS: dict[CacheKey, _CachedCall] = {}
 def describe_call(request: Request) -> CallDescription | None:
     """Describe a checked ``request``; None if it cannot be cached. Raises ArgumentError."""
     options = request.options
-    if options is not DEFAULTS and not allows_whole(request):
+    if options is not DEFAULTS and not allows_whole(request):  # the default options need no such test
         return None
+    # The key cannot hold the stored attention of a job, or the caller's function in ``map_rows``.
     if request.attention is not None or request.keeps_alive is not None:
         return None
     arguments = {"q": request.q, "k": request.k, "v": request.v, "bias": request.bias, **request.others}
     mask = request.mask
-    if mask is not None and is_plain(mask):
+    if mask is not None and is_plain(mask):  # an array is the input "mask1"; any other mask is a setting
         arguments["mask1"] = mask
         mask = None
     settings = (
@@ -134,16 +135,17 @@ def describe_call(request: Request) -> CallDescription | None:
         request.memory, request.device, request.dtype, options.host_memory, options.kernel, options.skip,
     )  # fmt: skip
     setting_types = tuple(map(type, settings))
-    if not _VALUE_TYPES.issuperset(setting_types):
+    if not _VALUE_TYPES.issuperset(setting_types):  # such as a formula, which could change
         return None
 
     arrays = _plain_arrays(arguments, request.out)
     if arrays is None:
         return None
+    # Attention without a mask object finds its call again while the keys grow, as in decoding.
     keys_may_grow = mask is None and isinstance(request.reduction, HasWholeKernel)
     array_keys = _array_keys(request, arguments, arrays, keys_may_grow)
     out_key = None
-    if request.out is not None and arrays:
+    if request.out is not None and arrays:  # ``_plain_arrays`` has then checked that ``out`` is a NumPy array
         out_key = OutKey(request.out.shape, request.out.dtype, request.out.strides, request.out.flags.num)
     threads = options.threads or processors()
     cupy = sys.modules.get("cupy")

@@ -47,7 +47,7 @@ def with_cpu_kernel(request: Request, problem: Problem) -> Problem:
     job_kernel = _kernel_of_job(request)
     is_begun = job_kernel is not None
     if job_kernel is not None:
-        # The job has the inputs with which it began, even if they now have other names.
+        # Symmetric mode needs q to be k. The job keeps its answer to that, even if the inputs now have other names.
         problem = replace(problem, q_is_k=job_kernel == SYMMETRIC)
         if job_kernel == SYMMETRIC:  # a mode of the vector kernel
             job_kernel = VECTOR
@@ -55,6 +55,7 @@ def with_cpu_kernel(request: Request, problem: Problem) -> Problem:
             remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
             raise ArgumentError("kernel", repr(kernel), f"{job_kernel!r}, as in the unfinished job", remedy)
         kernel = job_kernel
+    # Test the vector kernel, if the reduction has one. If it fails, fall back to Numba where that is allowed.
     if kernel != NUMBA and VECTOR in compiled.cpu_kernels and not request.dry_run:
         try:
             compiled.require_vector_kernel(problem)

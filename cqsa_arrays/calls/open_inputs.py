@@ -86,17 +86,20 @@ def _layout_of_rank(spec: Input, array: Any) -> Layout:
 
 
 def _matched_rows(request: Request) -> dict[str, Any]:
-    """Return the inputs along the rows and the weights, with their files found, and dimensions and labels matched."""
-    if request.resumes:
+    """Return the inputs along the rows and the weights, with their files found, and dimensions and labels matched.
+
+    This serves reductions without q and k, such as layers. The result is empty if there is nothing to match.
+    """
+    if request.resumes:  # the inputs are opened as the job's record describes them
         return {}
     reduction = request.reduction
     specs = [spec for spec in reduction.inputs if not (spec.scalars or spec.made_by)]
-    if all(is_plain(request.argument(spec.name)) for spec in specs):
+    if all(is_plain(request.argument(spec.name)) for spec in specs):  # no files, no labels
         return {}
     arrays = {}
     layouts = {}
     for spec in specs:
-        if spec.along == ROWS or spec.features:
+        if spec.along == ROWS or spec.features:  # ``features`` names the axes of a weight
             array, layout = _array_and_layout(request, spec, request.arrays.get(spec.name))
             arrays[spec.name] = array
             layouts[spec.name] = layout
@@ -140,22 +143,26 @@ def _open_sources(request: Request, arrays: Mapping[str, Any], stack: ExitStack)
 
 
 def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attention]:
-    """Do the work of ``open_inputs`` for a reduction of q and k. A stored attention replaces mask and score."""
+    """Do the work of ``open_inputs`` for a reduction of q and k.
+
+    A resumed job has a stored attention, which replaces the arguments for mask and score.
+    """
     request = _with_matched_parameters(request)
     reduction = request.reduction
     stored = request.attention
 
-    # Find the files of the arrays, and match their dimensions and labels.
+    # Find the files of the arrays, and match their dimensions and labels. Those of the mask follow in ``_open_pairs``.
     given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
     given |= {spec.name: request.others.get(spec.name) for spec in reduction.inputs if spec.like_result}
     matched = given if request.resumes else arguments.matched_arguments(given, request.layout, request.options)
-    if matched is not given:
+    if matched is not given:  # only then can labels have put an input into another order
         positions = _result_positions(request, matched)
         if positions:
             request = request.with_state(result_positions=positions)
 
     # Open them, and check their shapes.
     unpromoted = _open_sources(request, {**request.others, **matched}, stack)
+    # Linear attention is the one without compiled kernels.
     max_dim = arguments.MAX_HEAD_DIM if Compiled.of(reduction).cpu_kernels else arguments.MAX_LINEAR_DIM
     arguments.check_shapes(unpromoted, max_dim)
     inputs = arguments.promoted(unpromoted, reduction)
@@ -218,7 +225,7 @@ def _open_pairs(
 
     mask = masks.checked_mask(request.mask)
     bias = None if given["bias"] is None else open_array(matched_bias, "bias")
-    if stored is not None:
+    if stored is not None:  # a resumed job has its mask already, and needs only the arrays
         masks.check_sizes(stored.mask, inputs)
         mask_sources = tuple(open_array(array, "mask") for array in request.mask_arrays)
         return request, inputs.updated(bias=bias).with_masks(mask_sources), stored.mask
@@ -226,16 +233,16 @@ def _open_pairs(
     if bias is not None and bias.dtype == np.bool_:  # a boolean bias is a mask, as in released versions
         mask = mask & request.bias
         bias = None
-    mask_parts = masks.given_arrays(mask)
+    mask_parts = masks.given_arrays(mask)  # they become the inputs "mask1", "mask2", ...
     if bias is not None or mask_parts:
         sources = {name: open_mask_array(part) for name, part in zip(MASKS, mask_parts, strict=False)}
         inputs = inputs.updated(bias=bias, **sources)
     resolved = masks.resolve_mask(request.causal, mask, inputs)
-    if request.mask is not None:
+    if request.mask is not None:  # a job that another release began keeps its own form of the mask
         record = earlier_job(request)
         if record is not None:
             resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
-    if mask_parts or request.mask_arrays:
+    if mask_parts or request.mask_arrays:  # list the mask's arrays among the inputs of the request
         request = replace(request, mask_arrays=tuple(part.array for part in mask_parts))
     return request, inputs, resolved
 

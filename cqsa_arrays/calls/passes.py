@@ -82,10 +82,13 @@ class _EarlierResults:
 def _check_passes(
     request: Request, stack: ExitStack, folder: str | None, compares_devices: bool, *, on_cpu: bool = False
 ) -> list[Pass]:
-    """Check each pass and choose its device. Return no passes if they must be ``on_cpu`` but a GPU would compute."""
+    """Check each pass and choose its device. Return no passes if they must be ``on_cpu`` but a GPU would compute.
+
+    ``check_call`` explains ``folder`` and ``compares_devices``.
+    """
     reductions = reductions_of(request.reduction, request)
     passes: list[Pass] = []
-    earlier = _EarlierResults()
+    earlier = _EarlierResults()  # stands in for the results of earlier passes, which have not run
     device = request.device
     device_reason = request.state.device_reason
     for number, reduction in enumerate(reductions):
@@ -95,13 +98,14 @@ def _check_passes(
             options = replace(pass_request.options, overwrite=False)
             pass_request = replace(pass_request, out=pass_path(folder, number), options=options)
         checked = check_pass(pass_request, stack)
-        if compares_devices and number == 0:
+        if compares_devices and number == 0:  # the first pass decides for all
             device, device_reason = device_for(request, checked)
         place(checked, device, device_reason)
         if on_cpu and checked.gpus:
             return []
         if not is_last:
             earlier.add(checked, request, in_file=folder is not None)
+        # Results that wait on the GPU for a later pass count against the budget of this one.
         if earlier.device_bytes and request.state.earlier_place == "gpu":
             checked.request = checked.request.with_state(earlier_device_bytes=earlier.device_bytes)
         passes.append(checked)
@@ -166,14 +170,16 @@ def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[
         request = replace(request, device="cpu").with_state(device_reason="no kernel works on the GPU")
         passes = check_call(request, stack)
     except BudgetError as error:
-        if passes[-1].request.state.earlier_device_bytes:
+        if passes[-1].request.state.earlier_device_bytes:  # earlier results are on the GPU
             return _plan_without_room(request, stack, error)
         first = passes[0]
         targets = given_arrays(request.out)
         has_host_targets = bool(targets) and not is_cupy(targets[0])
-        if len(passes) > 1 and has_host_targets and first.request.out is None:
+        if len(passes) > 1 and has_host_targets and first.request.out is None:  # earlier results are in memory
+            # Any name of a folder plans them as files. The run makes the real folder.
             passes = check_call(request, stack, "scratch", compares_devices=first.device != request.device)
-        elif first.device_reason not in (request.state.device_reason, BEGUN_THERE):  # too small for the GPU
+        elif first.device_reason not in (request.state.device_reason, BEGUN_THERE):
+            # Any other reason means that ``device_for`` has just chosen the CPU because a GPU would not pay.
             passes = check_call(request, stack, compares_devices=False)
         else:
             raise

@@ -26,7 +26,8 @@ BEGUN_THERE = "the job was begun there"
 def device_for(request: Request, first: Pass) -> tuple[Any, str]:
     """Return the device of all passes of a call, and the reason if "auto" has become "cpu".
 
-    "auto" becomes "cpu" if a GPU would not pay for the ``first`` pass. An unfinished job keeps its device.
+    "auto" becomes "cpu" if a GPU would not pay for the ``first`` pass. An unfinished job keeps its device. If
+    "auto" is returned, ``place`` looks for a GPU.
     """
     if not (isinstance(request.device, str) and request.device == "auto"):
         return request.device, request.state.device_reason
@@ -37,6 +38,7 @@ def device_for(request: Request, first: Pass) -> tuple[Any, str]:
         if record is not None:
             return ("cpu", BEGUN_THERE) if record.request.get("device") == "cpu" else ("auto", "")
     target = _first_target(request)
+    # Lanes for CPUs beside a GPU, or an array on a GPU, ask for that GPU however small the call is.
     if request.options.cpu_lanes or arguments.gpu_of_arrays(first.inputs, target) is not None:
         return "auto", ""
 
@@ -106,12 +108,13 @@ def place(checked: Pass, device: object, reason: str) -> None:
     gpu_of_arrays = arguments.gpu_of_arrays(checked.inputs, _first_target(request))
     checked.gpus = devices.resolve_devices(device, gpu_of_arrays, planned=request.dry_run)
 
+    # Some reductions need cuBLAS, which an installation may lack. A GPU without an index is a model to plan for.
     gpu = checked.gpu
     if gpu is None or gpu.index is None or not OnGpu.of(request.reduction).uses_cublas:
         return
     obstacle = cublas_obstacle()
     if obstacle:
-        if device != "auto" or gpu_of_arrays is not None:
+        if device != "auto" or gpu_of_arrays is not None:  # the caller has chosen the GPU
             raise DeviceError(f"{gpu.name}: {obstacle.cause}. {obstacle.remedy} ", USE_THE_CPU)
         devices.warn_of_cpu(obstacle)
-        checked.gpus = ()
+        checked.gpus = ()  # the CPU computes instead

@@ -45,8 +45,8 @@ def plan_for(
     """
     chunks = None if options.chunks is None else int(options.chunks)
     if gpu is not None:
-        problem = with_short_launches(problem, gpu)
-    plan_on = partial(
+        problem = with_short_launches(problem, gpu)  # limits the keys of a step: a launch cannot be interrupted
+    plan_on = partial(  # a function of the machine, so that several numbers of threads can be tried
         _choose_within,
         problem,
         budget,
@@ -57,19 +57,21 @@ def plan_for(
         lanes=lanes,
         interval_s=_interval_s(options) if gpu else None,
     )
-    is_open = options.cover == "auto" and chunks is None and lanes == 1 and not begun
+    leaves_choice_open = options.cover == "auto" and chunks is None and lanes == 1 and not begun
     is_tunable = problem.skipping is None and not Compiled.of(problem.reduction).uses_numba
     try:
         plan, machine = _with_threads(plan_on, options, gpu, lanes)
-        choices = tuned(problem, budget, machine, gpu) if is_open and is_tunable else None
-        if choices:
-            plan = adopt_plan(problem, budget, machine, plan.device, choices, "the fastest that cqsa tune has tried")
+        tuned_choices = tuned(problem, budget, machine, gpu) if leaves_choice_open and is_tunable else None
+        if tuned_choices:
+            plan = adopt_plan(
+                problem, budget, machine, plan.device, tuned_choices, "the fastest that cqsa tune has tried"
+            )
     except BudgetError as error:
         if _file_would_help(error, problem, budget, gpu):
             raise _with_file_advice(error, problem) from None
         raise
     if gpu is not None:
-        plan = with_short_parts(plan, machine, gpu)
+        plan = with_short_parts(plan, machine, gpu)  # fewer heads in a group, if parts would still take too long
     return _completed(plan, machine, options, gpu, lanes_of(problem, plan.chosen, int(lanes)))
 
 

@@ -107,7 +107,8 @@ def plan_pass(checked: Pass) -> Job:
     request = replace(checked.request, device=checked.device).with_state(device_reason=checked.device_reason)
     problem = problem_of(checked)
 
-    # Statistics use one GPU. The device "cuda" is planned for one too, and gets the others if that plan takes long.
+    # Statistics in memory, the results that do not take the caller's library, use one GPU. The device "cuda" is planned
+    # for one too, and gets the others if that plan takes long.
     returns_statistics = request.out is None and not request.reduction.keeps_library
     gpus = checked.gpus
     if returns_statistics or request.device == "cuda":

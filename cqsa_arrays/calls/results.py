@@ -57,18 +57,18 @@ def checked_outputs(request: Request, inputs: Inputs, rows: TokenSource) -> list
     targets = given_arrays(request.out)
     fields = _fields(request, inputs, rows, targets)
     outputs = [_output(field, rows, reduction) for field in fields.of_rows]
-    for field in fields.of_columns:
+    for field in fields.of_columns:  # only a fused pass has these, such as the gradients of k and v
         column_input, _ = reduction.labelled_like(field.name)
         outputs.append(_output(field, inputs[column_input], reduction))
 
-    if targets:
+    if targets:  # the caller's arrays
         check_arrays(targets, outputs, inputs)
-    elif request.out is None:
+    elif request.out is None:  # new arrays
         _check_library_has_dtype(request, rows, outputs[0].dtype)
-    else:
+    else:  # a file
         check_out_path(request.out)
         zarr_output.check_writable(os.fspath(request.out), outputs[0].dtype)
-        # In a file, outputs of scalars have the same axes as the outputs of vectors, without the last.
+        # In a file, outputs of scalars have the same axes as the outputs of vectors, without the last, "d".
         scalar_layout = Layout(rows.layout.of_result.lse_name)
         outputs = [output if "d" in output.layout.name else replace(output, layout=scalar_layout) for output in outputs]
     return outputs
@@ -137,11 +137,11 @@ def describe_result(checked: Pass) -> Result:
     targets = given_arrays(request.out)
     fields = _fields(request, checked.inputs, checked.rows, targets)
     first_dtype = fields.of_rows[0].dtype
-    dtype = first_dtype if first_dtype in FLOATS else fields.dtype
+    dtype = first_dtype if first_dtype in FLOATS else fields.dtype  # the result's type is always one of floats
     itemsize = np.dtype(dtype).itemsize
 
-    if request.out is not None and not targets:
-        # Scalars need no staging: they are written as they are computed.
+    if request.out is not None and not targets:  # ``out`` is a path
+        # Scalars, which have no axis "d", need no staging: they are written as they are computed.
         staging_bytes = max((output.staging_bytes for output in outputs if "d" in output.layout.name), default=0)
         datasets = " and ".join(f"/{output.name}" for output in outputs)
         description = f"{os.path.basename(request.out)}:{datasets}"
@@ -281,17 +281,18 @@ def result_for_caller(checked: Pass, output: Output, array: Any) -> Any:
             positions = request.state.result_positions.get((output.name, letter))
             if positions is not None:
                 _reorder(array, axis, positions)
+    # Leave the caller's own array, statistics, and a result that waits on the host for ``upload_result`` as they are.
     if request.out is not None or not reduction.keeps_library or request.state.earlier_place == "host":
         return array
 
     row_input, feature_input = reduction.labelled_like(output.name)
-    model = request.argument(row_input)
-    if is_plain(model):
-        return like(array, model)
+    row_array = request.argument(row_input)
+    if is_plain(row_array):  # it has no names or labels, only a library
+        return like(array, row_array)
     given = {name: value.array if isinstance(value, MatchedArray) else value for name, value in request.arrays.items()}
     array = like(array, given[row_input])
     source = checked.inputs[row_input]
-    if feature_input:
+    if feature_input:  # the input that labels the last axis, such as v for attention
         return with_dimensions(array, given[row_input], given[feature_input], source, checked.inputs[feature_input])
     return with_row_labels(array, output.layout, given[row_input], source, _new_axes(reduction, feature_input))
 

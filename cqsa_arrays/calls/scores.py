@@ -33,12 +33,12 @@ _DEFAULT_SCALE = "Leave it out for 1 / sqrt(head_dim)."
 def resolve_score(score: Any, scale: ArrayLike | None, softcap: float | None, inputs: Inputs) -> Score:
     """Return the score that the arguments describe, by default the scaled dot product. Raises ArgumentError."""
     if score is None:
-        if _has_axes(scale):
+        if _has_axes(scale):  # a scale for each head
             return _score_of_scales(scale, _checked_softcap(softcap), inputs)
         factor = resolve_scale(scale, inputs.q.shape[3], compute_dtype(inputs.q.dtype))
         return DotProduct(factor, _checked_softcap(softcap))
     if callable(score):
-        refuse_uncalled(score, "score")
+        refuse_uncalled(score, "score")  # such as cqsa.gaussian without its bandwidth
         return _resolve_formula(score, scale, softcap, inputs)
     if not isinstance(score, Distance):
         expected = "cqsa.gaussian(...), cqsa.laplacian(...) or a function"

@@ -123,7 +123,10 @@ def _allowed_pass(job: Job) -> FirstPass:
 
 
 def _first_pass(checked: Pass) -> FirstPass:
-    """Return the first pass of a reduction that has a relevance. Raises NoSkipping if its scores have no bounds."""
+    """Return the first pass of a reduction that has a relevance. Raises NoSkipping if its scores have no bounds.
+
+    The relevance says which pairs matter to the results. Nothing is scanned until the caller runs the pass.
+    """
     request = checked.request
     reduction = request.reduction
     attention = checked.attention
@@ -134,7 +137,7 @@ def _first_pass(checked: Pass) -> FirstPass:
     visibility = Visibility.of(attention.mask, checked.inputs, dtype)
     queries = _side(checked, "q", dtype)
     keys = _side(checked, "k", dtype)
-    is_along_keys = {}
+    is_along_keys = {}  # for each output, whether it has a row for each key, not for each query
     for output in checked.outputs:
         row_input, _ = reduction.labelled_like(output.name)
         is_along_keys[output.name] = row_input in keys.sources
@@ -142,7 +145,9 @@ def _first_pass(checked: Pass) -> FirstPass:
     threads = arguments.machine(request.options, None).threads
     room_bytes = _spare_host_bytes(checked, budget)
     on_gpu = bool(checked.gpus)
-    may_sort = not (on_gpu and relevance.bits is None)  # top_k breaks ties by the caller's indices only on the CPU
+    is_top_k = relevance.bits is None
+    may_sort = not (on_gpu and is_top_k)  # it breaks ties by the caller's indices only on the CPU
+    # With a bias by distance, the keys that matter lie in a window of tokens. Otherwise they are near points in space.
     pass_class = PointPass if attention.bias is None else WindowPass
     return pass_class(
         attention,

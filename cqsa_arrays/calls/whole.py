@@ -105,7 +105,7 @@ class WholeCall:
                 return self._run_steps(request, arrays)
             with gpu_scope(self.gpu):
                 for key, source in sources.items():
-                    arrays[key] = cast("MemorySource", source).array
+                    arrays[key] = cast("MemorySource", source).array  # a copy only for repeated heads
                 results = self._run_steps(request, arrays)
         except (KernelError, MemoryError, DeviceMemoryError):
             return None
@@ -113,8 +113,8 @@ class WholeCall:
             if not is_out_of_memory(error.__cause__):
                 raise
             return None
-        if self.waits_for_gpu:
-            synchronize(next(iter(arrays.values())))
+        if self.waits_for_gpu:  # another library owns an input, and may reuse its memory once the call returns
+            synchronize(next(iter(arrays.values())))  # any array names the GPU
         return results
 
     def _run_steps(self, request: Request, arrays: dict[InputKey, Any]) -> dict[str, Any]:
@@ -147,19 +147,25 @@ def allows_whole(request: Request) -> bool:
 
 
 def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenSource]] | None:
-    """Return the call of the ``passes``, and the sources of its inputs; None if it needs the executor."""
+    """Return the call of the ``passes``, and the sources of its inputs; None if it needs the executor.
+
+    ``call_cache`` reuses a call for up to twice the keys, as in decoding. So it keeps only calls that ``may_grow``:
+    they would still have short launches and room for their copies.
+    """
     request = passes[-1].request
     gpus = passes[-1].gpus
-    if not allows_whole(request) or len(gpus) > 1 or request.state.result_positions:
+    if not allows_whole(request) or len(gpus) > 1:
+        return None
+    if request.state.result_positions:  # the results must be put into the order of the caller's labels
         return None
     threads = int(request.options.threads or processors())
 
     steps: list[WholeStep] = []
     sources: dict[InputKey, TokenSource] = {}
     kernel_bytes = 0
-    has_time_to_grow = True
+    stays_short_if_doubled = True
     for checked in passes:
-        if checked.gpus != gpus:
+        if checked.gpus != gpus:  # all passes must be on one device
             return None
         inputs = _input_keys(checked, sources)
         if inputs is None:
@@ -168,15 +174,16 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
         if kernel is None:
             return None
         gpu = checked.gpu
+        # Attention's own kernel makes one launch, however long. For other kernels, ``_step`` has checked the time.
         if gpu and isinstance(checked.request.reduction, HasWholeKernel) and not _is_short_for_any_mask(checked, gpu):
-            has_time_to_grow = False
-            if launch_load(problem_of(checked), gpu) > 1:
+            stays_short_if_doubled = False
+            if launch_load(problem_of(checked), gpu) > 1:  # too long even with its real mask and keys
                 return None  # the executor launches parts, between which it can be interrupted
         if getattr(kernel, "replaces_passes", False):  # it needs no results of earlier ones
             steps = []
-            inputs = {name: key for name, key in inputs.items() if key in sources}
+            inputs = {name: key for name, key in inputs.items() if key in sources}  # only the caller's
         steps.append(WholeStep(kernel, inputs, checked.outputs))
-        kernel_bytes = max(kernel_bytes, kernel.size_bytes)
+        kernel_bytes = max(kernel_bytes, kernel.size_bytes)  # the passes run one after the other
 
     dtype = _compute_dtype(passes[0])
     copies = [source for key, source in sources.items() if key.is_copy]
@@ -184,13 +191,15 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
     needed_bytes = kernel_bytes
     if copies:
         needed_bytes += copied_elements * dtype.itemsize
+        # The temporary arrays of reading and converting one input.
         needed_bytes += 2 * SLICE_BYTES + max(source.staging_bytes(dtype) for source in copies)
-    if not gpus:
+    if not gpus:  # on a GPU, the results are outside the budget
         needed_bytes += _new_output_bytes(passes)
     spare_bytes = _room_bytes(passes[-1], threads) - needed_bytes
     if spare_bytes < 0:
         return None
-    has_room_to_grow = copied_elements <= min(spare_bytes // dtype.itemsize, MAX_COPIED_ELEMENTS // 2)
+    # Twice the copies must fit both the budget, which has counted them once, and the limit on copies.
+    fits_if_doubled = copied_elements <= min(spare_bytes // dtype.itemsize, MAX_COPIED_ELEMENTS // 2)
 
     call = WholeCall(
         steps,
@@ -198,7 +207,7 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
         gpu=gpus[0].index if gpus else None,
         waits_for_gpu=bool(gpus) and _has_foreign_array(request),
         compute_dtype=dtype,
-        may_grow=has_time_to_grow and has_room_to_grow,
+        may_grow=stays_short_if_doubled and fits_if_doubled,
     )
     return call, sources
 
@@ -223,11 +232,12 @@ def _has_foreign_array(request: Request) -> bool:
 
 
 def _input_keys(checked: Pass, sources: dict[InputKey, TokenSource]) -> dict[str, InputKey] | None:
-    """Return a key for each input that the kernel reads; None if the pass must be streamed.
+    """Return an ``InputKey`` for each input that the kernel reads; None if the pass must be streamed.
 
     The inputs that the caller has given are added to ``sources``.
     """
     device_index = checked.gpus[0].index if checked.gpus else None
+    # The executor serves results that leave the GPU, and masks that the host computes tile by tile.
     if checked.gpus and (gpu_of_results(checked) != device_index or is_computed(checked.attention.mask)):
         return None
     dtype = _compute_dtype(checked)
@@ -235,6 +245,7 @@ def _input_keys(checked: Pass, sources: dict[InputKey, TokenSource]) -> dict[str
     copied_elements = 0
     for name, source in checked.inputs.named.items():
         if _is_read_in_place(source, device_index, dtype):
+            # A ``Pending`` input is the result of an earlier pass, which stores it under the name of its output.
             key = InputKey(source.name if type(source) is Pending else name)
         elif checked.request.reduction.axis_of(name) is None:  # the kernel does not read it
             continue
@@ -319,19 +330,21 @@ def _is_short_for_any_mask(checked: Pass, gpu: Gpu) -> bool:
 @lru_cache(maxsize=256)
 def _step(problem: Problem, threads: int, gpu: Gpu | None) -> WholeKernel | None:
     """Return the kernel of any reduction, if the executor would compute its whole plan in one part."""
-    if gpu:  # ``WholeCall.run`` has copied repeated heads
+    if gpu:  # all inputs are in place by then, because ``WholeCall.run`` copies repeated heads first
         operands = {name: replace(operand, in_place=True) for name, operand in problem.inputs}
         problem = problem.with_operands(**operands)
         problem = with_short_launches(problem, gpu)
     machine = Machine(threads, 0, _RATES, gpu is not None, Blocked.of(problem.reduction).tile_rows)
     chosen = whole_candidate(problem, machine)
-    if chosen is None:
+    if chosen is None:  # the data must be streamed, or that is faster
         return None
+    # A step that lasts longer than a part goes to the executor, which can be interrupted between parts.
     if gpu and launch_load(problem, gpu) > 1:
         return None
     if not gpu and chosen.part_rows < problem.query_tokens:
         return None
-    plan = Plan(problem, "cuda" if gpu else "cpu", Budget(chosen.memory_bytes, "", None), chosen, None, "")
+    budget = Budget(chosen.memory_bytes, origin="", scratch=None)  # a placeholder: ``plan_whole`` checks the real one
+    plan = Plan(problem, "cuda" if gpu else "cpu", budget, chosen, alternative=None, reason="")
     if plan.workspace_bytes > MAX_WORKSPACE_BYTES:
         return None
     if gpu:
@@ -347,19 +360,21 @@ def _host_arrays(sources: Mapping[InputKey, TokenSource], dtype: np.dtype) -> di
     keys_by_content: dict[Hashable, list[InputKey]] = {}
     for key, source in sources.items():
         if key.is_copy:
-            keys_by_content.setdefault(source.content_key or key, []).append(key)
+            content = source.content_key or key  # an input of unknown content gets a copy of its own
+            keys_by_content.setdefault(content, []).append(key)
         else:
             arrays[key] = cast("MemorySource", source).array
     if not keys_by_content:
         return arrays
 
-    load_conversions()
+    load_conversions()  # the compiled loops that widen 16-bit floats
     # One block for all copies, which the C heap reuses for the next call.
-    sizes = [math.prod(sources[keys[-1]].shape) for keys in keys_by_content.values()]
+    distinct_sources = [sources[keys[-1]] for keys in keys_by_content.values()]  # any one of the equal sources
+    sizes = [math.prod(source.shape) for source in distinct_sources]
     block = np.empty(sum(sizes), dtype)
     offset = 0
-    for keys, size in zip(keys_by_content.values(), sizes, strict=True):
-        copy = _copied_to(block[offset : offset + size], sources[keys[-1]])
+    for keys, source, size in zip(keys_by_content.values(), distinct_sources, sizes, strict=True):
+        copy = _copied_to(block[offset : offset + size], source)
         arrays |= dict.fromkeys(keys, copy)
         offset += size
     return arrays

@@ -74,19 +74,20 @@ def run(
     bytes_read_before = inputs.bytes_read
     schedule = Schedule.of(plan, lane)
     with ExitStack() as stack:
-        first = next(schedule.works(checkpoint.start), None)
+        first = next(schedule.works(checkpoint.start), None)  # a GPU starts to copy its blocks at once
         maps = {name: mapped(inputs[name]) for name, method in plan.read_methods.items() if method.mapped}
         resident = allocate(plan, inputs.updated(**maps), results, checkpoint.states, first, stack)
         works = schedule.works(checkpoint.start)
         ahead = stack.enter_context(closing(ReadAhead(works, resident.reads, resident.read_ahead_bytes)))
         pace = Pace(plan)
         current_group = None
+        # ``ahead`` yields each step with the one after it. ``pace`` cuts the step into parts of a fraction of a second.
         for work, upcoming in parts(ahead, pace.rows):
-            checkpoint.reached(work.position, resident)
+            checkpoint.reached(work.position, resident)  # a job may commit here, or raise to stop
             if work.group != current_group:
                 current_group = work.group
                 resident.begin(work.group)
-            if work.step is not None:
+            if work.step is not None:  # None: the task only completes rows that see no key
                 with span("load blocks"):
                     part = resident.load(work, _progress_callback(plan, work, pace, progress))
                 ahead.request()  # after load(), which decides what this step evicts
@@ -102,7 +103,7 @@ def run(
                     for rows in schedule.cover_of(work.group.index).finished_by(work.ends_task):
                         resident.take(work.group, rows)
                         checkpoint.finished(work.group.index, rows)
-            elif work.ends_group:
+            elif work.ends_group:  # lanes share rows: leave the states in the file, for the merge
                 resident.synchronize()
                 resident.save()
         checkpoint.reached(schedule.end, resident)

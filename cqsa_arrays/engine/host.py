@@ -63,21 +63,24 @@ class HostResident(Resident):
         self._results = results
         self._kernel = stack.enter_context(closing(problem.reduction.host_kernel(problem, sizes, slots_of)))
 
+        # The result's own memory may hold the first field of the states.
         accumulator = results.accumulator if plan.states_in_result else None
         self._in_place = accumulator is not None
         self.states = _host_states(plan, accumulator, file)
         self._column_states = ColumnStates(plan, results.sink, stack) if problem.result.column_outputs else None
 
-        # The page cache counts against a control group's limit, which may be little more than the budget.
+        # Read ahead into at most half of the unused budget: the page cache counts against a control group's limit,
+        # which may be little more than the budget.
         unused_bytes = plan.budget.memory_bytes - plan.memory_bytes
         self.read_ahead_bytes = max(0, min(READ_AHEAD_BYTES, unused_bytes // 2))
 
+        # Choose how ``accumulate`` calls the kernel. The heads of a group differ in their masks only in a GPU's plan.
         self._mixes_masks = problem.attention.mask.count(chosen.batches, chosen.heads) > 1
         state_bytes = sizes.query_heads * problem.query_tokens * problem.state.row_bytes
         has_few_rows = problem.query_tokens <= MAX_STREAMING_ROWS and state_bytes <= MAX_STREAMING_STATE_BYTES
         can_stream = isinstance(self._kernel, StreamingKernel) and not self._mixes_masks
         self._kernel_reads_keys = has_few_rows and not problem.keys_in_place and can_stream
-        self._is_symmetric = is_symmetric(problem, sizes)
+        self._is_symmetric = is_symmetric(problem, sizes)  # q is k, and one weight serves both directions
 
         self._is_pipelined = sizes.writes_behind and Blocked.of(problem.reduction).queues_parts
         self._writer = stack.enter_context(closing(Pool(1, "behind"))) if sizes.writes_behind else None
@@ -130,7 +133,11 @@ class HostResident(Resident):
         """Have the kernel read the columns. Return False if it cannot, or would read hidden keys or read twice."""
         assert work.step is not None
         tokens, *other_blocks = work.step.keys
-        if other_blocks or work.rows != work.step.queries or work.visible(self.problem.attention, tokens) != tokens:
+        if other_blocks:  # the kernel reads only a single key block
+            return False
+        if work.rows != work.step.queries:  # each part of the step would read the keys again
+            return False
+        if work.visible(self.problem.attention, tokens) != tokens:  # the mask hides some keys of the block
             return False
         pages_by_name = {name: self.pages[name] for name in self.problem.along(COLUMNS)}
         unread = {pages: pages.unread(tokens) for pages in set(pages_by_name.values())}  # inputs may share pages
@@ -138,14 +145,14 @@ class HostResident(Resident):
         stored = {}
         for name, pages in pages_by_name.items():
             block = unread[pages]
-            if block is None:
+            if block is None:  # it is resident already, or not stored in a way that compiled code can read
                 return False
-            arrays[name], stored[name] = block
+            arrays[name], stored[name] = block  # an unfilled array of its shape, and where its elements are
         part = replace(part, columns=[Block(tokens, arrays)])
         if not cast("StreamingKernel", self._kernel).accumulate_stored(part, stored, state):
             return False
         for source in set(stored.values()):
-            source.count_read()
+            source.count_read()  # for the run's report of the bytes read
         return True
 
     def catch_up(self) -> bool:

@@ -78,6 +78,8 @@ def run_lanes(plan: Plan, inputs: Inputs, results: OutputResults, progress: Prog
 
     with ExitStack() as stack:
         stack.callback(_close_all, lane_files)
+        # If lanes share rows, each leaves partial states in a file. These are merged into one, in the order of the
+        # lanes, and the rows are finished from it at the end. Otherwise each lane passes on its finished rows itself.
         merged_file = stack.enter_context(closing(_scratch_states(plan))) if plan.lanes_share_rows else None
         reports: Iterator[RunReport]
         if len(devices) > 1:
@@ -94,6 +96,7 @@ def run_lanes(plan: Plan, inputs: Inputs, results: OutputResults, progress: Prog
                     _merge_lane(plan, merged_file, lane_file)
         if merged_file is not None:
             merge_lanes(plan, partial(_states_of_file, merged_file), results)
+    # Lanes overlap in time and share the inputs' counter, and each reports the operations of the whole problem.
     return replace(
         total,
         elapsed_s=time.perf_counter() - start_s,

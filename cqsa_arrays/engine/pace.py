@@ -39,8 +39,9 @@ class Pace:
         is_cpu = plan.device == "cpu"
         self._attention = problem.attention
         self._max_rows = plan.part_rows
-        self._unit = min(chosen.part_unit, plan.part_rows)
-        # A GPU cannot interrupt a launch, so no measurement lets a part exceed what its estimate allows.
+        self._unit = min(chosen.part_unit, plan.part_rows)  # parts are multiples of this many rows
+        # A GPU cannot interrupt a launch, so no measurement lets a part exceed what its estimate allows. ``pair_s`` is
+        # that estimate for one pair; it is 0 on the CPU.
         self._max_pairs = DEVICE_PART_S / chosen.pair_s if chosen.pair_s else math.inf
 
         # Until there is a measurement, estimates decide the size of a part.
@@ -57,14 +58,16 @@ class Pace:
         self._first_pairs = first_part_s / pair_s if pair_s else math.inf
         self._first_rows = int(first_part_s / row_s) if row_s else self._max_rows
 
-        self._keeps_steps = bool(problem.result.column_outputs)  # a cut would change the order of their sums
-        self._is_pipelined = is_cpu and Blocked.of(problem.reduction).queues_parts  # all rows then take equally long
+        # A fused pass also sums for each column. Cutting its steps would change the order of these sums.
+        self._keeps_steps = bool(problem.result.column_outputs)
+        # Layers on the CPU queue their parts. All their rows take equally long, so a short measurement is enough.
+        self._is_pipelined = is_cpu and Blocked.of(problem.reduction).queues_parts
         self._min_busy_s = MIN_MEASURED_S if is_cpu and not self._is_pipelined else 0.0
 
         self._clock = clock
         self._lock = threading.Lock()
-        self._counted_until_s = 0.0
-        self._pending_pairs = 0
+        self._counted_until_s = 0.0  # the time up to which ``_busy_s`` is counted
+        self._pending_pairs = 0  # submitted, and not yet done
         self._last_part_pairs = 0
         # The measurement in progress, and the sums of the earlier ones.
         self._done_pairs = 0

@@ -32,7 +32,10 @@ def unflattened(flat: Any, shape: tuple[int, ...], *, token_major: bool) -> Any:
 
 
 class Blocks(ABC):
-    """The resident blocks of ``source``, whose tokens lie ``along`` an axis, on the CPU or a GPU."""
+    """The resident blocks of ``source``, whose tokens lie ``along`` an axis, on the CPU or a GPU.
+
+    The implementations are ``Pages`` below and ``DevicePages`` in ``cuda/pages.py``.
+    """
 
     def __init__(self, source: TokenSource, along: str | None) -> None:
         self._source = source
@@ -100,7 +103,8 @@ class Pages(Blocks):
             self._resident.clear()
 
     def load(self, tokens: Range, needed: Range | None = None) -> np.ndarray:
-        batch, heads, tokens = self._place(self._current, tokens)
+        """Return the block of ``tokens``. Of the ``needed`` tokens, read those that its slot does not have yet."""
+        batch, heads, tokens = self._place(self._current, tokens)  # as indices of the source
         if self._in_place:
             return self._source.view(batch, heads, tokens)
         if needed is None:

@@ -23,7 +23,7 @@ LINE_S = 60.0
 
 
 class Progress(Protocol):
-    """Receives the progress of a run. Several threads may call it."""
+    """Receives the progress of a run. Several threads may call it. ``Silent`` and ``ProgressBar`` implement it."""
 
     def advance(self, pairs: int) -> None:
         """Add ``pairs`` visible (query, key) pairs to those that are done."""

@@ -47,16 +47,20 @@ def _has_reader() -> bool:
 def locate(
     source: TokenSource, where: tuple[Range, Range, Range], out: np.ndarray
 ) -> tuple[StoredBlock, list[np.ndarray]] | None:
-    """Return where a block is stored, and the part of ``out`` for each run; None if compiled code cannot read it."""
+    """Return where a block is stored, and the part of ``out`` for each run; None if compiled code cannot read it.
+
+    ``where`` has the block's batch entries, heads and tokens. A run is a stretch that is contiguous in the source.
+    """
+    # Only sources of uncompressed elements have ``plain_runs``, and compiled code never narrows elements.
     if out.nbytes < MIN_BLOCK_BYTES or not hasattr(source, "plain_runs") or source.dtype.itemsize > out.itemsize:
         return None
     plain: PlainRuns | None = source.plain_runs(*where, out)
-    widen: Any = load_conversions().get((source.dtype, out.dtype))
+    widen: Any = load_conversions().get((source.dtype, out.dtype))  # the loop for 16-bit floats, or None
     if plain is None:
         return None
     is_file = plain.descriptor >= 0
-    if widen is None and (source.dtype != out.dtype or not is_file):  # without a conversion, only files are read
-        return None
+    if widen is None and (source.dtype != out.dtype or not is_file):
+        return None  # without such a loop, it reads only files whose elements need no conversion
     positions, targets = zip(*plain.runs, strict=True)
     if not all(target.flags.c_contiguous and target.nbytes >= MIN_RUN_BYTES for target in targets):
         return None

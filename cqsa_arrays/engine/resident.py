@@ -15,7 +15,10 @@ from .states import StateStore
 
 
 class Resident(ABC):
-    """The memory and the kernel of a run, on the CPU or a GPU, as ``executor.run`` uses them."""
+    """The memory and the kernel of a run, on the CPU or a GPU, as ``executor.run`` uses them.
+
+    The implementations are ``HostResident`` in ``host.py`` and ``DeviceResident`` in ``cuda/resident.py``.
+    """
 
     problem: Problem
     pages: Mapping[str, Blocks]  # of each input
@@ -54,7 +57,8 @@ class Resident(ABC):
     def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
         """Compute the ``part`` that was loaded last, and merge it into the state of its rows.
 
-        On a GPU, this also starts to copy the blocks of ``upcoming`` to the device.
+        ``HostResident.accumulate`` calls the reduction's ``HostKernel``. ``DeviceResident.accumulate`` calls its
+        ``QueuedKernel``, and also starts to copy the blocks of ``upcoming`` to the device.
         """
 
     @abstractmethod

@@ -184,10 +184,11 @@ class Schedule:
         group = self.groups[start.group]
         steps = islice(task.steps(), start.step, None)
         has_steps = False
+        # Pair each step with the next one, or None, to recognize the last without listing all steps.
         for number, (step, following) in enumerate(pairwise(chain(steps, (None,))), start.step):
             assert step is not None
             has_steps = True
-            done_rows = start.rows if number == start.step else 0
+            done_rows = start.rows if number == start.step else 0  # a run may resume within a step
             is_last_step = following is None
             yield Work(
                 position=Position(start.group, task.index, number, done_rows),
@@ -197,6 +198,6 @@ class Schedule:
                 ends_task=task.index if is_last_step else None,
                 ends_group=is_last_step and is_last_task,
             )
-        if not has_steps:
+        if not has_steps:  # the task must still end, because it may complete rows that see no key
             position = Position(start.group, task.index)
             yield Work(position, group, step=None, rows=Range(0, 0), ends_task=task.index, ends_group=is_last_task)

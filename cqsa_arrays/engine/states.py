@@ -26,6 +26,8 @@ class StateStore(ABC):
     ``accumulator``, if given, is the output buffer, (B, H, Nq, Dv), which holds their first field. ``file`` is the
     job's state file, or an unnamed scratch file. With ``on_disk``, states are kept there between tasks, because they do
     not fit in memory.
+
+    The implementations are ``HostStates`` below and ``DeviceStates`` in ``cuda/states.py``.
     """
 
     def __init__(self, layout: StateLayout, accumulator: Any, file: StateFile | None, *, on_disk: bool) -> None:
@@ -128,24 +130,25 @@ def scratch_file(directory: str | None, buffer: Buffer, places: Places | None = 
     """Create an unnamed state file in ``directory``, or in the system's temporary directory if that is None.
 
     The space of ``buffer`` is reserved at once: a full disk raises StorageError here, not in the middle of the run.
-    With ``places`` the file holds the states of all groups, otherwise those of one group at a time.
+    ``places`` gives the first row of a chunk in the file, from its group and first token. With it, the file holds the
+    states of all groups, otherwise those of one group at a time.
     """
     if directory is None:
         directory = _temporary_directory()
     try:
         with ExitStack() as undo:
             with tempfile.TemporaryFile(buffering=0, prefix="cqsa-states-", dir=directory) as unnamed:
-                descriptor = os.dup(unnamed.fileno())
+                descriptor = os.dup(unnamed.fileno())  # keeps the file alive after ``unnamed`` is closed
                 undo.callback(os.close, descriptor)
             state_file = StateFile(
                 RawFile.of_descriptor(descriptor, "scratch"),
-                rows=buffer.shape[0] // 2,
+                rows=buffer.shape[0] // 2,  # the buffer counts each row twice, once for each slot of the file
                 row_bytes=buffer.slot_bytes,
                 place=by_rows if places is None else places,
                 all_groups=places is not None,
             )
             reserve(descriptor, 0, state_file.size_bytes)
-            undo.pop_all()
+            undo.pop_all()  # success: the state file now owns the descriptor
     except OSError as error:
         size = format_bytes(buffer.size_bytes)
         raise StorageError(

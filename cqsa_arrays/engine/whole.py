@@ -75,20 +75,24 @@ class HostStep:
     def parts(
         self, inputs: Mapping[str, Any], outputs: Mapping[str, Any], sums: Mapping[str, Any]
     ) -> Iterator[tuple[Part, dict[str, Any]]]:
-        """Yield the work of each group of heads, and its share of the outputs along the rows."""
+        """Yield the work of each group of heads, and its share of the outputs along the rows.
+
+        ``sums`` are the outputs along the columns, if a fused pass has any. They travel in the block of the columns,
+        where the kernel adds to them.
+        """
         problem = self.problem
         row_outputs = {output.name: outputs[output.name] for output in problem.result.outputs}
         rows = Range(0, problem.query_tokens)
         columns = Range(0, problem.key_tokens)
-        along: dict[Any, dict[str, Any]] = {ROWS: {}, COLUMNS: dict(sums), WHOLE: {}}
+        arrays_along: dict[Any, dict[str, Any]] = {ROWS: {}, COLUMNS: dict(sums), WHOLE: {}}
         for name, axis in problem.axes.items():
-            along[axis][name] = inputs[name]
+            arrays_along[axis][name] = inputs[name]
         for group in self.groups:
             part = Part(
                 group=group,
-                rows=Block(rows, self._share(along[ROWS], group, ROWS)),
-                columns=[Block(columns, self._share(along[COLUMNS], group, COLUMNS))],
-                whole=along[WHOLE],
+                rows=Block(rows, self._share(arrays_along[ROWS], group, ROWS)),
+                columns=[Block(columns, self._share(arrays_along[COLUMNS], group, COLUMNS))],
+                whole=arrays_along[WHOLE],
                 attention=group.share(problem.attention),
                 done=lambda rows: None,
             )

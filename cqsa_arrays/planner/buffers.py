@@ -79,7 +79,7 @@ def device_buffers(problem: Problem, sizes: Residency) -> Iterator[Buffer]:
 
 
 def _host_buffers(problem: Problem, sizes: Residency, states: str) -> Iterator[Buffer]:
-    """Yield the page-locked buffers of a run on a GPU."""
+    """Yield the page-locked buffers of a run on a GPU: for copies of inputs, for finished rows, and for states."""
     copied_inputs = [operand for operand in problem.operands if not operand.in_place]
     if copied_inputs:
         staging_buffers = STAGING_BUFFERS
@@ -97,13 +97,16 @@ def _host_buffers(problem: Problem, sizes: Residency, states: str) -> Iterator[B
         shape = (OUTPUT_SLOTS, max(STAGING_BYTES, slot_bytes))
         yield Buffer("locked output", "page-locked output", HOST, shape, "uint8")
 
-    # States go to a file one chunk at a time.
+    # Between tasks, states wait on the GPU, or all on the host, or in a file, which they reach one chunk at a time.
     waiting_rows = {MEMORY: 0, HOST: problem.query_tokens, DISK: sizes.query_chunk}[states]
     yield from _state_rows("waiting states", "page-locked states", HOST, sizes, waiting_rows)
 
 
 def _chunks(problem: Problem, sizes: Residency, terms: Mapping[str, str], dtype: str | None = None) -> Iterator[Buffer]:
-    """Yield the slots for chunks of each input, which are read as ``dtype`` or, if that is None, as stored."""
+    """Yield the slots for chunks of each input, which are read as ``dtype`` or, if that is None, as stored.
+
+    ``terms`` names the row of the memory table for an input. Inputs that are used in place get no slots.
+    """
     for along, slots, heads, tokens in (
         (COLUMNS, sizes.key_slots, sizes.key_heads, sizes.key_chunk),
         (ROWS, sizes.query_slots, sizes.query_heads, sizes.query_chunk),
@@ -117,10 +120,11 @@ def _chunks(problem: Problem, sizes: Residency, terms: Mapping[str, str], dtype:
             slot_heads = min(slot_heads, input_batch * input_heads)
             slot_tokens = min(math.ceil(tokens * problem.tokens_per_row[name]), input_tokens)
             term = terms.get(name, f"chunks of {name}")
+            # Masks stay boolean.
             slot_dtype = dtype if dtype and name not in MASKS else operand.dtype
             slot_count = 0 if operand.in_place else slots
             yield Buffer(name, term, MEMORY, (slot_count, slot_heads, slot_tokens, dim), slot_dtype)
-    for name, operand in problem.along(WHOLE).items():
+    for name, operand in problem.along(WHOLE).items():  # such as weights, which are resident in full
         shape = math.prod(operand.shape[:2]), *operand.shape[2:]
         yield Buffer(name, name, MEMORY, (0 if operand.in_place else 1, *shape), dtype or operand.dtype)
 

@@ -1,4 +1,8 @@
-"""The candidate plans of a problem: a cover, its chunks, the heads computed together and the place of states."""
+"""The candidate plans of a problem: a cover, its chunks, the heads computed together and the place of states.
+
+A ``group`` is a pair: the batch entries and the query heads of each that go through the cover together.
+``query_parts`` and ``key_parts`` count chunks; ``part_rows`` and its relatives describe the parts of a step.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,9 @@ from .streaming import SAMPLED_TILES, key_passes, sampled_tiles, writes_behind
 
 # State slots on a GPU that keeps its other states elsewhere: one is copied in, one is updated, one is copied out.
 STREAMED_STATE_SLOTS = 3
+# Slots of a GPU that streams key blocks past query tiles, unless the whole run has fewer blocks or tiles.
+STREAMED_KEY_SLOTS = 3
+STREAMED_QUERY_SLOTS = 2
 # A GPU with resident keys has this many slots for query tiles, one for each queued launch. It has at most as many
 # extra slots for the key blocks of the next heads.
 TILES_IN_FLIGHT = 4
@@ -144,14 +151,15 @@ class _Slots(NamedTuple):
 def _cqs_device_slots(problem: Problem, group_heads: int, states: str, chunks: int) -> _Slots:
     """Return the slots with which a GPU copies the next chunks of CQS Divide while it computes."""
     all_heads = problem.batch * problem.query_heads
-    if chunks <= 2 and all_heads > 2 * group_heads:
+    has_over_two_groups = all_heads > 2 * group_heads
+    if chunks <= 2 and has_over_two_groups:
         # Groups of one or two launches are short: two are computed at a time while the next is copied in.
         return _Slots(keys=chunks + 2, queries=chunks + 2, states=chunks + 2)
 
     has_several_groups = group_heads < all_heads
     key_slots = query_slots = 1
     if chunks > 1 or has_several_groups:
-        # The chunks of the next task are copied during the current one; two tasks have one chunk in common.
+        # A task has ``set_size`` chunks. Those of the next task are copied meanwhile; the two have one in common.
         key_slots = max(2, 2 * set_size(chunks) - 1)
         query_slots = 2
     if not has_several_groups:
@@ -176,11 +184,11 @@ def cqs_residency(problem: Problem, machine: Machine, group: tuple[int, int], st
     if machine.gpu:
         slots = _cqs_device_slots(problem, group_heads, states, chunks)
         if chunks == 1 and OnGpu.of(problem.reduction).finishes_in_one_launch(problem):
-            state = None
+            state = None  # the kernel writes finished rows directly
     else:
         slots = _Slots(keys=set_size(chunks), queries=1, states=chunks)
         if states == DISK:
-            state_rows = queries.longest
+            state_rows = queries.longest  # one chunk at a time is in memory
     return Residency(
         query_heads=group_heads,
         key_heads=_key_heads(problem, group),
@@ -226,7 +234,10 @@ def rectangular_residency(
     *,
     keys_stay: bool = False,
 ) -> Residency:
-    """Return the block sizes for a query tile with its states and a key block; a GPU has more slots of each."""
+    """Return the block sizes for a query tile with its states and a key block; a GPU has more slots of each.
+
+    ``key_block`` is the length of a key block in tokens. With ``keys_stay``, all key blocks of a group are resident.
+    """
     key_parts = -(-problem.key_tokens // key_block)
     queries = Cut(problem.query_tokens, query_parts, machine.tile_tokens)
     keys = Cut(problem.key_tokens, key_parts, machine.tile_tokens)
@@ -241,16 +252,16 @@ def rectangular_residency(
         key_slots = key_parts + next_group_slots
         query_slots = min(TILES_IN_FLIGHT, int(query_parts * groups))
     else:  # during compute, the next blocks are copied in and finished rows are copied out
-        key_slots = min(3, int(key_parts * groups))
-        query_slots = min(2, int(query_parts * groups))
+        key_slots = min(STREAMED_KEY_SLOTS, int(key_parts * groups))
+        query_slots = min(STREAMED_QUERY_SLOTS, int(query_parts * groups))
     has_spare_state = writes_behind(problem, machine, group_heads, query_parts)
     if has_spare_state and Blocked.of(problem.reduction).queues_parts:
-        query_slots = 2
+        query_slots = 2  # a layer on the CPU reads the next tile while it computes one
 
     state: StateLayout | None = problem.state
     step_has_all_keys = keys_stay or key_parts == 1
     if machine.gpu and step_has_all_keys and OnGpu.of(problem.reduction).finishes_in_one_launch(problem):
-        state = None
+        state = None  # the kernel writes finished rows directly
     return Residency(
         query_heads=group_heads,
         key_heads=_key_heads(problem, group),
@@ -284,7 +295,7 @@ def rectangular_candidate(
     key_parts = -(-problem.key_tokens // key_block)
     residency = rectangular_residency(problem, machine, group, key_block, query_parts, keys_stay=keys_stay)
     groups = problem.batch * problem.query_heads / residency.query_heads
-    key_loads = 1.0
+    key_loads = 1.0  # how often each key is read
     steps_per_tile = 1.0
     first_keys = residency.key_chunk
     if keys_stay:  # the first step needs the keys that the first tile sees, rounded up to whole blocks
@@ -293,9 +304,9 @@ def rectangular_candidate(
         first_keys = -(-max(visible_keys, 1) // residency.key_chunk) * residency.key_chunk
     elif key_parts > 1:
         steps_per_tile = max(1.0, _visible_blocks(problem, machine, query_parts, key_parts))
-        if machine.gpu:
+        if machine.gpu:  # each step copies a whole block
             key_loads = query_parts * steps_per_tile / key_parts
-        else:
+        else:  # a CPU reads only the visible keys of a block
             key_loads = key_passes(problem, machine, query_parts, key_parts)
     access = AccessPattern(
         query_loads=1.0,
@@ -321,19 +332,22 @@ def _build_candidate(
     residency: Residency,
     access: AccessPattern,
 ) -> Candidate:
-    """Return the candidate for these choices, with its buffers, memory table, traffic and estimated time."""
+    """Return the candidate for these choices, with its buffers, memory table, traffic and estimated time.
+
+    ``parts`` are the numbers of query chunks and of key chunks.
+    """
     query_parts, key_parts = parts
     batches, heads = group
     buffers = all_buffers(problem, residency, states, gpu=machine.gpu)
     moved = traffic(problem, access, residency.query_heads)
 
     if cover == "cqs":
-        step_chunks = set_size(query_parts)
+        key_chunks_per_step = set_size(query_parts)
     elif access.keys_stay:
-        step_chunks = key_parts
+        key_chunks_per_step = key_parts
     else:
-        step_chunks = 1
-    step_keys = min(residency.key_chunk * step_chunks, problem.key_tokens)
+        key_chunks_per_step = 1
+    step_keys = min(residency.key_chunk * key_chunks_per_step, problem.key_tokens)
     part_rows, part_s, part_unit = _part_size(problem, machine, residency, step_keys)
 
     if machine.gpu:

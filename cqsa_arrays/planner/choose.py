@@ -66,12 +66,12 @@ def choose(
         _check_chunks(chunks, cover)
         cover = "cqs"
     blocked = Blocked.of(problem.reduction)
-    machine = replace(machine, tile=blocked.tile_rows or machine.tile)
+    machine = replace(machine, tile=blocked.tile_rows or machine.tile)  # linear attention has its own tiles
 
     if cover == "auto" and lanes == 1:
-        whole = whole_candidate(problem, machine)
+        whole = whole_candidate(problem, machine)  # a single chunk, if the data are in the device's memory
         if whole is not None and fits_budget(whole, budget):
-            # A plan shows the time of an alternative.
+            # No search is needed. The alternative is only shown beside the plan, so any will do.
             alternative = next(rectangular_candidates(problem, machine, budget.memory_bytes), None)
             return Plan(problem, device, budget, whole, alternative, "the whole problem fits the budget")
 
@@ -80,6 +80,7 @@ def choose(
     def best(candidates: Iterable[Candidate]) -> Candidate | None:
         return min((candidate for candidate in candidates if _fits_host(candidate, budget)), key=cost, default=None)
 
+    # Both covers list only candidates that fit the computing device; ``best`` also checks the host of a GPU.
     rectangular = list(rectangular_candidates(problem, machine, budget.memory_bytes, lanes))
     best_rectangular = best(rectangular)
     if cover == "auto" and best_rectangular is not None:
@@ -90,6 +91,7 @@ def choose(
     cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
     best_cqs = best(cqs)
     chosen, reason = _select(best_cqs, best_rectangular, cover, cost, lanes)
+    # CQS Divide must be able to commit often enough: as wanted, or at least as often as the rectangular cover.
     if durable and cover == "auto" and chosen is not None and best_rectangular is not None:
         shortest_interval_s = partial(min_interval_s, problem, rates=machine.rates)
         wanted_s = MAX_INTERVAL_S if interval_s is None else interval_s
@@ -111,10 +113,10 @@ def choose(
     if problem.max_step_keys is not None:  # short steps need states, for which the smallest budgets have no room
         return choose_again(replace(problem, max_step_keys=None), budget, machine)
     too_large_for_host = {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular)
-    if too_large_for_host:
+    if too_large_for_host:  # these fit the GPU, so the host's budget has ruled them out
         raise _host_budget_error(too_large_for_host, budget)
     lean_machine = _lean(problem, machine)
-    if lean_machine == machine:
+    if lean_machine == machine:  # this attempt was the lean one
         raise _budget_error(problem, budget, machine, cover, chunks)
     return choose_again(problem, budget, lean_machine)
 
@@ -276,7 +278,10 @@ def _host_budget_error(too_large: list[Candidate], budget: Budget) -> BudgetErro
 def _select(
     cqs: Candidate | None, rectangular: Candidate | None, cover: str, cost: Callable[[Candidate], Cost], lanes: int
 ) -> tuple[Candidate | None, str]:
-    """Choose between the best candidates of the two covers. Return the choice, if any fits, and the reason for it."""
+    """Choose between the best candidates of the two covers. Return the choice, if any fits, and the reason for it.
+
+    A candidate is None if its cover does not fit. The first rule that applies decides.
+    """
     if cover != "auto":
         chosen = cqs if cover == "cqs" else rectangular
         return chosen, "asked for"
@@ -285,6 +290,7 @@ def _select(
         return chosen, "the only cover that fits the budget"
 
     rectangular_cost = cost(rectangular)
+    # A plan writes behind if a CPU streams short tiles, as under a narrow mask. No comparison is needed then.
     if rectangular.residency.writes_behind and not rectangular_cost.missing_lanes:
         return rectangular, "rows see few keys, so that short tiles suffice"
     cqs_cost = cost(cqs)

@@ -1,4 +1,8 @@
-"""Estimates of the bytes that a plan moves and of its run time: only good enough to choose between covers."""
+"""Estimates of the bytes that a plan moves and of its run time: only good enough to choose between covers.
+
+Fields of ``Rates`` that end in ``_bytes`` are bytes per second. An input's ``file_bytes`` are the bytes to read, even
+from an array in memory.
+"""
 
 from __future__ import annotations
 
@@ -63,16 +67,17 @@ def traffic(problem: Problem, access: AccessPattern, query_heads: int) -> Traffi
     """
     query_bytes = problem.distinct_bytes(ROWS)
     key_bytes = problem.distinct_bytes(COLUMNS)
-    if access.rows_are_keys:
+    if access.rows_are_keys:  # inputs that are read as rows are not read again as columns
         key_bytes = problem.distinct_bytes(ROWS, COLUMNS) - query_bytes
     groups = problem.batch * problem.query_heads / query_heads
     for name, operand in problem.along(ROWS).items():
-        if name in PAIRS:
+        if name in PAIRS:  # a bias or mask; ``query_bytes`` has counted its first read
             stored_heads = math.prod(operand.shape[:2])
             reads = max(1.0, groups * min(query_heads, stored_heads) / stored_heads)
             query_bytes += int(operand.file_bytes * (reads - 1))
     state_bytes = problem.batch * problem.query_heads * problem.query_tokens * problem.state.row_bytes
     moved_bytes = max(0.0, access.state_moves) * state_bytes
+    # A fused pass also sums for each column. If the keys are several blocks, these sums move with their block.
     if not problem.columns_in_result and access.first_keys < problem.key_tokens:
         columns = problem.batch * problem.key_heads * problem.key_tokens
         moved_bytes += access.key_loads * columns * problem.column_state.row_bytes
@@ -98,13 +103,14 @@ def estimate_s(
     if input_bytes <= machine.cache_bytes:  # inputs that fit the page cache are read from disk once
         disk_read_bytes = min(input_bytes, disk_read_bytes)
     disk_s = disk_read_bytes / rates.disk_read_bytes + moved.output_written_bytes / rates.disk_write_bytes
-    if state_bytes and 2 * input_bytes > machine.cache_bytes:
+    states_stay_in_cache = 2 * input_bytes <= machine.cache_bytes  # assumed if the inputs leave them half of it
+    if state_bytes and not states_stay_in_cache:
         disk_s += _state_file_s(moved, rates)
 
     compute_s = _host_compute_s(problem, residency, access, rates)
-    compute_s += moved.output_written_bytes / rates.finished_bytes / residency.threads
+    compute_s += moved.output_written_bytes / rates.finished_bytes / residency.threads  # finalizes the output
 
-    copies_s = (moved.input_read_bytes + state_bytes) / rates.cached_bytes
+    copies_s = (moved.input_read_bytes + state_bytes) / rates.cached_bytes  # from and to the page cache
     resident_keys = residency.key_heads * residency.key_chunk * residency.key_slots
     first_load_bytes = resident_keys * problem.compute_itemsize * problem.column_dim
     first_load_s = first_load_bytes / rates.disk_read_bytes if input_bytes else 0.0
@@ -157,7 +163,7 @@ def estimate_device_s(
     in launches of few row blocks.
     """
     rates = machine.rates
-    disk_share = problem.on_disk_bytes / max(1, problem.file_bytes)
+    disk_share = problem.on_disk_bytes / max(1, problem.file_bytes)  # the rest comes from host arrays
     one_pass_bytes = disk_share * problem.file_bytes
     disk_read_bytes = disk_share * moved.input_read_bytes
     if one_pass_bytes <= machine.cache_bytes:  # inputs that fit the page cache are read from disk once
@@ -170,21 +176,21 @@ def estimate_device_s(
         transfer_s += max(moved.state_read_bytes, moved.state_written_bytes) / rates.transfer_bytes
     elif states == DISK:
         transfer_s += _state_file_s(moved, rates)
-    staging_s = moved.input_read_bytes / rates.copied_bytes
+    staging_s = moved.input_read_bytes / rates.copied_bytes  # the host's copies to page-locked memory
 
-    rows = residency.query_heads * min(access.rows_per_step, problem.query_tokens)
+    launch_rows = residency.query_heads * min(access.rows_per_step, problem.query_tokens)
     pair_s = rates.device_s(problem.rows.dtype, problem.flops_per_pair)
-    compute_s = problem.pairs * pair_s * (1 + _idle_share(rows, access, rates))
-    compute_s += access.steps * rows * rates.row_launch_s
+    compute_s = problem.pairs * pair_s * (1 + _idle_share(launch_rows, access, rates))
+    compute_s += access.steps * launch_rows * rates.row_launch_s
 
     groups = problem.batch * problem.key_heads / residency.key_heads
     tiles = groups * -(-problem.query_tokens // residency.query_chunk)
-    host_s = access.steps * rates.launch_s + tiles * rates.tile_s
+    host_s = access.steps * rates.launch_s + tiles * rates.tile_s  # in Python and the driver
 
     # The first group waits for the disk.
     group_read_s = one_pass_bytes / groups / rates.disk_read_bytes
     if access.keys_stay and access.first_keys < problem.key_tokens:  # keys are needed in the order in which they arrive
-        even = evenness(problem)
+        even = evenness(problem)  # from 0 under a causal mask to 1 if all rows see equally many keys
         compute_s = _compute_and_launch_s(compute_s, host_s, even)
         wait_s = _disk_wait_s(group_read_s, compute_s / groups, even)
     else:  # nearly all keys are needed in about the first third of a group's time

@@ -1,4 +1,8 @@
-"""Enumerates the candidate plans of a problem that fit a budget."""
+"""Enumerates the candidate plans of a problem that fit a budget.
+
+A ``group`` is a pair: batch entries and query heads. Lengths "in tiles" count units of ``machine.tile_tokens``, of
+which a query tile of the rectangular cover may have many. ``query_parts`` and ``key_parts`` count chunks.
+"""
 
 from __future__ import annotations
 
@@ -96,12 +100,13 @@ def cqs_candidates(
     """Yield for each group size and place of states the fewest chunks that fit, which move the fewest bytes.
 
     For a GPU and for several ``lanes`` more numbers of chunks are tried. The states of a GPU wait elsewhere only if
-    they do not fit on it.
+    they do not fit on it. ``chunks``, if given, is the only number that is tried.
     """
     counts = chunk_counts(problem, machine) if chunks is None else [chunks]
 
     def fits(group: tuple[int, int], states: str, count: int) -> bool:
         residency = cqs_residency(problem, machine, group, states, count)
+        # Steps on a GPU must stay short, unless the caller has chosen the chunks.
         if chunks is None and not allows_step(problem, residency.key_chunk * set_size(count)):
             return False
         return needed_bytes(problem, residency, gpu=machine.gpu) <= budget_bytes
@@ -111,8 +116,8 @@ def cqs_candidates(
             # No bisection: if chunks are only a few tiles long, more of them can need more memory.
             fits_count = partial(fits, group, states)
             max_choices = CHOICES if machine.gpu and states == MEMORY else 1
-            chosen = set(islice(filter(fits_count, counts), max_choices))
-            if lanes > 1:
+            chosen = set(islice(filter(fits_count, counts), max_choices))  # the smallest counts that fit
+            if lanes > 1:  # more chunks are more tasks, which lanes can share evenly
                 suitable = _chunks_of_lanes(problem, machine, group, counts, lanes, min(chosen, default=1))
                 chosen |= set(islice(filter(fits_count, suitable), CHOICES))
             for count in sorted(chosen):
@@ -190,7 +195,7 @@ def rectangular_candidates(
 
     for group in groups:
         with_short_tiles = _short_tile_candidate(problem, machine, budget_bytes, group, lanes)
-        if with_short_tiles is not None:
+        if with_short_tiles is not None:  # longer tiles would save no reads
             yield with_short_tiles
             continue
         # Only the smallest group may keep its keys resident: with more heads at once, that measured 5 to 10 % slower.
@@ -206,7 +211,7 @@ def rectangular_candidates(
                 for_lanes = filter(fits_parts, _parts_of_lanes(problem, machine, group, lanes, fewest_parts))
                 streamed_keys += [_Tiling(key_block, count) for count in dict.fromkeys((fewest_parts, *for_lanes))]
                 if not machine.gpu:
-                    break
+                    break  # a CPU takes the longest key block that fits
                 if square_parts > fewest_parts:
                     streamed_keys.append(_Tiling(key_block, square_parts))
             key_parts = -(-problem.key_tokens // key_block)
@@ -214,7 +219,7 @@ def rectangular_candidates(
             if keys_may_stay and 1 < key_parts <= MAX_RESIDENT_BLOCKS and fits_parts(square_parts):
                 counts = sorted({square_parts, *_parts_of_lanes(problem, machine, group, lanes, square_parts)})
                 resident_keys += [_Tiling(key_block, count) for count in counts if fits_parts(count, keys_stay=True)]
-        for tiling in streamed_keys[: 2 * CHOICES]:
+        for tiling in streamed_keys[: 2 * CHOICES]:  # a length of key block gives two tilings for one lane
             yield rectangular_candidate(problem, machine, group, tiling.key_block, tiling.query_parts)
         for tiling in resident_keys:
             yield rectangular_candidate(problem, machine, group, tiling.key_block, tiling.query_parts, keys_stay=True)
@@ -273,30 +278,34 @@ def _equal_blocks(problem: Problem, machine: Machine, budget_bytes: int, group: 
 
 
 def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[int]:
-    """Return the lengths of key blocks to try, in tiles, longest first: from an eighth of the budget down to one tile.
+    """Return the lengths of key blocks to try, in tiles: from an eighth of the budget down to one tile.
 
     Each block rounds the states once, so blocks should be long: with 2^20 tokens the error stays flat up to 2^30.
+    For a GPU and few keys, the list begins with all keys and half of them, whatever the budget.
     """
     tiles = machine.tiles(problem.key_tokens)
-    max_tiles = tiles if problem.max_step_keys is None else max(1, problem.max_step_keys // machine.tile_tokens)
-    if problem.keys_in_place:
-        return [min(tiles, max_tiles)]
-    itemsize = problem.rows.itemsize if machine.gpu else problem.compute_itemsize
+    max_step_tiles = tiles if problem.max_step_keys is None else max(1, problem.max_step_keys // machine.tile_tokens)
+    if problem.keys_in_place:  # blocks of any length take no memory
+        return [min(tiles, max_step_tiles)]
+    itemsize = problem.rows.itemsize if machine.gpu else problem.compute_itemsize  # a GPU keeps elements as stored
     tile_bytes = machine.tile_tokens * problem.column_dim * itemsize
-    if not problem.columns_in_result:
+    if not problem.columns_in_result:  # a fused pass keeps sums beside each key
         tile_bytes += machine.tile_tokens * problem.column_state.row_bytes
-    is_light = not machine.gpu and problem.query_tokens * problem.flops_per_pair < LIGHT_KEY_FLOPS
-    max_block_tokens = 2 * KEY_BLOCK_TOKENS if is_light else KEY_BLOCK_TOKENS
+    # With very few rows a step would last only milliseconds, so its block may be twice as long.
+    has_little_work_per_key = not machine.gpu and problem.query_tokens * problem.flops_per_pair < LIGHT_KEY_FLOPS
+    max_block_tokens = 2 * KEY_BLOCK_TOKENS if has_little_work_per_key else KEY_BLOCK_TOKENS
     affordable_tiles = max(1, budget_bytes // 8 // tile_bytes)
-    longest = min(tiles, max_tiles, affordable_tiles, max_block_tokens // machine.tile_tokens)
-    if Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu):
+    longest = min(tiles, max_step_tiles, affordable_tiles, max_block_tokens // machine.tile_tokens)
+    # Layers and linear attention compute short chunks of rows. Their key blocks need not be longer than such a chunk.
+    has_short_chunks = Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu)
+    if has_short_chunks:
         longest = min(longest, _chunk_blocks(problem, machine))
-    lengths = [max(1, longest >> shift) for shift in (0, 1, 2, 3, 4, 6, 8, 16)]
+    lengths = [max(1, longest >> halvings) for halvings in (0, 1, 2, 3, 4, 6, 8, 16)]
     # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the
     # least memory.
     if machine.gpu and tiles * machine.tile_tokens <= KEY_BLOCK_TOKENS:
         lengths = [tiles, -(-tiles // 2), *lengths]
-    return [length for length in dict.fromkeys(lengths) if length <= max_tiles]
+    return [length for length in dict.fromkeys(lengths) if length <= max_step_tiles]
 
 
 def _first_fitting(parts: Sequence[int], fits: Callable[[int], bool]) -> int | None:

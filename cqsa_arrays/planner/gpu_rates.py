@@ -80,10 +80,11 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     kernel = kernel_of(problem, candidate, gpu)
     model = gpu.rates
     dtype = problem.compute_dtype
+    # Scale the rate that was measured on the reference GPU by the peaks of the units that limit the kernel.
     units, tflops = MEASURED[_timed_source(kernel)]
     rate = 1e12 * tflops * _peak_flops(model, units, dtype) / _peak_flops(REFERENCE, units)
     bandwidth = BANDWIDTH_SHARE * 1e9 * model.bandwidth_gb
-    if isinstance(kernel, GpuCode):
+    if isinstance(kernel, GpuCode):  # the kernel of another operation than attention
         return max(kernel.work * problem.flops_per_pair / rate, kernel.pair_bytes / bandwidth)
 
     # Kernels compute their padding too, and all scores again for each slice of long values.
@@ -93,17 +94,18 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     if scores_of_launch(problem, candidate.residency):  # the first slice computes the scores for all slices
         head_dim //= slices
     rows = max(1, candidate.residency.rows_per_key_head)
-    padding = -(-rows // kernel.block_rows) * kernel.block_rows / rows
+    row_padding = -(-rows // kernel.block_rows) * kernel.block_rows / rows  # computed rows for each real one
 
     plain_rate = _peak_flops(model, "plain", dtype)
+    # What a score adds to the dot product runs on the plain units, even if tensor cores multiply.
     score_s = problem.attention.score.extra_flops(head_dim) / (rate if units == "plain" else plain_rate)
     if dtype == "float64":
         exp_s = FLOAT64_EXP_FLOPS / plain_rate
     else:
         exp_s = Rates().device_pair_s * _peak_flops(REFERENCE, "loads") / _peak_flops(model, "loads")
     products_s = 2 * (head_dim + value_dim) / rate + score_s
-    compute_s = slices * padding * max(products_s, exp_s)
-    read_bytes = (problem.head_dim + problem.value_dim) * problem.k.itemsize / rows
+    compute_s = slices * row_padding * max(products_s, exp_s)
+    read_bytes = (problem.head_dim + problem.value_dim) * problem.k.itemsize / rows  # the rows share each key
     return max(compute_s, read_bytes / bandwidth)
 
 

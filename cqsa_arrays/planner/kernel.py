@@ -85,7 +85,12 @@ class Part:
 
 
 class HostKernel(Protocol):
-    """Computes a reduction on the CPU. For a GPU see ``engine.cuda.kernel.QueuedKernel``."""
+    """Computes a reduction on the CPU. For a GPU see ``engine.cuda.kernel.QueuedKernel``.
+
+    A reduction's ``host_kernel`` returns it. The implementations are in ``operations/``: ``HostAttention``,
+    ``HostTopK`` and ``HostSums`` in ``cpu.py`` of attention, top_k and backward, and ``HostTasks`` in ``blocks.py`` for
+    layers and linear attention. The first two inherit ``accumulate`` from ``PanelKernel`` in ``panels.py``.
+    """
 
     def accumulate(self, part: Part, state: State) -> None:
         """Merge ``part`` into the ``state`` of its rows. The bits of a row must not depend on where parts are cut."""
@@ -95,7 +100,10 @@ class HostKernel(Protocol):
 
 
 class QueueingKernel(HostKernel, Protocol):
-    """A ``HostKernel`` whose threads go from one part to the next without the caller."""
+    """A ``HostKernel`` whose threads go from one part to the next without the caller.
+
+    ``HostTasks`` in ``operations/blocks.py`` implements it.
+    """
 
     def submit(self, part: Part, state: State) -> Callable[[], None]:
         """Start what ``accumulate`` does. Return a function that waits for its end, and raises its error."""
@@ -103,7 +111,10 @@ class QueueingKernel(HostKernel, Protocol):
 
 @runtime_checkable
 class StreamingKernel(Protocol):
-    """A ``HostKernel`` that can read the columns of few rows itself."""
+    """A ``HostKernel`` that can read the columns of few rows itself.
+
+    ``HostAttention`` in ``operations/attention/cpu.py`` implements it.
+    """
 
     def accumulate_stored(self, part: Part, stored: Mapping[str, StoredBlock], state: State) -> bool:
         """Do what ``accumulate`` does, with the same bits, or change nothing and return False.

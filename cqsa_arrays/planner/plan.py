@@ -235,6 +235,7 @@ class Plan:
             "finished at once": self.no_states,  # from registers, not from a state, which has fewer digits
             "arithmetic": self.arithmetic,
         }
+        # ``deal`` is how tasks are assigned to lanes. Entries that do not apply are left out.
         if self.lanes > 1 and self.deal != CYCLIC:  # stored jobs of the cyclic assignment keep their identity
             facts["deal"] = self.deal
         if problem.skipping is not None:
@@ -295,6 +296,7 @@ class Plan:
         return html_of_text(str(self))
 
     def _problem_lines(self) -> list[str]:
+        """Return the first paragraph of the printed plan: device, reduction, skipping, inputs and output."""
         problem = self.problem
         threads = f", {counted(self.chosen.residency.threads, 'thread')}" if self.device == "cpu" else ""
         lines = [f"plan {self.identity} on {self.device}{threads}", *self._model_lines()]
@@ -342,6 +344,7 @@ class Plan:
         return [f"  model        {model.title}, {format_bytes(model.total_bytes)}, not a GPU of this machine"]
 
     def _cover_lines(self) -> list[str]:
+        """Return the paragraph of the printed plan that says how the work is divided, and why."""
         chosen = self.chosen
         places = {
             MEMORY: "in memory",

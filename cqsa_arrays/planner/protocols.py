@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 
 class Ability:
-    """An optional base class of reductions. Its defaults describe the reductions that do not inherit from it."""
+    """An optional base class of reductions. Its defaults describe the reductions that do not inherit from it.
+
+    The reductions that override them are in ``operations/``; each ability below names its own.
+    """
 
     @classmethod
     def of(cls, reduction: Reduction) -> Self:
@@ -31,7 +34,10 @@ class Ability:
 
 
 class Scored(Ability):
-    """Adapts the mask and the score of attention, which a reduction with the inputs "q" and "k" takes."""
+    """Adapts the mask and the score of attention, which a reduction with the inputs "q" and "k" takes.
+
+    See ``reduction.py`` of attention, backward, top_k and linear_attention in ``operations/``.
+    """
 
     # Whether a mask that hides all pairs is treated as a mistake.
     needs_pairs: ClassVar[bool] = True
@@ -51,7 +57,10 @@ class Scored(Ability):
 
 
 class Compiled(Ability):
-    """Has a vector kernel for the CPU, and perhaps a Numba kernel to fall back on."""
+    """Has a vector kernel for the CPU, and perhaps a Numba kernel to fall back on.
+
+    See ``operations/attention/reduction.py``, and ``operations/tiled.py`` for gradients, column sums and top-k.
+    """
 
     cpu_kernels: ClassVar[tuple[str, ...]] = ()
     uses_numba: ClassVar[bool] = False
@@ -74,14 +83,21 @@ class Compiled(Ability):
 
 
 class OnGpu(Ability):
-    """Has a kernel for a GPU."""
+    """Has a kernel for a GPU.
+
+    The implementations are in ``operations/``: ``attention/reduction.py``, ``tiled.py`` for gradients, column sums and
+    top-k, ``linear_attention/reduction.py``, and ``layer.py`` and ``function.py`` in ``layers/``.
+    """
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode | Variant:
         """Describe the kernel for ``gpu``, without importing CuPy."""
         raise NotImplementedError
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        """Return the ``engine.cuda.kernel.QueuedKernel`` for the current GPU."""
+        """Return the ``engine.cuda.kernel.QueuedKernel`` for the current GPU.
+
+        ``SoftmaxAttention.device_kernel`` in ``operations/attention/reduction.py`` is attention's.
+        """
         raise NotImplementedError
 
     @property
@@ -95,7 +111,7 @@ class OnGpu(Ability):
 
 
 class StateOutputs(Ability):
-    """Has outputs that are copied from the state, and need no buffers."""
+    """Has outputs that are copied from the state, and need no buffers. See ``operations/attention/reduction.py``."""
 
     # The outputs are the fields of the state as they are. Such a reduction has no output file.
     returns_state: ClassVar[bool] = False
@@ -104,7 +120,10 @@ class StateOutputs(Ability):
 
 
 class Blocked(Ability):
-    """Computes fixed blocks of rows, each of which has one column at most."""
+    """Computes fixed blocks of rows, each of which has one column at most.
+
+    These are the layers (``operations/blocks.py``) and linear attention (``operations/linear_attention/reduction.py``).
+    """
 
     # The blocks in a chunk, unless there are more threads.
     chunk_blocks: ClassVar[int] = 16
@@ -122,7 +141,7 @@ class Blocked(Ability):
 
 
 class Reshaping(Ability):
-    """Has outputs with other axes than its first input."""
+    """Has outputs with other axes than its first input. See the layers in ``operations/layers/``."""
 
     # The name of a last axis that no input has.
     new_axis: ClassVar[str] = "rank"
@@ -138,7 +157,7 @@ class Reshaping(Ability):
 
 
 class Fusing(Ability):
-    """Saves a pass by summing for the columns while it reduces the rows."""
+    """Saves a pass by summing for the columns while it reduces the rows. See ``operations/backward/reduction.py``."""
 
     @property
     def fused(self) -> Reduction | None:
@@ -158,7 +177,10 @@ class Fusing(Ability):
 
 
 class Verified(Ability):
-    """Tells ``verify`` and ``compare`` what they need besides the reference."""
+    """Tells ``verify`` and ``compare`` what they need besides the reference.
+
+    See ``reduction.py`` of attention, backward and linear_attention, and ``layers/rotation.py``, in ``operations/``.
+    """
 
     # The common name of several reductions that store the same results, each beside its own statistics.
     operation: ClassVar[str | None] = None

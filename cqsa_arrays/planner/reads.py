@@ -63,12 +63,14 @@ def _mapping_share(problem: Problem, chosen: Candidate, mappable: dict[str, Oper
     sizes = chosen.residency
     total_bytes = max(1, problem.file_bytes)
     chunk_tokens: dict[str | None, int] = {ROWS: sizes.query_chunk, COLUMNS: sizes.key_chunk}
+    # Sum the time to read through maps: the copies, and a window for each contiguous run, or several for a long one.
     read_bytes = mapped_s = 0.0
     for name, operand in mappable.items():
         _, heads, tokens, dim = operand.shape
-        tokens = min(tokens, chunk_tokens.get(problem.axes[name], tokens))
+        block_tokens = min(tokens, chunk_tokens.get(problem.axes[name], tokens))
         contiguous_heads = heads if operand.token_major else 1
-        contiguous_bytes = max(1, tokens * dim * operand.itemsize * contiguous_heads)
+        contiguous_bytes = max(1, block_tokens * dim * operand.itemsize * contiguous_heads)
+        # The input's share of all reads of the run.
         operand_bytes = chosen.traffic.input_read_bytes * operand.file_bytes / total_bytes
         read_bytes += operand_bytes
         mapped_s += operand_bytes * (1 / MAPPED_BYTES_PER_S + WINDOW_S / min(contiguous_bytes, operand.window_bytes))
@@ -80,7 +82,7 @@ def _mapping_share(problem: Problem, chosen: Candidate, mappable: dict[str, Oper
         extra_s = first_s + max(0.0, mapped_s - HIDDEN_SHARE * compute_s)
         copies_s = read_bytes / rates.copied_bytes
     else:  # one thread copies from a map, whereas all threads share positioned reads
-        compute_s = kernel_s(problem, rates, sizes.threads, 0)
+        compute_s = kernel_s(problem, rates, sizes.threads, merged_rows=0)
         extra_s = mapped_s - read_bytes / rates.cached_bytes / sizes.threads
         copies_s = read_bytes / (rates.cached_bytes * sizes.threads)
     file_s = MIN_FILE_S if problem.result.place == "file" else 0.0

@@ -56,7 +56,11 @@ class Input:
 
 
 class Core(ABC):
-    """What every reduction defines. With the defaults, it sums its outputs over the columns."""
+    """What every reduction defines. With the defaults, it sums its outputs over the columns.
+
+    The subclasses are in the folders of ``operations/``, most in ``reduction.py``. Start with ``SoftmaxAttention`` in
+    ``operations/attention/reduction.py``.
+    """
 
     # Names the reduction in records. The part before a dot is the name of its folder in ``operations``.
     kind: ClassVar[str]
@@ -104,7 +108,11 @@ class Core(ABC):
 
     @abstractmethod
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
-        """Return the kernel for the CPU."""
+        """Return the kernel for the CPU.
+
+        ``SoftmaxAttention.host_kernel`` in ``operations/attention/reduction.py`` is attention's; ``HostKernel`` lists
+        the kernels of the others.
+        """
 
     def merge(self, state: State, other: State) -> State:
         """Return the state of the same rows over the columns of both, on the host. It may overwrite ``state``."""

@@ -48,7 +48,10 @@ def sampled_tiles(queries: Cut) -> Iterator[Range]:
 
 
 def key_passes(problem: Problem, machine: Machine, query_parts: int, key_parts: int) -> float:
-    """Estimate how often each key is read if no block stays resident between query tiles."""
+    """Estimate how often each key is read if no block stays resident between query tiles.
+
+    A sample of the tiles stands for all. Each reads the runs of keys that it sees, with a margin on both sides.
+    """
     queries = Cut(problem.query_tokens, query_parts, machine.tile_tokens)
     keys = Cut(problem.key_tokens, key_parts, machine.tile_tokens)
     margin = MARGIN_KEYS if keys.longest > 2 * MARGIN_KEYS else keys.longest  # short blocks are read completely

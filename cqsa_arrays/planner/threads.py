@@ -34,8 +34,9 @@ def fit_threads(plan_on: Callable[[Machine], Plan], machine: Machine, lanes: int
 
     best = attempt(machine.threads)
     if best is None:
+        # The counts before the first that fails all fit, so its index is the largest count that fits.
         max_threads = bisect_left(range(1, machine.threads), True, key=lambda threads: attempt(threads) is None)
-        best = plan_on(replace(machine, threads=max(1, max_threads)))
+        best = plan_on(replace(machine, threads=max(1, max_threads)))  # raises if not even one thread fits
     if _thread_bytes(best) <= MAX_THREAD_SHARE * best.budget.memory_bytes:
         return best
 

@@ -21,7 +21,11 @@ MAX_COPIED_ELEMENTS = 1 << 24
 
 
 class WholeKernel(Protocol):
-    """Computes a whole problem in memory, in ``size_bytes`` besides its inputs and outputs."""
+    """Computes a whole problem in memory, in ``size_bytes`` besides its inputs and outputs.
+
+    ``HostStep`` in ``engine/whole.py`` and ``DeviceStep`` in ``engine/cuda/whole.py`` serve any reduction. In
+    ``operations/``, attention has ``HostWhole`` and ``DeviceWhole``, and column sums have ``WholeSums``.
+    """
 
     size_bytes: int
 
@@ -30,7 +34,10 @@ class WholeKernel(Protocol):
 
 
 class HasWholeKernel:
-    """A reduction with its own ``WholeKernel``. That needs no ``Problem``; making one takes as long as a small call."""
+    """A reduction with its own ``WholeKernel``. That needs no ``Problem``; making one takes as long as a small call.
+
+    Only ``SoftmaxAttention`` in ``operations/attention/reduction.py`` implements it.
+    """
 
     def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
         """Return the number of pairs if all were visible, and ``Problem.flops_per_pair``."""

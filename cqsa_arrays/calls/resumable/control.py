@@ -132,10 +132,10 @@ def resume(
     """
     path = output_path(out)
     options = _options(max_time, progress, check_inputs)
-    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
-    if finished(path) is None:
+    new_places = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
+    if finished(path) is None:  # the job is unfinished, or there is none
         try:
-            request = resumed(path, device=device, memory=memory, options=options, named=named)
+            request = resumed(path, device=device, memory=memory, options=options, named=new_places)
             return returned(run_call(request))
         except (ArgumentError, StorageError):
             if finished(path) is None:  # otherwise another process has finished it
@@ -205,13 +205,13 @@ def run_lane(
     """
     path = output_path(out)
     options = _options(max_time, progress, check_inputs)
-    named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
+    new_places = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
     share = Share(most_lanes=1, lane=lane)
-    ended = take_lane(path, share, device=device, memory=memory, options=options, named=named)
-    done = lane_of(ended, lane)
-    if done is None and lane is not None:
+    ended = take_lane(path, share, device=device, memory=memory, options=options, named=new_places)
+    done_lane = lane_of(ended, lane)
+    if done_lane is None and lane is not None:  # another process computes the lane that was asked for
         raise JobBusyError(f"{path}: {processes(ended)}")
-    return done
+    return done_lane
 
 
 def lane_of(ended: Ended, lane: int | None) -> int | None:

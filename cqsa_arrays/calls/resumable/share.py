@@ -64,25 +64,25 @@ def run_share(job: Job, share: Share, stop: Stop | None = None, call: PassesReco
     """
     read_before = job.inputs.bytes_read
     with supervised(job.request, job.began, stop) as stop, skipping(job) as job:
-        first_pass_bytes = job.inputs.bytes_read - read_before
+        first_pass_bytes = job.inputs.bytes_read - read_before  # read by ``skipping``, to find negligible pairs
         make_ready(job.plan)
         scratch = job.plan.budget.scratch
         if scratch is not None:
-            remove_abandoned(scratch)
-        if share != Share():  # a worker that takes one lane uses one GPU
+            remove_abandoned(scratch)  # temporary folders of runs that were killed
+        if share != Share():  # the default is all free lanes; a worker with a smaller share uses one GPU
             job = _with_gpus(job, job.gpus[:1])
         wait_for_inputs(job)
         with stopped_by(stop.signals, stop):
             setup = replace(setup_of(job, stop, call), share=share)
             if len(job.gpus) < 2:
                 ended = durable.run_durable(setup, stop)
-            else:
+            else:  # each GPU works on the job in its own thread, like a worker
                 gpu_jobs = [_with_gpus(job, (gpu,)) for gpu in job.gpus]
                 setups = [
                     replace(setup, plan=gpu_job.plan, adopt_plan=partial(plan_of, gpu_job)) for gpu_job in gpu_jobs
                 ]
                 ended = durable.run_together(setups, stop)
-        learn(job.plan, job.gpu, ended.report, job.cpu_s)
+        learn(job.plan, job.gpu, ended.report, job.cpu_s)  # calibrates later estimates of time
         return replace(ended, report=_with_all_reads(ended.report, job.plan, first_pass_bytes))
 
 
@@ -139,10 +139,14 @@ def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
 
 
 def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
-    """Return the job as the durable engine expects it, with records of its inputs as they are now."""
+    """Return the job as the durable engine expects it, with records of its inputs as they are now.
+
+    ``call`` is the record of the whole call, if the job is one of several passes.
+    """
     request = job.request
     options = request.options
     problem = job.plan.problem
+    # The watch compares the inputs with these records later, to notice changes.
     watch = InputWatch(job.inputs, known_inputs(job, stop.check), locking=request.locking, interrupted=stop.check)
     call_inputs = {}
     if call:  # every pass must read the data that the call began with, and names its inputs as the call did
@@ -220,19 +224,20 @@ def resumed(
     missing or has changed, or if the record or the states of the job are damaged or missing.
     """
     out = target_of(out)
-    stored, known, overwrite = stored_request(out)
+    stored, stored_inputs, overwrite = stored_request(out)
     if moves is None:
         moves = device is not None
     try:
-        places = durable.named_inputs(named or {}, known)
-        if any(record.dataset is None and name not in places for name, record in known.items()):
+        new_places = durable.named_inputs(named or {}, stored_inputs)
+        # An input without a data set was an array in memory, which cannot be found again.
+        if any(record.dataset is None and name not in new_places for name, record in stored_inputs.items()):
             remedy = "Repeat the call that started it, with the same arrays."
             raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)
         # The budget of a GPU says nothing about a host, so it is kept only on the same kind of device.
         is_same_kind = device is None or (device == "cpu") == (stored["device"] == "cpu")
         locking = stored["options"].get("locking") if options.locking is None else options.locking
         finder = Finder(out, "resume", locking, depth)
-        arrays = {name: finder.find(name, record, places.get(name)) for name, record in known.items()}
+        arrays = {name: finder.find(name, record, new_places.get(name)) for name, record in stored_inputs.items()}
         options = replace(options, durable=True, overwrite=overwrite, restart=False, locking=locking)
         options = _with_stored_options(options, stored["options"])
         keeps_budget = memory is None and not moves and is_same_kind
@@ -249,7 +254,7 @@ def resumed(
         )
         return request.with_arrays(arrays)
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
-        if isinstance(error, CqsaError):
+        if isinstance(error, CqsaError):  # the library's own errors derive from these types, and say what is wrong
             raise
         raise StorageError(f"{out}.job: its record is damaged ({error!r}). ", START_OVER) from error
 

@@ -1,6 +1,8 @@
 """Work on a durable call of several passes, in any number of processes.
 
 Each pass is a durable job of its own, which begins when the previous one is finished.
+
+The share ``BEGIN`` begins or opens the job of a pass, and computes nothing. A pass is begun if its folder exists.
 """
 
 from __future__ import annotations
@@ -47,23 +49,23 @@ def run_durable_passes(passes: list[Job], share: Share, stop: Stop | None) -> tu
     try:
         with supervised(request, passes[0].began, stop) as stop:
             with stopped_by(stop.signals, stop):
-                record, last = _join(passes, stop)
+                record, last_setup = _join(passes, stop)
             ended = Ended(NO_WORK)
-            if record is not None:
-                ended, number = _Worker(record, passes, last, stop).work(share)
-                if not record.has_ended:
-                    return ended, passes[number].plan
+            if record is not None:  # None: the call had ended already
+                ended, reached_pass = _Worker(record, passes, last_setup, stop).work(share)
+                if not record.has_ended:  # the rest is left to other processes
+                    return ended, passes[reached_pass].plan
         # The call has ended. Make sure that the output is its result, and remove the job's files.
-        JobFolder(out).refresh()
-        if unfinished_passes(out) or not is_result_of(last, trust_samples=True):
+        JobFolder(out).refresh()  # a shared file system may have cached an older listing
+        if unfinished_passes(out) or not is_result_of(last_setup, trust_samples=True):
             raise StorageError(f"{out}: the job was dropped by another process.")
         remove_remains(JobFolder(out))
         remove_ended_passes(out)
     except OSError as error:
-        if isinstance(error, CqsaError):
+        if isinstance(error, CqsaError):  # a StorageError is an OSError too, and has its message already
             raise
         raise failed(error.filename or out, error) from error
-    return replace(ended, others=(), left=0), ended.plan or passes[-1].plan
+    return replace(ended, others=(), left=0), ended.plan or passes[-1].plan  # no workers and no lanes are left
 
 
 @dataclass(slots=True)
@@ -93,12 +95,13 @@ class _Worker:
                     raise
                 ended = Ended(NO_WORK)
             total = replace(ended, report=total.report + ended.report, lanes=(*total.lanes, *ended.lanes))
+            # The share was one particular lane, or has reached its number of lanes, or was only to begin the job.
             is_used_up = share.lane is not None or len(total.lanes) == share.most_lanes or not share.finishes
             if is_used_up:
                 share = BEGIN  # only begin the next pass, so that others find its lanes
-            if self._is_over(number):
+            if self._is_over(number):  # go on to the next pass
                 wait_s = POLL_S
-            elif share == BEGIN or number == len(self.passes) - 1:
+            elif share == BEGIN or number == len(self.passes) - 1:  # nothing is left for this process
                 return total, number
             else:
                 what = f"other processes to finish pass {number + 1} of {len(self.passes)}"
@@ -138,7 +141,7 @@ class _Worker:
     def _work_on_pass(self, number: int, share: Share) -> Ended:
         """Compute ``share`` of pass ``number``, after moving it to this device or beginning it, if necessary."""
         request = self._request(number)
-        stored = self.record.request
+        stored = self.record.request  # the settings of the call
         device = self.last.plan.device
         folder = JobFolder(request.out)
         if request.moves and device != stored["device"]:
@@ -156,11 +159,12 @@ class _Worker:
 
         max_lanes = max(stored["options"]["lanes"], *(size.lanes for size in self.record.sizes))
         if share.lane is not None:
-            job = read_job_record(folder)
-            if job is not None and share.lane in range(job.lanes, max_lanes):
+            pass_record = read_job_record(folder)
+            if pass_record is not None and share.lane in range(pass_record.lanes, max_lanes):
                 share = BEGIN  # the call has that lane, but this pass has fewer
         ended = self._run(request, share)
         is_last = folder.out == self.record.out
+        # The last pass has left no job, and the output is this call's result: end the call.
         if is_last and not (folder.exists or request.options.overwrite) and is_result_of(self.last):
             self.record.mark_published()  # perhaps by an equal call, which ended as this one began
         return ended
@@ -210,17 +214,20 @@ def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
     options = request.options
     with ExitStack() as stack:
         jobs = [stack.enter_context(prepared(job.request)) for job in passes]
+        # A call is identified by the problem of its last pass, and by the records of the caller's inputs.
         given, inputs = _given_inputs(jobs)
         known = describe_inputs(inputs, out, given=given, full=options.check_inputs == "full", check=stop.check)
         last = setup_of(jobs[-1], stop)
         problem = last.problem | {"inputs": sorted(known)}
 
+        # Begin a new call, unless one is unfinished or its result exists.
         if not request.resumes and _make_room(last, input_paths(inputs), stop):
             sizes = [PassSize(job.plan.problem.pairs, job.plan.problem.flops, job.plan.lanes) for job in passes]
             input_records = {name: known_input.record for name, known_input in known.items()}
             key = secrets.token_hex(8)
             PassesRecord(out, key, dict(last.request), problem, input_records, options.overwrite, sizes).begin()
 
+        # Read the record back: another process may have begun the call first.
         record = unfinished_passes(out)
         if record is not None:
             check_same_problem(problem, record.problem, out)

@@ -120,7 +120,11 @@ def _copy_rows(functions, block, first, count, memory, to_block):
 
 @nb.njit
 def _send_slices(functions, staging, request, stream):
-    """Put slices of a request on ``stream`` until none is left or one fails."""
+    """Put slices of a request on ``stream`` until none is left or one fails.
+
+    A slice is the part of a block that fits one staging slot. Several threads run this for the same request, each with
+    its own slots, and claim slices by an atomic counter.
+    """
     if _item(request, _NEXT_SLICE) >= _item(request, _SLICES):
         return  # before any driver call: the driver has one lock for all threads
     status = call_c(functions[_SET_CONTEXT], (functions[_CONTEXT],))
@@ -131,7 +135,7 @@ def _send_slices(functions, staging, request, stream):
     block_count = _item(request, _BLOCK_COUNT)
     slot_bytes = staging[_SLOT_BYTES]
     slices = _item(request, _SLICES)
-    turn = 0
+    turn = 0  # the slices that this thread has sent; it takes its slots in turn
     while status == 0:
         # Claim the next slice, and find its block.
         index = add_atomic(request + 8 * _NEXT_SLICE, 1)
@@ -154,14 +158,15 @@ def _send_slices(functions, staging, request, stream):
             status = call_c(functions[_TO_DEVICE], (_item(block, _DEVICE) + first, memory, count, stream))
             status = status or call_c(functions[_RECORD], (event, stream))
 
-        # The thread that completes the last slice records the events of the request, and counts once more.
+        # The thread that completes the last slice records the events of the request. It then counts once more, which
+        # tells waiting threads that the events are recorded.
         if status == 0 and add_atomic(request + 8 * _SLICES_DONE, 1) + 1 == slices:
             for number in range(_item(request, _ARRIVED_COUNT)):
                 status = status or call_c(functions[_RECORD], (_item(_item(request, _ARRIVED), number), stream))
             if status == 0:
                 add_atomic(request + 8 * _SLICES_DONE, 1)
         turn += 1
-    if status != 0:
+    if status != 0:  # report the error, and keep the other threads from claiming slices
         store_atomic(request + 8 * _ERROR, status)
         store_atomic(request + 8 * _NEXT_SLICE, _NO_MORE)
 
@@ -217,7 +222,8 @@ def post(functions, ring, semaphores, request):
 def receive(functions, staging, block, stream, ready, blocking_event):
     """Fill ``block`` from the device, after the event ``ready`` unless that is 0; return 0 or the driver's error.
 
-    The thread sleeps on ``blocking_event`` until ``ready``.
+    The wait for ``ready`` may be long, so the thread sleeps on ``blocking_event`` instead of spinning. The block then
+    comes in slices of one staging slot each: the device fills some slots while the thread empties another.
     """
     status = call_c(functions[_SET_CONTEXT], (functions[_CONTEXT],))
     if ready != 0:

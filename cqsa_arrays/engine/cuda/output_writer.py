@@ -54,19 +54,22 @@ class OutputWriter:
                 self.transfers.receive(block, buffer, buffer.stream.ptr, ready, buffer.blocking_event)
             return
 
+        # Copy all outputs into the page-locked buffer, one after the other, and then pass them to the sink.
         if ready is not None:
             buffer.stream.wait_event(ready)
             sleep_until_idle(buffer)
-        blocks = {}
-        free = buffer.memory
+        on_host = {}
+        unused = buffer.memory
         for name, out in outputs.items():
             runtime.memcpyAsync(
-                free.ctypes.data, out.data.ptr, out.nbytes, runtime.memcpyDeviceToHost, buffer.stream.ptr
+                unused.ctypes.data, out.data.ptr, out.nbytes, runtime.memcpyDeviceToHost, buffer.stream.ptr
             )
-            blocks[name] = unflattened(free[: out.nbytes].view(out.dtype), out.shape, token_major=_is_token_major(out))
-            free = free[-(-out.nbytes // 8) * 8 :]  # each output starts at a multiple of 8 bytes
+            on_host[name] = unflattened(
+                unused[: out.nbytes].view(out.dtype), out.shape, token_major=_is_token_major(out)
+            )
+            unused = unused[-(-out.nbytes // 8) * 8 :]  # each output starts at a multiple of 8 bytes
         buffer.stream.synchronize()
-        for name, rows in blocks.items():
+        for name, rows in on_host.items():
             self.sink.write(name, *place, rows)
 
     def raise_errors(self) -> None:

@@ -75,15 +75,18 @@ class DeviceResident(Resident):
         self.read_ahead_bytes = READ_AHEAD_BYTES if problem.on_disk_bytes else None
         self._device = device = stack.enter_context(gpu_scope(int(plan.device.removeprefix("cuda:"))))
         device.use()  # compiled code needs a CUDA context, which a thread has only once it has used a device
-        if OnGpu.of(problem.reduction).uses_cublas:
+        gpu_reduction: OnGpu = OnGpu.of(problem.reduction)
+        if gpu_reduction.uses_cublas:
             _ = device.cublas_handle  # takes its memory now, when a smaller plan can still make up for it
 
         # Inputs.
         accesses = {name: access_to(inputs[name], in_place=operand.in_place) for name, operand in problem.inputs}
+        # The compiled loops that copy finished rows to the host, if the output takes their bytes unchanged.
         transfers = open_transfers() if needs_output_slots(problem) and _takes_bytes(sink) else None
         arena = stack.enter_context(Arena())
-        pieces = chosen.buffer("pieces")
-        staging = stack.enter_context(closing(StagingPool(max(1, pieces.shape[0]), pieces.slot_bytes)))
+        planned_staging = chosen.buffer("pieces")  # page-locked; the first axis counts the buffers
+        staging_count = max(1, planned_staging.shape[0])
+        staging = stack.enter_context(closing(StagingPool(staging_count, planned_staging.slot_bytes)))
         stack.callback(device.synchronize)  # even after an error, no memory is released while the device uses it
         self._upload = upload = _upload_pipeline(accesses.values(), staging, stack)
         arena.allocate(plan.workspace_bytes)  # takes about as long as the copy threads take to start
@@ -94,7 +97,7 @@ class DeviceResident(Resident):
         self._preload(first)
 
         # The kernel and its streams.
-        self._kernel: QueuedKernel = OnGpu.of(problem.reduction).device_kernel(problem, chosen.residency, slots_of)
+        self._kernel: QueuedKernel = gpu_reduction.device_kernel(problem, chosen.residency, slots_of)
         stream_count = 1 if self._kernel.is_serial else min(STREAMS, chosen.query_parts * len(plan.groups))
         streams = cycle([Stream(non_blocking=True) for _ in range(stream_count)])
         # A new chunk gets the next stream. It keeps that stream until it is finished, so that the work on its state
@@ -105,16 +108,16 @@ class DeviceResident(Resident):
         # Outputs.
         self._writer: OutputWriter | None = None
         self._results: DeviceResults
-        if needs_output_slots(problem):
+        if needs_output_slots(problem):  # threads copy finished rows off the device, and write them
             workers = stack.enter_context(reusable_workers(OUTPUT_SLOTS, "output"))
             buffers = StagingPool(OUTPUT_SLOTS, chosen.buffer("locked output").slot_bytes)
             self._writer = stack.enter_context(closing(OutputWriter(sink, transfers, workers, buffers)))
             results_class = OutputTiles if plan.no_states else OutputSlices
             self._results = results_class(plan, self._kernel, self._writer, slots_of("output"))
-        else:
+        else:  # rows are finished in the result on the device, or copied from their states
             self._results = ResultArrays(cast("ArraySink", sink), self._kernel)
 
-        # States.
+        # States. There are none if each launch finishes its rows.
         self.states = None
         if not plan.no_states:
             accumulator = cast("ArraySink", sink).first if plan.states_in_result else None
@@ -124,30 +127,31 @@ class DeviceResident(Resident):
     def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
         assert work.step is not None
         chunk = work.step.queries
-        states = self.states
-        self._upload.submit()
-        self._preload(upcoming)
+        states = self.states  # None if the launch finishes its rows, which it then writes to ``out``
+        self._upload.submit()  # starts the copies that ``load`` has requested
+        self._preload(upcoming)  # as far as slots are free
         stream = self._streams[work.group, chunk]
         state = states.load(chunk, work.rows, stream) if states else None
         out = None if states else self._results.target(work.group, chunk, work.rows)
 
-        def loaded() -> None:
+        def wait_for_blocks() -> None:  # the kernel calls this before it launches
             for pages in self.pages.values():
                 pages.make_stream_wait(stream)
 
         with stream:
-            held = self._kernel.accumulate(part, state, out, loaded)
-            used = Event(disable_timing=True)
-        used.record(stream)
-        self._in_flight.append(_Launch(finished=used, part=part, submitted=now(), held=held))
+            held = self._kernel.accumulate(part, state, out, wait_for_blocks)
+            finished = Event(disable_timing=True)
+        finished.record(stream)
+        self._in_flight.append(_Launch(finished=finished, part=part, submitted=now(), held=held))
         # Queue enough launches to keep the device busy, and few enough for an interruption to take effect soon.
+        # Each launch in flight holds one of the ``BOUND_SLOTS`` for its mask, and the next needs a free one.
         while self._in_flight and (len(self._in_flight) >= BOUND_SLOTS or self._in_flight[0].finished.done):
             self.catch_up()
         for pages in self.pages.values():
-            pages.release(stream, used)
+            pages.release(stream, finished)  # their slots may be refilled after that event
         self._preload(upcoming)  # the remaining blocks, into slots that this launch reads
         if states:
-            states.store(chunk, work.rows, used)
+            states.store(chunk, work.rows, finished)
             if upcoming is not None and upcoming.step is not None and upcoming.group == work.group:
                 states.preload(upcoming.step.queries)
 

@@ -30,7 +30,11 @@ Release = Callable[[Event | None], None]
 
 
 class DeviceResults(ABC):
-    """Takes every row of every head once, when its last launch is on a stream."""
+    """Takes every row of every head once, when its last launch is on a stream.
+
+    The implementations follow: ``ResultArrays``, ``OutputSlices`` and ``OutputTiles``. ``OutputSlices`` serves only
+    plans with states, so it has no ``target``.
+    """
 
     def target(self, group: Group, chunk: Range, part: Range) -> Any:
         """Return where a launch without states writes the finished rows ``part`` of ``chunk``."""
@@ -164,9 +168,10 @@ class OutputTiles(_WrittenResults):
         return self._tiles[chunk].rows[:, :, part.within(chunk)]
 
     def take(self, group: Group, rows: Range, stream: Stream, state: DeviceState | None, release: Release) -> None:
+        """Have the writer's threads write the tile of the chunk ``rows``, in slices. These launches keep no state."""
         self._writer.raise_errors()
-        if rows not in self._tiles:  # they see no key
-            self.target(group, rows, rows)
+        if rows not in self._tiles:  # no launch has asked for a tile: the rows see no key, and their output is 0
+            self.target(group, rows, rows)  # takes a slot
             with stream:
                 self._tiles[rows].slot[...] = 0  # zero bytes are zeros of every element type
         slot, tile = self._tiles.pop(rows)
@@ -180,7 +185,7 @@ class OutputTiles(_WrittenResults):
                 split=slices_of,
             )
         )
-        was_written = _after_calls(len(places), lambda: self._free.put(slot))
+        was_written = _after_calls(len(places), lambda: self._free.put(slot))  # the last slice frees the slot
         for batch, heads, tokens in places:
             out = tile[batch.within(group.batch), heads.within(group.query_heads), tokens.within(rows)]
             self._writer.submit(self._write_slice, ready, out, (batch, heads, tokens), was_written)

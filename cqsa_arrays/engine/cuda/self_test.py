@@ -142,7 +142,10 @@ def _run_trial(name: str, code: object, dims: tuple[int, ...], options: Sequence
 
 
 def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, np.ndarray]:
-    """Return the output and the log-sum-exp that ``variant`` computes for ``probe``."""
+    """Return the output and the log-sum-exp that ``variant`` computes for ``probe``.
+
+    With ``merged``, thread blocks divide the keys, and a second kernel merges their partial states.
+    """
     *row_shape, head_dim = probe.q.shape
     _, _, query_tokens = row_shape
     key_tokens = probe.k.shape[2]
@@ -156,10 +159,10 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
         probe.k,
         probe.v,
         probe.bias,
-        probe.shown,
-        np.zeros((2, query_tokens), np.int64),  # bounds
-        blank(1, layout_of(probe.attention, HEADS, head_dim).ends[-1]),  # numbers
-        blank(2 * HEADS * query_tokens * (value_dim + 2)),  # parts
+        probe.shown,  # a boolean mask, or None
+        np.zeros((2, query_tokens), np.int64),  # bounds: the range of keys that each row sees
+        blank(1, layout_of(probe.attention, HEADS, head_dim).ends[-1]),  # numbers: the parameters of the score
+        blank(2 * HEADS * query_tokens * (value_dim + 2)),  # parts: two partial states for each row
         blank(kept_scores(variant.element, head_dim, value_dim, HEADS, query_tokens, key_tokens)),  # scores
         blank(*row_shape, value_dim, dtype=probe.q.dtype),  # out
         blank(*row_shape),  # lse
@@ -179,11 +182,11 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
         partial=[parts],
         scores=[scores] if scores.size else (),
     )
-    for keys, mask in probe.launches:
+    for keys, mask in probe.launches:  # the first begins the state, and the last finishes the rows
         key_block = KeyBlock(keys.start, k[:, :, keys.slice], v[:, :, keys.slice])
-        calls, _copied = kernel.calls(
+        calls, _copied = kernel.calls(  # ``_copied`` keeps host arrays alive until the stream has copied them
             q,
-            0,
+            0,  # the first row
             [key_block],
             BlockStatistics(*state),
             attention=replace(probe.attention, mask=mask),
@@ -193,7 +196,7 @@ def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, 
             finish=Finish(out, lse) if keys.stop == key_tokens else None,
         )
         for call in calls:
-            call["span_keys"] = SPAN_TILES * variant.block_keys
+            call["span_keys"] = SPAN_TILES * variant.block_keys  # short, so that the probe has several spans
             for launch in kernel.launches(call):
                 launch.start()
         cupy.cuda.get_current_stream().synchronize()

@@ -91,12 +91,15 @@ def contiguous_places(
     """Cut a block into the fewest parts that are contiguous in its slot and have at most ``max_bytes``, or one vector.
 
     ``has_gaps``: the slot has room for more tokens than the block, so that a part ends with its tokens.
+    ``token_major``: the slot has the axes (batch, tokens, heads), not (batch, heads, tokens).
     """
     order = (0, 2, 1) if token_major else (0, 1, 2)  # swaps heads and tokens, so it is its own inverse
     axes = [place[number] for number in order]
     # A part has one index of each axis before ``cut``, a range of that axis, and all of the axes after it.
-    cut = order.index(2) if has_gaps else 0
-    while cut < 2 and _size(axes[cut + 1 :]) * vector_bytes > max_bytes:
+    token_axis = order.index(2)
+    last_axis = len(axes) - 1
+    cut = token_axis if has_gaps else 0
+    while cut < last_axis and _size(axes[cut + 1 :]) * vector_bytes > max_bytes:
         cut += 1
     step_bytes = max(1, _size(axes[cut + 1 :]) * vector_bytes)
     outer = [axis.split(1) for axis in axes[:cut]]

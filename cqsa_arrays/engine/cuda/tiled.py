@@ -105,7 +105,10 @@ class Launcher:
     def _start(
         self, rows: Block, columns: Sequence[Block], state: Sequence[Any], tile: Any, scoring: dict[str, Any]
     ) -> None:
-        """Pack the arguments of the kernel for one layer of the mask, and queue its launches."""
+        """Pack the arguments of the kernel for one layer of the mask, and queue its launches.
+
+        ``tile`` is a computed mask, or None. ``scoring`` has the arguments of ``pack_call`` for the layer and score.
+        """
         variant = self._variant
         row_vectors = self._vectors(rows)
         blocks = [self._vectors(block) for block in columns]
@@ -138,17 +141,17 @@ class Launcher:
             mask_start=blocks[0].start if variant.transposed or tile is not None else 0,
         )
         call["aligned"] &= is_aligned(row_vectors.values)
-        if variant.transposed:
+        if variant.transposed:  # the bias and the mask are transposed views, whose columns are not contiguous
             _set_steps(call, bias, mask, blocks[0].tokens)
         arrays = pack_arrays(state, row_vectors.values, rows.arrays.get("acc"), queries, column_heads)
 
-        grid = batches * heads * -(-row_count // variant.block_rows)
-        slices = variant.slices(dim, row_vectors.values.shape[3])
+        grid = batches * heads * -(-row_count // variant.block_rows)  # a thread block for each block of rows
+        slices = variant.slices(dim, row_vectors.values.shape[3])  # long vectors are computed slice by slice
         if self._room is not None and slices > 1:
             self._share_weights(call, arrays, grid, slices)
             return
         parts = self._divide(call, grid, blocks, state)
-        if parts > 1:  # a second launch merges the parts
+        if parts > 1:  # thread blocks share the columns; a second launch merges their states, with a warp for each row
             self._queue(grid * parts, call, arrays)
             call["merged"] = parts
             self._queue(batches * heads * -(-row_count // variant.warps), call, arrays)
@@ -179,7 +182,10 @@ class Launcher:
         self._function((grid,), (self._variant.threads,), opaque, shared_mem=self._variant.shared_bytes)
 
     def _divide(self, call: np.ndarray, grid: int, blocks: Sequence[KeyBlock], state: Sequence[Any]) -> int:
-        """Divide the columns of ``call`` until its ``grid`` fills the GPU, and return the number of parts."""
+        """Divide the columns of ``call`` until its ``grid`` fills the GPU, and return the number of parts.
+
+        A part here is a range of columns with its own thread blocks, which leave their partial states in ``room``.
+        """
         if self._room is None or not self._variant.divides_columns:
             return 1
         tile = self._variant.block_keys
@@ -189,9 +195,9 @@ class Launcher:
             return 1
         state_bytes = sum(field.nbytes for field in state)
         wanted_parts = min(
-            resident_blocks(self._variant) // grid,
-            self._room.nbytes // state_bytes,
-            max_parts(len(columns), state[0].shape[3]),
+            resident_blocks(self._variant) // grid,  # fill the GPU once
+            self._room.nbytes // state_bytes,  # each part has a state of its own
+            max_parts(len(columns), state[0].shape[3]),  # a part needs many columns for each entry of a row's state
         )
         if wanted_parts < 2:
             return 1
@@ -283,6 +289,7 @@ class TiledKernel(QueuedKernel):
         group = part.group
         mask = self._attention.mask
         heads = group.heads_of(COLUMNS)
+        # One launch takes the whole group, unless its entries or heads have masks that cannot share a launch.
         batch_step = len(group.batch)
         head_step = len(heads)
         if not mask.shares_launches:
@@ -291,12 +298,12 @@ class TiledKernel(QueuedKernel):
                 batch_step = 1
             if mask.by_head or any(shape[1] > 1 for shape in shapes):
                 head_step = 1
-        # A single key head adds up its query heads in their order, each with all its layers and blocks, so that
-        # ``saves_bounds`` changes no bit.
-        is_single = len(group.batch) == len(group.query_heads) == 1
-        if mask.by_head and is_single and (self._saves_bounds or len(mask.layers) > 1 or len(part.columns) > 1):
+        # With ``saves_bounds``, each query head of a single key head needs its own launch. Launch them one by one also
+        # if there are several layers or blocks: the sums then have the same order, and bits, with and without it.
+        has_one_key_head = len(group.batch) == len(group.query_heads) == 1
+        if mask.by_head and has_one_key_head and (self._saves_bounds or len(mask.layers) > 1 or len(part.columns) > 1):
             head_step = 1
-        heads_per_row = self.problem.heads_per_row
+        heads_per_row = self.problem.heads_per_row  # query heads for each key head
         for batch, launched_heads in product(group.batch.split(batch_step), heads.split(head_step)):
             column_heads = launched_heads.within(heads)
             row_heads = slice(column_heads.start // heads_per_row, -(-column_heads.stop // heads_per_row))
@@ -312,7 +319,7 @@ def _trial(problem: Problem, variant: TiledVariant, attention: Attention) -> tup
     """Compute the probe of ``variant``. Return what is wrong, or "", and whether the probe is conclusive."""
     dims = problem.head_dim, problem.value_dim
     probe, _ = make_probe(variant, *dims, attention, problem.bias_dtype, divided=variant.divides_columns)
-    case = variant.probe(probe)
+    case = variant.probe(probe)  # adapts attention's probe: this kernel's inputs, first state and exact results
     query_tokens = probe.q.shape[2]
 
     pairs = resident_pairs(HEADS, query_tokens, probe.k.shape[2])
@@ -321,22 +328,23 @@ def _trial(problem: Problem, variant: TiledVariant, attention: Attention) -> tup
         room_bytes += 2 * sum(field.nbytes for field in case.state)
     number_count = layout_of(probe.attention, HEADS, problem.head_dim).ends[-1]
     bounds, numbers, room, *arrays = self_test.upload(
-        np.zeros((1, 2, query_tokens), np.int64),
-        np.zeros((1, 1, number_count), probe.real),
+        np.zeros((1, 2, query_tokens), np.int64),  # one slot for the range of columns that each row sees
+        np.zeros((1, 1, number_count), probe.real),  # one slot for the parameters of the score
         np.zeros(room_bytes, np.uint8) if room_bytes else None,
         *case.queries.values(),
         *case.keys.values(),
         *case.state,
     )
     launcher = Launcher(variant, bounds, numbers, tiles=(), room=room)
-    launcher.span_keys = 2 * variant.block_keys
+    launcher.span_keys = 2 * variant.block_keys  # short, so that the probe has several spans
 
-    copies = iter(arrays)
+    copies = iter(arrays)  # in the order of the upload
     queries = Block(Range(0, case.queries["q"].shape[2]), {name: next(copies) for name in case.queries})
     keys = Block(Range(0, case.keys["k"].shape[2]), {name: next(copies) for name in case.keys})
     state = list(copies)
     rows, columns = (keys, queries) if variant.transposed else (queries, keys)
     for tokens, mask in probe.launches:
+        # ``_copied`` keeps host arrays alive until the stream has copied them.
         _copied = launcher.accumulate(rows, [columns.part(tokens)], state, replace(probe.attention, mask=mask))
         cupy.cuda.get_current_stream().synchronize()
     computed = [field.get() for field in state]
