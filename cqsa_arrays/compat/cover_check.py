@@ -91,7 +91,9 @@ def check_cover(cover: Cover, rows: Range | None = None) -> CoverReport:
             _count_each_key(cover, queries)  # does not raise if the gaps and overlaps hold only hidden keys
     if counted != visible:
         raise CoverError(f"the mask contradicts itself: {visible} pairs over all keys, {counted} over their parts")
-    return CoverReport(cover.name, cover.task_count, cover.task_count, visible, counted)
+    return CoverReport(
+        cover.name, tasks=cover.task_count, counted_tasks=cover.task_count, visible_pairs=visible, counted_pairs=counted
+    )
 
 
 @dataclass(slots=True)

@@ -17,7 +17,6 @@ from ..system.trace import span
 from ..system.workers import stack_bytes
 from .host import HostResident
 from .reads import load_reader
-from .resident import Resident
 from .results import OutputResults
 from .schedule import Work
 from .statefile import StateFile
@@ -60,7 +59,7 @@ def make_ready(plan: Plan) -> None:
 
 def allocate(
     plan: Plan, inputs: Inputs, results: OutputResults, file: StateFile | None, first: Work | None, stack: ExitStack
-) -> Resident:
+) -> HostResident | cuda_resident.DeviceResident:
     """Allocate exactly the buffers of the plan; ``stack`` releases them.
 
     ``file`` is the state file of a job. ``first`` is the first work item: on a GPU, the copies of its blocks have been

@@ -94,6 +94,7 @@ class HostResident(Resident):
             self._column_states.begin(group)
 
     def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
+        """Give the part and its state to the CPU kernel. The last branch is the ordinary one."""
         assert work.step is not None
         state = rows_of_state(self.states.load(work.step.queries), work.rows.within(work.step.queries))
         if self._column_states is not None:
@@ -104,7 +105,7 @@ class HostResident(Resident):
             self._deferred.append(wait)
         elif self._mixes_masks:
             self._accumulate_by_mask(part, state)
-        elif self._kernel_reads_keys:
+        elif self._kernel_reads_keys:  # for few rows, its threads read the keys from the file as they need them
             if not self._accumulate_stored(work, part, state):  # load the columns after all
                 self._kernel.accumulate(replace(part, columns=super()._columns(work)), state)
         else:

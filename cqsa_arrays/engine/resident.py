@@ -57,8 +57,8 @@ class Resident(ABC):
     def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
         """Compute the ``part`` that was loaded last, and merge it into the state of its rows.
 
-        ``HostResident.accumulate`` calls the reduction's ``HostKernel``. ``DeviceResident.accumulate`` calls its
-        ``QueuedKernel``, and also starts to copy the blocks of ``upcoming`` to the device.
+        ``HostResident`` in ``host.py`` calls the reduction's ``HostKernel``. ``DeviceResident`` in ``cuda/resident.py``
+        calls its ``QueuedKernel``, and also starts to copy the blocks of ``upcoming`` to the device.
         """
 
     @abstractmethod

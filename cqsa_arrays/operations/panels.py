@@ -71,7 +71,10 @@ class PanelKernel(ABC):
 
     @abstractmethod
     def compute(self, part: Part, state: State, addresses: np.ndarray, done: Done) -> None:
-        """Merge the ``launches`` of a part into its state, with a thread for the scratch at each of ``addresses``."""
+        """Merge the ``launches`` of a part into its state, with a thread for the scratch at each of ``addresses``.
+
+        See ``HostAttention`` in ``attention/cpu.py`` and ``HostTopK`` in ``top_k/cpu.py``.
+        """
 
     def accumulate(self, part: Part, state: State) -> None:
         rows = part.rows.tokens

@@ -93,7 +93,11 @@ class HostKernel(Protocol):
     """
 
     def accumulate(self, part: Part, state: State) -> None:
-        """Merge ``part`` into the ``state`` of its rows. The bits of a row must not depend on where parts are cut."""
+        """Merge ``part`` into the ``state`` of its rows. The bits of a row must not depend on where parts are cut.
+
+        For attention, go on at ``PanelKernel.accumulate`` in ``operations/panels.py``; its other two kernels are
+        ``SymmetricAttention`` in ``attention/cpu.py`` and ``NumbaKernel`` in ``attention/numba_kernel.py``.
+        """
 
     def close(self) -> None:
         """Stop the threads."""

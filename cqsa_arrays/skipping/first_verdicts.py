@@ -96,15 +96,16 @@ def _narrow_layer(
     The window holds the distances (key - row) of the bias's table, from ``bias.first`` to ``bias.last``, and ``width``
     more on each side. ``tables`` describes the pieces; an empty one has the lower bound ``END``.
     """
-    existing_keys = np.array([[-tables.END, 0, 0, keys, 0]]).T
+    existing_keys = np.array([[-tables.END, 0, 0, keys, 0]]).T  # one piece, in which every row sees all keys
     starts, low, low_slope, high, high_slope = tables.common(layer.table, existing_keys)
 
-    # How far the rows of each piece lie outside of their intervals. That is largest at the first or the last row.
+    # How far the nearest visible key lies outside the bias's table. Such a row has a lower best score, and so needs a
+    # wider window. In a piece, that distance is largest at the first or the last row.
     end_rows = np.stack([starts, np.append(starts[1:], rows) - 1]).clip(0, rows - 1)
     before_first_key = low + low_slope * end_rows - (end_rows + bias.last)
     past_last_key = end_rows + bias.first - (high + high_slope * end_rows - 1)
     distance = np.where(low == tables.END, 0, np.maximum(before_first_key, past_last_key).max(axis=0).clip(0))
-    distance += np.ceil(distance * BIAS_SLACK).astype(np.int64)
+    distance += np.ceil(distance * BIAS_SLACK).astype(np.int64)  # room for the rounding of float32 biases
 
     # The width of the window changes wherever a piece or a block of rows begins.
     borders = np.array([block.start for block in blocks_of(rows)[1 : len(reaches)]], np.int64)

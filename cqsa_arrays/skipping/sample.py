@@ -21,7 +21,8 @@ class Sample:
     """Predicts the result of a search from ``SAMPLE_POINTS`` keys and half as many queries of a head.
 
     The boxes of a search overstate the distance of the nearest key. The sample assumes that they do so by ``looseness``
-    times the spacing of the keys.
+    times the spacing of the keys, or times that distance itself if it is smaller. The caller chooses this factor: the
+    larger it is, the less likely a search seems to pay.
     """
 
     queries: Side
@@ -57,7 +58,8 @@ class Sample:
             extent = _median(np.linalg.norm((following - keys) * self.factors, axis=1))
             nearest = np.maximum(nearest, extent)
             spacing = max(spacing, extent)
-        nearest += self.looseness * np.minimum(nearest, spacing)
+        assumed_overstatement = self.looseness * np.minimum(nearest, spacing)
+        nearest += assumed_overstatement
 
         # Count the pairs whose scores are a gap below that floor.
         squares = np.where(np.isfinite(squares), squares, np.nan)

@@ -91,6 +91,7 @@ class SymmetricKernel:
         tiles = -(-tokens // SYMMETRIC_TILE_TOKENS)
         if offset == 0 and is_first_step:
             self._begin_task(mirrors=heads * tiles * len(seen) >= MIN_TILES_PER_THREAD * threads)
+        # The first chunk only supplies the points of the rows, so their own chunk may appear again among the keys.
         # A complete chunk has already mirrored its pairs into the totals of these rows.
         chunks = [self._placed(chunk) for chunk in (row_chunk, *seen) if chunk.start not in self._complete]
 
@@ -108,6 +109,7 @@ class SymmetricKernel:
         # This kernel computes its own scores, so ``by_rows`` saves compiling the score code.
         inputs = Descriptor(row_chunk.part(rows).keys, row_chunk_offset + offset, chunks, attention, by_rows=True)
         # Weights are scaled by ``unit``, so that the longest sum of values in the element type cannot overflow.
+        # The totals are float64, so float32 sums only one tile, and float64 all tokens.
         terms = self._tokens if row_chunk.keys.itemsize == 8 else SYMMETRIC_TILE_TOKENS
         unit = 0.5 ** terms.bit_length() if value_dim else 1
         # The first three fields are ``item_rows``, ``max_panels`` and ``segment_keys``.

@@ -84,8 +84,9 @@ def products(
 ) -> None:  # fmt: skip
     """Emit code that sets the scores and maxima of a block from ``dim`` coordinates.
 
-    The panel of ``queries`` is ``width`` vectors wide. With ``add``, the products are added to the scores that are
-    there. With ``squares``, scores are minus squared distances, whose differences are multiplied by ``factors``.
+    The panel of ``queries`` is ``width`` vectors wide. With ``add``, the coordinates are a later segment of a long
+    vector, and their products are added to those of the earlier ones. With ``squares``, scores are minus squared
+    distances, whose differences are multiplied by ``factors``.
     """
     count = block.count
     stride = block.key_stride

@@ -46,7 +46,10 @@ _MULTIPROCESSORS = 16  # cudaDevAttrMultiProcessorCount
 
 @dataclass(slots=True, eq=False)
 class Launch:
-    """A kernel with its grid and its arguments: an array of one ``CALL``, and the tensor maps if it takes any."""
+    """A kernel with its grid and its arguments: an array of one ``CALL``, and the tensor maps if it takes any.
+
+    ``variant_for`` in ``variants.py`` chooses the ``.cu`` file from which ``function`` is compiled.
+    """
 
     function: cupy.RawKernel
     blocks: int

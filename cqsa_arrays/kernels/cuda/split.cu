@@ -103,11 +103,11 @@ __device__ __forceinline__ void score_tile(Scores& scores, uint32 queries, uint3
 // TOP = 15 puts a row's largest weight near the top of the float16 range.
 //
 // The weights of the tile are summed first, so that the running sum has few terms. `row_factor` converts that sum to
-// the row's base. A tile `repeats` if it will be computed again for its deferred values. It then adds nothing to the
+// the row's base. With `will_repeat`, the tile is computed again for its deferred values. It then adds nothing to the
 // running sum, because its last repetition will.
 __device__ __forceinline__ bool split_weights(
     Weights& weights, const Scores& scores, Rows& rows, const float (&tile_base)[ROWS], const float (&row_factor)[ROWS],
-    float step, bool repeats) {
+    float step, bool will_repeat) {
     float sum[ROWS];
     uint32 smallest_two = 0x7bff7bff;  // two running minima of the high parts; they start at the largest float16
 #pragma unroll
@@ -125,7 +125,7 @@ __device__ __forceinline__ bool split_weights(
             asm("min.f16x2 %0, %0, %1;" : "+r"(smallest_two) : "r"(high));
         }
 #pragma unroll
-    for (int i = 0; i < ROWS; ++i) rows.sum[i] = repeats ? rows.sum[i] : fmaf(sum[i], row_factor[i], rows.sum[i]);
+    for (int i = 0; i < ROWS; ++i) rows.sum[i] = will_repeat ? rows.sum[i] : fmaf(sum[i], row_factor[i], rows.sum[i]);
     constexpr uint32 SMALL = (15 + TOP - SMALL_WEIGHT_BITS) << 10;  // 2^(TOP - SMALL_WEIGHT_BITS) as float16 bits
     return (smallest_two & 0xffff) < SMALL || smallest_two >> 16 < SMALL;
 }
@@ -205,10 +205,11 @@ __device__ __forceinline__ void add_values(
 // Turn the scores of a tile into weights, and add the weights and the weighted values to the rows.
 //
 // A score of 1 adds `step` to the exponent of its weight. The weights are computed against a base of the tile itself:
-// the row's `best` score in the tile, rounded up. The values were scaled by 2^value_exponent.
+// the row's `best` score in the tile, rounded up. `values` is the shared address of the values, which were scaled by
+// 2^value_exponent. With `will_repeat`, the tile is computed again, and only its last round adds to the sum of weights.
 __device__ __forceinline__ void attend_tile(
     Rows& rows, const Scores& scores, const float (&best)[ROWS], uint32 values, float step, int value_exponent,
-    bool repeats) {
+    bool will_repeat) {
     float tile_base[ROWS];
     float row_factor[ROWS];   // converts the tile's weights to the row's base
     float last_factor[ROWS];  // the same, and unless `unscale_first`, it also undoes the scale of the values
@@ -223,7 +224,7 @@ __device__ __forceinline__ void attend_tile(
         last_factor[i] = unscale_first ? row_factor[i] : row_factor[i] * unscale;
     }
     Weights weights;
-    bool has_small_weight = split_weights(weights, scores, rows, tile_base, row_factor, step, repeats);
+    bool has_small_weight = split_weights(weights, scores, rows, tile_base, row_factor, step, will_repeat);
     add_values(rows, weights, values, unscale_first ? unscale : 1, last_factor);
     if (__builtin_expect(!__any_sync(~0u, has_small_weight), 1)) return;
 
@@ -303,8 +304,8 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         if (__builtin_expect(irregular, 0)) split_infinities<BLOCK_KEYS, /*RUN=*/4>(shared.keys);
         const bool deferred = split_tile<VALUE_ELEMENTS, VALUE_DIM, /*DEFERS=*/true>(
             shared.values, shared.raw_values, power_of_two(value_exponent));
-        const bool repeats = __syncthreads_or(deferred);
-        if (__builtin_expect(repeats, 0)) {
+        const bool will_repeat = __syncthreads_or(deferred);
+        if (__builtin_expect(will_repeat, 0)) {
             keep_deferred<VALUE_ELEMENTS>(shared.raw_values, power_of_two(value_exponent));
         } else {
             walk.step(call, view);
@@ -324,7 +325,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
         if (!full) apply_mask(scores, call, block.row, token, count);
         float best[ROWS];
         raise_bases(scores, best, rows, totals, origins, c, unit);
-        attend_tile(rows, scores, best, values, exponent_factor(c, unit), value_exponent, repeats);
+        attend_tile(rows, scores, best, values, exponent_factor(c, unit), value_exponent, will_repeat);
         if (!last_tile && span_keys >= call.span_keys) {
             close_span(rows, totals, first);
             first = false;

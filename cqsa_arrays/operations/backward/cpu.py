@@ -46,11 +46,12 @@ UNTABULATED_ROWS = 16 * ITEM_ROWS[-1]
 class Code:
     """The machine code of a problem, and the last ``fields`` of a ``GradientCall``.
 
-    ``keeps_scores`` selects the code of ``WholeSums``, which finds m and l itself.
+    With ``keeps_scores``, column sums store their scores and find m and l from them, so they need no earlier pass.
+    ``WholeSums`` does that for small calls.
     """
 
     def __init__(self, problem: Problem, keeps_scores: bool = False) -> None:
-        load_queue()
+        load_queue()  # compile the queue of the threads now, not at the first launch
         dtype = problem.compute_dtype
         score = problem.definition.score
         if "v" not in problem.named:  # column sums, which need no gradients

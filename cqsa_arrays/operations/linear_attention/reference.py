@@ -120,6 +120,7 @@ class _KeyHead:
         if self._feature_map == "identity":  # other features are never negative
             absolute_weights = np.dot(powers, np.abs(features, out=features))
         absolute_products = np.dot(features.T, np.abs(values, out=values))
+        # The sums of absolute values and of squares bound the rounding errors.
         sums = [(products, weights), (absolute_products, absolute_weights)]
         if self._has_squares:
             np.square(features, out=features)
