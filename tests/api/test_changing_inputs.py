@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import xarray as xr
 import zarr
-from support.systems import require_posix
+from support.systems import needs_posix, require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run as job
@@ -39,6 +39,7 @@ def during_the_first_pass(monkeypatch):
 
 
 def replace():
+    require_posix("replacing a file that is open")
     np.save("new.npy", NEW)
     os.replace("new.npy", "k.npy")
 
@@ -138,6 +139,7 @@ def test_xarray_is_traced_to_its_file(engine, chunks, during_the_first_pass):
         assert np.allclose(cqsa.layer_norm(opened.k.load()), cqsa.layer_norm(OLD))
 
 
+@needs_posix("replacing a file that is open")
 def test_an_archive_that_is_replaced_before_its_first_read_is_refused(during_the_first_pass):
     np.savez_compressed("k.npz", k=OLD), np.savez_compressed("new.npz", k=NEW)
     during_the_first_pass(partial(os.replace, "new.npz", "k.npz"))

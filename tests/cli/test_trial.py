@@ -13,6 +13,7 @@ import h5py
 import numpy as np
 import pytest
 from support.command_line import run_command
+from support.systems import needs_posix
 
 from cqsa_arrays import StorageError
 from cqsa_arrays.cli import trial
@@ -32,11 +33,13 @@ def complain() -> None:
     raise KeyError("for the caller to meet again")
 
 
+@needs_posix("fork")
 def test_a_crash_is_named():
     with pytest.raises(StorageError, match=r"x\.h5:/q is damaged: HDF5 crashes \(SIGSEGV\) while reading its"):
         trial.run_in_child("x.h5:/q", crash)
 
 
+@needs_posix("fork")
 def test_a_loop_is_ended(monkeypatch):
     monkeypatch.setattr(trial, "CPU_SECONDS", 1)
     with pytest.raises(StorageError, match=r"x\.h5 is damaged: HDF5 hangs while reading its structure"):
@@ -55,6 +58,7 @@ def test_a_slow_disk_is_waited_for(monkeypatch):
     trial.run_in_child("x.h5", lambda: time.sleep(1.5))
 
 
+@needs_posix("fork")
 def test_an_interruption_ends_the_child_too(monkeypatch):
     """Ctrl-C while HDF5 is in a loop, and the command waits for it."""
     waitpid, children, codes = os.waitpid, [], []
