@@ -19,6 +19,7 @@ import pytest
 from support.command_line import environment, run_command
 from support.fresh_process import in_fresh_process
 from support.peak import cache_kernels, measure
+from support.systems import require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, BudgetError, Options, StorageError
@@ -461,6 +462,18 @@ class OutCase:
 
 
 NEVER = "out: found .*, which is an input; expected another file. Inputs are never overwritten"
+
+
+def link_to_input(path: str | Path) -> None:
+    require_posix("symbolic links for ordinary users")
+    Path(path).symlink_to("in.h5")
+
+
+def make_fifo(path: Path) -> None:
+    require_posix("named pipes among files")
+    os.mkfifo(path)
+
+
 OUT_CASES = [
     OutCase("missing folder", "no/out.h5", lambda out: None, "out: found .*folder is missing; .*Create .*no first"),
     OutCase("folder is a file", "in.h5/out.h5", lambda out: None, "out: found .*whose folder is not a directory"),
@@ -468,12 +481,12 @@ OUT_CASES = [
     OutCase("existing", "out.h5", lambda out: out.write_text("mine"), "out: found .*which exists; expected a new file"),
     OutCase("the input", "in.h5", lambda out: None, NEVER),
     OutCase("the input, overwrite", "in.h5", lambda out: None, NEVER, overwrite=True),
-    OutCase("link to the input", "out.h5", lambda out: out.symlink_to("in.h5"), NEVER, overwrite=True),
+    OutCase("link to the input", "out.h5", link_to_input, NEVER, overwrite=True),
     OutCase("hard link of the input", "out.h5", lambda out: out.hardlink_to("in.h5"), NEVER, overwrite=True),
     OutCase("no name in a folder", "new.h5/", lambda out: None, "out: found new.h5/, a directory; expected the name"),
-    OutCase("a fifo", "out.h5", os.mkfifo, "out: found out.h5, which is not a regular file", overwrite=True),
+    OutCase("a fifo", "out.h5", make_fifo, "out: found out.h5, which is not a regular file", overwrite=True),
     OutCase("a directory as .part", "out.h5", lambda out: Path(f"{out}.part").mkdir(), "out.h5.part, a directory"),
-    OutCase("the input as .part", "out.h5", lambda out: Path(f"{out}.part").symlink_to("in.h5"), NEVER),
+    OutCase("the input as .part", "out.h5", lambda out: link_to_input(f"{out}.part"), NEVER),
 ]
 
 

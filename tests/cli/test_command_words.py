@@ -179,7 +179,7 @@ def completed(script: str, line: str) -> list[str]:
     return done.stdout.split()
 
 
-@pytest.mark.skipif(shutil.which("bash") is None, reason="no bash")
+@pytest.mark.skipif(shutil.which("bash") is None, reason="this system lacks bash")
 def test_bash_completes(command) -> None:
     script = command("completion bash").out
     assert set(completed(script, "cqsa ")) == {*ALL, "--help", "--version"}

@@ -296,7 +296,7 @@ def test_the_plan_counts_the_disk_space_of_queries_that_may_be_a_copy_of_the_key
     leave_one_out = cqsa.visible(lambda query, key: query != key)
     call = {"score": NARROW, "mask": leave_one_out, "out": tmp_path / "out.h5", "options": cqsa.Options(durable=True)}
     same, copied = (cqsa.plan(q, x, x, **call) for q in (x, x.copy()))
-    assert "sorted in space" in same.may_skip
+    assert "sorted in space" in same.to_dict()["may_skip"]
     assert "sorted in space if q equals k" in copied.may_skip
     assert copied.skipping_disk_bytes == same.skipping_disk_bytes
 
