@@ -38,6 +38,7 @@ from ..storage.contiguous import mapping_of
 from ..storage.dtypes import dtype_name
 from ..storage.layout import PAIR_INPUTS
 from ..system.devices import Gpu
+from ..system.disks import can_name_a_file
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
 from ..system.limits import machine_bytes, processors, room_bytes
@@ -476,11 +477,7 @@ def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
 def check_out_path(out: object) -> None:
     """Raise ArgumentError unless ``out`` is a valid path: not empty, with no character that the system rejects."""
     path = os.fspath(out) if isinstance(out, (str, os.PathLike)) else None
-    try:
-        valid = isinstance(path, str) and path != "" and b"\0" not in os.fsencode(path)
-    except UnicodeEncodeError:
-        valid = False
-    if not valid:
+    if not (isinstance(path, str) and path and can_name_a_file(path)):
         found = ascii(path) if isinstance(path, (str, bytes)) else f"type {type(out).__name__}"
         remedy = "No file can have that name: choose another one." if path else out_advice(out)
         raise ArgumentError("out", found, "a NumPy or CuPy array, a path or None", remedy)

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from ..system.disks import can_name_a_file
 from ..system.errors import START_OVER, StorageError
 from ..system.platforms import host
 
@@ -213,12 +214,9 @@ class Fields:
 
     def file_name(self, name: str, pattern: str) -> str:
         """Like ``text``, but the system must be able to encode it."""
-        try:
-            value = self.text(name, pattern)
-            os.fsencode(value)
-            value.encode("utf-8", "surrogateescape")  # Windows encodes any surrogate, but HDF5 needs UTF-8
-        except UnicodeEncodeError:  # a lone surrogate
-            raise self.wrong(name) from None
+        value = self.text(name, pattern)
+        if not can_name_a_file(value):
+            raise self.wrong(name)
         return value
 
     def flag(self, name: str) -> bool:

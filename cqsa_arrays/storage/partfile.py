@@ -8,7 +8,7 @@ import shutil
 import stat
 from collections.abc import Sequence
 
-from ..system.disks import SEPARATORS, is_in_use
+from ..system.disks import SEPARATORS, can_name_a_file, is_in_use
 from ..system.errors import ArgumentError
 from ..system.platforms import host
 from ..system.wording import Call, Choice, Phrase
@@ -62,11 +62,7 @@ def target_of(path: str) -> str:
 def check_name(path: str) -> None:
     """Raise ArgumentError if ``path`` cannot name an output: it names another format, or a data set in a file."""
     expected = "the name of a new HDF5, .npy or safetensors file, or Zarr store"
-    try:
-        unusable = b"\0" in os.fsencode(path)
-    except UnicodeEncodeError:
-        unusable = True
-    if unusable:
+    if not can_name_a_file(path):
         raise ArgumentError("out", ascii(path), expected, "No file can have that name: choose another one.")
     extension = extension_of(path)
     if extension in (PART_SUFFIX, JOB_SUFFIX):

@@ -47,3 +47,13 @@ def is_in_use(path: str) -> bool | None:
     if not is_local(path):
         return None
     return host.is_locked(path)
+
+
+def can_name_a_file(path: str) -> bool:
+    """Whether ``path`` has no null character, and no lone surrogate that the system or HDF5 cannot encode."""
+    try:
+        os.fsencode(path)
+        path.encode("utf-8", "surrogateescape")  # Windows encodes any surrogate, but HDF5 needs UTF-8
+    except UnicodeEncodeError:
+        return False
+    return "\0" not in path

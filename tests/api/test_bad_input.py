@@ -19,11 +19,13 @@ import pytest
 from support.command_line import environment, run_command
 from support.fresh_process import in_fresh_process
 from support.peak import cache_kernels, measure
-from support.systems import require_posix
+from support.systems import IS_WINDOWS, needs_linux, require_linux, require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, BudgetError, Options, StorageError
+from cqsa_arrays.system.platforms import host
 
+NOT_FOUND = "File not found" if IS_WINDOWS else "No such file or directory"
 X = np.random.default_rng(0).standard_normal((2, 300, 8)).astype("float32")
 
 
@@ -186,6 +188,8 @@ def refused(case: Case, call: Callable[..., object], arguments: dict[str, object
 
 @pytest.mark.parametrize("case", CASES, ids=[case.name for case in CASES])
 def test_arguments_are_refused_by_name(case, folder):
+    if case.name == "long double":
+        require_posix("a long double that is wider than float64")
     arguments = {**same(X), **case.arguments}
     arrays = [a for a in arguments.values() if isinstance(a, np.ndarray) and a.dtype != object]
     before = [array.tobytes() for array in arrays]
@@ -399,7 +403,7 @@ class FileCase:
 
 
 FILE_CASES = [
-    FileCase("missing file", lambda path: None, "in.h5: No such file or directory. Check the path", StorageError),
+    FileCase("missing file", lambda path: None, f"in.h5: {NOT_FOUND}. Check the path", StorageError),
     FileCase(
         "missing data set", without_q, r"q: found /q in .*in.h5 is missing \(data sets present: /k, /v\); expected"
     ),
@@ -533,6 +537,7 @@ def test_an_existing_output_is_replaced_only_if_asked(folder, capsys):
 @pytest.fixture
 def mounted(folder):
     """Mounts small file systems below ``folder``; skips where that is not allowed."""
+    require_linux("tmpfs")
     places = []
 
     def mount(name: str, options: str) -> Path:
@@ -558,6 +563,7 @@ def test_an_unwritable_folder_is_refused(mounted, capsys):
 
 
 @pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="needs a folder in which nobody can make files")
+@needs_linux("/proc")
 def test_a_folder_that_takes_no_files_is_refused(folder, capsys):
     inputs, says = write_inputs(Path("in.h5"), X), "/proc/out.h5.*(No such file|folder is not writable)"
     with pytest.raises((ArgumentError, StorageError), match=says):
@@ -608,14 +614,14 @@ def test_a_refused_reservation_leaves_nothing(place, folder, monkeypatch):
     """The same without the right to mount: the system refuses one of the two reservations."""
     inputs = write_inputs(Path("in.h5"), shaped(1, 20_000, 16))
     memory, plan = states_on_disk(inputs)
-    reserve = os.posix_fallocate
+    reserve = host.reserve_space
 
-    def full(descriptor: int, start: int, size: int) -> None:
-        if (size == plan.chosen.scratch_bytes) == (place == "scratch"):
+    def full(descriptor: int, start: int, stop: int) -> bool:
+        if (stop - start == plan.chosen.scratch_bytes) == (place == "scratch"):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        reserve(descriptor, start, size)
+        return reserve(descriptor, start, stop)
 
-    monkeypatch.setattr(os, "posix_fallocate", full)
+    monkeypatch.setattr(host, "reserve_space", full)
     before = contents(folder)
     with pytest.raises(StorageError, match="No space left") as caught:
         attend_to_file(inputs, "out.h5", **{**ON_DISK, "memory": memory})
@@ -655,14 +661,14 @@ COMMANDS = [
     ("threads", "plan in.h5 --threads 0", "threads: found 0; expected a whole number, at least 1"),
     ("offset", f"plan in.h5 --offset {2**63}", "offset: found 9223372036854775808; expected a whole number"),
     ("dtype of half a letter", "plan in.h5 --dtype \udcff", r"dtype: found '\\udcff'; expected one of float16"),
-    ("half a letter", "info \udcff.h5", r"\\udcff.h5: No such file or directory"),
+    ("half a letter", "info \udcff.h5", rf"\\udcff.h5: {NOT_FOUND}"),
     ("a data set of half a letter", "plan in.h5 --q in.h5:\udcff", r"q: found \\udcff in in.h5 is missing"),
-    ("a name that acts", "info \x1b[2J.h5", r"\\x1b\[2J.h5: No such file or directory"),
+    ("a name that acts", "info \x1b[2J.h5", rf"\\x1b\[2J.h5: ({NOT_FOUND}|Invalid name)"),
     ("dtype", "plan in.h5 --dtype int8", "dtype: found int8; expected one of float16"),
     ("scratch", "plan in.h5 --scratch nowhere", "scratch: found 'nowhere'; expected an existing directory"),
     ("no output name", "attend in.h5 -o |", "--out: found ''; expected OUT.h5, not an empty value"),
     ("data set", "plan in.h5 --q in.h5:/x", r"q: found /x in in.h5 is missing \(data sets present: /k, /q, /v\)"),
-    ("verify a missing file", "verify no.h5", "no.h5: No such file or directory. Check the path"),
+    ("verify a missing file", "verify no.h5", f"no.h5: {NOT_FOUND}. Check the path"),
     ("verify an input", "verify in.h5", "path: found in.h5 without a record .*; expected an output of cqsa attend"),
     ("verify no rows", "verify out.h5 --rows 0", "rows: found 0; expected a whole number, at least 1"),
     ("verify seed", "verify out.h5 --seed -1", "seed: found -1; expected a whole number, at least 0"),

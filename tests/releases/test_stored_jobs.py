@@ -24,6 +24,7 @@ from cqsa_arrays.calls import placement
 from cqsa_arrays.durable import JobFolder, format1, require_job
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.proof.partial import verify_partial
+from cqsa_arrays.system.platforms import host
 
 FORMAT_1 = "dc534db"
 # Releases whose attention has today's bits on the CPU. A change of bits removes them here, and needs a new version.
@@ -93,7 +94,8 @@ def test_the_call_that_began_a_job_migrates_it_and_then_finds_it_finished(unpack
     for _ in range(2):
         repeat_call()
         assert_finished()
-        os.utime("out.h5", ns=(0, os.stat("qkv.h5").st_ctime_ns + 10**9))  # whatever the resolution of the disk's times
+        later_ns = host.change_time_ns("qkv.h5") + 10**9  # whatever the resolution of the disk's times
+        os.utime("out.h5", ns=(later_ns, later_ns))
     assert caplog.text.count("the last bits may differ") == 1
     assert caplog.text.count("q, k, v: not the files that the job began with") == 1
 
