@@ -14,6 +14,7 @@ import h5py
 import numpy as np
 import pytest
 from support.command_line import run_command
+from support.systems import require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.plotting.timeline import plot_file
@@ -70,7 +71,9 @@ def test_a_run_that_fails_leaves_its_timeline(folder) -> None:
 
 @pytest.mark.parametrize("path", [".", "missing/trace.json", 3, "", "in.h5", "out.h5", "pipe"], ids=str)
 def test_no_other_file_is_replaced(folder, path) -> None:
-    os.mkfifo("pipe")
+    if path == "pipe":
+        require_posix("named pipes among files")
+        os.mkfifo("pipe")
     x, before = np.ones((50, 8), "f4"), Path("in.h5").read_bytes()
     with pytest.raises(cqsa.ArgumentError, match="trace"):
         cqsa.attention(x, x, x, out="out.h5", options=cqsa.Options(trace=path))
