@@ -443,9 +443,7 @@ def _candidate_dict(candidate: Candidate) -> dict[str, object]:
     state = None
     if sizes.state is not None:
         state = {"value_dim": sizes.state.fields[0].width, "dtype": sizes.state.dtype}
-    residency = asdict(sizes) | released | {"state": state}
-    del residency["cqs_chunks"]  # "key_parts" of the candidate says the same
-    return {**asdict(candidate), "residency": residency}
+    return {**asdict(candidate), "residency": asdict(sizes) | released | {"state": state}}
 
 
 def _term_line(term: MemoryTerm) -> str:
