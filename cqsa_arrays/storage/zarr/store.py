@@ -39,6 +39,7 @@ _BYTES_PER_STAT = 64 << 10
 # The names of the metadata files of an array and of a group, in versions 3 and 2 of the format.
 _METADATA = ("zarr.json", ".zarray")
 _GROUP_METADATA = ("zarr.json", ".zgroup")
+_EMPTY_CHUNKS = "its chunks have an axis of length 0"
 
 
 def metadata_file(path: str, name: str = WHOLE_FILE) -> str | None:
@@ -166,7 +167,18 @@ def _describes_array(file: IO[bytes], size_bytes: int, path: str) -> bool:
     shape = metadata.get("shape")
     if isinstance(shape, list) and len(shape) > MAX_AXES:
         raise damaged(path, f"its array has more than {MAX_AXES} axes")
+    # Later versions of zarr would take 1 instead, and return only fill values.
+    if isinstance(shape, list) and 0 not in shape and 0 in _chunk_shape(metadata):
+        raise damaged(path, _EMPTY_CHUNKS)
     return metadata.get("node_type", "array") == "array"
+
+
+def _chunk_shape(metadata: dict[str, Any]) -> list[Any]:
+    """Return the lengths of the chunks in the metadata of Zarr 2 or 3; none if they are in another form."""
+    match metadata:
+        case {"chunks": list(lengths)} | {"chunk_grid": {"configuration": {"chunk_shape": list(lengths)}}}:
+            return lengths
+    return []
 
 
 def _locate(path: str, name: str, argument: str) -> tuple[str, str] | None:
@@ -272,7 +284,7 @@ def open_array(file: str, name: str, argument: str) -> Any:
     except (*READ_ERRORS, TypeError, KeyError, ArithmeticError) as error:
         raise damaged(store, error) from error
     if 0 in (*array.chunks, *(array.shards or ())) and 0 not in array.shape:
-        raise damaged(store, "its chunks have an axis of length 0")
+        raise damaged(store, _EMPTY_CHUNKS)
     if array.dtype == np.uint16 and array.attrs.get("dtype") == "bfloat16":
         return _Bfloat16Array(array)  # Zarr has no such type, so its bits are stored as integers
     return array
