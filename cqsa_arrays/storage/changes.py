@@ -143,7 +143,7 @@ def _files_of(array: Any) -> Iterator[str]:
         match library_of(array):
             case "zarr":
                 yield os.path.join(array.store.root, array.path)
-            case "tensorstore" if array.kvstore.url.startswith("file://"):
+            case "tensorstore" if array.kvstore.spec().to_json()["driver"] == "file":  # a relative path has no URL
                 yield array.kvstore.path
             case "netCDF4":
                 yield array.group().filepath()

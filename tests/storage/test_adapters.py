@@ -7,6 +7,7 @@ import sys
 import numpy as np
 import pytest
 from support.cases.storage_files import BFLOAT16, normal, qkv, read
+from support.systems import needs_posix
 
 from cqsa_arrays.storage import as_source, open_file
 from cqsa_arrays.system.errors import ArgumentError
@@ -81,7 +82,12 @@ REFUSED = [
     pytest.param(np.zeros((5, 8), "?"), "dtype bool", id="booleans"),
     pytest.param(np.zeros((5, 8), "c8"), "dtype complex64", id="complex"),
     pytest.param(np.zeros((5, 8), "O"), "dtype object", id="objects"),
-    pytest.param(np.zeros((5, 8), "g"), "dtype (longdouble|float128)", id="long-double"),
+    pytest.param(
+        np.zeros((5, 8), "g"),
+        "dtype (longdouble|float128)",
+        id="long-double",
+        marks=needs_posix("a long double that is wider than float64"),
+    ),
     pytest.param(np.zeros((5, 8), [("x", "f4")]), "dtype ", id="records"),
     pytest.param(_Cuda(None), r"on a GPU.*\.get\(\)", id="cuda-interface", marks=WITHOUT_CUPY),
     pytest.param(_DLPack(np.zeros((5, 8), "f4"), device=2), r"on a GPU.*\.get\(\)", id="cuda-dlpack"),

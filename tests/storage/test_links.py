@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
 from support.cases.storage_files import normal, qkv
+from support.systems import needs_posix, require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, Options, StorageError
@@ -67,6 +69,7 @@ def outside(home: Path, how: str) -> Path:
     if how == "absolute":
         return linked(home / "x.h5", home.parent / "away.h5")
     if how == "link of the file system":
+        require_posix("symbolic links for ordinary users")
         (home / "y.h5").symlink_to("../away.h5")
         return linked(home / "x.h5", "y.h5")
     if how == "like a neighbour":
@@ -82,7 +85,7 @@ WAYS = ["relative", "absolute", "link of the file system", "like a neighbour", "
 @pytest.mark.parametrize("how", WAYS)
 def test_links_to_elsewhere_are_followed_only_if_asked(home, how, capsys):
     path, out = outside(home, how), home / "out.h5"
-    says = f"has an external link to .*:/q, which is outside {home} and not followed.*follow_links=True"
+    says = f"has an external link to .*:/q, which is outside {re.escape(str(home))} and not followed.*follow_links=True"
     references = [f"{path}:/{name}" for name in "qkv"]
     for call in (lambda: open_file(path), lambda: dataset(references[0]), lambda: cqsa.attention(*references)):
         with pytest.raises(StorageError, match=says):
@@ -97,6 +100,7 @@ def test_links_to_elsewhere_are_followed_only_if_asked(home, how, capsys):
     assert main(["verify", str(out)]) == 0
 
 
+@needs_posix("symbolic links for ordinary users")
 def test_the_folder_is_that_of_the_real_file(home):
     """A link of the file system to a file elsewhere does not make this folder its own."""
     linked(home.parent / "x.h5", "away.h5")
@@ -115,7 +119,9 @@ def test_the_folder_is_that_of_the_real_file(home):
     ],
 )
 def test_links_to_what_is_no_file_are_refused(home, target, says):
-    os.mkfifo(home / "fifo")  # opening it would wait for ever
+    if target == "fifo":
+        require_posix("named pipes among files")
+        os.mkfifo(home / "fifo")  # opening it would wait for ever
     (home / "sub").mkdir()
     (home / "text.h5").write_text("q, k, v")
     with h5py.File(home / "x.h5", "w") as file:

@@ -92,9 +92,9 @@ def test_a_file_whose_writer_was_killed_is_named_with_what_can_be_done(tmp_path)
         "file = h5py.File('x.h5', 'w', libver='latest')\n"
         "file.create_dataset('q', (9, 4), 'f4', chunks=(3, 4))\n"
         "file.swmr_mode = True\n"
-        "os._exit(0)\n"
+        "os.kill(os.getpid(), 9)\n"  # after os._exit, Windows would let HDF5 close the file
     )
-    subprocess.run([sys.executable, "-c", writes], cwd=tmp_path, check=True)
+    assert abs(subprocess.run([sys.executable, "-c", writes], cwd=tmp_path, check=False).returncode) == 9
     with pytest.raises(StorageError, match=r"x\.h5 is marked as being written\. .*h5clear -s .*x\.h5"):
         cqsa.open(tmp_path / "x.h5", locking=False)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import os
 
 import anndata
 import h5py
@@ -125,3 +127,17 @@ def test_data_sets_whose_scales_are_missing_are_read(remove) -> None:
         file.copy("q", copy)
     for path in ("in.nc", "copy.h5"):
         assert np.array_equal(cqsa.open(path).q, array)
+
+
+def test_a_change_of_a_tensorstore_with_a_relative_path_is_noticed() -> None:
+    place = {"driver": "zarr", "kvstore": {"driver": "file", "path": "x.zarr"}}
+    stored = tensorstore.open(place, create=True, dtype="float32", shape=(40, 8)).result()
+    stored[:] = 1
+    times = itertools.count(1)
+
+    def touching(rows):
+        os.utime("x.zarr/.zarray", (1, next(times)))
+        return rows
+
+    with pytest.raises(cqsa.StorageError, match="during the call"):
+        cqsa.map_rows(touching, stored)

@@ -97,7 +97,7 @@ def test_a_change_behind_a_view_is_noticed(file):
     times = itertools.count(1)
 
     def touching(rows):
-        os.utime("in.h5", ns=(0, next(times)))
+        os.utime("in.h5", (1, next(times)))
         return rows
 
     file.close()

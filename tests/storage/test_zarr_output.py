@@ -14,6 +14,7 @@ import pytest
 import xarray
 import zarr
 from support.command_line import run_without_trial
+from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import Layout, Output, OutputFile
@@ -113,6 +114,7 @@ def test_what_could_not_be_finished_or_read_is_refused_before_any_work(monkeypat
     assert cqsa.attention(x, x, x, out="out.zarr", dtype="float32").shape == X.shape
 
 
+@needs_posix("symbolic links for ordinary users")
 def test_overwrite_replaces_an_output_behind_a_link_and_the_remains_of_a_killed_call():
     cqsa.attention(X, X, X, out="out.zarr")
     os.symlink("out.zarr", "link.zarr")
@@ -124,6 +126,7 @@ def test_overwrite_replaces_an_output_behind_a_link_and_the_remains_of_a_killed_
 
 
 @pytest.mark.parametrize("durable", [False, True])
+@needs_posix("symbolic links for ordinary users")
 def test_overwrite_removes_nothing_else(durable):
     earlier = cqsa.attention(X, X, X, out="out.zarr")
     os.symlink("out.zarr", "link")
