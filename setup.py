@@ -73,6 +73,7 @@ setup(
     classifiers=[
         "Development Status :: 3 - Alpha",
         "Intended Audience :: Science/Research",
+        "Operating System :: Microsoft :: Windows",  # under Wine: see docs/limits.md
         "Operating System :: POSIX :: Linux",
         "Environment :: GPU :: NVIDIA CUDA",
         "Programming Language :: Python :: 3 :: Only",
