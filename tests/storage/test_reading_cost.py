@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from support.cases.storage_files import normal, write_array
 from support.command_line import run_command
+from support.systems import needs_posix
 
 from cqsa_arrays.diagnostics import reading
 from cqsa_arrays.diagnostics.reading import ReadingCost, reading_cost
@@ -62,6 +63,7 @@ def test_what_cannot_be_attended_has_no_cost(array, capsys) -> None:
     assert json.loads(run_command(capsys, "info", "in.npy", "--json").out)["reading"] is None
 
 
+@needs_posix("files that stay sparse when they are extended")
 def test_files_larger_than_memory_have_a_cost_too(capsys) -> None:
     made = np.lib.format.open_memmap("in.npy", "w+", "f4", (8, 1 << 27, 64))  # 256 GiB without any block on the disk
     del made
