@@ -11,6 +11,7 @@ import numpy as np
 
 from ..planner.groups import WHOLE
 from ..storage import LazyArray, as_array, is_on_gpu, like, share_elements
+from ..storage.adapters import check_open, is_plain
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import scope_of, to_host
 from .masks import with_arrays
@@ -24,7 +25,7 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
     An output file keeps the single axis. Raises ArgumentError if an array has other batch axes than ``q``, or if
     merging them would need a copy.
     """
-    axes = _batch_axes(request.row_array)
+    axes = _batch_axes(request.row_array, request.reduction.inputs[0].name)
     if len(axes) < 2 or request.layout is not None:  # a layout has at most one batch axis
         return request, lambda results: results
     targets = given_arrays(request.out)  # empty if ``out`` is a path or None
@@ -57,7 +58,7 @@ def _merged_inputs(request: Request, axes: tuple[int, ...]) -> dict[str, Any]:
         name = spec.name
         array = arrays.get(name)
         if request.q is None and spec != reduction.inputs[0]:  # a further input of a layer, such as a residual
-            has_joined_heads = "bnd" in spec.layouts and _batch_axes(array, inner_rank=2)
+            has_joined_heads = "bnd" in spec.layouts and _batch_axes(array, name, inner_rank=2)
             if has_joined_heads:
                 merged[name] = _merged(array, name, axes, inner_rank=2)
             else:
@@ -73,11 +74,13 @@ def _merged_target(target: Any, axes: tuple[int, ...]) -> Any:
     return _merged(target, "out", axes, inner_rank)
 
 
-def _batch_axes(array: Any, inner_rank: int = 3) -> tuple[int, ...]:
+def _batch_axes(array: Any, name: str, inner_rank: int = 3) -> tuple[int, ...]:
     """Return the shape before the last ``inner_rank`` axes, by default (heads, tokens, dim).
 
     Only arrays in memory have such axes; for anything else the result is empty.
     """
+    if not is_plain(array):
+        check_open(array, name)  # an array of a closed file may raise even in ``hasattr``
     if hasattr(array, "reshape") and isinstance(array.shape, tuple):
         return tuple(array.shape)[:-inner_rank]
     return ()
@@ -85,7 +88,7 @@ def _batch_axes(array: Any, inner_rank: int = 3) -> tuple[int, ...]:
 
 def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -> Any:
     """Return ``array`` as a NumPy or CuPy array over the same memory, with its batch ``axes`` merged into one."""
-    array_axes = _batch_axes(array, inner_rank)
+    array_axes = _batch_axes(array, name, inner_rank)
     if array_axes != axes:
         remedy = "All arrays need the same axes before (heads, tokens, dim)."
         raise ArgumentError(name, f"batch axes {array_axes}", f"{axes}, as q has", remedy)
@@ -103,7 +106,7 @@ def _broadcast(array: Any, name: str, axes: tuple[int, ...]) -> Any:
 
     The result is a view if a reshape is enough. Otherwise it is a lazy array that gathers each block when it is read.
     """
-    array_axes = _batch_axes(array)
+    array_axes = _batch_axes(array, name)
     if not array_axes:  # None, or anything else without batch axes
         return array
     plain = as_array(array, name)

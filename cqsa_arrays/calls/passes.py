@@ -34,7 +34,7 @@ def check_call(
     If it ``compares_devices``, "auto" takes a GPU only where that pays. Raises ArgumentError, DeviceError or
     StorageError.
     """
-    if request.out is not None and not given_arrays(request.out):
+    if isinstance(request.out, str):
         folder = f"{request.out}{PASSES_SUFFIX}"
     fused = Fusing.of(request.reduction).fused
     if fused is not None and _may_fuse(request):

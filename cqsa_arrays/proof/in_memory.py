@@ -80,6 +80,7 @@ def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any
     """
     function: Any = api.statistics if isinstance(result, BlockStatistics) else api.attention
     if arguments and callable(arguments[0]):
+        check_open(arguments[0], "q")  # a delayed value of dask would pass for a function
         function, *arguments = arguments
     if not hasattr(function, "request"):  # ``operation`` gives this method to the function of each operation
         found = f"the function {getattr(function, '__name__', function)}"

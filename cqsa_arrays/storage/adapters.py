@@ -135,7 +135,7 @@ def check_open(array: object, argument: str) -> None:
             if hasattr(type(array), "shape"):
                 len(array.shape)  # type: ignore[attr-defined]
         except (*READ_ERRORS, AttributeError, KeyError) as error:
-            raise ArgumentError(argument, f"an array of a closed file ({error})", "an open one", remedy) from error
+            raise ArgumentError(argument, "an array of a closed file", "an open one", remedy) from error
 
 
 def check_comparable(array: object, argument: str) -> None:

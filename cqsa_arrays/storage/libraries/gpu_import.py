@@ -13,12 +13,15 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ...system.gpu_health import cupy_obstacle
 from ...system.gpu_scope import gpu_scope, is_cupy, to_host
+from ..conventions import library_of
 from .dlpack import CUDA_DEVICES, DLPACK_ERRORS, import_dlpack, refuse_negated
 
 
 def is_on_gpu(array: Any) -> bool:
     """Whether ``array``, of any library, is in the memory of an NVIDIA GPU."""
     if type(array) is np.ndarray:  # a view of managed memory reports a GPU, but is used as a host array
+        return False
+    if library_of(array) == "h5netcdf":  # it looks for attributes in its file, and raises if that is closed
         return False
     with suppress(*DLPACK_ERRORS):
         return array.__dlpack_device__()[0] in CUDA_DEVICES
