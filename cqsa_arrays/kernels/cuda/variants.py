@@ -28,6 +28,7 @@ LONGEST_ROW = {"float16": 32, "bfloat16": 32, "float32": 32, "float64": 16}
 # The fast kernels hide a key by setting its product to -inf. A scale that is negative or flushed to 0 would break that.
 MIN_SCALE = 2.0**-120
 # The most static shared memory that a kernel uses: for the block, including its map of a mask, and for each warp.
+# The alignment in hopper.cu rounds it up to whole KiB; all its tiles leave room for that.
 _STATIC_BYTES = 352
 _WARP_BYTES = 40
 _ROWS_WARPS = 8

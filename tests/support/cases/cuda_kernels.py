@@ -70,6 +70,7 @@ def one_of_each_family():
 
     return [
         forward("bfloat16", 64, hopper),
+        forward("float16", 192, hopper),  # the fewest warps, and so the lowest bound on its static memory
         forward("float16", 32, ampere, HOOKED),
         forward("float32", 32, ampere),
         forward("float32", 192, (8, 6)),
@@ -99,4 +100,7 @@ def static_bytes_bound(variant):
         return 1024
     if variant.source == "few_plain.cu":  # it also has the log-sum-exp of its rows there
         return 1024
-    return 352 + 40 * variant.warps
+    declared_bytes = 352 + 40 * variant.warps
+    if variant.source == "hopper.cu":  # its dynamic memory begins at a multiple of 1024, and the gap counts as static
+        return -(-declared_bytes // 1024) * 1024
+    return declared_bytes
