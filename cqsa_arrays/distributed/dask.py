@@ -68,6 +68,7 @@ class _Tasks:
         self._placeholders: list[Future[Any]] = []
         self._workers: set[str] = set()  # the addresses of all workers, when last seen
         self._threads: dict[str, int] = {}  # by address, only for the workers that have the resources
+        self._running: list[str] = []  # those of them that take tasks now: not starting, paused or closing
         # Set when a task ends. distributed.wait would use the default client, which may be another one or none.
         self._ended = threading.Event()
 
@@ -102,15 +103,16 @@ class _Tasks:
         A task that replaces that of a dead worker inherits its count of deaths. Others begin with ``new_history``.
         """
         processing = self._client.processing()  # the keys of the tasks of each worker
-        if processing.keys() != self._workers:
-            self._update_workers(set(processing))
         our_keys = {task.key for task in self._pending}
         # Dask gives the task of a dead worker to another one, where it may wait behind a second task.
         busy = {address for address, assigned in processing.items() if not our_keys.isdisjoint(assigned)}
-        taken = busy | {assignment.worker for assignment in self._pending.values()}
-        idle: list[str | None] = [address for address in self._threads if address not in taken]
-        idle.sort(key=lambda address: len(processing.get(address, ())))  # those with the least other work first
+        may_submit = len(busy) < min(left, len(self._threads))
+        if may_submit or processing.keys() != self._workers:
+            self._update_workers(set(processing))
         unassigned = our_keys.difference(*processing.values())  # submitted, but with no worker yet
+        taken = busy | self._reserved_workers(unassigned)
+        idle: list[str | None] = [address for address in self._running if address not in taken]
+        idle.sort(key=lambda address: len(processing.get(address, ())))  # those with the least other work first
         if idle:
             unassigned -= self._cancel_stranded(unassigned)
         elif not self._pending:
@@ -127,6 +129,19 @@ class _Tasks:
         self._workers = addresses
         workers = self._client.scheduler_info(n_workers=-1)["workers"]
         self._threads = {address: info["nthreads"] for address, info in workers.items() if self._is_suitable(info)}
+        self._running = [address for address in self._threads if workers[address]["status"] == "running"]
+
+    def _reserved_workers(self, unassigned: set[Any]) -> set[str | None]:
+        """Return the workers for which no further task is submitted.
+
+        If Dask has placed a pinned task elsewhere, its worker is free for another one. That does not hold for a task
+        that is not pinned, because Dask might choose the same busy worker again and again.
+        """
+        return {
+            assignment.worker
+            for task, assignment in self._pending.items()
+            if task.key in unassigned or not assignment.is_pinned
+        }
 
     def _cancel_stranded(self, unassigned: set[Any]) -> set[Any]:
         """Cancel the ``unassigned`` tasks that wait for a dead worker, note their successors, and return their keys.

@@ -227,8 +227,9 @@ def test_deaths_count_only_while_nothing_is_committed(here) -> None:
         assert 4 <= deaths.stat().st_size <= 6
 
 
-def test_waiting_lanes_ask_for_workers_and_a_new_worker_takes_one(here) -> None:
-    """Each worker has two threads, but computes one lane."""
+@contextmanager
+def held_job(client) -> Iterator:
+    """Run a job of three lanes, none of which ends within the block. Yield a function that waits for a condition."""
     gate = Path("gate").absolute()
 
     def held(x):
@@ -241,23 +242,72 @@ def test_waiting_lanes_ask_for_workers_and_a_new_worker_takes_one(here) -> None:
             time.sleep(0.05)
         assert not job.done(), job.result()
 
-    def running() -> int:
-        return sum(bool(lane.running) for lane in cqsa.status("out.h5").lanes) if os.path.exists("out.h5.part") else 0
-
-    with cluster(0) as client, ThreadPoolExecutor(1) as pool:
-        local, call = client.cluster, {"out": "out.h5", "memory": "40MiB", "options": cqsa.Options(threads=1)}
-        job = pool.submit(run, client, cqsa.map_rows, held, INPUTS["q"], lanes=3, **call)
+    call = {"out": "out.h5", "memory": "40MiB", "lanes": 3, "options": cqsa.Options(threads=1)}
+    with ThreadPoolExecutor(1) as pool:
+        job = pool.submit(run, client, cqsa.map_rows, held, INPUTS["q"], **call)
         try:
-            wait_for(lambda: client.sync(client.scheduler.adaptive_target) == 1)
-            for workers in (1, 2):
-                local.scale(workers)
-                wait_for(lambda workers=workers: running() == workers)
-                wait_for(lambda: client.sync(client.scheduler.adaptive_target, target_duration="1ms") == 3)
+            yield wait_for
         finally:
             gate.touch()
         np.testing.assert_array_equal(job.result(), cqsa.open(INPUTS["q"]))
-        while local.scheduler.tasks:  # no placeholder stays
+
+
+def running_lanes() -> int:
+    if not os.path.exists("out.h5.part"):
+        return 0
+    return sum(bool(lane.running) for lane in cqsa.status("out.h5").lanes)
+
+
+def test_waiting_lanes_ask_for_workers_and_a_new_worker_takes_one(here) -> None:
+    """Each worker has two threads, but computes one lane."""
+    with cluster(0) as client:
+        with held_job(client) as wait_for:
+            wait_for(lambda: client.sync(client.scheduler.adaptive_target) == 1)
+            for workers in (1, 2):
+                client.cluster.scale(workers)
+                wait_for(lambda workers=workers: running_lanes() == workers)
+                wait_for(lambda: client.sync(client.scheduler.adaptive_target, target_duration="1ms") == 3)
+        while client.cluster.scheduler.tasks:  # no placeholder stays
             time.sleep(0.05)
+
+
+def test_a_paused_worker_takes_a_lane_when_it_runs_again(here) -> None:
+    """Dask treats a worker that is still starting in the same way: it gives its tasks to others."""
+
+    def set_status(name: str) -> None:
+        status = pytest.importorskip("distributed").Status[name]
+        client.run(lambda dask_worker: setattr(dask_worker, "status", status), workers=[paused.address])
+        while paused.status != status:
+            time.sleep(0.05)
+
+    with cluster(2) as client:
+        client.wait_for_workers(2)
+        paused, other = client.cluster.scheduler.workers.values()
+        set_status("paused")
+        with held_job(client) as wait_for:
+            wait_for(lambda: running_lanes() == 1)
+            assert len(other.processing) == 1
+            set_status("running")
+            wait_for(lambda: running_lanes() == 2)
+
+
+def test_a_worker_gets_another_task_if_its_own_went_to_a_busy_one(here, monkeypatch) -> None:
+    """Dask may move a task to any worker with a free thread."""
+    preferred = []
+
+    def submit_two_to_one_worker(function, *arguments, **options):
+        if function.__name__ == "_take_lane" and len(preferred) < 2:
+            preferred.append(options["workers"])
+            options |= {"workers": preferred[0], "allow_other_workers": False}
+        return submit(function, *arguments, **options)
+
+    with cluster(2) as client:
+        client.wait_for_workers(2)
+        submit = client.submit
+        monkeypatch.setattr(client, "submit", submit_two_to_one_worker)
+        with held_job(client) as wait_for:
+            wait_for(lambda: running_lanes() == 2)
+            assert preferred[0] != preferred[1]
 
 
 def test_another_operation_of_lazy_arrays(here, client) -> None:
