@@ -3,7 +3,6 @@
     PYTHONPATH=CHECKOUT python tests/releases/store_release.py COMMIT
 
 ``stored/COMMIT.json`` gets its public names, arguments and flags, and ``stored/COMMIT.names`` their modules.
-``stored/COMMIT.exports`` gets the ``__all__`` of all its modules.
 ``stored/COMMIT.tar.xz`` gets its examples, and a folder for each of ``JOBS``: the inputs, the output ``finished.h5`` of
 a whole run, and the stopped job of ``out.h5``.
 """
@@ -21,7 +20,6 @@ from contextlib import chdir, suppress
 from importlib import import_module
 from itertools import count
 from pathlib import Path
-from pkgutil import walk_packages
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
@@ -109,19 +107,6 @@ def definitions():
     return sorted(name for name in names if name.startswith("cqsa_arrays") and ":_" not in name)
 
 
-def exports():
-    for found in walk_packages(cqsa.__path__, "cqsa_arrays."):
-        if found.name.endswith("__main__") or ".platforms." in found.name:
-            continue
-        with suppress(ImportError):  # of an optional package
-            module = import_module(found.name)
-            if not found.ispkg and "__all__" not in vars(module):  # compat lists all globals of such a module
-                continue
-            for name in getattr(module, "__all__", ()):
-                if not inspect.ismodule(getattr(module, name)):  # a submodule is listed only once it is imported
-                    yield f"{found.name}:{name}"
-
-
 def smallest_budget(plan):
     """Return the least number of bytes for which ``plan`` raises no BudgetError."""
 
@@ -169,7 +154,6 @@ def store_job(options):
 def main(commit):
     os.environ.update(PLAIN_AVX2)
     (STORED / f"{commit}.names").write_text("".join(f"{name}\n" for name in definitions()))
-    (STORED / f"{commit}.exports").write_text("".join(f"{name}\n" for name in sorted(exports())))
     lines = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in interface().items())
     (STORED / f"{commit}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
     with tarfile.open(STORED / f"{commit}.tar.xz", "w:xz") as archive:

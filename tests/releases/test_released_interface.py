@@ -94,7 +94,7 @@ def test_plans_keep_their_json_keys(unpack, release):
     assert key_paths(json.loads(describe("finished.h5").attributes["plan"])) - key_paths(plan.to_dict()) == set()
 
 
-@pytest.mark.parametrize("release", ["2f2028e", "68f75de", "e334379"])
+@pytest.mark.parametrize("release", ["2f2028e", "68f75de", "e334379", "9495188"])
 @pytest.mark.parametrize("name", JOBS)
 def test_the_smallest_budgets_of_releases_are_still_enough(unpack, release, name):
     unpack(release, name)
@@ -121,9 +121,12 @@ def test_classes_and_functions_are_found_in_their_released_modules(release):
         assert getattr(cqsa, name) is value if name in cqsa.__all__ else value is not None, path
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", sorted(path.stem for path in STORED.glob("*.exports")))
 def test_modules_export_their_released_names(release):
-    """If this fails after a change of an ``__init__.py``, add the name to ``compat.moved.NAMES``."""
+    """If this fails after a change of an ``__init__.py``, add the name to ``compat.moved.NAMES``.
+
+    Only the releases up to 0.3.0 have such a list. Of later ones, the documented names are kept.
+    """
     for path in (STORED / f"{release}.exports").read_text().split():
         module, name = path.split(":")
         exec(f"from {module} import *", imported := {})

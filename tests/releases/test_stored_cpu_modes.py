@@ -10,9 +10,11 @@ from store_cpu_modes import JOBS
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.durable import JobFolder, require_job
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
+from cqsa_arrays.kernels.plain.processor import numba_target
 
-ARCHIVE = "e334379-cpu-modes"
+UNRECORDED_PROCESSOR = "e334379"  # whose jobs of the Numba kernel do not name theirs
 
 
 def mode_of(file):
@@ -22,18 +24,23 @@ def mode_of(file):
     return plan["arithmetic"]
 
 
+@pytest.mark.parametrize("release", ["e334379", "9495188"])
 @pytest.mark.parametrize("name", JOBS)
-def test_resume_and_verify(unpack, capsys, name):
-    unpack(ARCHIVE, name)
+def test_resume_and_verify(unpack, capsys, release, name):
+    unpack(f"{release}-cpu-modes", name)
     assert cqsa.verify("finished.h5", rows=8).passed
     status = cqsa.status("out.h5")
     assert 0 < status.done_pairs < status.pairs
 
-    moves = this_instruction_set() != "avx2" and JOBS[name].mode != "numba"
+    is_unbound = JOBS[name].mode == "numba" and release == UNRECORDED_PROCESSOR
+    if JOBS[name].mode == "numba":
+        moves = not is_unbound and require_job(JobFolder("out.h5")).arithmetic != f"numba {numba_target()}"
+    else:
+        moves = this_instruction_set() != "avx2"
     device = ["--device", "cpu"] if moves else []
     outcome = run_command(capsys, "resume", "out.h5", "--quiet", "--json", *device)
     assert outcome.code == 0, outcome.err
-    assert ("has not recorded its processor" in outcome.err) == (JOBS[name].mode == "numba")
+    assert ("has not recorded its processor" in outcome.err) == is_unbound
     if JOBS[name].is_one_pass:  # the status of several passes weighs each by all its pairs, also the skipped ones
         assert json.loads(outcome.out)["computed_pairs"] == status.pairs - status.done_pairs
     assert sorted(os.listdir()) == ["finished.h5", "out.h5", "x.h5"]

@@ -15,7 +15,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.resumable.control import results_in
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-pytestmark = pytest.mark.parametrize("release", ["68f75de", "e334379"])
+pytestmark = pytest.mark.parametrize("release", ["68f75de", "e334379", "9495188"])
 
 
 def assert_finished(suffix):
@@ -30,6 +30,7 @@ def assert_finished(suffix):
 def test_every_operation_is_stored(release):
     released = json.loads((Path(__file__).parent / "stored" / f"{release}.json").read_text())
     operations = {name.removesuffix(".plan") for name in released if name.endswith(".plan") and name[0].islower()}
+    operations.discard("statistics")  # it stores nothing
     assert {CALLS[name][0] for name, *_ in JOBS.values()} == operations | {"attention"}
 
 
