@@ -1,0 +1,148 @@
+"""The meaning of units that are given as text, such as "km", "m s-1" or "days since 2024-01-01".
+
+Symbols follow SI and the CF conventions. The table has only usual units of coordinates: any other text has no known
+meaning, and is never a reason to refuse an array.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+
+@dataclass(frozen=True, slots=True)
+class Measure:
+    """A unit as ``size`` times the ``powers`` of base units. Times and temperatures count from an ``origin``."""
+
+    size: float
+    powers: frozenset[tuple[str, int]]
+    origin: np.datetime64 | str | None = None
+    is_product: bool = False
+
+
+def _measure(size: float, origin: str | None = None, **powers: int) -> Measure:
+    return Measure(size, frozenset(powers.items()), origin)
+
+
+_PREFIXES = {
+    ("", ""): 1.0, ("p", "pico"): 1e-12, ("n", "nano"): 1e-9, ("u", "micro"): 1e-6, ("\u00b5", "micro"): 1e-6,
+    ("\u03bc", "micro"): 1e-6, ("m", "milli"): 1e-3, ("c", "centi"): 1e-2, ("d", "deci"): 0.1, ("h", "hecto"): 1e2,
+    ("k", "kilo"): 1e3, ("M", "mega"): 1e6, ("G", "giga"): 1e9,
+}  # fmt: skip
+_DAY = 86400.0
+_DEGREE = math.pi / 180
+_DIRECTIONS = " ".join(f"degree{s}_{way}" for s in ("", "s") for way in ("north", "east", "n", "e"))
+# The keys are symbols and names. Names may have any case and a plural.
+_WITH_PREFIXES = {
+    ("m", "meter metre"): _measure(1, m=1),
+    ("pc", "parsec"): _measure(3.0856775814913674e16, m=1),
+    ("s", "second sec"): _measure(1, s=1),
+    ("yr", "year"): _measure(365.25 * _DAY, s=1),
+    ("Hz", "hertz"): _measure(1, s=-1),
+    ("g", "gram"): _measure(1e-3, kg=1),
+    ("rad", "radian"): _measure(1, rad=1),
+    ("Pa", "pascal"): _measure(1, kg=1, m=-1, s=-2),
+    ("bar", "bar"): _measure(1e5, kg=1, m=-1, s=-2),
+    ("eV", "electronvolt electron_volt"): _measure(1.602176634e-19, kg=1, m=2, s=-2),
+}
+_WITHOUT_PREFIXES = {
+    ("Km KM", ""): _measure(1e3, m=1),
+    ("", "micron"): _measure(1e-6, m=1),
+    ("\u00c5", "angstrom"): _measure(1e-10, m=1),
+    ("", "inch inches"): _measure(0.0254, m=1),
+    ("ft", "foot feet"): _measure(0.3048, m=1),
+    ("yd", "yard"): _measure(0.9144, m=1),
+    ("mi", "mile"): _measure(1609.344, m=1),
+    ("nmi", "nautical_mile"): _measure(1852, m=1),
+    ("au AU", "astronomical_unit"): _measure(149597870700, m=1),
+    ("", "minute min"): _measure(60, s=1),
+    ("h", "hour hr"): _measure(3600, s=1),
+    ("d D", "day"): _measure(_DAY, s=1),
+    ("", "week"): _measure(7 * _DAY, s=1),
+    ("", "month"): _measure(365.25 / 12 * _DAY, s=1),
+    ("\u00b0", f"degree deg {_DIRECTIONS}"): _measure(_DEGREE, rad=1),
+    ("", "arcminute arcmin"): _measure(_DEGREE / 60, rad=1),
+    ("", "arcsecond arcsec"): _measure(_DEGREE / 3600, rad=1),
+    ("mb", ""): _measure(1e2, kg=1, m=-1, s=-2),
+    ("K", "kelvin degk"): _measure(1, "absolute zero", K=1),
+    ("\u00b0C", "celsius degc deg_c degree_c degrees_c degree_celsius degrees_celsius"): _measure(1, "Celsius", K=1),
+    ("\u00b0F", "fahrenheit degf deg_f degree_fahrenheit degrees_fahrenheit"): _measure(5 / 9, "Fahrenheit", K=1),
+}
+
+
+def _spellings() -> tuple[dict[str, Measure], dict[str, Measure]]:
+    """Return the units by symbol, and by name."""
+    by_symbol: dict[str, Measure] = {}
+    by_name: dict[str, Measure] = {}
+    for table, prefixes in ((_WITH_PREFIXES, _PREFIXES), (_WITHOUT_PREFIXES, {("", ""): 1.0})):
+        for (symbols, names), measure in table.items():
+            for (short, long), factor in prefixes.items():
+                scaled = replace(measure, size=measure.size * factor)
+                by_symbol |= {short + symbol: scaled for symbol in symbols.split()}
+                by_name |= {long + name: scaled for name in names.split()}
+    return by_symbol, by_name
+
+
+_BY_SYMBOL, _BY_NAME = _spellings()
+# One factor of a product, such as "s-1", "/ s" or "* meter ** 2".
+_FACTOR = re.compile(r"\s*(?P<operator>[/*.]?)\s*(?P<word>[^\s\d/*.^+-]+)(?:\s*(?:\^|\*\*)\s*)?(?P<power>-?\d)?")
+_DATE = re.compile(
+    r"(\d{1,4})-(\d\d?)-(\d\d?)(?:[ T]+(\d\d?)(?::(\d\d?)(?::(\d\d?(?:\.\d*)?))?)?)?"
+    r"\s*(?:Z|UTC|GMT|([+-])(\d\d?):?(\d\d)?)?"
+)
+
+
+def measure_of(text: str) -> Measure | None:
+    """Return the meaning of a unit; None if it is unknown.
+
+    >>> measure_of("km/h").size == 1000 / 3600, measure_of("furlong")
+    (True, None)
+    """
+    step, *since = re.split(r"\s+since\s+", text.strip(), maxsplit=1, flags=re.IGNORECASE)
+    measure = _word(step) or _product(step)
+    if measure is None or not since:
+        return measure
+    origin = _date(since[0])
+    return replace(measure, origin=since[0] if origin is None else origin)
+
+
+def _word(word: str) -> Measure | None:
+    name = word.lower()
+    return _BY_SYMBOL.get(word) or _BY_NAME.get(name) or _BY_NAME.get(name.removesuffix("s"))
+
+
+def _product(text: str) -> Measure | None:
+    size = 1.0
+    powers: Counter[str] = Counter()
+    position = 0
+    while position < len(text):
+        factor = _FACTOR.match(text, position)
+        measure = _word(factor["word"]) if factor else None
+        if factor is None or measure is None:
+            return None
+        power = int(factor["power"] or 1)
+        if factor["operator"] == "/":
+            power = -power
+        size *= measure.size**power
+        powers.update({base: power * own for base, own in measure.powers})
+        position = factor.end()
+    return Measure(size, frozenset(item for item in powers.items() if item[1]), is_product=True)
+
+
+def _date(text: str) -> np.datetime64 | None:
+    """Return the moment that ``text`` names, in UTC; None if it is no date of the usual calendar."""
+    parts = _DATE.fullmatch(text)
+    if parts is None:
+        return None
+    year, month, day, hour, minute, second, sign, zone_hours, zone_minutes = parts.groups("0")
+    try:
+        local = np.datetime64(f"{year:0>4}-{month:0>2}-{day:0>2}T{hour:0>2}:{minute:0>2}", "us")
+    except ValueError:
+        return None
+    zone = np.timedelta64(60 * int(zone_hours) + int(zone_minutes), "m")
+    utc = local + zone if sign == "-" else local - zone
+    return utc + np.timedelta64(round(float(second) * 1e6), "us")
