@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cache
 
 from ..engine import Inputs
 from ..storage import Locking, TokenSource, dataset_in, is_cheaper_to_sample, place_of, unconverted
+from ..storage.byte_samples import sampled_checksum, stored_bytes
 from ..storage.content import Check, full_hash, never_stop, sampled_hash
 from ..system.errors import ArgumentError, CqsaError, StorageError
+from ..system.platforms import host
 from ..system.wording import Call, Choice, Phrase
 from .inputs import Hints, KnownInput, differences, naming_argument
 
@@ -19,7 +21,8 @@ from .inputs import Hints, KnownInput, differences, naming_argument
 class InputWatch:
     """Checks the ``inputs`` of a run against their ``known`` content at every commit.
 
-    A check usually reads only inode and times of the files; hashes are computed again if these have changed.
+    A check usually reads only inode, times and ``byte_samples`` of the files; hashes are computed again if one of these
+    has changed.
     ``interrupted`` is called during long reads, and may raise an error to stop.
     """
 
@@ -32,6 +35,7 @@ class InputWatch:
         self._interrupted = interrupted
         # The inodes of the files that the sources have open. Another file may replace one under the same name.
         self._inodes = {name: record.hints.inode for name, record in known.items() if record.hints is not None}
+        self._checksums = {name: self._checksum(name) for name in self._inodes}
 
     def require_same(self, stored: Mapping[str, KnownInput], out: str) -> None:
         """Check that the inputs match those ``stored`` in the record of the unfinished job of ``out``.
@@ -71,12 +75,21 @@ class InputWatch:
             if size != known.size:
                 raise _changed_error(name, path)
             content_key = (path, identity.get("dataset"), known.layout, known.sample)
-            if resamples or hints != known.hints:
+            checksum = self._checksum(name)
+            if resamples or hints != known.hints or checksum != self._checksums[name]:
                 if content_key not in verified and not self._has_content(name, known, hints):
                     raise _changed_error(name, path)
                 verified.add(content_key)
+                self._checksums[name] = checksum
                 if not resamples:  # remember the new times, so that the next check need not hash again
                     self.known[name] = replace(known, hints=hints)
+
+    def _checksum(self, name: str) -> int | None:
+        """The sampled checksum of the input's bytes in the file that now has its path; None if that cannot be read."""
+        source = self._sources[name]
+        with suppress(OSError), open(str(source.identity["path"]), "rb", buffering=0, opener=host.open_file) as file:
+            return sampled_checksum(file.fileno(), stored_bytes(source, self.known[name].size or 0))
+        return None
 
     def _has_content(self, name: str, known: KnownInput, hints: Hints) -> bool:
         """Whether the file that now has the input's path has the ``known`` content."""

@@ -1,7 +1,8 @@
 """Detect input files that change during a call that is not durable: its result would mix old and new data.
 
-Changes are detected by size and times, which unlike samples cover every byte. A file that the caller has open for
-writing can get new times without new data, so its elements are sampled instead.
+Changes are detected by size and modification time, which unlike samples cover every byte, and by ``byte_samples`` for
+writes that leave the time as it was. The change time (ctime) is not used: backup programs move it when they set tags or
+flags. A file that the caller has open for writing can get new times without new data, so only its elements are sampled.
 """
 
 from __future__ import annotations
@@ -9,12 +10,12 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
-from functools import partial
 from typing import Any, NamedTuple
 
-from ..system.disks import is_local
+from ..scoring.ranges import Range
 from ..system.errors import StorageError
 from ..system.platforms import host
+from .byte_samples import sampled_checksum, stored_bytes
 from .content import sampled_hash
 from .conventions import library_of
 from .converted import unconverted
@@ -35,12 +36,35 @@ class _Check(NamedTuple):
     is_unchanged: Callable[[], bool]
 
 
+class _OpenFile(NamedTuple):
+    """A watched file, its ``status`` when it was opened, and the ``checksums`` of the byte ranges that are inputs."""
+
+    descriptor: int
+    status: os.stat_result
+    checksums: dict[Range, int | None]
+
+    def checksum(self, place: Range) -> int | None:
+        """The present checksum of these bytes; None if they cannot be read, as under a lock of Windows."""
+        with suppress(OSError):
+            return sampled_checksum(self.descriptor, place)
+        return None
+
+    def is_unwritten(self) -> bool:
+        try:
+            now = os.fstat(self.descriptor)
+        except OSError:  # another machine has removed it
+            return False
+        if (now.st_size, now.st_mtime_ns) != (self.status.st_size, self.status.st_mtime_ns):
+            return False
+        return all(before is None or self.checksum(place) in (before, None) for place, before in self.checksums.items())
+
+
 class ChangeWatch:
     """Remembers the state of input files. ``stack`` closes what it holds open."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
-        self._statuses: dict[str, os.stat_result] = {}
+        self._files: dict[str, _OpenFile] = {}
         self._samples: dict[str, str] = {}
         # Checks of files have a string as their key; checks of samples have (name, path).
         self._checks: dict[str | tuple[str, str], _Check] = {}
@@ -77,17 +101,19 @@ class ChangeWatch:
 
     def _watch_open_file(self, name: str, path: str, source: TokenSource) -> None:
         """Watch a file that ``source`` holds open. Renaming or removing it is harmless: the source still reads it."""
-        if path not in self._statuses:
-            descriptor = host.open_for_status(path)
+        if path not in self._files:
+            descriptor = host.open_file(path, os.O_RDONLY)
             self._stack.callback(os.close, descriptor)
-            status = os.fstat(descriptor)
-            self._statuses[path] = status
-            changed_ns = host.change_time_ns(descriptor)
-            self._checks[path] = _Check(name, path, partial(_is_unwritten, descriptor, path, status, changed_ns))
-        before = self._statuses[path]
+            self._files[path] = _OpenFile(descriptor, os.fstat(descriptor), {})
+            self._checks[path] = _Check(name, path, self._files[path].is_unwritten)
+        file = self._files[path]
+        before = file.status
         when_opened = source.identity["size"], source.identity["mtime_ns"]
         if when_opened != (before.st_size, before.st_mtime_ns) or not os.path.samestat(before, os.stat(path)):
             raise _changed_error(name, path)
+        place = stored_bytes(source, before.st_size)
+        if place not in file.checksums:
+            file.checksums[place] = file.checksum(place)
 
     def _watch_name(self, name: str, path: str) -> None:
         """Watch whatever file or folder is at ``path``, for libraries that open files by name while they read."""
@@ -103,25 +129,6 @@ class ChangeWatch:
         if now != before:
             raise _changed_error(name, path)
         self._checks[name, path] = _Check(name, path, lambda: sampled_hash(source) == before)
-
-
-def _is_unwritten(descriptor: int, path: str, before: os.stat_result, changed_ns: int) -> bool:
-    """Whether nothing was written to an open file since it had the status ``before`` and change time ``changed_ns``."""
-    try:
-        has_changed = host.change_time_ns(descriptor) != changed_ns
-        now = os.fstat(descriptor)
-    except OSError:  # another machine has removed it
-        return False
-    if (now.st_size, now.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
-        return False
-    # A writer can set the modification time back, but not the change time. However, renaming, linking, chmod and chown
-    # also update the change time, so it proves a write only if none of these happened.
-    old_metadata = before.st_nlink, before.st_mode, before.st_uid, before.st_gid
-    new_metadata = now.st_nlink, now.st_mode, now.st_uid, now.st_gid
-    with suppress(OSError):
-        if old_metadata == new_metadata and os.path.samestat(now, os.stat(path)):
-            return not has_changed or not is_local(path)
-    return True
 
 
 def _fingerprint(path: str) -> int:

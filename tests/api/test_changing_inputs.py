@@ -10,10 +10,12 @@ import numpy as np
 import pytest
 import xarray as xr
 import zarr
-from support.systems import needs_posix, require_posix
+from support.systems import needs_posix, require_linux, require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run as job
+from cqsa_arrays.durable import lanes
+from cqsa_arrays.system.platforms import host
 
 Q, OLD, NEW = np.random.default_rng(0).standard_normal((3, 2, 2100, 64), "float32")
 pytestmark = pytest.mark.usefixtures("folder")
@@ -49,11 +51,8 @@ def write_one_number():
 
 
 def write_and_reset_the_time():
-    require_posix("under Wine a time of the last change")
-    before = os.stat("k.npy").st_ctime_ns
-    while os.stat("k.npy").st_ctime_ns == before:
-        write_one_number()
-        os.utime("k.npy", (1, 1))
+    write_one_number()
+    os.utime("k.npy", (1, 1))
 
 
 def write_and_replace():
@@ -91,6 +90,68 @@ def test_a_file_that_is_written_to_is_refused(name, out, during_the_first_pass):
 def test_a_write_is_noticed_whatever_follows_it(change, during_the_first_pass):
     during_the_first_pass(change)
     assert_refused(SINGLE["attention"], "k.npy")
+
+
+@pytest.fixture
+def frozen_times(monkeypatch):
+    """Times of files never change, as after a write through a map on Windows."""
+
+    def frozen(usual):
+        def status(*arguments, **keywords):
+            fields, more = usual(*arguments, **keywords).__reduce__()[1]
+            return os.stat_result(fields, more | {"st_mtime_ns": 1, "st_ctime_ns": 1})
+
+        return status
+
+    monkeypatch.setattr(os, "stat", frozen(os.stat))
+    monkeypatch.setattr(os, "fstat", frozen(os.fstat))
+    monkeypatch.setattr(host, "change_time_ns", lambda path: 1)
+
+
+@pytest.mark.usefixtures("frozen_times")
+@pytest.mark.parametrize("name", ["attention", "column_sums"])
+@pytest.mark.parametrize("opened", [str, partial(np.load, mmap_mode="r")])
+def test_a_write_that_the_times_do_not_show_is_refused(name, opened, during_the_first_pass):
+    during_the_first_pass(write_one_number)
+    assert_refused((SINGLE | SEVERAL)[name], opened("k.npy"))
+
+
+@pytest.mark.usefixtures("frozen_times")
+@pytest.mark.parametrize(("check_inputs", "written"), [("sampled", ...), ("full", (1, 333, 3))])
+def test_a_job_notices_a_write_that_the_times_do_not_show(check_inputs, written, monkeypatch):
+    def run(*arguments):
+        np.load("k.npy", mmap_mode="r+")[written] = 0
+        return original(*arguments)
+
+    original = lanes.run
+    monkeypatch.setattr(lanes, "run", run)
+    with pytest.raises(cqsa.StorageError, match="has changed while it was read"):
+        SINGLE["attention"]("k.npy", out="out.h5", options=cqsa.Options(durable=True, check_inputs=check_inputs))
+
+
+def set_a_tag():
+    require_linux("os.setxattr")
+    try:
+        os.setxattr("k.npy", "user.backup", b"done")
+    except OSError:
+        pytest.skip("this disk has no extended attributes")
+
+
+def set_the_same_mode():
+    os.chmod("k.npy", os.stat("k.npy").st_mode)
+
+
+def set_the_access_time():
+    os.utime("k.npy", (5, 1))
+
+
+@pytest.mark.parametrize("name", ["attention", "column_sums"])
+@pytest.mark.parametrize("change", [set_a_tag, set_the_same_mode, set_the_access_time])
+def test_a_change_of_metadata_alone_is_harmless(name, change, during_the_first_pass):
+    call = (SINGLE | SEVERAL)[name]
+    expected = call("k.npy")
+    during_the_first_pass(change)
+    assert (call("k.npy") == expected).all()
 
 
 @pytest.mark.parametrize("name", SEVERAL)

@@ -64,10 +64,6 @@ _CLEAR_REFS = Path("/proc/self/clear_refs")
 # Files
 
 
-def open_for_status(path: str) -> int:
-    return os.open(path, os.O_PATH)
-
-
 def read_at(descriptor: int, target: memoryview, position: int) -> int:
     if len(target) < _LONG_READ_BYTES or not hasattr(os, "preadv"):
         return posix.read_at(descriptor, target, position)

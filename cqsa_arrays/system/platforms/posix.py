@@ -64,11 +64,6 @@ def open_file(path: str, flags: int, mode: int = 0o666) -> int:
     return os.open(path, flags, mode)
 
 
-def open_for_status(path: str) -> int:
-    """Open a file only to pass it to ``os.fstat``."""
-    return os.open(path, os.O_RDONLY)
-
-
 def read_at(descriptor: int, target: memoryview, position: int) -> int:
     """Read some bytes from ``position`` on, and return their number: 0 at the end. Any thread may call this."""
     if hasattr(os, "preadv"):  # macOS 11 and later
@@ -137,9 +132,9 @@ def is_held_open(error: OSError) -> bool:
     return False
 
 
-def change_time_ns(file: str | int) -> int:
-    """When the content or status of a file, by path or descriptor, last changed. It cannot be set back."""
-    return os.stat(file).st_ctime_ns
+def change_time_ns(path: str) -> int:
+    """When the content or status of a file last changed. It cannot be set back."""
+    return os.stat(path).st_ctime_ns
 
 
 def file_system(path: str) -> str:

@@ -84,10 +84,6 @@ def open_file(path: str, flags: int, mode: int = 0o666) -> int:
     return _descriptor(_open_handle(path, access, disposition, win32.FILE_ATTRIBUTE_NORMAL))
 
 
-def open_for_status(path: str) -> int:
-    return _descriptor(_open_handle(path, win32.FILE_READ_ATTRIBUTES))
-
-
 def _open_handle(
     path: str, access: int, disposition: int = win32.OPEN_EXISTING, flags: int = win32.FILE_FLAG_BACKUP_SEMANTICS
 ) -> int:
@@ -241,18 +237,12 @@ def _once_closed(change: Callable[..., None], *paths: str) -> None:
         pause_s = min(2 * pause_s, 0.1)
 
 
-def change_time_ns(file: str | int) -> int:
+def change_time_ns(path: str) -> int:
     """Avoids ``os.stat``, which reports the time of creation instead."""
-    if isinstance(file, int):
-        return _change_time_ns(native_file(file))
-    with _closing(_open_handle(file, win32.FILE_READ_ATTRIBUTES)) as handle:
-        return _change_time_ns(handle)
-
-
-def _change_time_ns(handle: int) -> int:
     info = win32.BasicInfo()
-    if not win32.GetFileInformation(handle, win32.FILE_BASIC_INFO, ctypes.byref(info), ctypes.sizeof(info)):
-        raise win32.last_error()
+    with _closing(_open_handle(path, win32.FILE_READ_ATTRIBUTES)) as handle:
+        if not win32.GetFileInformation(handle, win32.FILE_BASIC_INFO, ctypes.byref(info), ctypes.sizeof(info)):
+            raise win32.last_error()
     return max(0, info.changed - _TICKS_BEFORE_1970) * 100  # FAT keeps none
 
 
