@@ -61,6 +61,11 @@ class ContiguousSource(TokenSource):
     def bytes_read(self) -> int:  # type: ignore[override]
         return self._file.bytes_read
 
+    @property
+    def place(self) -> Range | None:
+        """The byte range of the elements in their file; None for a compressed member of an archive."""
+        return None if isinstance(self._file, UnpackedFile) else self._rows.place
+
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """A buffer, which any compute type may need: a block's memory order may differ from the file's.
 

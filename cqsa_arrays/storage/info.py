@@ -16,6 +16,7 @@ from ..system.tables import html_of_text
 from ..system.units import format_bytes
 from . import flat
 from .disk_array import Locking, opened, split_reference
+from .placeholders import DIMENSION_MARK
 from .stored_array import WHOLE_FILE
 from .zarr import store as zarr_store
 
@@ -165,7 +166,6 @@ def _describe_array(path: str, name: str, kind: str, array: flat.FlatArray) -> D
 
 def _is_dimension_only(dataset: Any) -> bool:
     """Whether an h5py data set only names a dimension of others, and has no elements."""
-    from .h5.create import DIMENSION_MARK
     from .h5.links import H5PY_ERRORS
 
     if isinstance(dataset, CqsaError):

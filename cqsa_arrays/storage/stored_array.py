@@ -67,6 +67,8 @@ class StoredArray:
     """The default fill value of netCDF, if that marks missing elements."""
     ignored_encoding: str = ""
     """Attributes such as scales that are not applied, because the release that began the job ignored them."""
+    units: str | None = None
+    """Its attribute ``units``."""
 
     @property
     def missing_marks(self) -> dict[str, float]:

@@ -13,13 +13,12 @@ from h5py import h5d, h5f, h5p, h5s, h5t
 from ...system.errors import as_storage_error
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, FlatFile
+from ..placeholders import DIMENSION_MARK
 from ..stored_array import Output
 from .links import H5PY_ERRORS
 from .stored import stored_dtype
 
 DATA_ALIGNMENT = 4096
-# netCDF-4 gives this name to a dimension scale that has no coordinates.
-DIMENSION_MARK = "This is a netCDF dimension but not a netCDF variable."
 
 
 def write_structure(

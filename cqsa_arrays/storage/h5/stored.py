@@ -15,6 +15,8 @@ from ..advice import dtype_advice
 from ..conventions import describe_encoding, netcdf_fill, refuse_decoded_values, refuse_reversed_axes, shown
 from ..dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
+from ..placeholders import refuse_placeholder
+from ..quantities import stated_unit
 from ..stored_array import StoredArray
 from .filters import missing_filters
 from .links import H5PY_ERRORS, decoded, storage_errors
@@ -54,6 +56,8 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         properties = dataset.id.get_create_plist()
         kind = storage_kind(dataset)
         _refuse_foreign_data(location, kind, properties.get_external_count())
+        if not undecoded:
+            refuse_placeholder(dataset, argument)
         ignored_encoding = describe_encoding(dataset) if undecoded else ""  # attributes such as scale_factor, as text
         if not ignored_encoding:
             refuse_decoded_values(dataset, location, argument)
@@ -68,6 +72,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         unreadable = missing_filters(dataset)
         dimension_names = dimensions(dataset)
         fill = netcdf_fill(dataset)
+        units = stated_unit(dataset.attrs)
     if shape is None:  # HDF5's null dataspace
         raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", "Write data to it.")
     status = _file_on_disk(dataset.file)  # its ``os.stat`` result, or None
@@ -97,6 +102,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         dimensions=dimension_names,
         netcdf_fill=None if ignored_encoding else fill,
         ignored_encoding=ignored_encoding,
+        units=units,
     )
 
 
@@ -129,6 +135,7 @@ def check_meaning(dataset: h5py.Dataset, argument: str) -> None:
     """Raise ArgumentError if attributes change the meaning of ``dataset``; StorageError if it cannot be read."""
     location = _location(dataset)
     with storage_errors(location):
+        refuse_placeholder(dataset, argument)
         refuse_decoded_values(dataset, location, argument)
         refuse_reversed_axes(dataset, location, argument)
         reason = missing_filters(dataset)
@@ -140,6 +147,7 @@ def view_layout(dataset: h5py.Dataset, rank: int, argument: str, layout: str | L
     """Return the layout of a view of ``dataset`` that has ``rank`` axes. Raises as ``inspect`` does for attributes."""
     location = _location(dataset)
     with storage_errors(location):
+        refuse_placeholder(dataset, argument)
         refuse_decoded_values(dataset, location, argument)
         if layout is None:
             refuse_reversed_axes(dataset, location, argument)

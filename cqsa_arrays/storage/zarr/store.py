@@ -25,6 +25,7 @@ from ..dtypes import BFLOAT16, element_dtype
 from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
 from ..layout import Layout, stored_layout
 from ..libraries.sliced import SlicedSource, chunks_of, element_type, read_slice
+from ..quantities import stated_unit
 from ..signatures import first_bytes
 from ..source import TokenSource
 from ..stored_array import WHOLE_FILE, StoredArray
@@ -228,7 +229,7 @@ def stored(
         layout=stored_layout(layout or array.attrs.get("layout"), array.ndim, argument),
         dtype=element_dtype(dtype, argument), kind=kind, chunks=chunks_of(array), filters=(),
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
-        dimensions=dimensions(array), ignored_encoding=ignored_encoding,
+        dimensions=dimensions(array), ignored_encoding=ignored_encoding, units=stated_unit(array.attrs),
     )  # fmt: skip
 
 
