@@ -16,6 +16,7 @@ from ..scoring.ranges import Range
 from ..storage import OutputFile
 from ..system.errors import JobStopped
 from ..system.trace import span
+from ..system.waits import result_of
 from ..system.workers import Pool
 from .attempt import Attempt
 from .claims import this_process
@@ -104,7 +105,7 @@ class LaneCheckpoint:
         """Wait for the pending commit, and raise its error if it failed."""
         if self._pending is not None:
             pending, self._pending = self._pending, None
-            pending.result()
+            result_of(pending)
 
     @span("commit")
     def _commit(self, record: LaneRecord, written: dict[tuple[int, int], Version], saving_s: float) -> None:

@@ -11,6 +11,7 @@ from contextlib import closing
 from dataclasses import replace
 
 from ..system.errors import DeviceMemoryError, JobStopped
+from ..system.waits import result_of
 from .lanes import Ended
 from .running import begin_smaller, run_durable
 from .setup import BEGIN, Setup, Share
@@ -56,7 +57,8 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
             # The others may have left before a worker failed. They then run again, to take over its lane.
             # ``workers`` keeps only those that have never failed.
             while True:
-                results = list(pool.map(work, workers))
+                futures = [pool.submit(work, worker) for worker in workers]
+                results = [result_of(future) for future in futures]
                 workers = [worker for worker, result in zip(workers, results, strict=True) if result is not None]
                 ended = [result for result in results if result is not None]
                 reports += [result.report for result in ended]

@@ -25,6 +25,7 @@ from ..scoring.ranges import Range
 from ..scoring.state_layout import State
 from ..storage.inputs import Inputs
 from ..system.maps import allocate
+from ..system.waits import result_of
 from .checkpoint import NoCheckpoint
 from .executor import RunReport, run
 from .progress import Progress
@@ -110,7 +111,7 @@ def _in_order(futures: Iterator[Future[RunReport]], ahead: int) -> Iterator[RunR
     started = deque(islice(futures, ahead))
     while started:
         started.extend(islice(futures, 1))
-        yield started.popleft().result()
+        yield result_of(started.popleft())
 
 
 def _close_all(files: dict[int, StateFile]) -> None:

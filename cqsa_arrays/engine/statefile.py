@@ -12,6 +12,7 @@ import numpy as np
 from ..scoring.ranges import Range
 from ..storage import RawFile
 from ..system.errors import START_OVER, StorageError
+from ..system.waits import wait_until
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +145,7 @@ class StateFile:
         """Store the concatenated ``pieces`` as the chunk's state. Its first ``rows`` rows (None: all) are in use."""
         key = self._group, chunk.start
         if self._place(*key) in {self._place(*sealed) for sealed in self._sealed}:
-            self._commit_ended.wait()  # both slots are in use until the pending commit is made
+            wait_until(self._commit_ended.wait)  # both slots are in use until the pending commit is made
         self._raise_failure()
         slot = self._next_slot(key)
         size_bytes = 0

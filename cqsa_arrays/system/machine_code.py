@@ -21,6 +21,7 @@ from .codefiles import CodeFile, home_folder
 from .llvm_target import Target, target
 from .maps import allocate, check_address_space
 from .platforms import host
+from .waits import result_of
 from .workers import Pool
 
 T = TypeVar("T")
@@ -109,7 +110,7 @@ def in_compiler_thread(load: Callable[[], T]) -> T:
     stack_bytes = threading.stack_size()  # 0 stands for the default, which is kept
     threading.stack_size(max(stack_bytes, COMPILER_STACK_BYTES) if stack_bytes else 0)
     try:
-        return pool.submit(load).result()
+        return result_of(pool.submit(load))
     finally:
         threading.stack_size(stack_bytes)
         pool.close()

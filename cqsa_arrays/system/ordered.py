@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from .limits import machine_bytes, processors, room_bytes
 from .platforms import host
+from .waits import result_of
 from .workers import Pool
 
 Item = TypeVar("Item")
@@ -60,8 +61,8 @@ def in_order(
             pending.append((item, pool.submit(run, item)))
             if len(pending) == 2 * threads:
                 oldest, future = pending.popleft()
-                take(oldest, future.result())
+                take(oldest, result_of(future))
         for item, future in pending:
-            take(item, future.result())
+            take(item, result_of(future))
     finally:
         pool.close(cancel=True)
