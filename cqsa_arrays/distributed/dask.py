@@ -67,6 +67,7 @@ class _Tasks:
         self._successors: list[TaskHistory] = []  # histories for the tasks that will replace those of dead workers
         self._placeholders: list[Future[Any]] = []
         self._workers: set[str] = set()  # the addresses of all workers, when last seen
+        self._described: set[str] = set()  # those that the scheduler has described; an answer may lack some
         self._threads: dict[str, int] = {}  # by address, only for the workers that have the resources
         self._running: list[str] = []  # those of them that take tasks now: not starting, paused or closing
         # Set when a task ends. distributed.wait would use the default client, which may be another one or none.
@@ -107,7 +108,7 @@ class _Tasks:
         # Dask gives the task of a dead worker to another one, where it may wait behind a second task.
         busy = {address for address, assigned in processing.items() if not our_keys.isdisjoint(assigned)}
         may_submit = len(busy) < min(left, len(self._threads))
-        if may_submit or processing.keys() != self._workers:
+        if may_submit or not processing.keys() == self._workers == self._described:
             self._update_workers(set(processing))
         unassigned = our_keys.difference(*processing.values())  # submitted, but with no worker yet
         taken = busy | self._reserved_workers(unassigned)
@@ -127,7 +128,10 @@ class _Tasks:
 
     def _update_workers(self, addresses: set[str]) -> None:
         self._workers = addresses
-        workers = self._client.scheduler_info(n_workers=-1)["workers"]
+        # Some versions of Dask answer from a cache, which may just have been cut to a few workers, or to none.
+        described = self._client.scheduler_info(n_workers=-1).get("workers", {})
+        workers = {address: info for address, info in described.items() if address in addresses}
+        self._described = set(workers)
         self._threads = {address: info["nthreads"] for address, info in workers.items() if self._is_suitable(info)}
         self._running = [address for address in self._threads if workers[address]["status"] == "running"]
 
