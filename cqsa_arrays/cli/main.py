@@ -14,13 +14,14 @@ import os
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 
 from ..system.errors import START_OVER, CqsaError, JobBusyError, JobStopped, one_line
 from ..system.platforms import host
 from . import process
 from .options import OPERATIONS
 from .parser import build_parser, check_not_empty, parsed
+from .pipes import PipedOutput
 from .spelling import message_for
 
 RUNS_JOBS = ("attend", "resume", "lane", *OPERATIONS)
@@ -71,8 +72,9 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
 
         try_inputs(arguments)  # in child processes, because a damaged file can crash or hang its reader
         subcommand = commands.operation if arguments.command in OPERATIONS else getattr(commands, arguments.command)
-        outcome = subcommand(arguments)
-        sys.stdout.flush()
+        with redirect_stdout(PipedOutput(sys.stdout)):
+            outcome = subcommand(arguments)
+            sys.stdout.flush()
         return EXIT_CODES[outcome]
     except JobBusyError as error:  # other processes are doing all remaining work, which is no failure
         _print_error(arguments, str(error))

@@ -184,3 +184,22 @@ def test_a_library_call_with_progress_needs_no_standard_streams(gone, monkeypatc
     for options in (Options(progress=True), Options(progress=True, durable=True)):
         out = tmp_path / "out.h5" if options.durable else None
         assert (cqsa_arrays.attention(x, x, x, out=out, options=options)[0] == 1).all()
+
+
+@pytest.mark.parametrize("method", ["write", "flush"])
+def test_a_closed_pipe_of_windows_is_no_error(method, run):
+    def refuse(*arguments):
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+    pipe = type("Pipe", (io.StringIO,), {method: refuse})()
+    done = run("info in.h5", stdout=pipe)
+    assert (done.code, done.err) == (141, "")
+
+
+def test_another_invalid_argument_is_an_error(run, monkeypatch):
+    def refuse(arguments):
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+    monkeypatch.setattr("cqsa_arrays.cli.commands.info", refuse)
+    done = run("info in.h5")
+    assert (done.code, done.err) == (2, "cqsa info: Invalid argument\n")
