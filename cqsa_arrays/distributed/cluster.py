@@ -22,7 +22,7 @@ from ..durable.call_record import is_unfinished
 from ..durable.setup import BEGIN
 from ..storage import DiskArray, check_target
 from ..storage.inputs import PAIRS
-from ..system.errors import ArgumentError, BudgetError, CqsaError
+from ..system.errors import ArgumentError, BudgetError, CqsaError, StorageError
 from .copies import Copies
 from .inputs import in_files, not_in_a_file
 from .supervision import Supervisor
@@ -40,6 +40,8 @@ THREAD_BYTES = 2 << 20
 
 # A worker process with several threads computes one lane at a time, within the memory of the job.
 _ONE_LANE = threading.Lock()
+# A call gives up after this many rounds of tasks in which nothing was committed, and no other process was at work.
+MAX_IDLE_ROUNDS = 20
 
 
 class _BegunJob(NamedTuple):
@@ -74,7 +76,14 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
         # Workers restore the request from the job's record, unless it has a function of the caller.
         has_function = request.keeps_alive is not None
         with_function = request if has_function else None
+        progress = None
+        idle_rounds = 0
         while finished(path) is None:
+            if idle_rounds == MAX_IDLE_ROUNDS:
+                raise StorageError(
+                    f"{path}: {idle_rounds} rounds of tasks have ended without any progress. Check that the workers see"
+                    " the same files as this process, and have the kind of device that the remaining lanes need."
+                )
             if lanes_left:
                 share = Share(most_lanes=None if may_search else 1, finishes=False)
                 task_count = lanes_left
@@ -84,7 +93,11 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
             arguments = (path, share, request.memory, request.options.check_inputs, with_function)
             run(_take_lane, arguments, task_count, supervisor)
             if finished(path) is None:  # else workers have finished it
-                lanes_left = sum(not lane.done for lane in status(path).lanes)
+                now = status(path)
+                lanes_left = sum(not lane.done for lane in now.lanes)
+                is_idle = not now.running and progress == (now.done_pairs, lanes_left)
+                idle_rounds = idle_rounds + 1 if is_idle else 0
+                progress = now.done_pairs, lanes_left
     return stored_results(path, request.reduction, request.locking)
 
 

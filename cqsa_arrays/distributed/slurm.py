@@ -144,7 +144,7 @@ def submit_script(script: str) -> str:
     """
     if shutil.which("sbatch") is None:
         raise ArgumentError("go", "no command sbatch", "SLURM on this machine", "Submit the script on a login node.")
-    done = subprocess.run(["sbatch", script], capture_output=True, text=True, check=False)
+    done = subprocess.run(["sbatch", script], capture_output=True, encoding="utf-8", errors="replace", check=False)
     if done.returncode:
         raise StorageError(f"{script}: {one_line(done.stderr)}")
     return done.stdout.strip()

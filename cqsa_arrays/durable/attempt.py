@@ -16,7 +16,7 @@ from ..system.platforms import host
 from .folder import MAX_RETRIES, JobPaths, Listing, list_files
 from .journal import Extent, Journal
 from .lane_record import LaneRecord, parse_lane_record
-from .record_file import damaged, link_once, read_record, write_record
+from .record_file import NO_LINKS, damaged, link_once, read_record, write_record
 from .state_files import attempts_with_states, make_states, open_states, remove_states_of, successors_of
 
 MAX_STATE_BYTES = 1 << 60
@@ -84,8 +84,9 @@ class Attempt:
                 is_adopted = self._adopt_from_successor()
             if not is_adopted:
                 return None
-        except OSError:
-            if self._is_successor:  # the second link may exist despite the error, so a copy cannot use its name
+        except OSError as error:
+            # Unless it was refused, the second link may exist despite the error, so a copy cannot use its name.
+            if self._is_successor and error.errno not in NO_LINKS:
                 raise
             return None  # no hard links on this disk
         return open_states(self._states_path, self._plan, self.record.lane, write=True)

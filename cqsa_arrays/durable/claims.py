@@ -20,6 +20,7 @@ from ..system.errors import StorageError
 from ..system.platforms import host
 from .folder import NAME, WORKER, JobFolder, Listing
 from .record_file import GONE, Fields, failed, link_once, read_file
+from .retries import Retries
 
 # A worker increments its counter every BEAT_S seconds. It is considered gone if an observer sees no change for STALE_S.
 BEAT_S = 2.0
@@ -156,6 +157,7 @@ class Worker:
         self._last_beat = time.monotonic()
         self._longest_gap_s = 0.0
         self._mount = _UNKNOWN_MOUNT
+        self._refused_claims: dict[str, Retries] = {}  # by path
 
     def __enter__(self) -> Self:
         for retries_left in range(_MAX_CREATE_RETRIES, -1, -1):
@@ -218,7 +220,8 @@ class Worker:
     def claim(self, directory: str, what: str, listing: Listing) -> int:
         """Claim "begin", "lane-<i>", "merge-<i>" or "finish" by a file in ``directory``, and return its number.
 
-        Return 0 if another worker holds it and is not known to be gone, or makes the same claim first.
+        Return 0 if another worker holds it and is not known to be gone, or makes the same claim first. Raises
+        StorageError if the same claim fails again and again, although no listing shows it.
         """
         highest = listing.claims.get(what, 0)
         if highest:
@@ -226,7 +229,11 @@ class Worker:
             if holder != self.name and not self.observer.is_gone(holder):
                 return 0
         number = highest + 1
-        return number if self._link(claim_path(directory, what, number)) else 0
+        path = claim_path(directory, what, number)
+        if self._link(path):
+            return number
+        self._refused_claims.setdefault(path, Retries(path, "cannot be created")).count()
+        return 0
 
     def _link(self, path: str) -> bool:
         """Create a claim: a hard link to the worker's file, or a copy of it on disks without links."""

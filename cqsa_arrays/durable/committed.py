@@ -6,9 +6,9 @@ A border page is one that no single write has covered. Its bytes are in the jour
 from __future__ import annotations
 
 from array import array
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, closing
-from functools import cache
+from contextlib import closing
 
 import numpy as np
 
@@ -105,17 +105,21 @@ class CommittedOutput:
         # Vectors are copied whole, so the window needs a margin for those that cross one of its ends.
         margin = max((entry.size_bytes for entry, _ in entries), default=0)
         padded = np.pad(window, margin)
-        with ExitStack() as stack:
-            # Each journal is opened once, when it is first needed.
-            open_journal = cache(lambda number: stack.enter_context(closing(RawFile(self._paths[number], "journal"))))
-            for entry, journal_number in entries:
-                shift = entry.position - start  # of the entry's first vector in the window; may be negative
-                # The vectors from ``first`` up to ``last``, exclusive, overlap the window.
-                first = max(0, (-shift - entry.size_bytes) // entry.stride + 1)
-                last = min(entry.vectors, -((shift - len(window)) // entry.stride))
-                if first < last:  # else the window lies between two vectors
+        entries_by_journal: defaultdict[int, list[Entry]] = defaultdict(list)
+        for entry, journal_number in entries:
+            entries_by_journal[journal_number].append(entry)
+        # One journal is open at a time: a window may have entries of more lanes than a process may have open files.
+        for journal_number, journal_entries in entries_by_journal.items():
+            with closing(RawFile(self._paths[journal_number], "journal")) as journal:
+                for entry in journal_entries:
+                    shift = entry.position - start  # of the entry's first vector in the window; may be negative
+                    # The vectors from ``first`` up to ``last``, exclusive, overlap the window.
+                    first = max(0, (-shift - entry.size_bytes) // entry.stride + 1)
+                    last = min(entry.vectors, -((shift - len(window)) // entry.stride))
+                    if first >= last:  # the window lies between two vectors
+                        continue
                     vectors = np.empty((last - first, entry.size_bytes), np.uint8)
-                    open_journal(journal_number).read_into(vectors, entry.offset + first * entry.size_bytes)
+                    journal.read_into(vectors, entry.offset + first * entry.size_bytes)
                     offset = margin + shift + first * entry.stride
                     target = np.ndarray(vectors.shape, np.uint8, padded, offset, strides=(entry.stride, 1))
                     target[:] = vectors

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ..storage import JOB_SUFFIX, describe
+from ..storage.path_limit import check_path_length
 from ..storage.zarr.output import NEW_STORE, REPLACED_STORE
 from ..system.disks import remove_if_present
 from ..system.errors import ArgumentError, StorageError, as_storage_error
@@ -139,6 +140,17 @@ class JobFolder:
                 remedy = "Move it, or name another output."
                 found = f"{self.out}, whose job folder contains the input {path}"
                 raise ArgumentError("out", found, "another output", remedy)
+
+    def check_path_lengths(self, lanes: int, scratch: str | None, *, added_characters: int = 0) -> None:
+        """Raise ArgumentError if the system would refuse the longest path of a job, which is that of a state file.
+
+        ``added_characters`` is how much longer the output of an earlier pass is than ``out``.
+        """
+        key = "0" * 16
+        states = os.sep + JobPaths("", key).states(lanes - 1, "10-01234567")  # under the tenth claim of the lane
+        check_path_length("out", self.out, added_characters + len(f"{JOB_SUFFIX}/{key}.gone{states}"))
+        if scratch:
+            check_path_length("scratch", scratch, len(f"{states}.over"), folder=scratch)
 
     def directories(self, ending: str = "") -> list[str]:
         """The directories of jobs. With ``ending`` ".new": those being created; with ".gone": those being removed."""

@@ -57,6 +57,8 @@ SAMPLED_TOKENS = 32
 NO_CHECKSUM = -1
 # How long to wait for a lock that another process holds only to look at the job.
 LOCK_WAIT_S = 1.0
+# Each lock is an open file, of which macOS allows 256. The locks of further lanes are only tried, and released.
+MAX_HELD_LOCKS = 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,10 +207,12 @@ def locked(folder: JobFolder, stop: Stop) -> Iterator[Ledger | None]:
         states = [ledger.states_path(lane) for lane in range(ledger.job.lanes)] if ledger else []
         lane_locks = [f"{path}.lock" for path in states]
         if ledger:
-            for path in (*lane_locks, os.path.join(folder.path, "finish.lock")):
-                # The locks of lanes are in the scratch directory, which may be gone.
-                if os.path.isdir(os.path.dirname(path)) and not _lock(path, locks):
-                    raise JobBusyError(f"{folder.out}: an earlier version of cqsa_arrays is computing this job")
+            for path in lane_locks[:MAX_HELD_LOCKS]:
+                _require_lock(folder, path, locks)
+            for path in lane_locks[MAX_HELD_LOCKS:]:
+                with ExitStack() as trial:
+                    _require_lock(folder, path, trial)
+            _require_lock(folder, os.path.join(folder.path, "finish.lock"), locks)
         # Read the ledger again: the last holder of a lock may have committed since.
         yield None if exists_now(folder.record) else _read_ledger(folder)
         sync_directory(folder.path)  # the new record must be on the disk before the old files go
@@ -216,6 +220,13 @@ def locked(folder: JobFolder, stop: Stop) -> Iterator[Ledger | None]:
             locks.close()  # lock files must be closed to be removed; format 1 never ran on such a system
         remove_if_present(*states, *lane_locks, *(f"{path}-journal" for path in lane_locks))
         _remove_old_files(folder)
+
+
+def _require_lock(folder: JobFolder, path: str, locks: ExitStack) -> None:
+    """Like ``_lock``, but raises JobBusyError if another process holds it."""
+    # The locks of lanes are in the scratch directory, which may be gone.
+    if os.path.isdir(os.path.dirname(path)) and not _lock(path, locks):
+        raise JobBusyError(f"{folder.out}: an earlier version of cqsa_arrays is computing this job")
 
 
 def _lock(path: str, locks: ExitStack) -> bool:
@@ -336,7 +347,7 @@ def _migrate_lane(ledger: Ledger, lane: int, plan: Plan, output: OutputFile, sto
         journal.sync()
     record = replace(record, journals=(extent,) if extent.size_bytes else ())
     # A claim by a worker that does not exist: the next worker gets claim 2, and so looks for checkpoints.
-    Path(claim_path(paths.directory, f"lane-{lane}", CLAIM)).write_text(json.dumps({"name": WORKER}))
+    Path(claim_path(paths.directory, f"lane-{lane}", CLAIM)).write_bytes(json.dumps({"name": WORKER}).encode())
     is_done = record.position == Schedule.of(plan).end
     write_record(paths.done(lane) if is_done else paths.checkpoint(lane, ATTEMPT, 1), record.to_dict())
 

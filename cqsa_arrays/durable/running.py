@@ -94,6 +94,7 @@ def _who_finishes(setup: Setup) -> tuple[str, ...]:
 
 def _prepare_output_path(setup: Setup, stop: Stop) -> None:
     """Drop an existing job if a restart was asked for. Raises ArgumentError if the output may not be created."""
+    setup.folder.check_path_lengths(setup.plan.lanes, setup.scratch)
     if setup.restart:
         setup.check_target()
         ending.drop_call(setup.out, stop, overwrite=setup.overwrite)

@@ -23,7 +23,7 @@ from .ending import was_finished
 from .folder import MAX_RETRIES, JobFolder, JobPaths, Listing, list_files
 from .lane_record import LaneRecord
 from .opening import require_job
-from .waiting import POLL_S
+from .retries import POLL_S, Retries
 
 # If a job has more lanes, its printed status has lines only for those that are running or were left.
 MAX_LINES = 16
@@ -185,7 +185,9 @@ def call_status(out: str) -> JobStatus:
     """
     out = target_of(out)
     folder = JobFolder(out)
+    retries = Retries(folder.path, "the job keeps beginning and ending while it is read")
     while True:  # another process may start or finish the job between these checks
+        retries.count()
         passes = unfinished_passes(out)
         if passes is not None:
             return _passes_status(passes)

@@ -16,9 +16,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
 
-from ..storage.partfile import PASSES_SUFFIX
+from ..storage.partfile import PART_SUFFIX, PASSES_SUFFIX
+from ..storage.path_limit import check_path_length
 from ..system.disks import is_in_use, mark_in_use
 from ..system.platforms import host
+from .call_record import pass_path
 from .claims import ProcessInfo, this_process
 from .folder import KEY, MAX_RETRIES
 
@@ -28,11 +30,13 @@ _USER = host.user_id()
 
 @contextmanager
 def temporary_folder(scratch: str) -> Iterator[str]:
-    """Make a folder below ``scratch``, and remove it at the end. Raises OSError."""
+    """Make a folder below ``scratch``, and remove it at the end. Raises OSError, or ArgumentError for a long path."""
     remove_abandoned(scratch)
     folder = os.path.join(_parent(scratch), secrets.token_hex(8))
+    longest = os.path.relpath(pass_path(folder, 0) + PART_SUFFIX, scratch)
+    check_path_length("scratch", scratch, len(os.sep + longest), folder=scratch)
     with ExitStack() as stack:
-        owner = stack.enter_context(open(_create_owner(folder), "w"))
+        owner = stack.enter_context(open(_create_owner(folder), "w", encoding="utf-8"))
         stack.callback(_remove, folder)
         json.dump([asdict(this_process()), mark_in_use(owner.fileno(), folder)], owner)
         owner.flush()
@@ -87,7 +91,7 @@ def _is_dead(owner: str) -> bool:
 
     A released lock proves this also for processes in other containers, and for those from before a reboot.
     """
-    with suppress(OSError, ValueError, TypeError, RecursionError), open(owner, opener=host.open_file) as file:
+    with suppress(OSError, ValueError, TypeError, RecursionError), open(owner, "rb", opener=host.open_file) as file:
         process, is_marked = json.load(file)
         return ProcessInfo(**process).is_dead or (is_marked is True and is_in_use(owner) is False)
     return False

@@ -7,13 +7,11 @@ import time
 
 from ..system.disks import is_local
 from .claims import BEAT_S, STALE_S
+from .retries import NAME_CACHE_S, POLL_S
 
 logger = logging.getLogger("cqsa_arrays")
-POLL_S = 0.05
 # A wait is logged after this time. The heartbeat of a live worker comes sooner, so ordinary starts log nothing.
 NOTICE_S = 2 * BEAT_S
-# A client of a network file system may cache for this long that a name does not exist.
-NAME_CACHE_S = 60.0
 FOR_WORKER = f"a sign of life from another process; after {STALE_S:.0f} s without one, it counts as dead"
 
 

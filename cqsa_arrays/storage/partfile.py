@@ -13,6 +13,7 @@ from ..system.errors import ArgumentError
 from ..system.platforms import host
 from ..system.wording import Call, Choice, Phrase
 from .creation import FLAT_FORMATS, extension_of
+from .path_limit import check_path_length
 from .zarr import output as zarr_output
 from .zarr.output import is_zarr_name
 from .zarr.store import enclosing_store
@@ -22,7 +23,8 @@ PART_SUFFIX = ".part"
 JOB_SUFFIX = ".job"
 # Likewise for the earlier passes of a call that has several.
 PASSES_SUFFIX = ".passes"
-
+# What the longest path in an unfinished Zarr store adds to that of the output.
+_STORE_CHARACTERS = len(".part.new-01234567/store/name_of_array/c.1000.1000.1000.0")
 
 _OTHER_FORMATS = {
     ".npz": "NumPy", ".bin": "raw", ".raw": "raw", ".n5": "N5", ".pt": "PyTorch", ".pth": "PyTorch",
@@ -80,6 +82,9 @@ def check_name(path: str) -> None:
             instead = f"a new name, such as {os.path.splitext(file)[0]}-out.h5"
         remedy = f"An output is a separate file, with fixed names for its data sets: pass {instead}."
         raise ArgumentError("out", f"{path}, a data set in a file", expected, remedy)
+    fault = host.name_fault(os.path.basename(path.rstrip(SEPARATORS)))
+    if fault is not None:
+        raise ArgumentError("out", path, expected, f"{fault}: choose another one.")
 
 
 def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: bool = False) -> None:
@@ -91,6 +96,8 @@ def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: b
     if path.endswith(tuple(SEPARATORS)):
         raise ArgumentError("out", f"{path}, a directory", "the name of a file", "Name a file in it.")
     _check_folder(path)
+    if not of_job:  # a job checks the paths of its own files
+        check_path_length("out", path, _STORE_CHARACTERS if is_zarr_name(path) else len(PART_SUFFIX))
     if _has_unfinished_job(path) and not of_job:
         restart = Choice("restart", True, rare=True)
         remedy = Phrase.of("Finish it with ", Call("resume", path), ", or discard it with ", restart, ".")

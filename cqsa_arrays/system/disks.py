@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from contextlib import suppress
 
@@ -25,6 +26,20 @@ def is_local(path: str) -> bool:
 def sync_directory(path: str) -> None:
     """Make the names in the directory ``path`` survive a power loss."""
     host.sync_directory(path or ".")
+
+
+def write_all(descriptor: int, data: bytes) -> None:
+    """Write all of ``data`` at the file's position. Raises OSError, also if the disk accepts no byte."""
+    unwritten = memoryview(data)
+    while unwritten:
+        unwritten = unwritten[require_progress(os.write(descriptor, unwritten)) :]
+
+
+def require_progress(written_bytes: int) -> int:
+    """Return the result of a write. Raises OSError for 0, by which some file servers report a full disk."""
+    if written_bytes == 0:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    return written_bytes
 
 
 def remove_if_present(*paths: str) -> None:

@@ -26,6 +26,7 @@ from .posix import (
     failure_in_child,
     is_held_open,
     link,
+    name_fault,
     native_file,
     now_ns,
     open_file,
@@ -108,8 +109,9 @@ def expect_read(descriptor: int, position: int, size_bytes: int) -> None:
 
 def file_system(path: str) -> str:
     kinds = {}
-    with suppress(OSError, ValueError), open("/proc/self/mounts", errors="surrogateescape") as mounts:
-        for _, escaped_point, kind, *_ in map(str.split, mounts):
+    with suppress(OSError, ValueError), open("/proc/self/mounts", "rb") as mounts:
+        for line in mounts:
+            _, escaped_point, kind, *_ = map(os.fsdecode, line.split())
             kinds[mount_point(escaped_point)] = kind
     return posix.kind_of_mount(path, kinds)
 
@@ -138,7 +140,7 @@ def is_locked(path: str) -> bool | None:
 
 def reset_peak_memory() -> int | None:
     try:
-        _CLEAR_REFS.write_text("5")  # proc(5): resets the mark, VmHWM, to the memory that is resident now
+        _CLEAR_REFS.write_bytes(b"5")  # proc(5): resets the mark, VmHWM, to the memory that is resident now
     except OSError:
         return None
     return status_bytes("VmRSS")
@@ -155,7 +157,7 @@ def peak_memory_bytes() -> int | None:
 def machine_id() -> str:
     """This boot of this machine, and the pid namespace."""
     try:
-        with open("/proc/sys/kernel/random/boot_id") as file:
+        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
             return f"{file.read().strip()} {os.readlink('/proc/self/ns/pid')}"
     except OSError:
         return ""
@@ -193,7 +195,7 @@ def processor_flags() -> list[str] | None:
 def _processor_fact(name: str) -> str:
     """The field ``name`` of the first processor in /proc/cpuinfo; "" if it is missing."""
     try:
-        lines = Path("/proc/cpuinfo").read_text().splitlines()
+        lines = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:
         return ""
     return next((line.partition(":")[2].strip() for line in lines if line.startswith(name)), "")
@@ -230,5 +232,5 @@ class Semaphore:
 
 def nvidia_driver_version() -> str | None:
     with suppress(OSError):
-        return Path("/sys/module/nvidia/version").read_text().strip()
+        return Path("/sys/module/nvidia/version").read_text(encoding="utf-8", errors="replace").strip()
     return None

@@ -131,5 +131,5 @@ def _mounts(kind: str, controller: str) -> dict[Path, str]:
 
 def _lines(path: Path) -> list[str]:
     with suppress(OSError):
-        return path.read_text(errors="surrogateescape").splitlines()
+        return os.fsdecode(path.read_bytes()).splitlines()
     return []

@@ -49,9 +49,11 @@ def processors() -> int:
     """Processors that this process may use."""
     import psutil
 
+    allowed = 0
     with suppress(AttributeError, psutil.Error):  # macOS has no affinity
-        return len(psutil.Process().cpu_affinity())
-    return os.cpu_count() or 1
+        allowed = len(psutil.Process().cpu_affinity())
+    # Windows lists none if the threads of the process are in several groups of 64 processors.
+    return allowed or os.cpu_count() or 1
 
 
 def processor_name() -> str:

@@ -127,6 +127,11 @@ def link(source: str, target: str) -> None:
     os.link(source, target)
 
 
+def name_fault(name: str) -> str | None:
+    """Why this system allows no ordinary file with ``name``, the last part of a path; None if it does."""
+    return None
+
+
 def is_held_open(error: OSError) -> bool:
     """Whether a rename or a removal has failed only because some process has a file open."""
     return False

@@ -61,6 +61,7 @@ _SCRATCH_BYTES = 1 << 20
 # its own lock, under which our writes would fail.
 _LOCKED_POSITION = 1 << 62
 _TICKS_BEFORE_1970 = 116_444_736 * 10**9
+_DEVICES = "\\\\.\\"
 _NOT_OFFERED = (win32.ERROR_INVALID_FUNCTION, win32.ERROR_NOT_SUPPORTED)
 
 
@@ -205,12 +206,20 @@ def remove(path: str) -> None:
 
 
 def link(source: str, target: str) -> None:
-    try:
-        os.link(source, target)
-    except OSError as error:
-        if error.winerror in (*_NOT_OFFERED, win32.ERROR_TOO_MANY_LINKS):
-            raise OSError(errno.ENOTSUP, "the disk has no hard links", source) from error
-        raise
+    """A refusal by the disk, or by a cloud provider such as OneDrive, comes as EINVAL."""
+    os.link(source, target)
+
+
+def name_fault(name: str) -> str | None:
+    """A colon would name a stream within another file, which can be written but not renamed."""
+    forbidden = re.search(r'[<>:"|?*\x00-\x1f]', name)
+    if forbidden:
+        return f"Windows does not allow {forbidden[0]!r} in the name of a file"
+    if name.endswith((" ", ".")) and name not in (".", ".."):
+        return "Windows drops a space or a dot at the end of a name"
+    if os.path.abspath(name).startswith(_DEVICES):  # which names these are depends on the version of Windows
+        return "Windows reserves that name for a device"
+    return None
 
 
 def is_held_open(error: OSError) -> bool:
