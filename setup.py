@@ -6,7 +6,7 @@ from pathlib import Path
 from setuptools import find_packages, setup
 
 HERE = Path(__file__).parent
-VERSION = re.search(r'__version__ = "(.+?)"', (HERE / "cqsa_arrays" / "version.py").read_text())[1]
+VERSION = re.search(r'__version__ = "(.+?)"', (HERE / "cqsa_arrays" / "version.py").read_text(encoding="utf-8"))[1]
 PLOT = ["matplotlib>=3.8.4,<4"]
 # The compiler that the tests of CUDA code need; no GPU and no other part of CUDA.
 NVRTC = 'nvidia-cuda-nvrtc>=13; sys_platform != "darwin"'
@@ -40,12 +40,15 @@ NEEDS = [
     "numpy>=2.1.2,<3", "h5py>=3.12.1,<4", "numba>=0.62,<1", "ml_dtypes>=0.5,!=0.7.0,<1", "tqdm>=4.66,<5",
     "deflate>=0.9,<1", "threadpoolctl>=3.8,<4", "llvmlite>=0.45,<1", 'psutil>=5.9,<9; sys_platform != "linux"',
 ]  # fmt: skip
+# Later versions have no wheels for Intel Macs, and llvmlite's source needs a build of LLVM.
+INTEL_MAC = 'sys_platform == "darwin" and platform_machine == "x86_64"'
+NEEDS += [f"numba<0.63; {INTEL_MAC}", f"llvmlite<0.46; {INTEL_MAC}"]
 
 setup(
     name="cqsa-arrays",
     version=VERSION,
     description="Exact attention over NumPy, CuPy and HDF5 arrays that fit neither GPU memory nor RAM",
-    long_description=(HERE / "README.md").read_text(),
+    long_description=(HERE / "README.md").read_text(encoding="utf-8"),
     long_description_content_type="text/markdown",
     license="BSD-3-Clause",
     license_files=["LICENSE"],

@@ -22,7 +22,7 @@ PATH_OPTIONS = ("--json", "--results", "--directory", "--keep")
 
 def machine() -> dict[str, object]:
     """Processor, threads, memory and versions."""
-    lines = Path("/proc/cpuinfo").read_text().splitlines() if os.path.exists("/proc/cpuinfo") else []
+    lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines() if os.path.exists("/proc/cpuinfo") else []
     names = [line.split(":")[1].strip() for line in lines if line.startswith("model name")]
     flags = next((line for line in lines if line.startswith("flags")), "")
     vectors = next((name for name in ("avx512f", "avx2") if name in flags.split()), platform.machine())
@@ -90,4 +90,4 @@ def store(path: str, result: dict[str, object]) -> None:
 
 def peak_mib() -> int:
     """Return the most resident memory that this process has had."""
-    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) >> 10
+    return int(Path("/proc/self/status").read_text(encoding="utf-8").partition("VmHWM:")[2].split()[0]) >> 10

@@ -102,7 +102,7 @@ def simulated_s(plan: Plan, workers: int, cluster: Cluster, pairs_per_s: float, 
 
 def measured_rate(causal: bool) -> float:
     """Pairs a second of one H200, in float16."""
-    rows = json.loads((Path(__file__).parent / "results" / "gpu_kernels.json").read_text())["rows"]
+    rows = json.loads((Path(__file__).parent / "results" / "gpu_kernels.json").read_text(encoding="utf-8"))["rows"]
     found = next(r for r in rows if (r["dtype"], r["D"], r["mask"]) == ("float16", DIM, "causal" if causal else "full"))
     return found["TFLOP/s"] * 1e12 / (4 * DIM)
 
@@ -123,7 +123,7 @@ def rows() -> Iterator[dict[str, object]]:
 
 def draw(path: Path, results: Path) -> None:
     """Draw the share of a linear speed-up that is reached, for equal workers and for a rough cluster."""
-    found = json.loads(results.read_text())["rows"]
+    found = json.loads(results.read_text(encoding="utf-8"))["rows"]
     figure = new_figure(9.2, 3.4)
     for axes, scaling in zip(figure.subplots(1, 2, sharey=True), ("strong", "weak"), strict=True):
         for mask, style in (("full", "-"), ("causal", "--")):

@@ -2,6 +2,7 @@
 
 import ctypes
 import gc
+import importlib
 import os
 import re
 import signal
@@ -10,11 +11,10 @@ import sys
 
 import pytest
 from hypothesis import HealthCheck, settings
-from llvmlite.binding import get_host_cpu_features
 from support import mock_cuda, older_gpu
 from support.effort import ALL
 from support.journal import Journal
-from support.systems import IS_LINUX, require_linux
+from support.systems import IS_LINUX, processor_features, require_linux
 
 # A shell starts background jobs with SIGINT ignored. Python then installs no handler and an interrupt would do nothing.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -45,6 +45,9 @@ LINUX_FILES = {
 
 if sys.platform == "win32":
     vars(sys.modules["_winapi"]).pop("CopyFile2", None)  # Wine 8 lacks it, and shutil does without
+else:
+    # Tests watch and interrupt syncs by patching os.fsync, which macOS would bypass. New processes still use its call.
+    vars(importlib.import_module("fcntl")).pop("F_FULLFSYNC", None)
 
 # Each process holds up to a gigabyte, and compiles the kernels that it needs.
 MAX_PROCESSES = 4
@@ -77,7 +80,7 @@ def pytest_configure(config: pytest.Config) -> None:
         cores, worker = allowed_cores(), int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
         os.sched_setaffinity(0, {cores[(2 * worker + i) % len(cores)] for i in range(2)})
     # Tiles, plans and bits depend on the instruction set. These variables are read once.
-    if not (config.getoption("--native") or "NUMBA_CPU_NAME" in os.environ) and get_host_cpu_features().get("avx2"):
+    if not (config.getoption("--native") or "NUMBA_CPU_NAME" in os.environ) and processor_features().get("avx2"):
         os.environ.update(NUMBA_CPU_NAME="haswell", NUMBA_CPU_FEATURES="+avx,+avx2,+fma")
     if architectures := config.getoption("--mock-gpus"):
         mock_cuda.enable(architectures)
@@ -120,8 +123,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("whole_gpu") and hasattr(item.config, "workerinput") and not mock_cuda.enabled():
-        pytest.skip("needs a GPU to itself: pytest -n 0 -m whole_gpu tests/gpu")
+    workers = getattr(item.config, "workerinput", {}).get("workercount", 1)
+    if item.get_closest_marker("whole_gpu") and workers > 1 and not mock_cuda.enabled():
+        pytest.skip("needs a GPU to itself: pytest -n 1 -m whole_gpu tests/gpu")
     if mock_cuda.enabled() and (mark := item.get_closest_marker("hardware")):
         pytest.skip(f"needs a real GPU: {mark.args[0]}")
 

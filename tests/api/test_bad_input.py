@@ -19,7 +19,7 @@ import pytest
 from support.command_line import environment, run_command
 from support.fresh_process import in_fresh_process
 from support.peak import cache_kernels, measure
-from support.systems import IS_WINDOWS, needs_linux, require_linux, require_posix
+from support.systems import IS_WINDOWS, has_wide_long_double, needs_linux, require_linux, require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, BudgetError, Options, StorageError
@@ -188,8 +188,8 @@ def refused(case: Case, call: Callable[..., object], arguments: dict[str, object
 
 @pytest.mark.parametrize("case", CASES, ids=[case.name for case in CASES])
 def test_arguments_are_refused_by_name(case, folder):
-    if case.name == "long double":
-        require_posix("a long double that is wider than float64")
+    if case.name == "long double" and not has_wide_long_double():
+        pytest.skip("long double is float64 here")
     arguments = {**same(X), **case.arguments}
     arrays = [a for a in arguments.values() if isinstance(a, np.ndarray) and a.dtype != object]
     before = [array.tobytes() for array in arrays]

@@ -46,7 +46,7 @@ def hashes() -> dict[str, str]:
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the stored hashes are those of x86-64")
 @pytest.mark.parametrize("device", ["cpu", "cuda"], ids=["CPU engine and kernel", "GPU engine without CUDA kernels"])
 def test_every_plan_gives_the_bits_that_it_gave(hashes, device) -> None:
-    stored = json.loads(STORED.read_text())
+    stored = json.loads(STORED.read_text(encoding="utf-8"))
     assert hashes.keys() == stored.keys()
     names = [name for name in stored if name.startswith(device)]
     changed = [name for name in names if hashes[name] != stored[name]]

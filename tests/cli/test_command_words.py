@@ -11,6 +11,7 @@ import h5py
 import numpy as np
 import pytest
 from support.command_line import run_without_trial
+from support.systems import IS_WINDOWS, needs_posix
 
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.cli.texts import COMMANDS
@@ -179,6 +180,7 @@ def completed(script: str, line: str) -> list[str]:
     return done.stdout.split()
 
 
+@needs_posix("bash: a command of that name may only start WSL")
 @pytest.mark.skipif(shutil.which("bash") is None, reason="this system lacks bash")
 def test_bash_completes(command) -> None:
     script = command("completion bash").out
@@ -198,5 +200,5 @@ def test_each_shell_takes_its_script(shell, command) -> None:
     assert (done.code, done.err) == (0, "")
     for name in (*ALL, "memory", "rectangular", "bfloat16"):
         assert name in done.out
-    if shutil.which(shell):
+    if shutil.which(shell) and not IS_WINDOWS:  # there, bash may only start WSL
         subprocess.run([shell, "-n"], input=done.out, text=True, check=True)

@@ -63,7 +63,7 @@ def test_pictures_of_masks_show_what_each_query_sees(tmp_path):
     pixels = image.imread(path)[..., :3]
     assert pixels.std() > 0.1
     draw_masks(path := tmp_path / "masks.svg", {"window": mask})
-    assert "<svg" in path.read_text()
+    assert "<svg" in path.read_text(encoding="utf-8")
 
 
 @pytest.mark.slow
@@ -78,8 +78,8 @@ def test_svg_is_small_and_the_same_each_time(tmp_path):
 
 def test_picture_in_the_documents_is_up_to_date(tmp_path):
     draw_cover(path := tmp_path / "cover.svg")
-    numbers = path.read_text().count("<use ")
-    assert (ROOT / "docs" / "cover.svg").read_text().count("<use ") == numbers > 338
+    numbers = path.read_text(encoding="utf-8").count("<use ")
+    assert (ROOT / "docs" / "cover.svg").read_text(encoding="utf-8").count("<use ") == numbers > 338
 
 
 def test_command_says_how_it_is_used(capsys):

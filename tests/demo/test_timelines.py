@@ -31,7 +31,7 @@ def folder(tmp_path, monkeypatch):
 
 def timeline():
     """Each span with its thread, and all events."""
-    events = json.loads(Path("trace.json").read_text())["traceEvents"]
+    events = json.loads(Path("trace.json").read_text(encoding="utf-8"))["traceEvents"]
     names = {event["tid"]: event["args"]["name"] for event in events if event["ph"] == "M"}
     return [(event["name"], names[event["tid"]]) for event in events if event["ph"] == "X"], events
 

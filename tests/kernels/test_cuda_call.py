@@ -48,7 +48,7 @@ def test_a_field_in_the_wrong_place_would_be_seen():
 
 
 def test_the_record_has_every_field_of_the_struct_in_order():
-    text = re.search(r"struct Call \{(.*?)\n\};", (HERE / "call.cuh").read_text(), re.S)[1]
+    text = re.search(r"struct Call \{(.*?)\n\};", (HERE / "call.cuh").read_text(encoding="utf-8"), re.S)[1]
     declared = re.findall(r"^ {4}(?:const )?(?:unsigned )?\w+ (.*?);", text, re.M)
     names = [re.sub(r"[\s*]|\[\w+\]", "", name) for line in declared for name in line.split(",")]
     assert names == list(CALL.names)

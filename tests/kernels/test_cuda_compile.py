@@ -255,7 +255,7 @@ def test_an_error_is_reported_with_file_and_line(name, tmp_path, monkeypatch):
     files = tmp_path / "cuda"
     shutil.copytree(source.HERE, files)
     monkeypatch.setattr(source, "HERE", files)
-    line = len((files / name).read_text().splitlines()) + 1
+    line = len((files / name).read_text(encoding="utf-8").splitlines()) + 1
     with (files / name).open("a") as file:
         file.write("int broken = missing;\n")
     with pytest.raises(CompileError, match=rf'(?m)^{name}\({line}\): error: identifier "missing" is undefined'):

@@ -20,7 +20,7 @@ from support.cases.kernel_cases import (
     relative_error,
     run_fast,
 )
-from support.systems import needs_posix
+from support.systems import needs_wide_long_double
 
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
@@ -75,7 +75,7 @@ def test_float32_error_does_not_grow_with_the_number_of_keys(power, mean, calls)
     assert lse <= 4e-6  # rounding of log-sum-exps of 12 to 17 is 1e-6 by itself
 
 
-@needs_posix("a long double that is wider than float64, for the reference")
+@needs_wide_long_double()
 def test_float64_error_does_not_grow_either():
     rng = np.random.default_rng(3)
     queries, keys, values = (normal(rng, 1, 1, n, 2, dtype="float64") for n in (4, 1 << 19, 1 << 19))

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from llvmlite import binding as llvm
 from support.assembly import functions, hot_loops, innermost_loops, library_functions
+from support.systems import processor_features
 
 import cqsa_arrays
 from cqsa_arrays.kernels.cpu import vector_ir
@@ -177,7 +178,7 @@ g:
 
 def missing_here(processor):
     """The features of ``processor`` that this machine lacks; its kind, where that is another."""
-    host, needed = llvm.get_host_cpu_features(), FOREIGN[processor][2]
+    host, needed = processor_features(), FOREIGN[processor][2]
     return {feature for feature in needed if not host.get(feature)} if platform.machine() == "x86_64" else {"x86_64"}
 
 

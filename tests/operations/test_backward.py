@@ -398,7 +398,7 @@ def test_peaks_stay_within_the_budget():
 
 def wrapper_of_the_guide(library):
     pytest.importorskip(library)
-    guide, names = Path(__file__).parents[2].joinpath("docs/guide/gradients.md").read_text(), {}
+    guide, names = Path(__file__).parents[2].joinpath("docs/guide/gradients.md").read_text(encoding="utf-8"), {}
     exec(re.search(rf"```py\n(import {library}.*?)```", guide, re.DOTALL)[1], names)
     return SimpleNamespace(**names)
 

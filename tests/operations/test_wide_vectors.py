@@ -1,6 +1,7 @@
 """Vectors of more than 1024 numbers, in every operation on pairs."""
 
 import re
+from fractions import Fraction
 
 import h5py
 import ml_dtypes
@@ -74,9 +75,9 @@ def test_distances_of_the_numba_kernel_and_the_reference_keep_their_digits(dtype
         keywords = {"score": cqsa.gaussian(9), "options": cqsa.Options(kernel=kernel)}
         assert cqsa.verify(cqsa.attention(q, k, v, **keywords), q, k, v, **keywords).passed
     if dtype == "f8":
-        exact = np.square(q[0].astype(np.longdouble) - k[0]).sum() / -162
+        exact = sum((Fraction(a) - Fraction(b)) ** 2 for a, b in zip(q[0], k[0], strict=True)) / -162
         lse = cqsa.log_sum_exp(q[:1], k[:1], score=cqsa.gaussian(9), options=cqsa.Options(kernel="numba"))
-        assert abs(lse[0] / exact - 1) < 5e-16
+        assert abs(Fraction(lse[0]) / exact - 1) < 5e-16
 
 
 @pytest.mark.parametrize("offset", [0, 300])

@@ -45,7 +45,9 @@ def test_every_kernel_has_a_rate():
 
 
 def test_the_reference_has_the_rates_of_the_benchmark():
-    results = json.loads((Path(__file__).parents[2] / "benchmarks/results/gpu_kernels.json").read_text())
+    results = json.loads(
+        (Path(__file__).parents[2] / "benchmarks/results/gpu_kernels.json").read_text(encoding="utf-8")
+    )
     assert MODELS[model_key(results["gpu"])] is gpu_rates.REFERENCE
     for row in results["rows"]:
         if "plain" in row["dtype"]:  # no plan for products has this kernel

@@ -11,7 +11,7 @@ import pytest
 
 import cqsa_arrays
 
-PAGE = (Path(__file__).parents[2] / "docs/design/add-operation.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/design/add-operation.md").read_text(encoding="utf-8")
 DEVICE_CHECK = """
 from cqsa_arrays.proof import device_check
 device_check.CASES = [case for case in device_check.CASES if case.name == "potential"]

@@ -12,7 +12,7 @@ PACKAGE = Path(cqsa_arrays.__file__).parent
 MODULES = sorted(
     ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
     for path in PACKAGE.rglob("*.py")
-    if ">>> " in path.read_text()
+    if ">>> " in path.read_text(encoding="utf-8")
 )
 
 
@@ -22,5 +22,7 @@ def test_examples(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     module = import_module(name)
     examples = sum(len(test.examples) for test in doctest.DocTestFinder().find(module))
-    assert examples == Path(module.__file__).read_text().count(">>> "), "doctest does not see every example"
+    assert examples == Path(module.__file__).read_text(encoding="utf-8").count(">>> "), (
+        "doctest does not see every example"
+    )
     assert doctest.testmod(module, verbose=False).failed == 0

@@ -24,7 +24,9 @@ LINK = re.compile(r"\]\((?!https?:)([^)#]+)(?:#[^)]*)?\)")
 
 def blocks(page: Path, *languages: str) -> str:
     """All blocks of a page in some languages, one after the other."""
-    return "\n".join(text for language, text in BLOCK.findall(page.read_text()) if language in languages)
+    return "\n".join(
+        text for language, text in BLOCK.findall(page.read_text(encoding="utf-8")) if language in languages
+    )
 
 
 def pages_with(*languages: str) -> pytest.MarkDecorator:
@@ -59,7 +61,7 @@ def test_scripts_parse(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_lead_somewhere(page: Path) -> None:
-    lost = [link for link in LINK.findall(page.read_text()) if not os.path.exists(page.parent / link)]
+    lost = [link for link in LINK.findall(page.read_text(encoding="utf-8")) if not os.path.exists(page.parent / link)]
     assert [link for link in lost if "_generated" not in link.split("/")] == []  # the site draws those
 
 
@@ -68,15 +70,21 @@ def test_the_reference_lists_every_public_name(suffix: str) -> None:
     module = import_module(f"cqsa_arrays{suffix}")
     defined = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
     public = getattr(module, "__all__", [name for name in defined if not name.startswith("_")])
-    listed = set(re.findall(r"^\.\. (?:auto\w+|data):: (\S+)$", (ROOT / "docs/reference/api.md").read_text(), re.M))
+    listed = set(
+        re.findall(
+            r"^\.\. (?:auto\w+|data):: (\S+)$", (ROOT / "docs/reference/api.md").read_text(encoding="utf-8"), re.M
+        )
+    )
     assert public
     assert [name for name in public if not {name, f"{module.__name__}.{name}"} & listed] == []
 
 
 def test_the_reference_lists_every_command() -> None:
-    listed = re.findall(r"-m cqsa_arrays ([a-z][\w-]+) --help", (ROOT / "docs/reference/commands.md").read_text())
+    listed = re.findall(
+        r"-m cqsa_arrays ([a-z][\w-]+) --help", (ROOT / "docs/reference/commands.md").read_text(encoding="utf-8")
+    )
     assert sorted(listed) == sorted(COMMANDS)
 
 
 def test_the_readme_is_read_in_three_minutes() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 150
+    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) <= 150

@@ -30,7 +30,7 @@ def test_runs_in_an_empty_folder_and_leaves_it_so(path: Path, tmp_path: Path) ->
 @by_example
 def test_imports_only_public_names(path: Path) -> None:
     names = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("cqsa_arrays"):
             names |= {f"{node.module}.{name.name}" for name in node.names}
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "cqsa":

@@ -37,7 +37,7 @@ HEIGHT = {room: height for height, layer in enumerate(LAYERS) for room in layer}
 def imports(path: Path) -> Iterator[tuple[str, int]]:
     """The rooms that a module imports from by relative names, with the lines."""
     package = path.relative_to(ROOT).parts[:-1]
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.ImportFrom) and node.level:
             base = package[: len(package) - node.level + 1]
             full = (*base, *(node.module.split(".") if node.module else ()))
@@ -74,7 +74,7 @@ def test_lazy_modules_are_those_that_checkers_see() -> None:
     checked = 0
     for path in sorted(ROOT.rglob("*.py")):
         package = ".".join(path.relative_to(ROOT.parent).parts[:-1])
-        for block in filter(is_for_checkers, ast.parse(path.read_text()).body):
+        for block in filter(is_for_checkers, ast.parse(path.read_text(encoding="utf-8")).body):
             declared = {}
             for node in block.body:
                 origin = "." * node.level + (node.module or "") if isinstance(node, ast.ImportFrom) else ""
@@ -90,14 +90,14 @@ def test_lazy_modules_are_those_that_checkers_see() -> None:
 def test_no_module_of_ours_is_loaded_by_a_fixed_text() -> None:
     """No editor could follow it. ``LazyModule`` has the import statement beside it."""
     by_text = re.compile(r"""preload\(f?"(cqsa_arrays|\{__package__\})[\w.]*"\)""")
-    assert [path.name for path in ROOT.rglob("*.py") if by_text.search(path.read_text())] == []
+    assert [path.name for path in ROOT.rglob("*.py") if by_text.search(path.read_text(encoding="utf-8"))] == []
 
 
 def test_no_modules_import_each_other() -> None:
     paths = {path.relative_to(ROOT).with_suffix("").parts: path for path in ROOT.rglob("*.py")}
     graph = {module: set() for module in paths}
     for module, path in paths.items():
-        for node in ast.walk(without_annotation_imports(path.read_text())):
+        for node in ast.walk(without_annotation_imports(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.ImportFrom) and node.level:
                 base = (*module[: -node.level], *(node.module.split(".") if node.module else ()))
                 for name in (alias.name for alias in node.names):

@@ -7,7 +7,7 @@ import sys
 import numpy as np
 import pytest
 from support.cases.storage_files import BFLOAT16, normal, qkv, read
-from support.systems import needs_posix
+from support.systems import needs_wide_long_double
 
 from cqsa_arrays.storage import as_source, open_file
 from cqsa_arrays.system.errors import ArgumentError
@@ -86,7 +86,7 @@ REFUSED = [
         np.zeros((5, 8), "g"),
         "dtype (longdouble|float128)",
         id="long-double",
-        marks=needs_posix("a long double that is wider than float64"),
+        marks=needs_wide_long_double(),
     ),
     pytest.param(np.zeros((5, 8), [("x", "f4")]), "dtype ", id="records"),
     pytest.param(_Cuda(None), r"on a GPU.*\.get\(\)", id="cuda-interface", marks=WITHOUT_CUPY),

@@ -4,6 +4,7 @@ import platform
 import sys
 
 import pytest
+from llvmlite import binding
 
 IS_WINDOWS = sys.platform == "win32"
 IS_LINUX = sys.platform == "linux"
@@ -17,6 +18,25 @@ def needs_posix(feature):
 def needs_linux(feature):
     """A mark for tests that use a ``feature`` that only Linux has."""
     return pytest.mark.skipif(not IS_LINUX, reason=f"{platform.system()} lacks {feature}")
+
+
+def has_wide_long_double():
+    """Whether long double is wider than float64. It is not on Windows, nor on Apple silicon."""
+    import numpy as np  # only now: conftest.py sets the threads of BLAS after it has imported this module
+
+    return np.finfo(np.longdouble).nmant > np.finfo(np.float64).nmant
+
+
+def needs_wide_long_double():
+    return pytest.mark.skipif(not has_wide_long_double(), reason="long double is float64 here")
+
+
+def processor_features():
+    """Whether this processor has each feature that LLVM knows; empty on Apple silicon, where LLVM cannot tell."""
+    try:
+        return dict(binding.get_host_cpu_features())
+    except RuntimeError:
+        return {}
 
 
 def require_posix(feature):

@@ -281,12 +281,14 @@ def test_nothing_is_computed_on_a_model(monkeypatch):
 
 def test_hints_name_packages_that_pip_finds():
     """Those of the extras, whose own names are of this package, which may not be on an index."""
-    text = (Path(__file__).parents[2] / "setup.py").read_text()
+    text = (Path(__file__).parents[2] / "setup.py").read_text(encoding="utf-8")
     extras = dict(re.findall(r'"(cuda1\d)": \["(.+?)"', text))
     assert {f"cuda{major}": wanted for major, wanted in CUPY_REQUIREMENTS.items()} == extras
     assert 'PLOT = ["matplotlib>=' in text
     package = Path(devices.__file__).parent
-    hints = re.findall(r"pip install ([^\s(]+)", "".join(path.read_text() for path in package.rglob("*.py")))
+    hints = re.findall(
+        r"pip install ([^\s(]+)", "".join(path.read_text(encoding="utf-8") for path in package.rglob("*.py"))
+    )
     assert set(hints) <= {
         "'{CUPY_REQUIREMENTS[13]}'",
         "'{CUPY_REQUIREMENTS[major]}'",

@@ -92,7 +92,7 @@ def messages() -> list[tuple[str, str]]:
     """Every text of the package that is not documentation, with where it is."""
     found = []
     for path in sorted(PACKAGE.rglob("*.py")):
-        tree = ast.parse(path.read_text())
+        tree = ast.parse(path.read_text(encoding="utf-8"))
         alone = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
         texts = (node for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str))
         name = path.relative_to(PACKAGE).as_posix()

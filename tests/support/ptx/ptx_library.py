@@ -9,7 +9,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from llvmlite.binding import get_host_cpu_features
+from support.systems import processor_features
 
 HERE = Path(__file__).parent
 # Results must not depend on the processor, so the compiler may not fuse operations.
@@ -22,7 +22,7 @@ FLAGS = (
 @functools.cache
 def library():
     sources = [path.read_bytes() for path in sorted(HERE.glob("*.[ch]"))]
-    cache_key = hashlib.sha256(repr((sources, FLAGS, get_host_cpu_features().flatten())).encode()).hexdigest()
+    cache_key = hashlib.sha256(repr((sources, FLAGS, sorted(processor_features().items()))).encode()).hexdigest()
     path = HERE / "__pycache__" / f"machine-{cache_key[:16]}.so"
     if not path.exists():
         if not shutil.which("gcc"):
