@@ -12,10 +12,10 @@ from .operations.entry import Array, Call, operation
 from .planner import Plan
 from .scoring.block_statistics import BlockStatistics
 from .scoring.scores.score import Distance
+from .system.untraced import untraced
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike
-
 
 _ATTENTION = SoftmaxAttention()
 
@@ -133,6 +133,7 @@ def attention(
     return Call(request)
 
 
+@untraced
 def plan(
     q: Any,
     k: Any,

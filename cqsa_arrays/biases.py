@@ -10,6 +10,7 @@ from .scoring.ranges import Range
 from .scoring.scores.bias import DistanceBias
 from .storage import as_floats, as_whole
 from .system.errors import ArgumentError
+from .system.untraced import untraced
 
 # Biases and slopes up to this size keep scores finite in float32, at any distance.
 _LARGEST = 2.0**32
@@ -17,6 +18,7 @@ _OFFSETS = Range(-(1 << 60), (1 << 60) + 1)
 _OFFSET_ADVICE = "Nk - Nq aligns the last query with the last key."
 
 
+@untraced
 def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
     """Return the linear bias of ALiBi: the score of key j and query i gets ``-slopes[h] * abs(i + offset - j)``.
 
@@ -64,6 +66,7 @@ def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
     return DistanceBias(np.pad(both_sides, ((0, 0), (0, 1))), as_whole(offset, "offset", _OFFSETS, _OFFSET_ADVICE))
 
 
+@untraced
 def relative_bias(table: Any, offset: int = 0) -> DistanceBias:
     """Return a bias by relative position, as in T5 and Swin: a table over the distance of a key from its query.
 

@@ -13,7 +13,9 @@ import numpy as np
 from .scoring.recipes import keeps_labels
 from .scoring.scores.score import Distance
 from .storage import as_floats
+from .storage.parameters import units_of
 from .system.errors import ArgumentError
+from .system.untraced import untraced
 
 # Squares of 1 / bandwidth, and of differences of points of moderate size times it, stay finite in float64.
 _MIN_BANDWIDTH = 2.0**-400
@@ -24,6 +26,7 @@ _COVARIANCE = (
 )
 
 
+@untraced
 @keeps_labels(bandwidth=("qd",))
 def gaussian(bandwidth: Any) -> Distance:
     """Return the score ``-sum_d ((q_d - k_d) / h_d)^2 / 2``, whose weights are those of a Gaussian around each query.
@@ -44,7 +47,7 @@ def gaussian(bandwidth: Any) -> Distance:
     ------
     ArgumentError
         If a bandwidth is not a positive number from 2^-400 to 2^400. A call with points that are not float64
-        raises it outside 2^-40 to 2^40.
+        raises it outside 2^-40 to 2^40. So does a call whose points and bandwidth have units that differ.
 
     Notes
     -----
@@ -63,9 +66,10 @@ def gaussian(bandwidth: Any) -> Distance:
     array([[0.],
            [1.]])
     """
-    return Distance("gaussian", _bandwidths(bandwidth))
+    return _distance("gaussian", bandwidth)
 
 
+@untraced
 @keeps_labels(bandwidth=("qd",))
 def laplacian(bandwidth: Any) -> Distance:
     """Return the score ``-|q / h - k / h|``, minus the Euclidean distance of the points in units of the bandwidth.
@@ -84,7 +88,7 @@ def laplacian(bandwidth: Any) -> Distance:
     ------
     ArgumentError
         If a bandwidth is not a positive number from 2^-400 to 2^400. A call with points that are not float64
-        raises it outside 2^-40 to 2^40.
+        raises it outside 2^-40 to 2^40. So does a call whose points and bandwidth have units that differ.
 
     Examples
     --------
@@ -93,13 +97,18 @@ def laplacian(bandwidth: Any) -> Distance:
     >>> cqsa.log_sum_exp(points[:1], points[1:], score=cqsa.laplacian(2.0))
     array([-2.5])
     """
-    return Distance("laplacian", _bandwidths(bandwidth))
+    return _distance("laplacian", bandwidth)
+
+
+def _distance(kind: str, bandwidth: Any) -> Distance:
+    # Fast, because a loop may make a score for each call.
+    if type(bandwidth) is float and _MIN_BANDWIDTH <= bandwidth <= _MAX_BANDWIDTH:
+        return Distance(kind, (bandwidth,))
+    return Distance(kind, _bandwidths(bandwidth), units=tuple(units_of(bandwidth, "bandwidth")))
 
 
 def _bandwidths(given: Any) -> tuple[float, ...]:
     """Return one bandwidth, or one for each coordinate. Raises ArgumentError with advice for anything else."""
-    if type(given) is float and _MIN_BANDWIDTH <= given <= _MAX_BANDWIDTH:  # fast: a loop may make a score per call
-        return (given,)
     expected = "positive numbers from 2^-400 to 2^400: one, or one for each coordinate"
     remedy = _advice_for_rule(given)
     if remedy is not None:

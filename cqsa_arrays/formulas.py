@@ -10,18 +10,21 @@ from .scoring.expressions.tree import Table
 from .scoring.masking.base import Mask
 from .scoring.masking.condition import Condition
 from .storage import as_floats, read_whole
+from .storage.parameters import units_of
 from .system.errors import ArgumentError
+from .system.untraced import untraced
 
 _LARGEST = 2.0**64
 
 
+@untraced
 def table(values: Any) -> Table:
     """Return numbers that a formula may look up: ``slopes = cqsa.table([0.5, 0.25])``, and in it ``slopes[head]``.
 
     Parameters
     ----------
     values : (n,) numbers or booleans
-        One number for each head, each query or each key. All tables of a score may have 65536 numbers.
+        One number for each head, each query or each key. The distinct tables of a score may have 65536 numbers.
 
     Returns
     -------
@@ -49,9 +52,12 @@ def table(values: Any) -> Table:
     if numbers.ndim != 1 or not numbers.size:
         remedy = "Pass values.ravel() for one row or column. An array with an element for each pair is a mask or bias."
         raise ArgumentError("values", f"an array of shape {numbers.shape}", "numbers in one axis", remedy)
-    return Table(numbers)
+    result = Table(numbers)
+    result.units = tuple(map(str, units_of(values, "values")))
+    return result
 
 
+@untraced
 def visible(function: Callable[..., Any]) -> Mask:
     """Return the mask of the pairs for which ``function`` holds: ``cqsa.visible(lambda query, key: key <= query)``.
 

@@ -25,6 +25,7 @@ from .scoring.recipes import keeps_labels
 from .storage import as_integers, as_numpy, as_whole, check_open, read_whole
 from .system.deprecation import warn_deprecated
 from .system.errors import ArgumentError
+from .system.untraced import untraced
 
 _COUNTS = Range(0, MAX_REACH + 1)
 _COUNTS_ADVICE = (
@@ -33,6 +34,7 @@ _COUNTS_ADVICE = (
 )
 
 
+@untraced
 def causal(offset: Any = 0) -> Mask:
     """Return the causal mask in which query i sees the keys ``j <= i + offset``.
 
@@ -67,6 +69,7 @@ def causal(offset: Any = 0) -> Mask:
     return _per_batch_entry(lambda shift: Causal(as_whole(shift, "offset", offsets, remedy)), offset=offset)
 
 
+@untraced
 def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
     """Return a sliding window: query i sees the keys from ``i + offset - left`` to ``i + offset + right``.
 
@@ -111,6 +114,7 @@ def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
     )
 
 
+@untraced
 @keeps_labels(keys=("qb",), queries=("qb",))
 def lengths(keys: Any, queries: Any = None) -> Mask:
     """Return the mask of padded sequences: the first queries of each see its first keys.
@@ -154,6 +158,7 @@ def lengths(keys: Any, queries: Any = None) -> Mask:
     return _per_batch_entry(mask_of_entry, keys=keys, queries=queries)
 
 
+@untraced
 @keeps_labels(query_ids=("qb", "qn"), key_ids=("qb", "kn"))
 @building_mask()
 def segments(query_ids: Any, key_ids: Any = None) -> Mask:
@@ -206,6 +211,7 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     return Condition(("equal", segment_of(queries, "query"), segment_of(keys, "key")), intervals)
 
 
+@untraced
 @building_mask()
 def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     """Return a mask of whole blocks of the score matrix.
@@ -246,7 +252,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     check_open(blocks, "blocks")
     if type(blocks).__module__.startswith("cupyx."):  # a sparse matrix on a GPU
         blocks = blocks.get()
-    if hasattr(blocks, "tocsr") and blocks.ndim == 2:
+    if hasattr(blocks, "toarray") and hasattr(blocks, "tocsr") and blocks.ndim == 2:  # of SciPy
         blocks = blocks.tocsr(copy=True)
         blocks.sum_duplicates()
         blocks.eliminate_zeros()
@@ -267,6 +273,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     )
 
 
+@untraced
 def global_tokens(count: int, *, offset: Any = 0) -> Mask:
     """Return the mask of tokens that see all and that all see: the first ``count``.
 
@@ -335,7 +342,9 @@ def _is_array(value: object) -> bool:
     """Whether ``value`` is an array of any kind, or the name of a data set."""
     if isinstance(value, str):
         return ":" in value or os.path.exists(value)
-    return isinstance(value, (list, tuple, range, os.PathLike)) or getattr(value, "ndim", 0) > 0
+    if isinstance(value, (list, tuple, range, os.PathLike)):
+        return True
+    return getattr(value, "ndim", 0) > 0 or bool(getattr(value, "shape", ()))
 
 
 def _ids(ids: Any, argument: str) -> NDArray[np.int64]:

@@ -111,6 +111,8 @@ def broadcast_advice(source: TokenSource, argument: str, inputs: Inputs) -> str:
     hint = ""
     if source.shape == (1, 1, batch, keys):
         hint = f" For a row of each batch entry, pass {argument}[:, None, None, :]."
+    elif (rows, columns) == (keys, 1):
+        hint = f" For one element of each key, pass {argument}[..., None, :, 0]."
     elif argument == "mask" and source.dtype.kind in "iu" and source.shape[:3] == (1, 1, 1):
         hint = f" To see only the keys with these indices, pass np.isin(np.arange({keys}), mask)."
     elif argument == "mask" and rows == keys and columns in vector_lengths:

@@ -14,7 +14,8 @@ from ..storage import LazyArray, as_array, is_on_gpu, like, share_elements
 from ..storage.adapters import check_open, is_plain
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import scope_of, to_host
-from .masks import with_arrays
+from .masks import checked_mask, with_arrays
+from .masks import given_arrays as given_mask_arrays
 from .out_arrays import given_arrays
 from .request import Request
 
@@ -35,6 +36,7 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
     if targets:
         out = tuple(_merged_target(target, axes) for target in targets)
     bias = _broadcast(request.bias, "bias", axes)
+    _check_pair_axes(request, axes)
 
     def restore(results: dict[str, Any]) -> dict[str, Any]:
         if request.out is not None:  # the caller's own arrays have their axes; the arrays of a file stay as they are
@@ -45,6 +47,19 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
         return {name: like(array, request.row_array) for name, array in shaped.items()}
 
     return replace(request.with_arrays(inputs), mask=mask, bias=bias, out=out), restore
+
+
+def _check_pair_axes(request: Request, axes: tuple[int, ...]) -> None:
+    """Raise ArgumentError if a mask or bias with batch axes does not broadcast. Later checks see it merged."""
+    parts = given_mask_arrays(checked_mask(request.mask))
+    arrays = [("bias", request.bias), *(("mask", part.array) for part in parts if not part.is_transposed)]
+    for name, array in arrays:
+        if _batch_axes(array, name):
+            pairs = (*request.q.shape[-3:-1], request.k.shape[-2])
+            if any(length not in (1, full) for length, full in zip(array.shape[-3:], pairs, strict=True)):
+                expected = f"one that broadcasts to {(*axes, *pairs)}"
+                remedy = "Its last axes are (heads, Nq, Nk), and each may have length 1."
+                raise ArgumentError(name, f"an array of shape {tuple(array.shape)}", expected, remedy)
 
 
 def _merged_inputs(request: Request, axes: tuple[int, ...]) -> dict[str, Any]:
@@ -81,9 +96,11 @@ def _batch_axes(array: Any, name: str, inner_rank: int = 3) -> tuple[int, ...]:
     """
     if not is_plain(array):
         check_open(array, name)  # an array of a closed file may raise even in ``hasattr``
-    if hasattr(array, "reshape") and isinstance(array.shape, tuple):
-        return tuple(array.shape)[:-inner_rank]
-    return ()
+    try:
+        shape = array.shape if hasattr(array, "reshape") else None
+    except (AttributeError, RuntimeError):  # such as a nested tensor, which is refused when it is opened
+        return ()
+    return tuple(shape)[:-inner_rank] if isinstance(shape, tuple) else ()
 
 
 def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -> Any:

@@ -164,7 +164,7 @@ def _plain_arrays(arguments: Mapping[str, Any], out: Any) -> dict[str, Any] | No
         if type(argument) is np.ndarray:
             array = argument
         elif is_plain(argument):
-            array = as_array(argument, name.removesuffix("1"))
+            array = as_array(argument, "mask" if name == "mask1" else name)
         else:
             return None
         if not _is_ordinary(array, out):

@@ -90,7 +90,9 @@ def open_pairs(array: Any, argument: str, inputs: Inputs, *, transposed: bool = 
             layout = Layout(source.layout.name.translate(str.maketrans("nd", "dn")))
         array = MatchedArray(array, layout, {})
     elif type(array) is np.ndarray and array.shape[-1:] in ((), (1,)):
-        # One element serves all keys. Stored jobs record the shape with all keys.
+        # One element serves all keys. Stored jobs record the shape with all keys, but errors name the user's.
+        with closing(as_source(np.atleast_1d(array), argument)) as source:
+            _check_broadcast(source, argument, inputs)
         array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))
     return as_source(array, argument)
 
@@ -107,13 +109,20 @@ def _readable_gpu_array(array: Any, argument: str, *, transposed: bool) -> Any:
     return LazyArray(on_gpu.shape, on_gpu.dtype, lambda key: to_host(on_gpu[key]))
 
 
-def usable_pairs(source: TokenSource, argument: str, inputs: Inputs) -> TokenSource:
-    """Return ``source`` with elements that kernels read. Raises ArgumentError unless it broadcasts to all pairs."""
+def _check_broadcast(source: TokenSource, argument: str, inputs: Inputs) -> None:
     pairs = tuple(inputs.lengths.values())
-    dtype = source.dtype
     if any(length not in (1, full) for length, full in zip(source.shape, pairs, strict=True)):
         remedy = broadcast_advice(source, argument, inputs)
+        given_shape = source.layout.physical_shape(source.shape)
+        if given_shape != source.shape:
+            remedy = f"You passed the shape {given_shape}. {remedy}"
         raise ArgumentError(argument, f"an array of shape {source.shape}", f"one that broadcasts to {pairs}", remedy)
+
+
+def usable_pairs(source: TokenSource, argument: str, inputs: Inputs) -> TokenSource:
+    """Return ``source`` with elements that kernels read. Raises ArgumentError unless it broadcasts to all pairs."""
+    _check_broadcast(source, argument, inputs)
+    dtype = source.dtype
     if argument == "bias":
         compute = np.dtype(compute_dtype(inputs.q.dtype))
         usable = dtype.kind not in "iu" and dtype.isnative and np.can_cast(dtype, compute, "safe")

@@ -19,6 +19,7 @@ from ..system.errors import ArgumentError, BudgetError
 from ..system.gpu_scope import gpu_scope
 from . import arguments
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
+from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
 from .open_inputs import open_inputs
 from .options import DEFAULTS
@@ -49,7 +50,7 @@ def prepared(request: Request) -> Iterator[Job]:
 
 
 def checked_request(request: Request) -> Request:
-    """Check options, layout and output path, and return the request with that path resolved. Raises ArgumentError."""
+    """Check the request's options, layout, units and output path. Return it with that path resolved."""
     if request.options is not DEFAULTS:
         arguments.check_options(request.options, request.out)
         request = with_kernel_device(request)
@@ -60,7 +61,7 @@ def checked_request(request: Request) -> Request:
         if not request.options.restart:
             require_hdf5_name(request.out)
         check_name(request.out)
-    return request
+    return with_checked_units(request)
 
 
 def check_pass(request: Request, stack: ExitStack) -> Pass:

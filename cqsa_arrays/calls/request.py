@@ -56,6 +56,7 @@ class CallState:
     """What the checks and plans of a call have found out, as opposed to what its caller has asked for."""
 
     device_reason: str = ""  # why "auto" has become "cpu"
+    has_checked_units: bool = False
     # The bytes of the host's budget that the results of earlier passes take.
     earlier_bytes: int = 0
     # The same for the GPU's budget. It includes the results of this pass, unless it is the last.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from numbers import Real
 from typing import Any
 
@@ -19,6 +20,7 @@ from ..scoring.scores.score import Distance, DotProduct, Score
 from ..storage import as_floats, check_open, is_on_gpu
 from ..storage.advice import number_advice
 from ..system.errors import ArgumentError
+from ..system.units import counted
 from .advice import refuse_uncalled, score_advice
 from .arguments import compute_dtype, shown
 
@@ -50,7 +52,7 @@ def resolve_score(score: Any, scale: ArrayLike | None, softcap: float | None, in
         remedy = "Leave it out: no score is above 0."
         raise ArgumentError("softcap", "a softcap beside a score by distance", "one of them", remedy)
     _check_bandwidths(score, inputs)
-    return score
+    return replace(score, units=()) if score.units else score  # so that a pickled plan needs no library of units
 
 
 def _check_bandwidths(score: Distance, inputs: Inputs) -> None:
@@ -127,9 +129,14 @@ def _resolve_formula(
         if scale is not None:
             raise ArgumentError("scale", f"a scale for {SQUARE}", "none", "Write it into the formula.")
     check_tables(node, inputs.lengths, "score")
-    if sum(len(entries) for _, _, entries in nodes_of(node, "table")) > MAX_ENTRIES:
-        remedy = "Pass them as a bias, which may be any array."
-        raise ArgumentError("score", "tables of a formula", f"at most {MAX_ENTRIES} numbers in all", remedy)
+    tables = {table for _, _, table in nodes_of(node, "table")}  # one that has several indices is stored once
+    entries = sum(map(len, tables))
+    if entries > MAX_ENTRIES:
+        found = f"{entries} numbers in {counted(len(tables), 'table')}"
+        remedy = (
+            "Pass a term of the key alone as a bias, which may be any array. Put the places of tokens into q and k."
+        )
+        raise ArgumentError("score", found, f"at most {MAX_ENTRIES} numbers in all", remedy)
     if SQUARE in variables:
         return Distance(formula=node)
     return DotProduct(resolve_scale(scale, inputs.q.shape[3], compute_dtype(inputs.q.dtype)), formula=node)

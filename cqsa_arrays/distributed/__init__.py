@@ -10,6 +10,7 @@ from dataclasses import replace
 from inspect import signature
 from typing import TYPE_CHECKING, Any
 
+from ..calls.distance_units import with_checked_units
 from ..calls.options import Options
 from ..calls.request import Request
 from ..calls.resumable.control import returned
@@ -174,6 +175,7 @@ def _run(client: Any, request: Request, lanes: int | None, retries: int, resourc
     if lanes is None:
         lanes = default_lanes(request.out, request.options)
     request = replace(request, options=replace(request.options, durable=True, lanes=lanes))
+    request = with_checked_units(request)  # the copies that workers read have no units
 
     if getattr(client, "__name__", "") == "ray":
         from .ray import run_on_ray

@@ -6,7 +6,7 @@ import os
 import re
 import secrets
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from importlib.util import find_spec
 from typing import Any
@@ -17,6 +17,7 @@ from ..calls.request import Request
 from ..durable.call_record import is_unfinished
 from ..storage import check_target, read_whole
 from ..storage.conventions import library_of, missing_marks
+from ..storage.coordinates import LEVELS
 from ..storage.dtypes import BFLOAT16
 from ..storage.zarr.store import metadata_file
 from ..system.errors import ArgumentError, as_storage_error
@@ -137,15 +138,17 @@ def _create(array: Any, argument: str, store: str, chunks: tuple[int, ...]) -> A
         return zarr.create_array(store, **settings)
     zarr.create_group(store, zarr_format=3)
     for name in getattr(array, "indexes", {}).keys() & set(array.dims):
-        _write_labels(store, str(name), array[name].values)
+        _write_labels(store, str(name), array[name].values, array.indexes[name].names)
     return zarr.create_array(store, name=VALUES, dimension_names=list(map(str, array.dims)), **settings)
 
 
-def _write_labels(store: str, name: str, labels: np.ndarray) -> None:
+def _write_labels(store: str, name: str, labels: np.ndarray, levels: Sequence[Any]) -> None:
     """Write the labels of the dimension ``name``: numbers as they are, dates as integers, all others as text."""
     import zarr
 
     attributes: dict[str, Any] = {}
+    if len(levels) > 1:
+        attributes[LEVELS] = [None if level is None else str(level) for level in levels]
     if labels.dtype.kind == "M":
         labels = labels.astype("M8[us]").view("i8")
         attributes = {"units": "microseconds since 1970-01-01"}

@@ -12,6 +12,7 @@ from ..calls.request import Request
 from ..calls.resumable.control import returned
 from ..calls.run import plan_call, run_call
 from ..planner import Plan
+from ..system.untraced import untraced
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result", covariant=True)
@@ -50,12 +51,14 @@ def operation(describe: Callable[Arguments, Call[Result] | Request]) -> Operatio
         described = describe(*args, **kwargs)
         return described if isinstance(described, Call) else Call(described)
 
+    @untraced
     @wraps(describe)
     def run(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         call = call_of(*args, **kwargs)
         outputs = run_call(call.request)
         return call.result_of(outputs)
 
+    @untraced
     def plan(*args: Arguments.args, **kwargs: Arguments.kwargs) -> tuple[Plan, ...]:
         """Return the plan of each pass that the call with these arguments would run. Only samples are read."""
         return plan_call(request(*args, **kwargs))

@@ -39,6 +39,7 @@ import numpy as np
 from ..system import exponentials
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy, scope_of, to_host
+from ..system.untraced import untraced
 
 Array = Any  # numpy.ndarray or cupy.ndarray
 # Rows whose logarithms are computed at once: float64 copies of all rows would be larger than the statistics.
@@ -134,6 +135,7 @@ class BlockStatistics:
         """Return ``merge(self, other)``."""
         return merge(self, other)
 
+    @untraced
     def output(self, dtype: Any = None, out: Array | None = None) -> Array:
         """Return ``acc / l``, (..., rows, Dv), in ``dtype`` (the state's by default); 0 for rows that saw no key.
 
@@ -147,6 +149,7 @@ class BlockStatistics:
             out[self.saw_no_key] = 0
             return out if dtype is None else out.astype(dtype, copy=False)
 
+    @untraced
     def lse(self, out: Array | None = None) -> Array:
         """Return ``m + log(l)``, the natural log-sum-exp of the scores, (..., rows); -inf for rows that saw no key.
 
@@ -168,6 +171,7 @@ class BlockStatistics:
             raise ArgumentError("out", _describe(out), f"an array of {_place(self.m)}", "Leave it out for a new one.")
 
 
+@untraced
 def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
     """Combine the statistics of the same rows over two disjoint sets of keys.
 

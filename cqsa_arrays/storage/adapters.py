@@ -21,11 +21,13 @@ from .disk_array import DiskArray
 from .dtypes import element_dtype
 from .layout import Layout, parse_layout
 from .libraries.device import DeviceSource
-from .libraries.dlpack import DLPACK_ERRORS, HOST_DEVICES, import_dlpack, import_tensor, refuse_negated
-from .libraries.gpu_import import as_cupy, is_on_gpu
+from .libraries.dlpack import DLPACK_ERRORS, host_view, import_tensor
+from .libraries.gpu_import import as_cupy, as_numpy, is_on_gpu
 from .libraries.host import HostSource, MemmapSource, base_memmap
-from .libraries.sliced import SlicedSource, element_type, is_sliced, is_sparse, sliceable
+from .libraries.sliced import SlicedSource, as_block, element_type, is_sliced, is_sparse, sliceable
+from .libraries.tensors import refuse_unreadable
 from .libraries.views import viewed_dataset
+from .libraries.wrappers import MEANINGS, mask_of, nested_arrays
 from .source import TokenSource
 
 EXPECTED = (
@@ -100,15 +102,18 @@ def memory_source(array: Any, argument: str, layout: str | Layout | None) -> Tok
 
 
 def is_plain(array: Any) -> bool:
-    """Whether ``array`` is a plain array in memory: it has no file, dimension names, labels or missing values."""
-    return type(array) is np.ndarray or _is_plain_class(array.__class__)
+    """Whether ``array`` is a plain array in memory: it has no file, dimension names, labels, mask or unit."""
+    if type(array) is np.ndarray:
+        return True
+    return _is_plain_class(array.__class__) and MEANINGS.isdisjoint(getattr(array, "__dict__", ()))
 
 
 @lru_cache
 def _is_plain_class(kind: Any) -> bool:
     if issubclass(kind, np.ndarray):
         return False
-    return hasattr(kind, "__dlpack__") and not any(hasattr(kind, name) for name in ("dims", "dimensions", "axes"))
+    says_more = any(hasattr(kind, name) for name in ("dims", "dimensions", "axes", *MEANINGS))
+    return hasattr(kind, "__dlpack__") and not says_more
 
 
 def is_dataset(array: object) -> bool:
@@ -121,6 +126,7 @@ def check_open(array: object, argument: str) -> None:
     """Raise ArgumentError for an array whose shape and type are unavailable, as in a file that is closed."""
     if type(array) is np.ndarray:
         return
+    refuse_unreadable(array, argument)
     remedy = 'Use it while its file is open, or pass "file.h5:/name".'
     dataset = array if is_dataset(array) else viewed_dataset(array)
     if dataset is not None and not dataset:
@@ -159,28 +165,20 @@ def as_array(array: object, argument: str) -> Any:
     tensor = import_tensor(array)
     if tensor is not None:
         return tensor
+    if not is_plain(array):
+        refuse_mask(array, argument)
     return as_cupy(array, argument) if is_on_gpu(array) else _host_array(array, argument)
 
 
 def _host_array(array: object, argument: str) -> np.ndarray:
     """Return ``array`` as a NumPy array, sharing its memory if possible."""
-    refuse_mask(array, argument)
-    if isinstance(array, np.ndarray):
-        return array.view(np.ndarray)  # np.matrix does not support four axes
+    if isinstance(array, np.ndarray):  # np.matrix does not support four axes, and a subclass may override ``view``
+        return np.ndarray.view(array, np.ndarray)
+    refuse_unreadable(array, argument)
     if isinstance(array, (list, tuple, range)):
         return _list_array(array, argument)
     if hasattr(array, "__dlpack__") and hasattr(array, "__dlpack_device__"):
-        refuse_negated(array, argument)
-        try:
-            device_type = array.__dlpack_device__()[0]
-            imported = import_dlpack(array, np.from_dlpack) if device_type in HOST_DEVICES else None
-        except DLPACK_ERRORS as error:
-            reason = f"{type_name(array)} that NumPy cannot convert ({error})"
-            raise ArgumentError(argument, reason, EXPECTED, "Convert it explicitly.") from error
-        if imported is None:  # ``as_array`` has already dealt with NVIDIA GPUs
-            elsewhere = f"{type_name(array)} on a device that is not an NVIDIA GPU"
-            raise ArgumentError(argument, elsewhere, EXPECTED, "Copy it to the host first.")
-        return imported
+        return host_view(array, argument, EXPECTED)
     # NumPy's scalars have the array interface, too, but are refused like other numbers.
     if not isinstance(array, np.generic) and hasattr(array, "__array_interface__"):
         return np.asarray(array)
@@ -188,23 +186,37 @@ def _host_array(array: object, argument: str) -> np.ndarray:
 
 
 def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
-    for row in values:
-        if np.ma.is_masked(row):
-            raise ArgumentError(argument, "a list with masked elements", "one array", f"Pass np.ma.stack({argument}).")
+    for item in nested_arrays(values):
+        refuse_unreadable(item, argument)
+        if not is_plain(item) and hasattr(item, "shape") and np.ma.is_masked(as_block(item, argument)):
+            remedy = f"Pass np.ma.stack({argument})."
+            if not isinstance(item, np.ma.MaskedArray):
+                remedy = "Put NaN for the masked elements, or join the items with a function of their own library."
+            elif not any(item is row for row in values):
+                remedy = "Join the items of each list with np.ma.stack, the innermost first."
+            raise ArgumentError(argument, "a list with masked elements", "one array", remedy)
     try:
         return np.asarray(values)
-    except (TypeError, ValueError) as error:  # lists of different lengths, or of GPU arrays
-        remedy = f"{str(error).rstrip('.')}."
-        if isinstance(error, ValueError):
+    except DLPACK_ERRORS as error:  # lists of different lengths, of quantities, or of GPU arrays
+        remedy = f"{str(error).rstrip('.')}. Join its items into one array with their own library."
+        if "inhomogeneous" in str(error):
             remedy = "Its items differ in length. Pad them to one length, and hide the padding with cqsa.lengths."
         raise ArgumentError(argument, type_name(values), "an array of numbers", remedy) from error
 
 
 def refuse_mask(array: object, argument: str) -> None:
-    """Raise ArgumentError if ``array`` is a NumPy masked array."""
-    if isinstance(array, np.ma.MaskedArray):
-        remedy = f"Pass a plain array, such as {argument}.filled(np.nan)."
+    """Raise ArgumentError if ``array`` is a NumPy masked array, or another with masked elements."""
+    if isinstance(array, np.ma.MaskedArray) or _has_masked_elements(array, argument):
+        filled = f"np.where({argument}.mask, np.nan, np.asarray({argument}))"
+        if hasattr(array, "filled"):
+            filled = f"{argument}.filled(np.nan)"
+        remedy = f"Pass a plain array, such as {filled}."
         raise ArgumentError(argument, "a masked array, whose mask would be ignored", EXPECTED, remedy)
+
+
+def _has_masked_elements(array: object, argument: str) -> bool:
+    mask = mask_of(array)
+    return mask is not None and np.count_nonzero(as_numpy(mask, argument)) > 0
 
 
 def _dataset_source(dataset: object, argument: str, layout: str | Layout | None) -> TokenSource:

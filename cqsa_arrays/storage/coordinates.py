@@ -20,8 +20,10 @@ from .adapters import is_dataset
 from .conventions import library_of
 from .disk_array import DiskArray, opened
 from .libraries.sliced import NETCDF_LOCK, read_errors
+from .placeholders import is_placeholder
 from .zarr import store as zarr_store
 
+LEVELS = "cqsa_levels"
 _TIME_UNITS = re.compile(r"(\w+?)s? since (\d+)-(\d+)-(\d+)(?:[ T](\d+):(\d+)(?::([\d.]+))?)?(?:Z| UTC|\+00:00)?")
 _MICROSECONDS = {
     "day": 864e8, "hour": 36e8, "minute": 6e7, "second": 1e6, "millisecond": 1e3, "microsecond": 1.0,
@@ -39,6 +41,12 @@ class Coordinate:
 
     def __len__(self) -> int:
         return self.variable.shape[0]
+
+    @property
+    def names(self) -> list[Any]:
+        """The names of the levels, if the labels are a copy of a MultiIndex."""
+        names = self.attributes.get(LEVELS)
+        return names if isinstance(names, list) else []
 
     def __getitem__(self, part: slice) -> np.ndarray:
         with read_errors(self.place, part), NETCDF_LOCK:
@@ -83,10 +91,8 @@ def stored_coordinates(array: Any, names: tuple[Any, ...], stack: ExitStack) -> 
 
 
 def _of_scale(scale: Any) -> Coordinate | None:
-    from .h5.create import DIMENSION_MARK
-
-    # External and virtual scales would open other files, and a scale with DIMENSION_MARK has no labels.
-    if scale.external or scale.is_virtual or _text(scale.attrs.get("NAME")).startswith(DIMENSION_MARK):
+    # External and virtual scales would open other files, and a placeholder has no labels.
+    if scale.external or scale.is_virtual or is_placeholder(scale):
         return None
     return Coordinate(f"{scale.file.filename}:{scale.name}", scale, scale.attrs)
 

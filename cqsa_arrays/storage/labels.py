@@ -25,6 +25,7 @@ def permutation(labels: Any, wanted: Any) -> np.ndarray | None:
     """
     if not all(hasattr(index, "get_indexer") for index in (labels, wanted)) or len(labels) != len(wanted):
         return None
+    labels = _in_level_order(labels, wanted)
     labels, wanted = _in_one_precision(labels.to_flat_index(), wanted.to_flat_index())
     if not (labels.is_unique and wanted.is_unique):
         return None
@@ -32,12 +33,44 @@ def permutation(labels: Any, wanted: Any) -> np.ndarray | None:
     return indices if (indices >= 0).all() else None
 
 
+def _in_level_order(labels: Any, wanted: Any) -> Any:
+    """Return a MultiIndex with its levels in the order of those of ``wanted``, if they have the same names."""
+    names = _level_names(labels)
+    wanted_names = _level_names(wanted)
+    are_the_same = len(names) == len(wanted_names) == len(set(names)) and set(names) == set(wanted_names)
+    if not are_the_same or names == wanted_names or not hasattr(labels, "reorder_levels"):
+        return labels
+    return labels.reorder_levels([names.index(name) for name in wanted_names])  # a name may itself be a number
+
+
+def _level_names(labels: Any) -> list[Any]:
+    return list(getattr(labels, "names", ()))
+
+
+def check_levels(labels: Any, wanted: Any, argument: str, partner: str) -> None:
+    """Raise ArgumentError if both indexes have a level of one name in different places, and cannot be matched."""
+    names = _level_names(_in_level_order(labels, wanted))
+    wanted_names = _level_names(wanted)
+    if len(names) != len(wanted_names):  # no label is in both
+        return
+    pairs = zip(names, wanted_names, strict=True)
+    if any(name is not None and name != other and name in wanted_names for name, other in pairs):
+        found = f"an index with the levels {tuple(_level_names(labels))}"
+        remedy = f"Stack both in one order of levels, with the same names, or pass {argument}.values for positions."
+        raise ArgumentError(argument, found, f"those of {partner}, {tuple(wanted_names)}", remedy)
+
+
+def are_equal(labels: Any, wanted: Any) -> bool:
+    """Whether ``labels`` is a pandas index with the labels of the index ``wanted``, in their order."""
+    return bool(wanted.equals(_in_level_order(labels, wanted)))
+
+
 def first_difference(labels: Any, wanted: Any) -> Range | None:
     """Return the first window in which the labels differ; None if they are equal."""
     places = [index.place for index in (labels, wanted) if isinstance(index, Coordinate)]
     if len(places) == 2 and places[0] == places[1]:  # the same variable of the same file
         return None
-    if not places and labels.equals(wanted):
+    if not places and are_equal(labels, wanted):
         return None
     for window in Range(0, len(labels)).split(WINDOW):
         actual, expected = _read(labels, wanted, [window])
@@ -65,8 +98,9 @@ def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of
     position = {label: i for i, label in enumerate(sample.tolist())}
     # For each label that both samples have: how far apart its two places are.
     shifts = {position[label] - i for i, label in enumerate(wanted_sample.tolist()) if label in position}
-    found = _preview(sample)
-    expected = _preview(wanted_sample)
+    start = _first_unequal(sample, wanted_sample)
+    found = _preview(sample, start)
+    expected = _preview(wanted_sample, start)
     are_feature_names = of_features and sample.dtype == object  # names are strings, which pandas stores as objects
     if shifts <= {0}:  # no label has moved: any that both axes have are in the same places
         logger.warning("%s has the labels %s, but %s has %s: paired by position", argument, found, partner, expected)
@@ -79,10 +113,17 @@ def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of
         raise ArgumentError(argument, f"the labels {found}", f"those of {partner}, each once: {expected}", remedy)
 
 
-def _preview(labels: np.ndarray) -> str:
-    """Format the first five labels for a message."""
-    more = ", ..." if len(labels) > 5 else ""
-    return f"[{', '.join(map(str, labels[:5]))}{more}]"
+def _first_unequal(labels: np.ndarray, wanted: np.ndarray) -> int:
+    pairs = zip(labels, wanted, strict=True)
+    return next((i for i, (label, other) in enumerate(pairs) if str(label) != str(other)), 0)
+
+
+def _preview(labels: np.ndarray, index: int) -> str:
+    """Format five labels for a message: the first ones, unless these end before ``index``."""
+    start = 0 if index < 5 else index
+    before = "..., " if start else ""
+    after = ", ..." if len(labels) > start + 5 else ""
+    return f"[{before}{', '.join(map(str, labels[start : start + 5]))}{after}]"
 
 
 def has_same_labels(labels: Any, wanted: Any) -> bool:
@@ -109,6 +150,7 @@ def _has_constant_lag(labels: np.ndarray, wanted: np.ndarray) -> bool:
 
 def _read(labels: Any, wanted: Any, windows: list[Range]) -> tuple[np.ndarray, np.ndarray]:
     """Read these ``windows`` of both axes, in types that can be compared."""
+    labels = _in_level_order(labels, wanted)
     actual = np.concatenate([np.asarray(labels[window.slice]) for window in windows])
     expected = np.concatenate([np.asarray(wanted[window.slice]) for window in windows])
     if actual.dtype.kind == expected.dtype.kind == "M":

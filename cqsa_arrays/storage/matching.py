@@ -21,7 +21,15 @@ from .adapters import MatchedArray, as_source, check_open
 from .conventions import library_of
 from .coordinates import stored_coordinates
 from .dimensions import dimension_names
-from .labels import check_positions, first_difference, has_same_labels, permutation, warn_of_moved_labels
+from .labels import (
+    are_equal,
+    check_levels,
+    check_positions,
+    first_difference,
+    has_same_labels,
+    permutation,
+    warn_of_moved_labels,
+)
 from .layout import PAIR_INPUTS, Layout
 from .libraries.sliced import is_frame
 from .parameters import read_whole
@@ -99,7 +107,7 @@ def _matched(arrays: Mapping[str, Any], axes: Mapping[str, _Axes], layout: str |
     if "k" in named and arrays["v"] is not None:
         # If the heads or batch entries of k were reordered, those of v must have followed.
         reordered = matched["k"].positions.keys() & set("bh")
-        if any(not axes["k"].labels_of(letter).equals(axes["v"].labels_of(letter)) for letter in reordered):
+        if any(not are_equal(axes["v"].labels_of(letter), axes["k"].labels_of(letter)) for letter in reordered):
             found = "heads or batch entries without the labels of k, which are in another order than those of q"
             raise ArgumentError("v", found, "labels that say which order it has", "Give it the coordinates of k.")
     return matched
@@ -307,7 +315,10 @@ def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndar
 
 def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.ndarray | None:
     """Return the index of each ``wanted`` label in ``labels``; None to pair them by position."""
-    if labels is None or wanted is None or len(labels) != len(wanted) or first_difference(labels, wanted) is None:
+    if labels is None or wanted is None or len(labels) != len(wanted):
+        return None
+    check_levels(labels, wanted, argument, partner[:-1])
+    if first_difference(labels, wanted) is None:
         return None
     indices = permutation(labels, wanted)
     if indices is None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from decimal import Decimal
 from numbers import Integral, Real
 from typing import Any
@@ -15,9 +17,10 @@ from ..system.errors import ArgumentError
 from . import flat
 from .adapters import as_array, check_open, is_dataset
 from .advice import dtype_advice, number_advice
-from .disk_array import opened, resolve_reference
-from .libraries.gpu_import import as_numpy, is_on_gpu
-from .libraries.sliced import is_sliced, read_slice
+from .disk_array import DiskArray, array_names, opened, resolve_reference
+from .libraries.gpu_import import is_on_gpu
+from .libraries.sliced import NETCDF_LOCK, is_sliced, read_slice, read_values
+from .libraries.wrappers import nested_arrays, unit_of
 from .zarr import store as zarr_store
 
 
@@ -91,17 +94,49 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
             array = read_elements(path, name, argument)
             if array is not None:
                 return array
-        with opened(path, None) as file:  # HDF5, with its default locking
-            from .h5.links import External, find
-
-            target = find(file, name, argument)
-            if isinstance(target, External):
-                raise ArgumentError(argument, f"{values}, an external link", "a data set", f"Name it in {target.file}.")
-            return read_slice(target, (), argument)
+        with _hdf5_dataset(path, name, argument) as dataset:
+            return read_slice(dataset, (), argument)
     check_open(values, argument)
     if is_dataset(values) or is_sliced(values):
         return read_slice(values, (slice(None),) * len(values.shape or ()), argument)
     # These are copied to a NumPy array. ``as_array`` would leave the first on its GPU, and may refuse the second.
     if is_on_gpu(values) or (hasattr(values, "__array__") and not hasattr(values, "__dlpack__")):
-        return as_numpy(values, argument)
+        return read_values(values, argument)
     return as_array(values, argument)
+
+
+@contextmanager
+def _hdf5_dataset(path: str, name: str, argument: str) -> Iterator[Any]:
+    with opened(path, None) as file:  # with its default locking
+        from .h5.links import External, find
+
+        target = find(file, name, argument)
+        if isinstance(target, External):
+            found = f"{path}:{name}, an external link"
+            raise ArgumentError(argument, found, "a data set", f"Name it in {target.file}.")
+        yield target
+
+
+def units_of(values: Any, argument: str) -> list[Any]:
+    """Return the units of ``values``, given as for ``read_whole``: none or one, but a list may have several."""
+    if type(values) is np.ndarray or isinstance(values, Real):
+        return []
+    if isinstance(values, (list, tuple)):
+        units = [unit_of(item) for item in nested_arrays(values)]
+    elif isinstance(values, DiskArray):
+        units = [values.stored.units]
+    elif isinstance(values, (str, os.PathLike)):
+        units = [_stored_unit(os.fspath(values), argument)]
+    else:
+        with NETCDF_LOCK:
+            units = [unit_of(values)]
+    return list({str(unit): unit for unit in units if unit is not None}.values())
+
+
+def _stored_unit(reference: str, argument: str) -> Any:
+    path, name = resolve_reference(reference, argument)
+    if array_names(path) is None:
+        with _hdf5_dataset(path, name, argument) as dataset:
+            return unit_of(dataset)
+    place = zarr_store._locate(path, name, argument)  # None for the other formats, which have no attributes
+    return None if place is None else unit_of(zarr_store.open_array(*place, argument))

@@ -22,6 +22,7 @@ from ...storage.partfile import PASSES_SUFFIX
 from ...system.disks import SEPARATORS
 from ...system.errors import ArgumentError, JobBusyError, StorageError
 from ...system.units import parse_seconds
+from ...system.untraced import untraced
 from ..arguments import check_depth
 from ..options import Options
 from ..results import stored_results
@@ -29,6 +30,7 @@ from ..run import run_call, work_on
 from .share import processes, resumed
 
 
+@untraced
 def status(out: str | os.PathLike[str]) -> JobStatus:
     """Return the progress of a durable job. Nothing is changed.
 
@@ -61,6 +63,7 @@ def status(out: str | os.PathLike[str]) -> JobStatus:
     return call_status(output_path(out))
 
 
+@untraced
 def resume(
     out: str | os.PathLike[str],
     *,
@@ -143,6 +146,7 @@ def resume(
     return results_in(path)
 
 
+@untraced
 def run_lane(
     out: str | os.PathLike[str],
     lane: int | None = None,

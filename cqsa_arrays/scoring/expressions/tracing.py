@@ -199,9 +199,11 @@ def _node_of(given: Any) -> Node:
         return given.node
     if isinstance(given, (np.ndarray, list, tuple)) and np.ndim(given):
         raise Refused("an array, which is not a table")
+    if getattr(getattr(given, "mask", None), "shape", None) == () and given.mask:
+        raise Refused("a masked number")
     try:
         number = float(given)
-    except (TypeError, ValueError) as error:
+    except (TypeError, ValueError, RuntimeError) as error:
         raise Refused(f"type {type(given).__name__}") from error
     if number == -math.inf:  # JSON has no infinities
         return "log", 0.0

@@ -33,6 +33,8 @@ PREDICATES = ("less", "less_equal", "equal", "and", "or", "not")
 class Table:
     """Numbers that a score or a condition looks up: see `table`."""
 
+    units: tuple[str, ...] = ()  # those that the numbers were given in
+
     def __init__(self, numbers: Array) -> None:
         self.is_boolean = np.asarray(numbers).dtype == bool
         self.numbers = np.add(numbers, 0.0, dtype=np.float64)  # a copy, without -0

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from ...system.bytecode import is_dropped_by_and
 from ...system.errors import ArgumentError, BudgetError
+from ...system.untraced import untraced
 from ..ranges import Range
 from ..recipes import keeps_labels
 
@@ -115,24 +116,29 @@ class Mask(ABC):
         """Return the mask in which key j sees the queries that see it."""
         return Mask.operators.transposed(self)
 
+    @untraced
     @keeps_labels()
     @building_mask()
     def __and__(self, other: object) -> Mask:
         """Return the mask of the pairs that both show."""
         return Mask.operators.combined("and", self, other)
 
+    @untraced
     @keeps_labels()
     @building_mask()
     def __or__(self, other: object) -> Mask:
         """Return the mask of the pairs that at least one of the two shows."""
         return Mask.operators.combined("or", self, other)
 
+    @untraced
     def __rand__(self, other: object) -> Mask:
         return Mask.operators.as_mask(other) & self
 
+    @untraced
     def __ror__(self, other: object) -> Mask:
         return Mask.operators.as_mask(other) | self
 
+    @untraced
     @keeps_labels()
     @building_mask()
     def __invert__(self) -> Mask:

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...system.errors import ArgumentError
+from ...system.untraced import untraced
 from ..ranges import Range
 
 Floats = NDArray[np.float64]
@@ -78,6 +79,7 @@ class DistanceBias:
         """Return the bias with queries and keys exchanged."""
         return DistanceBias(np.hstack([self.slopes[:, ::-1], self.table[:, ::-1]]), -self.last)
 
+    @untraced
     def __add__(self, other: Any) -> Any:
         """Return the sum with another bias by distance, or with an array. Raises ArgumentError if they do not fit."""
         if not isinstance(other, DistanceBias):
@@ -127,6 +129,7 @@ class BiasSum:
     by_distance: DistanceBias
     array: Any
 
+    @untraced
     def __add__(self, other: Any) -> BiasSum:
         if not isinstance(other, DistanceBias):
             raise ArgumentError("bias", "two arrays", "at most one", "Add them first: bias + (one + other).")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Self
 
 import numpy as np
@@ -105,6 +105,8 @@ class Distance(Score):
 
     kind: str = "formula"
     bandwidth: tuple[float, ...] = (1.0,)
+    # The units that the bandwidth was given in. A call compares them with those of its points, and then drops them.
+    units: tuple[Any, ...] = field(default=(), compare=False, repr=False, kw_only=True)
     variable: ClassVar[str] = SQUARE
 
     @property

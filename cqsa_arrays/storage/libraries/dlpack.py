@@ -17,6 +17,7 @@ import numpy as np
 
 from ...system.errors import ArgumentError
 from ..dtypes import BFLOAT16
+from .tensors import has_memory, is_recording, refuse_unreadable
 
 # DLPack's device types.
 HOST_DEVICES = (1, 3)  # ordinary and page-locked memory
@@ -107,7 +108,9 @@ class _Exported(tuple[Any]):
 def import_tensor(array: Any) -> np.ndarray | None:
     """Return a NumPy array over an ordinary tensor of PyTorch on the host; None for anything else."""
     torch = torch_of(array.__class__)
-    if torch and array.is_cpu and not (array.requires_grad or array.is_neg()):
+    if not torch or not array.is_cpu or array.requires_grad or array.is_neg():
+        return None
+    if has_memory(array) and not is_recording(torch):
         try:  # after Tensor.numpy, the tensor could no longer be resized
             return np.from_dlpack(_Exported((torch.to_dlpack(array),)))
         except DLPACK_ERRORS:  # bfloat16, or a tensor that is refused
@@ -115,10 +118,43 @@ def import_tensor(array: Any) -> np.ndarray | None:
     return None
 
 
-def refuse_negated(array: Any, argument: str) -> None:
-    """Raise ArgumentError for a view such as PyTorch's ``z.conj().imag``, which is exported without its sign."""
-    is_neg = getattr(array, "is_neg", None)
+def check_exportable(array: Any, argument: str) -> None:
+    """Raise ArgumentError if an export of ``array`` would not have its values."""
+    refuse_unreadable(array, argument)
+    is_neg = getattr(array, "is_neg", None)  # a view such as PyTorch's ``z.conj().imag`` would lose its sign
     if callable(is_neg) and is_neg():
         raise ArgumentError(
             argument, "a negated view of a tensor", "stored elements", f"Pass {argument}.resolve_neg()."
         )
+
+
+def host_view(array: Any, argument: str, expected: str) -> np.ndarray:
+    """Return a NumPy array over the memory of ``array``, which has DLPack and is on no NVIDIA GPU.
+
+    Raises ArgumentError, which says what is ``expected``.
+    """
+    check_exportable(array, argument)
+    kind = f"{type(array).__module__}.{type(array).__qualname__}"
+    try:
+        device_type = array.__dlpack_device__()[0]
+        imported = import_dlpack(array, np.from_dlpack) if device_type in HOST_DEVICES else None
+    except DLPACK_ERRORS as error:
+        remedy = _export_advice(array, argument)
+        raise ArgumentError(argument, f"{kind} that NumPy cannot convert ({error})", expected, remedy) from error
+    if imported is None:
+        elsewhere = f"{kind} on a device that is not an NVIDIA GPU"
+        raise ArgumentError(argument, elsewhere, expected, "Copy it to the host first.")
+    if imported.size and imported.flags.owndata:  # NumPy allocates uninitialised memory for a null pointer
+        remedy = f"Pass a copy that holds its values, such as {argument}.clone()."
+        raise ArgumentError(argument, f"{kind} that has no memory of its own", "stored elements", remedy)
+    return imported
+
+
+def _export_advice(array: Any, argument: str) -> str:
+    if getattr(array, "requires_grad", False):
+        return f"Pass {argument}.detach()."
+    if getattr(array, "is_quantized", False):
+        return f"Pass {argument}.dequantize()."
+    if hasattr(array, "sharding"):  # JAX gathers the shards
+        return f"Convert it with np.asarray({argument})."
+    return "Convert it explicitly."

@@ -14,7 +14,8 @@ from ...system.errors import ArgumentError
 from ...system.gpu_health import cupy_obstacle
 from ...system.gpu_scope import gpu_scope, is_cupy, to_host
 from ..conventions import library_of
-from .dlpack import CUDA_DEVICES, DLPACK_ERRORS, import_dlpack, refuse_negated
+from .dlpack import CUDA_DEVICES, DLPACK_ERRORS, check_exportable, import_dlpack
+from .wrappers import without_unit
 
 
 def is_on_gpu(array: Any) -> bool:
@@ -33,6 +34,7 @@ def is_on_gpu(array: Any) -> bool:
 
 def as_numpy(array: Any, argument: str) -> np.ndarray:
     """Like ``numpy.asarray``, but an array on a GPU is copied to the host. Raises as ``as_cupy`` does."""
+    array = without_unit(array)
     if not is_on_gpu(array):
         return np.asarray(array)
     if not is_cupy(array) and hasattr(array, "__array__"):  # JAX copies by itself, and needs no CuPy
@@ -49,7 +51,7 @@ def as_cupy(array: Any, argument: str) -> Any:
     """
     if is_cupy(array):
         return array
-    refuse_negated(array, argument)
+    check_exportable(array, argument)
     kind = f"{type(array).__module__}.{type(array).__qualname__} on a GPU"
     copy_it = f"copy the array with {argument}.get() or {argument}.cpu() first."
     obstacle = cupy_obstacle()  # why CuPy cannot use a GPU, or None

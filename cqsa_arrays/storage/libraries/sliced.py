@@ -18,14 +18,19 @@ import numpy.ma  # NumPy imports it only on first use
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.platforms import host
-from ..advice import column_advice
+from ..advice import column_advice, conversion_advice
 from ..archives import READ_ERRORS
 from ..chunk_grid import ChunkGrid
 from ..conventions import check_zero_fill, decode_missing, library_of, missing_marks
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
 from ..layout import Layout
+from ..placeholders import refuse_placeholder
 from ..source import TokenSource
+from .dlpack import DLPACK_ERRORS, host_view
+from .gpu_import import as_numpy, is_on_gpu
+from .tensors import refuse_unreadable
 from .views import RowSliced, viewed_dataset
+from .wrappers import mask_of, without_unit
 
 # Memory that a library needs in addition to chunks.
 LIBRARY_BYTES = 1 << 20
@@ -34,6 +39,12 @@ LIBRARY_BYTES = 1 << 20
 CHUNK_COPIES = 8
 # What an array raises if its file is damaged or closed, or if it takes no such slices.
 _SLICE_ERRORS = (*READ_ERRORS, AttributeError, LookupError, TypeError)
+# What an array raises for a key that it does not understand.
+_KEY_ERRORS = (AttributeError, LookupError, NotImplementedError, TypeError, ValueError)
+# If a slice of these libraries fails, the data are at fault, and not the key.
+_SLICE_LIKE_NUMPY = frozenset(
+    ("cqsa_arrays", "dask", "h5netcdf", "h5py", "netCDF4", "numpy", "scipy", "tables", "tensorstore", "xarray", "zarr")
+)
 # netCDF's library crashes if two threads use it, also for different files. xarray has a lock of its own for it.
 NETCDF_LOCK = threading.RLock()
 # A lock held by another thread would stay locked in the child.
@@ -56,7 +67,8 @@ def is_sliced(array: Any) -> bool:
     """Whether ``array`` must be read by slicing: it has axes, a type, slices, and no plain memory to share."""
     if isinstance(array, np.ma.MaskedArray) or is_sparse(array) or is_frame(array):
         return True
-    if any(hasattr(array, name) for name in ("__dlpack__", "__array_interface__", "__cuda_array_interface__")):
+    has_memory = any(hasattr(array, name) for name in ("__dlpack__", "__array_interface__", "__cuda_array_interface__"))
+    if has_memory and mask_of(array) is None:  # these interfaces do not pass on a mask
         return False
     is_array_like = all(hasattr(array, name) for name in ("shape", "dtype", "__getitem__"))
     return is_array_like and isinstance(array.shape, (tuple, list)) and len(array.shape) > 0
@@ -124,6 +136,11 @@ def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     return _fill_masked(masked_slice(array, key, argument), argument)
 
 
+def read_values(array: Any, argument: str) -> np.ndarray:
+    """Like ``read_slice``, for all of an array that may have no slices."""
+    return _fill_masked(as_block(array, argument), argument)
+
+
 def _fill_masked(block: np.ndarray, argument: str) -> np.ndarray:
     """Return ``block`` as a plain array, with NaN for masked floats. Raises ArgumentError for other masked elements."""
     if isinstance(block, np.ma.MaskedArray) and np.ma.is_masked(block):
@@ -137,6 +154,8 @@ def _fill_masked(block: np.ndarray, argument: str) -> np.ndarray:
 def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Like ``read_slice``, but masked elements stay masked."""
     with read_errors(argument, key):
+        if library_of(array) == "h5py" and hasattr(array, "attrs"):
+            refuse_placeholder(array, argument)
         block = _stored_slice(array, key, argument)
     marks = missing_marks(array, argument)
     if marks:
@@ -147,14 +166,82 @@ def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
 
 def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Return ``array[key]`` as a dense NumPy array, masked or not, without applying attributes."""
-    block = sliceable(array, argument)[key]
-    if library_of(block) == "xarray":
-        block = block.data
-    if library_of(block) == "dask":  # np.asarray would drop the mask
-        block = block.compute()
-    if hasattr(block, "todense"):
-        block = block.todense()
+    array = sliceable(array, argument)
+    if _is_foreign(array):
+        return _foreign_slice(array, key, argument)
+    return as_block(array[key], argument)
+
+
+def _is_foreign(array: Any) -> bool:
+    """Whether the slices of ``array`` may differ from NumPy's, or lack its mask."""
+    return library_of(array) not in _SLICE_LIKE_NUMPY
+
+
+def _foreign_slice(array: Any, key: Any, argument: str) -> np.ndarray:
+    """Do the work of ``_stored_slice``. Raises ArgumentError if the slices fail, but the whole can be converted."""
+    try:
+        part = array[key[0] if isinstance(key, tuple) and len(key) == 1 else key]  # a column may take no tuple
+    except _KEY_ERRORS as error:
+        _refuse_slices(array, argument, f"cannot be sliced like NumPy's arrays ({error})")
+        raise
+    block = as_block(part, argument)
+    if all(isinstance(length, Integral) for length in array.shape):
+        expected = np.broadcast_to(False, array.shape)[key].shape
+        if block.shape != expected:
+            _refuse_slices(array, argument, f"has a slice of shape {block.shape} where NumPy's has {expected}")
+    mask = mask_of(array)
+    if mask is None or isinstance(block, np.ma.MaskedArray):
+        return block
+    return _with_mask(block, mask[key] if mask.shape else mask, argument)
+
+
+def _refuse_slices(array: Any, argument: str, fault: str) -> None:
+    """Raise ArgumentError if NumPy can convert ``array``, whose slices have this ``fault``."""
+    if hasattr(type(array), "__array__"):
+        found = f"{type(array).__module__}.{type(array).__qualname__}, which {fault}"
+        raise ArgumentError(argument, found, "an array with NumPy's slices", conversion_advice(array, argument))
+
+
+def as_block(part: Any, argument: str) -> np.ndarray:
+    """Return an array of any library as a dense NumPy array, which is masked if it or an array in it has a mask."""
+    if type(part) is np.ndarray:
+        return part
+    if library_of(part) == "xarray":
+        part = part.data
+    part = without_unit(part)
+    if library_of(part) == "dask":  # np.asarray would drop the mask
+        part = without_unit(part.compute())
+    refuse_unreadable(part, argument)
+    if hasattr(part, "todense"):
+        part = part.todense()
+    if isinstance(part, np.ma.MaskedArray):
+        return part
+    block = as_numpy(part, argument) if is_on_gpu(part) else _host_block(part, argument)
+    mask = mask_of(part)
+    if mask is not None:
+        return _with_mask(block, mask, argument)
     return block if isinstance(block, np.ma.MaskedArray) else np.asarray(block)
+
+
+def _host_block(part: Any, argument: str) -> np.ndarray:
+    has_dlpack = hasattr(part, "__dlpack__") and hasattr(part, "__dlpack_device__")
+    try:
+        block = np.asanyarray(part)  # a masked array stays one
+    except DLPACK_ERRORS:
+        if not has_dlpack:
+            raise
+        return host_view(part, argument, "an array")  # it has bfloat16, and knows the remedies
+    if has_dlpack and block.dtype == object:  # NumPy has taken it for a single object
+        return host_view(part, argument, "an array")
+    return block
+
+
+def _with_mask(block: np.ndarray, mask: Any, argument: str) -> np.ndarray:
+    missing = as_numpy(mask, argument).astype(bool, copy=False)
+    if missing.shape not in ((), block.shape):
+        remedy = f"Pass np.ma.array(values, mask=...), with a mask of the shape of {argument}."
+        raise ArgumentError(argument, "an attribute mask of another shape", "one for each element", remedy)
+    return np.ma.MaskedArray(np.asarray(block), missing)
 
 
 def element_type(array: Any, argument: str) -> np.dtype:

@@ -1,0 +1,87 @@
+"""Check that the points and the bandwidth of a distance have one unit. Products and values may have any."""
+
+from __future__ import annotations
+
+import logging
+import os
+from typing import Any
+
+import numpy as np
+
+from ..scoring.expressions.formula import SQUARE
+from ..scoring.expressions.tracing import trace
+from ..scoring.expressions.tree import nodes_of, variables_of
+from ..scoring.scores.score import Distance
+from ..storage.parameters import units_of
+from ..storage.quantities import Agreement, agreement, check_units
+from ..system.errors import ArgumentError
+from .advice import refuse_uncalled
+from .arguments import named_array
+from .request import Request, earlier_job
+
+logger = logging.getLogger("cqsa_arrays")
+
+
+def with_checked_units(request: Request) -> Request:
+    """Return ``request``, marked so that its passes do not warn again. Raises ArgumentError for units that differ.
+
+    This precedes the cache of small calls and the merging of batch axes, which see only plain arrays.
+    """
+    if request.score is None or request.resumes or request.state.has_checked_units:
+        return request
+    if type(request.q) is np.ndarray and type(request.k) is np.ndarray:
+        return request
+    points = [(name, unit) for name in ("q", "k") for unit in _units_of_points(request, name)]
+    if not points:
+        return request
+    try:
+        _check(request.score, points)
+    except ArgumentError as refusal:
+        if not isinstance(request.out, (str, os.PathLike)) or earlier_job(request) is None:
+            raise
+        logger.warning("the job continues as an earlier release began it, but a new one would be refused: %s", refusal)
+    return request.with_state(has_checked_units=True)
+
+
+def _units_of_points(request: Request, name: str) -> list[Any]:
+    array = named_array(request.argument(name), name, request.layout, request.options)
+    return units_of(array, name)
+
+
+def _check(score: Any, points: list[tuple[str, Any]]) -> None:
+    """Compare all units with that of the last of the ``points``, which are pairs of an argument and a unit."""
+    partner, wanted = points[-1]
+    if isinstance(score, Distance):
+        bandwidth_units = score.units
+    elif callable(score):
+        refuse_uncalled(score, "score")
+        formula = trace(score)
+        if SQUARE not in variables_of(formula):
+            return
+        bandwidth_units = ()
+        for unit in {unit for _, _, table in nodes_of(formula, "table") for unit in table.units}:
+            if agreement(unit, wanted, is_length=True) is not Agreement.SAME:  # a bandwidth, or something else
+                text = "a table of the score has the unit %r, and %s has %r: nothing is converted"
+                logger.warning(text, unit, partner, str(wanted))
+    else:
+        return
+    for name, unit in points[:-1]:
+        check_units(unit, wanted, name, partner, _advice(name, unit, partner, wanted))
+    for unit in bandwidth_units:
+        check_units(unit, wanted, "bandwidth", partner, _advice("bandwidth", unit, partner, wanted), is_length=True)
+
+
+def _advice(name: str, unit: Any, partner: str, wanted: Any) -> str:
+    if name == "bandwidth" and (isinstance(unit, str) or isinstance(wanted, str)):
+        return f"Pass it as plain numbers, in the unit of {partner}."
+    if " since " in f"{unit} {wanted}":
+        return (
+            "Count both from one origin in one unit: open the times with xarray, and pass or save"
+            " (times.values - origin) / np.timedelta64(1, 'D')."
+        )
+    if isinstance(unit, str) or isinstance(wanted, str):
+        return (
+            f"A distance needs one unit: convert the values of {name}, and set its attribute units. If they are"
+            " converted already, correct the attribute."
+        )
+    return f"A distance needs one unit: pass {name}.to({str(wanted)!r}), or plain numbers in that unit."

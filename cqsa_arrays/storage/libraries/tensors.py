@@ -1,0 +1,74 @@
+"""Refuse tensors whose values cannot be read from their memory, and say how to get one that can.
+
+DLPack exports some of them without an error: with a null pointer, or without their sign.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from typing import Any
+
+from ...system.errors import ArgumentError
+
+# The methods by which wrappers give a tensor with all their values: of shards, of a mask, of a pending transfer.
+_GATHERING = {"full_tensor": "full_tensor()", "to_tensor": "to_tensor(float('nan'))", "trigger_wait": "wait()"}
+_OUTSIDE = "Make the call outside the function that is traced"
+_TORCH_REMEDY = f"{_OUTSIDE}, or in an operator of torch.library.custom_op."
+_JAX_REMEDY = f"{_OUTSIDE}, or through jax.pure_callback."
+# Classes that stand for the arrays of a function while it is traced, each with a remedy.
+_TRACERS = {"Tracer": _JAX_REMEDY, "Proxy": _TORCH_REMEDY, "FakeTensor": _TORCH_REMEDY}
+
+
+def refuse_unreadable(array: Any, argument: str) -> None:
+    """Raise ArgumentError if ``array`` is traced, or is a tensor that does not store its values as plain elements."""
+    kind = type(array)
+    for base in kind.__mro__:
+        if base.__name__ in _TRACERS and base.__module__.startswith(("jax.", "torch.")):
+            found = f"a {kind.__name__}, which stands for an array while a function is traced"
+            raise ArgumentError(argument, found, "an array with values", _TRACERS[base.__name__])
+    if not hasattr(kind, "untyped_storage"):
+        return
+    torch = sys.modules.get("torch")
+    if torch is not None and is_recording(torch):
+        found = "a tensor of a function that is traced, which would keep this result as a constant"
+        raise ArgumentError(argument, found, "an ordinary tensor", _TORCH_REMEDY)
+    if getattr(array, "is_nested", False):
+        remedy = f"Pass torch.nested.to_padded_tensor({argument}, 0.0), and hide the padding with cqsa.lengths."
+        raise ArgumentError(argument, "a nested tensor", "one length for each axis", remedy)
+    if not has_memory(array):
+        found = f"a {kind.__name__} that has no memory of its own"
+        raise ArgumentError(argument, found, "stored elements", _memory_advice(array, argument))
+
+
+def is_recording(torch: Any) -> bool:
+    """Whether PyTorch records the operations on real tensors, as ``jit.trace`` and ``make_fx`` do."""
+    if torch.jit.is_tracing():  # an autograd.Function, which turns off forward gradients, is recorded as a whole
+        return bool(torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
+    proxies = sys.modules.get("torch.fx.experimental.proxy_tensor")
+    return proxies is not None and torch._C._len_torch_dispatch_stack() > 0 and proxies.get_proxy_mode() is not None
+
+
+def has_memory(tensor: Any) -> bool:
+    """Whether the storage of a PyTorch ``tensor`` exists. The address of the tensor is that plus an offset."""
+    try:
+        return bool(tensor.data_ptr() > tensor.storage_offset() * tensor.element_size()) or not tensor.numel()
+    except (RuntimeError, ValueError):  # it has no storage at all, or is not initialised
+        return False
+
+
+def _memory_advice(tensor: Any, argument: str) -> str:
+    for method, call in _GATHERING.items():
+        if hasattr(type(tensor), method):
+            return f"Pass {argument}.{call}."
+    if hasattr(type(tensor), "materialize") or getattr(tensor, "is_meta", False):  # a lazy module's, or a meta tensor
+        return "It has no values yet: load or compute them first."
+    if str(getattr(tensor, "layout", "torch.strided")) != "torch.strided":
+        return f"Pass {argument}.to_dense()."
+    torch = sys.modules.get("torch")
+    if torch is not None and torch._C._are_functorch_transforms_active():
+        return "Make the call outside the function that torch.func transforms, as with vmap or grad."
+    with suppress(AttributeError, RuntimeError):
+        if tensor.untyped_storage().nbytes() == 0 and not tensor._is_zerotensor():
+            return "Its storage was freed, as for sharded weights: gather or load its values first."
+    return f"Pass {argument}.clone(), or the plain tensor that it wraps."

@@ -1,0 +1,42 @@
+"""Keep ``torch.compile`` out of this package.
+
+It compiles every Python function that a compiled one calls, and replaces NumPy there by an imitation. That has other
+rounding, and arrays whose addresses kernels cannot use.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar, cast
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def untraced(function: Callable[P, T]) -> Callable[P, T]:
+    """Return a public ``function`` that runs as ordinary Python, also if a function of ``torch.compile`` calls it."""
+    disabled: Callable[P, T] | None = None
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        nonlocal disabled
+        if "torch._dynamo" not in sys.modules:  # nothing has been compiled
+            return function(*args, **kwargs)
+        if disabled is None:
+            disabled = _disable(function, call)
+        return disabled(*args, **kwargs)
+
+    # The mark of torch.compiler.disable: the caller's graph ends before this call.
+    vars(call)["_torchdynamo_disable"] = True
+    return call
+
+
+def _disable(function: Callable[P, T], wrapper: Callable[P, T]) -> Callable[P, T]:
+    torch: Any = sys.modules["torch"]
+    # All wrappers share their code, which would be compiled for each call until PyTorch warns of too many versions.
+    skip_code = getattr(torch._dynamo.eval_frame, "skip_code", None)
+    if skip_code is not None:
+        skip_code(wrapper.__code__)
+    return cast("Callable[P, T]", torch.compiler.disable(function))
