@@ -44,7 +44,8 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
         shaped = {name: array.reshape((*axes, *array.shape[1:])) for name, array in results.items()}
         if not request.reduction.keeps_library:  # such as statistics, which stay NumPy or CuPy arrays
             return shaped
-        return {name: like(array, request.row_array) for name, array in shaped.items()}
+        models = {name: request.argument(request.reduction.labelled_like(name)[0]) for name in shaped}
+        return {name: like(array, models[name]) for name, array in shaped.items()}
 
     return replace(request.with_arrays(inputs), mask=mask, bias=bias, out=out), restore
 
