@@ -21,6 +21,7 @@ from ...system.errors import DeviceMemoryError
 from ...system.lazy import lazy_attribute
 from ...system.limits import available_bytes
 from ...system.units import format_bytes
+from ...system.waits import wait_until
 
 # The driver allocates, too: the code of kernels, and the local memory of their threads.
 _DRIVER_BYTES = 1 << 30
@@ -176,12 +177,15 @@ class StagingPool:
     @contextmanager
     def lent(self) -> Iterator[StagingBuffer]:
         """Lend a buffer; if all are lent, wait for one."""
-        with self._loans:
+        wait_until(self._loans.acquire)
+        try:
             buffer = self._unused()
             try:
                 yield buffer
             finally:
                 self._free.put(buffer)
+        finally:
+            self._loans.release()
 
     def _unused(self) -> StagingBuffer:
         for buffers in self._free, self._spare:

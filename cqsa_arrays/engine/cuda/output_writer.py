@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from concurrent.futures import FIRST_EXCEPTION, Future, wait
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
@@ -13,6 +13,7 @@ from cupy.cuda import Event, runtime
 from ...planner.buffers import OUTPUT_SLOTS
 from ...scoring.ranges import Range
 from ...storage import ArraySink, Sink
+from ...system.waits import wait_for_all
 from ...system.workers import Workers
 from ..pages import Place, unflattened
 from .arena import StagingBuffer, StagingPool
@@ -87,7 +88,7 @@ class OutputWriter:
 
     def wait(self) -> None:
         """Wait until all slices are written; raise the error of any that failed."""
-        wait(self._in_flight, return_when=FIRST_EXCEPTION)
+        wait_for_all(self._in_flight)
         self.raise_errors()
 
     def close(self) -> None:

@@ -20,6 +20,7 @@ from ...planner.protocols import StateOutputs
 from ...scoring.ranges import Range
 from ...scoring.state_layout import part_of_state
 from ...storage import ArraySink
+from ...system.waits import next_of
 from ..pages import Place, unflattened
 from .kernel import DeviceState, QueuedKernel
 from .output_writer import OutputWriter, sleep_until_idle, slices_of
@@ -117,7 +118,7 @@ class OutputSlices(_WrittenResults):
             try:
                 stack.enter_context(self._device)
                 buffer = stack.enter_context(self._writer.staging.lent())
-                slot = self._free.get()
+                slot = next_of(self._free)
                 stack.callback(self._free.put, slot)
                 with buffer.stream:
                     buffer.stream.wait_event(ready)
@@ -160,7 +161,7 @@ class OutputTiles(_WrittenResults):
 
     def target(self, group: Group, chunk: Range, part: Range) -> Any:
         if chunk not in self._tiles:
-            slot = self._free.get()
+            slot = next_of(self._free)
             shape = group.rows_shape(chunk)
             flat = slot[: math.prod(shape) * self._output.row_bytes].view(np.dtype(self._output.dtype))
             rows = unflattened(flat, shape + self._output.shape, token_major=self._token_major)

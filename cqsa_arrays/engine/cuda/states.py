@@ -16,6 +16,7 @@ from ...planner import Group, Plan
 from ...planner.sizes import MEMORY
 from ...scoring.ranges import Range
 from ...scoring.state_layout import rows_of_state
+from ...system.waits import next_of
 from ..statefile import StateFile
 from ..states import StateStore
 from .arena import allocate_pinned
@@ -99,7 +100,7 @@ class DeviceStates(StateStore):
         """Load the state of a chunk for the last time; also return a function that releases its slot."""
         if self._is_spilled(chunk) and self._free.empty() and len(self._resident) < self._slot_count:
             # Wait for the slot of rows that are being written, rather than evict a state that is finished next.
-            self._free.put(self._free.get())
+            self._free.put(next_of(self._free))
         state = self.load(chunk, chunk, stream)
         slot = self._resident.pop(chunk)
         self._unsaved.discard(chunk)
@@ -137,7 +138,7 @@ class DeviceStates(StateStore):
         """Return an unused slot. If there is none, spill the least recently used state, or else wait for a release."""
         if not self._spills or not self._resident or not self._free.empty():
             assert len(self._resident) < self._slot_count, "no finished rows will release a slot"
-            return self._free.get()
+            return next_of(self._free)
         chunk, slot = self._resident.popitem(last=False)
         if self._on_disk:
             assert self._file is not None, "states on disk need a file"
