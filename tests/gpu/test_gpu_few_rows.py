@@ -59,7 +59,7 @@ def test_parts_of_the_keys_are_merged(family, rows, kind, divided):
 @pytest.mark.parametrize("family", ["few", "few, bfloat16", "few, float32", "few, float64"])
 def test_dimensions_of_few_rows(family, dim, value_dim, divided):
     divided(family, dim, value_dim)
-    one = case(family, dim, value_dim, rows=5, pieces=((0, 2000), (2000, 777)), seed=32)
+    one = case(family, dim, value_dim, rows=5, pieces=((0, 1536), (1536, 777)), seed=32)
     close(family, one, *everything(one), *launch(family, one, mask=EVERYTHING))
 
 

@@ -30,6 +30,7 @@ typedef unsigned int uint32;
 
 constexpr int MAX_PIECES = 64;
 constexpr int CONSTANTS = 32;
+constexpr int PART_UNIT = 768;  // the kernels of attention divide keys into parts of multiples of this
 constexpr double LN2 = 0.693147180559945309417;
 constexpr double LOG2E = 1.44269504088896340736;
 
@@ -348,6 +349,9 @@ __device__ const BlockView& view_of_rows(const Call& call, const Place& block, i
 // Tiles begin at multiples of TILE from the start of their piece.
 template <int TILE>
 struct Walk {
+    // A part limits only the walk, not the mask: both neighbours would add all of a tile in which a part ends.
+    static_assert(PART_UNIT % TILE == 0, "parts of the keys are whole tiles");
+
     int piece;
     int offset;  // where the current tile begins in the piece
     int end;     // where the block's view ends in the piece

@@ -34,6 +34,7 @@ constexpr int QUERY_PITCH = HEAD_DIM + (HEAD_DIM % 64 ? 0 : 32);
 // The number of words that a lane reads of one key, and of one value.
 constexpr int KEY_WORDS = HEAD_DIM / 32;
 constexpr int VALUE_WORDS = VALUE_DIM / 64;
+static_assert(BLOCK_ROWS % 16 == 0 && HEAD_DIM % 32 == 0 && VALUE_DIM % 64 == 0, "whole fragments and words");
 
 union Shared {
     uint16 queries[BLOCK_ROWS * QUERY_PITCH];

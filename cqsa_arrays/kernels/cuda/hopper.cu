@@ -27,6 +27,10 @@ constexpr int COPYING_REGISTERS = GROUPS == 2 ? 24 : 32;
 constexpr int COMPUTING_REGISTERS = GROUPS == 2   ? 240
                                     : GROUPS == 3 ? 160
                                                   : 112;
+static_assert(
+    128 * (COPYING_REGISTERS + GROUPS * COMPUTING_REGISTERS) <= 65536 / THREADS / 8 * 8 * THREADS,
+    "the groups share the registers with which the block starts");
+static_assert(BLOCK_ROWS <= 256 && BLOCK_KEYS <= 256 && BLOCK_KEYS % 16 == 0, "one copy, and whole steps of a product");
 
 // The online softmax of a thread's rows. Totals and origins are in local memory.
 struct Softmax {

@@ -24,6 +24,7 @@ constexpr int THREADS = 32 * WARPS;
 constexpr int ROWS = BLOCK_ROWS / 32;                     // rows of a thread
 constexpr int WARP_KEYS = BLOCK_KEYS / WARPS;             // a warp's keys of a tile
 constexpr int STEP_KEYS = WARP_KEYS < 8 ? WARP_KEYS : 8;  // keys that are scored at once
+static_assert(ROWS * 32 == BLOCK_ROWS && WARP_KEYS * WARPS == BLOCK_KEYS && WARP_KEYS % STEP_KEYS == 0, "whole steps");
 // A row accumulates its value columns, and the sum of its weights in one more column.
 constexpr int COLUMNS = VALUE_DIM + 1;
 constexpr int SUM_COLUMN = VALUE_DIM;

@@ -93,7 +93,7 @@ _HOPPER_TILES = {
     64: (BlockShape(256, 96, 20, stages=4),),
     128: (BlockShape(192, 128, 16, stages=2),),
     192: (BlockShape(128, 96, 12, stages=2),),
-    256: (BlockShape(128, 80, 12, stages=2),),
+    256: (BlockShape(128, 64, 12, stages=2),),
     384: (BlockShape(128, 48, 12, stages=2),),
     512: (BlockShape(128, 32, 12, stages=2),),
 }
@@ -102,7 +102,7 @@ _SCORED_HOPPER_TILES = {
     64: (BlockShape(128, 128, 12, stages=4),),
     128: (BlockShape(128, 128, 12, stages=3),),
     192: _HOPPER_TILES[192],
-    256: (BlockShape(128, 64, 12, stages=2),),
+    256: _HOPPER_TILES[256],
     384: _HOPPER_TILES[384],
     512: _HOPPER_TILES[512],
 }

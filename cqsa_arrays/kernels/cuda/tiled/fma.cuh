@@ -29,6 +29,7 @@ __device__ __forceinline__ int key_step(int n) { return 8 * n; }
 #endif
 constexpr int ROWS = WARP_ROWS * ROW_LANES / 32;  // per thread
 constexpr int KEYS = BLOCK_KEYS / ROW_LANES;      // per thread
+static_assert(ROWS * 32 * WARPS == BLOCK_ROWS * ROW_LANES && KEYS * ROW_LANES == BLOCK_KEYS, "each pair has a thread");
 constexpr int PACK = 16 / sizeof(REAL);           // elements per load
 typedef REAL Pairs[ROWS][KEYS];
 

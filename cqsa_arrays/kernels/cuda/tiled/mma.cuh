@@ -9,6 +9,7 @@ constexpr int ROW_LANES = 4;
 constexpr int LANE_STEP = 1;
 constexpr int ROWS = WARP_ROWS / 8;
 constexpr int KEYS = BLOCK_KEYS / ROW_LANES;
+static_assert(BLOCK_ROWS % (16 * WARPS) == 0 && BLOCK_KEYS % 16 == 0 && HEAD_DIM % 16 == 0, "whole fragments");
 typedef float Pairs[ROWS][KEYS];
 
 __device__ __forceinline__ int row_of(int i) {
