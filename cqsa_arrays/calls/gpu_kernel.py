@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ..engine import make_ready
-from ..kernels.cuda.failures import REPORT, kernel_error, warn_of_substitute
+from ..kernels.cuda.failures import kernel_error, warn_of_substitute
 from ..planner import Plan, Problem
 from ..planner.kernel import GENERAL
 from ..storage.partfile import PASSES_SUFFIX
@@ -36,7 +36,7 @@ def plan_with_sound_kernel(request: Request, problem: Problem, gpu: Gpu, plan_of
             raise
         plan = plan_of(replace(problem, general_kernel=True))
         _require_general_kernel(plan, gpu, failure)
-        warn_of_substitute(failure.cause, "The general GPU kernel")
+        warn_of_substitute(failure, "The general GPU kernel")
     return plan
 
 
@@ -58,10 +58,12 @@ def _require_general_kernel(plan: Plan, gpu: Gpu, first_failure: GpuKernelError)
     except GpuKernelError as failure:
         if failure.cause == first_failure.cause:  # the operation has only this kernel
             raise first_failure from None
-        raise kernel_error(f"{first_failure.cause}. The general kernel fails too: {failure.cause}") from None
+        cause = f"{first_failure.cause}. The general kernel fails too: {failure.cause}"
+        advice = " ".join(dict.fromkeys([first_failure.advice, failure.advice]))
+        raise kernel_error(cause, advice) from None
     except DeviceError as error:
-        consequence = "This process can no longer use the GPU; a new one avoids that kernel"
-        raise kernel_error(f"{first_failure.cause}. {consequence}") from error
+        cause = f"{first_failure.cause}. This process can no longer use the GPU, but a new one may"
+        raise kernel_error(cause, first_failure.advice) from error
 
 
 def _refusal_of_worker(request: Request, plan: Plan, failure: GpuKernelError) -> DeviceError:
@@ -74,7 +76,7 @@ def _refusal_of_worker(request: Request, plan: Plan, failure: GpuKernelError) ->
         device = plan.device
         target = "the general kernel"
     return DeviceError(
-        f"{failure.cause}. The job of {out} began with this kernel, so this process takes no lane. {REPORT}"
+        f"{failure.cause}. The job of {out} began with this kernel, so this process takes no lane. {failure.advice}"
         f" To move the job to {target}, which changes last bits, stop all workers and use ",
         Call("resume", out, (Choice("device", device),)),
         " here. On another machine, it can go on as it is.",

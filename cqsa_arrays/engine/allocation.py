@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from ..kernels.cuda.failures import failures_on
 from ..planner import Plan
 from ..storage.halves import load_conversions
 from ..storage.inputs import Inputs
@@ -51,10 +52,12 @@ def make_ready(plan: Plan) -> None:
         threads = 2 * sizes.threads + 3  # kernel and output; read-ahead, progress bar, commits
         maps.allocate(plan.memory_bytes + threads * stack_bytes() + HEAP_BYTES, np.uint8)
     else:
-        first, *_ = plan.device.split(",")  # the others are of the same model
-        with gpu_scope(int(first.removeprefix("cuda:"))):
-            cuda_arena.make_room(plan.memory_bytes)
-            problem.reduction.load(problem, sizes, gpu=True)
+        first, *others = (int(name.removeprefix("cuda:")) for name in plan.device.split(","))
+        # The others are of the same model, so they can differ only by what has failed on them.
+        for index in (first, *filter(failures_on, others)):
+            with gpu_scope(index):
+                cuda_arena.make_room(plan.memory_bytes)
+                problem.reduction.load(problem, sizes, gpu=True)
 
 
 def allocate(

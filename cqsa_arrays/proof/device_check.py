@@ -111,7 +111,7 @@ class DeviceReport:
         verdict = f"{'PASSED' if self.passed else 'FAILED'}: {good} of {len(self.results)} cases agree with float64."
         if self.kernel_failures:
             failures += [f"not used on {failure.machine}: {failure.cause}" for failure in self.kernel_failures]
-            verdict += f" Some kernels have failed here. {REPORT} {retry_advice()}".rstrip()
+            verdict += f" Some kernels have failed here. {REPORT} {retry_advice()}"
         if not any(result.gpu for result in self.results):
             verdict += " No GPU was checked; the top of this report says why."
         return "\n".join([str(self.machine), "", *self._table(), "", _LEGEND, *failures, verdict])
@@ -141,7 +141,7 @@ def check_devices(*, measure: bool = True) -> DeviceReport:
     models = sorted(first_of_each_model.values(), key=lambda gpu: gpu.name)
     results = [result for case in CASES for dtype in case.dtypes for result in _check(case, dtype, models, measure)]
     unusable = not models and cupy_obstacle() is not NO_CUPY
-    kernel_failures = tuple(failure for gpu in models for failure in failures_on(gpu.index or 0))
+    kernel_failures = tuple(failure for gpu in usable_gpus() for failure in failures_on(gpu.index or 0))
     return DeviceReport(examine(measure=False), tuple(results), unusable, kernel_failures)
 
 

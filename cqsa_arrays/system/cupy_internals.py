@@ -16,9 +16,19 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
-from .errors import KernelError
+from .errors import CompilerError, KernelError
 
 _OUT_OF_MEMORY = 2  # the status, in both the runtime and the driver
+# The statuses that a kernel can cause, in both the runtime and the driver. Others come from the GPU, the driver or the
+# installation, such as an error of the memory's ECC.
+_KERNEL_STATUSES = frozenset({
+    1, 9, 98, 701,  # a launch with an invalid value, grid or function, or with too many registers
+    200, 209, 218, 222,  # code that is invalid, or is not for this GPU or driver
+    700, 702, 710, 714, 715, 716, 717, 718, 719,  # a crash, or a kernel that does not end
+})  # fmt: skip
+_NVRTC_ERROR_COMPILATION = 6
+# cuBLAS reports a full GPU as NOT_INITIALIZED or as ALLOC_FAILED.
+_CUBLAS_WITHOUT_MEMORY = (1, 3)
 _CUBLAS = "cupy_backends.cuda.libs.cublas"
 _COMPUTE_DEFAULT = 1  # CuPy's COMPUTE_TYPE_DEFAULT
 # CuPy has one compute type for the process, so the last thread that leaves ``without_tf32`` restores it.
@@ -49,14 +59,18 @@ def architecture(capability: tuple[int, int]) -> str | None:
 
 
 def compile_cubin(text: str, options: Sequence[str]) -> bytes:
-    """Return the machine code of the CUDA C++ ``text``. Raises KernelError with the compiler's log."""
+    """Return the machine code of the CUDA C++ ``text``. Raises KernelError with the compiler's log.
+
+    That is a CompilerError unless the text has errors.
+    """
     nvrtc = _cuda().nvrtc
     program = nvrtc.createProgram(text, "attend.cu", (), ())
     try:
         nvrtc.compileProgram(program, tuple(options))
         return bytes(nvrtc.getCUBIN(program)) + b"\0"  # CuPy drops the last byte, as if it ended a string
     except nvrtc.NVRTCError as error:
-        raise KernelError(f"NVRTC {nvrtc_version()}: {error}: {nvrtc.getProgramLog(program)}") from error
+        kind = KernelError if error.status == _NVRTC_ERROR_COMPILATION else CompilerError
+        raise kind(f"NVRTC {nvrtc_version()}: {error}: {nvrtc.getProgramLog(program)}") from error
     finally:
         nvrtc.destroyProgram(program)
 
@@ -83,7 +97,7 @@ def multiply_transposed(a: Matrices, b: Matrices, out: Matrices, shape: tuple[in
     16 bits, and allow no wider result.
     """
     library = cublas()
-    handle = _cuda().get_cublas_handle()
+    handle = cublas_handle()
     count, rows, depth, columns = shape
     real, compute = (ctypes.c_double, _COMPUTE_64F) if out.dtype == "float64" else (ctypes.c_float, _COMPUTE_32F)
     # cuBLAS computes alpha * product + beta * out. It reads both numbers by address, in the type of its sums.
@@ -146,6 +160,19 @@ def cublas() -> Any:
     return _cuda().cublas
 
 
+def cublas_handle() -> int:
+    """Return this thread's handle of cuBLAS on the current GPU. A new one may need the idle memory of CuPy's pool."""
+    import cupy
+
+    try:
+        return cupy.cuda.get_cublas_handle()
+    except cublas().CUBLASError as error:
+        if error.status not in _CUBLAS_WITHOUT_MEMORY:
+            raise
+    cupy.get_default_memory_pool().free_all_blocks()
+    return cupy.cuda.get_cublas_handle()
+
+
 def library_errors() -> tuple[Any, ...]:
     """Return the exception classes of CUDA's runtime and driver, of CuPy's compiler, and of cuBLAS if it is loaded."""
     classes = runtime_error(), driver_error(), _cuda().compiler.CompileException
@@ -156,6 +183,22 @@ def library_errors() -> tuple[Any, ...]:
 def is_out_of_memory(error: BaseException | None) -> bool:
     """Whether ``error`` is that of CUDA's runtime or driver for a lack of memory."""
     return getattr(error, "status", None) == _OUT_OF_MEMORY
+
+
+def is_kernel_fault(error: BaseException) -> bool:
+    """Whether ``error`` is a status of CUDA's runtime or driver that the kernel itself can have caused."""
+    return isinstance(error, (runtime_error(), driver_error())) and error.status in _KERNEL_STATUSES
+
+
+def is_cublas_without_memory(error: BaseException) -> bool:
+    """Whether ``error`` is one by which cuBLAS reports a full GPU."""
+    binding = sys.modules.get(_CUBLAS)
+    return binding is not None and isinstance(error, binding.CUBLASError) and error.status in _CUBLAS_WITHOUT_MEMORY
+
+
+def gpu_uuid(index: int) -> str:
+    """Return the identity of GPU ``index``, which differs between cards. CuPy ends it at its first byte of 0."""
+    return bytes(_cuda().runtime.getDeviceProperties(index).get("uuid", b""))[:16].hex()
 
 
 def pool_error() -> Any:

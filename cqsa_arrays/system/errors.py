@@ -56,6 +56,14 @@ class BudgetError(CqsaError, MemoryError):
     """A memory budget that is too small for the smallest unit of the work."""
 
     needed_bytes = 0  # the smallest budget, if it is known
+    needed_host_bytes = 0  # the smallest ``host_memory``, if a GPU's budget is enough but that of its host is not
+
+    def with_advice(self, *parts: object) -> BudgetError:
+        """Return this error with ``parts`` at the end of its message."""
+        error = BudgetError(self.phrase, *parts)
+        error.needed_bytes = self.needed_bytes
+        error.needed_host_bytes = self.needed_host_bytes
+        return error
 
 
 class DeviceError(CqsaError, RuntimeError):
@@ -66,10 +74,15 @@ class KernelError(DeviceError):
     """A kernel does not compile, or fails its self-test. Calls catch it to use another kernel."""
 
 
+class CompilerError(KernelError):
+    """A compiler that fails for a reason of its own, such as a missing library, and not for the text of a kernel."""
+
+
 class GpuKernelError(KernelError):
     """A GPU kernel does not compile, load or launch, or fails its self-test."""
 
     cause = ""  # the message without its advice
+    advice = ""  # sentences that say what to do, and when the kernel is tried again
 
 
 class DeviceMemoryError(DeviceError, MemoryError):

@@ -21,7 +21,7 @@ MIN_NVRTC = (12, 4)
 # The first NVRTC that compiles for a major compute capability, if that is later than MIN_NVRTC.
 _FIRST_NVRTC = {10: (12, 8), 11: (13, 0), 12: (12, 8)}
 _INSTALL = f"pip install '{CUPY_REQUIREMENTS[13]}' (with cuda12x for a driver older than 580)"
-_REINSTALL = f"Reinstall CuPy: pip uninstall cupy cupy-cuda12x cupy-cuda13x, then {_INSTALL}."
+REINSTALL = f"Reinstall CuPy: pip uninstall cupy cupy-cuda12x cupy-cuda13x, then {_INSTALL}."
 WRITABLE_CACHE = "CuPy needs a folder for its kernels: set CUPY_CACHE_DIR to one that you can write."
 # Statuses of CUDA's runtime.
 _NOT_INITIALIZED = 3
@@ -62,7 +62,7 @@ def _import_obstacle() -> Obstacle | None:
     try:
         import cupy
     except Exception as error:  # noqa: BLE001 - a broken installation raises whatever its libraries raise
-        remedy = WRITABLE_CACHE if is_cache_error(error) else _REINSTALL
+        remedy = WRITABLE_CACHE if is_cache_error(error) else REINSTALL
         return Obstacle(f"CuPy cannot be imported ({_summary(error)})", remedy)
     if not hasattr(cupy, "RawModule"):
         path = next(iter(getattr(cupy, "__path__", ())), getattr(cupy, "__file__", "cupy"))
@@ -91,7 +91,7 @@ def _driver_obstacle() -> Obstacle | None:
     if not version:  # CUDA reports a missing driver as one that is too old
         return Obstacle("there is no NVIDIA driver", "For an NVIDIA GPU, install its driver.", ordinary=True)
     # If a build of CuPy exists for that CUDA, the wrong build is installed.
-    remedy = _REINSTALL if version // 1000 in CUPY_REQUIREMENTS else "Update the NVIDIA driver."
+    remedy = REINSTALL if version // 1000 in CUPY_REQUIREMENTS else "Update the NVIDIA driver."
     return Obstacle(f"the driver, {driver_version()}, is too old for this CuPy", remedy)
 
 
@@ -135,7 +135,7 @@ def _missing_library(library: str, error: Exception) -> Obstacle:
     import cupy
 
     requirement = CUPY_REQUIREMENTS.get(cupy.cuda.runtime.runtimeGetVersion() // 1000)
-    remedy = f"Install it: pip install '{requirement}'." if requirement else _REINSTALL
+    remedy = f"Install it: pip install '{requirement}'." if requirement else REINSTALL
     return Obstacle(f"{library} cannot be loaded ({_summary(error)})", remedy)
 
 

@@ -12,11 +12,23 @@ import pytest
 from support import mock_cuda
 from support.mock_cuda.devices import device_at
 from support.our_threads import ours_alive
+from support.random_calls.launches import coverage_lines
 
 from cqsa_arrays.kernels.cuda import failures
 from cqsa_arrays.system import devices
 from cqsa_arrays.system.codefiles import CodeFile
 from cqsa_arrays.system.devices import MIN_CAPABILITY, Gpu, gpus
+
+
+def pytest_terminal_summary(terminalreporter) -> None:
+    """Report which variants the random calls of all processes have not launched."""
+    reports = terminalreporter.getreports("passed")
+    records = [value for report in reports for name, value in report.user_properties if name == "launched"]
+    if records:
+        capability, _ = records[0]
+        launched = {variant for _, variants in records for variant in variants}
+        terminalreporter.section("kernels of the random calls")
+        terminalreporter.line("\n".join(coverage_lines(tuple(capability), launched)))
 
 
 @pytest.fixture(scope="session")
@@ -59,7 +71,7 @@ def no_kernel_fails(request, monkeypatch, tmp_path_factory):
     file = CodeFile([tmp_path_factory.mktemp("failures")], "failures", b"", "")
     monkeypatch.setattr(failures, "failures_file", lambda: file)
     monkeypatch.setattr(failures, "_UNSAVED", {})
-    failures.warn_of_substitute.cache_clear()
+    failures._warn_once.cache_clear()
     yield
     assert file.load() is None or "sabotage" in request.fixturenames, file.load()
 
@@ -75,8 +87,8 @@ def share_of_the_gpu(request):
     import cupy
 
     pool = cupy.get_default_memory_pool()
-    # The other half is for contexts, and for the buffers of plans.
-    pool.set_limit(total_bytes // (2 * worker["workercount"]))
+    if worker["workercount"] > 1:  # the other half is for contexts, and for the buffers of plans
+        pool.set_limit(total_bytes // (2 * worker["workercount"]))
     yield
     try:
         cupy.cuda.Device().synchronize()

@@ -3,7 +3,10 @@
 import json
 import os
 import re
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
 import h5py
 import numpy as np
@@ -74,6 +77,7 @@ def assert_general_kernel_takes_over(caplog, reason):
     assert reason in warning
     assert "The general GPU kernel computes instead" in warning
     assert "cqsa doctor --check --json" in warning
+    assert f"when you delete {failures.failures_file().folders[0]}" in warning
 
 
 @pytest.mark.parametrize(
@@ -104,13 +108,93 @@ def test_a_lack_of_memory_is_not_the_fault_of_a_kernel(sabotage, monkeypatch):
 
 
 @on_the_mock
+@pytest.mark.parametrize("function", ["cuModuleLoad", "cuLaunchKernel"])
+@pytest.mark.parametrize("status", [46, 214, 802, 999], ids=["busy", "ECC", "not ready", "unknown"])
+def test_a_sick_gpu_bans_no_kernel(sabotage, specialised, caplog, function, status):
+    with pytest.MonkeyPatch.context() as sick:
+        break_driver(sick, function, status)
+        assert_close(cqsa.attention(*ARRAYS, out="sick.h5")[...], exact(*ARRAYS)[0])
+    [warning] = warnings_in(caplog)
+    assert warning.endswith("Later calls try again.")
+    assert failures.failures_on(0) == []
+    cqsa.attention(*ARRAYS, out="out.h5")
+    assert arithmetic_of("out.h5").endswith(f" {specialised}")
+
+
+@on_the_mock
+@pytest.mark.parametrize("status", [1, 3])
+def test_a_gpu_that_is_too_full_for_cublas_bans_no_layer(sabotage, caplog, status):
+    from support.mock_cuda.abi import CudaError
+    from support.mock_cuda.linking import FUNCTIONS
+
+    x = np.ones((8, 8), "f4")
+
+    def linear(x):
+        with ThreadPoolExecutor(1) as pool:  # each thread makes a handle of its own
+            return host(pool.submit(cqsa.linear, x, x).result())
+
+    with patch.dict(FUNCTIONS, cublasCreate_v2=Mock(side_effect=CudaError(status))):
+        with pytest.raises(cqsa.DeviceError, match="probably full"):
+            linear(cupy.asarray(x))
+        assert (linear(x) == 8).all()
+    [warning] = warnings_in(caplog)
+    assert "The CPU computes instead" in warning
+    assert failures.failures_on(0) == []
+
+    # Idle memory of CuPy's pool makes room for the handle.
+    create = FUNCTIONS["cublasCreate_v2"]
+
+    def create_if_room(*arguments):
+        if cupy.get_default_memory_pool().free_bytes() > 1 << 20:
+            raise CudaError(status)
+        return create(*arguments)
+
+    cupy.empty(8 << 20, "u1")
+    with patch.dict(FUNCTIONS, cublasCreate_v2=create_if_room):
+        assert (linear(cupy.array(x)) == 8).all()
+
+
+def test_a_broken_compiler_bans_no_kernel(sabotage, monkeypatch, tmp_path, caplog):
+    def without_builtins(*_):
+        raise cupy.cuda.nvrtc.NVRTCError(7)
+
+    monkeypatch.setenv("CUPY_CACHE_DIR", str(tmp_path / "empty"))
+    with monkeypatch.context() as broken:
+        broken.setattr(cupy.cuda.nvrtc, "compileProgram", without_builtins)
+        with pytest.raises(cqsa.DeviceError, match=r"the compiler does not work.*BUILTIN.*Reinstall CuPy"):
+            cqsa.attention(*ARRAYS, device="cuda:0")
+        assert_close(cqsa.attention(*ARRAYS), exact(*ARRAYS)[0])
+    assert failures.failures_on(0) == []
+    caplog.clear()
+    assert_close(cqsa.attention(*ARRAYS, device="cuda:0"), exact(*ARRAYS)[0])
+    assert not warnings_in(caplog)
+
+
+@on_the_mock
+def test_a_failure_holds_only_for_its_card_and_for_a_week(sabotage, specialised, two_gpus, monkeypatch):
+    def kernel_on(device):
+        cqsa.attention(*ARRAYS, device=device, out="out.h5", options=cqsa.Options(overwrite=True))
+        return arithmetic_of("out.h5").split()[1]
+
+    break_driver(monkeypatch, "cuLaunchKernel", 719)
+    assert kernel_on("cuda:1") == "general-forward.cu"
+    assert [len(failures.failures_on(index)) for index in (0, 1)] == [0, 1]
+    assert kernel_on("cuda:0") == specialised
+    assert kernel_on("cuda:1") == kernel_on(["cuda:0", "cuda:1"]) == "general-forward.cu"
+
+    [failure] = failures.failures_on(1)
+    monkeypatch.setattr(failures, "time", SimpleNamespace(time=lambda: failure.recorded_s + 7.01 * 24 * 3600))
+    assert kernel_on("cuda:1") == specialised
+
+
+@on_the_mock
 def test_after_a_crash_the_cpu_computes_and_the_next_process_takes_the_general_kernel(sabotage, specialised, caplog):
-    with pytest.MonkeyPatch.context() as patch:
-        break_driver(patch, "cuLaunchKernel", 719, lasting=True)
+    with pytest.MonkeyPatch.context() as crashing:
+        break_driver(crashing, "cuLaunchKernel", 719, lasting=True)
         for _ in range(2):
             assert_close(cqsa.attention(*ARRAYS), exact(*ARRAYS)[0])
     [warning] = warnings_in(caplog)
-    assert "can no longer use the GPU; a new one avoids that kernel. The CPU computes instead" in warning
+    assert "can no longer use the GPU, but a new one may. The CPU computes instead" in warning
     assert len(failures.failures_on(0)) == 1
     caplog.clear()
     assert_general_kernel_takes_over(caplog, "CUDA reports")

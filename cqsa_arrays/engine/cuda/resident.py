@@ -21,6 +21,7 @@ from ...planner.protocols import OnGpu
 from ...scoring.ranges import Range
 from ...storage import ArraySink, Sink
 from ...storage.inputs import Inputs
+from ...system.cupy_internals import cublas_handle
 from ...system.gpu_scope import gpu_scope
 from ...system.trace import add_span, now
 from ...system.workers import reusable_workers
@@ -74,10 +75,9 @@ class DeviceResident(Resident):
         self.problem = problem
         self.read_ahead_bytes = READ_AHEAD_BYTES if problem.on_disk_bytes else None
         self._device = device = stack.enter_context(gpu_scope(int(plan.device.removeprefix("cuda:"))))
-        device.use()  # compiled code needs a CUDA context, which a thread has only once it has used a device
         gpu_reduction: OnGpu = OnGpu.of(problem.reduction)
         if gpu_reduction.uses_cublas:
-            _ = device.cublas_handle  # takes its memory now, when a smaller plan can still make up for it
+            cublas_handle()  # takes its memory now, when a smaller plan can still make up for it
 
         # Inputs.
         accesses = {name: access_to(inputs[name], in_place=operand.in_place) for name, operand in problem.inputs}

@@ -18,7 +18,7 @@ from ...kernels.base import KeyBlock
 from ...kernels.cuda.cache import cache_file
 from ...kernels.cuda.call import PART_UNIT, Finish
 from ...kernels.cuda.cubin import load
-from ...kernels.cuda.failures import describe_machine, record_failure, require_no_failure
+from ...kernels.cuda.failures import cuda_failure, describe_machine, record_failure, require_no_failure
 from ...kernels.cuda.few import merge_variant
 from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.parts import kept_scores
@@ -132,13 +132,24 @@ def _run_trial(name: str, code: object, dims: tuple[int, ...], options: Sequence
     except library_errors() as error:
         if is_out_of_memory(error):
             raise
-        mismatch = f"CUDA reports {error}"
-    if mismatch:
         _CLEARED.clear()  # the same code may have passed for other dimensions
+        cause = _crash_behind(error)
+        raise cuda_failure(code, index, f"{name} fails its self-test (CUDA reports {cause})", options, cause) from error
+    if mismatch:
+        _CLEARED.clear()
         raise record_failure(code, index, f"{name} fails its self-test ({mismatch})", options)
     if is_conclusive:
         passed.save(b"")
     return is_conclusive
+
+
+def _crash_behind(error: Exception) -> Exception:
+    """Return the error of a kernel that has crashed, or else ``error``. cuBLAS does not report crashes."""
+    try:
+        cupy.cuda.get_current_stream().synchronize()
+    except library_errors() as crash:
+        return crash
+    return error
 
 
 def _compute(probe: Probe, variant: Variant, merged: bool) -> tuple[np.ndarray, np.ndarray]:

@@ -15,12 +15,12 @@ import cupy
 
 from ...system.cupy_internals import architecture, compile_cubin, is_out_of_memory, library_errors, nvrtc_version
 from ...system.devices import describe_gpu
-from ...system.errors import DeviceError, KernelError
-from ...system.gpu_health import MIN_NVRTC, newer_compiler_advice
+from ...system.errors import CompilerError, DeviceError, KernelError
+from ...system.gpu_health import MIN_NVRTC, REINSTALL, newer_compiler_advice
 from ...system.platforms import host
 from ...version import __version__
 from .cache import cache_file
-from .failures import record_failure, require_no_failure
+from .failures import cuda_failure, passing_failure, record_failure, require_no_failure
 from .source import flattened
 from .variant import Variant
 
@@ -48,9 +48,12 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
     text = flattened(variant.path)
     name = f"the kernel {variant.source} for {variant.element}"
     cache_key = text, options
-    require_no_failure(cache_key, device_index)  # a kernel that has failed on such a machine is not tried again
+    require_no_failure(cache_key, device_index)  # a kernel that has failed on this GPU is not tried again
     try:
         code = compiled(text, options, log_compilation)
+    except CompilerError as error:
+        cause = f"the compiler does not work: {shorten(str(error), 300)}{_old_compiler_advice()}"
+        raise passing_failure(device_index, cause.rstrip("."), REINSTALL) from error
     except KernelError as error:
         log = str(error.phrase)
         cause = f"{name} does not compile: {_first_error(log)}{_old_compiler_advice()}"
@@ -63,7 +66,7 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
         if is_out_of_memory(error):  # that is no fault of the kernel, so it is not recorded
             raise
         cupy.cuda.get_current_stream().synchronize()  # if earlier work has crashed, raise that error instead
-        raise record_failure(cache_key, device_index, f"{name} cannot be loaded: {error}", options) from error
+        raise cuda_failure(cache_key, device_index, f"{name} cannot be loaded: {error}", options, error) from error
     # Warps that hand registers to each other need all of a multiprocessor's, which threads get in multiples of 8. With
     # fewer, they would wait forever for registers that the others cannot release.
     registers = _REGISTERS // variant.threads // 8 * 8

@@ -297,7 +297,7 @@ class CudaKernel:
         except GpuKernelError as failure:
             variant = self._variant_for(general=True)
             self._check(variant, False)
-            warn_of_substitute(failure.cause, "The general GPU kernel")
+            warn_of_substitute(failure, "The general GPU kernel")
         return variant
 
     def _slices(self, variant: Variant, call: np.ndarray) -> list[Launch]:

@@ -21,17 +21,21 @@ class Status(enum.IntEnum):
     OUT_OF_MEMORY = 2
     NOT_INITIALIZED = 3
     INVALID_PITCH = 12
+    DEVICE_UNAVAILABLE = 46
     NO_DEVICE = 100
     INVALID_DEVICE = 101
     INVALID_IMAGE = 200
     INVALID_CONTEXT = 201
     NO_BINARY_FOR_GPU = 209
+    ECC_UNCORRECTABLE = 214
     FILE_NOT_FOUND = 301
     INVALID_HANDLE = 400
     NOT_FOUND = 500
     NOT_READY = 600
     LAUNCH_FAILED = 719
     NOT_SUPPORTED = 801
+    SYSTEM_NOT_READY = 802
+    UNKNOWN = 999
 
 
 _NAMES = {status: ctypes.create_string_buffer(f"CUDA_ERROR_{status.name}".encode()) for status in Status}

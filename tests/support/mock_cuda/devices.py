@@ -21,6 +21,7 @@ _FIRST_CONTEXT = 4096
 class Device:
     architecture: int
     total_bytes: int
+    uuid: bytes
 
     @property
     def shared_bytes(self):
@@ -36,11 +37,13 @@ current = _Thread()
 
 @functools.cache
 def _initialize():
+    total_bytes = int(os.environ.get("MOCK_GPU_BYTES", 2 << 30))
     architectures = os.environ["MOCK_GPUS"].split(",")
+    devices = [Device(int(one), total_bytes, b"mock card %6d" % index) for index, one in enumerate(architectures)]
     if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
         valid = itertools.takewhile(lambda one: one.isdigit() and int(one) < len(architectures), visible.split(","))
-        architectures = [architectures[int(index)] for index in valid]
-    return os.getpid(), [Device(int(one), int(os.environ.get("MOCK_GPU_BYTES", 2 << 30))) for one in architectures]
+        devices = [devices[int(index)] for index in valid]
+    return os.getpid(), devices
 
 
 def visible_devices():
@@ -98,10 +101,12 @@ def cudaDeviceGetAttribute(to, attribute: Int, index: Int):
 
 
 def cudaGetDeviceProperties(to, index: Int):
-    """Name, memory, warp size, compute capability and multiprocessors, in the layout of CUDA 13."""
+    """Name, UUID, memory, warp size, compute capability and multiprocessors, in the layout of CUDA 13."""
     device = device_at(index)
     name, capability = b"Mock sm_%d" % device.architecture, divmod(device.architecture, 10)
-    data = struct.pack("256s32xQ12xi48xii16xi620x", name, device.total_bytes, 32, *capability, MULTIPROCESSORS)
+    data = struct.pack(
+        "256s16s16xQ12xi48xii16xi620x", name, device.uuid, device.total_bytes, 32, *capability, MULTIPROCESSORS
+    )
     ctypes.memmove(to, data, len(data))
 
 

@@ -375,7 +375,7 @@ class Function:
 class Nvrtc:
     """Machine code is the options, one a line. A program is the list of its options: threads compile side by side."""
 
-    NVRTCError = type("NVRTCError", (RuntimeError,), {})
+    NVRTCError = type("NVRTCError", (RuntimeError,), {"status": 6})
 
     def __init__(self) -> None:
         self.compiled = 0
