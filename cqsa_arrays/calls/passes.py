@@ -10,12 +10,14 @@ from typing import Any
 
 from ..durable.call_record import pass_path
 from ..kernels.cuda.failures import warn_of_substitute
-from ..planner.protocols import Fusing
+from ..planner.protocols import Fusing, StateOutputs
 from ..planner.reduction import Reduction
 from ..storage import is_on_gpu
 from ..storage.partfile import PASSES_SUFFIX
-from ..system.errors import BudgetError, GpuKernelError
+from ..system.errors import BudgetError, CqsaError, GpuKernelError
 from ..system.gpu_scope import is_cupy
+from ..system.units import format_bytes
+from ..system.wording import Choice
 from .out_arrays import check_arrays, dtype_of, given_arrays
 from .placement import BEGUN_THERE, device_for, may_leave_gpu, place
 from .prepare import check_pass, checked_request, plan_pass
@@ -23,6 +25,8 @@ from .request import Job, Pass, Pending, Request
 from .results import gpu_of_results
 
 logger = logging.getLogger("cqsa_arrays")
+# The output file that a refusal proposes.
+EXAMPLE_OUT = "out.h5"
 
 
 def check_call(
@@ -152,7 +156,33 @@ def _computed_targets(request: Request, targets: Sequence[Any]) -> tuple[Any, ..
 
 
 def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[Job]:
-    """Return the job of each of the ``passes`` of ``request``. Raises the BudgetError of the one that needs most.
+    """Return the job of each of the ``passes`` of ``request``. Raises the BudgetError of the one that needs most."""
+    try:
+        return _plan_with_changes(request, passes, stack)
+    except BudgetError as error:
+        if not _fits_with_output_file(request):
+            raise
+        outputs = [output for checked in passes for output in checked.outputs]
+        size = format_bytes(sum(output.size_bytes for output in outputs if output.name in request.reduction.returns))
+        advice = " Or pass ", Choice("out", EXAMPLE_OUT), f": then the result, {size}, is not in memory."
+        raise error.with_advice(*advice) from None
+
+
+def _fits_with_output_file(request: Request) -> bool:
+    """Whether a call that returns new arrays has a plan in the same budgets if it writes a file instead."""
+    if request.out is not None or StateOutputs.of(request.reduction).returns_state:  # statistics have no ``out``
+        return False
+    try:
+        with ExitStack() as stack:
+            to_file = checked_request(replace(request, out=EXAMPLE_OUT, dry_run=True))
+            _plan_with_changes(to_file, check_call(to_file, stack), stack)
+    except CqsaError:
+        return False
+    return True
+
+
+def _plan_with_changes(request: Request, passes: list[Pass], stack: ExitStack) -> list[Job]:
+    """Return the jobs of ``plan_passes``.
 
     If planning fails, the call is checked and planned again with one of these changes:
 
@@ -166,7 +196,7 @@ def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[
     except GpuKernelError as failure:
         if not may_leave_gpu(request, passes[0]):
             raise
-        warn_of_substitute(failure.cause, "The CPU")
+        warn_of_substitute(failure, "The CPU")
         request = replace(request, device="cpu").with_state(device_reason="no kernel works on the GPU")
         passes = check_call(request, stack)
     except BudgetError as error:
@@ -183,7 +213,7 @@ def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[
             passes = check_call(request, stack, compares_devices=False)
         else:
             raise
-    return plan_passes(request, passes, stack)
+    return _plan_with_changes(request, passes, stack)
 
 
 def _plan_without_room(request: Request, stack: ExitStack, refusal: BudgetError) -> list[Job]:
@@ -193,14 +223,15 @@ def _plan_without_room(request: Request, stack: ExitStack, refusal: BudgetError)
     """
     try:
         on_host = request.with_state(earlier_place="host")
-        return plan_passes(on_host, check_call(on_host, stack), stack)
+        return _plan_with_changes(on_host, check_call(on_host, stack), stack)
     except BudgetError as error:
         if 0 < error.needed_bytes < refusal.needed_bytes:
             refusal = error
         try:  # version 0.2.0 did not count them, and its budgets must stay enough
             jobs = _plan_each(check_call(request.with_state(earlier_place="beside the budget"), stack))
-        except BudgetError:
-            raise refusal from None
+        except BudgetError as last_refusal:
+            # If only the host is too small now, a larger budget of the GPU would not help.
+            raise last_refusal if last_refusal.needed_host_bytes else refusal from None
         logger.warning("the results of earlier passes stay on the GPU, outside the budget. To count them: %s", refusal)
         return jobs
 
@@ -221,5 +252,5 @@ def _plan_each(passes: list[Pass]) -> list[Job]:
         except BudgetError as error:
             errors.append(error)
     if errors:
-        raise max(errors, key=lambda error: error.needed_bytes)
+        raise max(errors, key=lambda error: (error.needed_bytes, error.needed_host_bytes))
     return jobs

@@ -14,7 +14,7 @@ from ..kernels.plain.processor import numba_target
 from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
 from ..planner.kernel import GENERAL, NUMBA
 from ..planner.launches import with_short_launches, with_short_parts
-from ..planner.protocols import Compiled, StateOutputs
+from ..planner.protocols import Compiled
 from ..planner.symmetry import SYMMETRIC, is_symmetric
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
@@ -59,39 +59,13 @@ def plan_for(
     )
     leaves_choice_open = options.cover == "auto" and chunks is None and lanes == 1 and not begun
     is_tunable = problem.skipping is None and not Compiled.of(problem.reduction).uses_numba
-    try:
-        plan, machine = _with_threads(plan_on, options, gpu, lanes)
-        tuned_choices = tuned(problem, budget, machine, gpu) if leaves_choice_open and is_tunable else None
-        if tuned_choices:
-            plan = adopt_plan(
-                problem, budget, machine, plan.device, tuned_choices, "the fastest that cqsa tune has tried"
-            )
-    except BudgetError as error:
-        if _file_would_help(error, problem, budget, gpu):
-            raise _with_file_advice(error, problem) from None
-        raise
+    plan, machine = _with_threads(plan_on, options, gpu, lanes)
+    tuned_choices = tuned(problem, budget, machine, gpu) if leaves_choice_open and is_tunable else None
+    if tuned_choices:
+        plan = adopt_plan(problem, budget, machine, plan.device, tuned_choices, "the fastest that cqsa tune has tried")
     if gpu is not None:
         plan = with_short_parts(plan, machine, gpu)  # fewer heads in a group, if parts would still take too long
     return _completed(plan, machine, options, gpu, lanes_of(problem, plan.chosen, int(lanes)))
-
-
-def _file_would_help(error: BudgetError, problem: Problem, budget: Budget, gpu: Gpu | None) -> bool:
-    """Whether the refused ``problem`` could fit the budget if its result went to a file."""
-    if problem.result.place != "new array":
-        return False
-    if StateOutputs.of(problem.reduction).returns_state:  # statistics cannot go to a file
-        return False
-    if gpu and (error.needed_bytes or problem.result.on_device):  # only the host's budget counts a result
-        return False
-    return error.needed_bytes - problem.output_bytes <= budget.memory_bytes
-
-
-def _with_file_advice(error: BudgetError, problem: Problem) -> BudgetError:
-    size = format_bytes(problem.output_bytes)
-    out = Choice("out", "out.h5")
-    advised = BudgetError(error.phrase, " Or pass ", out, f": then the result, {size}, is not in memory.")
-    advised.needed_bytes = error.needed_bytes
-    return advised
 
 
 def _choose_within(problem: Problem, budget: Budget, machine: Machine, **choices: Any) -> Plan:
@@ -102,7 +76,11 @@ def _choose_within(problem: Problem, budget: Budget, machine: Machine, **choices
         return plan
     origin = f"what the host leaves of {format_bytes(budget.shared_bytes)} of shared RAM"
     rest = replace(budget, memory_bytes=max(0, budget.shared_bytes - host_bytes), origin=origin, host_bytes=host_bytes)
-    return choose(problem, rest, machine, **choices)
+    try:
+        return choose(problem, rest, machine, **choices)
+    except BudgetError as error:  # a GPU gets more than that share only if both budgets are given
+        host_budget = Choice("host_memory", budget.host_bytes, rare=True)
+        raise error.with_advice(" The GPU shares the RAM, so also pass ", host_budget, ".") from None
 
 
 def _with_threads(

@@ -220,11 +220,13 @@ def adopt_plan(
     if budget.host_bytes is not None and _host_bytes(chosen, budget) > budget.host_bytes + allowance_bytes:
         raise _host_budget_error([chosen], budget)
     if chosen.memory_bytes > budget.memory_bytes + allowance_bytes:
-        raise BudgetError(
+        error = BudgetError(
             Choice("memory"), f": to resume, this job needs {chosen.memory_bytes} bytes"
             f" ({format_bytes(chosen.memory_bytes)}) on {device}, the budget is {format_bytes(budget.memory_bytes)} (",
-            budget.origin, "). Pass ", Choice("memory", chosen.memory_bytes), " or more.",
+            budget.origin, "). Pass ", _larger_budget(budget, chosen.memory_bytes), " or more.",
         )  # fmt: skip
+        error.needed_bytes = chosen.memory_bytes
+        raise error
     return Plan(problem, device, budget, chosen, None, reason)
 
 
@@ -268,11 +270,20 @@ def _host_budget_error(too_large: list[Candidate], budget: Budget) -> BudgetErro
     largest = max(for_devices(smallest.host_terms, budget.devices), key=lambda term: term.size_bytes)
     needed = _host_bytes(smallest, budget)
     devices = counted(budget.devices, "device")
-    return BudgetError(
+    error = BudgetError(
         Choice("host_memory"), f": {needed} bytes are needed to feed {devices}, the budget is"
         f' {format_bytes(budget.host_bytes)}; largest term "{largest.name}" {format_bytes(largest.size_bytes)}. Pass ',
         Choice("host_memory", needed, rare=True), " or more.",
     )  # fmt: skip
+    error.needed_host_bytes = needed
+    return error
+
+
+def _larger_budget(budget: Budget, needed_bytes: int) -> Choice:
+    """Return the setting that gives the computing device ``needed_bytes``. On the CPU, either of two may bound it."""
+    if isinstance(budget.origin, Choice) and budget.origin.name == "host_memory":
+        return Choice("host_memory", needed_bytes, rare=True)
+    return Choice("memory", needed_bytes)
 
 
 def _select(
@@ -317,8 +328,8 @@ def _budget_error(problem: Problem, budget: Budget, machine: Machine, cover: str
         Choice("memory"), f": this problem does not fit {format_bytes(budget.memory_bytes)} (", budget.origin,
         f"); its smallest plan ({smallest.cover}) needs {smallest.memory_bytes} bytes"
         f" ({format_bytes(smallest.memory_bytes)}), of which"
-        f' "{largest.name}" {format_bytes(largest.size_bytes)}. Pass ', Choice("memory", smallest.memory_bytes),
-        " or more.",
+        f' "{largest.name}" {format_bytes(largest.size_bytes)}. Pass ',
+        _larger_budget(budget, smallest.memory_bytes), " or more.",
     )  # fmt: skip
     error.needed_bytes = smallest.memory_bytes
     return error

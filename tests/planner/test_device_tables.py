@@ -378,5 +378,8 @@ def test_a_file_is_advised_only_if_the_budget_counts_the_result():
     x = np.empty((4000, 8), "f4")
     with pytest.raises(cqsa.BudgetError, match=r"or more\.$"):
         cqsa.plan(x, x, x, device="cuda:a100", memory=1)
+    long = np.broadcast_to(x[:1], (1 << 22, 8))
     with pytest.raises(cqsa.BudgetError, match="Or pass out="):
-        cqsa.plan(x, x, x, device="cuda:a100", options=cqsa.Options(host_memory=1))
+        cqsa.plan(long, x, x, device="cuda:a100", options=cqsa.Options(host_memory="128MiB"))
+    with pytest.raises(cqsa.BudgetError, match=r"or more\.$"):  # too small for a file, too
+        cqsa.plan(long, x, x, device="cuda:a100", options=cqsa.Options(host_memory=1))
