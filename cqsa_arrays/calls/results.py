@@ -127,7 +127,25 @@ def gpu_of_results(checked: Pass) -> int | None:
         return next((array.device.id for array in given_arrays(request.out) if is_cupy(array)), None)
     if request.state.earlier_place == "host":
         return None
-    return unconverted(checked.rows).device_index
+    index = unconverted(checked.rows).device_index
+    # A result that belongs on the host may not fit the GPU. So the others wait there too, for ``result_for_caller``.
+    if index is not None and any(_gpu_of_input(checked, output) is None for output in _returned_outputs(checked)):
+        return None
+    return index
+
+
+def _returned_outputs(checked: Pass) -> list[Output]:
+    """Return the outputs of a pass that the caller gets as arrays like its inputs."""
+    reduction = checked.request.reduction
+    if not reduction.keeps_library:
+        return []
+    return [output for output in checked.outputs if output.name in reduction.returns]
+
+
+def _gpu_of_input(checked: Pass, output: Output) -> int | None:
+    """Return the GPU of the input whose place and library a new ``output`` takes, such as v for dv."""
+    name, _ = checked.request.reduction.labelled_like(output.name)
+    return unconverted(checked.inputs[name]).device_index
 
 
 def describe_result(checked: Pass) -> Result:
@@ -285,6 +303,8 @@ def result_for_caller(checked: Pass, output: Output, array: Any) -> Any:
     if request.out is not None or not reduction.keeps_library or request.state.earlier_place == "host":
         return array
 
+    if output.name in reduction.returns:
+        array = _on_gpu(array, output, _gpu_of_input(checked, output))
     row_input, feature_input = reduction.labelled_like(output.name)
     row_array = request.argument(row_input)
     if is_plain(row_array):  # it has no names or labels, only a library
@@ -297,15 +317,19 @@ def result_for_caller(checked: Pass, output: Output, array: Any) -> Any:
     return with_row_labels(array, output.layout, given[row_input], source, _new_axes(reduction, feature_input))
 
 
-def upload_result(last: Pass, output: Output, array: np.ndarray) -> Any:
-    """Copy a result that an earlier pass has left on the host to the GPU, and return it like those of ``last``."""
-    index = gpu_of_results(last)
-    assert index is not None
+def _on_gpu(array: Any, output: Output, index: int | None) -> Any:
+    """Return the result ``array`` on GPU ``index``, as a copy unless it is there. None leaves it where it is."""
+    if index is None or (is_cupy(array) and array.device.id == index):
+        return array
     with gpu_scope(index):
         arrays, _ = result_arrays([output], None, on_gpu=True, model=None)
-        copy = copy_result(array, output, arrays[output.name])
+        return copy_result(array, output, arrays[output.name])
+
+
+def upload_result(last: Pass, output: Output, array: np.ndarray) -> Any:
+    """Copy a result that an earlier pass has left on the host to its GPU, and return it like those of ``last``."""
     already_ordered = last.request.with_state(result_positions={})
-    return result_for_caller(replace(last, request=already_ordered), output, copy)
+    return result_for_caller(replace(last, request=already_ordered), output, array)
 
 
 def _reorder(array: Any, axis: int, positions: np.ndarray) -> None:

@@ -318,13 +318,15 @@ def _is_short_for_any_mask(checked: Pass, gpu: Gpu) -> bool:
         checked.request.reduction, gpu, inputs.q.dtype, inputs.q.shape, batch, key_heads, keys.bit_length(), value_dim,
         attention.score, attention.bias is None, inputs.bias is None,
     )  # fmt: skip
-    if cache_key not in _SHORT_CALLS:
+    is_short = _SHORT_CALLS.get(cache_key)  # one look-up, because another thread may clear the cache
+    if is_short is None:
         problem = problem_of(checked)
         dense = replace(problem, definition=replace(problem.definition, mask=Full()))
         if len(_SHORT_CALLS) >= MAX_SHORT_CALLS:
             _SHORT_CALLS.clear()
-        _SHORT_CALLS[cache_key] = launch_load(dense, gpu) * (1 << keys.bit_length()) / keys <= 1
-    return _SHORT_CALLS[cache_key]
+        is_short = launch_load(dense, gpu) * (1 << keys.bit_length()) / keys <= 1
+        _SHORT_CALLS[cache_key] = is_short
+    return is_short
 
 
 @lru_cache(maxsize=256)

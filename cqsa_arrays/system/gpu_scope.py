@@ -48,6 +48,7 @@ def gpu_scope(index: int | None) -> Iterator[Any]:
     try:
         device = cupy.cuda.Device(index).__enter__()
         try:
+            device.use()  # gives a new thread the context that calls of the driver need; entering a device may not
             yield device
         except pool_error() as error:
             message = (

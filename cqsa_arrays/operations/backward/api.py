@@ -124,7 +124,7 @@ def column_sums(
     -------
     array, shape (batch, heads, Nk)
         The sums of each query head, without the axes that the layout lacks: float64 for float64 inputs, float32 for the
-        others. Those of a head add up to the number of queries that see a key.
+        others. Those of a head add up to the number of queries that see a key. The array is of the library of ``k``.
 
     Raises
     ------

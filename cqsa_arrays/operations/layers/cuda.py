@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 # For a batch of matrices with fewer rows than this, it is faster to copy them into one matrix first.
 MIN_MATRIX_ROWS = 128
+# cuBLAS counts the elements between two rows in 32 bits.
+MAX_PITCH = (1 << 31) - 1
 _NAMES = {np.dtype(name): name for name in ("float16", "bfloat16", "float32", "float64")}  # dtype.name is slow
 
 
@@ -248,7 +250,7 @@ def _spacings(shape: Shape, strides: tuple[int, ...], width: int) -> dict[int, _
     for split in range(max(1, len(axes))):
         count, stride = _merged_axes(axes[:split], default_stride=0)
         rows, pitch = _merged_axes(axes[split:], default_stride=width)
-        if stride >= 0 and width <= pitch < 1 << 31 and (count == 1 or rows >= MIN_MATRIX_ROWS):
+        if stride >= 0 and width <= pitch <= MAX_PITCH and (count == 1 or rows >= MIN_MATRIX_ROWS):
             spacings[count] = _Spacing(pitch, stride)
     return spacings
 
@@ -267,9 +269,12 @@ def _merged_axes(axes: list[tuple[int, int]], default_stride: int) -> tuple[int,
 
 
 def _readable_by_cublas(weight: Any) -> Any:
-    """Return ``weight``, or a copy if its rows overlap or run backwards, which cuBLAS cannot read."""
+    """Return ``weight``, or a copy if its rows overlap, run backwards or lie too far apart for cuBLAS."""
     *_, rows, width = weight.shape
-    return weight if rows == 1 or weight.strides[2] >= width * weight.itemsize else cupy.ascontiguousarray(weight)
+    pitch = weight.strides[2] // weight.itemsize
+    if rows == 1 or width <= pitch <= MAX_PITCH:
+        return weight
+    return cupy.ascontiguousarray(weight)
 
 
 class DeviceFunction(QueuedKernel):
