@@ -69,7 +69,7 @@ class Run:
         self.cores = os.sched_getaffinity(0)
         self.origin = {"commit": commit(), "date": time.strftime("%Y-%m-%d"), **hardware()}
         self.path = folder / "run.json"
-        self.steps = json.loads(self.path.read_text())["steps"] if self.path.exists() else {}
+        self.steps = json.loads(self.path.read_text(encoding="utf-8"))["steps"] if self.path.exists() else {}
 
     def outcome_of(self, step: Step) -> str | None:
         return self.steps.get(step.name, {}).get("outcome")
@@ -110,9 +110,11 @@ class Run:
         temporary = resources.enter_context(tempfile.TemporaryDirectory(dir=self.directory))
         environment = os.environ | {"TMPDIR": temporary, "PYTHONUNBUFFERED": "1"}
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
+        # One cache for all steps. The tests would each look for it in a new home directory.
+        environment.setdefault("CUPY_CACHE_DIR", os.path.expanduser("~/.cupy/kernel_cache"))
         if not step.all_gpus:
             environment["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
-        with open(self.folder / f"{step.name}.log", "a") as log:
+        with open(self.folder / f"{step.name}.log", "a", encoding="utf-8") as log:
             process = subprocess.Popen(command, stdout=log, stderr=log, cwd=ROOT, env=environment, process_group=0)
         resources.callback(kill_group, process)
         if self.trial:

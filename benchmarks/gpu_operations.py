@@ -5,7 +5,8 @@
 Whole calls on resident arrays, from the call until the GPU is idle. After a first call, ours and the peers take turns,
 and the median of each counts. "ratio" is our speed over that of the fastest peer, and "difference" the relative
 difference from its result. It needs PyTorch; the packages fa3-fwd, pykeops and fla-core add peers. A peer that fails
-is left out, and a call of ours that fails gets a row with its error. Rows are stored as they come.
+or computes on the CPU is left out, and a call of ours that fails gets a row with its error. Rows are stored as they
+come.
 """
 
 from __future__ import annotations
@@ -103,6 +104,8 @@ def measured(case: Case, budget_s: float) -> dict[str, object]:
     for name, call in case.peers.items():
         try:
             expected = flat(call())
+            if expected.device.type != DEVICE:
+                raise RuntimeError(f"it computes on {expected.device}")
             differences[name] = float((result - expected).norm() / expected.norm())
         except Exception as error:  # noqa: BLE001 - not installed, not for this shape, or its compiler fails
             print(f"{case.name}: no {name}: {error!r:.200}", file=sys.stderr)
@@ -278,8 +281,11 @@ def general() -> Iterator[Case]:
 
 def distances() -> Iterator[Case]:
     def keops(x: torch.Tensor, bandwidth: float) -> torch.Tensor:
+        import pykeops
         from pykeops.torch import LazyTensor
 
+        if x.is_cuda and not pykeops.config.gpu_available:  # its code for the CPU would read the GPU's addresses
+            raise RuntimeError("KeOps has not found CUDA's libraries")
         return (LazyTensor(x[:, None]).sqdist(LazyTensor(x[None])) * (-0.5 / bandwidth**2)).logsumexp(1)
 
     def cdist(x: torch.Tensor, bandwidth: float) -> torch.Tensor:

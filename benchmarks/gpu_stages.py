@@ -23,7 +23,10 @@ class Step:
 
 
 def pytest_step(name: str, arguments: str, trial: str, *, journal: str | None = None) -> Step:
-    """Return a step that skips the tests which have passed in its ``journal``."""
+    """Return a step that skips the tests which have passed in its ``journal``.
+
+    Give it at least one worker: after a crash or a hang, only a worker is replaced, and the later tests still run.
+    """
     # A signal cannot end a test that waits for a hanging kernel.
     robust = "--timeout=150 --timeout-method=thread --max-worker-restart=50 --dist worksteal"
     command = f"-m pytest -q --tb=short -p no:cacheprovider {robust} --journal={{out}}/{journal or name}.jsonl"
@@ -87,19 +90,22 @@ def tiles_step(architecture: int) -> Step:
 
 def operations_step(section: str) -> Step:
     command = f"benchmarks/gpu_operations.py --only {section} --results {{out}}"
-    return Step(section, command, "--trial --seconds 0", limit_s=150)
+    return Step(section, command, "--trial --seconds 0", limit_s=300)
 
 
 SECTIONS = (
     "forward", "shapes", "backward", "variants", "neighbours", "layers", "general", "linear_attention", "distances",
 )  # fmt: skip
+RANDOM_CALLS = "tests/gpu/test_gpu_random_calls.py"
 FEW_TESTS = "-k 'test_views_are_used or test_repeated_calls and top_k'"
 STAGES = {
     "check": [
-        pytest_step("tests", "-n {cores} -m 'not whole_gpu' tests/gpu", FEW_TESTS),
+        pytest_step("tests", f"-n {{cores}} -m 'not whole_gpu' --ignore={RANDOM_CALLS} tests/gpu", FEW_TESTS),
         Step("doctor", "-m cqsa_arrays doctor --check --quick --json", limit_s=400, all_gpus=True),
-        # Those that need all memory of the GPU, and again those that have failed beside others.
-        pytest_step("tests-alone", "-n 0 -m '' tests/gpu", FEW_TESTS, journal="tests"),
+        pytest_step("tests-whole-gpu", "-n 1 -m whole_gpu tests/gpu", "--collect-only", journal="tests"),
+        pytest_step("random-calls", f"-n {{cores}} {RANDOM_CALLS}", "-k 'step.cu-0'", journal="tests"),
+        # Again those that have failed beside others.
+        pytest_step("tests-alone", "-n 1 -m 'not whole_gpu' tests/gpu", FEW_TESTS, journal="tests"),
     ],
     "dense": [Step("dense", "benchmarks/gpu_jobs.py --only dense --results {out}", "--tokens 3072")],
     "operations": [operations_step(section) for section in SECTIONS],
