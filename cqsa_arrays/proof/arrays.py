@@ -137,7 +137,11 @@ def comparable(value: Any, argument: str) -> Any:
     check_comparable(value, argument)
     if is_frame(value) or viewed_dataset(value) is not None:
         array = sliceable(value, argument)
-    elif hasattr(value, "shape") and isinstance(getattr(value, "dtype", None), np.dtype):
+    elif (
+        hasattr(value, "shape")
+        and hasattr(value, "__getitem__")
+        and isinstance(getattr(value, "dtype", None), np.dtype)
+    ):
         array = value
     elif hasattr(value, "__dlpack__") or is_on_gpu(value) or isinstance(value, (list, tuple)):
         array = as_array(value, argument)

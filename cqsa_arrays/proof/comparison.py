@@ -11,6 +11,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from ..system.forks import LazyModule
+from ..system.untraced import untraced
 from .error_report import ErrorReport
 from .tolerance import Tolerance
 from .tuples import compare_results
@@ -21,6 +22,7 @@ else:
     two_outputs = LazyModule(".two_outputs", __package__)  # arrays are compared without the engine
 
 
+@untraced
 def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> ErrorReport | Any:
     """Return the errors of ``out`` against ``reference``: two arrays, two results of a call, or two output files.
 

@@ -22,12 +22,14 @@ from ..storage import DiskArray, Locking, dataset_in, describe
 from ..storage.dtypes import SUPPORTED
 from ..storage.inputs import PAIRS
 from ..system.errors import ArgumentError
+from ..system.untraced import untraced
 from .checks import Computation, sampled
 from .error_report import ErrorReport
 from .in_memory import request_of, verify_result
 from .verifiers import verifier_for
 
 
+@untraced
 def verify(
     path: Any,
     *arguments: Any,
