@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import product
 from textwrap import indent
@@ -12,34 +12,44 @@ from typing import NamedTuple
 import numpy as np
 
 from ..operations.exact import finite, norms
+from ..operations.top_k.reference import best_of
 from ..scoring.ranges import Range
 from ..storage import TokenSource
+from ..system.pickles import defaults_for_new_fields
+from ..system.units import counted
 from .arrays import differences, is_integer
 from .checks import coarsest
 from .error_report import ErrorReport
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import read_exactly
+from .ties import find_ties
 from .tolerance import HEADINGS, Report, Tolerance, Verdict, row_scale, tolerance_of, worst_verdict
 
-# ``differences_of`` returns this many of the rows that differ most.
-WORST_ROWS = 32
 _BLOCK_ELEMENTS = 1 << 20
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True, repr=False)
 class OutputComparison(Report):
-    """The ``differences`` of two results of an operation, and ``checks`` of each against float64, if any were made."""
+    """The ``differences`` of two results of an operation, and ``checks`` of each against float64, if any were made.
+
+    ``unchecked`` counts the differing rows that these checks have left out. ``ties`` counts the rows of ``top_k`` in
+    which only keys of nearly equal scores have changed places. They do not count as differences.
+    """
 
     subject: str
     differences: tuple[OutputErrors, ...]
     checks: Mapping[str, ErrorReport | OutputsReport]
     note: str = ""
+    unchecked: int = 0
+    ties: int = 0
 
     @property
     def verdict(self) -> Verdict:
-        """The checks decide, if there are any."""
+        """The checks decide, if there are any. But a row that differs and is not checked never passes."""
         if self.checks:
-            return worst_verdict(check.verdict for check in self.checks.values())
+            of_unchecked: Verdict = "undetermined" if self.unchecked else "passed"
+            return worst_verdict([of_unchecked, *(check.verdict for check in self.checks.values())])
         return worst_verdict(output.verdict for output in self.differences)
 
     def __bool__(self) -> bool:
@@ -55,73 +65,155 @@ class OutputComparison(Report):
                 f"  /{output.name:<10} relative difference {output.frobenius:.2g}, {beyond} of"
                 f" {output.rows} rows beyond the tolerance{worst}"
             )
+        if self.ties:
+            lines.append(f"  In {counted(self.ties, 'row')}, only keys of nearly equal scores have changed places.")
+        if self.unchecked:
+            lines.append(
+                f"  Too many rows differ: {self.unchecked} of them were not checked against float64."
+                " `cqsa verify --rows all` checks them."
+            )
         if self.note:
             lines.append(f"  {self.note}")
         lines += [indent(f"{name}: {report}", "  ") for name, report in self.checks.items()]
         return "\n".join(lines)
 
 
-class _Row(NamedTuple):
-    """A row, and its difference as a ``share`` of the tolerance of a row."""
+class Differences(NamedTuple):
+    """The ``errors`` of one output, the ``tokens`` of the rows that differ most, and the number of settled ``ties``."""
 
-    share: float
+    errors: OutputErrors
+    tokens: np.ndarray
+    ties: int
+
+
+class _Block(NamedTuple):
+    """The rows of some ``tokens`` of one head: the norms of their ``errors``, and the ``sizes`` of the other result.
+
+    ``relative`` errors are those to which the tolerances apply. ``may_tie`` marks the rows of indices that a near tie
+    may explain. Ties that are certain have no error, and are counted as ``ties``.
+    """
+
     batch: int
     head: int
-    token: int
+    tokens: Range
+    errors: np.ndarray
+    sizes: np.ndarray
+    relative: np.ndarray
+    may_tie: np.ndarray
+    ties: int
 
 
-@np.errstate(all="ignore")
-def differences_of(
-    name: str, got: TokenSource, other: TokenSource, arithmetic: str, tolerance: Tolerance | float | None,
-    first_token: int = 0,
-) -> tuple[OutputErrors, list[int]]:  # fmt: skip
-    """Return the differences of all rows of two arrays of one shape, and the tokens that differ most.
+@dataclass(frozen=True, slots=True)
+class OutputPair:
+    """Two arrays of one shape, ``got`` and ``other``, that hold the output ``name`` of two results.
 
-    Tokens are numbered from ``first_token``. Integers must be equal. An output named "lse" is a log-sum-exp: each of
-    its elements is compared relative to max(1, abs(lse)), and all of them together have no limit.
+    Integers must be equal. For the indices of ``top_k``, ``scores`` is the pair of their scores. An output named "lse"
+    is a log-sum-exp: each of its elements is compared relative to max(1, abs(lse)), and all together have no limit.
     """
-    batch, heads, tokens, dim = got.shape
-    holds_integers = is_integer(got)
-    limits = Tolerance(0.0) if holds_integers else _float_tolerance(got, other, arithmetic, tolerance)
-    is_lse = name == "lse"
-    row_limit = limits.lse if is_lse else limits.row_of(dim)
-    frobenius_limit = math.inf if is_lse else limits.frobenius
 
-    error_norm = 0.0
-    other_norm = 0.0
-    beyond_row_limit = 0
-    beyond_frobenius_limit = 0
-    worst: list[_Row] = []
-    parts = Range(0, tokens).split(max(1, _BLOCK_ELEMENTS // dim))
-    for b, h, part in product(range(batch), range(heads), parts):
-        blocks = np.empty((2, 1, 1, len(part), dim))
-        for source, block in zip((got, other), blocks, strict=True):
-            read_exactly(source, Range(b, b + 1), Range(h, h + 1), part, block)
-        errors, sizes = _row_norms(*blocks[:, 0, 0])
-        error_norm = math.hypot(error_norm, float(norms(errors)))
-        other_norm = math.hypot(other_norm, float(norms(sizes)))
-        relative = errors / (np.maximum(sizes, 1) if is_lse else row_scale(sizes))
-        # A share is a row's error divided by the allowed error, so a row above 1 fails.
-        # Integers have no tolerance: any share above 1 marks a row that differs.
-        shares = np.nan_to_num(np.where(errors > 0, 2.0 if holds_integers else relative / row_limit, 0.0))
-        beyond_row_limit += int((shares > 1).sum())
-        beyond_frobenius_limit += int((relative > frobenius_limit).sum())
-        rows = np.argsort(-shares, kind="stable")[:WORST_ROWS].tolist()
-        worst += [_Row(float(shares[row]), b, h, first_token + part.start + row) for row in rows]
-        worst = sorted(worst, key=lambda row: -row.share)[:WORST_ROWS]
+    name: str
+    got: TokenSource
+    other: TokenSource
+    arithmetic: str
+    tolerance: Tolerance | float | None = None
+    scores: OutputPair | None = None
 
-    frobenius = float(np.nan_to_num(error_norm / (other_norm or 1.0)))
-    row_count = batch * heads * tokens
-    failed = beyond_row_limit
-    if not frobenius <= frobenius_limit:  # all rows together fail, so at least one must count as failed
-        failed = max(beyond_row_limit, beyond_frobenius_limit, 1)
-    undetermined = 0
-    if holds_integers and failed <= row_count // 100:  # near ties may explain different indices in 1 % of the rows
-        undetermined = failed
-        failed = 0
-    share, b, h, token = worst[0]
-    report = OutputErrors(name, row_count, failed, undetermined, frobenius, (b, h, token), share)
-    return report, [row.token for row in worst]
+    @np.errstate(all="ignore")
+    def differences(self, *, max_tokens: int = 0, first_token: int = 0) -> Differences:
+        """Compare all rows, and keep up to ``max_tokens`` differing tokens. They are numbered from ``first_token``."""
+        row_limit, frobenius_limit = self._limits()
+        error_norm = other_norm = 0.0
+        beyond_row_limit = beyond_frobenius_limit = may_tie = ties = 0
+        worst = (0, 0, first_token)
+        worst_error = 0.0
+        tokens = np.zeros(0, np.int64)
+        token_errors = np.zeros(0)
+        for block in self._blocks():
+            error_norm = math.hypot(error_norm, float(norms(block.errors)))
+            other_norm = math.hypot(other_norm, float(norms(block.sizes)))
+            beyond_row_limit += int((block.relative > row_limit).sum())
+            beyond_frobenius_limit += int((block.relative > frobenius_limit).sum())
+            may_tie += int(block.may_tie.sum())
+            ties += block.ties
+            start = first_token + block.tokens.start
+            row = int(block.relative.argmax())
+            if block.relative[row] > worst_error:
+                worst = (block.batch, block.head, start + row)
+                worst_error = float(block.relative[row])
+            rows = np.flatnonzero(block.relative > min(row_limit, frobenius_limit))
+            if rows.size:
+                tokens = np.concatenate([tokens, start + rows])
+                token_errors = np.concatenate([token_errors, block.relative[rows]])
+                tokens, token_errors = _worst_tokens(tokens, token_errors, max_tokens)
+
+        frobenius = float(np.nan_to_num(error_norm / (other_norm or 1.0)))
+        beyond = beyond_row_limit
+        if frobenius <= frobenius_limit:
+            tokens = tokens[token_errors > row_limit]
+        else:  # all rows together fail, so at least one must count as failed
+            beyond = max(beyond_row_limit, beyond_frobenius_limit, 1)
+        share = float(np.nan_to_num(np.divide(worst_error, row_limit)))
+        errors = OutputErrors(
+            self.name, math.prod(self.got.shape[:3]), beyond - may_tie, may_tie, frobenius, worst, share
+        )
+        return Differences(errors, tokens, ties)
+
+    @np.errstate(all="ignore")
+    def differing_rows(self, errors: OutputErrors, *, without: np.ndarray) -> int:
+        """Count the rows that the ``errors`` of ``differences`` count, ``without`` those of some tokens."""
+        row_limit, frobenius_limit = self._limits()
+        limit = row_limit if errors.frobenius <= frobenius_limit else min(row_limit, frobenius_limit)
+        tokens = (block.tokens.start + np.flatnonzero(block.relative > limit) for block in self._blocks())
+        return sum(int((~np.isin(differing, without)).sum()) for differing in tokens)
+
+    def _limits(self) -> tuple[float, float]:
+        """Return the relative errors that one row may have, and all rows together."""
+        if is_integer(self.got):
+            return 1.0, math.inf
+        limits = _float_tolerance(self.got, self.other, self.arithmetic, self.tolerance)
+        if self.name == "lse":
+            return limits.lse, math.inf
+        return limits.row_of(self.got.shape[3]), limits.frobenius
+
+    def _blocks(self) -> Iterator[_Block]:
+        batch, heads, tokens, dim = self.got.shape
+        parts = Range(0, tokens).split(max(1, _BLOCK_ELEMENTS // dim))
+        for b, h, part in product(range(batch), range(heads), parts):
+            got, other = self._read(b, h, part)
+            errors, sizes = _row_norms(got, other)
+            may_tie = is_settled = np.zeros(len(part), bool)
+            if self.scores is not None and errors.any():
+                got_scores, other_scores = self.scores._read(b, h, part)
+                ties = find_ties(got, other, other_scores, self.scores._limits()[0])
+                # A list that is out of order by its own scores is wrong, whatever ties.
+                is_in_order = _is_in_order(got_scores, got) & _is_in_order(other_scores, other)
+                is_settled = ties.settled & is_in_order
+                may_tie = ties.open & is_in_order
+                errors[is_settled] = 0.0
+            if is_integer(self.got):  # any error above 1 marks a row that differs; those that cannot tie come first
+                relative = np.select([may_tie, errors > 0], [1.5, 2.0])
+            else:
+                relative = errors / (np.maximum(sizes, 1) if self.name == "lse" else row_scale(sizes))
+            yield _Block(b, h, part, errors, sizes, relative, may_tie, int(is_settled.sum()))
+
+    def _read(self, batch: int, head: int, tokens: Range) -> np.ndarray:
+        """Return some rows of both arrays in float64, (2, tokens, dim)."""
+        blocks = np.empty((2, 1, 1, len(tokens), self.got.shape[3]))
+        for source, block in zip((self.got, self.other), blocks, strict=True):
+            read_exactly(source, Range(batch, batch + 1), Range(head, head + 1), tokens, block)
+        return blocks[:, 0, 0]
+
+
+def _is_in_order(scores: np.ndarray, indices: np.ndarray) -> np.ndarray:
+    return (best_of(scores, indices, indices.shape[1])[1] == indices).all(axis=1)
+
+
+def _worst_tokens(tokens: np.ndarray, errors: np.ndarray, count: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the ``count`` different tokens with the largest errors, and these errors. A token may occur many times."""
+    order = np.argsort(-errors, kind="stable")
+    _, firsts = np.unique(tokens[order], return_index=True)
+    kept = order[np.sort(firsts)[:count]]
+    return tokens[kept], errors[kept]
 
 
 def _row_norms(got: np.ndarray, other: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -20,7 +20,7 @@ from ..scoring.ranges import Range
 from ..storage import DiskArray, Layout, LazyArray, MatchedArray, TokenSource, as_source
 from ..storage.inputs import PAIRS
 from .checks import Computation, check_outputs, coarsest, every_row
-from .output_differences import OutputComparison, differences_of
+from .output_differences import OutputComparison, OutputPair
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import Patch, patched
 
@@ -64,6 +64,7 @@ def compare_recomputed_rows(
         tokens = computation.inputs[reduction.inputs[0].name].shape[2]
         chosen = consecutive_rows(tokens, rows, seed)
         patched_outputs = {}
+        pairs: dict[str, OutputPair] = {}
         for name, values in recompute(computation, reduction, chosen, arrays, device, dtype).outputs.items():
             source = outputs[name]
             batch, heads, _, dim = source.shape
@@ -74,8 +75,8 @@ def compare_recomputed_rows(
             if name in computation.reduction.returns:
                 stored_rows = as_source(read_tokens(source, chosen), name)
                 new_rows = as_source(patch.values, name)
-                difference, _ = differences_of(name, stored_rows, new_rows, arithmetic, None, chosen.start)
-                differences.append(difference)
+                pairs[name] = OutputPair(name, stored_rows, new_rows, arithmetic, scores=pairs.get("scores"))
+                differences.append(pairs[name].differences(first_token=chosen.start).errors)
         only = dict.fromkeys(patched_outputs, every_row)
         errors += check_outputs(on_device, outputs.updated(**patched_outputs), rows_to_check, only=only).outputs
     checks = {"stored": stored_report, f"{device} again": OutputsReport(stored_report.reduction, tuple(errors))}

@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from ..operations.exact import finite
 from ..scoring.block_statistics import BlockStatistics
 from ..storage import check_open
 from ..system.errors import ArgumentError
 from .arrays import comparable, compare_arrays, is_integer, read_block
 from .error_report import ErrorReport
+from .ties import find_ties
 from .tolerance import HEADINGS, Tolerance, Verdict, worst_verdict
 
 
@@ -105,8 +105,7 @@ def _is_top_k(arrays: Sequence[Any]) -> bool:
 class _IndicesUpToTies:
     """The indices of ``top_k``. A row that differs from the reference only by near ties reads as the reference's.
 
-    Keys may change places if their scores differ by at most ``tolerance`` of the largest in the row. A key that the
-    reference does not list may have tied with its last one, or be wrong: such rows count as ``undetermined_rows``.
+    So does a row that ties may explain, but only the inputs can tell. Such rows count as ``undetermined_rows``.
     """
 
     def __init__(self, indices: Any, expected: Any, expected_scores: Any, tolerance: float) -> None:
@@ -119,29 +118,12 @@ class _IndicesUpToTies:
         self._tolerance = tolerance
 
     def __getitem__(self, key: tuple[Any, ...]) -> np.ndarray:
-        indices = read_block(self._indices, key, "out").copy()
+        indices = read_block(self._indices, key, "out")
         expected = read_block(self._expected, key, "reference")
         scores = read_block(self._expected_scores, key, "reference").astype(np.float64)
-        for row in map(tuple, np.argwhere((indices != expected).any(axis=-1))):
-            if self._differ_by_ties(indices[row], expected[row], scores[row]):
-                if not np.isin(indices[row], expected[row]).all():
-                    self.undetermined_rows += 1
-                indices[row] = expected[row]
-        return indices
-
-    @np.errstate(invalid="ignore")  # a score that is not finite ties with none
-    def _differ_by_ties(self, indices: np.ndarray, expected: np.ndarray, scores: np.ndarray) -> bool:
-        """Whether near ties explain all differences in one row."""
-        listed = indices[indices >= 0]
-        has_repeats = len(np.unique(listed)) < len(listed)
-        if has_repeats or ((indices < 0) != (expected < 0)).any():
-            return False
-        places = np.flatnonzero(indices != expected)
-        place_of = {index: place for place, index in enumerate(expected.tolist())}
-        # A key that the reference does not list is compared with its last one.
-        expected_places = [place_of.get(index, -1) for index in indices[places].tolist()]
-        gaps = np.abs(scores[places] - scores[expected_places])
-        return bool((gaps <= self._tolerance * np.abs(finite(scores)).max()).all())
+        ties = find_ties(indices, expected, scores, self._tolerance)
+        self.undetermined_rows += int(ties.open.sum())
+        return np.where((ties.settled | ties.open)[..., None], expected, indices)
 
 
 def _joined(reports: Sequence[ErrorReport]) -> TupleReport:

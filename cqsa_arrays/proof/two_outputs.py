@@ -1,7 +1,8 @@
 """Compare two output files of the same call, such as those of a GPU and of the CPU.
 
 All rows are compared by the tolerance of their types. Correct results can differ by more: large scores are rounded
-differently, and near ties change places. So the float64 reference judges the rows that differ most.
+differently, and near ties change places. The two results settle most ties. The float64 reference judges
+all other rows that differ, and a row that it does not reach never passes.
 """
 
 from __future__ import annotations
@@ -9,26 +10,36 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from ..durable import require_finished
+from ..operations.attention.reference.rounding import DEVIATIONS
 from ..operations.attention.reference.rows import sample_rows
 from ..planner.protocols import Verified
-from ..storage import Locking, dataset, split_reference
+from ..scoring.ranges import Range
+from ..storage import Layout, LazyArray, Locking, TokenSource, as_source, dataset, split_reference
 from ..system.errors import ArgumentError, StorageError
 from .checks import coarsest, tolerance_dtype
 from .error_report import ErrorReport
-from .output_differences import OutputComparison, differences_of
-from .outputs_report import OutputErrors, OutputsReport
+from .output_differences import Differences, OutputComparison, OutputPair
+from .outputs_report import OutputsReport
+from .sources import read_exactly
 from .tolerance import Tolerance
 from .tuples import compare_results, has_several_arrays
 from .verification import StoredCall, opened_inputs, stored_call
 from .verifiers import verifier_for
 
-# The reference judges this many random rows, besides those that differ most.
+# The reference judges this many random rows, besides those that differ.
 RANDOM_ROWS = 256
+# It judges the differing tokens of an output up to these numbers of pairs and of elements, but at least ``MIN_TOKENS``.
+MAX_PAIRS = 1 << 27
+MAX_ELEMENTS = 1 << 21
+MIN_TOKENS = 512
+# Up to this many differing tokens hardly bias the error of the random rows.
+_FEW_TOKENS = 32
 
 
 def compare_files(
@@ -85,55 +96,116 @@ def _compare_outputs(
         found = f"an output of {_operation_of(reference)}"
         expected = f"one of {operation}, as {result.path} is"
         raise ArgumentError("reference", found, expected, "To compare single arrays, name them: file.h5:/out.")
-    differences, worst_tokens = _differences(result, reference, tolerance)
-    report = OutputComparison(f"{operation}, {result.path} against {reference.path}", tuple(differences), {})
-    if report.passed or tolerance is not None:
-        return report
-    note = "The rows that differ most, and a sample of the others, against float64:"
-    try:
-        return replace(report, checks=_check_both(result, reference, worst_tokens, seed), note=note)
-    except (ArgumentError, StorageError) as error:
-        return replace(report, note=f"Rounding may explain this, but the inputs cannot be checked: {error}")
+    subject = f"{operation}, {result.path} against {reference.path}"
+    with ExitStack() as stack:
+        pairs = _output_pairs(result, reference, tolerance, stack)
+        max_tokens = _max_tokens(reference, pairs[0].other)
+        compared = [(pair, pair.differences(max_tokens=max_tokens)) for pair in pairs]
+        errors = tuple(differences.errors for _, differences in compared)
+        report = OutputComparison(subject, errors, {}, ties=sum(differences.ties for _, differences in compared))
+        if report.passed or tolerance is not None:
+            return report
+        # The reference of a key takes the statistics of its queries from the file, so those that differ need a check.
+        for pair in _statistics_pairs(result, reference, pairs[0].arithmetic, stack):
+            compared.append((pair, pair.differences(max_tokens=max_tokens)))
+        tokens = np.unique(np.concatenate([differences.tokens for _, differences in compared]))
+        try:
+            checks = _check_both(result, reference, tokens, seed)
+        except (ArgumentError, StorageError) as error:
+            return replace(report, note=f"Rounding may explain this, but the inputs cannot be checked: {error}")
+        unchecked = sum(_unchecked_rows(pair, differences, max_tokens, tokens, seed) for pair, differences in compared)
+    note = f"The rows that differ{' most' if unchecked else ''}, and a sample of the others, against float64:"
+    return replace(report, checks=checks, note=note, unchecked=unchecked)
 
 
 def _operation_of(call: StoredCall) -> str:
     return Verified.of(call.reduction).operation or call.reduction.kind
 
 
-def _differences(
-    result: StoredCall, reference: StoredCall, tolerance: Tolerance | float | None
-) -> tuple[list[OutputErrors], list[int]]:
-    """Return the differences of each output, and the tokens that differ most in any of them."""
+def _output_pairs(
+    result: StoredCall, reference: StoredCall, tolerance: Tolerance | float | None, stack: ExitStack
+) -> list[OutputPair]:
+    """Open the outputs by which the two files are compared."""
     arithmetic = coarsest(*(tolerance_dtype(np.dtype("f8"), call.dtype, call.device) for call in (result, reference)))
-    differences = []
-    worst_tokens = []
-    with ExitStack() as stack:
-        for name in verifier_for(result.reduction).compared_outputs(result.reduction):
-            got = stack.enter_context(closing(result.array(name).source()))
-            other = stack.enter_context(closing(reference.array(name).source()))
-            if got.shape != other.shape:
-                found = f"/{name} of logical shape {other.shape}"
-                expected = f"{got.shape}, as in {result.path}"
-                raise ArgumentError("reference", found, expected, "Compare outputs of the same call.")
-            difference, tokens = differences_of(name, got, other, arithmetic, tolerance)
-            differences.append(difference)
-            worst_tokens += tokens
-    return differences, worst_tokens
+    pairs: dict[str, OutputPair] = {}
+    for name in verifier_for(result.reduction).compared_outputs(result.reduction):
+        got = _source(result, name, stack)
+        other = _source(reference, name, stack)
+        if got.shape != other.shape:
+            found = f"/{name} of logical shape {other.shape}"
+            expected = f"{got.shape}, as in {result.path}"
+            raise ArgumentError("reference", found, expected, "Compare outputs of the same call.")
+        scores = pairs.get("scores") if name == "indices" else None
+        pairs[name] = OutputPair(name, got, other, arithmetic, tolerance, scores)
+    return list(pairs.values())
+
+
+def _source(call: StoredCall, name: str, stack: ExitStack) -> TokenSource:
+    return stack.enter_context(closing(call.array(name).source()))
+
+
+def _statistics_pairs(result: StoredCall, reference: StoredCall, arithmetic: str, stack: ExitStack) -> list[OutputPair]:
+    """Open the log-sum-exp and the delta of each query, if the files keep them beside their results."""
+    if not any(declared.name == "m" and declared.copied for declared in result.reduction.inputs):
+        return []
+    pairs = [OutputPair("lse", _lse_source(result, stack), _lse_source(reference, stack), arithmetic)]
+    if "dq" in result.reduction.returns:
+        pairs.append(
+            OutputPair("delta", _source(result, "delta", stack), _source(reference, "delta", stack), arithmetic)
+        )
+    return [pair for pair in pairs if pair.got.shape == pair.other.shape]  # otherwise the check fails anyway
+
+
+def _lse_source(call: StoredCall, stack: ExitStack) -> TokenSource:
+    """Return m + log(l). Devices choose m differently, so only this sum can be compared. Without l, it is m."""
+    m = _source(call, "m", stack)
+    if not any(declared.name == "l" for declared in call.reduction.inputs):
+        return m
+    sources = m, _source(call, "l", stack)
+
+    @np.errstate(all="ignore")
+    def read(key: tuple[slice, ...]) -> np.ndarray:
+        batch, heads, tokens = (Range(part.start, part.stop) for part in key[:3])
+        blocks = np.empty((2, len(batch), len(heads), len(tokens), 1))
+        for source, block in zip(sources, blocks, strict=True):
+            read_exactly(source, batch, heads, tokens, block)
+        return (blocks[0] + np.log(blocks[1])).astype(m.dtype)
+
+    return as_source(LazyArray(m.shape, m.dtype, read), "lse")
+
+
+def _max_tokens(call: StoredCall, output: TokenSource) -> int:
+    """Return how many differing tokens of an output the reference can judge in reasonable time."""
+    batch, heads, _, dim = output.shape
+    max_tokens = MAX_ELEMENTS // (batch * heads * dim)
+    if {"q", "k"} <= call.inputs.keys():  # a row of a layer needs no other tokens
+        points = call.inputs["q"], call.inputs["k"]
+        partners = max(Layout(known.layout).logical_shape(known.shape)[2] for known in points)
+        max_tokens = min(max_tokens, MAX_PAIRS // (batch * heads * partners))
+    return max(MIN_TOKENS, max_tokens)
+
+
+def _rows_to_check(differing: np.ndarray, seed: int, tokens: int) -> np.ndarray:
+    """Return the ``differing`` tokens and a random sample, of an output with that many ``tokens``."""
+    return np.union1d(sample_rows(tokens, RANDOM_ROWS, seed), differing[differing < tokens])
+
+
+def _unchecked_rows(pair: OutputPair, differences: Differences, max_tokens: int, tokens: np.ndarray, seed: int) -> int:
+    """Count the differing rows of an output that neither the ``tokens`` nor the sample have covered."""
+    if len(differences.tokens) < max_tokens:
+        return 0
+    return pair.differing_rows(differences.errors, without=_rows_to_check(tokens, seed, pair.got.shape[2]))
 
 
 def _check_both(
-    result: StoredCall, reference: StoredCall, worst_tokens: list[int], seed: int
+    result: StoredCall, reference: StoredCall, differing: np.ndarray, seed: int
 ) -> dict[str, ErrorReport | OutputsReport]:
     """Check both files against float64, and return the reports by path.
 
     Both are held to the same call: that of ``reference``, or that of ``result`` if only its inputs are found. The rows
-    checked are ``worst_tokens``, in which the files differ most, and a random sample.
+    checked are the ``differing`` tokens and a random sample.
     """
-
-    def rows_to_check(tokens: int) -> np.ndarray:
-        worst = [token for token in worst_tokens if token < tokens]
-        return np.union1d(sample_rows(tokens, RANDOM_ROWS, seed), worst).astype(int)
-
+    rows = partial(_rows_to_check, differing, seed)
     try:
         shared_call = opened_inputs(reference.path, reference.locking)
     except (ArgumentError, StorageError):
@@ -147,5 +219,9 @@ def _check_both(
             computation = replace(shared, reduction=reduction, device=call.device, by_numba=call.by_numba)
             outputs, arrays = call.outputs(computation, stack)
             verifier = verifier_for(reduction)
-            checks[call.path] = verifier.check_rows(computation, outputs, rows_to_check, seed=seed, arrays=arrays)
+            report = verifier.check_rows(computation, outputs, rows, seed=seed, arrays=arrays)
+            if isinstance(report, ErrorReport) and len(differing) > _FEW_TOKENS:
+                # These rows were chosen for their errors, so that of all together may be as large as that of one.
+                report = replace(report, inherent=DEVIATIONS * report.inherent)
+            checks[call.path] = report
     return checks
