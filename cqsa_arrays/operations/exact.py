@@ -15,6 +15,7 @@ from ..scoring.masking.base import Mask, joined
 from ..scoring.ranges import Range
 from ..scoring.scores.score import DotProduct
 from ..storage import TokenSource
+from .float_limits import FloatLimits, ScoreOverflows, base_underflow, float_limits, score_overflows
 
 # The limits of a tile: its pairs, and the elements of its queries or keys.
 TILE_PAIRS = 1 << 18
@@ -28,6 +29,13 @@ MIN_WEIGHTS = {"float16": 2.0**-24, "bfloat16": 2.0**-99, "float32": 2.0**-99, "
 def unit_roundoff(dtype: str) -> float:
     """Return the largest relative error of rounding to ``dtype``."""
     return 2.0 ** -{"bfloat16": 8, "float16": 11, "float32": 24, "float64": 53}[dtype]
+
+
+def limits_of(sample: Sample) -> FloatLimits:
+    """Return the range of the arithmetic. ``top_k`` turns to float64 if its scores would leave that of float32."""
+    scores = sample.outputs.named.get("scores")
+    is_wide = scores is not None and scores.dtype == np.float64
+    return float_limits("float64" if is_wide else sample.arithmetic, on_gpu=sample.on_gpu)
 
 
 def norms(values: np.ndarray) -> np.ndarray:
@@ -69,7 +77,8 @@ def read_tokens(source: TokenSource, batch: int, head: int, tokens: np.ndarray) 
 class ScoreTile:
     """The ``scores`` of the tokens ``queries`` and ``keys``, whose vectors are ``q`` and ``k``; -inf where hidden.
 
-    ``base`` is the product or squared distance. A kernel's score may be off by ``errors``.
+    ``base`` is the product or squared distance. A kernel's score may be off by ``errors``. ``overflows`` is None
+    unless a visible score may overflow in a kernel.
     """
 
     queries: np.ndarray
@@ -80,6 +89,7 @@ class ScoreTile:
     scores: np.ndarray
     visible: np.ndarray
     errors: np.ndarray
+    overflows: ScoreOverflows | None
 
 
 @np.errstate(all="ignore")  # NaN and infinities follow the formula
@@ -103,15 +113,22 @@ def score_tile(sample: Sample, batch: int, head: int, queries: np.ndarray, keys:
     # The sizes are the magnitudes of the numbers that a kernel rounds on the way to each score.
     sizes = np.abs(base_of(score, np.abs(q)[None], np.abs(k))) if isinstance(score, DotProduct) else 2 * base
     sizes += np.sqrt(q.shape[1]) / 4 * np.abs(base)  # the running sum, whose D errors add up like a random walk
+    limits = limits_of(sample)
+    sizes += base_underflow(score, k, base, limits) / unit
     scores, sizes = scores_of(attention, Range(head, head + 1), base, sizes, queries, keys, unit)
     sizes = np.where(np.isinf(base), 0.0, sizes)  # a cap turns an infinite base into a finite score, without rounding
     if inputs.bias is not None:
         bias = pairs(inputs.bias)
         scores = scores + bias
         visible = visible & (bias != -np.inf)
+    indices = {"query": queries[:, None], "key": keys, "head": score.first_head + head}
+    overflows = score_overflows(score, q, k, base[0], scores[0], indices, limits)
+    if overflows is not None:
+        overflows = ScoreOverflows(overflows.may_be_nan & visible, overflows.may_drop & visible)
     scores = np.where(visible, scores[0], -np.inf)
+    sizes = np.minimum(sizes, np.finfo(np.float64).max)
     errors = np.where(np.isfinite(scores), unit * sizes + unit * np.abs(scores), 0.0).reshape(scores.shape)
-    return ScoreTile(queries, keys, q, k, base[0], scores, visible, errors)
+    return ScoreTile(queries, keys, q, k, base[0], scores, visible, errors, overflows)
 
 
 def max_tokens(sample: Sample) -> int:
@@ -169,13 +186,28 @@ def exact_lse(sample: Sample) -> Expected:
     """Return the log-sum-exp of the sampled queries."""
     batches, heads, tokens, _ = sample.inputs.q.shape
     rows = sample.rows(tokens)
-    lse, upper = np.full((2, batches, heads, len(rows)), -np.inf)  # ``upper`` has each score raised by its error
+    # ``upper`` has each score raised by its error. ``kept`` lacks the scores that overflow may drop.
+    lse, upper, kept = np.full((3, batches, heads, len(rows)), -np.inf)
+    may_be_nan, may_drop = np.zeros((2, *lse.shape), bool)
     for b, h in product(range(batches), range(heads)):
         for indices, tile in tiles_of_queries(sample, b, h, rows):
-            for total, scores in ((lse, tile.scores), (upper, tile.scores + tile.errors)):
-                largest = scores.max(axis=1, keepdims=True)
-                sums = np.exp(scores - np.where(largest == -np.inf, 0, largest)).sum(axis=1)
-                total[b, h, indices] = np.logaddexp(total[b, h, indices], largest[:, 0] + np.log(sums))
+            index = b, h, indices
+            tile_lse = kept_lse = _log_sum_exp(tile.scores)
+            if tile.overflows is not None:
+                may_be_nan[index] |= tile.overflows.may_be_nan.any(axis=1)
+                may_drop[index] |= tile.overflows.may_drop.any(axis=1)
+                kept_lse = _log_sum_exp(np.where(tile.overflows.may_drop, -np.inf, tile.scores))
+            lse[index] = np.logaddexp(lse[index], tile_lse)
+            kept[index] = np.logaddexp(kept[index], kept_lse)
+            upper[index] = np.logaddexp(upper[index], _log_sum_exp(tile.scores + tile.errors))
             sample.progress((b * heads + h + tile.keys[-1] / sample.inputs.k.shape[2]) / (batches * heads))
     sums_error = 1e-13 if sample.arithmetic == "float64" else 5e-6
-    return Expected(rows, lse[..., None], np.abs(upper - lse) + sums_error * np.maximum(1, np.abs(lse)))
+    allowed = np.abs(upper - lse) + sums_error * np.maximum(1, np.abs(lse))
+    is_unbounded = may_drop & ~(np.isfinite(lse) & (kept == lse))
+    return Expected(rows, lse[..., None], allowed, may_overflow=may_be_nan | is_unbounded, is_unbounded=is_unbounded)
+
+
+def _log_sum_exp(scores: np.ndarray) -> np.ndarray:
+    largest = scores.max(axis=1, keepdims=True)
+    sums = np.exp(scores - np.where(largest == -np.inf, 0, largest)).sum(axis=1)
+    return largest[:, 0] + np.log(sums)

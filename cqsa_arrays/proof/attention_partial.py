@@ -129,11 +129,13 @@ def _check_place(
     # A job that has sorted its points counts rows and keys in that order.
     inputs = exact_sources(problem.order.inputs if problem.order else sampler.job.inputs)
     attention = _attention_of(problem, place)
+    has_used_only_cpus = job_record.device == "cpu" and not job_record.moves  # moves to another device
     takes_long = len(rows) * _keys_seen(place) >= LONG_PAIRS
     with closing(ShareBar("verify", progress and takes_long)) as bar:
         reference = reference_rows(
             inputs.q, inputs.k, inputs.v, rows, attention=attention, bias=inputs.bias, masks=inputs.masks,
             only=(place.group, place.keys), arithmetic=problem.compute_dtype, progress=bar.reach,
+            gpu_weights=None if has_used_only_cpus else inputs.q.dtype.name,
             loops=NUMBA not in job_record.arithmetic.split(),  # the Numba loops must not check themselves
         )  # fmt: skip
     # Symmetric mode flushes small weights by the score of a row's own key, even if the state has not seen that key.
@@ -144,9 +146,8 @@ def _check_place(
             reference = replace(reference, infinities=reference.infinities.scaled(log_factors))
     # The dtype of a state is that of the arithmetic.
     dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)
-    has_used_only_cpus = job_record.device == "cpu" and not job_record.moves  # moves to another device
     return compare_rows(
-        out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=tolerance,
+        out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=tolerance, stored=out.dtype,
         has_float16_weights=inputs.q.dtype == np.float16 and not has_used_only_cpus,
     )  # fmt: skip
 

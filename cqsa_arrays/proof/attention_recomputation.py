@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import cache
 
 import numpy as np
 
 from ..engine import Inputs
+from ..operations.attention.reference.rows import ReferenceRows
 from ..scoring.ranges import Range
 from ..storage import DiskArray
 from .attention_rows import attention_reference, compare_rows
@@ -67,11 +69,19 @@ def compare_recomputed_attention(
     chosen = consecutive_rows(computation.inputs.q.shape[2], rows, seed)
     recomputed = recompute(computation, computation.reduction, chosen, arrays, device, dtype)
     computation = replace(computation, by_numba=computation.by_numba or recomputed.by_numba)
-    reference = attention_reference(computation.expected(outputs, lambda _: np.arange(chosen.start, chosen.stop)))
+
+    @cache
+    def reference_for(device: str) -> ReferenceRows:
+        """Return the exact rows. Their bounds depend on the device."""
+        on_device = replace(computation, device=device)
+        return attention_reference(on_device.expected(outputs, lambda _: np.arange(chosen.start, chosen.stop)))
 
     def errors_of(call: Computation, out: np.ndarray, lse: np.ndarray | None) -> ErrorReport:
         precision = tolerance_dtype(dtype, call.dtype, call.device)
-        return compare_rows(out, lse, reference, precision, seed=seed, has_float16_weights=call.arithmetic == "float16")
+        return compare_rows(
+            out, lse, reference_for(call.device), precision, seed=seed, stored=dtype,
+            has_float16_weights=call.arithmetic == "float16",
+        )  # fmt: skip
 
     stored_out = read_tokens(outputs["out"], chosen).astype(np.float64)
     stored_lse = read_tokens(outputs["lse"], chosen).astype(np.float64)[..., 0]

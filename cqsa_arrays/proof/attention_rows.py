@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, cast
 
+import ml_dtypes
 import numpy as np
 
 from ..operations.attention.reference.rows import ExpectedAttention, ReferenceRows
@@ -13,7 +14,7 @@ from ..planner.sample import Expected
 from ..storage import as_numpy
 from .arrays import argmax, check_shape, comparable, differences, ratio
 from .error_report import ElementError, ErrorReport, Index, RowError
-from .tolerance import Allowance, Tolerance, allowance, tolerance_of
+from .tolerance import Allowance, Tolerance, allowance, before_overflow, tolerance_of
 
 
 def attention_reference(expected: Mapping[str, Expected]) -> ReferenceRows:
@@ -21,6 +22,7 @@ def attention_reference(expected: Mapping[str, Expected]) -> ReferenceRows:
     return cast("ExpectedAttention", expected["out"]).exact
 
 
+@np.errstate(over="ignore", invalid="ignore")  # an overflow is an infinite error
 def compare_rows(
     out: np.ndarray,
     lse: np.ndarray | None,
@@ -30,12 +32,14 @@ def compare_rows(
     seed: int | None = None,
     tolerance: float | None = None,
     has_float16_weights: bool = False,
+    stored: Any = None,
 ) -> ErrorReport:
     """Return the errors of chosen rows, ``out`` (B, H, R, Dv) and ``lse`` (B, H, R) or None, against ``reference``.
 
-    The errors allowed are the tolerance of ``dtype``, in which the result was stored (a NumPy dtype or its name), and
-    what ``reference.rounding`` adds for large scores. For the output, ``tolerance`` replaces both. Row indices in the
-    report are token numbers. ``seed`` is only reported. Raises ArgumentError as ``compare`` does.
+    The errors allowed are the tolerance of ``dtype`` (a NumPy dtype or its name), and what ``reference.rounding`` adds
+    for large scores. For the output, ``tolerance`` replaces both. ``stored`` is the type of the result, if that is not
+    ``dtype``. Row indices in the report are token numbers. ``seed`` is only reported. Raises ArgumentError as
+    ``compare`` does.
 
     If an infinite value has a negligible weight, both its infinity and NaN pass. With ``has_float16_weights``, larger
     weights count as negligible.
@@ -50,27 +54,38 @@ def compare_rows(
     got = as_numpy(comparable(out, "out"), "out").astype(np.float64)
     check_shape("out", got.shape, reference.out.shape)
     expected, excused = _expected_and_excused(got, reference, has_float16_weights)
+    stored = np.dtype(name if stored is None else stored)
+    expected, is_open = _nearest_right_rows(got, expected, reference, stored, limits.row, allowed.size)
     # A mismatch is a NaN or an infinity on either side that the other side does not have.
-    difference, mismatch = differences(got, np.where(excused, got, expected))
+    difference, mismatch = differences(before_overflow(got, expected, stored), np.where(excused, got, expected))
     # A row is not determined if rounding its scores may change it too much to judge it. There, only mismatches count.
     difference = np.where(allowed.out_determined[..., None] | mismatch, difference, 0.0)
-
-    determined = allowed.out_determined
-    lse_error = None
+    determined = allowed.out_determined & ~is_open
+    lse_errors = np.zeros(determined.shape)
     if lse is not None:
-        lse_error = _lse_error(lse, reference, allowed, limits)
-        determined = determined & allowed.lse_determined
+        lse_errors = _lse_errors(lse, reference, allowed)
+        determined &= allowed.lse_determined
+
+    if reference.range_errors is not None:  # rows that overflow explains are not determined either
+        is_right = (norms(difference) / allowed.size <= limits.row + allowed.row) & allowed.out_determined
+        is_right &= lse_errors <= limits.lse + allowed.lse
+        has_overflowed = reference.range_errors.may_be_nan & np.isnan(got).all(axis=-1)
+        has_overflowed |= reference.range_errors.is_unbounded & ~is_right
+        difference[has_overflowed] = 0.0
+        mismatch[has_overflowed] = False
+        lse_errors[has_overflowed] = 0.0
+        determined &= ~has_overflowed
 
     row_errors = norms(difference)
-    reference_norm = norms(np.where(allowed.out_determined, norms(finite(expected)), 0.0).ravel())
-    with np.errstate(over="ignore"):  # an overflow is an infinite error
-        worst_row = _worst_row(row_errors / allowed.size, allowed.row, limits.row, reference.rows)
+    row_norms = np.where(allowed.out_determined, norms(finite(reference.out)), 0.0)
+    unit = max(1.0, float(row_norms.max()))  # the norm of all rows must not overflow
+    worst_row = _worst_row(row_errors / allowed.size, allowed.row, limits.row, reference.rows)
     element = argmax(difference)
     worst_element = ElementError(
         _at_token(element, reference.rows), float(difference[element]), float(got[element]), float(expected[element])
     )
     return ErrorReport(
-        frobenius=ratio(float(norms(row_errors.ravel())), float(reference_norm)),
+        frobenius=ratio(float(norms(row_errors.ravel() / unit)), float(norms(row_norms.ravel() / unit))),
         worst_row=worst_row,
         worst_element=worst_element,
         nans=int(np.isnan(got).sum()),
@@ -78,7 +93,7 @@ def compare_rows(
         mismatches=int(mismatch.sum()),
         rows=row_errors.size,
         tolerance=limits,
-        lse=lse_error,
+        lse=None if lse is None else _worst_row(lse_errors, allowed.lse, limits.lse, reference.rows),
         seed=seed,
         inherent=allowed.frobenius,
         undetermined=int((~determined).sum()),
@@ -95,19 +110,39 @@ def _expected_and_excused(
     if infinities is None:
         return reference.out, np.zeros(got.shape, bool)
     weight_dtype = "float16" if has_float16_weights else reference.arithmetic
-    may_be_nan = infinities.may_be_nan(MIN_WEIGHTS[weight_dtype or "float64"])
+    min_weight = MIN_WEIGHTS[weight_dtype or "float64"]
+    if reference.limits is not None:
+        min_weight = max(min_weight, reference.limits.min_weight)
+    may_be_nan = infinities.may_be_nan(min_weight)
     excused = may_be_nan & (np.isnan(got) | (got == infinities.sums))
     return np.where(may_be_nan, infinities.sums, reference.out), excused
 
 
-def _lse_error(lse: np.ndarray, reference: ReferenceRows, allowed: Allowance, limits: Tolerance) -> RowError:
-    """Return the worst error of the log-sum-exp, relative to max(1, abs(lse))."""
+def _nearest_right_rows(
+    got: np.ndarray, expected: np.ndarray, reference: ReferenceRows, stored: np.dtype, tolerance: float,
+    sizes: np.ndarray,
+) -> tuple[np.ndarray, np.ndarray]:  # fmt: skip
+    """Return the rows nearest to ``got`` that flushed weights and underflow may make of ``expected``.
+
+    The second array marks the rows that this leaves open. They have moved by more than the ``tolerance`` of their
+    ``sizes``, and also of their values, or of 1 if these are larger.
+    """
+    errors = reference.range_errors
+    if errors is None:
+        return expected, np.zeros(sizes.shape, bool)
+    rounding = float(ml_dtypes.finfo(stored).smallest_subnormal) / 2
+    moves = np.clip(finite(got - expected), -errors.below - rounding, errors.above + rounding)
+    is_open = norms(moves) > tolerance * np.maximum(sizes, np.minimum(errors.largest_value, 1.0))
+    return expected + moves, is_open
+
+
+def _lse_errors(lse: np.ndarray, reference: ReferenceRows, allowed: Allowance) -> np.ndarray:
+    """Return the errors of the log-sum-exp, relative to max(1, abs(lse))."""
     lse = as_numpy(comparable(lse, "lse"), "lse").astype(np.float64)
     check_shape("lse", lse.shape, reference.lse.shape)
     errors, mismatch = differences(lse, reference.lse)
     errors = np.where(allowed.lse_determined | mismatch, errors, 0.0)
-    errors /= np.maximum(1.0, np.abs(finite(reference.lse)))
-    return _worst_row(errors, allowed.lse, limits.lse, reference.rows)
+    return errors / np.maximum(1.0, np.abs(finite(reference.lse)))
 
 
 def _worst_row(errors: np.ndarray, inherent: np.ndarray, tolerance: float, rows: np.ndarray) -> RowError:

@@ -30,7 +30,7 @@ class StatisticsVerifier(Verifier):
             lse = read_output_rows(outputs, arrays, "lse", reference.rows)[..., 0]
         dtype = tolerance_dtype(outputs["out"].dtype, computation.dtype, computation.device)
         return compare_rows(
-            out, lse, reference, dtype, seed=seed, tolerance=tolerance,
+            out, lse, reference, dtype, seed=seed, tolerance=tolerance, stored=outputs["out"].dtype,
             has_float16_weights=computation.arithmetic == "float16",
         )  # fmt: skip
 

@@ -75,7 +75,8 @@ class Computation:
             reduction = compiled.with_numba()
         with closing(ShareBar("verify", progress)) as bar:
             inputs = exact_sources(self.inputs)
-            sample = Sample(inputs, exact_sources(outputs), self.attention, rows, self.arithmetic, bar.reach)
+            on_gpu = self.device != "cpu"
+            sample = Sample(inputs, exact_sources(outputs), self.attention, rows, self.arithmetic, bar.reach, on_gpu)
             expected = reduction.reference(sample)
             bar.reach(1)
         return expected
@@ -128,18 +129,11 @@ def check_outputs(
             continue
         got = read_output_rows(outputs, arrays, name, expected.rows)
         # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
-        reshaped = _reshaped(expected, got.shape)
+        reshaped = expected.reshaped(got.shape)
         counted = None if only is None else only[name](expected.rows)
         dtype = outputs[name].dtype
         errors.append(output_errors(name, got, dtype, reshaped, tolerance, computation.arithmetic, counted))
     return OutputsReport(str(computation.reduction), tuple(errors))
-
-
-def _reshaped(expected: Expected, shape: tuple[int, ...]) -> Expected:
-    values = expected.values.reshape(shape)
-    allowed = expected.allowed.reshape(shape[:3])
-    may_be_nan = None if expected.may_be_nan is None else expected.may_be_nan.reshape(shape)
-    return Expected(expected.rows, values, allowed, may_be_nan=may_be_nan)
 
 
 def tolerance_dtype(output: np.dtype, inputs: np.dtype, device: str) -> str:

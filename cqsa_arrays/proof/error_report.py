@@ -50,9 +50,9 @@ class ErrorReport(Report):
 
     If the scores are known (``verify``), a row's error is relative to its own norm, or to its norm without
     cancellation. ``inherent`` is the error that rounded scores may add to ``frobenius``. ``undetermined`` counts the
-    rows that rounded scores may change by over 1 % in any kernel of that ``arithmetic``. These rows are left out of the
-    errors, and never pass. ``excused`` counts the elements in which an infinite value has so small a weight that both
-    NaN and its infinity are right. Of integers, ``mismatches`` counts those that differ.
+    rows that rounded scores may change by over 1 % in any kernel of that ``arithmetic``, and those that overflow or
+    underflow leaves open. These rows never pass. ``excused`` counts the elements in which an infinite value has so
+    small a weight that both NaN and its infinity are right. Of integers, ``mismatches`` counts those that differ.
     """
 
     frobenius: float
@@ -94,12 +94,13 @@ class ErrorReport(Report):
             return []
         if self.arithmetic is None:  # indices of top_k
             return [
-                f"  not determined: {self.undetermined} of {self.rows} rows end in another key of an equal score;"
+                f"  not determined: {self.undetermined} of {self.rows} rows list other keys of nearly equal scores;"
                 " verify tells a near tie from a wrong index"
             ]
         return [
             f"  not determined by {self.arithmetic}: {self.undetermined} of {self.rows} rows; their scores are so"
-            f" large that rounding them may change the result by over {100 * UNDETERMINED:g} % in any kernel"
+            f" large that rounding them may change the result by over {100 * UNDETERMINED:g} % in any kernel,"
+            " or their numbers leave the range of that type"
         ]
 
     def __str__(self) -> str:

@@ -11,7 +11,7 @@ from ..operations.exact import finite, norms
 from ..planner.sample import Expected
 from ..system.pickles import defaults_for_new_fields
 from .error_report import excused_text
-from .tolerance import HEADINGS, Report, Verdict, worst_verdict
+from .tolerance import HEADINGS, Report, Verdict, before_overflow, worst_verdict
 
 # A row is not determined if its allowed error exceeds this share of both its own norm and the typical norm of a row.
 UNDETERMINED_SHARE = 0.5
@@ -88,7 +88,9 @@ def output_errors(
 
     A row fails if its error exceeds the reference's bound plus the rounding to ``dtype``. A relative ``tolerance``
     replaces both. Without one, a row is undetermined if its bound is very wide, or if its error is within the bound
-    but above ``MAX_ERRORS``. ``counted`` (batch, heads, R) selects the rows to compare; by default all.
+    but above ``MAX_ERRORS``. So is a row that only overflow explains.
+
+    ``counted`` (batch, heads, R) selects the rows to compare; by default all.
     """
     counted = np.broadcast_to(True if counted is None else counted, got.shape[:3])
     got = got[counted]
@@ -99,25 +101,39 @@ def output_errors(
         excused = expected.may_be_nan[counted] & (np.isnan(got) | (got == values))
         values = np.where(excused, got, values)
 
-    sizes = norms(finite(values))
-    total_size = norms(sizes.ravel())
-    typical_size = float(total_size) / np.sqrt(sizes.size)  # the root mean square
+    is_float = dtype.kind not in "biu"
+    if is_float:
+        got = before_overflow(got, values, dtype)
+
+    def marked(rows: np.ndarray | None) -> np.ndarray:
+        return np.zeros(len(got), bool) if rows is None else rows[counted]
+
+    may_overflow = marked(expected.may_overflow)
+    is_lost = may_overflow[:, None] & ~(np.isfinite(got) & np.isfinite(values))  # the other elements keep their bound
+    got = np.where(is_lost, values, got)
+    has_overflowed = is_lost.any(axis=1)
+
+    sizes = np.minimum(norms(finite(values)), np.finfo(np.float64).max)
+    typical_size = float(norms(sizes / np.sqrt(sizes.size)))  # the root mean square
     scales = np.maximum(sizes, typical_size)  # errors are relative to these, so rows near 0 do not fail
     can_be_undetermined = tolerance is None and typical_size > 0
     undetermined = (allowed > UNDETERMINED_SHARE * scales) & can_be_undetermined
 
-    is_float = dtype.kind not in "biu"
     if is_float:
         info = ml_dtypes.finfo(dtype)
         underflow = np.sqrt(got.shape[1]) * float(info.smallest_subnormal)
         # Storing rounds each element by up to half a unit in the last place, or a subnormal step.
-        with_rounding = allowed + sizes * float(info.eps) / 2 + underflow
+        with_rounding = allowed + sizes * (float(info.eps) / 2) + underflow
         allowed = with_rounding if tolerance is None else tolerance * scales
-        rounded = values.astype(dtype).astype(np.float64)
-        values = np.where(np.isinf(rounded), rounded, values)  # a value too large for the dtype is stored as infinity
 
     errors, shares = _errors_and_shares(got, values, allowed)  # a share above 1 exceeds the allowed error
-    frobenius = float(np.nan_to_num(norms(errors.ravel()) / (total_size or 1.0)))
+    is_unbounded = marked(expected.is_unbounded) | (may_overflow & ~np.isfinite(expected.allowed[counted]))
+    is_lost = is_unbounded & (shares > 1)
+    errors[is_lost] = shares[is_lost] = 0.0
+    has_overflowed |= is_lost
+    undetermined |= has_overflowed
+    error_size = norms(errors / np.sqrt(sizes.size)) / typical_size if typical_size else norms(errors)
+    frobenius = float(np.nan_to_num(error_size))
     if is_float and can_be_undetermined:
         limit = max(MAX_ERRORS[dtype.name], MAX_ERRORS[arithmetic])
         total_is_too_large = frobenius > limit + underflow / typical_size

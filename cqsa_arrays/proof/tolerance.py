@@ -175,6 +175,7 @@ class Allowance:
     lse_determined: np.ndarray
 
 
+@np.errstate(over="ignore")
 def allowance(reference: ReferenceRows, dtype: str, tolerance: Tolerance, *, with_scores: bool) -> Allowance:
     """Return the errors that a result in ``dtype`` may have in addition to ``tolerance``, row by row.
 
@@ -200,14 +201,12 @@ def allowance(reference: ReferenceRows, dtype: str, tolerance: Tolerance, *, wit
     scale = np.where(size > 0, size, row_scale(row_norms))
 
     uncancelled = np.maximum(row_norms, rounding.spread)  # if a row's values cancel: its norm with random signs
-    underflow = math.sqrt(dim) * float(ml_dtypes.finfo(np.dtype(dtype)).smallest_subnormal) / 2
-    score_error = rounding.out if with_scores else 0.0
-    inherent = score_error + np.where(uncancelled > 0, underflow, 0.0)
-    determined = inherent <= UNDETERMINED * uncancelled
+    inherent = rounding.out if with_scores else np.zeros(row_norms.shape)
+    determined = (inherent <= UNDETERMINED * uncancelled) & (uncancelled < np.inf)
     lse_size = np.maximum(1.0, np.abs(finite(reference.lse)))
     return Allowance(
         size=scale,
-        row=inherent / scale + short_row_extra,
+        row=np.where(determined, inherent, 0.0) / scale + short_row_extra,
         lse=rounding.lse / lse_size,
         frobenius=_allowed_frobenius(
             row_norms[determined], size[determined], inherent[determined], tolerance.frobenius
@@ -224,6 +223,8 @@ def _allowed_frobenius(row_norms: np.ndarray, size: np.ndarray, inherent: np.nda
     The sum of the squared errors may be off by as many of its own standard deviations. So one row that outweighs all
     others may have all of its ``inherent`` error, but many rows together hardly more than one standard deviation.
     """
+    unit = max(1.0, float(row_norms.max(initial=0)))  # the norm of all rows must not overflow
+    row_norms, size, inherent = row_norms / unit, size / unit, inherent / unit
     total_norm = float(norms(row_norms)) if row_norms.size else 0.0
     if not 0 < total_norm < math.inf:
         total_norm = 1.0
@@ -231,6 +232,19 @@ def _allowed_frobenius(row_norms: np.ndarray, size: np.ndarray, inherent: np.nda
     score_error = math.sqrt(variance.sum() + (DEVIATIONS**2 - 1) * math.sqrt(np.square(variance).sum()))
     relative_size = float(norms(size / total_norm)) if size.size else 0.0
     return max(0.0, math.hypot(tolerance * relative_size, score_error) - tolerance)
+
+
+@np.errstate(invalid="ignore")
+def before_overflow(got: np.ndarray, expected: np.ndarray, dtype: Any) -> np.ndarray:
+    """Return ``got``, with each infinity replaced by the number nearest to ``expected`` that ``dtype`` stores as such.
+
+    >>> before_overflow(np.array([np.inf, np.inf, -np.inf]), np.array([1e5, 65000, 1e5]), "float16").tolist()
+    [100000.0, 65504.0, -inf]
+    """
+    largest = float(ml_dtypes.finfo(np.dtype(dtype)).max)
+    # An infinity in place of a far smaller number stays what it is: a mismatch.
+    has_overflowed = np.isinf(got) & np.isfinite(expected) & (np.sign(got) * expected > largest / 2)
+    return np.where(has_overflowed, np.copysign(np.maximum(np.abs(expected), largest), got), got)
 
 
 def row_scale(sizes: np.ndarray) -> np.ndarray:

@@ -13,7 +13,7 @@ from ...planner import Group
 from ...planner.sample import Sample
 from ...scoring.ranges import Range
 from ..attention.reference.rows import reference_rows
-from ..exact import MIN_WEIGHTS, max_tokens, read_tokens
+from ..exact import MIN_WEIGHTS, finite, limits_of, max_tokens, read_tokens
 
 
 class Deltas(NamedTuple):
@@ -41,7 +41,8 @@ def exact_deltas(sample: Sample, batch: int, head: int, queries: np.ndarray, del
     out = forward.out[0, 0]
     if forward.infinities is not None:
         # Where a tiny weight decides between NaN and an infinity, take the infinity and note that NaN passes, too.
-        may_be_nan = forward.infinities.may_be_nan(MIN_WEIGHTS[sample.arithmetic])[0, 0]
+        min_weight = max(MIN_WEIGHTS[sample.arithmetic], limits_of(sample).min_weight)
+        may_be_nan = forward.infinities.may_be_nan(min_weight)[0, 0]
         out = np.where(may_be_nan, forward.infinities.sums[0, 0], out)
         exact.may_be_nan[nonfinite, 0] = may_be_nan.any(axis=1)
     grad = read_tokens(inputs["grad_output"], batch, head, queries[nonfinite])
@@ -49,13 +50,23 @@ def exact_deltas(sample: Sample, batch: int, head: int, queries: np.ndarray, del
     return Deltas(exact.values, exact.may_be_nan & np.isinf(exact.values))
 
 
-def has_infinite_value(sample: Sample, batch: int, head: int) -> bool:
-    """Whether any value of a query head is infinite."""
-    values = sample.inputs.v
-    for keys in Range(0, values.shape[2]).split(max_tokens(sample)):
-        if np.isinf(read_tokens(values, batch, _key_head(sample, head), np.arange(keys.start, keys.stop))).any():
-            return True
-    return False
+class ValueRange(NamedTuple):
+    """The ``largest`` finite element of some values in magnitude, and whether one is infinite."""
+
+    largest: float
+    has_infinity: bool
+
+
+def value_range(sample: Sample, batch: int, head: int) -> ValueRange:
+    """Return the range of all values of a query head."""
+    source = sample.inputs.v
+    largest = 0.0
+    has_infinity = False
+    for keys in Range(0, source.shape[2]).split(max_tokens(sample)):
+        values = read_tokens(source, batch, _key_head(sample, head), np.arange(keys.start, keys.stop))
+        largest = max(largest, float(np.abs(finite(values)).max()))
+        has_infinity = has_infinity or bool(np.isinf(values).any())
+    return ValueRange(largest, has_infinity)
 
 
 def _key_head(sample: Sample, head: int) -> int:

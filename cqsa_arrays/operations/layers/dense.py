@@ -12,9 +12,10 @@ from ...planner import Problem
 from ...scoring.ranges import Range
 from ..blocks import Scratch
 from .activations import ACTIVATIONS, TEMPORARIES
-from .layer import BLOCK_ELEMENTS, Layer, Rounding, Shaped
+from .layer import BLOCK_ELEMENTS, Layer, Shaped
 from .norm import Norm
 from .rotation import Rotary
+from .rounding import Rounding
 from .step import Rows
 
 if TYPE_CHECKING:
@@ -37,7 +38,15 @@ def _exact_affine(x: Any, x_errors: Any, weight: Any, bias: Any, rounding: Round
     """Return ``x @ weight.T + bias`` and its errors. The rounding errors of n terms add up like a random walk."""
     product = x @ weight.T
     errors = 4 * np.abs(x) @ np.abs(weight).T + np.sqrt(x.shape[1]) * np.abs(product) + rounding(product)
-    return product + bias, errors + np.abs(bias) + rounding(bias) + np.sqrt(x_errors**2 @ (weight**2).T)
+    return product + bias, errors + np.abs(bias) + rounding.of_operand(bias) + _inherited_errors(x_errors, weight)
+
+
+def _inherited_errors(x_errors: np.ndarray, weight: np.ndarray) -> np.ndarray:
+    """Return sqrt(x_errors^2 @ weight.T^2). Each row of both has a unit, so that its squares stay in range."""
+    error_units, weight_units = (np.abs(rows).max(axis=1, keepdims=True) for rows in (x_errors, weight))
+    x_errors = x_errors / np.where(error_units > 0, error_units, 1.0)
+    weight = weight / np.where(weight_units > 0, weight_units, 1.0)
+    return np.sqrt(x_errors**2 @ (weight**2).T) * error_units * weight_units.T
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -192,8 +192,11 @@ class RowFunction(BlockReduction):
         sizes = _finite_norms(exact)
         unit = unit_roundoff("float64" if self.dtype == sample.arithmetic == "float64" else "float32")
         # The means cover rows whose own error or norm happens to be small.
-        allowed = ERROR_FACTOR * (errors + errors.mean() + unit * (sizes + sizes.mean()))
-        return {"out": Expected(rows, exact, allowed)}
+        allowed = errors + unit * sizes
+        allowed = ERROR_FACTOR * (allowed + (allowed / allowed.size).sum())
+        # A step of the function may overflow in the call's own types, although its result does not.
+        may_overflow = (np.isfinite(exact) & ~np.isfinite(rounded)).any(axis=3)
+        return {"out": Expected(rows, exact, allowed, may_overflow=may_overflow)}
 
 
 def _finite_norms(rows: np.ndarray) -> np.ndarray:

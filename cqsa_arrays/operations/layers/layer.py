@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
-import ml_dtypes
 import numpy as np
 
 from ...planner import Problem
@@ -24,7 +23,8 @@ from ...system.devices import Gpu
 from ...system.errors import ArgumentError
 from ...system.forks import LazyModule
 from ..blocks import ALIGNMENT, BlockReduction, Scratch
-from ..exact import read_tokens, unit_roundoff
+from ..exact import read_tokens
+from .rounding import Rounding
 from .step import MAX_BLOCK_ELEMENTS, Rows
 
 if TYPE_CHECKING:
@@ -45,8 +45,6 @@ RESIDENT_SCRATCH_BYTES = 60 << 20
 MIN_RESIDENT_ROWS = 2048
 # The operands of a problem or the open inputs, by name: both have a logical ``shape``.
 Shaped = Mapping[str, Any]
-# Returns the errors, in units of roundoff, that a device adds when it stores an intermediate result.
-Rounding = Callable[[Any], Any]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -292,31 +290,33 @@ class Layer(BlockReduction):
         weight_names = [declared.name for declared in self.inputs if declared.along == WHOLE]
         weights = {name: read_tokens(inputs[name], 0, 0, np.arange(inputs[name].shape[2])) for name in weight_names}
         residual = _read_rows(inputs["residual"], rows) if "residual" in self.given else 0.0
-        values, allowed = self.expected(_read_rows(inputs["x"], rows), residual, rows, weights, sample.arithmetic)
-        shape = values.shape
+        expected = self.expected(_read_rows(inputs["x"], rows), residual, rows, weights, sample.arithmetic)
+        shape = expected.values.shape
         if self.join_heads and not self.split_heads:  # a file of three axes is opened as (heads, tokens, dim)
-            shape = 1, len(values), *shape[2:]
-        return {"out": Expected(rows, values.reshape(shape), allowed.reshape(shape[:3]))}
+            shape = 1, shape[0], *shape[2:]
+        return {"out": expected.reshaped(shape)}
 
     def expected(
         self, x: np.ndarray, residual: Any, tokens: np.ndarray, weights: Mapping[str, Any], arithmetic: str
-    ) -> tuple[np.ndarray, np.ndarray]:
+    ) -> Expected:
         """Return the results of ``x``, (batch, heads, tokens, dim) in float64, and the allowed error of each row."""
-        unit = unit_roundoff("float64" if arithmetic == "float64" else "float32")
-        # 16-bit products round their operands and results to 16 bits. Twice that bound covers a sum of a few errors.
-        has_16_bit_products = bool(self.matrices) and unit_roundoff(arithmetic) > unit
-
-        def rounding(stored: Any) -> Any:
-            if not has_16_bit_products:
-                return 0
-            return 2 * unit_roundoff(arithmetic) / unit * (np.abs(stored) + float(ml_dtypes.finfo(arithmetic).tiny))
-
+        terms = max((weights[name].shape[1] for name in self.matrices if name in weights), default=0)
+        rounding = Rounding(arithmetic, terms, (len(x), len(tokens)))
         values, errors = self.exact(x.swapaxes(1, 2), tokens, weights, rounding)
         shape = len(x), len(tokens), self.mixed_heads or x.shape[1], -1
         values = values.reshape(shape).swapaxes(1, 2) + residual
-        errors = errors.reshape(shape).swapaxes(1, 2)
-        errors = np.nan_to_num(errors + rounding(residual) + 2 * np.abs(values), posinf=0)
-        return values, np.hypot.reduce(unit * errors, axis=3)
+        errors = errors.reshape(shape).swapaxes(1, 2) + rounding.of_operand(residual) + 2 * np.abs(values)
+        allowed = np.hypot.reduce(rounding.unit * np.nan_to_num(errors, posinf=0), axis=3)
+
+        # In units of roundoff, the errors are a few times the sum of the absolute terms.
+        may_overflow = rounding.may_overflow[:, None] | ~(errors < rounding.largest_sum).all(axis=3)
+        # NaN and infinities of the inputs are no overflow: they must follow the formula.
+        may_overflow &= np.isfinite(x).all(axis=(1, 3))[:, None]
+        may_overflow &= np.isfinite(np.broadcast_to(residual, values.shape)).all(axis=3)
+        may_overflow &= all(np.isfinite(weight).all() for weight in weights.values())
+        # An activation may turn an infinity into 0. And a bound says nothing if it has overflowed itself.
+        is_unbounded = may_overflow & ((len(self.matrices) > 1) | ~np.isfinite(errors).all(axis=3))
+        return Expected(tokens, values, allowed, may_overflow=may_overflow, is_unbounded=is_unbounded)
 
 
 def _is_resident(problem: Problem) -> bool:

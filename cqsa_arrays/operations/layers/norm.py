@@ -12,7 +12,8 @@ import numpy as np
 from ...planner import Problem
 from ...scoring.ranges import Range
 from ..blocks import Scratch
-from .layer import Layer, Rounding, Shaped
+from .layer import Layer, Shaped
+from .rounding import Rounding
 from .step import Rows
 
 if TYPE_CHECKING:

@@ -14,7 +14,8 @@ from ...scoring.ranges import Range
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
 from ..blocks import Scratch
-from .layer import Layer, Rounding, Shaped
+from .layer import Layer, Shaped
+from .rounding import Rounding
 from .step import Rows
 
 if TYPE_CHECKING:

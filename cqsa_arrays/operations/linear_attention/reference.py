@@ -16,7 +16,8 @@ from ...scoring.ranges import Range
 from ...system.blas import single_threaded_blas
 from ...system.limits import processors
 from ...system.ordered import in_order
-from ..exact import read_tokens, unit_roundoff
+from ..exact import finite, limits_of, read_tokens, unit_roundoff
+from ..float_limits import OVERFLOW_MARGIN
 
 # A span is the keys that a thread sums at once. Their keys or values have at most this many elements.
 SPAN_ELEMENTS = 1 << 17
@@ -27,6 +28,8 @@ ROUNDINGS = 32
 SUM_ROUNDINGS = 3
 # and this many of the norm of its terms, whose errors add up like a random walk.
 TERM_ROUNDINGS = 2
+# The place of the magnitudes among the sums.
+_MAGNITUDES = 2
 FEATURE_MAPS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "elu": lambda x: np.exp(np.minimum(x, 0)) + np.maximum(x, 0),
     "relu": lambda x: np.maximum(x, 0),
@@ -43,8 +46,11 @@ def _features_of_halves(feature_map: str, dtype: np.dtype) -> np.ndarray:
 class _KeyHead:
     """Sums the keys of one head with one decay.
 
-    Sums are (2, D, Dv + 1): those of the signed terms, and those of the absolute terms. The last column is for the
-    weights. With 16-bit arithmetic, a third matrix has the sums of the squared terms.
+    Sums are (3, D, Dv + 1): those of the signed terms, those of the absolute terms, and magnitudes. The last column is
+    for the weights. With 16-bit arithmetic, a fourth matrix has the sums of the squared terms.
+
+    The magnitudes are the sums of (1 + the largest feature of a key) (1 + |value|), without decay. They bound what a
+    kernel multiplies by a number that underflows, and what may overflow.
     """
 
     def __init__(self, sample: Sample, batch: int, head: int, feature_map: str, decay: float) -> None:
@@ -60,7 +66,7 @@ class _KeyHead:
         self._powers = decay ** np.arange(self._span - 1.0, -1, -1)
         self._has_squares = _has_16_bits(sample)
         # Squared terms decay twice as fast.
-        self._exponents = np.array([1, 1, 2] if self._has_squares else [1, 1])[:, None, None]
+        self._exponents = np.array([1, 1, 0, 2] if self._has_squares else [1, 1, 0])[:, None, None]
 
     def sums(self, bounds: list[Range], take: Callable[[Range, np.ndarray], None]) -> None:
         """Call ``take`` with growing ranges of keys and their sums. The sorted ``bounds`` are among these ranges."""
@@ -112,6 +118,7 @@ class _KeyHead:
             np.copyto(features, k)
             features = FEATURE_MAPS[self._feature_map](features)
         powers = self._powers[-len(keys) :]  # the decay from each key to the last
+        magnitudes = _magnitudes(features, values)
         if self._decay < 1:
             values *= powers[:, None]
         products = np.dot(features.T, values)
@@ -121,11 +128,21 @@ class _KeyHead:
             absolute_weights = np.dot(powers, np.abs(features, out=features))
         absolute_products = np.dot(features.T, np.abs(values, out=values))
         # The sums of absolute values and of squares bound the rounding errors.
-        sums = [(products, weights), (absolute_products, absolute_weights)]
+        sums = [(products, weights), (absolute_products, absolute_weights), magnitudes]
         if self._has_squares:
             np.square(features, out=features)
             sums.append((np.dot(features.T, np.square(values, out=values)), np.dot(powers**2, features)))
         return np.array(list(map(np.column_stack, sums)))
+
+
+def _magnitudes(features: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the magnitudes that ``_KeyHead`` describes, (D, Dv) and (D,). Only finite inputs count."""
+    peaks = 1 + finite(np.maximum(features.max(axis=1), -features.min(axis=1)))
+    sums = np.dot(peaks, np.abs(values))
+    if not np.isfinite(sums).all():
+        sums = np.dot(peaks, np.abs(finite(values)))
+    dim = features.shape[1]
+    return np.tile(sums + peaks.sum(), (dim, 1)), np.full(dim, 2 * peaks.sum())
 
 
 def _has_16_bits(sample: Sample) -> bool:
@@ -142,8 +159,8 @@ def exact_rows(
     rows = sample.rows(queries)
     has_16_bits = _has_16_bits(sample)
     group_heads = heads // decays.size  # a group is the query heads that share a key head and a decay
-    # The signed sums, the absolute sums, and for 16 bits the error of tensor cores in unit roundoffs.
-    sums = np.zeros((3 if has_16_bits else 2, batch, heads, len(rows), width + 1))
+    # The signed sums, the absolute sums, the magnitudes, and for 16 bits the error of tensor cores in unit roundoffs.
+    sums = np.zeros((4 if has_16_bits else 3, batch, heads, len(rows), width + 1))
 
     def add_group(b: int, group: int, decay: float) -> None:
         query_heads = Range(group * group_heads, (group + 1) * group_heads)
@@ -151,18 +168,21 @@ def exact_rows(
         q = np.array([read_tokens(sample.inputs.q, b, head, rows) for head in range(heads)[query_heads.slice]])
         q = FEATURE_MAPS[feature_map](q)
         # The features of the queries for each of the ``sums``: signed for the first, and absolute for the bounds.
-        features = np.array([q, np.abs(q), np.abs(q)][: len(sums)])
+        features = np.array([q, np.abs(q), 1 + np.abs(finite(q)), np.abs(q)][: len(sums)])
 
         def take(keys: Range, total: np.ndarray) -> None:
             """Multiply the rows that see exactly these ``keys``, if there are any, by the ``total`` of the keys."""
             indices = rows_by_keys.get(keys)
             if indices:
                 if has_16_bits:
-                    signed, absolute, squares = total
-                    total = np.array([signed, absolute, SUM_ROUNDINGS * abs(signed) + TERM_ROUNDINGS * squares**0.5])
+                    signed, absolute, magnitudes, squares = total
+                    tensor_errors = SUM_ROUNDINGS * abs(signed) + TERM_ROUNDINGS * squares**0.5
+                    total = np.array([signed, absolute, magnitudes, tensor_errors])
                 # The decay from the last key to the query cancels if rows are normalized.
                 gaps = 0 if normalize else rows[indices, None] + offsets[b % len(offsets)] + 1 - keys.stop
-                sums[:, b][:, query_heads.slice, indices] = features[:, :, indices] @ total[:, None] * decay**gaps
+                products = features[:, :, indices] @ total[:, None]
+                products[np.arange(len(products)) != _MAGNITUDES] *= decay**gaps
+                sums[:, b][:, query_heads.slice, indices] = products
             sample.progress((b * decays.size + group + keys.stop / tokens) / (batch * decays.size))
 
         _KeyHead(sample, b, group // decays.shape[1], feature_map, decay).sums(sorted(rows_by_keys), take)
@@ -173,11 +193,21 @@ def exact_rows(
     # Infinities become NaN, as in the kernels. The last column holds the sum of the weights.
     values = np.where(np.isfinite(sums[0]), sums[0], np.nan)
     errors = _allowed_errors(sample, sums)
+    limit = limits_of(sample).largest / OVERFLOW_MARGIN
+    may_overflow = (sums[_MAGNITUDES] > limit).any(axis=-1)
+    is_unbounded = may_overflow & ~np.isfinite(errors).all(axis=-1)  # float64 itself has overflowed
     if normalize:
+        # The quotient has no bound if the sum of the weights may be inf, or may be 0 without being so.
+        is_unbounded |= may_overflow & (sums[1, ..., -1] > limit)
+        may_vanish = errors[..., -1] > np.abs(values[..., -1])
+        is_unbounded |= may_vanish
+        may_overflow |= may_vanish
         weights = np.where(values[..., -1:] == 0, np.inf, values[..., -1:])  # a row without weight gives zeros
         values = values / weights
-        errors = (errors + np.abs(values) * errors[..., -1:]) / np.abs(weights)  # the error of a quotient
-    return Expected(rows, values[..., :-1], np.hypot.reduce(np.nan_to_num(errors[..., :-1], posinf=0), axis=-1))
+        smallest_weights = np.abs(weights) - np.where(may_vanish, 0.0, errors[..., -1])[..., None]
+        errors = (errors + np.abs(values) * errors[..., -1:]) / smallest_weights  # the error of a quotient
+    allowed = np.hypot.reduce(np.nan_to_num(errors[..., :-1], posinf=0), axis=-1)
+    return Expected(rows, values[..., :-1], allowed, may_overflow=may_overflow, is_unbounded=is_unbounded)
 
 
 def _rows_by_keys(sample: Sample, batch: int, rows: np.ndarray) -> dict[Range, list[int]]:
@@ -197,6 +227,7 @@ def _allowed_errors(sample: Sample, sums: np.ndarray) -> np.ndarray:
     absolute = sums[1]
     errors = (ROUNDINGS + dim / 4) * unit_roundoff(arithmetic) * absolute
     errors += np.sqrt(tokens) * unit_roundoff("float64") * absolute / 16  # the error of this reference
-    errors += float(np.finfo(arithmetic).tiny) * (absolute > 0)  # underflow
-    errors += unit_roundoff(sample.arithmetic) * sums[2:].sum(0)  # tensor cores
+    errors += float(np.finfo(arithmetic).tiny) * (absolute > 0)  # a result that underflows
+    errors += np.minimum(limits_of(sample).step * sums[_MAGNITUDES], absolute)  # features, decays and products that do
+    errors += unit_roundoff(sample.arithmetic) * sums[3:].sum(0)  # tensor cores
     return errors

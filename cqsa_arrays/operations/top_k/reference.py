@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import product
+from typing import NamedTuple
 
 import numpy as np
 
@@ -28,20 +29,34 @@ def expected_keys(sample: Sample, count: int) -> dict[str, Expected]:
     batches, heads, tokens, _ = sample.inputs.q.shape
     rows = sample.rows(tokens)
     scores, indices, errors = np.zeros((3, batches, heads, len(rows), count))
+    is_unbounded = np.zeros((batches, heads, len(rows)), bool)
     shape = batches, heads, tokens, count
     if all(output.shape == shape for output in sample.outputs.named.values()):  # otherwise ``verify`` raises an error
         for b, h in product(range(batches), range(heads)):
-            scores[b, h], indices[b, h], errors[b, h] = _check_head(sample, b, h, rows)
+            scores[b, h], indices[b, h], errors[b, h], is_unbounded[b, h] = _check_head(sample, b, h, rows)
     allowed = np.hypot.reduce(errors, axis=-1)
-    return {"scores": Expected(rows, scores, allowed), "indices": Expected(rows, indices, np.zeros_like(allowed))}
+    return {
+        "scores": Expected(rows, scores, allowed, is_unbounded=is_unbounded),
+        "indices": Expected(rows, indices, np.zeros_like(allowed), is_unbounded=is_unbounded),
+    }
+
+
+class _Lists(NamedTuple):
+    """The exact ``scores`` of the listed keys, their ``indices``, and the ``errors`` of the scores, (rows, count).
+
+    An index that cannot be right is inverted, so that it differs from the stored one. ``is_unbounded`` marks the rows
+    whose list may have been changed by a score that overflows.
+    """
+
+    scores: np.ndarray
+    indices: np.ndarray
+    errors: np.ndarray
+    is_unbounded: np.ndarray
 
 
 @np.errstate(all="ignore")
-def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the exact scores of the listed keys, their indices, and the errors of the scores, each (rows, count).
-
-    An index that cannot be right is inverted, so that it differs from the stored one.
-    """
+def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> _Lists:
+    """Check the lists of some ``rows`` of one head."""
     batches, heads, _, _ = sample.inputs.q.shape
     keys = sample.inputs.k.shape[2]
     stored = read_tokens(sample.outputs["scores"], batch, head, rows)
@@ -49,6 +64,8 @@ def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> tupl
     scores = np.full(listed.shape, -np.inf)
     errors = np.zeros(listed.shape)
     best_unlisted = np.full(len(rows), -np.inf)  # a lower bound; NaN spreads through maxima, as it ranks first
+    lists_overflow = np.zeros(len(rows), bool)
+    best_dropped = np.full(len(rows), -np.inf)  # an upper bound, for the keys that overflow may drop
     # Find the exact score of each listed key, and the best of all other keys. A tile's keys are consecutive.
     for tile_rows, tile in tiles_of_queries(sample, batch, head, rows):
         columns = listed[tile_rows] - tile.keys[0]
@@ -59,6 +76,12 @@ def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> tupl
         lower = tile.scores - tile.errors
         lower[listed_pairs] = -np.inf
         best_unlisted[tile_rows] = np.maximum(best_unlisted[tile_rows], lower.max(axis=1))
+        if tile.overflows is not None:
+            overflows = tile.overflows.may_be_nan | tile.overflows.may_drop
+            lists_overflow[tile_rows[row[overflows[listed_pairs]]]] = True
+            upper = np.maximum(tile.scores + tile.errors, np.finfo(np.float64).min)
+            upper = np.where(tile.overflows.may_drop, upper, -np.inf)
+            best_dropped[tile_rows] = np.maximum(best_dropped[tile_rows], upper.max(axis=1))
         sample.progress((batch * heads + head + tile.keys[-1] / keys) / (batches * heads))
 
     # The upper bound of a listed key must reach the lower bound of every later or unlisted key. The bounds are rounded
@@ -74,4 +97,5 @@ def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> tupl
     ascending = np.sort(listed)
     has_duplicate = ((np.diff(ascending) == 0) & (ascending[:, 1:] >= 0)).any(axis=1)
     is_right[has_duplicate] = False
-    return scores, np.where(is_right, listed, ~listed), errors
+    misses_dropped = ~(best_dropped < (scores - errors)[:, -1]) & (best_dropped != -np.inf)
+    return _Lists(scores, np.where(is_right, listed, ~listed), errors, lists_overflow | misses_dropped)

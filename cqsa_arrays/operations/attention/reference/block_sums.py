@@ -14,6 +14,7 @@ from ....scoring.ranges import Range
 from ....scoring.scores.score import DotProduct, Score
 from ....system.maps import allocate
 from ...exact import finite
+from ...float_limits import ScoreOverflows
 from .rounding import PARTIAL_SUMS, ROUNDING, ScoreRounding
 
 MEASURE_TOKENS = 1024
@@ -29,11 +30,15 @@ HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 
 
 class Scores(NamedTuple):
-    """Scores (g, R, n), the sizes that bound their errors, and the visible pairs (broadcast), or None for all."""
+    """Scores (g, R, n), the sizes that bound their errors, and the visible pairs (broadcast), or None for all.
+
+    ``overflows`` is None unless a score may overflow in a kernel.
+    """
 
     scores: np.ndarray
     sizes: np.ndarray
     visible: np.ndarray | None
+    overflows: ScoreOverflows | None = None
 
 
 class BlockSums(threading.local):
@@ -64,18 +69,19 @@ class BlockSums(threading.local):
             factor = 1.5 if getattr(score, "kind", "") == "laplacian" else 1  # the root halves it
             return _ROUNDED_OF_DISTANCE * factor * np.abs(finite(base))
         queries = score.scale * queries
-        query_unit, key_unit = (np.abs(finite(x)).max() or 1.0 for x in (queries, keys))  # squares stay in range
-        queries = queries / query_unit
-        keys = keys / key_unit
+        # Each vector has its own unit, so that squares stay in range, also beside an outlier.
+        query_units, key_units = (np.abs(finite(x)).max(axis=-1, keepdims=True) for x in (queries, keys))
+        queries = queries / np.where(query_units > 0, query_units, 1.0)
+        keys = keys / np.where(key_units > 0, key_units, 1.0)
         dim = keys.shape[1]
         products = np.square(queries) @ np.square(keys).T
         partial = np.zeros(products.shape)
-        squares = np.square(base / key_unit / query_unit)
-        for part in np.array_split(np.arange(dim), PARTIAL_SUMS)[:-1]:  # the last sum is the score
+        squares = np.zeros(products.shape)
+        for part in np.array_split(np.arange(dim), PARTIAL_SUMS):
             partial += queries[..., part] @ keys[:, part].T
             squares += np.square(partial)
         sums = ROUNDING * math.sqrt(dim / PARTIAL_SUMS) * np.sqrt(squares)
-        return key_unit * query_unit * (np.sqrt(products) + sums)
+        return query_units * (np.sqrt(products) + sums) * key_units.T
 
     def sums(self, pairs: Scores, shift: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Return the weights ``exp(score - shift)``, their sums, and the weighted sums of the values.

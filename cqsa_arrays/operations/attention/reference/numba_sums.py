@@ -20,6 +20,8 @@ _LARGEST = sys.float_info.max
 _TINY = sys.float_info.min
 # Below this exponent, weights are 0.
 _MIN_EXPONENT = -746.0
+# In a smaller sum of squared terms, those of their errors underflow.
+_MIN_SQUARES = 1e-250
 # The hash table has four slots for each key that it may hold.
 _TABLE_BITS = (8 * REPEAT_TOKENS - 1).bit_length()
 
@@ -84,10 +86,14 @@ class NumbaSums(BlockSums):
             rounding.score_error, lse.ravel(), sums.reshape(2, shift.size, -1),
             groups.reshape(len(groups), dim + 1, shift.size),
         )  # fmt: skip
-        if is_first_order:
-            value_unit = 1.0 if largest_value > 0 else 0.0  # the loops do not scale; 0 means that all values are 0
-            rounding.add_sums(lse, sums, np.moveaxis(groups[::2] - groups[1::2], 1, -1), value_unit)
-        else:  # some error is too large for the loops, so drop their sums
+        squares = sums[1, ..., -1]
+        has_lost_squares = False  # terms below 1e-125 matter only in float64
+        if rounding.arithmetic == "float64" and largest_value > 0 and squares.min() < _MIN_SQUARES:
+            has_lost_squares = bool((weights[squares < _MIN_SQUARES][:, values.any(axis=1)] > 0).any())
+        if is_first_order and not has_lost_squares:
+            units = np.sign(sums[..., -1].max(axis=0))  # the loops do not scale; 0 means that all terms are 0
+            rounding.add_sums(lse, sums, np.moveaxis(groups[::2] - groups[1::2], 1, -1), units)
+        else:  # the loops cannot handle some error or term, so drop their sums
             super().add_rounding(rounding, pairs, weights, buckets, values)
 
     def hashes(self, keys: np.ndarray) -> np.ndarray:

@@ -42,9 +42,11 @@ class ScoreRounding:
         shape = largest.shape
         self.largest = largest[..., None]
         self.score_error = SCORE_ERROR[arithmetic]
+        self.arithmetic = arithmetic
         self.repeats = repeats
-        # Values are divided by this unit before they are squared. The first values that are not all 0 set it.
-        self._value_unit = 0.0
+        # Each row divides its values by a unit before it squares them, so that its largest terms stay in range.
+        # The unit is 0 while all its terms are.
+        self._units = np.zeros(shape)
         self._running = np.zeros(shape)
         self._lse = np.zeros(shape)
         # For each row, the sums of w^2 v, w^2 and w^2 |v|^2, where w is first the possible change of a weight, then the
@@ -56,23 +58,34 @@ class ScoreRounding:
     def merge(self, other: ScoreRounding, rows: np.ndarray, running: np.ndarray) -> None:
         """Add the keys of ``other``, which has some ``rows``. ``running`` (m, g, rows, Dv) are the sums so far."""
         self._running[:, rows] = np.maximum(self._running[:, rows], norms(finite(running)).max(axis=0))
-        self.add_sums(other._lse, other._sums, other._groups, other._value_unit, rows)
+        self.add_sums(other._lse, other._sums, other._groups, other._units, rows)
 
     def add_sums(
-        self, lse: np.ndarray, sums: np.ndarray, groups: np.ndarray, unit: float, rows: np.ndarray | slice = _ALL
+        self, lse: np.ndarray, sums: np.ndarray, groups: np.ndarray, units: np.ndarray, rows: np.ndarray | slice = _ALL
     ) -> None:
-        """Add sums like those of ``add``, of values that were divided by ``unit``. The unit is 0 if all values are."""
-        if not self._value_unit:
-            self._value_unit = unit
-        ratio = unit / self._value_unit if unit else 1
-        if ratio != 1:
-            factors = np.array([*[ratio] * (sums.shape[-1] - 2), 1.0, ratio * ratio])
+        """Add sums like those of ``add``, of values that each row has divided by one of the ``units``."""
+        own_units = self._units[:, rows]
+        if not np.array_equal(own_units, units):
+            common = np.maximum(own_units, units)
+            own_factors = self._factors(own_units, common)
+            self._sums[:, :, rows] *= own_factors
+            self._groups[:, :, rows] *= own_factors[..., :-1]
+            factors = self._factors(units, common)
             sums = sums * factors
-            groups = groups * factors[:-1]
+            groups = groups * factors[..., :-1]
+            self._units[:, rows] = common
         self._lse[:, rows] += lse
         self._sums[:, :, rows] += sums
         if self.repeats:
             self._groups[:, :, rows] += groups
+
+    def _factors(self, units: np.ndarray, new_units: np.ndarray) -> np.ndarray:
+        """Return what converts the sums of each row from its unit to a new one, (g, R, Dv + 2)."""
+        ratios = np.divide(units, new_units, out=np.ones(units.shape), where=new_units > 0)
+        factors = np.repeat(ratios[..., None], self._sums.shape[-1], axis=-1)
+        factors[..., -2] = 1.0
+        factors[..., -1] *= ratios
+        return factors
 
     def add(
         self, scores: np.ndarray, sizes: np.ndarray, weights: np.ndarray, buckets: np.ndarray, values: np.ndarray
@@ -90,34 +103,42 @@ class ScoreRounding:
         max_weights = weights * (1 + error)
         if not error.max() < 0.5:  # also if it is NaN
             max_weights = np.where(error < 0.5, max_weights, np.exp(np.minimum(scores - self.largest + error, 0.0)))
-        self._lse += (max_weights * error).sum(axis=2)
-        values = finite(values)
-        if not self._value_unit:
-            self._value_unit = float(np.abs(values).max())
-        values = values / (self._value_unit or 1.0)
-        columns = np.column_stack([values, np.ones(len(values)), np.square(values).sum(axis=1)])
         changes = max_weights * np.minimum(error, 1.0)  # how far each weight may move
-        squares = np.square(np.stack([changes, weights]))
-        self._sums += (squares.reshape(-1, len(values)) @ columns).reshape(self._sums.shape)
+        # A value is its direction times its largest element. That element and the row's unit go into ``terms``.
+        values = finite(values)
+        peaks = np.abs(values).max(axis=1)
+        directions = values / np.where(peaks > 0, peaks, 1.0)[:, None]
+        factors = np.stack([changes, weights])
+        terms = factors * peaks
+        units = terms.max(axis=(0, 3))
+        terms /= np.where(units > 0, units, 1.0)[..., None]
+        sums = np.empty(self._sums.shape)
+        sums[..., :-2] = (factors * terms) @ directions
+        sums[..., -2] = np.square(factors).sum(axis=3)
+        sums[..., -1] = np.square(terms) @ np.square(directions).sum(axis=1)
         # With random signs, the squares of these sums are on average the sum of squares over distinct keys.
         # There are groups only if keys repeat. The lowest bit of a bucket is the sign, and the rest is the group.
-        for number, sums in enumerate(self._groups):
+        groups = np.empty(self._groups.shape)
+        for number, group in enumerate(groups):
             in_group = buckets // 2 == number
             signs = 1 - 2 * (buckets[in_group] % 2)
-            sums += (changes[..., in_group] * signs) @ columns[in_group, :-1]
+            group[..., :-1] = (terms[0][..., in_group] * signs) @ directions[in_group]
+            group[..., -1] = changes[..., in_group] @ signs
+        self.add_sums((max_weights * error).sum(axis=2), sums, groups, units)
 
     def result(self, out: np.ndarray, lse: np.ndarray, weight_sum: np.ndarray) -> np.ndarray:
         """Return the fields of the ``Rounding`` of these results, (4, g, R)."""
-        unit = self._value_unit or 1.0
+        units = np.where(self._units > 0, self._units, 1.0)
         # The finite elements of a row are rounded as usual, whatever its other elements hold.
         is_finite = np.isfinite(lse) & np.isfinite(out).any(axis=2)
-        out = finite(out)
-        out_error, spread = (_distance(sums, out / unit) for sums in self._sums)
+        out = finite(out) / units[..., None]
+        out_error, spread = (_distance(sums, out) for sums in self._sums)
         if len(self._groups):
-            groups = norms(self._groups[..., :-1] - self._groups[..., -1:] * (out / unit))
+            groups = norms(self._groups[..., :-1] - self._groups[..., -1:] * out)
             out_error = np.maximum(out_error, norms(np.moveaxis(groups, 0, -1)))
-        fields = np.array([unit * out_error, self._lse, unit * spread, self._running])
-        return np.where(is_finite, fields / weight_sum, 0.0)
+        units = units / weight_sum
+        fields = np.array([units * out_error, self._lse / weight_sum, units * spread, self._running / weight_sum])
+        return np.where(is_finite, fields, 0.0)
 
 
 def _distance(sums: np.ndarray, out: np.ndarray) -> np.ndarray:

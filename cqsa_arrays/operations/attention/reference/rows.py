@@ -31,8 +31,10 @@ from ....system.forks import LazyModule
 from ....system.limits import has_room_for_compiler
 from ....system.ordered import threads_for
 from ...exact import VisibleKeys, read_rows
+from ...float_limits import FloatLimits, float_limits
 from .block_sums import BlockSums
 from .infinities import Infinities
+from .range_errors import RangeErrors
 from .sweeps import HeadReference
 
 if TYPE_CHECKING:
@@ -105,7 +107,7 @@ class ReferenceRows:
 
     ``rows`` (R,) int64 are token numbers, ``out`` (batch, heads, R, Dv) and ``lse`` (batch, heads, R) are float64.
     ``rounding``, for ``arithmetic``, is None unless it was requested. ``infinities`` is None unless an element is
-    decided by infinite values.
+    decided by infinite values. ``range_errors`` come with ``rounding``, for a kernel with these ``limits``.
     """
 
     rows: np.ndarray
@@ -114,6 +116,8 @@ class ReferenceRows:
     rounding: Rounding | None = None
     arithmetic: str | None = None
     infinities: Infinities | None = None
+    range_errors: RangeErrors | None = None
+    limits: FloatLimits | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -152,6 +156,7 @@ def reference_rows(
     masks: Sequence[TokenBlocks] = (),
     only: tuple[Group, Sequence[Range]] | None = None,
     arithmetic: str | None = None,
+    gpu_weights: str | None = None,
     block_tokens: int | None = None,
     progress: Callable[[float], None] = lambda share: None,
     loops: bool = True,
@@ -168,7 +173,8 @@ def reference_rows(
     row without a visible key, or with only -inf scores, is 0 with log-sum-exp -inf.
 
     ``arithmetic``, "float32" or "float64", requests ``rounding`` for that precision: a score may be off by
-    ``SCORE_ERROR`` times the numbers that are rounded on the way to it. ``progress`` gets the share that is done.
+    ``SCORE_ERROR`` times the numbers that are rounded on the way to it. If a GPU may have computed the result,
+    ``gpu_weights`` is the type of its weights. ``progress`` gets the share that is done.
 
     Only keys that a row may see are read, ``block_tokens`` at a time. Without ``loops``, NumPy computes the sums.
 
@@ -207,6 +213,12 @@ def reference_rows(
     lse = np.empty(out.shape[:3])
     errors = np.empty((4, *lse.shape))  # the fields of ``Rounding``
     infinities: Infinities | None = None
+    limits = None
+    range_errors = None
+    if arithmetic is not None:
+        weight_dtype = arithmetic if arithmetic == "float64" else gpu_weights or arithmetic
+        limits = float_limits(weight_dtype, on_gpu=gpu_weights is not None)
+        range_errors = RangeErrors.none(out.shape)
     # ``steps`` does the arithmetic of a block: by Numba loops, or by NumPy in a plain ``BlockSums``.
     steps = _steps(lse.size * sum(map(len, keys)) * dims) if loops else BlockSums()
     is_contiguous = all(isinstance(unconverted(cast("Any", x)), ContiguousSource) for x in (k, v))
@@ -239,7 +251,7 @@ def reference_rows(
             read=partial(read, b, heads.start // heads_per_key),
             masks=[read_rows(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
             bias=None if bias is None else read_rows(bias, b, heads, seen.rows),
-            seen=seen, attention=attention, arithmetic=arithmetic, steps=steps,
+            seen=seen, attention=attention, arithmetic=arithmetic, limits=limits, steps=steps,
             block_tokens=block_tokens or tokens, threads=threads, advance=advance,
         ).results()  # fmt: skip
         out[target] = results.out
@@ -249,8 +261,11 @@ def reference_rows(
             if infinities is None:
                 infinities = Infinities.none(out.shape)
             infinities.merge(results.infinities, target)
+        if range_errors is not None:
+            range_errors.merge(results.range_errors, target)
         advance(number - tasks_done)  # count the task as complete, also if it saw no key
-    return ReferenceRows(rows, out, lse, None if arithmetic is None else Rounding(*errors), arithmetic, infinities)
+    rounding = None if arithmetic is None else Rounding(*errors)
+    return ReferenceRows(rows, out, lse, rounding, arithmetic, infinities, range_errors, limits)
 
 
 def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:
@@ -260,6 +275,7 @@ def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:
     exact = reference_rows(
         inputs.q, inputs.k, inputs.v, sample.rows(inputs.q.shape[2]), attention=sample.attention, bias=inputs.bias,
         masks=inputs.masks, arithmetic="float64" if is_wide else "float32", progress=sample.progress, loops=loops,
+        gpu_weights=sample.arithmetic if sample.on_gpu else None,
     )  # fmt: skip
     return ExpectedAttention(exact.rows, exact.out, cast("Rounding", exact.rounding).out, exact)
 

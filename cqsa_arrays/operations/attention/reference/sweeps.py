@@ -17,9 +17,11 @@ from ....scoring.definitions import in_intervals, meets_condition, scores_of
 from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
 from ....system.ordered import in_order
-from ...exact import VisibleKeys
+from ...exact import VisibleKeys, finite
+from ...float_limits import FloatLimits, score_overflows
 from .block_sums import REPEAT_TOKENS, BlockSums, Scores
 from .infinities import Infinities
+from .range_errors import RangeErrors
 from .rounding import SCORE_ERROR, ScoreRounding
 
 # Pairs for which a condition is evaluated at once, in 64-bit integers.
@@ -34,6 +36,7 @@ class _Sums(NamedTuple):
     value_sums: np.ndarray
     rounding: ScoreRounding | None
     infinities: Infinities | None
+    range_errors: RangeErrors | None
 
 
 class HeadResults(NamedTuple):
@@ -43,6 +46,7 @@ class HeadResults(NamedTuple):
     lse: np.ndarray
     rounding: np.ndarray | float
     infinities: Infinities
+    range_errors: RangeErrors
 
 
 class KeyBlock(NamedTuple):
@@ -71,6 +75,7 @@ class HeadReference:
     masks: Sequence[np.ndarray]
     bias: np.ndarray | None
     arithmetic: str | None
+    limits: FloatLimits | None
     steps: BlockSums
     block_tokens: int
     threads: int
@@ -84,6 +89,7 @@ class HeadReference:
         value_sum = np.zeros((*shift.shape, self.value_dim))
         rounding = self._rounding(shift, repeats)
         infinities = Infinities.none(value_sum.shape)
+        range_errors = RangeErrors.none(value_sum.shape)
         score_error = SCORE_ERROR[self.arithmetic] if self.arithmetic else 0.0
 
         @np.errstate(all="ignore")
@@ -101,14 +107,20 @@ class HeadReference:
                     rounding.merge(sums.rounding, rows, running)
                 if sums.infinities is not None:
                     infinities.merge(sums.infinities, np.s_[:, rows])
+                if sums.range_errors is not None:
+                    range_errors.merge(sums.range_errors, np.s_[:, rows])
 
         in_order(self._blocks(first_sweep=False), compute, take, self.threads)
         out = np.where(weight_sum[..., None] == 0, 0.0, value_sum / weight_sum[..., None])
         lse = largest + np.log(weight_sum)
         errors = 0.0 if rounding is None else rounding.result(out, lse, weight_sum)
         infinities.sums[~np.isfinite(lse)] = 0.0  # such rows are NaN or 0, whatever their values
+        range_errors.normalize(weight_sum)
+        # If finite values add up to more than float64 holds, this reference knows nothing.
+        has_overflowed = np.isfinite(lse)[..., None] & ~np.isfinite(out) & (infinities.sums == 0)
+        range_errors.is_unbounded[has_overflowed.any(axis=2)] = True
         # The weights of the infinite values are normalized, too.
-        return HeadResults(out, lse, errors, infinities.scaled(-np.log(weight_sum)))
+        return HeadResults(out, lse, errors, infinities.scaled(-np.log(weight_sum)), range_errors)
 
     def _block_sums(self, block: KeyBlock, shift: np.ndarray, repeats: bool, score_error: float) -> list[_Sums]:
         """Return what one block adds in the second sweep, where the weights are ``exp(score - shift)``."""
@@ -117,6 +129,9 @@ class HeadReference:
         buckets = np.empty(0, np.int64)
         if repeats:  # the top five bits of a key's hash choose its group and its sign
             buckets = (self.steps.hashes(keys) >> np.uint64(59)).astype(np.int64)
+        largest_value = float(max(values.max(), -values.min()))
+        if not np.isfinite(largest_value):
+            largest_value = float(np.abs(finite(values)).max())
         sums = []
         for rows, pairs in self._scores(block, keys, score_error):
             weights, weight_sums, value_sums = self.steps.sums(pairs, shift[:, rows], values)
@@ -126,7 +141,12 @@ class HeadReference:
             infinities = None
             if not np.isfinite(value_sums).all():
                 infinities = Infinities.of_block(pairs, shift[:, rows], values, score_error)
-            sums.append(_Sums(rows, weight_sums, value_sums, rounding, infinities))
+            range_errors = None
+            if self.limits is not None:
+                range_errors = RangeErrors.of_block(
+                    pairs, shift[:, rows], weights, values, largest_value, self.limits, score_error
+                )
+            sums.append(_Sums(rows, weight_sums, value_sums, rounding, infinities, range_errors))
         return sums
 
     def _first_sweep(self) -> tuple[np.ndarray, bool]:
@@ -207,7 +227,14 @@ class HeadReference:
                 shown = bias != -np.inf
                 if not shown.all():
                     visible = shown if visible is None else visible & shown
-            yield rows, Scores(scores if visible is None else np.where(visible, scores, -np.inf), sizes, visible)
+            overflows = None
+            if unit and self.limits is not None:
+                heads = np.arange(self.heads.start, self.heads.stop)[:, None, None]
+                indices = {"query": self.seen.rows[rows, None], "key": tokens, "head": score.first_head + heads}
+                overflows = score_overflows(score, queries, keys, base, scores, indices, self.limits)
+            if visible is not None:
+                scores = np.where(visible, scores, -np.inf)
+            yield rows, Scores(scores, sizes, visible, overflows)
 
     def _rounding(self, shift: np.ndarray, repeats: bool) -> ScoreRounding | None:
         return ScoreRounding(shift, self.value_dim, self.arithmetic, repeats=repeats) if self.arithmetic else None

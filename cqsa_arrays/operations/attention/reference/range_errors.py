@@ -1,0 +1,82 @@
+"""What the limited range of a kernel's arithmetic may do to rows of attention: flushed weights, underflow, overflow."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from ...exact import finite
+from ...float_limits import FloatLimits
+from .block_sums import Scores
+
+# Above this many steps, a float16 weight has all its digits.
+_SUBNORMAL_STEPS = 2.0**11
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RangeErrors:
+    """Each element of some rows may lie so far ``below`` or ``above`` its exact value, (..., R, Dv).
+
+    The other arrays are (..., R). ``largest_value`` is the largest finite element of the blocks that a row sees. A row
+    ``may_be_nan`` if one of its scores may overflow. It ``is_unbounded`` if overflow may remove a key that has weight.
+    """
+
+    below: np.ndarray
+    above: np.ndarray
+    largest_value: np.ndarray
+    may_be_nan: np.ndarray
+    is_unbounded: np.ndarray
+
+    @classmethod
+    def none(cls, shape: tuple[int, ...]) -> RangeErrors:
+        """Return the record for rows that see no key."""
+        rows = shape[:-1]
+        return cls(np.zeros(shape), np.zeros(shape), np.zeros(rows), np.zeros(rows, bool), np.zeros(rows, bool))
+
+    @classmethod
+    def of_block(
+        cls, pairs: Scores, shift: np.ndarray, weights: np.ndarray, values: np.ndarray, largest_value: float,
+        limits: FloatLimits, score_error: float,
+    ) -> RangeErrors:  # fmt: skip
+        """Return the record for ``values`` (n, Dv), whose ``weights`` exp(score - ``shift``) are not normalized."""
+        block = cls.none((*shift.shape, values.shape[1]))
+        block.largest_value[...] = largest_value
+        for errors in (block.below, block.above):
+            errors += min(limits.term_step, largest_value) * len(values)
+        if not weights.min() >= max(limits.min_weight, _SUBNORMAL_STEPS * limits.weight_step):
+            block._add_small_weights(weights, values, limits)
+        if pairs.overflows is not None:
+            visible = True if pairs.visible is None else pairs.visible
+            errors = 2 * score_error * finite(pairs.sizes + np.abs(pairs.scores))
+            is_negligible = pairs.scores + errors - shift[..., None] < np.log(limits.min_weight)
+            block.may_be_nan[...] = (pairs.overflows.may_be_nan & visible).any(axis=-1)
+            block.is_unbounded[...] = (pairs.overflows.may_drop & visible & ~is_negligible).any(axis=-1)
+        return block
+
+    def _add_small_weights(self, weights: np.ndarray, values: np.ndarray, limits: FloatLimits) -> None:
+        if limits.weight_step:  # subnormal weights are rounded up or down
+            errors = np.minimum(finite(weights), limits.weight_step) @ np.abs(finite(values))
+            self.below[...] += errors
+            self.above[...] += errors
+            return
+        # A weight that counts as 0 takes its term away, so the sign of its value tells which way the sum moves.
+        is_flushed = (weights > 0) & (weights < limits.min_weight)
+        if is_flushed.any():
+            flushed = np.where(is_flushed, weights, 0.0)
+            values = finite(values)
+            self.below[...] += flushed @ np.maximum(values, 0)
+            self.above[...] += flushed @ np.maximum(-values, 0)
+
+    def merge(self, other: RangeErrors, rows: tuple[int | slice | np.ndarray, ...]) -> None:
+        """Add the keys of ``other``, which has only the ``rows`` that this index selects."""
+        self.below[rows] += other.below
+        self.above[rows] += other.above
+        self.largest_value[rows] = np.maximum(self.largest_value[rows], other.largest_value)
+        self.may_be_nan[rows] |= other.may_be_nan
+        self.is_unbounded[rows] |= other.is_unbounded
+
+    def normalize(self, weight_sums: np.ndarray) -> None:
+        """Divide the errors by the ``weight_sums`` (..., R) of their rows."""
+        for errors in (self.below, self.above):
+            errors[...] = finite(errors / weight_sums[..., None])

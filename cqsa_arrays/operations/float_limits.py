@@ -1,0 +1,169 @@
+"""The range of a kernel's arithmetic, and the scores that leave it.
+
+The references compute in float64, whose range is wider. They use this module to allow for overflow and underflow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from ..scoring.definitions import bandwidths
+from ..scoring.expressions.formula import evaluate
+from ..scoring.expressions.tree import FUNCTIONS, Node
+from ..scoring.scores.score import DotProduct, Score
+
+# Kernels multiply scores by log2(e), and round them. So half of the largest number may already overflow.
+OVERFLOW_MARGIN = 2.0
+# A formula has left the range if that changes its score by more than this share.
+_FORMULA_CHANGE = 2.0**-24
+
+
+@dataclass(frozen=True, slots=True)
+class FloatLimits:
+    """The ``largest`` number of a kernel's sums, and the ``step`` between its subnormal numbers.
+
+    The next three are relative to the largest weight of a row. A weight below ``min_weight`` may count as 0. Each
+    weight may be off by ``weight_step``, and its product with a value by ``term_step``.
+    """
+
+    largest: float
+    step: float
+    min_weight: float
+    weight_step: float
+    term_step: float
+    on_gpu: bool
+
+
+def float_limits(arithmetic: str, *, on_gpu: bool) -> FloatLimits:
+    """Return the limits of a kernel whose weights have the type ``arithmetic``.
+
+    The limits of weights are twice those in the manual, because kernels decide by rounded scores.
+    """
+    is_wide = arithmetic == "float64"
+    info = np.finfo(np.float64 if is_wide else np.float32)
+    step = float(info.smallest_subnormal)
+    min_weight = 2.0**-959 if is_wide else 2.0**-99
+    term_step = step
+    if on_gpu:  # its largest weight is far below 1, so that sums cannot overflow
+        min_weight = 2.0**-959 if is_wide else 2.0**-89
+        term_step = step * (2.0**40 if is_wide else 2.0**26)
+    weight_step = 2.0**-36 if arithmetic == "float16" else 0.0
+    return FloatLimits(float(info.max), step, min_weight, weight_step, term_step, on_gpu)
+
+
+def base_factors(score: Score, dim: int) -> tuple[float, float]:
+    """Return the smallest and the largest of 1 and the factors that turn raw products or squares into the base.
+
+    A kernel may apply these factors before or after it sums, so its sums may be that much larger or smaller.
+    """
+    factors = [abs(score.scale) or 1.0] if isinstance(score, DotProduct) else bandwidths(score, dim) ** -2.0
+    return float(min(1.0, *factors)), float(max(1.0, *factors))
+
+
+def base_underflow(score: Score, keys: np.ndarray, base: np.ndarray, limits: FloatLimits) -> np.ndarray:
+    """Return how far underflow may move the products or squared distances ``base`` (..., n) of ``keys`` (n, D)."""
+    _, largest_factor = base_factors(score, keys.shape[1])
+    error = keys.shape[1] * largest_factor * limits.step
+    if isinstance(score, DotProduct):  # a scaled query may be subnormal, too
+        return error + (np.abs(_finite(keys)) * limits.step).sum(axis=1)
+    return 2 * np.minimum(error, _finite(base))  # twice, because the first order halves what a root can lose
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ScoreOverflows:
+    """The pairs of finite vectors whose score ``may_be_nan`` or +inf in a kernel, and those that it ``may_drop``.
+
+    A dropped pair has the score -inf, or what a formula makes of an infinity.
+    """
+
+    may_be_nan: np.ndarray
+    may_drop: np.ndarray
+
+
+@np.errstate(all="ignore")
+def score_overflows(
+    score: Score, queries: np.ndarray, keys: np.ndarray, base: np.ndarray, scores: np.ndarray,
+    indices: Mapping[str, Any], limits: FloatLimits,
+) -> ScoreOverflows | None:  # fmt: skip
+    """Return the pairs that may overflow, or None if there are none.
+
+    ``base`` and ``scores`` (..., R, n) belong to ``queries`` (..., R, D) and ``keys`` (n, D). ``indices`` are the
+    variables "query", "key" and "head" of a formula.
+    """
+    if isinstance(score, DotProduct):
+        rises, falls = _overflowing_products(score, queries, keys, limits)
+    else:
+        rises, falls = np.False_, _overflowing_distances(score, keys.shape[1], base, limits)
+    if score.formula is not None:
+        changes = _leaves_range(score.formula, {**indices, score.variable: base}, limits)
+        rises = falls = rises | falls | changes
+    elif isinstance(score, DotProduct) and score.softcap is not None:  # the cap keeps only the sign, which may be wrong
+        falls = rises | falls
+    if not max(scores.max(), -scores.min()) <= limits.largest:  # a bias may be as large as the type allows
+        rounded = scores.astype(np.float32 if limits.largest < np.finfo(np.float64).max else np.float64)
+        rises = rises | (np.isfinite(scores) & (rounded == np.inf))
+        falls = falls | (np.isfinite(scores) & (rounded == -np.inf))
+    if not (rises.any() or falls.any()):
+        return None
+    is_finite = np.isfinite(queries).all(axis=-1, keepdims=True) & np.isfinite(keys).all(axis=-1)
+    return ScoreOverflows(rises & is_finite, falls & is_finite)
+
+
+def _overflowing_products(
+    score: DotProduct, queries: np.ndarray, keys: np.ndarray, limits: FloatLimits
+) -> tuple[Any, Any]:
+    """Return the pairs whose positive terms may add up to inf, and those whose negative terms may add up to -inf."""
+    limit = limits.largest / OVERFLOW_MARGIN
+    # The CPU scales the queries first. A GPU may scale the finished product.
+    scale = max(abs(score.scale), 1.0) if limits.on_gpu else abs(score.scale)
+    queries = scale * _finite(queries)
+    largest_query = np.abs(queries).max()
+    if largest_query < limit and largest_query * max(keys.max(), -keys.min()) * keys.shape[1] < limit:
+        return np.False_, np.False_
+    queries = np.copysign(1.0, score.scale) * queries
+    keys = _finite(keys)
+    positive_queries, negative_queries = np.maximum(queries, 0), np.maximum(-queries, 0)
+    positive_keys, negative_keys = np.maximum(keys, 0).T, np.maximum(-keys, 0).T
+    positive = positive_queries @ positive_keys + negative_queries @ negative_keys
+    negative = positive_queries @ negative_keys + negative_queries @ positive_keys
+    is_infinite_query = np.abs(queries).max(axis=-1, keepdims=True) >= limit
+    return is_infinite_query | (positive >= limit), is_infinite_query | (negative >= limit)
+
+
+def _overflowing_distances(score: Score, dim: int, base: np.ndarray, limits: FloatLimits) -> Any:
+    """Return the pairs whose squared distance may be inf, before or after it is divided by the bandwidth."""
+    smallest_factor, _ = base_factors(score, dim)
+    limit = limits.largest / OVERFLOW_MARGIN * smallest_factor
+    return np.False_ if base.max() < limit else base >= limit
+
+
+def _leaves_range(formula: Node, variables: Mapping[str, Any], limits: FloatLimits) -> Any:
+    """Return where the value of a formula changes if each of its steps overflows and underflows as in a kernel."""
+    has_left = False
+
+    def limited(node: Node) -> np.ndarray:
+        nonlocal has_left
+        if not isinstance(node, tuple) or node[0] == "table":
+            return evaluate(node, variables, {})[0]
+        value = np.asarray(FUNCTIONS[node[0]](*map(limited, node[1:])), float)
+        sizes = np.abs(value)
+        overflows = (sizes > limits.largest) & (sizes < np.inf)
+        underflows = (sizes < 2.0**25 * limits.step) & (sizes > 0)  # exponentials flush the smallest normal numbers
+        if not (overflows.any() or underflows.any()):
+            return value
+        has_left = True
+        return np.where(overflows, value * np.inf, np.where(underflows, 0.0, value))
+
+    value = limited(formula)
+    if not has_left:
+        return np.False_
+    exact = evaluate(formula, variables, {})[0]
+    return np.isfinite(exact) & ~(np.abs(value - exact) <= _FORMULA_CHANGE * np.maximum(1, np.abs(exact)))
+
+
+def _finite(values: np.ndarray) -> np.ndarray:
+    return np.where(np.isfinite(values), values, 0.0)
