@@ -4,6 +4,8 @@
 
 q = k = v is one data set of 8 float16 numbers a token. A window of 128 is killed after a commit and resumed; then 16
 queries see all keys. DIR needs 37 bytes a token. Each job begins with its input on the disk, not in the page cache.
+
+With ``--parts 1024 --memory 256MiB``, the data are that many HDF5 files, and only the window is computed.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from __future__ import annotations
 import argparse
 import mmap
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -24,6 +27,7 @@ from report import ROOT, machine, store, table
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import status
+from cqsa_arrays.storage import InputSpec, make_inputs
 
 TOKEN_BYTES = 37
 KILL_AT_SHARE = 0.25
@@ -41,7 +45,7 @@ def run(command: str, kill_when: Callable[[], bool] | None = None) -> dict[str, 
         process.returncode = os.waitstatus_to_exitcode(ended[1])
     if process.returncode != (-signal.SIGKILL if kill_when else 0):
         sys.exit(f"cqsa {command}: exit code {process.returncode}" + ", before the kill" * bool(kill_when))
-    step = f"`cqsa {command}`" + ", until SIGKILL" * bool(kill_when)
+    step = f"`cqsa {shlex.join(command.split())}`" + ", until SIGKILL" * bool(kill_when)
     return {"step": step, "s": round(time.perf_counter() - began, 2), "peak MiB": ended[2].ru_maxrss >> 10}
 
 
@@ -84,10 +88,23 @@ def rows(tokens: int, memory: str) -> Iterator[dict[str, object]]:
     yield run("verify few.h5")
 
 
+def rows_of_parts(tokens: int, memory: str, parts: int) -> Iterator[dict[str, object]]:
+    run("make q.h5 --tokens 16 --seed 1 --head-dim 8 --dtype float16 --layout nd --shared")
+    run("attend q.h5 -o tiny.h5")  # compiles
+    for number in range(parts):
+        spec = InputSpec(tokens // parts, head_dim=8, dtype="float16", layout="nd", seed=number, shared=True)
+        make_inputs(f"part-{number}.h5", spec)
+        drop_from_cache(f"part-{number}.h5")
+    yield run(f"attend part-*.h5 -o window.h5 --window 127,0 --device cpu --memory {memory}", has_committed)
+    yield run("resume window.h5")
+    yield run("verify window.h5")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tokens", type=int, default=1 << 30, help="enough for a job of some seconds")
     parser.add_argument("--memory", default="1GiB")
+    parser.add_argument("--parts", type=int, help="number of files (default: one, for both jobs)")
     parser.add_argument("--directory", type=Path, required=True)
     parser.add_argument("--keep-input", action="store_true", help="as DIR/x.h5")
     parser.add_argument("--json", metavar="PATH", type=os.path.abspath)
@@ -101,7 +118,10 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir=directory) as folder:
         os.chdir(folder)
         try:
-            results = table(rows(arguments.tokens, arguments.memory))
+            if arguments.parts:
+                results = table(rows_of_parts(arguments.tokens, arguments.memory, arguments.parts))
+            else:
+                results = table(rows(arguments.tokens, arguments.memory))
         finally:
             if arguments.keep_input and os.path.exists("x.h5"):
                 os.rename("x.h5", directory / "x.h5")

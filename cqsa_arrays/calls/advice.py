@@ -36,6 +36,7 @@ _NAMED_SCORES = {
 }
 _FACTORIES = ("cqsa_arrays.masks", "cqsa_arrays.biases", "cqsa_arrays.distances")
 _BROADCASTS = "Its axes are (batch, heads, Nq, Nk); the first may be missing, and each may have length 1."
+_FILE_AXES = " For an array in a file, append .T to its name, as in file.h5:/x.T, or take .T of cqsa.open."
 
 
 def refuse_uncalled(value: object, argument: str) -> None:
@@ -134,7 +135,7 @@ def shape_advice(inputs: Inputs, name: str) -> str:
     if (k_batch, k_heads) != (1, 1):  # the hints are for plain matrices of points
         return ""
     if name == "v":
-        return " If its tokens are along its last axis, pass v.T." if inputs.v.shape[3] == keys else ""
+        return f" If its tokens are along its last axis, pass v.T.{_FILE_AXES}" if inputs.v.shape[3] == keys else ""
     if (q_batch, q_heads) != (1, 1):
         return f" For a grid of points, pass q.reshape(-1, {q_dim})." if q_dim == k_dim else ""
     hints = ""
@@ -144,7 +145,7 @@ def shape_advice(inputs: Inputs, name: str) -> str:
         hints += " If the points of k are its columns, pass k.T."
     if queries == keys:
         hints += " If all points are columns, as in SciPy's gaussian_kde, pass q.T and k.T."
-    return hints
+    return hints and hints + _FILE_AXES
 
 
 def out_advice(out: Any) -> str:

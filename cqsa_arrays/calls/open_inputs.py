@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from typing import Any
@@ -12,7 +12,7 @@ import numpy as np
 
 from ..engine import Inputs
 from ..planner import MASKS
-from ..planner.groups import ROWS, WHOLE
+from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Reshaping, Scored
 from ..planner.reduction import Input, Reduction
 from ..scoring.attention import Attention
@@ -36,6 +36,7 @@ from ..storage.matching import match_rows
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
 from .earlier_masks import adopt_mask
+from .parts import takes_call_layout
 from .request import Pending, Request, earlier_job
 
 # A reduction with these inputs takes a mask and a score.
@@ -56,11 +57,6 @@ def open_inputs(request: Request, stack: ExitStack) -> tuple[Request, Inputs, At
     return request, reduction.checked(inputs), attention
 
 
-def takes_call_layout(spec: Input) -> bool:
-    """Whether the argument ``layout`` of a call describes this input."""
-    return not (spec.scalars or spec.layouts or spec.along == WHOLE)
-
-
 def _array_and_layout(request: Request, spec: Input, given: Any) -> tuple[Any, str | Layout | None]:
     """Return the array that ``given`` is or names, and its layout. None leaves the layout to the array."""
     layout = request.layout if takes_call_layout(spec) else None
@@ -75,7 +71,9 @@ def _array_and_layout(request: Request, spec: Input, given: Any) -> tuple[Any, s
 def _layout_of_rank(spec: Input, array: Any) -> Layout:
     """Return the one of the input's ``layouts`` that has as many axes as ``array``. Raises ArgumentError."""
     check_open(array, spec.name)
-    if not hasattr(array, "shape"):
+    if isinstance(array, DiskArray):  # its parts need not fit the layout that it has so far
+        array = array.stored
+    elif not hasattr(array, "shape"):
         array = as_array(array, spec.name)
     shape = tuple(array.shape)
     by_rank = {len(name): Layout(name) for name in spec.layouts}
@@ -135,11 +133,19 @@ def _open_sources(request: Request, arrays: Mapping[str, Any], stack: ExitStack)
         else:
             array, layout = _array_and_layout(request, spec, array)
             if spec.scalars and not isinstance(array, MatchedArray):
-                rank = len(np.shape(array))
+                rank = array.ndim if isinstance(array, DiskArray) else len(np.shape(array))
                 if 1 <= rank <= 3:  # its last axis has the tokens
                     array = MatchedArray(array, Layout("bhn"[-rank:]), {})
-            sources[name] = stack.enter_context(closing(as_source(array, name, layout)))
+            source = stack.enter_context(closing(as_source(array, name, layout)))
+            sources[name] = _shared(source, sources.values())
     return Inputs(**sources)
+
+
+def _shared(source: TokenSource, earlier: Iterable[TokenSource]) -> TokenSource:
+    """Return an ``earlier`` source of the same elements, if such sources keep open parts or decoded chunks."""
+    if not source.has_cache or source.content_key is None:
+        return source
+    return next((other for other in earlier if other.has_cache and other.content_key == source.content_key), source)
 
 
 def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs, Attention]:

@@ -20,7 +20,7 @@ def input_paths(inputs: Inputs) -> list[str]:
     for source in inputs.named.values():
         identity: Mapping[str, Any] = source.identity
         paths += [identity.get("path"), identity.get("opened_as"), *identity.get("linked_from", ())]
-    return [path for path in paths if path is not None]
+    return [path for path in dict.fromkeys(paths) if path is not None]
 
 
 def known_inputs(job: Job, check: Check = never_stop) -> dict[str, KnownInput]:

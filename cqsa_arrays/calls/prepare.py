@@ -18,11 +18,13 @@ from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError
 from ..system.gpu_scope import gpu_scope
 from . import arguments
+from .chunk_advice import with_chunk_advice
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
 from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
 from .open_inputs import open_inputs
 from .options import DEFAULTS
+from .parts import with_parts_opened
 from .placement import place
 from .plans import adopted_plan, plan_for
 from .request import Job as Job
@@ -61,7 +63,7 @@ def checked_request(request: Request) -> Request:
         if not request.options.restart:
             require_hdf5_name(request.out)
         check_name(request.out)
-    return with_checked_units(request)
+    return with_checked_units(with_parts_opened(request))
 
 
 def check_pass(request: Request, stack: ExitStack) -> Pass:
@@ -150,12 +152,14 @@ def _plan_on(checked: Pass, gpus: tuple[Gpu, ...], problem: Problem) -> Plan:
     if len(gpus) > 1:
         problem = arguments.shared_problem(checked.inputs, problem)
     budget = arguments.resolve_budget(request.memory, options, request.out, gpus)
+    for source in checked.inputs.named.values():
+        unconverted(source).use_scratch(budget.scratch)
     try:
         plan = plan_for(problem, budget, options, gpu, lanes, begun=is_begun(request))
-    except BudgetError:  # the budget may have been enough for the release that began the job
+    except BudgetError as error:  # the budget may have been enough for the release that began the job
         record = earlier_job(request)
         if record is None:
-            raise
+            raise with_chunk_advice(error, checked.inputs) from None
         plan = adopted_plan(problem, budget, options, gpu, gpu.name if gpu else "cpu", record)
     if len(gpus) > 1:
         plan = replace(plan, device=",".join(gpu.name for gpu in gpus))

@@ -271,11 +271,13 @@ def convert(arguments: Namespace) -> None:
     """Copy arrays to a new file, and print what it holds."""
     arrays = _to_convert(arguments)
     with ExitStack() as stack:
+        for name, array in arrays.items():
+            array.check_axes(name)
         sources = {name: stack.enter_context(closing(array.source())) for name, array in arrays.items()}
         total_bytes = sum(array.nbytes for array in arrays.values())
         bar = stack.enter_context(closing(ProgressBar(total_bytes, total_bytes, what="convert", unit="B")))
         dtype = None if arguments.dtype is None else resolve_dtype(arguments.dtype, np.dtype("f4"))
-        inputs = [path for array in arrays.values() for path in (array.stored.path, *array.stored.linked_from)]
+        inputs = [path for array in arrays.values() for path in array.stored.paths]
         copy_arrays(
             sources, arguments.out, inputs=inputs, dtype=dtype, overwrite=arguments.overwrite,
             progress=lambda done, _: bar.reach(done),
@@ -286,6 +288,7 @@ def convert(arguments: Namespace) -> None:
 def _to_convert(arguments: Namespace) -> dict[str, DiskArray]:
     """Return the arrays to copy by name."""
     options = {"layout": arguments.layout, "locking": arguments.locking, "follow_links": arguments.follow_links}
+    options["output"] = arguments.out
     named = {name: getattr(arguments, name) for name in "qkv" if getattr(arguments, name) is not None}
     has_file = arguments.source is not None
     if has_file == bool(named):
@@ -305,8 +308,8 @@ def _to_convert(arguments: Namespace) -> dict[str, DiskArray]:
 
 def info(arguments: Namespace) -> None:
     """Print the data sets of a file, and what it costs to read them."""
-    file_info = describe(arguments.path, locking=arguments.locking)
-    cost = reading_cost(file_info, arguments.locking)
+    file_info = describe(arguments.path, locking=arguments.locking, follow_links=arguments.follow_links)
+    cost = reading_cost(file_info, arguments.locking, arguments.follow_links)
     if arguments.json:
         reading = None if cost is None else asdict(cost)
         print(json.dumps({**asdict(file_info), "reading": reading}, indent=2))

@@ -162,8 +162,8 @@ def _convert(parser: Parser) -> None:
 
 
 def _info(parser: Parser) -> None:
-    parser.add_argument("path", metavar="FILE", help="HDF5, .npy, safetensors or Zarr file")
-    add_files(parser)
+    parser.add_argument("path", metavar="FILE", help="HDF5, .npy, safetensors or Zarr file, or a pattern of parts")
+    add_files(parser, links=True)
 
 
 def _demo(parser: Parser) -> None:

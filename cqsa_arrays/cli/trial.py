@@ -32,12 +32,14 @@ def try_inputs(arguments: Namespace) -> None:
         return run_in_child(arguments.path, partial(opened_inputs, arguments.path, locking, named, "structure"))
     described = arguments.path if arguments.command == "info" else given.get("forward")
     if described:  # the command reads the structure of this whole file
-        run_in_child(described, lambda: describe(split_reference(described)[0], locking=locking))
+        run_in_child(
+            described, lambda: describe(split_reference(described)[0], locking=locking, follow_links=follow_links)
+        )
     if "arrays" in given:
         named |= input_references(arguments)
     masks = arguments.mask if isinstance(given.get("mask"), list) else [given.get("mask")]
     compared = [given[name] for name in ("result", "reference") if given.get(name)]
-    for reference in filter(None, (*named.values(), *masks, given.get("source"), *compared)):
+    for reference in filter(None, dict.fromkeys((*named.values(), *masks, given.get("source"), *compared))):
         run_in_child(reference, partial(dataset, reference, locking=locking, follow_links=follow_links))
     for output in compared:  # an output names its inputs, which may be read too
         run_in_child(output, partial(opened_inputs, output, locking, depth="structure"))

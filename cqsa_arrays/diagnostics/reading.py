@@ -14,7 +14,9 @@ import numpy as np
 from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..scoring.ranges import Range
-from ..storage import LAYOUTS, DiskArray, FileInfo, Locking, RawFile, TokenSource, dataset_in, split_reference
+from ..storage import LAYOUTS, DiskArray, FileInfo, Locking, RawFile, TokenSource
+from ..storage.named import Opener
+from ..storage.references import parse_reference
 from ..system.errors import CqsaError, one_line
 from ..system.platforms import host
 from ..system.units import format_bytes, format_seconds
@@ -55,14 +57,14 @@ class ReadingCost:
         )
 
 
-def reading_cost(found: FileInfo, locking: Locking) -> ReadingCost | None:
+def reading_cost(found: FileInfo, locking: Locking, follow_links: bool = False) -> ReadingCost | None:
     """Measure and estimate the cost of the array in ``found`` that is slowest to read; None if none can be attended."""
     usable = [dataset for dataset in found.datasets if dataset.layout in LAYOUTS]
     slowest_first = sorted(usable, key=lambda dataset: (dataset.mapped, -dataset.stored_bytes))
     for dataset in slowest_first:
         with suppress(CqsaError):  # its vectors are too long, or a filter is missing: the table says so
-            path, _ = split_reference(found.path)
-            return _cost_of(dataset_in(path, dataset.name, locking=locking))
+            reference = parse_reference(found.path, locking)._replace(name=dataset.name)
+            return _cost_of(Opener(locking=locking, follow_links=follow_links).array(reference))
     return None
 
 

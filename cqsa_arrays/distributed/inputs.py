@@ -11,7 +11,7 @@ import numpy as np
 
 from ..calls.arguments import named_array
 from ..calls.masks import with_arrays
-from ..calls.open_inputs import takes_call_layout
+from ..calls.parts import takes_call_layout, with_parts_opened
 from ..calls.request import Request
 from ..storage import DiskArray, dataset, place_of
 from ..storage.adapters import check_open, is_dataset
@@ -32,6 +32,7 @@ def in_files(request: Request, copies: Copies) -> Request:
             place = _place_of_open(array, argument)
         return named_array(place or array, argument, layout, request.options)
 
+    request = with_parts_opened(request)
     inputs = {}
     for spec in request.reduction.all_inputs:
         if spec.made_by is not None and spec.name not in request.arrays:  # an earlier pass computes it

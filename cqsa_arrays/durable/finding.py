@@ -8,11 +8,15 @@ from __future__ import annotations
 import logging
 import os
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Literal
 
-from ..storage import DiskArray, Layout, Locking, dataset_in, describe, full_hash, place_of, split_reference
+from ..storage import DiskArray, Layout, Locking, dataset_in, describe, place_of
+from ..storage.named import Opener
+from ..storage.parts.patterns import is_pattern, matches
+from ..storage.references import Reference, parse_reference
+from ..storage.zarr.store import is_store
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.wording import Call, Phrase
 from .earlier_records import ignored_encodings
@@ -35,6 +39,8 @@ class Finder:
     command: Literal["verify", "resume"]
     locking: Locking
     depth: Depth
+    # The inputs in parts that were found. Several inputs are often the same parts, which take long to open.
+    _found_parts: dict[object, DiskArray] = field(default_factory=dict, compare=False)
 
     def find(self, name: str, stored: KnownInput, named: object = None) -> DiskArray:
         """Return the array that matches ``stored``: the one that the user has ``named``, or the first that is found.
@@ -44,7 +50,12 @@ class Finder:
         """
         if self.depth == "full" and stored.full is None:
             raise samples_only_error("full", self.out)
+        key = stored, named if isinstance(named, (str, os.PathLike)) else id(named)
+        if key in self._found_parts:
+            return self._found_parts[key]
         array = self._search(name, stored) if named is None else self._open_named(name, stored, named)
+        if stored.parts:
+            self._found_parts[key] = array
         if array.stored.ignored_encoding:
             logger.warning(
                 "%s: %s has the attribute %s, which cqsa_arrays 0.1.0 ignored when it began %s. The result is that of"
@@ -71,15 +82,17 @@ class Finder:
             if not different:
                 return array
             if first_error is None:
+                place = f"the input in {path}" if _is_listed(stored) else place_of(path, stored.dataset)
                 first_error = StorageError(
-                    f"{name}: {place_of(path, stored.dataset)} has changed since {since} (different:"
+                    f"{name}: {place} has changed since {since} (different:"
                     f" {', '.join(different)}). If the original data is in another file, name it: ",
                     self._how_to_name(name),
                 )  # fmt: skip
         if first_error is not None:
             raise first_error
+        what = f"folder with the part {stored.parts[0].file}:" if _is_listed(stored) else "file"
         raise StorageError(
-            f"{name}: the input {stored.dataset} of {self.out} was not found: no file"
+            f"{name}: the input {stored.dataset} of {self.out} was not found: no {what}"
             f" {' or '.join(self._candidates(stored))}. Name where it is now: ", self._how_to_name(name),
         )  # fmt: skip
 
@@ -94,12 +107,48 @@ class Finder:
 
     def _open(self, name: str, path: str, dataset: str, stored: KnownInput) -> DiskArray:
         """Open an input the way that the version that began the job read it: with or without decoding."""
-        layout = Layout(stored.layout)
-        open_array = partial(dataset_in, path, dataset, layout=layout, locking=self.locking, argument=name)
-        undecoded = open_array(undecoded=True)
-        if undecoded.stored.ignored_encoding and not self._begun_without_decoding():
-            return open_array()
-        return undecoded
+        if _is_listed(stored):
+            return self._open_parts(name, path, stored)
+        # The record of a virtual data set names its sources, and so may lead anywhere, like that of any input.
+        open_array = partial(
+            dataset_in, path, dataset, layout=Layout(stored.layout), locking=self.locking, argument=name,
+            follow_links=stored.virtual,
+        )  # fmt: skip
+        array = open_array(undecoded=True)
+        if array.stored.ignored_encoding and not self._begun_without_decoding():
+            array = open_array()
+        return _as_recorded(array, stored)
+
+    def _open_parts(self, name: str, folder: str, stored: KnownInput) -> DiskArray:
+        """Open the recorded parts in ``folder``, whatever other files are there now."""
+        places = [(os.path.normpath(os.path.join(folder, part.file)), part.dataset) for part in stored.parts]
+        missing = [path for path, _ in places if not os.path.exists(path)]
+        if missing:
+            others = f", and so are {len(missing) - 1} others" if len(missing) > 1 else ""
+            raise StorageError(
+                f"{name}: the part {missing[0]} of {self.out} is missing{others}. Put it back, or name the folder or a"
+                " pattern of the parts: ", self._how_to_name(name),
+            )  # fmt: skip
+        return _as_recorded(self._opener(name, stored).parts(places, folder), stored)
+
+    def _opener(self, name: str, stored: KnownInput) -> Opener:
+        return Opener(Layout(stored.layout), self.locking, name, follow_links=True, output=self.out)
+
+    def _open_reference(self, name: str, stored: KnownInput, text: str) -> DiskArray:
+        """Open what ``text`` names. Without a data set, the recorded one is meant."""
+        path, dataset, _ = parse_reference(text, self.locking)
+        if is_pattern(path):
+            folder, files = matches(path)
+            recorded = {os.path.normpath(os.path.join(folder, part.file)) for part in stored.parts}
+            has_same_names = dataset is None or dataset.strip("/") == (stored.dataset or "").strip("/")
+            if recorded and has_same_names and recorded <= set(map(os.path.normpath, files)):
+                return self._open_parts(name, folder, stored)  # newer files are no parts of this input
+            dataset = dataset or (stored.parts[0].dataset if stored.parts else stored.dataset)
+            return _as_recorded(self._opener(name, stored).array(Reference(path, dataset, False)), stored)
+        if stored.parts and os.path.isdir(path) and not is_store(path):
+            return self._open_parts(name, path, stored)
+        single = replace(stored, virtual=True) if stored.parts else stored  # a virtual data set may join the parts now
+        return self._open(name, path, dataset or stored.dataset or f"/{name}", single)
 
     def _begun_without_decoding(self) -> bool:
         if self.command == "verify":
@@ -110,11 +159,13 @@ class Finder:
 
     def _open_named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         """Open the array that the user has named; a file without a data set is opened at the recorded data set."""
-        if isinstance(named, DiskArray):
-            array = self._open(name, named.stored.path, named.stored.name, stored)
+        if isinstance(named, DiskArray) and named.stored.has_parts:
+            named.stored.check_unchanged()
+            array = _as_recorded(named, stored)
+        elif isinstance(named, DiskArray):
+            array = self._open(name, named.stored.path, named.stored.name, replace(stored, parts=()))
         elif isinstance(named, (str, os.PathLike)):
-            path, dataset = split_reference(os.fspath(named))
-            array = self._open(name, path, dataset or stored.dataset or f"/{name}", stored)
+            array = self._open_reference(name, stored, os.fspath(named))
         else:
             expected = 'the text "file.h5:/path" or an array of cqsa.open()'
             raise ArgumentError(name, f"type {type(named).__name__}", expected, "Leave it out to search for the file.")
@@ -133,10 +184,22 @@ class Finder:
             return []
         with closing(array.source()) as source:
             different = differences(stored, describe_input(source))
-            if not different and self.depth == "full" and full_hash(source) != stored.full:
-                return ["full"]
+            if not different and self.depth == "full":
+                return differences(stored, describe_input(source, full=True))
         return different
 
     def _how_to_name(self, name: str) -> Phrase:
         """The end of an error message: the call with which the user names the input."""
         return Phrase.of(Call(self.command, self.out, (naming_argument(name),)), ".")
+
+
+def _is_listed(stored: KnownInput) -> bool:
+    """Whether the record alone says which parts the input has. A virtual data set says that itself."""
+    return bool(stored.parts) and not stored.virtual
+
+
+def _as_recorded(array: DiskArray, stored: KnownInput) -> DiskArray:
+    """Return ``array`` with its axes as the record has them."""
+    if array.stored.transposed != stored.transposed:
+        array = array.T
+    return array.in_layout(Layout(stored.layout)) if array.ndim == len(stored.layout) else array

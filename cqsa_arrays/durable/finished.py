@@ -71,7 +71,11 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
 
 def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:
     """Whether an input is the file and data set that the output names, reached without a symbolic link."""
+    if now.transposed != stored.transposed:
+        return False
     if now.path is None or now.dataset is None or stored.relative is None:
+        return False
+    if [(part.file, part.dataset) for part in now.parts] != [(part.file, part.dataset) for part in stored.parts]:
         return False
     folder = os.path.realpath(os.path.dirname(os.path.abspath(out)))
     recorded_path = os.path.normpath(os.path.join(folder, stored.relative))

@@ -3,21 +3,30 @@
 Two inputs are the same if their layout, shape, type, file size and hashes agree; paths and times do not matter. The
 sampled hash (``storage.content``) is always recorded. It detects changes of the file size and of sampled blocks only.
 The full hash detects any change, and is recorded on request. Inode and times only tell when to compute hashes again.
+An input in parts has a size and hashes for each of them.
 """
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
+from hashlib import sha256
 from string import digits
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..engine import Inputs
 from ..planner import INPUTS, MASKS
 from ..planner.reduction import Reduction
-from ..storage import INTEGERS, SUPPORTED, TokenSource, part_statuses, split_reference, unconverted
+from ..storage import INTEGERS, SUPPORTED, TokenSource, part_statuses, unconverted
 from ..storage.content import Check, full_hash, never_stop, sampled_hash
+from ..storage.parts.files import HASH_DIGITS, PartContent, PartFiles, combined
+from ..storage.parts.patterns import fixed_folder
+from ..storage.parts.sources import PartsSource
+from ..storage.references import parse_reference
+from ..storage.stored_array import JOINED
+from ..system.disks import can_name_a_file
 from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
 from ..system.platforms import host
 from ..system.wording import Choice
@@ -27,6 +36,9 @@ from .record_file import Fields
 # Limit for sizes in HDF5, and for inodes and times of file systems.
 LARGEST = 2**64
 _HASH = r"[0-9a-f]{64}"
+_PART_HASH = re.compile(f"[0-9a-f]{{{HASH_DIGITS}}}")
+# An error names at most this many parts.
+MAX_PARTS_NAMED = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +61,33 @@ class Hints:
                 mtime_ns = max(mtime_ns, part.st_mtime_ns)
         return cls(status.st_ino % LARGEST, ctime_ns, mtime_ns)
 
+    @classmethod
+    def of_parts(cls, files: PartFiles) -> Hints:
+        """The newest times of all files of an input in parts, and a hash of their inodes."""
+        stamps = [stamp for of_part in files.stamps() for stamp in of_part]
+        inodes = int.from_bytes(sha256(str([stamp.inode for stamp in stamps]).encode()).digest()[:8])
+        ctime_ns = max((stamp.ctime_ns for stamp in stamps), default=0)
+        return cls(inodes, ctime_ns, max((stamp.mtime_ns for stamp in stamps), default=0))
+
+
+class KnownPart(NamedTuple):
+    """The record of one part: its ``file`` relative to the folder of the whole, and its ``PartContent``."""
+
+    file: str
+    dataset: str
+    size: int
+    sample: str
+    full: str | None = None
+
+    @property
+    def content(self) -> PartContent:
+        return PartContent(self.size, self.sample, self.full)
+
+    @property
+    def row(self) -> list[object]:
+        """The fields for JSON, without their names: there may be many parts."""
+        return [value for value in self if value is not None]
+
 
 @dataclass(frozen=True, slots=True)
 class KnownInput:
@@ -59,6 +98,9 @@ class KnownInput:
     was requested. The file with the data set ``dataset`` was at the path ``relative`` to the output's folder; ``given``
     is its path as the user typed it. ``path`` is the absolute path, which outputs omit so that their bytes do not
     depend on the folder.
+
+    The paths of an input with ``parts`` are those of the folder that contains them, unless it is a ``virtual`` data
+    set. Its size and hashes are combined from theirs. A ``transposed`` input has its ``shape`` after the reversal.
     """
 
     layout: str
@@ -72,6 +114,9 @@ class KnownInput:
     given: str | None = None
     path: str | None = None
     hints: Hints | None = None
+    transposed: bool = False
+    virtual: bool = False
+    parts: tuple[KnownPart, ...] = ()
 
     @property
     def content(self) -> dict[str, object]:
@@ -85,6 +130,9 @@ class KnownInput:
     def attributes(self) -> dict[str, object]:
         """The fields that an output stores, for JSON: the same for any run of the same job with the same file names."""
         rest = {name: getattr(self, name) for name in ("full", "dataset", "relative", "given")}
+        rest |= {name: True for name in ("transposed", "virtual") if getattr(self, name)}
+        if self.parts:
+            rest["parts"] = [part.row for part in self.parts]
         return {name: value for name, value in (self.content | rest).items() if value is not None}
 
     @property
@@ -95,9 +143,37 @@ class KnownInput:
 
 
 def differences(stored: KnownInput, now: KnownInput) -> list[str]:
-    """Return the names of the content fields that both have, and that differ, such as "shape" or "sample"."""
+    """Return the names of the content fields that both have, and that differ, such as "shape" or "sample".
+
+    If parts differ, return their names instead.
+    """
+    different_parts = part_differences(stored, now)
+    if different_parts:
+        return different_parts
     values = [(name, getattr(stored, name), getattr(now, name)) for name in (*stored.content, "full")]
     return [name for name, old, new in values if old != new and old is not None and new is not None]
+
+
+def part_differences(stored: KnownInput, now: KnownInput) -> list[str]:
+    """Name the parts that were changed, added or removed. Parts that only have other names are the same."""
+    if not (stored.parts and now.parts):
+        return []
+    if len(stored.parts) == len(now.parts):
+        pairs = zip(stored.parts, now.parts, strict=True)
+        changed = [(old.file, new.file) for old, new in pairs if not _is_same_part(old, new)]
+        names = [f"the part {new}" if new == old else f"the part {new} in place of {old}" for old, new in changed]
+    else:
+        old_files = {part.file for part in stored.parts}
+        new_files = {part.file for part in now.parts}
+        names = [f"{len(now.parts)} parts instead of {len(stored.parts)}"]
+        names += [f"{part.file} is new" for part in now.parts if part.file not in old_files]
+        names += [f"{part.file} is missing" for part in stored.parts if part.file not in new_files]
+    others = len(names) - MAX_PARTS_NAMED
+    return names if others <= 0 else [*names[:MAX_PARTS_NAMED], f"and {others} more"]
+
+
+def _is_same_part(old: KnownPart, new: KnownPart) -> bool:
+    return (old.size, old.sample) == (new.size, new.sample) and (old.full == new.full or None in (old.full, new.full))
 
 
 def describe_inputs(
@@ -111,22 +187,70 @@ def describe_inputs(
     # Records describe the elements as stored (``unconverted``), not in the type in which the call reads them.
     by_place: dict[object, KnownInput] = {}
     records = {}
+    folder = os.path.dirname(os.path.abspath(out))
     for name, source in inputs.named.items():
+        if isinstance(unconverted(source), PartsSource):
+            key = unconverted(source).content_key or name
+            if key not in by_place:
+                by_place[key] = _with_location(describe_input(source, full=full, check=check), source, folder)
+            records[name] = by_place[key]
+            continue
         path = source.identity.get("path")
         dataset = source.identity.get("dataset")
         if not (isinstance(path, str) and isinstance(dataset, str)):  # no data set that could be opened again
             records[name] = describe_input(unconverted(source), full=full, check=check)
             continue
-        place = (path, dataset, source.layout.name)
+        place = (path, dataset, source.layout.name, "transposed" in source.identity)
         if place not in by_place:
             by_place[place] = describe_input(unconverted(source), full=full, check=check)
         argument = given.get(name)
-        relative = _relative_path(path, os.path.dirname(os.path.abspath(out)))
-        given_path = split_reference(os.fspath(argument))[0] if isinstance(argument, (str, os.PathLike)) else None
+        relative = _relative_path(path, folder)
+        given_path = parse_reference(os.fspath(argument)).path if isinstance(argument, (str, os.PathLike)) else None
         if given_path is not None and os.path.abspath(given_path) != path:
             given_path = None  # it leads to another file by now
         records[name] = replace(by_place[place], dataset=dataset, relative=relative, given=given_path, path=path)
     return records
+
+
+def _with_location(known: KnownInput, source: TokenSource, folder: str) -> KnownInput:
+    """Return the record of an input in parts with its paths, for an output in ``folder``."""
+    files = part_files(source)
+    assert files is not None
+    array = files.array
+    if not array.on_disk:  # a virtual data set in memory
+        return known
+    given_path: str | None = fixed_folder(array.pattern) or os.curdir
+    if not array.pattern or os.path.abspath(str(given_path)) != array.path:
+        given_path = None
+    relative = _relative_path(array.path, folder)
+    return replace(known, dataset=array.name, relative=relative, given=given_path, path=array.path)
+
+
+def part_files(source: TokenSource) -> PartFiles | None:
+    """Return the files of an input in parts; None for other inputs."""
+    stored = unconverted(source)
+    return stored.files if isinstance(stored, PartsSource) else None
+
+
+def _describe_parts(files: PartFiles, full: bool, check: Check) -> KnownInput:
+    array = files.array
+    hints = Hints.of_parts(files)
+    contents = files.contents(full=full, check=check)
+    folder = array.path if array.kind == JOINED else os.path.dirname(array.path)
+    parts = tuple(
+        KnownPart(_part_path(part.name_within(folder), folder), part.name, *content)
+        for part, content in zip(array.parts, contents, strict=True)
+    )
+    size, sample, whole_hash = combined(contents, files.arrangement())
+    return KnownInput(
+        array.layout.name, array.shape, array.dtype.name, size, sample, whole_hash, hints=hints,
+        transposed=array.transposed, virtual=array.kind != JOINED, parts=parts,
+    )  # fmt: skip
+
+
+def _part_path(path: str, folder: str) -> str:
+    """Return the path of a part relative to ``folder``, with slashes. A link may have led out of that folder."""
+    return (_relative_path(path, folder) if os.path.isabs(path) else None) or path.replace(os.sep, "/")
 
 
 def _relative_path(path: str, folder: str) -> str | None:
@@ -139,6 +263,9 @@ def _relative_path(path: str, folder: str) -> str | None:
 
 def describe_input(source: TokenSource, *, full: bool = False, check: Check = never_stop) -> KnownInput:
     """Describe the content of ``source``, with the hints of its file from before it was read."""
+    files = part_files(source)
+    if files is not None:
+        return _describe_parts(files, full, check)
     identity = source.identity
     path = identity.get("path")
     with as_storage_error(str(path), "The file is gone since it was opened."):
@@ -154,6 +281,7 @@ def describe_input(source: TokenSource, *, full: bool = False, check: Check = ne
         sample=sampled_hash(source, check),
         full=full_hash(source, check) if full else None,
         hints=hints,
+        transposed="transposed" in identity,
     )
 
 
@@ -241,8 +369,19 @@ class _InputFields(Fields):
             full=self.text("full", _HASH) if "full" in stored else None,
             dataset=self._place("dataset") if any(places.values()) else None,
             hints=hints,
+            transposed="transposed" in stored and self.flag("transposed"),
+            virtual="virtual" in stored and self.flag("virtual"),
+            parts=tuple(map(self._part, self.checked("parts", (list,), len))) if "parts" in stored else (),
             **places,
         )
+
+    def _part(self, row: object) -> KnownPart:
+        match row:
+            case [str(file), str(dataset), int(size), *hashes] if len(hashes) in (1, 2) and 0 <= size < LARGEST:
+                are_hashes = all(isinstance(text, str) and _PART_HASH.fullmatch(text) for text in hashes)
+                if are_hashes and file and can_name_a_file(file) and can_name_a_file(dataset):
+                    return KnownPart(file, dataset, size, *hashes)
+        raise self.wrong("parts")
 
     def _place(self, name: str) -> str | None:
         """The name of a file or data set; None if the field is missing."""

@@ -303,6 +303,8 @@ def _new_job_record(setup: Setup) -> JobRecord:
 def _check_same(setup: Setup, job: JobRecord) -> None:
     """Raise ArgumentError or StorageError if this call differs from the unfinished job in problem, inputs or device."""
     problem = setup.problem
+    if any(known.parts for known in setup.watch.known.values()):
+        setup.watch.require_same_parts(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
     # The fingerprint of a function covers its results for the first rows, so a changed input changes it, too.
     # The same goes for the pairs that are skipped. So these two are compared after the inputs.
     check_same_problem(_without_fingerprint(problem), _without_fingerprint(job.problem), setup.name)

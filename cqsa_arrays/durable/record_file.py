@@ -23,9 +23,11 @@ from ..system.errors import START_OVER, StorageError
 from ..system.platforms import host
 
 FORMAT = 5
+# A record has this format if it names an input that is transposed or in parts, which 0.4.0 would misread.
+PARTS_FORMAT = 6
 # Format 4 has no file of findings, and format 3 also lacks some fields of the job's record. Format 1 has no records:
 # see ``durable.format1``.
-READABLE_FORMATS = (3, 4, FORMAT)
+READABLE_FORMATS = (3, 4, FORMAT, PARTS_FORMAT)
 # The largest number that a record may contain.
 MAX_NUMBER = 1 << 100
 # Errors of systems and disks that do not support hard links.
@@ -58,7 +60,7 @@ def write_record_once(path: str, facts: Mapping[str, Any]) -> bool:
 @contextmanager
 def _temporary_record(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str, bytes]]:
     """Write a record to a temporary file, which is removed at the end; yield its path and its content."""
-    text = json.dumps({"format": FORMAT, **facts}, separators=(",", ":"), default=np.generic.item)
+    text = json.dumps({"format": _format_of(facts), **facts}, separators=(",", ":"), default=np.generic.item)
     data = f"{text}\n{zlib.crc32(text.encode()):08x}\n".encode()
     temporary = f"{path}.new-{secrets.token_hex(4)}"
     try:
@@ -74,6 +76,13 @@ def _temporary_record(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str
     finally:
         with suppress(OSError):
             host.remove(temporary)
+
+
+def _format_of(facts: Mapping[str, Any]) -> int:
+    inputs = facts.get("inputs")
+    records = [record for record in inputs.values() if isinstance(record, dict)] if isinstance(inputs, dict) else []
+    has_new_form = any(record.keys() & {"parts", "virtual", "transposed"} for record in records)
+    return PARTS_FORMAT if has_new_form else FORMAT
 
 
 def create_unique(path: str) -> int:
@@ -99,8 +108,8 @@ def read_record(path: str) -> Fields:
         raise damaged(path, "it is not a record")
     if values.get("format") not in READABLE_FORMATS:
         raise StorageError(
-            f"{path}: the record has format {values.get('format')!r}; this version reads {FORMAT}. Resume the job with"
-            " the version that began it. ", START_OVER,
+            f"{path}: the record has format {values.get('format')!r}; this version reads {FORMAT} and {PARTS_FORMAT}."
+            " Resume the job with the version that began it. ", START_OVER,
         )  # fmt: skip
     return Fields(values, path)
 

@@ -15,7 +15,7 @@ from ..storage.content import Check, full_hash, never_stop, sampled_hash
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.platforms import host
 from ..system.wording import Call, Choice, Phrase
-from .inputs import Hints, KnownInput, differences, naming_argument
+from .inputs import Hints, KnownInput, describe_input, differences, naming_argument, part_differences, part_files
 
 
 class InputWatch:
@@ -34,7 +34,9 @@ class InputWatch:
         self.locking = locking
         self._interrupted = interrupted
         # The inodes of the files that the sources have open. Another file may replace one under the same name.
-        self._inodes = {name: record.hints.inode for name, record in known.items() if record.hints is not None}
+        self._inodes = {name: record.hints.inode for name, record in known.items() if record.hints and not record.parts}
+        for name in known:
+            self._expect_parts(name)
         self._checksums = {name: self._checksum(name) for name in self._inodes}
 
     def require_same(self, stored: Mapping[str, KnownInput], out: str) -> None:
@@ -50,18 +52,47 @@ class InputWatch:
             different = differences(before, now)
             if not different and before.full is not None and now.full is None and before.hints != now.hints:
                 # The samples agree, but inode or times have changed, and the job has a full hash to compare.
-                now = replace(now, full=full_hash(self._sources[name], self._interrupted))
+                now = self._with_full_hash(name)
                 different = differences(before, now)
             if different:
                 raise other_input_error(name, self._label(name), out, different, of_file=before.dataset is not None)
-            self.known[name] = replace(now, full=before.full)
+            parts = (part._replace(full=old.full) for part, old in zip(now.parts, before.parts, strict=False))
+            self.known[name] = replace(now, full=before.full, parts=tuple(parts))
+            self._expect_parts(name)
+
+    def require_same_parts(self, stored: Mapping[str, KnownInput], out: str) -> None:
+        """Raise StorageError if an input has other parts than the job began with. They would explain another shape."""
+        for name in stored.keys() & self.known.keys():
+            different = part_differences(stored[name], self.known[name])
+            if different:
+                raise StorageError(
+                    f"{name}: {self._label(name)} has other parts than the unfinished job of {out} was begun with"
+                    f" ({', '.join(different)}). To finish the job with its own parts: ", Call("resume", out),
+                    ". To compute these instead, start over with ", Choice("restart", True, rare=True), ".",
+                )  # fmt: skip
+
+    def _with_full_hash(self, name: str) -> KnownInput:
+        known = self.known[name]
+        if not known.parts:
+            return replace(known, full=full_hash(self._sources[name], self._interrupted))
+        described = describe_input(self._sources[name], full=True, check=self._interrupted)
+        return replace(known, full=described.full, parts=described.parts)
+
+    def _expect_parts(self, name: str) -> None:
+        files = part_files(self._sources[name])
+        if files is not None:
+            files.expect([part.content for part in self.known[name].parts])
 
     def check(self) -> None:
         """Raise StorageError if a file is gone, or its content has changed since the run began."""
         verified: set[object] = set()  # several inputs may be the same data set, which is hashed once
         hints_of = cache(Hints.of)
         for name, known in self.known.items():
-            if known.hints is None:  # an array in memory: only files have an inode and times
+            files = part_files(self._sources[name])
+            if files is not None and files not in verified:
+                files.check(self._interrupted)
+                verified.add(files)
+            if name not in self._inodes:  # only single files have an inode and times
                 continue
             identity = self._sources[name].identity
             path = str(identity["path"])
@@ -74,7 +105,7 @@ class InputWatch:
                 raise StorageError(f"{name}: {path}: {error.strerror}, while it was read.") from error
             if size != known.size:
                 raise _changed_error(name, path)
-            content_key = (path, identity.get("dataset"), known.layout, known.sample)
+            content_key = (path, identity.get("dataset"), known.layout, known.transposed, known.sample)
             checksum = self._checksum(name)
             if resamples or hints != known.hints or checksum != self._checksums[name]:
                 if content_key not in verified and not self._has_content(name, known, hints):
@@ -106,6 +137,8 @@ class InputWatch:
                 path, dataset, layout=source.layout, locking=self.locking, argument=name,
                 undecoded="undecoded" in source.identity,
             )  # fmt: skip
+            if known.transposed:
+                array = array.T
             with closing(array.source()) as replacement:
                 is_same_form = list(array.shape) == list(known.shape) and replacement.dtype.name == known.dtype
                 return is_same_form and self._hashes_agree(replacement, known)
@@ -119,6 +152,9 @@ class InputWatch:
 
     def _label(self, name: str) -> str:
         """The file and data set of an input, for error messages."""
+        files = part_files(self._sources[name])
+        if files is not None:
+            return files.array.label
         identity = self._sources[name].identity
         if "path" not in identity:
             return "the array"

@@ -8,9 +8,10 @@ from .content import Check, full_hash, never_stop, sampled_hash
 from .converted import converted, unconverted
 from .creation import reserve
 from .dimensions import file_dimensions, with_dimensions
-from .disk_array import DiskArray, Locking, check_locking, dataset, dataset_in, split_reference
+from .disk_array import DiskArray, dataset_in
 from .dtypes import INTEGERS, SUPPORTED, common_dtype, copy_elements, element_dtype
 from .info import FileInfo, describe
+from .inspection import Locking, check_locking
 from .layout import LAYOUTS, LSE_LAYOUTS, Layout, Shape4, parse_layout
 from .libraries.device import DeviceSource
 from .libraries.gpu_import import as_numpy, is_on_gpu
@@ -19,11 +20,13 @@ from .libraries.overlap import overlaps_itself, share_elements
 from .libraries.results import check_like, dlpack_importer, like
 from .libraries.sliced import LazyArray, is_sliced, masked_slice
 from .matching import match_arrays, match_parameters
+from .named import dataset
 from .opened import OpenedFile, open_file, open_raw
 from .output import ArraySink, OutputFile, Sink, write_rows
 from .parameters import as_floats, as_integers, as_whole, read_whole
 from .partfile import JOB_SUFFIX, PART_SUFFIX, check_name, check_target, remove_leftover, target_of
 from .rawfile import RawFile
+from .references import split_reference
 from .rows import Rows
 from .source import TokenSource
 from .stored_array import WHOLE_FILE, Output, place_of

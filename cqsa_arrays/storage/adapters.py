@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
@@ -15,11 +15,12 @@ from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
 from .advice import conversion_advice
 from .archives import READ_ERRORS
-from .conventions import library_of, missing_marks
+from .conventions import library_of, missing_marks, refuse_reversed_array
 from .converted import with_missing
 from .disk_array import DiskArray
 from .dtypes import element_dtype
-from .layout import Layout, parse_layout
+from .inspection import require_sources, with_sources
+from .layout import PAIR_INPUTS, Layout, parse_layout
 from .libraries.device import DeviceSource
 from .libraries.dlpack import DLPACK_ERRORS, host_view, import_tensor
 from .libraries.gpu_import import as_cupy, as_numpy, is_on_gpu
@@ -28,6 +29,7 @@ from .libraries.sliced import SlicedSource, as_block, element_type, is_sliced, i
 from .libraries.tensors import refuse_unreadable
 from .libraries.views import viewed_dataset
 from .libraries.wrappers import MEANINGS, mask_of, nested_arrays
+from .named import refuse_parts
 from .source import TokenSource
 
 EXPECTED = (
@@ -68,7 +70,12 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
     if isinstance(array, DiskArray):
         element_dtype(array.dtype, argument)
         if layout is not None or array.ndim <= 1:  # the axis of a vector depends on the argument
+            if not isinstance(layout, str):  # only the user's own layout settles the order of MATLAB's axes
+                refuse_reversed_array(array.stored, argument)
             array = array.in_layout(parse_layout(layout, array.ndim, argument))
+        if argument in PAIR_INPUTS:
+            refuse_parts(array.stored, argument)
+        array.check_axes(argument)
         return array.source()
     if is_dataset(array):
         return _dataset_source(array, argument, layout)
@@ -86,6 +93,7 @@ def _sliced_source(
         from .h5.stored import view_layout
 
         layout = view_layout(dataset, rank, argument, layout)
+        require_sources(dataset)
     dtype = element_dtype(element_type(array, argument), argument)
     source = SlicedSource(array, dtype, parse_layout(layout, rank, argument), argument, positions=positions)
     return with_missing(source, missing_marks(array, argument), argument)
@@ -156,6 +164,9 @@ def check_comparable(array: object, argument: str) -> None:
         from .h5.stored import check_meaning
 
         check_meaning(dataset, argument)
+        require_sources(dataset)
+    if isinstance(array, DiskArray):
+        array.check_axes(argument)
 
 
 def as_array(array: object, argument: str) -> Any:
@@ -228,11 +239,31 @@ def _dataset_source(dataset: object, argument: str, layout: str | Layout | None)
     from .h5.chunked import ChunkedSource
     from .h5.stored import inspect
 
+    virtual = virtual_array(dataset, argument, layout)
+    if virtual is not None:
+        virtual.check_axes(argument)
+        return virtual.source()
     stored = inspect(dataset, argument, layout)
+    refuse_reversed_array(stored, argument)
     if stored.offset is not None:
         return DiskArray(stored).source()
     stored.check_readable()
     return with_missing(ChunkedSource(dataset, stored, owns_file=False), stored.missing_marks, argument)
+
+
+def virtual_array(
+    dataset: Any, argument: str, layout: str | Layout | None = None, *, follow_links: bool = False
+) -> DiskArray | None:
+    """Return an open h5py data set as the array of its sources; None unless it is virtual. Raises as ``dataset``."""
+    if not (dataset and dataset.is_virtual):
+        return None
+    from .h5.stored import inspect
+
+    is_writable = dataset.file.mode != "r"
+    if is_writable:
+        dataset.file.flush()  # it may hold sources too, which are opened by name
+    stored = with_sources(inspect(dataset, argument, layout), dataset, argument, follow_links=follow_links)
+    return DiskArray(replace(stored, file_mtime_ns=0) if is_writable else stored)
 
 
 def type_name(array: object) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from .conventions import library_of
+from .libraries.tensors import refuse_unreadable
 
 TIMES = "Choose an origin and a unit: (times - origin) / np.timedelta64(1, 's')."
 DURATIONS = "Choose a unit: durations / np.timedelta64(1, 's')."
@@ -93,7 +94,11 @@ def column_advice(dtype: Any, column: str) -> str:
 
 
 def number_advice(value: Any, argument: str, kind: type[int] | type[float]) -> str:
-    """Return advice on how to convert ``value`` to ``kind``, if it holds such a number in another type; else ""."""
+    """Return advice on how to convert ``value`` to ``kind``, if it holds such a number in another type; else "".
+
+    Raises ArgumentError for a traced value, which cannot be converted.
+    """
+    refuse_unreadable(value, argument)
     if isinstance(value, (bool, np.bool_, np.timedelta64)) or type(value) is kind:
         return ""
     if isinstance(value, Real):

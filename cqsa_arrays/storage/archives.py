@@ -9,7 +9,7 @@ import tempfile
 import threading
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import IO
 
@@ -73,11 +73,18 @@ class UnpackedFile(RawFile):
         self._is_unpacked = False
         self._unpack_lock = threading.Lock()
 
+    def read_pieces(self, array: np.ndarray, positions: Sequence[int]) -> None:
+        self._unpack_once()
+        super().read_pieces(array, positions)
+
     def read_into(self, array: np.ndarray, position: int) -> None:
+        self._unpack_once()
+        super().read_into(array, position)
+
+    def _unpack_once(self) -> None:
         with self._unpack_lock:
             if not self._is_unpacked:
                 with open(self.descriptor, "wb", closefd=False) as file:
                     file.seek(0)  # an earlier attempt may have failed half-way
                     _unpack(self._path, self._member, file)
                 self._is_unpacked = True
-        super().read_into(array, position)

@@ -21,6 +21,7 @@ from .conventions import library_of
 from .converted import unconverted
 from .inputs import Inputs
 from .libraries.views import viewed_dataset
+from .parts.sources import PartsSource
 from .source import TokenSource
 
 ZARR_METADATA = ("zarr.json", ".zarray")
@@ -66,6 +67,7 @@ class ChangeWatch:
         self._stack = stack
         self._files: dict[str, _OpenFile] = {}
         self._samples: dict[str, str] = {}
+        self._watched_parts: dict[int, object] = {}
         # Checks of files have a string as their key; checks of samples have (name, path).
         self._checks: dict[str | tuple[str, str], _Check] = {}
 
@@ -78,8 +80,10 @@ class ChangeWatch:
             path = source.identity.get("path")
             array = getattr(source, "array", None)
             try:
+                if isinstance(source, PartsSource):
+                    self._watch_parts(name, source)
                 # A variable of netCDF4 does not tell whether its file is open for writing.
-                if getattr(source, "is_writable", False) or library_of(array) == "netCDF4":
+                elif getattr(source, "is_writable", False) or library_of(array) == "netCDF4":
                     self._watch_samples(name, str(path or "its file"), source)
                 elif isinstance(path, str) and os.path.basename(path) in ZARR_METADATA:  # its chunks are in that folder
                     self._watch_name(name, os.path.dirname(path))
@@ -114,6 +118,17 @@ class ChangeWatch:
         place = stored_bytes(source, before.st_size)
         if place not in file.checksums:
             file.checksums[place] = file.checksum(place)
+
+    def _watch_parts(self, name: str, source: PartsSource) -> None:
+        """Watch the parts by name, because they are opened only while they are read."""
+        array = source.files.array
+        if self._watched_parts.get(id(array)) is array:
+            return
+        self._watched_parts[id(array)] = array
+        for part in array.parts:
+            for file in part.files:
+                self._watch_name(name, os.path.dirname(file.path) if file.kind == "zarr" else file.path)
+        array.check_unchanged()
 
     def _watch_name(self, name: str, path: str) -> None:
         """Watch whatever file or folder is at ``path``, for libraries that open files by name while they read."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Iterable, Iterator
 from copy import copy
@@ -9,7 +10,7 @@ from copy import copy
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..system.maps import allocate, heap_bytes
+from ..system.maps import heap_bytes
 from ..system.platforms import host
 from .archives import UnpackedFile
 from .converted import ConvertedSource, unconverted
@@ -25,6 +26,8 @@ from .strides import compact_slices
 MAX_GAP_BYTES = 32 << 10
 # A transposed read fills the vectors of this many tokens at a time, column by column, so that they stay in the cache.
 TRANSPOSED_TOKENS = 8192
+# If the tokens are last, a tile has as many columns as can each be read in pieces of this size.
+MIN_COLUMN_BYTES = 4 << 10
 # Size of the buffer through which rows are converted.
 STAGE_BYTES = SLICE_BYTES // 2
 # The smallest window of a map. It fits in the memory that plans count for each thread.
@@ -87,6 +90,11 @@ class ContiguousSource(TokenSource):
         obstacle = "" if host.suits_maps(self._file.descriptor) else "on a network or unknown file system"
         return window_bytes, obstacle
 
+    def with_map(self) -> TokenSource:
+        clone = copy(self)
+        clone._window_bytes, _ = self.mapping()
+        return clone
+
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._file.label)
         stage: np.ndarray | None = None
@@ -143,6 +151,7 @@ class TransposedSource(ContiguousSource):
             faster_axes = shape[:axis] if stored.fortran else shape[axis + 1 :]
             strides.append(math.prod(faster_axes) * self.dtype.itemsize)
         self._strides = self.layout.logical_shape(tuple(strides))
+        self._has_long_columns = self._strides[2] == self.dtype.itemsize and self._strides[3] > MAX_GAP_BYTES
         self.description += ", transposed block by block"
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
@@ -154,12 +163,33 @@ class TransposedSource(ContiguousSource):
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._file.label)
-        stage = allocate(self.staging_bytes(out.dtype), np.uint8)
+        stage = heap_bytes(self.staging_bytes(out.dtype))
+        if self._has_long_columns:
+            for entry, head in itertools.product(range(len(batch)), range(len(heads))):
+                self._read_columns((batch.start + entry, heads.start + head), tokens, out[entry, head], stage)
+            return
         for part in tokens.split(TRANSPOSED_TOKENS):
             block = out[:, :, part.within(tokens)]
             for where, (start, stop) in self._spans(batch, heads, part):
                 self._file.read_into(stage[: stop - start], start)
                 copy_elements(block[where], np.ndarray(block[where].shape, self.dtype, stage, strides=self._strides))
+
+    def _read_columns(self, head: tuple[int, int], tokens: Range, out: np.ndarray, stage: np.ndarray) -> None:
+        """Read the ``tokens`` of one head, whose columns are contiguous, in tiles that are transposed in the cache."""
+        itemsize = self.dtype.itemsize
+        tile_bytes = len(stage) // 2
+        width = min(self.shape[3], max(1, tile_bytes // MIN_COLUMN_BYTES))
+        column_stride = self._strides[3]
+        for piece in tokens.split(tile_bytes // (width * itemsize)):
+            for columns in Range(0, self.shape[3]).split(width):
+                tile = np.ndarray((len(columns), len(piece)), self.dtype, stage)
+                first = self._rows.offset + self._byte_offset((*head, piece.start, columns.start))
+                self._file.read_pieces(tile, range(first, first + len(columns) * column_stride, column_stride))
+                rows = tile.T
+                if itemsize == 2 and out.dtype != self.dtype:  # the fast conversion of 16-bit floats needs whole rows
+                    rows = np.ndarray(rows.shape, self.dtype, stage, tile_bytes // 8 * 8)
+                    np.copyto(rows.view(np.uint16), tile.T.view(np.uint16))
+                copy_elements(out[piece.within(tokens), columns.slice], rows)
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         return self._file.read_ahead(span for _, span in self._spans(batch, heads, tokens))
@@ -178,19 +208,17 @@ class TransposedSource(ContiguousSource):
 
 
 def mapping_of(source: TokenSource) -> tuple[int, str]:
-    """Return ``ContiguousSource.mapping`` of the stored elements; 0 and no text for other sources."""
-    stored = unconverted(source)
-    return stored.mapping() if isinstance(stored, ContiguousSource) else (0, "")
+    """Return ``TokenSource.mapping`` of the stored elements."""
+    return unconverted(source).mapping()
 
 
 def mapped(source: TokenSource) -> TokenSource:
-    """Return a copy of ``source`` that reads the same open file through a map, if it can."""
+    """Return a copy of ``source`` that reads the same open files through a map, if it can."""
     window_bytes, _ = mapping_of(source)
     if not window_bytes:
         return source
+    if not isinstance(source, ConvertedSource):
+        return source.with_map()
     clone = copy(source)
-    if isinstance(clone, ConvertedSource):
-        clone.original = mapped(clone.original)
-    elif isinstance(clone, ContiguousSource):
-        clone._window_bytes = window_bytes
+    clone.original = mapped(source.original)
     return clone

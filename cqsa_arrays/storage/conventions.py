@@ -17,11 +17,13 @@ import numpy as np
 
 from ..system.errors import ArgumentError
 from ..system.wording import Choice, Phrase
-from .layout import DEFAULT_LAYOUTS
+from .layout import DEFAULT_LAYOUTS, transposing_advice
 from .libraries.views import viewed_dataset
 
 if TYPE_CHECKING:
     import h5py
+
+    from .stored_array import StoredArray
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -198,8 +200,23 @@ def library_of(array: object) -> str:
     return type(array).__module__.partition(".")[0]
 
 
+def changes_meaning(attribute: str) -> bool:
+    """Whether an attribute of this name may decide how the elements or axes of an HDF5 data set are read."""
+    name = _normalize(attribute)
+    return name in _VALUE_ATTRIBUTES or name in ("layout", "dtype", "units") or name.startswith("matlab")
+
+
 def _normalize(name: object) -> str:
     return str(name).lower().replace("_", "")
+
+
+def reversing_program(dataset: h5py.Dataset) -> str:
+    """Return the program that wrote ``dataset``, if it shows the axes in reverse order; else ""."""
+    if "MATLAB_class" in dataset.attrs:
+        return "MATLAB"
+    if dataset.name is not None and "OCTAVE_NEW_FORMAT" in dataset.parent.attrs:
+        return "Octave"
+    return ""
 
 
 def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) -> None:
@@ -207,27 +224,29 @@ def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) ->
 
     Call this only if the caller has not given the layout of the stored axes.
     """
-    if "MATLAB_class" in dataset.attrs:
-        program = "MATLAB"
-        attribute = "MATLAB_class"
-    elif dataset.name is not None and "OCTAVE_NEW_FORMAT" in dataset.parent.attrs:
-        program = "Octave"
-        attribute = "OCTAVE_NEW_FORMAT"
-    else:
-        return
-    shape = dataset.shape or ()
+    _refuse_reversed(reversing_program(dataset), dataset.shape or (), location, location, argument)
+
+
+def refuse_reversed_array(stored: StoredArray, argument: str) -> None:
+    """Like ``refuse_reversed_axes``, for an array that was opened. A transposed one has the axes of its program."""
+    if stored.reversed_by and not stored.transposed:
+        example = next((part for part in stored.parts if part.reversed_by), stored)
+        _refuse_reversed(stored.reversed_by, example.shape, example.place, stored.reference, argument)
+
+
+def _refuse_reversed(program: str, shape: tuple[int, ...], location: str, reference: str, argument: str) -> None:
     usual = DEFAULT_LAYOUTS.get(len(shape))
-    if usual is None:  # a vector has no order of axes, and ``parse_layout`` refuses other ranks
+    if not program or usual is None:  # a vector has no order of axes, and ``parse_layout`` refuses other ranks
         return
     stored = " x ".join(map(str, shape))
     seen = " x ".join(map(str, shape[::-1]))
+    attribute = "MATLAB_class" if program == "MATLAB" else "OCTAVE_NEW_FORMAT"
     found = f"{location} with the attribute {attribute}: stored as {stored}, shown by {program} as {seen}"
-    expected = "a layout that names the axes in their stored order"
     remedy = Phrase.of(
-        f"If {stored} are {usual.axes}, pass ", Choice("layout", usual.name), "; if not, save the array with its axes"
-        f" reversed: permute(x, ndims(x):-1:1) in {program}.",
+        f"If {seen} are {usual.axes}, {transposing_advice(reference)}. If {stored} are, pass ",
+        Choice("layout", usual.name), ".",
     )  # fmt: skip
-    raise ArgumentError(argument, found, expected, remedy)
+    raise ArgumentError(argument, found, "a known order of its axes", remedy)
 
 
 def refuse_group(group: h5py.Group, location: str, argument: str) -> None:

@@ -18,7 +18,8 @@ import numpy as np
 from ..system.errors import StorageError
 from .adapters import is_dataset
 from .conventions import library_of
-from .disk_array import DiskArray, opened
+from .disk_array import DiskArray
+from .inspection import opened
 from .libraries.sliced import NETCDF_LOCK, read_errors
 from .placeholders import is_placeholder
 from .zarr import store as zarr_store
@@ -70,6 +71,8 @@ def _text(value: object) -> str:
 
 def stored_coordinates(array: Any, names: tuple[Any, ...], stack: ExitStack) -> list[Coordinate | None]:
     """Return the coordinate that the file of ``array`` has for each dimension in ``names``; ``stack`` closes it."""
+    if isinstance(array, DiskArray) and array.stored.transposed:
+        return stored_coordinates(array.T, names[::-1], stack)[::-1]
     coordinates: list[Coordinate | None] = []
     if isinstance(array, DiskArray) and array.stored.kind not in zarr_store.KINDS:
         from .h5.links import encoded

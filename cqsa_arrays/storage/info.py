@@ -6,26 +6,36 @@ import json
 import math
 import os
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from ..system.errors import CqsaError, one_line
+from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import format_bytes
 from . import flat
-from .disk_array import Locking, opened, split_reference
+from .conventions import refuse_reversed_array
+from .inspection import Locking, inspect_array, opened, with_sources
+from .named import Opener
+from .parts.joining import check_fit, token_spans
+from .parts.patterns import is_pattern, matches
 from .placeholders import DIMENSION_MARK
-from .stored_array import WHOLE_FILE
+from .references import parse_reference, split_reference
+from .stored_array import JOINED, VIRTUAL, WHOLE_FILE, StoredArray
 from .zarr import store as zarr_store
 
 SHOWN_CHARACTERS = 60
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class DatasetInfo:
-    """One data set. ``note`` says why it is not mapped or cannot be used here; None if it is mapped."""
+    """One data set. ``note`` says why it is not mapped or cannot be used here; None if it is mapped.
+
+    ``parts`` are the places of its parts or sources, and ``link`` is the target of its external link, as it is stored.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -35,6 +45,8 @@ class DatasetInfo:
     offset: int | None
     stored_bytes: int
     note: str | None
+    parts: tuple[str, ...] = ()
+    link: str | None = None
 
     @property
     def mapped(self) -> bool:
@@ -66,6 +78,15 @@ class FileInfo:
         widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
         lines = [f"{one_line(self.path)}, {format_bytes(self.size_bytes)}"]
         lines += ["  ".join(text.ljust(w) for text, w in zip(row, widths, strict=True)).rstrip() for row in rows]
+        for info in self.datasets:
+            if info.link is not None:
+                lines.append(one_line(f"{info.name} is an external link to {info.link}"))
+            if len(info.parts) == 1:
+                lines.append(one_line(f"{info.name} has 1 part, {info.parts[0]}"))
+            elif info.parts:
+                lines.append(
+                    one_line(f"{info.name} has {len(info.parts)} parts, from {info.parts[0]} to {info.parts[-1]}")
+                )
         for name, value in self.attributes.items():
             text = one_line(str(value))
             short = text if len(text) <= SHOWN_CHARACTERS else f"{text[:SHOWN_CHARACTERS]}... ({len(text)} characters)"
@@ -79,15 +100,18 @@ class FileInfo:
         return html_of_text(str(self))
 
 
-def describe(path: str | os.PathLike[str], *, locking: Locking = None) -> FileInfo:
+def describe(path: str | os.PathLike[str], *, locking: Locking = None, follow_links: bool = False) -> FileInfo:
     """Describe the arrays and attributes of the file at ``path``, without reading elements.
 
     ``path`` may also say what a raw file holds, as ``flat.raw`` describes. Raises StorageError for a file that cannot
-    be read. Arrays that cannot be used here are listed with the reason.
+    be read. Arrays that cannot be used here are listed with the reason. A pattern describes the arrays of its parts.
+    External links and virtual data sets are followed as by ``open_file``.
 
     >>> print(describe("qkv.h5"))                                     # doctest: +SKIP
     """
     path = os.fspath(path)
+    if is_pattern(split_reference(path)[0]):
+        return _describe_parts(path, locking, follow_links)
     for describe_format in (_describe_shards, _describe_flat, _describe_zarr):
         info = describe_format(path)
         if info is not None:
@@ -96,10 +120,49 @@ def describe(path: str | os.PathLike[str], *, locking: Locking = None) -> FileIn
         from .h5.links import datasets, decoded
 
         rows = tuple(
-            _describe_dataset(name, dataset) for name, dataset in datasets(file) if not _is_dimension_only(dataset)
+            _describe_dataset(path, name, dataset, locking, follow_links)
+            for name, dataset in datasets(file)
+            if not _is_dimension_only(dataset)
         )
         attributes = {decoded(name): _attribute(file, name) for name in file.attrs}
     return FileInfo(path, os.stat(path).st_size, rows, attributes)
+
+
+def _describe_parts(reference: str, locking: Locking, follow_links: bool) -> FileInfo:
+    """Describe the array that a pattern names, or else those that its first file has, as joined from all files."""
+    parsed = parse_reference(reference, locking)
+    opener = Opener(locking=locking, argument="path", follow_links=follow_links)
+    files = opener.inputs_among(matches(parsed.path).files, parsed.path, parsed.name)
+    if parsed.name is not None:
+        rows = [_describe_stored(parsed.name, opener.array(parsed).stored)]
+    else:
+        rows = []
+        for row in describe(files[0], locking=locking, follow_links=follow_links).datasets:
+            try:
+                rows.append(_describe_stored(row.name, opener.array(parsed._replace(name=row.name)).stored))
+            except CqsaError as error:
+                rows.append(DatasetInfo(row.name, (), "-", "-", JOINED, None, 0, str(error), tuple(files)))
+    return FileInfo(reference, sum(row.stored_bytes for row in rows), tuple(rows), {})
+
+
+def _describe_stored(name: str, stored: StoredArray, stored_bytes: int | None = None) -> DatasetInfo:
+    """Describe an array that was opened. Its size is that of its elements, unless ``stored_bytes`` is given."""
+    note = stored.unreadable or stored.not_mapped
+    if stored.has_parts and stored.unreadable is None:
+        unmapped = next((part for part in stored.parts if part.offset is None and 0 not in part.shape), None)
+        note = None if unmapped is None else f"{unmapped.label} is {unmapped.kind}"
+        if token_spans(stored) is None:
+            note = "its sources are not joined along the tokens, and are gathered block by block"
+    layout = stored.layout.name
+    try:
+        refuse_reversed_array(stored, name)
+        check_fit(stored, name)
+    except CqsaError as error:
+        layout = "-"
+        note = str(error)
+    size = stored.nbytes if stored_bytes is None else stored_bytes
+    parts = tuple(part.place for part in stored.parts)
+    return DatasetInfo(name, stored.shape, layout, stored.dtype.name, stored.kind, stored.offset, size, note, parts)
 
 
 def _describe_shards(path: str) -> FileInfo | None:
@@ -166,20 +229,29 @@ def _describe_array(path: str, name: str, kind: str, array: flat.FlatArray) -> D
 
 def _is_dimension_only(dataset: Any) -> bool:
     """Whether an h5py data set only names a dimension of others, and has no elements."""
-    from .h5.links import H5PY_ERRORS
+    from .h5.links import H5PY_ERRORS, External
 
-    if isinstance(dataset, CqsaError):
+    if isinstance(dataset, (CqsaError, External)):
         return False
     with suppress(*H5PY_ERRORS):  # damaged: the description says so
         return str(_json_value(dataset.attrs.get("NAME"))).startswith(DIMENSION_MARK)
     return False
 
 
-def _describe_dataset(name: str, dataset: Any) -> DatasetInfo:
-    """Describe an h5py data set, or the error that was raised when it was opened."""
-    from .h5.links import storage_errors
+def _describe_dataset(path: str, name: str, dataset: Any, locking: Locking, follow_links: bool) -> DatasetInfo:
+    """Describe an h5py data set of the file ``path``, an external link, or the error of opening either."""
+    from .h5.links import External, storage_errors
     from .h5.stored import inspect, storage_kind
+    from .h5.virtual import source_names
 
+    if isinstance(dataset, External):
+        try:
+            stored = inspect_array(path, name, locking=locking, argument=name, follow_links=follow_links)
+            row = _describe_stored(name, stored)
+        except CqsaError as error:
+            row = DatasetInfo(name, (), "-", "-", "link", None, 0, str(error))
+        return replace(row, link=f"{dataset.file}:{dataset.name}")
+    sources: tuple[str, ...] = ()
     shape: tuple[int, ...] = ()
     kind = "-"
     stored_bytes = 0
@@ -189,13 +261,12 @@ def _describe_dataset(name: str, dataset: Any) -> DatasetInfo:
         with storage_errors(name):
             # One assignment, so that an error leaves all three at their defaults.
             shape, kind, stored_bytes = tuple(dataset.shape or ()), storage_kind(dataset), dataset.id.get_storage_size()
-        stored = inspect(dataset, name, None)
+            if kind == VIRTUAL:
+                sources = source_names(dataset, name)
+        stored = with_sources(inspect(dataset, name, None), dataset, name, locking, follow_links=follow_links)
     except CqsaError as error:
-        return DatasetInfo(name, shape, "-", "-", kind, None, stored_bytes, str(error))
-    layout = stored.layout.name
-    dtype = stored.dtype.name
-    note = stored.unreadable or stored.not_mapped
-    return DatasetInfo(name, shape, layout, dtype, kind, stored.offset, stored_bytes, note)
+        return DatasetInfo(name, shape, "-", "-", kind, None, stored_bytes, str(error), sources)
+    return replace(_describe_stored(name, stored, None if kind == VIRTUAL else stored_bytes), parts=sources)
 
 
 def _attribute(file: Any, name: str | bytes) -> object:

@@ -163,3 +163,9 @@ def stored_layout(name: str | Layout | None, rank: int, argument: str) -> Layout
     if isinstance(name, str) and name in LSE_LAYOUTS and len(name) == rank:
         return Layout(name)
     return parse_layout(name, rank, argument)
+
+
+def transposing_advice(reference: str) -> str:
+    """Return the end of a sentence on how to reverse the axes of the array in a file that ``reference`` names."""
+    by_array = "the .T of its array from cqsa.open"
+    return f"name it {reference}.T, or pass {by_array}" if reference else f"pass {by_array}"

@@ -21,6 +21,7 @@ from .adapters import MatchedArray, as_source, check_open
 from .conventions import library_of
 from .coordinates import stored_coordinates
 from .dimensions import dimension_names
+from .disk_array import DiskArray
 from .labels import (
     are_equal,
     check_levels,
@@ -228,6 +229,8 @@ def _axes_of(array: Any, argument: str, layout: str | Layout | None, stack: Exit
     labels = _indexes(array)
     if not (names or labels):
         return _Axes()
+    if isinstance(array, DiskArray):  # its parts can be joined only when the names have chosen the token axis
+        array = array.first_part()
     with closing(as_source(array, argument, layout)) as source:
         return _Axes(source.layout.name, names, labels or stored_coordinates(array, names, stack))
 

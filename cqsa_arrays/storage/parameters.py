@@ -17,10 +17,16 @@ from ..system.errors import ArgumentError
 from . import flat
 from .adapters import as_array, check_open, is_dataset
 from .advice import dtype_advice, number_advice
-from .disk_array import DiskArray, array_names, opened, resolve_reference
+from .disk_array import DiskArray
+from .inspection import array_names, opened, require_sources
 from .libraries.gpu_import import is_on_gpu
 from .libraries.sliced import NETCDF_LOCK, is_sliced, read_slice, read_values
+from .libraries.views import viewed_dataset
 from .libraries.wrappers import nested_arrays, unit_of
+from .named import dataset as named_dataset
+from .named import refuse_parts
+from .parts.patterns import is_pattern
+from .references import parse_reference, resolve_reference
 from .zarr import store as zarr_store
 
 
@@ -89,6 +95,9 @@ def _real_number(value: Any) -> np.ndarray:
 def read_whole(values: Any, argument: str) -> np.ndarray:
     """Return all values of a small array of any library or file. Raises ArgumentError or StorageError."""
     if isinstance(values, (str, os.PathLike)):
+        joined = _indirect_array(os.fspath(values), argument)
+        if joined is not None:
+            return joined[...]
         path, name = resolve_reference(os.fspath(values), argument)
         for read_elements in (flat.elements, zarr_store.elements):  # each returns None for a file of another format
             array = read_elements(path, name, argument)
@@ -97,6 +106,9 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
         with _hdf5_dataset(path, name, argument) as dataset:
             return read_slice(dataset, (), argument)
     check_open(values, argument)
+    dataset_of_values = values if is_dataset(values) else viewed_dataset(values)
+    if dataset_of_values is not None:
+        require_sources(dataset_of_values)
     if is_dataset(values) or is_sliced(values):
         return read_slice(values, (slice(None),) * len(values.shape or ()), argument)
     # These are copied to a NumPy array. ``as_array`` would leave the first on its GPU, and may refuse the second.
@@ -108,13 +120,9 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
 @contextmanager
 def _hdf5_dataset(path: str, name: str, argument: str) -> Iterator[Any]:
     with opened(path, None) as file:  # with its default locking
-        from .h5.links import External, find
+        from .h5.links import find
 
-        target = find(file, name, argument)
-        if isinstance(target, External):
-            found = f"{path}:{name}, an external link"
-            raise ArgumentError(argument, found, "a data set", f"Name it in {target.file}.")
-        yield target
+        yield find(file, name, argument)
 
 
 def units_of(values: Any, argument: str) -> list[Any]:
@@ -134,9 +142,33 @@ def units_of(values: Any, argument: str) -> list[Any]:
 
 
 def _stored_unit(reference: str, argument: str) -> Any:
+    indirect = _indirect_array(reference, argument)
+    if indirect is not None:
+        return indirect.stored.units
     path, name = resolve_reference(reference, argument)
     if array_names(path) is None:
         with _hdf5_dataset(path, name, argument) as dataset:
             return unit_of(dataset)
     place = zarr_store._locate(path, name, argument)  # None for the other formats, which have no attributes
     return None if place is None else unit_of(zarr_store.open_array(*place, argument))
+
+
+def _indirect_array(reference: str, argument: str) -> DiskArray | None:
+    """Open a pattern, a name with ".T", an external link or a virtual data set. Return None for other names."""
+    path, name, transposed = parse_reference(reference)
+    is_virtual = False
+    if not (transposed or is_pattern(path)):
+        if name is None or array_names(path) is not None or flat.raw.described(name) is not None:
+            return None
+        with opened(path, None) as file:
+            from .h5.links import External, find
+
+            target = find(file, name, argument)
+            is_virtual = not isinstance(target, External) and target.is_virtual
+            if not (is_virtual or isinstance(target, External)):
+                return None
+    # The functions that take such names have no argument follow_links, and have always read any virtual data set.
+    array = named_dataset(reference, argument=argument, follow_links=is_virtual)
+    if array.ndim > 1:
+        refuse_parts(array.stored, argument)
+    return array

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Self
 
@@ -82,6 +82,20 @@ class RawFile:
                 )
             done += count
         self.count_read(done)
+
+    def read_pieces(self, array: np.ndarray, positions: Sequence[int]) -> None:
+        """Fill C-contiguous ``array`` with one piece of equal size from each position. Raises as ``read_into``."""
+        target = _bytes_of(array)
+        size = len(target) // len(positions)
+        done = 0
+        with suppress(OSError):
+            for position in positions:
+                if host.read_at(self.descriptor, target[done : done + size], position) != size:
+                    break
+                done += size
+        self.count_read(done)
+        for number in range(done // size, len(positions)):  # these reads continue a short one, or explain an error
+            self.read_into(np.frombuffer(target, np.uint8, size, number * size), positions[number])
 
     def count_read(self, size_bytes: int) -> None:
         """Add to ``bytes_read``."""

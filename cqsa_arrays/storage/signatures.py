@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from ..system.errors import StorageError
 
+HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 _START_BYTES = 64
 _SAVE = "and pass its arrays, or save them with numpy.save"
 # The first pattern that matches counts.
@@ -31,6 +32,12 @@ def first_bytes(path: str) -> bytes | None:
         with suppress(OSError), open(path, "rb") as file:
             return file.read(_START_BYTES)
     return None
+
+
+def is_hdf5(path: str) -> bool:
+    """Whether the file begins as HDF5 files do, unless they have a user block, and its name claims no other format."""
+    has_flat_name = path.lower().endswith((".npy", ".npz", ".safetensors"))
+    return not has_flat_name and (first_bytes(path) or b"").startswith(HDF5_SIGNATURE)
 
 
 def refuse_other_format(path: str) -> None:

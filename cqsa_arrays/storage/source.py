@@ -24,6 +24,7 @@ class TokenSource(ABC):
     - ``libraries.host.HostSource`` and ``MemmapSource``: NumPy arrays and memory maps
     - ``libraries.device.DeviceSource``: arrays on a GPU
     - ``libraries.sliced.SlicedSource``: Zarr, and arrays of other libraries
+    - ``parts.sources.JoinedSource`` and ``PlacedSource``: patterns of files, and virtual data sets
 
     The classes of ``converted`` wrap another source. ``skipping/scratch.py`` has one more, ``ScratchSource``.
     """
@@ -42,6 +43,8 @@ class TokenSource(ABC):
     bytes_read = 0  # from the file or array so far, including gaps between the wanted elements
     held_bytes = 0  # memory that stays in use between reads, such as HDF5's cache of chunks
     touched_bytes = 0  # memory that HDF5 allocates during a read for the chunks that it touches
+    has_cache = False  # whether it keeps open parts or decoded chunks, which inputs of the same elements should share
+    chunks_note = ""  # the shape of its chunks, for the error about a budget that is too small
 
     @lazy_attribute
     def token_major(self) -> bool:
@@ -67,6 +70,17 @@ class TokenSource(ABC):
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         """Read this block into the system's page cache, a part in each iteration, without mapping it."""
         return iter(())
+
+    def mapping(self) -> tuple[int, str]:
+        """Return the window size for mapped reads in bytes, 0 if there are none, and any reason against them."""
+        return 0, ""
+
+    def with_map(self) -> TokenSource:
+        """Return a copy that reads the same open files through a map. Works only if ``mapping`` gives a size."""
+        return self
+
+    def use_scratch(self, folder: str | None) -> None:  # noqa: B027 - most sources need no temporary file
+        """Name the folder for temporary files; None is that of the system."""
 
     def overlaps(self, array: np.ndarray) -> bool:
         """Whether writing to ``array`` could change this input."""

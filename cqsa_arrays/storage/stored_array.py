@@ -13,11 +13,17 @@ from ..system.errors import StorageError
 from ..system.lazy import lazy_attribute
 from ..system.pickles import defaults_for_new_fields, without_stored_bytes
 from .layout import Layout, Shape4
+from .parts.placement import Virtual
 from .rows import Rows
 from .source import TokenSource
 
 WHOLE_FILE = "/"
 """The name of the only array of a file that has no names, such as an .npy file."""
+
+# The kinds of arrays in parts: those of a pattern or a list, and the sources of a virtual data set.
+JOINED = "parts"
+VIRTUAL = "virtual"
+HDF5_KINDS = ("compact", "contiguous", "chunked")
 
 
 def place_of(path: str, name: str) -> str:
@@ -36,7 +42,8 @@ class StoredArray:
     """Properties of one array in a file.
 
     ``offset`` is the byte offset of the elements if they can be read by position or mapped; otherwise it is None, and
-    ``not_mapped`` is the reason. ``file_size`` is 0 if ``path`` is not the file that holds the data.
+    ``not_mapped`` is the reason. ``file_size`` is 0 if ``path`` is not the file that holds the data. For the parts
+    of a pattern or a list, ``path`` is the folder that contains them all.
     """
 
     path: str
@@ -69,6 +76,137 @@ class StoredArray:
     """Attributes such as scales that are not applied, because the release that began the job ignored them."""
     units: str | None = None
     """Its attribute ``units``."""
+    transposed: bool = False
+    """Whether the axes are the reverse of those that its format shows. All other fields refer to the reversed axes."""
+    reversed_by: str = ""
+    """The program that shows the axes in reverse order, such as "MATLAB", unless a layout has settled their order."""
+    parts: tuple[StoredArray, ...] = ()
+    """Its parts or sources, with their axes as they are stored."""
+    pattern: str = ""
+    """The pattern that has matched the parts, as the user typed it."""
+    virtual: Virtual | None = None
+    """Where the sources of a virtual data set lie."""
+
+    @property
+    def has_parts(self) -> bool:
+        return self.kind in (JOINED, VIRTUAL)
+
+    def reversed(self) -> StoredArray:
+        """Return the array with its axes reversed. The letters of the layout stay in place."""
+        chunks = self.chunks and self.chunks[::-1]
+        dimensions = self.dimensions and self.dimensions[::-1]
+        fortran = self.offset is not None and len(self.shape) > 1 and not self.fortran
+        array = replace(
+            self, shape=self.shape[::-1], chunks=chunks, dimensions=dimensions, fortran=fortran,
+            transposed=not self.transposed,
+        )  # fmt: skip
+        return array._joined_again()
+
+    def in_layout(self, layout: Layout) -> StoredArray:
+        """Return the array with its axes interpreted as ``layout``, which leaves no doubt about their order."""
+        return replace(self, layout=layout, reversed_by="")._joined_again()
+
+    def _joined_again(self) -> StoredArray:
+        """Return the array with the shape that its parts have if they are joined along its present token axis."""
+        if self.kind != JOINED:
+            return self
+        shape = list(next(part.shape for part in self.parts if 0 not in part.shape))
+        shape[self.token_axis] = sum(map(self.part_tokens, self.parts))
+        return replace(self, shape=tuple(shape[::-1] if self.transposed else shape))
+
+    @property
+    def as_stored(self) -> StoredArray:
+        """The same tokens, with the axes in the order of its format, and a layout that names them."""
+        if not self.transposed:
+            return self
+        return replace(self, layout=Layout(self.layout.name[::-1])).reversed()
+
+    @property
+    def token_axis(self) -> int:
+        """The number of the token axis as it is stored. The only axis of a mask stands in for it."""
+        letters = self.layout.name[::-1] if self.transposed else self.layout.name
+        return max(0, letters.find("n"))
+
+    def part_tokens(self, part: StoredArray) -> int:
+        """Return the number of tokens of a part. An empty one may have any rank."""
+        return part.shape[self.token_axis] if len(part.shape) == len(self.layout.name) else 0
+
+    def oriented(self, part: StoredArray) -> StoredArray:
+        """Return ``part`` with the axes of this array."""
+        if len(part.shape) != len(self.shape):
+            return part
+        if part.layout != self.layout:
+            part = replace(part, layout=self.layout)
+        return part.reversed() if self.transposed else part
+
+    def part(self, number: int) -> StoredArray:
+        """Return a part with the axes of this array."""
+        return self.oriented(self.parts[number])
+
+    @property
+    def files(self) -> list[StoredArray]:
+        """The arrays in whose files its elements and mappings are: itself, and its parts at any depth."""
+        own = [] if self.kind == JOINED else [self]
+        return own + [file for part in self.parts for file in part.files]
+
+    @property
+    def paths(self) -> list[str]:
+        """The paths of ``files``, and of the files whose links led to them."""
+        return [path for file in self.files for path in (file.path, *file.linked_from)]
+
+    def check_unchanged(self) -> None:
+        """Raise StorageError if one of its files was removed or changed since it was described."""
+        for file in self.files:
+            if file.kind == VIRTUAL and not file.file_mtime_ns:  # the caller's file, which is open for writing
+                continue
+            try:
+                status = os.stat(file.path)
+            except OSError as error:
+                raise StorageError(f"{file.label}: {error.strerror}. The file is no longer accessible.") from error
+            if (status.st_size, status.st_mtime_ns) != (file.file_size, file.file_mtime_ns):
+                raise StorageError(f"{file.label}: the file has changed since it was opened. Open it again.")
+
+    @property
+    def nbytes(self) -> int:
+        return math.prod(self.shape) * self.dtype.itemsize
+
+    @property
+    def chunk_bytes(self) -> int:
+        """The size of a decoded chunk; 0 if it has none."""
+        return math.prod(self.chunks or (0,)) * self.dtype.itemsize
+
+    @property
+    def chunks_note(self) -> str:
+        """Its chunks as they are stored, for errors; "" if it has none."""
+        stored = self.as_stored
+        return f"{stored.label} has chunks of {' x '.join(map(str, stored.chunks))}" if stored.chunks else ""
+
+    @property
+    def parts_summary(self) -> str:
+        """The number of its parts, with the first and the last; "" if it has none."""
+        if not self.parts:
+            return ""
+        folder = self.path if self.kind == JOINED else os.path.dirname(self.path)
+        first, last = (part.name_within(folder) for part in (self.parts[0], self.parts[-1]))
+        summary = f"1 part, {first}" if len(self.parts) == 1 else f"{len(self.parts)} parts, from {first} to {last}"
+        return summary if self.kind == JOINED else f"virtual, {summary}"
+
+    def name_within(self, folder: str) -> str:
+        """Return the name of its file or Zarr folder, without ``folder`` if it is in or below that."""
+        path = os.path.dirname(self.path) if self.kind == "zarr" else self.path
+        return path.removeprefix(os.path.join(folder, ""))
+
+    @property
+    def place(self) -> str:
+        """Like ``label``, with the whole path, and without ".T"."""
+        return os.path.dirname(self.path) if self.kind == "zarr" else place_of(self.path, self.name)
+
+    @property
+    def reference(self) -> str:
+        """A text by which the user can name it; "" for a list of parts."""
+        if self.kind != JOINED:
+            return self.place
+        return self.pattern and place_of(self.pattern, self.name)
 
     @property
     def missing_marks(self) -> dict[str, float]:
@@ -77,7 +215,13 @@ class StoredArray:
 
     @property
     def label(self) -> str:
-        """File and array, for errors and plans: "qkv.h5:/q", "store.zarr/q"."""
+        """File and array, for errors and plans: "qkv.h5:/q", "store.zarr/q", "part-*.npy", "x.mat:/x.T"."""
+        return f"{self._stored_label}.T" if self.transposed else self._stored_label
+
+    @property
+    def _stored_label(self) -> str:
+        if self.kind == JOINED:
+            return self.reference or "a list of files"
         folder, file = os.path.split(self.path)
         if self.kind != "zarr":
             return place_of(file, self.name)
@@ -88,8 +232,11 @@ class StoredArray:
     @property
     def short_name(self) -> str:
         """The last part of its name, or else the name of its file without an extension: "q" for "model.h5:/0/q"."""
-        if self.name != WHOLE_FILE and self.kind != "raw":
+        is_raw = (self.parts[0] if self.kind == JOINED else self).kind == "raw"
+        if self.name != WHOLE_FILE and not is_raw:
             return self.name.rpartition("/")[2]
+        if self.kind == JOINED:  # without the number of the first part
+            return self.parts[0].short_name.rstrip("0123456789-_. ") or "x"
         folder, file = os.path.split(self.path)
         return os.path.splitext(os.path.basename(folder) if self.kind == "zarr" else file)[0]
 
@@ -135,6 +282,8 @@ class StoredArray:
             "dtype": self.dtype.name,
             "linked_from": list(self.linked_from),
         }
+        if self.transposed:
+            facts["transposed"] = True
         if self.ignored_encoding:
             facts["undecoded"] = True
         if not self.on_disk:

@@ -1,12 +1,14 @@
-"""Split an array with any strides into slices whose elements are close together."""
+"""Split an array with any strides into slices whose elements are close together, and copy such slices."""
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Sequence
 
+import numpy as np
+
 from ..scoring.ranges import Range
-from .dtypes import SLICE_BYTES
+from .dtypes import SLICE_BYTES, copy_elements
 
 
 def compact_slices(
@@ -35,3 +37,12 @@ def compact_slices(
     for ranges in itertools.product(*(Range(0, shape[axis]).split(slice_shape[axis]) for axis in axes)):
         # ``ranges`` is in the order of storage; put it back into the order of ``shape``.
         yield tuple(ranges[axes.index(axis)].slice for axis in range(len(shape)))
+
+
+def copy_rows(out: np.ndarray, block: np.ndarray) -> None:
+    """Like ``copy_elements``, but faster for the rows of a few elements that h5py's default chunks have."""
+    if out.dtype == block.dtype and out.strides[-1] == block.strides[-1] == out.itemsize:
+        row = np.dtype((np.void, out.shape[-1] * out.itemsize))
+        out.view(row)[...] = block.view(row)
+    else:
+        copy_elements(out, block)

@@ -126,7 +126,8 @@ def test_verify_refuses_inputs_whose_values_mean_something_else(tmp_path):
 def test_axes_that_matlab_reverses_are_refused_unless_the_layout_is_named(tmp_path, capsys):
     path = marked(tmp_path / "x.mat", np.ascontiguousarray(X.T), MATLAB_class=np.bytes_(b"single"))
     says = r"x\.mat:/[qv] with the attribute MATLAB_class: stored as 8 x 60, shown by MATLAB as 60 x 8.*layout='nd'"
-    for way in every_way(path):
+    _, *ways = every_way(path)  # the file opens, so that .T can follow
+    for way in (*ways, lambda: cqsa.attention(cqsa.open(path).q, X, X)):
         with pytest.raises(ArgumentError, match=says):
             way()
     assert "MATLAB_class" in str(describe(path))
@@ -146,7 +147,7 @@ def test_axes_that_matlab_reverses_are_refused_unless_the_layout_is_named(tmp_pa
 def test_an_attribute_layout_does_not_say_in_which_order_matlab_has_the_axes(tmp_path):
     path = marked(tmp_path / "x.mat", MATLAB_class=np.bytes_(b"single"), layout="nd")
     with pytest.raises(ArgumentError, match="MATLAB_class"):
-        cqsa.open(path)
+        cqsa.plan(cqsa.open(path).q, X, X)
 
 
 def test_other_arrays_of_matlab_are_refused_by_name(tmp_path):

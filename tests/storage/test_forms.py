@@ -188,8 +188,6 @@ def _external_storage(file, folder):
 
 
 def _virtual(file, folder):
-    with h5py.File(folder / "other.h5", "w") as other:
-        other["q"] = normal((20, 8))
     layout = h5py.VirtualLayout((20, 8), "f4")
     layout[...] = h5py.VirtualSource(folder / "other.h5", "q", (20, 8))
     file.create_virtual_dataset("q", layout)
@@ -248,7 +246,7 @@ def _odd_layout(file, folder):
 
 REFUSED = [
     pytest.param(_external_storage, StorageError, "external files, which are not followed", id="external-storage"),
-    pytest.param(_virtual, StorageError, "is virtual", id="virtual"),
+    pytest.param(_virtual, StorageError, "source .*other.h5:/q, which is missing", id="virtual"),
     pytest.param(_external_link, StorageError, "external link to other.h5:/q, which is missing", id="external-link"),
     pytest.param(_soft_to_external_link, StorageError, "external link to other.h5:/q,", id="soft-to-external-link"),
     pytest.param(_circle, StorageError, "soft links", id="circle-of-links"),

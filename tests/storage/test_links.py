@@ -145,15 +145,11 @@ def test_neither_the_linking_file_nor_the_linked_one_is_overwritten(home, name):
     assert (home / name).read_bytes() == before
 
 
-def test_external_files_and_virtual_data_sets_stay_refused(home):
+def test_external_storage_is_refused(home):
     with h5py.File(home / "x.h5", "w") as file:
         file.create_dataset("q", (20, 8), "f4", external=[(str(home / "raw.bin"), 0, 640)])
-        layout = h5py.VirtualLayout((20, 8), "f4")
-        layout[...] = h5py.VirtualSource("y.h5", "q", (20, 8))
-        file.create_virtual_dataset("k", layout)
-    for name, says in (("q", "keeps its data in external files"), ("k", "is virtual")):
-        with pytest.raises(StorageError, match=says):
-            dataset(f"{home}/x.h5:/{name}", follow_links=True)
+    with pytest.raises(StorageError, match="keeps its data in external files"):
+        dataset(f"{home}/x.h5:/q", follow_links=True)
 
 
 def test_names_that_are_no_text_are_read(home):

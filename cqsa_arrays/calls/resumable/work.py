@@ -230,10 +230,12 @@ def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
         # Read the record back: another process may have begun the call first.
         record = unfinished_passes(out)
         if record is not None:
+            watch = InputWatch(inputs, known, locking=request.locking, interrupted=stop.check)
+            if any(known_input.parts for known_input in known.values()):
+                watch.require_same_parts(read_known_inputs(record.inputs, out, record.request), out)
             check_same_problem(problem, record.problem, out)
             if len(record.sizes) != len(passes) or record.inputs.keys() != known.keys() or not _has_settings(record):
                 raise damaged(record_path(out), "it is incomplete")
-            watch = InputWatch(inputs, known, locking=request.locking, interrupted=stop.check)
             watch.require_same(read_known_inputs(record.inputs, out, record.request), out)
             record.join()
         return record, last

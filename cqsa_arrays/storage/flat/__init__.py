@@ -13,13 +13,11 @@ from ...system.errors import ArgumentError, StorageError
 from ..archives import open_data
 from ..dtypes import element_dtype
 from ..layout import Layout, stored_layout
-from ..signatures import first_bytes, refuse_other_format
+from ..signatures import HDF5_SIGNATURE, first_bytes, refuse_other_format
 from ..stored_array import WHOLE_FILE, StoredArray
 from . import npy, npz, raw, safetensors
 from .array import FlatArray, FlatFile, missing_array
 from .shards import read_index, shard_of
-
-_HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 
 
 def flat_file(path: str) -> FlatFile | None:
@@ -61,7 +59,7 @@ def flat_array(path: str, name: str, argument: str) -> tuple[str, FlatArray] | N
         if raw_array is None:
             return None
         start = first_bytes(path)
-        if not start or start.startswith(_HDF5_SIGNATURE):
+        if not start or start.startswith(HDF5_SIGNATURE):
             return None
         return raw.KIND, raw.checked(raw_array, path, argument)
     name = name if name == WHOLE_FILE else name.removeprefix("/")
@@ -73,7 +71,9 @@ def flat_array(path: str, name: str, argument: str) -> tuple[str, FlatArray] | N
     raise missing_array(path, name, header.arrays, argument)
 
 
-def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> StoredArray | None:
+def stored(
+    path: str, name: str, argument: str, layout: str | Layout | None, *, may_be_empty: bool = False
+) -> StoredArray | None:
     """Return the properties of the array ``name`` as an input of attention; None if the file may be an HDF5 file.
 
     Raises as ``flat_array`` does, and ArgumentError for elements that are not numbers, and for a layout that does not
@@ -83,17 +83,18 @@ def stored(path: str, name: str, argument: str, layout: str | Layout | None) -> 
     if match is None:
         return None
     kind, array = match
-    return stored_from(path, name, kind, array, argument=argument, layout=layout)
+    return stored_from(path, name, kind, array, argument=argument, layout=layout, may_be_empty=may_be_empty)
 
 
 def stored_from(
-    path: str, name: str, kind: str, array: FlatArray, *, argument: str, layout: str | Layout | None
-) -> StoredArray:
+    path: str, name: str, kind: str, array: FlatArray, *, argument: str, layout: str | Layout | None,
+    may_be_empty: bool = False,
+) -> StoredArray:  # fmt: skip
     """Like ``stored``, for an ``array`` of a header that is read already."""
     if array.unusable is not None:
         raise ArgumentError(argument, f"{array.unusable} in {path}", "real numbers", "Convert it once with NumPy.")
     element_dtype(array.dtype, argument)
-    if array.nbytes == 0:
+    if array.nbytes == 0 and not may_be_empty:
         raise ArgumentError(argument, f"{path} without any elements", "an array", "Write data to it.")
     status = os.stat(path)
     axes = stored_layout(layout or array.layout, len(array.shape), argument)

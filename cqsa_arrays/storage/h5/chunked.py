@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import Iterator
 
 import h5py
@@ -13,6 +12,7 @@ from ...scoring.ranges import Range
 from ...system.errors import StorageError
 from ...system.maps import allocate
 from ...system.workers import reusable_workers
+from ..chunk_cache import Box, ChunkCache, is_tall
 from ..chunk_grid import ChunkGrid
 from ..dtypes import check_widening, copy_elements
 from ..rawfile import RawFile, coalesce
@@ -29,6 +29,8 @@ LIBRARY_BYTES = 1 << 20
 FILTER_COPIES = 4
 # Chunks that are handed to the decoding threads together.
 CHUNKS_PER_BATCH = 512
+# Tall chunks are decoded one by one, not in boxes. This much of a box is kept, so that several threads can decode.
+MAX_CACHED_BOX_BYTES = 4 << 20
 
 
 class ChunkedSource(TokenSource):
@@ -36,7 +38,7 @@ class ChunkedSource(TokenSource):
 
     def __init__(self, dataset: h5py.Dataset, stored: StoredArray, *, owns_file: bool) -> None:
         self._dataset = dataset
-        self._stored = stored
+        self._stored = stored.as_stored
         self._owns_file = owns_file
         self.shape = stored.logical_shape
         self.dtype = stored.dtype
@@ -50,6 +52,9 @@ class ChunkedSource(TokenSource):
         how = ", ".join((stored.not_mapped or stored.kind, *stored.filters))
         self.description = f"{stored.description}, {how}, block reads through h5py"
         self.cell = self._grid.cell
+        self.chunks_note = stored.chunks_note
+        self._box_bytes = self._grid.box_bytes
+        self._cache: ChunkCache | None = None
         self.is_writable = not owns_file and dataset.file.mode != "r"
         self.identity = stored.identity
         self.content_key = stored.content_key
@@ -58,30 +63,64 @@ class ChunkedSource(TokenSource):
         if stored.chunks and not owns_file:  # the caller's file has HDF5's larger caches
             _, chunk_cache_bytes, _ = dataset.id.get_access_plist().get_chunk_cache()
             self.held_bytes += chunk_cache_bytes + INDEX_ENTRY_BYTES * chunk_count(dataset)
+        if stored.filters and not self.is_writable and 0 not in self.shape and is_tall(self._grid, self.shape):
+            self._cache = ChunkCache(self.shape, self._grid.cell, self.dtype, self._decode)
+            self._box_bytes = min(self._box_bytes, max(stored.chunk_bytes, MAX_CACHED_BOX_BYTES))
+            self.has_cache = True
+            self.cell = 1, 1, 1, self.shape[3]
+            self.description += ", decoded once into a temporary file"
+
+    @property
+    def _thread_bytes(self) -> int:
+        """The memory of a thread that decodes gzip."""
+        assert self._inflater is not None
+        return self._inflater.thread_bytes + (self._stored.chunk_bytes if self._cache else 0)
+
+    def use_scratch(self, folder: str | None) -> None:
+        if self._cache is not None:
+            self._cache.folder = folder
 
     def use_threads(self, threads: int, allowed_bytes: int) -> None:
         """Decode gzip on at most ``threads`` threads: as many as fit in ``allowed_bytes``, or in what HDF5 needs."""
         if self._inflater is not None:
             room_bytes = max(allowed_bytes, self.staging_bytes(self.dtype))
-            self._threads = max(1, min(threads, room_bytes // self._inflater.thread_bytes))
+            self._threads = max(1, min(threads, room_bytes // self._thread_bytes))
+            if self._cache is not None:
+                self._cache.threads = self._threads
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """One box, and the copies of a chunk that its filters make in buffers that grow by doubling."""
         if not self._stored.chunks:
             return self._grid.box_bytes
-        hdf5_bytes = self._grid.box_bytes + FILTER_COPIES * math.prod(self._stored.chunks) * self.dtype.itemsize
+        hdf5_bytes = self._box_bytes + FILTER_COPIES * self._stored.chunk_bytes
         if self._inflater is None or self._threads == 1:
             return hdf5_bytes
-        return max(hdf5_bytes, self._threads * self._inflater.thread_bytes)
+        return max(hdf5_bytes, self._threads * self._thread_bytes)
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._stored.label)
+        if self._cache is not None:
+            self._cache.read(batch, heads, tokens, out)
+            self.bytes_read += out.size * self.dtype.itemsize
+            return
         if self._inflater is not None and self._inflate(self._inflater, (batch, heads, tokens), out):
             return
         stage_bytes = min(self._grid.box_bytes, len(batch) * len(heads) * len(tokens) * self._grid.row_bytes)
         stage = allocate(stage_bytes // self.dtype.itemsize, self.dtype)
         for box, target in self._grid.targets(batch, heads, tokens, out):
-            copy_elements(target, self._read_box(*box, stage))
+            copy_elements(target, self._read_box((*box, Range(0, self.shape[3])), stage))
+            self.bytes_read += target.size * self.dtype.itemsize
+
+    def _decode(self, box: Box) -> np.ndarray:
+        """Return the elements of one chunk, with logical axes."""
+        layout = self._stored.layout
+        wanted = layout.order(box)
+        chunk = np.empty(tuple(map(len, wanted)), self.dtype)
+        if self._inflater is not None:
+            index = tuple(axis.start // size for axis, size in zip(wanted, layout.order(self._grid.chunk), strict=True))
+            if self._inflater.copy(index, wanted, chunk):
+                return layout.logical(chunk)
+        return self._read_box(box, chunk.reshape(-1))
 
     def _inflate(self, inflater: ChunkInflater, block: tuple[Range, Range, Range], out: np.ndarray) -> bool:
         """Decode the chunks of ``block`` into ``out``, without HDF5's filters.
@@ -89,8 +128,8 @@ class ChunkedSource(TokenSource):
         Returns False if HDF5 must read the block instead, for example to fill an unwritten chunk or report an error.
         """
         # The range of each axis, and ``out``, in the order of the axes of the data set.
-        wanted = self.layout.order((*block, Range(0, self.shape[3])))
-        physical_out = self.layout.physical(out)
+        wanted = self._stored.layout.order((*block, Range(0, self.shape[3])))
+        physical_out = self._stored.layout.physical(out)
         failed: list[tuple[int, ...]] = []  # shared by the threads: after one failure, they skip the other chunks
 
         def copy_chunk(index: tuple[int, ...]) -> None:
@@ -110,11 +149,12 @@ class ChunkedSource(TokenSource):
         self.bytes_read += out.size * self.dtype.itemsize
         return True
 
-    def _read_box(self, batch: Range, heads: Range, tokens: Range, stage: np.ndarray) -> np.ndarray:
+    def _read_box(self, box: Box, stage: np.ndarray) -> np.ndarray:
         """Read one box into ``stage`` without conversion; return it as a view with logical axes."""
         layout = self._stored.layout
-        start = layout.order((batch.start, heads.start, tokens.start, 0))
-        count = layout.order((len(batch), len(heads), len(tokens), self.shape[3]))
+        _, _, tokens, _ = box
+        start = [axis.start for axis in layout.order(box)]
+        count = [len(axis) for axis in layout.order(box)]
         block = stage[: int(np.prod(count))].reshape(count)
         try:
             read_slab(self._dataset, start, block)
@@ -123,15 +163,18 @@ class ChunkedSource(TokenSource):
                 raise StorageError(f"{self._stored.label}: its file was closed while it was read.") from error
             which = f"tokens {tokens.start} to {tokens.stop}"
             raise StorageError(f"{self._stored.label}: {which} cannot be read: {error}") from error
-        self.bytes_read += block.nbytes
         return layout.logical(block)
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         if self._file is None or not self._dataset:  # closed: ``read`` will raise the error
             return iter(())
+        if self._cache is not None:  # each block would read its chunks again
+            return iter(())
         return self._file.read_ahead(self._spans(batch, heads, tokens))
 
     def close(self) -> None:
+        if self._cache is not None:
+            self._cache.close()
         if self._owns_file:
             self._dataset.file.close()
         if self._file is not None:

@@ -11,8 +11,7 @@ import numpy as np
 from h5py._objects import phil as h5py_lock
 
 from ...scoring.ranges import Range
-from ..dtypes import copy_elements
-from ..strides import compact_slices
+from ..strides import compact_slices, copy_rows
 
 # HDF5's numbers of these filters.
 _DEFLATE = 1
@@ -60,13 +59,13 @@ class ChunkInflater:
             return False
         chunk = np.frombuffer(data, self._dtype).reshape(self._shape)[in_chunk]
         if not self._shuffled:
-            _copy_rows(out, chunk)
+            copy_rows(out, chunk)
             return True
         # The shuffle filter stores the first bytes of all elements, then the second bytes, and so on.
         planes = np.frombuffer(data, np.uint8).reshape(chunk.itemsize, *self._shape)[:, *in_chunk]
         # ``chunk`` gives only the shape and strides here: its bytes are still shuffled.
         for piece in compact_slices(chunk.shape, chunk.strides, chunk.itemsize, max_bytes=_UNSHUFFLE_BYTES):
-            _copy_rows(out[piece], _unshuffle(planes[:, *piece]).view(self._dtype))
+            copy_rows(out[piece], _unshuffle(planes[:, *piece]).view(self._dtype))
         return True
 
 
@@ -84,15 +83,6 @@ def chunk_inflater(dataset: h5py.Dataset, dtype: np.dtype) -> ChunkInflater | No
         if shuffle_parameters == (dtype.itemsize,):
             return ChunkInflater(dataset, dtype, shuffled=True)
     return None
-
-
-def _copy_rows(out: np.ndarray, block: np.ndarray) -> None:
-    """Like ``copy_elements``, but faster for the rows of a few elements that h5py's default chunks have."""
-    if out.dtype == block.dtype and out.strides[-1] == block.strides[-1] == out.itemsize:
-        row = np.dtype((np.void, out.shape[-1] * out.itemsize))
-        out.view(row)[...] = block.view(row)
-    else:
-        copy_elements(out, block)
 
 
 def _unshuffle(planes: np.ndarray) -> np.ndarray:

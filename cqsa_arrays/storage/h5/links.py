@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
@@ -94,36 +94,73 @@ def _link_names(path: bytes) -> list[bytes]:
     return [link_name for link_name in path.split(b"/") if link_name not in (b"", b".")]
 
 
-def follow(link: External, origin: str, visited: list[str], *, anywhere: bool) -> str:
+def has_link(file: h5py.File, name: str) -> bool:
+    """Whether ``name`` is a data set of ``file``, or leads to another file."""
+    try:
+        find(file, name, "array")
+    except ArgumentError:
+        return False
+    return True
+
+
+def follow(link: External, origin: str, visited: Sequence[str], *, anywhere: bool, is_source: bool = False) -> str:
     """Return the path of the file to which ``link`` leads from ``origin``, the last of the ``visited`` files.
 
-    Relative names start from the folder of ``origin``, as in HDF5. Raises StorageError if the file is missing or,
+    ``is_source`` says that it is the source of a virtual data set. Raises StorageError if the file is missing or,
     unless links may lead ``anywhere``, outside the folder of the first file.
     """
     if len(visited) > MAX_LINKS:
-        raise StorageError(f"{visited[0]} leads through more than {MAX_LINKS} external links, probably in a cycle.")
+        links = "virtual data sets" if is_source else "external links"
+        raise StorageError(f"{visited[0]} leads through more than {MAX_LINKS} {links}, probably in a cycle.")
+    if is_source and link.file == ".":
+        return origin
+    relation = "a virtual data set with the source" if is_source else "an external link to"
+    location = f"{origin} has {relation} {link.file}:{link.name}"
+    places = _places(link.file, origin, "HDF5_VDS_PREFIX" if is_source else "HDF5_EXT_PREFIX")
+    path = next(filter(os.path.exists, places), None)
+    if path is None:
+        raise StorageError(f"{location}, which is missing. Copy it there, or beside {os.path.basename(origin)}.")
+    is_beside = os.path.dirname(path) == os.path.dirname(visited[0])
+    if anywhere or (is_beside and not os.path.islink(path) and not os.path.islink(visited[0])):  # the quick case
+        return path
     home = os.path.dirname(os.path.realpath(visited[0]))
-    path = os.path.join(os.path.dirname(os.path.realpath(origin)), link.file)
-    location = f"{origin} has an external link to {link.file}:{link.name}"
-    if not (anywhere or os.path.realpath(path).startswith(os.path.join(home, ""))):
+    if not os.path.realpath(path).startswith(os.path.join(home, "")):
+        remedy = "Pass " if is_source else "Name that file and data set directly, or pass "
         raise StorageError(
-            f"{location}, which is outside {home} and not followed. Name that file and data set directly, or pass ",
-            Choice("follow_links", True), " if you trust this file.",
+            f"{location}, which is outside {home} and not followed. {remedy}", Choice("follow_links", True),
+            " if you trust this file.",
         )  # fmt: skip
-    if not os.path.exists(path):
-        raise StorageError(f"{location}, which is missing. Copy it there, or name the data set directly.")
     return path
 
 
-def datasets(file: h5py.File) -> Iterator[tuple[str, h5py.Dataset | StorageError]]:
-    """Yield the names and data sets of ``file`` in order, through hard links. Yields the error if one cannot be opened.
+def _places(name: str, origin: str, variable: str) -> Iterator[str]:
+    """Yield the places where HDF5 looks for the file ``name`` that ``origin`` refers to, in HDF5's order.
+
+    The environment ``variable`` lists folders. An absolute path that does not exist counts only by its last name.
+    """
+    if os.path.isabs(name):
+        yield name
+        name = os.path.basename(name)
+    folder = os.path.dirname(os.path.abspath(origin))
+    for prefix in filter(None, os.environ.get(variable, "").split(os.pathsep)):
+        yield os.path.join(prefix.replace("${ORIGIN}", folder), name)
+    yield os.path.join(folder, name)
+    yield name
+    yield os.path.join(os.path.dirname(os.path.realpath(origin)), name)
+
+
+def datasets(file: h5py.File) -> Iterator[tuple[str, h5py.Dataset | External | StorageError]]:
+    """Yield the names of the data sets and external links of ``file`` in order, with the object or its error.
 
     Each group is visited once, however many names it has. Raises StorageError if the root itself is damaged.
     """
-    pending = [b"/"]
+    pending: list[tuple[bytes, External | None]] = [(b"/", None)]
     visited = set()
     while pending:
-        name = pending.pop()
+        name, link = pending.pop()
+        if link is not None:
+            yield decoded(name), link
+            continue
         try:
             with storage_errors(f"{file.filename}:{decoded(name)}"):
                 node = file[name]
@@ -140,16 +177,24 @@ def datasets(file: h5py.File) -> Iterator[tuple[str, h5py.Dataset | StorageError
             yield decoded(name), error
 
 
-def _children(group: h5py.Group, name: bytes) -> list[bytes]:
-    """Full names of the objects to which ``group`` has hard links."""
+def _children(group: h5py.Group, name: bytes) -> list[tuple[bytes, External | None]]:
+    """Full names of the hard and external links of ``group``, the latter with their targets."""
     names: list[bytes] = []
     group.id.links.iterate(names.append)
-    hard = [child for child in names if group.id.links.get_info(child).type == h5l.TYPE_HARD]
-    return [name.rstrip(b"/") + b"/" + child for child in hard]
+    children: list[tuple[bytes, External | None]] = []
+    for child in names:
+        kind = group.id.links.get_info(child).type
+        full_name = name.rstrip(b"/") + b"/" + child
+        if kind == h5l.TYPE_HARD:
+            children.append((full_name, None))
+        elif kind == h5l.TYPE_EXTERNAL:
+            target_file, target_path = group.id.links.get_val(child)
+            children.append((full_name, External(os.fsdecode(target_file), decoded(target_path))))
+    return children
 
 
 def _missing(file: h5py.File, name: str, argument: str, what: str = "missing") -> ArgumentError:
-    names = [path for path, dataset in datasets(file) if isinstance(dataset, h5py.Dataset)]
+    names = [path for path, dataset in datasets(file) if not isinstance(dataset, StorageError)]
     present = ", ".join(names[:MAX_NAMES]) if names else "none"
     if len(names) > MAX_NAMES:
         present += ", ..."

@@ -12,7 +12,14 @@ from h5py import h5d, h5t
 from ...system.errors import ArgumentError, StorageError
 from ...system.wording import Choice, Phrase
 from ..advice import dtype_advice
-from ..conventions import describe_encoding, netcdf_fill, refuse_decoded_values, refuse_reversed_axes, shown
+from ..conventions import (
+    describe_encoding,
+    netcdf_fill,
+    refuse_decoded_values,
+    refuse_reversed_axes,
+    reversing_program,
+    shown,
+)
 from ..dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
 from ..placeholders import refuse_placeholder
@@ -48,22 +55,21 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
 
     ``layout`` defaults to the data set's attribute ``layout``, or to the usual one for its rank. Raises ArgumentError
     for elements that are not ordinary floats or integers, and if attributes of other programs change the
-    meaning of values or axes (an explicit ``layout`` names the stored axes). Raises StorageError for external storage,
-    virtual data sets and truncated files. ``undecoded`` takes the values as they are stored, whatever attributes say.
+    meaning of values. Raises StorageError for external storage and truncated files. ``undecoded`` takes the values as
+    they are stored, whatever attributes say. The sources of a virtual data set are left to ``with_sources``.
     """
     location = _location(dataset)
     with storage_errors(location):
         properties = dataset.id.get_create_plist()
         kind = storage_kind(dataset)
-        _refuse_foreign_data(location, kind, properties.get_external_count())
+        _refuse_external_storage(location, properties.get_external_count())
         if not undecoded:
             refuse_placeholder(dataset, argument)
         ignored_encoding = describe_encoding(dataset) if undecoded else ""  # attributes such as scale_factor, as text
         if not ignored_encoding:
             refuse_decoded_values(dataset, location, argument)
         dtype = stored_dtype(dataset, argument)
-        if layout is None:
-            refuse_reversed_axes(dataset, location, argument)
+        reversed_by = reversing_program(dataset) if layout is None else ""
         shape = dataset.shape
         chunks = dataset.chunks
         pipeline = (properties.get_filter(i) for i in range(properties.get_nfilters()))
@@ -103,6 +109,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         netcdf_fill=None if ignored_encoding else fill,
         ignored_encoding=ignored_encoding,
         units=units,
+        reversed_by=reversed_by,
     )
 
 
@@ -252,11 +259,7 @@ def _layout(attribute: object, asked: str | Layout | None, rank: int, argument: 
     raise ArgumentError(argument, found, f"one of {', '.join(LAYOUTS)}", remedy)
 
 
-def _refuse_foreign_data(location: str, kind: str, external_count: int) -> None:
-    if kind == "virtual":
-        raise StorageError(
-            f"{location} is virtual: its data are in other data sets. Name those, or copy it to a regular data set."
-        )
+def _refuse_external_storage(location: str, external_count: int) -> None:
     if external_count:
         remedy = "Copy it to a regular data set."
         raise StorageError(f"{location} keeps its data in external files, which are not followed. {remedy}")

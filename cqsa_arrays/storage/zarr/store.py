@@ -24,11 +24,12 @@ from ..converted import with_missing
 from ..dtypes import BFLOAT16, element_dtype
 from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
 from ..layout import Layout, stored_layout
-from ..libraries.sliced import SlicedSource, chunks_of, element_type, read_slice
+from ..libraries.sliced import chunks_of, element_type, read_slice
 from ..quantities import stated_unit
 from ..signatures import first_bytes
 from ..source import TokenSource
 from ..stored_array import WHOLE_FILE, StoredArray
+from .source import ZarrSource
 
 KIND, ZIPPED_KIND = KINDS = "zarr", "zipped zarr"
 # Memory for the entry of one chunk in the directory of an open archive.
@@ -141,7 +142,7 @@ def part_statuses(path: str) -> Iterator[os.stat_result]:
 
 def is_cheaper_to_sample(source: TokenSource) -> bool:
     """Whether ``source`` is a Zarr array of so many chunks that its sampled hash costs less than ``part_statuses``."""
-    if os.path.basename(str(source.identity.get("path"))) not in _METADATA:
+    if os.path.basename(str(source.identity.get("path"))) not in _METADATA or source.has_cache:
         return False
     chunks = math.prod(-(-length // step) for length, step in zip(source.shape, source.cell, strict=True))
     sample_bytes = math.prod(source.cell[:3]) * source.shape[3] * source.dtype.itemsize
@@ -244,13 +245,30 @@ def source(stored_array: StoredArray) -> TokenSource:
     """Return a token source for an array that ``stored`` has described."""
     label = stored_array.label
     array = open_array(stored_array.path, stored_array.name, label)
-    sliced = SlicedSource(array, stored_array.dtype, stored_array.layout, label, stored_array.identity)
+    as_read = _Transposed(array) if stored_array.transposed else array
+    sliced = ZarrSource(as_read, stored_array.dtype, stored_array.layout, label, stored_array.identity)
+    sliced.chunks_note = stored_array.chunks_note
+    if sliced.has_cache:
+        sliced.content_key = stored_array.content_key
     if stored_array.kind == ZIPPED_KIND:
         with open_archive(stored_array.path) as archive:
             sliced.held_bytes += _ZIP_ENTRY_BYTES * len(archive.infolist())
     if stored_array.ignored_encoding:
         return sliced
     return with_missing(sliced, missing_marks(array, label), label)
+
+
+class _Transposed:
+    """A Zarr array with its axes reversed. It takes a slice for each axis."""
+
+    def __init__(self, array: Any) -> None:
+        self._array = array
+        self.shape = array.shape[::-1]
+        self.chunks = array.chunks[::-1]
+        self.dtype = array.dtype
+
+    def __getitem__(self, key: tuple[slice, ...]) -> np.ndarray:
+        return np.asarray(self._array[key[::-1]]).T
 
 
 class _Bfloat16Array:

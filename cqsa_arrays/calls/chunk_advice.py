@@ -1,0 +1,28 @@
+"""Tell the user if the chunks of an input are why a budget is too small."""
+
+from __future__ import annotations
+
+from ..engine import Inputs
+from ..storage import unconverted
+from ..system.errors import BudgetError
+from ..system.units import format_bytes
+
+# Chunks are named if reading them takes at least this share of the smallest budget.
+MIN_SHARE = 0.25
+
+
+def with_chunk_advice(error: BudgetError, inputs: Inputs) -> BudgetError:
+    """Return ``error``, with the chunks of the input that needs most memory to be read, if these matter."""
+    sources = {name: unconverted(source) for name, source in inputs.named.items()}
+    staging = {name: source.staging_bytes(source.dtype) for name, source in sources.items() if source.chunks_note}
+    if not staging:
+        return error
+    name = max(staging, key=staging.__getitem__)
+    if staging[name] < MIN_SHARE * error.needed_bytes:
+        return error
+    advised = BudgetError(
+        error.phrase, f" The chunks of {name} take {format_bytes(staging[name])} to decode:"
+        f" {sources[name].chunks_note}. cqsa convert makes a copy without chunks.",
+    )  # fmt: skip
+    advised.needed_bytes = error.needed_bytes
+    return advised

@@ -1,0 +1,68 @@
+"""Open the inputs of a call that consist of parts, once: that takes long, and a pattern may match more files later."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import numpy as np
+
+from ..planner.groups import WHOLE
+from ..planner.reduction import Input
+from ..storage import DiskArray, dataset
+from ..storage.adapters import is_dataset, virtual_array
+from ..storage.named import Opener, refuse_parts
+from ..storage.parts.patterns import is_pattern, matches
+from ..storage.references import split_reference
+from ..system.errors import CqsaError
+from .request import Request
+
+
+def takes_call_layout(spec: Input) -> bool:
+    """Whether the argument ``layout`` of a call describes this input."""
+    return not (spec.scalars or spec.layouts or spec.along == WHOLE)
+
+
+def with_parts_opened(request: Request) -> Request:
+    """Return ``request`` with a DiskArray for each pattern and virtual data set. Raises as ``dataset``."""
+    given = request.arrays
+    if all(type(array) is np.ndarray for array in given.values()):
+        return request
+    arrays = {}
+    opened: dict[object, DiskArray | None] = {}  # q, k and v are often the same
+    for spec in request.reduction.all_inputs:
+        array = given.get(spec.name)
+        layout = request.layout if takes_call_layout(spec) else None
+        key = (os.fspath(array) if isinstance(array, (str, os.PathLike)) else id(array)), layout
+        if key not in opened:
+            opened[key] = _in_parts(array, spec.name, layout, request)
+        parts = opened[key]
+        if parts is not None:
+            if spec.along == WHOLE:
+                refuse_parts(parts.stored, spec.name)
+            arrays[spec.name] = parts
+    return request.with_arrays(arrays) if arrays else request
+
+
+def _in_parts(array: Any, argument: str, layout: str | None, request: Request) -> DiskArray | None:
+    """Return the array that ``array`` is or names, if it has parts."""
+    options = request.options
+    output = os.fspath(request.out) if isinstance(request.out, (str, os.PathLike)) else None
+    if isinstance(array, DiskArray):
+        return Opener(argument=argument, output=output).without_output(array) if array.stored.has_parts else None
+    if is_dataset(array):
+        return virtual_array(array, argument, layout, follow_links=options.follow_links)
+    if not isinstance(array, (str, os.PathLike)) or not isinstance(os.fspath(array), str):
+        return None
+    reference = os.fspath(array)
+    try:
+        opened = dataset(
+            reference, layout=layout, locking=options.locking, argument=argument, follow_links=options.follow_links,
+            output=output,
+        )  # fmt: skip
+    except CqsaError:
+        path, _ = split_reference(reference)
+        if is_pattern(path) and matches(path).files:
+            raise
+        return None  # the error is raised when the name is opened again, in the order of the other checks
+    return opened if opened.stored.has_parts else None

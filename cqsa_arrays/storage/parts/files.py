@@ -1,0 +1,190 @@
+"""Recognize the parts of an array by their content, and notice those that change while they are read."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from hashlib import sha256
+from typing import NamedTuple
+
+import numpy as np
+
+from ...system.errors import CqsaError, StorageError
+from ...system.platforms import host
+from ..content import BLOCK_TOKENS, BLOCKS, Check, full_hash, never_stop, sampled_hash
+from ..inspection import Locking, inspect_array
+from ..rawfile import RawFile
+from ..source import TokenSource
+from ..stored_array import StoredArray
+from ..zarr.store import part_statuses
+from .joining import Span, token_spans
+
+# A record has a hash for each part, so only its first 64 bits are kept.
+HASH_DIGITS = 16
+# The limits for the size of one sample of a contiguous part.
+MIN_SAMPLE_BYTES = 4 << 10
+MAX_SAMPLE_BYTES = 16 << 10
+
+
+class PartContent(NamedTuple):
+    """What identifies a part: the size of its files, its sampled hash, and on request the hash of all elements."""
+
+    size: int
+    sample: str
+    full: str | None = None
+
+
+class Stamp(NamedTuple):
+    """The status of a file. It changes whenever the file does, but may also change without it."""
+
+    size: int
+    inode: int
+    ctime_ns: int
+    mtime_ns: int
+
+
+class PartFiles:
+    """The files of the parts of ``array``. ``open_source`` opens a part.
+
+    A part is opened many times during a call, so it must be as it was described. After ``expect``, a part that has only
+    new times is accepted too.
+    """
+
+    def __init__(self, array: StoredArray, locking: Locking, open_source: Callable[[StoredArray], TokenSource]) -> None:
+        self.array = array
+        self.spans = token_spans(array)
+        self._locking = locking
+        self._open_source = open_source
+        self._described_again: dict[int, StoredArray] = {}
+        self._expected: Sequence[PartContent] = ()
+        self._stamps: list[list[Stamp]] = []
+
+    def part(self, number: int) -> StoredArray:
+        """Return a part as it is read: with the axes of the whole array, if it is a span of its tokens."""
+        stored = self._described_again.get(number) or self.array.parts[number]
+        return stored if self.spans is None else self.array.oriented(stored)
+
+    def unchanged_part(self, number: int) -> StoredArray:
+        """Return ``part``, whose file may be read now. Raises StorageError if it was removed or changed."""
+        try:
+            self.part(number).check_unchanged()
+        except StorageError:
+            if not self._expected:
+                raise
+            self._check_content(number, never_stop)
+        return self.part(number)
+
+    def stamps(self) -> list[list[Stamp]]:
+        """Return the stamps of the files of each part. Raises StorageError if one is missing."""
+        return [list(map(_stamp, part.files)) for part in self.array.parts]
+
+    def contents(self, *, full: bool = False, check: Check = never_stop) -> list[PartContent]:
+        """Read the content of each part. ``check`` is called often, and may raise an error to stop."""
+        self._stamps = self._stamps or self.stamps()
+        numbers = range(len(self.array.parts))
+        return [self._content(self.unchanged_part(number), full, check) for number in numbers]
+
+    def arrangement(self) -> str:
+        """Return a text for the way in which the parts are joined; "" if they follow each other whole."""
+        array = self.array
+        if array.virtual is None:
+            return ""
+        if self.spans is not None:
+            whole_parts = [Span(number, 0, array.part_tokens(part)) for number, part in enumerate(array.parts)]
+            if self.spans == whole_parts:
+                return ""
+        axes = [(placement.part, *placement.target, *placement.origin) for placement in array.virtual.placements]
+        numbers = [(part, [(x.start, x.block, x.count, x.stride) for x in runs]) for part, *runs in axes]
+        return f"{numbers} {array.virtual.fill.hex()}"
+
+    def expect(self, contents: Sequence[PartContent]) -> None:
+        """Hold the parts to ``contents`` from now on. They must have had them when ``contents`` was last called."""
+        self._expected = contents
+        self._stamps = self._stamps or self.stamps()
+
+    def check(self, interrupted: Check = never_stop) -> None:
+        """Raise StorageError, naming the part, if one is gone or no longer has the content that is expected."""
+        for number, stamps in enumerate(self.stamps()):
+            if stamps != self._stamps[number]:
+                self._check_content(number, interrupted)
+                self._stamps[number] = stamps
+
+    def _check_content(self, number: int, interrupted: Check) -> None:
+        """Describe a part again whose file has new times. Raises StorageError unless it has the expected content."""
+        before = self.array.parts[number]
+        expected = self._expected[number]
+        with suppress(CqsaError):
+            now = inspect_array(
+                before.path, before.name, layout=before.layout, locking=self._locking, follow_links=True, is_part=True
+            )
+            is_same_form = (now.shape, now.dtype, now.offset) == (before.shape, before.dtype, before.offset)
+            as_read = now if self.spans is None else self.array.oriented(now)
+            if is_same_form and self._content(as_read, expected.full is not None, interrupted) == expected:
+                self._described_again[number] = now
+                return
+        interrupted()  # its error was suppressed above
+        raise StorageError(
+            f"the part {before.place} has changed while it was read. The work committed before is kept, but the job can"
+            " resume only with the original file."
+        )
+
+    def _content(self, part: StoredArray, full: bool, check: Check) -> PartContent:
+        check()
+        if 0 in part.shape:
+            return PartContent(part.file_size, _short(""), _short("") if full else None)
+        if part.parts:  # a virtual data set
+            nested = PartFiles(part, self._locking, self._open_source)
+            size, sample, whole_hash = combined(nested.contents(full=full, check=check), nested.arrangement())
+            return PartContent(size, _short(sample), whole_hash and _short(whole_hash))
+        if part.offset is not None and part.compressed_member is None:
+            sample = _sampled_bytes(part)
+        else:
+            with closing(self._open_source(part)) as source:
+                sample = sampled_hash(source, check)
+        sample = _short(f"{part.shape} {part.dtype.str} {part.fortran} {sample}")
+        if not full:
+            return PartContent(part.file_size, sample)
+        with closing(self._open_source(part)) as source:
+            return PartContent(part.file_size, sample, _short(full_hash(source, check)))
+
+
+def combined(contents: Sequence[PartContent], arrangement: str) -> PartContent:
+    """Return the content of a whole array from those of its parts. Its hashes have all their digits."""
+    sample = sha256(f"{[[size, sample] for size, sample, _ in contents]} {arrangement}".encode()).hexdigest()
+    hashes = [content.full for content in contents if content.full is not None]
+    full = sha256(" ".join(hashes).encode()).hexdigest() if hashes else None
+    return PartContent(sum(content.size for content in contents), sample, full)
+
+
+def _short(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:HASH_DIGITS]
+
+
+def _sampled_bytes(part: StoredArray) -> str:
+    """Return the SHA-256 of evenly spaced samples of a contiguous part, which include its first and last bytes.
+
+    ``sampled_hash`` would take as long as the job of a small part, and much longer if its tokens are last.
+    """
+    assert part.offset is not None
+    block_bytes = BLOCK_TOKENS * part.logical_shape[3] * part.dtype.itemsize
+    sample_bytes = min(max(MIN_SAMPLE_BYTES, block_bytes), MAX_SAMPLE_BYTES)
+    samples = np.empty(min(part.nbytes, BLOCKS * sample_bytes), np.uint8)
+    with closing(RawFile(part.path, part.label)) as file:
+        if len(samples) == part.nbytes:
+            file.read_into(samples, part.offset)
+        else:
+            last = part.nbytes - sample_bytes
+            file.read_pieces(samples, [part.offset + last * number // (BLOCKS - 1) for number in range(BLOCKS)])
+    return sha256(samples.data).hexdigest()
+
+
+def _stamp(stored: StoredArray) -> Stamp:
+    """Return the stamp of an array's own file, with the newest times of a symbolic link to it or of its Zarr chunks."""
+    try:
+        status = os.stat(stored.path)
+        statuses = [status, os.lstat(stored.path), *part_statuses(stored.path)]
+        ctime_ns = max(host.change_time_ns(stored.path), *(other.st_ctime_ns for other in statuses))
+    except OSError as error:
+        raise StorageError(f"the part {stored.place}: {error.strerror}, while it was read.") from error
+    return Stamp(status.st_size, status.st_ino, ctime_ns, max(other.st_mtime_ns for other in statuses))

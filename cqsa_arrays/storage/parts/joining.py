@@ -1,0 +1,166 @@
+"""Join the descriptions of parts to that of one array, and check that they fit. Does no input or output."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+
+from ...system.errors import ArgumentError
+from ...system.wording import Choice, Phrase
+from ..dtypes import common_dtype
+from ..layout import transposing_advice
+from ..quantities import check_units
+from ..stored_array import JOINED, StoredArray
+from .placement import Placement, Runs, whole
+
+
+class Span(NamedTuple):
+    """``length`` tokens of part number ``part``, from its token ``first`` on."""
+
+    part: int
+    first: int
+    length: int
+
+
+def joined(parts: Sequence[StoredArray], folder: str, pattern: str, argument: str) -> StoredArray:
+    """Return the array of ``parts``, which are in or below ``folder``. ``pattern`` is empty for a list.
+
+    Raises ArgumentError, naming a part, if no layout could join them. ``check_fit`` decides for the final layout.
+    """
+    filled = [part for part in parts if 0 not in part.shape]
+    if not filled:
+        found = f"{pattern or parts[0].place}, whose parts have no elements"
+        raise ArgumentError(argument, found, "an array", "Write data to them.")
+    model = _usual_part(filled)
+    for part in filled:
+        _check_alike(part, model, argument)
+    array = StoredArray(
+        path=folder, name=model.name, shape=model.shape, layout=model.layout, dtype=_joined_dtype(filled), kind=JOINED,
+        chunks=None, filters=(), offset=None, not_mapped="in parts", file_size=sum(part.file_size for part in parts),
+        file_mtime_ns=0, opaque=any(part.opaque for part in filled), unreadable=unreadable_part(filled),
+        dimensions=filled[0].dimensions, units=common_units(filled, argument), parts=tuple(parts), pattern=pattern,
+    ).in_layout(model.layout)  # fmt: skip
+    array = replace(array, reversed_by=next((part.reversed_by for part in filled if part.reversed_by), ""))
+    varying_axes = {axis for part in filled for axis, length in enumerate(part.shape) if length != model.shape[axis]}
+    if len(varying_axes) > 1:
+        check_fit(array, argument)
+    return array
+
+
+def _usual_part(parts: Sequence[StoredArray]) -> StoredArray:
+    """Return the first part of the most frequent rank and layout, so that errors name the odd one."""
+    [(layout, _)] = Counter(part.layout for part in parts).most_common(1)
+    return next(part for part in parts if part.layout == layout)
+
+
+def _check_alike(part: StoredArray, model: StoredArray, argument: str) -> None:
+    """Raise ArgumentError unless both parts have the same axes."""
+    if len(part.shape) != len(model.shape):
+        expected = f"{len(model.shape)} dimensions, as {model.place} has"
+        raise ArgumentError(argument, f"the part {part.place} of shape {part.shape}", expected, "Leave it out.")
+    if part.layout != model.layout:
+        remedy = Phrase.of("Leave it out, or pass ", Choice("layout", ...), " for all parts.")
+        expected = f"{model.layout}, as {model.place} has"
+        raise ArgumentError(argument, f"the part {part.place} in the layout {part.layout}", expected, remedy)
+    names = part.dimensions or ()
+    if names != model.dimensions and sorted(names) == sorted(model.dimensions or "?"):
+        expected = f"the order {model.dimensions}, as {model.place} has"
+        raise ArgumentError(argument, f"the part {part.place} with the dimensions {names}", expected, "Reorder it.")
+
+
+def _joined_dtype(parts: Sequence[StoredArray]) -> np.dtype:
+    """Return the narrowest type that holds the elements of all parts."""
+    dtypes = {part.dtype for part in parts}
+    if len(dtypes) == 1:
+        return dtypes.pop()
+    return np.result_type(*dtypes) if all(dtype.kind in "biu" for dtype in dtypes) else common_dtype(dtypes)
+
+
+def unreadable_part(parts: Sequence[StoredArray]) -> str | None:
+    """Return why the first unreadable part cannot be read; None if all can."""
+    return next((f"in {part.place}, {part.unreadable}" for part in parts if part.unreadable), None)
+
+
+def common_units(parts: Sequence[StoredArray], argument: str) -> str | None:
+    """Return the units that most parts state. Raises ArgumentError for a part whose units are known to differ."""
+    counts = Counter(part.units for part in parts if part.units is not None)
+    if not counts:
+        return None
+    first_by_units = {part.units: part for part in reversed(parts)}
+    usual, *others = (units for units, _ in counts.most_common())
+    for units in others:
+        subject = f"{argument}, part {first_by_units[units].place}"
+        check_units(units, usual, subject, first_by_units[usual].place, "Convert that part, or leave it out.")
+    return usual
+
+
+def check_fit(array: StoredArray, argument: str) -> None:
+    """Raise ArgumentError, naming a part, unless the parts of a pattern or list differ only in their tokens."""
+    if array.kind != JOINED:
+        return
+    axis = array.token_axis
+    shapes = {number: part.shape for number, part in enumerate(array.parts) if array.part_tokens(part)}
+    others = {number: shape[:axis] + shape[axis + 1 :] for number, shape in shapes.items()}
+    counts = Counter(others.values())
+    if len(counts) == 1:
+        return
+    [(usual, _)] = counts.most_common(1)
+    model = next(array.part(number) for number in others if others[number] == usual)
+    odd = next(array.part(number) for number in others if others[number] != usual)
+    found = f"the part {odd.place} of shape {odd.shape}"
+    expected = f"{model.shape} as {model.place} has, with any number of tokens (the axes are {array.layout.axes})"
+    remedy = Phrase.of("Leave it out, or check ", Choice("layout"), ".")
+    if not array.transposed:
+        remedy = Phrase.of(remedy, " If the tokens are last, ", transposing_advice(array.reference), ".")
+    raise ArgumentError(argument, found, expected, remedy)
+
+
+def placements_of(array: StoredArray) -> Sequence[Placement]:
+    """Return where the parts lie, on the axes as they are stored."""
+    if array.virtual is not None:
+        return array.virtual.placements
+    axis = array.token_axis
+    placements = []
+    start = 0
+    for number, part in enumerate(array.parts):
+        tokens = array.part_tokens(part)
+        if tokens:
+            origin = whole(part.shape)
+            placements.append(Placement(number, (*origin[:axis], Runs(start, tokens), *origin[axis + 1 :]), origin))
+            start += tokens
+    return placements
+
+
+def token_spans(array: StoredArray) -> list[Span] | None:
+    """Return the spans of which the token axis consists, in order; None if the parts lie in any other way."""
+    if array.virtual is None:
+        lengths = map(array.part_tokens, array.parts)
+        return [Span(number, 0, length) for number, length in enumerate(lengths) if length]
+    if "n" not in array.layout.name:
+        return None
+    axis = array.token_axis
+    shape = array.as_stored.shape
+    spans = []
+    end = 0
+    for placement in sorted(array.virtual.placements, key=lambda placement: placement.target[axis].start):
+        part = array.parts[placement.part]
+        if not (_is_along(placement.target, shape, axis) and _is_along(placement.origin, part.shape, axis)):
+            return None
+        is_same_shape = list(map(len, placement.target)) == list(map(len, placement.origin))
+        if not (is_same_shape and placement.target[axis].start == end and np.can_cast(part.dtype, array.dtype)):
+            return None
+        origin = placement.origin[axis]
+        spans.append(Span(placement.part, origin.start, len(origin)))
+        end += len(origin)
+    return spans if spans and end == shape[axis] else None
+
+
+def _is_along(selection: Sequence[Runs], shape: Sequence[int], axis: int) -> bool:
+    """Whether ``selection`` has consecutive indices of ``axis``, and all of the other axes."""
+    if axis >= len(shape) or not selection[axis].is_consecutive:
+        return False
+    return all(len(runs) == shape[other] for other, runs in enumerate(selection) if other != axis)

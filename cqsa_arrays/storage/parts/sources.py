@@ -1,0 +1,282 @@
+"""Read an array that consists of parts. Only a few of their files are open at a time."""
+
+from __future__ import annotations
+
+import math
+import threading
+from bisect import bisect_right
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from copy import copy
+from itertools import accumulate
+from typing import NamedTuple
+
+import numpy as np
+
+from ...scoring.ranges import Range
+from ...system.errors import StorageError
+from ...system.lazy import lazy_attribute
+from ..chunk_grid import ChunkGrid
+from ..contiguous import mapped, mapping_of
+from ..converted import unconverted
+from ..dtypes import check_widening, copy_elements
+from ..source import TokenSource
+from ..stored_array import StoredArray
+from .files import PartFiles
+from .placement import Indices
+
+# Parts that stay open between reads. A part that needs a library holds memory; a contiguous one only a descriptor.
+MAX_OPEN = 2
+MAX_OPEN_CONTIGUOUS = 8
+# What HDF5 needs for one open file, and the copies of a chunk that its filters make.
+LIBRARY_BYTES = 2 << 20
+CHUNK_COPIES = 6
+# The indices of an element, for the mappings of a virtual data set.
+INDEX_BYTES = 96
+# Boxes are sized as if elements had this many bytes, which leaves room for these indices.
+BOX_ITEMSIZE = 32
+
+OpenSource = Callable[[StoredArray], TokenSource]
+
+
+class PartsSource(TokenSource):
+    """A TokenSource over the parts in ``files``. ``JoinedSource`` and ``PlacedSource`` implement ``read``.
+
+    Its identity has no path, because each part is recorded and watched by itself.
+    """
+
+    has_cache = True
+
+    def __init__(self, files: PartFiles) -> None:
+        array = files.array
+        self.files = files
+        self.shape = array.logical_shape
+        self.dtype = array.dtype
+        self.layout = array.layout
+        self.content_key = array.content_key
+        self.description = f"{array.description}, {array.parts_summary}"
+
+    @lazy_attribute
+    def identity(self) -> dict[str, object]:  # type: ignore[override]
+        array = self.files.array
+        return {"shape": list(array.shape), "dtype": array.dtype.name, "linked_from": array.paths}
+
+
+class _Needs(NamedTuple):
+    """The most that any part needs, and how the most demanding one is read."""
+
+    staging_bytes: int
+    held_bytes: int
+    touched_bytes: int
+    cell: tuple[int, int, int, int]
+    window_bytes: int
+    map_obstacle: str
+
+
+class _OpenPart:
+    """The open ``source`` of a part, and the number of reads that use it."""
+
+    def __init__(self, source: TokenSource) -> None:
+        self.source = source
+        self.users = 0
+
+    @lazy_attribute
+    def mapped(self) -> TokenSource:
+        return mapped(self.source)
+
+
+class _OpenParts:
+    """The open sources of the parts. The least recently used ones are closed. Any thread may use it."""
+
+    def __init__(self, files: PartFiles, open_source: OpenSource, max_open: int) -> None:
+        self._files = files
+        self._open_source = open_source
+        self._max_open = max_open
+        self._lock = threading.RLock()  # the garbage collector may end a prefetch while it is held
+        self._parts: OrderedDict[int, _OpenPart] = OrderedDict()
+        self._closed_bytes_read = 0
+
+    @property
+    def bytes_read(self) -> int:
+        with self._lock:
+            return self._closed_bytes_read + sum(part.source.bytes_read for part in self._parts.values())
+
+    def is_open(self, number: int) -> bool:
+        return number in self._parts
+
+    @contextmanager
+    def using(self, number: int) -> Iterator[_OpenPart]:
+        """Yield a part, which stays open meanwhile."""
+        with self._lock:
+            if number not in self._parts:
+                unused = [other for other, part in self._parts.items() if not part.users]
+                self._close(unused[: max(0, len(self._parts) + 1 - self._max_open)])
+                self._parts[number] = _OpenPart(self._open_source(self._files.unchanged_part(number)))
+            self._parts.move_to_end(number)
+            part = self._parts[number]
+            part.users += 1
+        try:
+            yield part
+        finally:
+            with self._lock:
+                part.users -= 1
+
+    def close(self) -> None:
+        with self._lock:
+            self._close(list(self._parts))
+
+    def _close(self, numbers: list[int]) -> None:
+        for number in numbers:
+            source = self._parts.pop(number).source
+            self._closed_bytes_read += source.bytes_read
+            source.close()
+
+
+class JoinedSource(PartsSource):
+    """A source whose tokens are spans of its parts. Each part is read by its own source, as if it were the only one."""
+
+    def __init__(self, files: PartFiles, open_source: OpenSource) -> None:
+        super().__init__(files)
+        assert files.spans is not None
+        self._spans = files.spans
+        self._starts = [0, *accumulate(span.length for span in self._spans)]
+        self._open_plain = open_source
+        self._is_mapped = False
+        self._threads: tuple[int, int] | None = None
+        self._scratch: str | None = None
+        is_contiguous = all(files.array.parts[span.part].offset is not None for span in self._spans)
+        max_open = MAX_OPEN_CONTIGUOUS if is_contiguous else MAX_OPEN
+        self._open_parts = _OpenParts(files, self._open_part, max_open)
+        self._needs = self._measure_needs()
+        self.cell = self._needs.cell
+        self.held_bytes = self._needs.held_bytes * min(max_open, len(self._spans))
+        self.touched_bytes = self._needs.touched_bytes
+        self.chunks_note = _chunks_note(files.array)
+
+    @property
+    def bytes_read(self) -> int:  # type: ignore[override]
+        return self._open_parts.bytes_read
+
+    def use_threads(self, threads: int, allowed_bytes: int) -> None:
+        """Let each part decode its chunks on threads, as ``ChunkedSource.use_threads`` does."""
+        if self._threads != (threads, allowed_bytes):
+            self._threads = threads, allowed_bytes
+            self._open_parts.close()
+            self._needs = self._measure_needs()
+
+    def use_scratch(self, folder: str | None) -> None:
+        self._scratch = folder
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        return self._needs.staging_bytes
+
+    def mapping(self) -> tuple[int, str]:
+        return self._needs.window_bytes, self._needs.map_obstacle
+
+    def with_map(self) -> TokenSource:
+        clone = copy(self)
+        clone._is_mapped = True
+        return clone
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, self.files.array.label)
+        for number, in_part, in_block in self._pieces(tokens):
+            with self._open_parts.using(number) as part:
+                source = part.mapped if self._is_mapped else part.source
+                source.read(batch, heads, in_part, out[:, :, in_block])
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        with suppress(StorageError):  # ``read`` will raise it
+            for number, in_part, _ in self._pieces(tokens):
+                # Opening a part through a library would close one that is being read.
+                if self.files.array.parts[number].offset is not None or self._open_parts.is_open(number):
+                    with self._open_parts.using(number) as part:
+                        yield from part.source.prefetch(batch, heads, in_part)
+
+    def close(self) -> None:
+        self._open_parts.close()
+
+    def _pieces(self, tokens: Range) -> Iterator[tuple[int, Range, slice]]:
+        """Yield the number of each part that holds some of ``tokens``, and where these are in it and in the block."""
+        for index in range(bisect_right(self._starts, tokens.start) - 1, bisect_right(self._starts, tokens.stop - 1)):
+            span = self._spans[index]
+            piece = tokens & Range(self._starts[index], self._starts[index + 1])
+            shift = span.first - self._starts[index]
+            yield span.part, Range(piece.start + shift, piece.stop + shift), piece.within(tokens)
+
+    def _open_part(self, part: StoredArray) -> TokenSource:
+        source = self._open_plain(part)
+        stored = unconverted(source)
+        stored.use_scratch(self._scratch)
+        if self._threads is not None and hasattr(stored, "use_threads"):
+            stored.use_threads(*self._threads)
+        return source
+
+    def _measure_needs(self) -> _Needs:
+        """Open the parts that may need the most memory, and return what they need."""
+        needs = []
+        for number in self._largest_parts:
+            with closing(self._open_part(self.files.unchanged_part(number))) as source:
+                staging_bytes = source.staging_bytes(self.dtype)
+                memory = staging_bytes, source.held_bytes, source.touched_bytes
+                needs.append(_Needs(*memory, source.cell, *mapping_of(source)))
+        return _Needs(
+            staging_bytes=max(need.staging_bytes for need in needs),
+            held_bytes=max(need.held_bytes for need in needs),
+            touched_bytes=max(need.touched_bytes for need in needs),
+            cell=max(needs).cell,
+            window_bytes=max(need.window_bytes for need in needs),
+            map_obstacle=_map_obstacle(needs),
+        )
+
+    @lazy_attribute
+    def _largest_parts(self) -> set[int]:
+        """Of each form in which parts are stored: the longest, and those with the largest and the tallest chunks."""
+        array = self.files.array
+        axis = array.token_axis
+        largest: dict[object, tuple[int, int]] = {}
+        for span in self._spans:
+            part = array.parts[span.part]
+            form = part.kind, part.filters, part.dtype, part.fortran, part.compressed_member is None
+            sizes = {"tokens": part.shape[axis]}
+            if part.chunks:
+                sizes |= {"chunk": math.prod(part.chunks), "chunk tokens": part.chunks[axis]}
+            for measure, size in sizes.items():
+                largest[form, measure] = max(largest.get((form, measure), (0, 0)), (size, span.part))
+        return {number for _, number in largest.values()}
+
+
+def _map_obstacle(needs: list[_Needs]) -> str:
+    """Return the reason against a map. One that concerns only parts that have none does not stop the others."""
+    mappable = [need for need in needs if need.window_bytes]
+    return next((need.map_obstacle for need in mappable or needs if need.map_obstacle), "")
+
+
+def _chunks_note(array: StoredArray) -> str:
+    """Describe the largest chunks of any part, for errors; "" if no part has chunks."""
+    return max(array.files, key=lambda part: part.chunk_bytes).chunks_note
+
+
+class PlacedSource(PartsSource):
+    """A source for any mappings of a virtual data set. ``read_wanted`` opens the parts again for each box."""
+
+    def __init__(self, files: PartFiles, read_wanted: Callable[[list[Indices]], np.ndarray]) -> None:
+        super().__init__(files)
+        self._read_wanted = read_wanted
+        self._grid = ChunkGrid(self.shape, None, BOX_ITEMSIZE, token_major=self.token_major)
+        self.cell = self._grid.cell
+        self.description += ", gathered block by block"
+        self.chunks_note = _chunks_note(files.array)
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        chunk_bytes = max(part.chunk_bytes for part in self.files.array.files)
+        return math.prod(self._grid.box) * INDEX_BYTES + CHUNK_COPIES * chunk_bytes + LIBRARY_BYTES
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, self.files.array.label)
+        for box, target in self._grid.targets(batch, heads, tokens, out):
+            wanted = self.layout.order((*box, Range(0, self.shape[3])))
+            block = self._read_wanted([range(axis.start, axis.stop) for axis in wanted])
+            copy_elements(target, self.layout.logical(block))
+            self.bytes_read += block.nbytes
