@@ -41,7 +41,7 @@ VALUES = {
 
 
 def load(name: str) -> dict:
-    return json.loads((RESULTS / f"{name}.json").read_text())
+    return json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
 
 
 def select(name: str, **values: object) -> list[dict]:
@@ -232,7 +232,7 @@ def render(text: str) -> str:
 
 
 def main() -> int:
-    before = {page: page.read_text() for page in PAGES}
+    before = {page: page.read_text(encoding="utf-8") for page in PAGES}
     after = {page: render(text) for page, text in before.items()}
     if "--check" in sys.argv[1:]:
         return int(before != after)
@@ -242,7 +242,7 @@ def main() -> int:
     overview.draw_speed(figures / "speed.svg", load("gpu_peers"), load("peers"))
     overview.draw_memory(figures / "memory.svg", load("memory"), load("gpu_rivals"))
     for page, text in after.items():
-        page.write_text(text)
+        page.write_text(text, encoding="utf-8")
     return 0
 
 

@@ -95,7 +95,9 @@ def replace_closed_streams() -> None:
     """
     for name in ("stdin", "stdout", "stderr"):  # in this order: open() takes the lowest free descriptor
         if getattr(sys, name) is None:
-            setattr(sys, name, open(os.devnull, "r" if name == "stdin" else "w"))  # noqa: SIM115 - never closed
+            mode = "r" if name == "stdin" else "w"
+            null = open(os.devnull, mode, encoding="utf-8", errors="backslashreplace")  # noqa: SIM115 - never closed
+            setattr(sys, name, null)
 
 
 def flush_streams() -> None:

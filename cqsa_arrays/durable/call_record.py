@@ -62,7 +62,7 @@ class PassesRecord:
     @property
     def current_pass(self) -> int:
         """The number of the first pass without an output, or of the last."""
-        is_done = [os.path.exists(path) for path in self.outputs[:-1]]
+        is_done = [os.path.lexists(path) for path in self.outputs[:-1]]
         return len(is_done) if all(is_done) else is_done.index(False)
 
     @property

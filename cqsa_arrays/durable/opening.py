@@ -32,6 +32,7 @@ from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
 from .open_job import OpenJob
 from .record_file import damaged, exists_now, link_once, write_record, write_record_once
+from .retries import Retries
 from .setup import Setup
 from .state_files import require_space
 from .stop import Stop
@@ -39,6 +40,8 @@ from .versions import record_version
 from .waiting import FOR_WORKER, NameWait, Wait
 
 logger = logging.getLogger("cqsa_arrays")
+# How often a process tries to begin a job. Each attempt allocates the whole output.
+MAX_BEGINNINGS = 10
 
 
 def stored_request(out: str) -> tuple[dict[str, Any], dict[str, KnownInput], bool]:
@@ -79,6 +82,8 @@ def open_job(setup: Setup, worker: Worker, stop: Stop) -> OpenJob:
     if folder.is_old:  # a job of format 1
         _migrate(setup, stop)
     wait = Wait(setup.out, f"the job to be begun, or for {FOR_WORKER}")
+    beginnings = 0
+    retries = Retries(folder.path, "the files of the job keep appearing and disappearing")
     while True:  # other processes may begin or end the job at any time, so read its record again after each step
         stop.check()
         job = read_job_record(folder)
@@ -86,6 +91,12 @@ def open_job(setup: Setup, worker: Worker, stop: Stop) -> OpenJob:
             if setup.resumes:  # ``resume`` never begins a job
                 ending.raise_no_job(folder)
             if worker.claim(folder.path, "begin", list_files(folder.path)):
+                if beginnings == MAX_BEGINNINGS:
+                    raise StorageError(
+                        f"{folder.path}: the job was begun {beginnings} times, and each time its files were gone at"
+                        " once. Check that no other program removes them, and that their paths are not too long."
+                    )
+                beginnings += 1
                 _create_job(setup)
             else:  # another worker is beginning it
                 wait.sleep()
@@ -94,6 +105,9 @@ def open_job(setup: Setup, worker: Worker, stop: Stop) -> OpenJob:
         elif _has_ended(folder, job, stop):
             _remove_ended_job(setup, job)
             setup.check_target()  # the ended job may have published an output that must not be overwritten
+            retries.count()
+        else:  # its output has appeared after all
+            retries.count()
 
 
 def _remove_ended_job(setup: Setup, job: JobRecord) -> None:

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from ..system.disks import can_name_a_file
+from ..system.disks import can_name_a_file, write_all
 from ..system.errors import START_OVER, StorageError
 from ..system.platforms import host
 
@@ -30,8 +30,10 @@ PARTS_FORMAT = 6
 READABLE_FORMATS = (3, 4, FORMAT, PARTS_FORMAT)
 # The largest number that a record may contain.
 MAX_NUMBER = 1 << 100
-# Errors of systems and disks that do not support hard links.
-NO_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK, errno.EXDEV)
+# Errors of systems and disks that refuse hard links. Windows reports most refusals as EINVAL, such as OneDrive's.
+NO_LINKS = (
+    errno.EPERM, errno.EACCES, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK, errno.EXDEV,
+)  # fmt: skip
 # Errors for a file that was removed: before it was opened, or by another machine afterwards.
 GONE = (errno.ENOENT, errno.ESTALE)
 _MAX_RECORD_BYTES = 1 << 30
@@ -66,9 +68,7 @@ def _temporary_record(path: str, facts: Mapping[str, Any]) -> Iterator[tuple[str
     try:
         descriptor = create_unique(temporary)
         try:
-            unwritten = memoryview(data)
-            while unwritten:
-                unwritten = unwritten[os.write(descriptor, unwritten) :]
+            write_all(descriptor, data)
             host.sync_file(descriptor)
         finally:
             os.close(descriptor)

@@ -11,11 +11,12 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 
-from ..system.disks import sync_directory
+from ..system.disks import require_progress, sync_directory
 from ..system.platforms import host
 from ..version import __version__
 from .folder import JobPaths
 from .record_file import Fields, damaged, exists_now, read_record, write_record_once
+from .retries import Retries
 
 logger = logging.getLogger("cqsa_arrays")
 VERSION = r"[\w.+!-]{1,64}"
@@ -27,7 +28,9 @@ def record_version(paths: JobPaths, begun_with: str, attributes: Mapping[str, ob
     Any other ``attributes`` are set on the same occasion. Raises OSError.
     """
     with suppress(FileNotFoundError):  # the output is finished
+        retries = Retries(paths.directory, "this version cannot be recorded")
         while True:
+            retries.count()
             records = _version_records(paths)
             if records:
                 _apply(records[-1], paths)
@@ -80,7 +83,7 @@ def _apply(record: Fields, paths: JobPaths) -> None:
             raise record.wrong("patch")
         for position, data in patch:
             while data and not _has_bytes(output.fileno(), data, position):
-                written = host.write_at(output.fileno(), data, position)
+                written = require_progress(host.write_at(output.fileno(), data, position))
                 position += written
                 data = data[written:]
         host.sync_file(output.fileno())

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
-from ..system.disks import SEPARATORS, sync_directory
+from ..system.disks import SEPARATORS, sync_directory, write_all
 from ..system.errors import START_OVER, CqsaError, StorageError
 from ..system.forks import LazyModule
 from ..system.platforms import host
@@ -48,11 +49,9 @@ def create_contiguous(
             undo.callback(host.remove, part)  # O_EXCL ensures that the file is ours
             with open(descriptor, "wb", buffering=0):  # only to close the descriptor
                 if extension in FLAT_FORMATS:
-                    offsets = _write_headers(descriptor, extension, outputs, attributes)
+                    offsets = _write_flat_file(descriptor, extension, outputs, attributes)
                 else:
-                    offsets = hdf5.write_structure(part, outputs, attributes, links)
-                for output, offset in zip(outputs, offsets, strict=True):
-                    reserve(descriptor, offset, offset + output.size_bytes)
+                    offsets = hdf5.write_structure(part, outputs, attributes, links, partial(_allocate, descriptor))
                 if sync:
                     host.sync_file(descriptor)
                     sync_directory(os.path.dirname(part))
@@ -62,18 +61,32 @@ def create_contiguous(
     return offsets
 
 
-def _write_headers(
+def _allocate(descriptor: int, output: Output, offset: int) -> None:
+    """Reserve the space of ``output``. Call this before anything is written behind it.
+
+    A write beyond the end makes NTFS and exFAT fill the gap with zeros, in one call that cannot be interrupted.
+    """
+    try:
+        reserve(descriptor, offset, offset + output.size_bytes)
+    except OSError:
+        with suppress(OSError):
+            os.ftruncate(descriptor, offset)  # HDF5 needs some space to close the file
+        raise
+
+
+def _write_flat_file(
     descriptor: int, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object]
 ) -> list[int]:
-    """Write all of a flat file except the elements of its arrays, and return the byte offsets of these."""
+    """Allocate the arrays of a flat file, write all else, and return their byte offsets."""
     arrays = {
         output.name: FlatArray(output.physical_shape, output.dtype, 0, layout=output.layout_name) for output in outputs
     }
     content = FLAT_FORMATS[extension].new_file(arrays, attributes)
+    for output, offset in zip(outputs, content.offsets, strict=True):
+        _allocate(descriptor, output, offset)
     for position, piece in content.pieces:
         os.lseek(descriptor, position, os.SEEK_SET)
-        while piece:
-            piece = piece[os.write(descriptor, piece) :]
+        write_all(descriptor, piece)
     return content.offsets
 
 
@@ -119,5 +132,5 @@ def reserve(descriptor: int, start: int, stop: int) -> None:
         return
     zeros = bytes(SLICE_BYTES)
     os.lseek(descriptor, start, os.SEEK_SET)
-    while start < stop:
-        start += os.write(descriptor, zeros[: stop - start])
+    for position in range(start, stop, SLICE_BYTES):
+        write_all(descriptor, zeros[: stop - position])

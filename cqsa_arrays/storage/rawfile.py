@@ -11,6 +11,7 @@ from typing import Self
 import numpy as np
 from deflate import crc32  # several times as fast as that of zlib
 
+from ..system.disks import require_progress
 from ..system.errors import StorageError, as_storage_error
 from ..system.maps import heap_bytes
 from ..system.platforms import host
@@ -118,7 +119,7 @@ class RawFile:
         done = 0
         while done < len(source):
             try:
-                done += host.write_at(self.descriptor, source[done:], position + done)
+                done += require_progress(host.write_at(self.descriptor, source[done:], position + done))
             except OSError as error:
                 raise StorageError(f"{self.label}: writing at byte {position + done}: {error.strerror}") from error
         self._start_writeback(position, done)

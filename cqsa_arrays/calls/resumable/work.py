@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from ...durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
-from ...durable.call_record import PassesRecord, PassSize, other_job_error, record_path, unfinished_passes
+from ...durable.call_record import PassesRecord, PassSize, other_job_error, pass_path, record_path, unfinished_passes
 from ...durable.ending import drop_call, remove_ended_passes, remove_remains
 from ...durable.finished import is_result_of
 from ...durable.inputs import read_known_inputs
@@ -219,6 +219,10 @@ def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
         known = describe_inputs(inputs, out, given=given, full=options.check_inputs == "full", check=stop.check)
         last = setup_of(jobs[-1], stop)
         problem = last.problem | {"inputs": sorted(known)}
+
+        added_characters = len(pass_path(f"{record_path('')}-{'0' * 16}", len(passes) - 2))
+        lanes = max(job.plan.lanes for job in passes)
+        last.folder.check_path_lengths(lanes, last.scratch, added_characters=added_characters)
 
         # Begin a new call, unless one is unfinished or its result exists.
         if not request.resumes and _make_room(last, input_paths(inputs), stop):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import h5py
 import numpy as np
@@ -22,11 +22,18 @@ DATA_ALIGNMENT = 4096
 
 
 def write_structure(
-    path: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str]
-) -> list[int]:
-    """Give the empty file ``path`` a contiguous data set for each output, and return their byte offsets."""
+    path: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str],
+    allocate: Callable[[Output, int], None],
+) -> list[int]:  # fmt: skip
+    """Give the empty file ``path`` a contiguous data set for each output, and return their byte offsets.
+
+    ``allocate(output, offset)`` is called for each, before HDF5 writes anything behind it.
+    """
     with _open_empty(path) as file:
-        offsets = [_create_dataset(file, output) for output in outputs]
+        offsets = []
+        for output in outputs:
+            offsets.append(_create_dataset(file, output))
+            allocate(output, offsets[-1])
         for output in outputs:
             _name_dimensions(file, output)
         for name, target in links.items():
