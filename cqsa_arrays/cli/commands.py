@@ -278,8 +278,9 @@ def convert(arguments: Namespace) -> None:
         bar = stack.enter_context(closing(ProgressBar(total_bytes, total_bytes, what="convert", unit="B")))
         dtype = None if arguments.dtype is None else resolve_dtype(arguments.dtype, np.dtype("f4"))
         inputs = [path for array in arrays.values() for path in array.stored.paths]
+        units = {name: array.stored.units for name, array in arrays.items()}
         copy_arrays(
-            sources, arguments.out, inputs=inputs, dtype=dtype, overwrite=arguments.overwrite,
+            sources, arguments.out, inputs=inputs, dtype=dtype, units=units, overwrite=arguments.overwrite,
             progress=lambda done, _: bar.reach(done),
         )  # fmt: skip
     print(_text(arguments, describe(arguments.out, locking=arguments.locking)))

@@ -53,13 +53,15 @@ def convert(
     *,
     inputs: Sequence[str] = (),
     dtype: np.dtype | None = None,
+    units: Mapping[str, str | None] | None = None,
     overwrite: bool = False,
     progress: Progress = lambda done, total: None,
 ) -> None:
     """Copy ``sources`` to the new file ``out`` under their names, converted to ``dtype`` if one is given.
 
-    ``inputs`` are the paths of their files. The new file gets its name when it is complete. Raises ArgumentError for a
-    path that cannot be an output, and StorageError if an input cannot be read or the disk is full.
+    ``inputs`` are the paths of their files. An HDF5 file also gets their ``units``. The new file gets its name when it
+    is complete. Raises ArgumentError for a path that cannot be an output, and StorageError if an input cannot be read
+    or the disk is full.
     """
     out = target_of(out)
     if zarr_output.is_zarr_name(out):
@@ -72,7 +74,8 @@ def convert(
     # Integers are converted to the floating-point type that attention would use for them.
     common = common_dtype([element_dtype(source.dtype, "source") for source in sources.values()])
     outputs = [
-        _output_for(name, source, dtype or SUPPORTED.get(source.dtype.name, common)) for name, source in sources.items()
+        _output_for(name, source, dtype or SUPPORTED.get(source.dtype.name, common), (units or {}).get(name))
+        for name, source in sources.items()
     ]
     mark = _mark(sources, outputs)  # a resumed copy must have the same mark
     record = out + PART_SUFFIX + ".done"
@@ -103,8 +106,9 @@ def convert(
     remove_if_present(record)
 
 
-def _output_for(name: str, source: TokenSource, dtype: np.dtype) -> Output:
-    return Output(name, source.shape, dtype, Layout(_BY_HEAD.get(source.layout.name, source.layout.name)))
+def _output_for(name: str, source: TokenSource, dtype: np.dtype, unit: str | None) -> Output:
+    layout = Layout(_BY_HEAD.get(source.layout.name, source.layout.name))
+    return Output(name, source.shape, dtype, layout, attributes={} if unit is None else {"units": unit})
 
 
 def _mark(sources: Mapping[str, TokenSource], outputs: Sequence[Output]) -> str:

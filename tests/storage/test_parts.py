@@ -226,6 +226,13 @@ def test_commands_take_patterns(capsys):
     assert cqsa.open("out.h5:/out")[...] == EXPECTED
 
 
+def test_a_conversion_keeps_the_units_of_the_parts(capsys):
+    save("part-0", X[:100])
+    save("part-1", X[100:], units="km")
+    assert run_command(capsys, "convert", "part-*.h5:/x", "-o", "x.h5").code == 0
+    assert cqsa.open("x.h5:/x").stored.units == "km"
+
+
 def test_opening_and_planning_read_no_data(monkeypatch):
     patterns = [save_parts(X, LENGTHS, form, form) for form in ("h5", "gzip", "npy")]
     patterns.append(join_virtually("all.h5", X, LENGTHS, "h5"))
