@@ -28,6 +28,7 @@ examples:
   cqsa verify out.h5                                  check sampled rows against float64
 
 Write sizes as 512MiB, 1.5G or 2GB (1G is 1GiB), counts as 100000, 100k or 1e5, and times as 90s, 10min or 8h.
+Name an array as file.h5:/x, its parts in many files as 'part-*.h5:/x', and one with the tokens last as file.h5:/x.T.
 
 {EXIT_CODES}"""
 
@@ -55,12 +56,17 @@ COMMANDS = {
         """\
 Compute softmax(scale * q.k) v from the data sets /q, /k and /v. Write the result as /out and the log-sum-exp as /lse.
 
+A pattern of files, in quotes, names parts that are joined along the tokens. If the tokens are the last axis, append .T
+to the name of the array or the file.
+
 Progress is committed to the folder OUT.h5.job. After an interruption, repeat the command or run "cqsa resume OUT.h5"
 to continue from the last commit. If the job is finished and its inputs are unchanged, nothing is computed again.
 Progress is shown as a bar in a terminal, and elsewhere as one line a minute.""",
         """\
 cqsa attend qkv.h5 -o out.h5 --memory 4G --causal
 cqsa attend --q a.h5:/q --k b.h5:/keys --v b.h5:/values -o out.h5
+cqsa attend 'run/part-*.h5' -o out.h5 --window 127,0
+cqsa attend qkv.mat.T -o out.h5
 cqsa attend qkv.h5 -o out.h5 --device cuda --max-time 8h --overwrite""",
     ),
     "resume": CommandText(
@@ -68,7 +74,7 @@ cqsa attend qkv.h5 -o out.h5 --device cuda --max-time 8h --overwrite""",
         "continue an unfinished job from its last commit",
         """\
 Continue the job that writes OUT.h5, with the inputs and options that it was started with. The inputs must hold the
-same data. If a file has moved, name its new location with --q, --k or --v.""",
+same data. If a file has moved, name its new location with --q, --k or --v; for parts, their folder or a pattern.""",
         """\
 cqsa resume out.h5
 cqsa resume out.h5 --q moved.h5:/q --k moved.h5:/k --v moved.h5:/v
@@ -159,9 +165,12 @@ cqsa make qkv.h5 --tokens 10k --dtype bfloat16 --layout bnhd --chunk-tokens 256 
     "info": CommandText(
         "FILE [--json]",
         "show what a file holds and how it would be read",
-        "List the arrays of a file, and whether each can be memory-mapped. Others are read several times slower.",
+        """\
+List the arrays of a file or a pattern, with their parts and external links, and whether each can be memory-mapped.
+Others are read several times slower.""",
         """\
 cqsa info qkv.h5
+cqsa info 'part-*.h5'
 cqsa info out.h5 --json""",
     ),
     "convert": CommandText(
@@ -173,6 +182,7 @@ together. Memory is bounded. After an interruption, repeat the command to go on.
         """\
 cqsa convert qkv.zarr -o qkv.h5
 cqsa convert --q q.npy --k k.npy --v v.npy -o qkv.h5 --dtype float16
+cqsa convert 'channels-*.h5:/x.T' -o x.h5
 cqsa convert model.safetensors:layers.0.q -o q.npy""",
     ),
     "demo": CommandText(
