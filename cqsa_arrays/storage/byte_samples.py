@@ -10,6 +10,7 @@ from deflate import crc32
 
 from ..scoring.ranges import Range
 from ..system.platforms import host
+from .contiguous import ContiguousSource
 from .rawfile import CHECKSUM_BYTES
 from .source import TokenSource
 
@@ -20,8 +21,9 @@ SAMPLE_BYTES = 4096
 
 
 def stored_bytes(source: TokenSource, file_bytes: int) -> Range:
-    """The bytes of its file that hold the elements of ``source``."""
-    return Range(0, file_bytes)
+    """The bytes of its file that hold the elements of ``source``; all ``file_bytes`` if they are not in one piece."""
+    place = source.place if isinstance(source, ContiguousSource) else None
+    return Range(0, file_bytes) if place is None else place
 
 
 def sampled_checksum(descriptor: int, place: Range) -> int:

@@ -117,6 +117,17 @@ def test_a_write_that_the_times_do_not_show_is_refused(name, opened, during_the_
 
 
 @pytest.mark.usefixtures("frozen_times")
+@pytest.mark.parametrize(("tokens", "written"), [(10, slice(70, 71)), (20_000, slice(500_000, 530_000))])
+def test_only_the_input_is_sampled_in_a_large_file(tokens, written, during_the_first_pass):
+    with h5py.File("k.h5", "w") as file:
+        file["other"] = np.ones((60_000, 64), "float32")
+        file["k"] = np.ones((tokens, 64), "float32")
+        offset = file["k"].id.get_offset()
+    during_the_first_pass(lambda: np.memmap("k.h5", "float32", "r+", offset)[written].fill(0))
+    assert_refused(cqsa.layer_norm, "k.h5:/k")
+
+
+@pytest.mark.usefixtures("frozen_times")
 @pytest.mark.parametrize(("check_inputs", "written"), [("sampled", ...), ("full", (1, 333, 3))])
 def test_a_job_notices_a_write_that_the_times_do_not_show(check_inputs, written, monkeypatch):
     def run(*arguments):
