@@ -139,6 +139,7 @@ def _check_lengths(inputs: Inputs, shapes: Mapping[str, Shape4], max_dim: int) -
                 remedy = "Make a call for each slice of its last axis, and join the results."
             elif "v" in inputs.named:
                 remedy = f"Split the vectors if they are joined heads. {remedy}"
+            remedy += f" If the tokens are last, pass {name}.T, or append .T to the name of a file's array."
             raise ArgumentError(name, f"head_dim {shape[3]}", f"at most {max_dim}", remedy)
 
 

@@ -12,6 +12,7 @@ import numpy as np
 from ..planner.groups import WHOLE
 from ..storage import LazyArray, as_array, is_on_gpu, like, share_elements
 from ..storage.adapters import check_open, is_plain
+from ..storage.libraries.tensors import refuse_unreadable
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import scope_of, to_host
 from .masks import checked_mask, with_arrays
@@ -101,7 +102,11 @@ def _batch_axes(array: Any, name: str, inner_rank: int = 3) -> tuple[int, ...]:
         shape = array.shape if hasattr(array, "reshape") else None
     except (AttributeError, RuntimeError):  # such as a nested tensor, which is refused when it is opened
         return ()
-    return tuple(shape)[:-inner_rank] if isinstance(shape, tuple) else ()
+    if not isinstance(shape, tuple) or len(shape) <= inner_rank:
+        return ()
+    if len(shape) > inner_rank + 1:  # the axes will be compared, and a traced tensor has no numbers there
+        refuse_unreadable(array, name)
+    return tuple(shape)[:-inner_rank]
 
 
 def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -> Any:

@@ -6,12 +6,11 @@ import logging
 import os
 from typing import Any
 
-import numpy as np
-
 from ..scoring.expressions.formula import SQUARE
 from ..scoring.expressions.tracing import trace
 from ..scoring.expressions.tree import nodes_of, variables_of
 from ..scoring.scores.score import Distance
+from ..storage.adapters import is_plain
 from ..storage.parameters import units_of
 from ..storage.quantities import Agreement, agreement, check_units
 from ..system.errors import ArgumentError
@@ -29,7 +28,7 @@ def with_checked_units(request: Request) -> Request:
     """
     if request.score is None or request.resumes or request.state.has_checked_units:
         return request
-    if type(request.q) is np.ndarray and type(request.k) is np.ndarray:
+    if is_plain(request.q) and is_plain(request.k):
         return request
     points = [(name, unit) for name in ("q", "k") for unit in _units_of_points(request, name)]
     if not points:

@@ -29,7 +29,24 @@ def checked_mask(mask: Any) -> Mask:
         return Full()
     if not isinstance(mask, Mask):
         refuse_other_mask(mask)
-    return as_mask(mask)
+    checked = as_mask(mask)
+    # Stored jobs have an input for each use of an array. So uses share one only where they would exceed the limit.
+    if isinstance(checked, Condition) and len(checked.arrays) > MAX_ARRAYS:
+        return _with_shared_arrays(checked)
+    return checked
+
+
+def _with_shared_arrays(mask: Condition) -> Mask:
+    """Return ``mask`` with one ``GivenArray`` for all uses of the same array."""
+    first_uses: dict[object, Any] = {}
+
+    def first_use(given: Any) -> Any:
+        if not isinstance(given, GivenArray):  # the mask of a plan has only numbers
+            return given
+        identity = given.array if isinstance(given.array, str) else id(given.array)
+        return first_uses.setdefault((identity, given.is_transposed), given)
+
+    return mask.with_arrays(first_use)
 
 
 def given_arrays(mask: Mask) -> list[GivenArray]:

@@ -91,7 +91,8 @@ def _has_axes(scale: Any) -> bool:
     if scale is None or type(scale) is float:
         return False
     check_open(scale, "scale")
-    if is_on_gpu(scale):
+    shape = getattr(scale, "shape", None)
+    if shape or is_on_gpu(scale):
         return True
     try:
         return np.ndim(scale) > 0

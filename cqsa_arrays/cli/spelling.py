@@ -13,6 +13,9 @@ from .suggesting import Parser, nearest
 
 def message_for(error: CqsaError, parser: Parser, arguments: Namespace) -> str:
     """Return the message of ``error`` on one line, with the options of the command, and a suggestion for a typo."""
+    if isinstance(error, ArgumentError) and error.argument == "bandwidth":  # two options give this argument
+        option = "gaussian" if getattr(arguments, "gaussian", None) is not None else "laplacian"
+        error = ArgumentError(option, error.found, error.expected, error.remedy)
     message = one_line(error.phrase.spelled(spelling_of(parser, arguments.command)))
     if not isinstance(error, ArgumentError):
         return message

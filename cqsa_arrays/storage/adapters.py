@@ -120,7 +120,7 @@ def is_plain(array: Any) -> bool:
 def _is_plain_class(kind: Any) -> bool:
     if issubclass(kind, np.ndarray):
         return False
-    says_more = any(hasattr(kind, name) for name in ("dims", "dimensions", "axes", *MEANINGS))
+    says_more = any(hasattr(kind, name) for name in ("dims", "dimensions", "axes", "__getattr__", *MEANINGS))
     return hasattr(kind, "__dlpack__") and not says_more
 
 
@@ -227,7 +227,7 @@ def refuse_mask(array: object, argument: str) -> None:
 
 def _has_masked_elements(array: object, argument: str) -> bool:
     mask = mask_of(array)
-    return mask is not None and np.count_nonzero(as_numpy(mask, argument)) > 0
+    return mask is not None and bool(np.count_nonzero(as_numpy(mask, argument)))
 
 
 def _dataset_source(dataset: object, argument: str, layout: str | Layout | None) -> TokenSource:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import posixpath
-import re
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -22,14 +21,12 @@ from .disk_array import DiskArray
 from .inspection import opened
 from .libraries.sliced import NETCDF_LOCK, read_errors
 from .placeholders import is_placeholder
+from .unit_names import measure_of
 from .zarr import store as zarr_store
 
+# The attribute in which a copy of a MultiIndex keeps the names of its levels.
 LEVELS = "cqsa_levels"
-_TIME_UNITS = re.compile(r"(\w+?)s? since (\d+)-(\d+)-(\d+)(?:[ T](\d+):(\d+)(?::([\d.]+))?)?(?:Z| UTC|\+00:00)?")
-_MICROSECONDS = {
-    "day": 864e8, "hour": 36e8, "minute": 6e7, "second": 1e6, "millisecond": 1e3, "microsecond": 1.0,
-    "nanosecond": 1e-3,
-}  # fmt: skip
+_LONGEST_STEP_S = 7 * 86400  # months and years have no fixed length
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -55,13 +52,11 @@ class Coordinate:
         if labels.dtype.kind not in "iufMm":
             return np.array([_text(label) for label in labels], object)
         # Convert times to dates, because each file counts from its own origin.
-        units = _TIME_UNITS.fullmatch(_text(self.attributes.get("units")))
-        if units:
-            unit, year, month, day, hour, minute, second = units.groups("0")
-            with suppress(KeyError, ValueError), np.errstate(invalid="ignore"):
-                origin = np.datetime64(f"{year:0>4}-{month:0>2}-{day:0>2}T{hour:0>2}:{minute:0>2}", "us")
-                elapsed = labels.astype(np.float64) * _MICROSECONDS[unit] + float(second) * 1e6
-                return origin + elapsed.round().astype("m8[us]")
+        measure = measure_of(_text(self.attributes.get("units")))
+        if measure and isinstance(measure.origin, np.datetime64) and measure.size <= _LONGEST_STEP_S:
+            with np.errstate(invalid="ignore"):
+                microseconds = labels.astype(np.float64) * (measure.size * 1e6)
+                return measure.origin + microseconds.round().astype("m8[us]")
         return labels
 
 

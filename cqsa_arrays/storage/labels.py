@@ -40,7 +40,7 @@ def _in_level_order(labels: Any, wanted: Any) -> Any:
     are_the_same = len(names) == len(wanted_names) == len(set(names)) and set(names) == set(wanted_names)
     if not are_the_same or names == wanted_names or not hasattr(labels, "reorder_levels"):
         return labels
-    return labels.reorder_levels([names.index(name) for name in wanted_names])  # a name may itself be a number
+    return labels.reorder_levels(wanted_names)
 
 
 def _level_names(labels: Any) -> list[Any]:

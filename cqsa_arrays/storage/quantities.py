@@ -13,12 +13,15 @@ from typing import Any
 import numpy as np
 
 from ..system.errors import ArgumentError
-from .unit_names import Measure, measure_of
+from .unit_names import CALENDAR, Measure, measure_of
 
 logger = logging.getLogger("cqsa_arrays")
 
 # What programs write for numbers without a unit.
 _NO_UNIT = frozenset(("", "1", "-", "none", "unknown", "no_unit", "unitless", "dimensionless"))
+# What libraries raise for units of different dimensions.
+_CONVERSION_ERRORS = ("UnitConversionError", "DimensionalityError")
+_USUAL_CALENDARS = ("standard", "gregorian", "proleptic_gregorian")
 
 
 class Agreement(Enum):
@@ -41,7 +44,13 @@ def stated_unit(attributes: Any) -> str | None:
     if isinstance(value, (list, tuple, np.ndarray)):  # one text, or one for each coordinate
         texts = [_text(item) for item in np.ravel(np.array(value, object))]
         value = texts[0] if len(set(texts)) == 1 else ", ".join(texts)
-    return _text(value) if is_unit(value) else None
+    if not is_unit(value):
+        return None
+    text = _text(value)
+    calendar = attributes["calendar"] if " since " in text and "calendar" in attributes else None
+    if calendar is not None and _text(calendar).lower() not in _USUAL_CALENDARS:
+        return f"{text}{CALENDAR}{_text(calendar)}"
+    return text
 
 
 def is_unit(value: object) -> bool:
@@ -75,6 +84,9 @@ def agreement(unit: Any, other: Any, *, is_length: bool = False) -> Agreement:
     >>> [agreement("m", other).value for other in ("m", "km", "meters")]
     ['same', 'different', 'unknown']
     """
+    if is_length:  # differences of a logarithmic unit of astropy, such as mag(AB), are in mag
+        unit = getattr(unit, "function_unit", unit)
+        other = getattr(other, "function_unit", other)
     if unit is None or other is None or _text(unit) == _text(other):
         return Agreement.SAME
     measure = measure_of(_text(unit))
@@ -82,9 +94,8 @@ def agreement(unit: Any, other: Any, *, is_length: bool = False) -> Agreement:
     if measure is None or other_measure is None:
         return _by_conversion(unit, other)
     if measure.powers != other_measure.powers:
-        # Text such as "degrees K" only looks like a product.
-        is_certain = not (measure.is_product or other_measure.is_product)
-        return Agreement.DIFFERENT if is_certain else _by_conversion(unit, other)
+        may_be_phrase = measure.may_be_phrase or other_measure.may_be_phrase
+        return _by_conversion(unit, other) if may_be_phrase else Agreement.DIFFERENT
     if not math.isclose(measure.size, other_measure.size):
         return Agreement.DIFFERENT
     if measure.origin is None and other_measure.origin is None:
@@ -97,8 +108,8 @@ def agreement(unit: Any, other: Any, *, is_length: bool = False) -> Agreement:
 def _by_origin(measure: Measure, other: Measure) -> Agreement:
     if type(measure.origin) is not type(other.origin):
         return Agreement.UNKNOWN
-    if measure.origin == other.origin:
-        return Agreement.SAME
+    if measure.origin == other.origin:  # calendars drift apart, but may not have yet
+        return Agreement.SAME if measure.calendar == other.calendar else Agreement.UNKNOWN
     is_unread_date = isinstance(measure.origin, str) and ("s", 1) in measure.powers
     return Agreement.UNKNOWN if is_unread_date else Agreement.DIFFERENT
 
@@ -114,6 +125,6 @@ def _by_conversion(unit: Any, other: Any) -> Agreement:
         converted = (1 * unit).to(other if is_one_library else _text(other))
         factor = float(converted.magnitude if hasattr(converted, "magnitude") else converted.value)
     except Exception as error:  # noqa: BLE001 - each library has its own errors for a text that it cannot read
-        has_other_dimension = is_one_library and isinstance(error, TypeError)
+        has_other_dimension = is_one_library and type(error).__name__ in _CONVERSION_ERRORS
         return Agreement.DIFFERENT if has_other_dimension else Agreement.UNKNOWN
     return Agreement.SAME if math.isclose(factor, 1) else Agreement.DIFFERENT

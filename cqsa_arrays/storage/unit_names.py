@@ -13,6 +13,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+# Follows a unit of time whose attribute ``calendar`` is not the usual one.
+CALENDAR = ", calendar "
+
 
 @dataclass(frozen=True, slots=True)
 class Measure:
@@ -21,7 +24,8 @@ class Measure:
     size: float
     powers: frozenset[tuple[str, int]]
     origin: np.datetime64 | str | None = None
-    is_product: bool = False
+    calendar: str = ""
+    may_be_phrase: bool = False  # text such as "degrees K" only looks like a product
 
 
 def _measure(size: float, origin: str | None = None, **powers: int) -> Measure:
@@ -68,6 +72,8 @@ _WITHOUT_PREFIXES = {
     ("", "arcminute arcmin"): _measure(_DEGREE / 60, rad=1),
     ("", "arcsecond arcsec"): _measure(_DEGREE / 3600, rad=1),
     ("mb", ""): _measure(1e2, kg=1, m=-1, s=-2),
+    ("", "delta_degree_celsius delta_degc"): _measure(1, K=1),
+    ("", "delta_degree_fahrenheit delta_degf"): _measure(5 / 9, K=1),
     ("K", "kelvin degk"): _measure(1, "absolute zero", K=1),
     ("\u00b0C", "celsius degc deg_c degree_c degrees_c degree_celsius degrees_celsius"): _measure(1, "Celsius", K=1),
     ("\u00b0F", "fahrenheit degf deg_f degree_fahrenheit degrees_fahrenheit"): _measure(5 / 9, "Fahrenheit", K=1),
@@ -102,12 +108,13 @@ def measure_of(text: str) -> Measure | None:
     >>> measure_of("km/h").size == 1000 / 3600, measure_of("furlong")
     (True, None)
     """
+    text, _, calendar = text.partition(CALENDAR)
     step, *since = re.split(r"\s+since\s+", text.strip(), maxsplit=1, flags=re.IGNORECASE)
     measure = _word(step) or _product(step)
     if measure is None or not since:
         return measure
     origin = _date(since[0])
-    return replace(measure, origin=since[0] if origin is None else origin)
+    return replace(measure, origin=since[0] if origin is None else origin, calendar=calendar)
 
 
 def _word(word: str) -> Measure | None:
@@ -130,7 +137,8 @@ def _product(text: str) -> Measure | None:
         size *= measure.size**power
         powers.update({base: power * own for base, own in measure.powers})
         position = factor.end()
-    return Measure(size, frozenset(item for item in powers.items() if item[1]), is_product=True)
+    has_only_words = all(word.isalpha() for word in text.split())
+    return Measure(size, frozenset(item for item in powers.items() if item[1]), may_be_phrase=has_only_words)
 
 
 def _date(text: str) -> np.datetime64 | None:

@@ -189,3 +189,12 @@ def test_lazy_bfloat16_and_fill_values():
     np.testing.assert_array_equal(on_cluster(q, q, q), cqsa.attention(q, q, q), strict=True)
     marked = xarray.DataArray(X, attrs={"_FillValue": X[1, 3, 0]})
     assert np.argwhere(np.isnan(on_cluster(marked, out="marked.h5")[..., 0])).tolist() == [[1, 3]]
+
+
+def test_copies_do_not_lose_units_or_the_names_of_levels():
+    grid = xarray.DataArray(np.arange(9.0).reshape(3, 3), {"y": range(3), "x": range(3)}, attrs={"units": "km"})
+    k = grid.stack(point=("y", "x"))
+    with pytest.raises(cqsa.ArgumentError, match=r"levels \('x', 'y'\)"):
+        on_cluster(k, k, grid.stack(point=("x", "y")))
+    with pytest.raises(cqsa.ArgumentError, match="found the unit 'm'"):
+        on_cluster(k.assign_attrs(units="m"), k, k, score=cqsa.gaussian(1.0))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import traceback
 
+from .tree import MAX_OPERATIONS
+
 _TOKENS = "query and key are the numbers of two tokens, not their vectors"
 _VECTORS = f"{_TOKENS}. Those enter a score as product, or as squared_distance, whose root is the distance."
 TABLE = (
@@ -40,6 +42,9 @@ _STEPS = {
     **dict.fromkeys(("np.matmul", "np.dot", "np.sum", "np.norm", "np.einsum", "the attribute .sum"), _VECTORS),
     "np.divide": "Divide with //, or multiply the other side.",
     "the attribute .astype": "Leave it out: a comparison counts as 0 or 1.",
+    f"more than {MAX_OPERATIONS} operations": (
+        "A value that is used twice counts twice. np.clip, // and != are two operations; % uses its operands twice."
+    ),
     "the number inf": "Leave that limit out, or pass None to np.clip.",
     "the number nan": "A score of -np.inf hides a pair.",
     "a condition of Python, such as if, and, min(...)": (

@@ -154,8 +154,9 @@ def _fill_masked(block: np.ndarray, argument: str) -> np.ndarray:
 def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Like ``read_slice``, but masked elements stay masked."""
     with read_errors(argument, key):
-        if library_of(array) == "h5py" and hasattr(array, "attrs"):
-            refuse_placeholder(array, argument)
+        if library_of(array) == "h5py":
+            dataset = viewed_dataset(array)
+            refuse_placeholder(array if dataset is None else dataset, argument)
         block = _stored_slice(array, key, argument)
     marks = missing_marks(array, argument)
     if marks:

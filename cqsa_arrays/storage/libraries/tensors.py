@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
 from ...system.errors import ArgumentError
@@ -23,10 +24,10 @@ _TRACERS = {"Tracer": _JAX_REMEDY, "Proxy": _TORCH_REMEDY, "FakeTensor": _TORCH_
 def refuse_unreadable(array: Any, argument: str) -> None:
     """Raise ArgumentError if ``array`` is traced, or is a tensor that does not store its values as plain elements."""
     kind = type(array)
-    for base in kind.__mro__:
-        if base.__name__ in _TRACERS and base.__module__.startswith(("jax.", "torch.")):
-            found = f"a {kind.__name__}, which stands for an array while a function is traced"
-            raise ArgumentError(argument, found, "an array with values", _TRACERS[base.__name__])
+    tracer_remedy = _remedy_for_tracer(array.__class__)
+    if tracer_remedy is not None:
+        found = f"a {kind.__name__}, which stands for an array while a function is traced"
+        raise ArgumentError(argument, found, "an array with values", tracer_remedy)
     if not hasattr(kind, "untyped_storage"):
         return
     torch = sys.modules.get("torch")
@@ -41,9 +42,16 @@ def refuse_unreadable(array: Any, argument: str) -> None:
         raise ArgumentError(argument, found, "stored elements", _memory_advice(array, argument))
 
 
+@lru_cache
+def _remedy_for_tracer(kind: type) -> str | None:
+    """Return the remedy if ``kind`` is one of the ``_TRACERS``, or derives from one."""
+    names = (base.__name__ for base in kind.__mro__ if base.__module__.startswith(("jax.", "torch.")))
+    return next((_TRACERS[name] for name in names if name in _TRACERS), None)
+
+
 def is_recording(torch: Any) -> bool:
     """Whether PyTorch records the operations on real tensors, as ``jit.trace`` and ``make_fx`` do."""
-    if torch.jit.is_tracing():  # an autograd.Function, which turns off forward gradients, is recorded as a whole
+    if torch._C._is_tracing():  # an autograd.Function, which turns off forward gradients, is recorded as a whole
         return bool(torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
     proxies = sys.modules.get("torch.fx.experimental.proxy_tensor")
     return proxies is not None and torch._C._len_torch_dispatch_stack() > 0 and proxies.get_proxy_mode() is not None

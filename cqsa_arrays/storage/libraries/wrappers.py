@@ -39,7 +39,7 @@ def unit_of(array: Any) -> Any:
         for name in ("unit", "units"):
             unit = getattr(array, name, None)
             if isinstance(unit, (str, bytes, list, tuple)) or type(unit) is np.ndarray:
-                return stated_unit({"units": unit})
+                return stated_unit({"units": unit, "calendar": getattr(array, "calendar", None)})
             if is_unit(unit) and not callable(unit):
                 return unit
     attributes = getattr(array, "attrs", None)
