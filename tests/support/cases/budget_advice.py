@@ -20,7 +20,7 @@ def random_call(seed, new_array):
     dtype = pick(rng, ["f2", "f4", "f8"])
     dim = pick(rng, [8, 64, 200])
     value_dim = pick(rng, [dim, 16, 300])
-    queries = pick(rng, [100, 3000, 40_000])
+    queries = pick(rng, [100, 3000, 200_000])
     keys = queries if name == "linear_attention" else pick(rng, [queries, 500, 60_000])
     q, k, v, gradient = (2, queries, dim), (2, keys, dim), (2, keys, value_dim), (2, queries, value_dim)
     shapes = {
@@ -30,7 +30,7 @@ def random_call(seed, new_array):
     arguments = [new_array(shape, dtype) for shape in shapes.get(name, (q, k, v))]
     budgets = {
         "memory": pick(rng, [None, 1, 300_000, 4 << 20, 64 << 20]),
-        "host_memory": pick(rng, [None, 1, 16 << 20, 80 << 20]),
+        "host_memory": pick(rng, [None, 1, 16 << 20, 60 << 20, 60 << 20]),
     }
     return getattr(getattr(cqsa, name), "plan", cqsa.plan), arguments, budgets
 
