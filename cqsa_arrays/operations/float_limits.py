@@ -20,22 +20,29 @@ from ..scoring.scores.score import DotProduct, Score
 OVERFLOW_MARGIN = 2.0
 # A formula has left the range if that changes its score by more than this share.
 _FORMULA_CHANGE = 2.0**-24
+# No kernel that splits weights has more keys in a tile.
+_SPLIT_TILE_KEYS = 64
 
 
 @dataclass(frozen=True, slots=True)
 class FloatLimits:
-    """The ``largest`` number of a kernel's sums, and the ``step`` between its subnormal numbers.
+    """The ``largest`` number of a kernel's sums, and the smallest normal one, ``tiny``.
 
-    The next three are relative to the largest weight of a row. A weight below ``min_weight`` may count as 0. Each
-    weight may be off by ``weight_step``, and its product with a value by ``term_step``.
+    Underflow may move a number by ``step``. The next three are relative to the largest weight of a row: a weight below
+    ``min_weight`` may count as 0, each weight may be off by ``weight_step``, and its product with a value by
+    ``term_step``.
+
+    With ``splits_weights``, attention may split float32 weights into two float16 parts; see ``split_errors``.
     """
 
     largest: float
+    tiny: float
     step: float
     min_weight: float
     weight_step: float
     term_step: float
     on_gpu: bool
+    splits_weights: bool
 
 
 def float_limits(arithmetic: str, *, on_gpu: bool) -> FloatLimits:
@@ -43,16 +50,39 @@ def float_limits(arithmetic: str, *, on_gpu: bool) -> FloatLimits:
 
     The limits of weights are twice those in the manual, because kernels decide by rounded scores.
     """
-    is_wide = arithmetic == "float64"
-    info = np.finfo(np.float64 if is_wide else np.float32)
-    step = float(info.smallest_subnormal)
-    min_weight = 2.0**-959 if is_wide else 2.0**-99
-    term_step = step
-    if on_gpu:  # its largest weight is far below 1, so that sums cannot overflow
-        min_weight = 2.0**-959 if is_wide else 2.0**-89
-        term_step = step * (2.0**40 if is_wide else 2.0**26)
-    weight_step = 2.0**-36 if arithmetic == "float16" else 0.0
-    return FloatLimits(float(info.max), step, min_weight, weight_step, term_step, on_gpu)
+    info = np.finfo(np.float64 if arithmetic == "float64" else np.float32)
+    step = term_step = float(info.smallest_subnormal)
+    min_weight = 2.0**-959 if arithmetic == "float64" else 2.0**-99
+    # On a GPU, the largest weight of a row is far below 1, so that sums cannot overflow. Small terms underflow earlier.
+    if on_gpu and arithmetic == "float64":
+        term_step = 2.0**40 * step
+    elif on_gpu:
+        step = float(info.tiny)  # subnormal float32 numbers are flushed to 0
+        min_weight = term_step = 2.0**-89
+    return FloatLimits(
+        largest=float(info.max),
+        tiny=float(info.tiny),
+        step=step,
+        min_weight=min_weight,
+        weight_step=2.0**-36 if arithmetic == "float16" else 0.0,
+        term_step=term_step,
+        on_gpu=on_gpu,
+        splits_weights=on_gpu and arithmetic == "float32",
+    )
+
+
+def split_errors(weights: np.ndarray) -> np.ndarray:
+    """Return what the ``weights`` (..., n) of consecutive keys, at most 1, may lose in two float16 parts.
+
+    The parts resolve 2^-39 of the largest weight in their tile, and keep at least 11 bits of each weight.
+    """
+    keys = weights.shape[-1]
+    maxima = np.maximum.reduceat(weights, np.arange(0, keys, _SPLIT_TILE_KEYS), axis=-1)
+    # A kernel's tile lies within a group of keys and its two neighbours. Those beyond the ends may have any weight.
+    padded = np.pad(maxima, [*[(0, 0)] * (weights.ndim - 1), (1, 1)], constant_values=1.0)
+    maxima = np.maximum(maxima, np.maximum(padded[..., :-2], padded[..., 2:]))
+    maxima[..., -2:] = 1.0  # the last group may be short
+    return np.minimum(2.0**-11 * weights, 2.0**-39 * np.repeat(maxima, _SPLIT_TILE_KEYS, axis=-1)[..., :keys])
 
 
 def base_factors(score: Score, dim: int) -> tuple[float, float]:
@@ -152,7 +182,7 @@ def _leaves_range(formula: Node, variables: Mapping[str, Any], limits: FloatLimi
         value = np.asarray(FUNCTIONS[node[0]](*map(limited, node[1:])), float)
         sizes = np.abs(value)
         overflows = (sizes > limits.largest) & (sizes < np.inf)
-        underflows = (sizes < 2.0**25 * limits.step) & (sizes > 0)  # exponentials flush the smallest normal numbers
+        underflows = (sizes < 4 * limits.tiny) & (sizes > 0)  # exponentials flush the smallest normal numbers
         if not (overflows.any() or underflows.any()):
             return value
         has_left = True

@@ -290,22 +290,25 @@ class Layer(BlockReduction):
         weight_names = [declared.name for declared in self.inputs if declared.along == WHOLE]
         weights = {name: read_tokens(inputs[name], 0, 0, np.arange(inputs[name].shape[2])) for name in weight_names}
         residual = _read_rows(inputs["residual"], rows) if "residual" in self.given else 0.0
-        expected = self.expected(_read_rows(inputs["x"], rows), residual, rows, weights, sample.arithmetic)
+        x = _read_rows(inputs["x"], rows)
+        expected = self.expected(x, residual, rows, weights, sample.arithmetic, on_gpu=sample.on_gpu)
         shape = expected.values.shape
         if self.join_heads and not self.split_heads:  # a file of three axes is opened as (heads, tokens, dim)
             shape = 1, shape[0], *shape[2:]
         return {"out": expected.reshaped(shape)}
 
     def expected(
-        self, x: np.ndarray, residual: Any, tokens: np.ndarray, weights: Mapping[str, Any], arithmetic: str
-    ) -> Expected:
+        self, x: np.ndarray, residual: Any, tokens: np.ndarray, weights: Mapping[str, Any], arithmetic: str, *,
+        on_gpu: bool,
+    ) -> Expected:  # fmt: skip
         """Return the results of ``x``, (batch, heads, tokens, dim) in float64, and the allowed error of each row."""
         terms = max((weights[name].shape[1] for name in self.matrices if name in weights), default=0)
-        rounding = Rounding(arithmetic, terms, (len(x), len(tokens)))
+        rounding = Rounding(arithmetic, terms, (len(x), len(tokens)), on_gpu=on_gpu)
         values, errors = self.exact(x.swapaxes(1, 2), tokens, weights, rounding)
         shape = len(x), len(tokens), self.mixed_heads or x.shape[1], -1
         values = values.reshape(shape).swapaxes(1, 2) + residual
         errors = errors.reshape(shape).swapaxes(1, 2) + rounding.of_operand(residual) + 2 * np.abs(values)
+        errors += 2 * rounding.underflow
         allowed = np.hypot.reduce(rounding.unit * np.nan_to_num(errors, posinf=0), axis=3)
 
         # In units of roundoff, the errors are a few times the sum of the absolute terms.

@@ -8,7 +8,7 @@ import ml_dtypes
 import numpy as np
 
 from ..exact import unit_roundoff
-from ..float_limits import OVERFLOW_MARGIN
+from ..float_limits import OVERFLOW_MARGIN, float_limits
 
 
 class Rounding:
@@ -18,19 +18,21 @@ class Rounding:
     a result that has come near the largest number of its type.
     """
 
-    def __init__(self, arithmetic: str, terms: int, tokens: tuple[int, int]) -> None:
+    def __init__(self, arithmetic: str, terms: int, tokens: tuple[int, int], *, on_gpu: bool) -> None:
         sums = "float64" if arithmetic == "float64" else "float32"
         self.unit = unit_roundoff(sums)
-        self.largest_sum = float(np.finfo(sums).max)
+        limits = float_limits(sums, on_gpu=on_gpu)
+        self.largest_sum = limits.largest
+        self.underflow = limits.step / self.unit
         self.may_overflow = np.zeros(tokens, bool)
         self._stored = arithmetic if terms else sums  # 16-bit products round their operands and results to 16 bits
-        self._underflow = terms * (float(np.finfo(sums).smallest_subnormal) / self.unit)
+        self._terms = terms
 
     def __call__(self, results: np.ndarray) -> Any:
         """Return the errors that storing adds to ``results``, which have one or more rows for each token."""
         is_in_range = np.abs(results) < float(ml_dtypes.finfo(self._stored).max) / OVERFLOW_MARGIN
         self.may_overflow |= ~is_in_range.reshape(*self.may_overflow.shape, -1).all(axis=2)
-        return self.of_operand(results) + self._underflow
+        return self.of_operand(results) + self._terms * self.underflow
 
     def of_operand(self, operand: Any) -> Any:
         """Return the errors of a bias or residual. Twice the bound of one rounding covers a sum of a few."""

@@ -94,7 +94,7 @@ def _mismatch(layer: Layer, dtype: str, result: str, probe: Probe) -> str:
     exact = {name: array[views[name]].astype(np.float64) for name, array in arrays.items()}
     exact_weights = {name: exact[name][0, 0] for name in weights}
     residual = exact["residual"] if has_residual else np.zeros_like(exact["residual"])
-    expected = layer.expected(exact["x"], residual, np.arange(tokens), exact_weights, dtype)
+    expected = layer.expected(exact["x"], residual, np.arange(tokens), exact_weights, dtype, on_gpu=True)
     values, allowed = expected.values, expected.allowed
 
     computed = uploaded["out"].get()[views["out"]].astype(np.float64)

@@ -30,6 +30,11 @@ SUM_ROUNDINGS = 3
 TERM_ROUNDINGS = 2
 # The place of the magnitudes among the sums.
 _MAGNITUDES = 2
+# The smallest normal float16, and the error of rounding a smaller number.
+_MIN_NORMAL_HALF = 2.0**-14
+_HALF_STEP = 2.0**-25
+# Tensor cores take this many keys at once.
+_TILE_KEYS = 32
 FEATURE_MAPS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "elu": lambda x: np.exp(np.minimum(x, 0)) + np.maximum(x, 0),
     "relu": lambda x: np.maximum(x, 0),
@@ -47,7 +52,8 @@ class _KeyHead:
     """Sums the keys of one head with one decay.
 
     Sums are (3, D, Dv + 1): those of the signed terms, those of the absolute terms, and magnitudes. The last column is
-    for the weights. With 16-bit arithmetic, a fourth matrix has the sums of the squared terms.
+    for the weights. With 16-bit arithmetic, a fourth matrix has the sums of the squared terms, and a fifth what the
+    absolute terms lose because their features are subnormal.
 
     The magnitudes are the sums of (1 + the largest feature of a key) (1 + |value|), without decay. They bound what a
     kernel multiplies by a number that underflows, and what may overflow.
@@ -65,8 +71,9 @@ class _KeyHead:
         self._span = min(self._k.shape[2], SPAN_ELEMENTS // max(self._k.shape[3], self._v.shape[3]))
         self._powers = decay ** np.arange(self._span - 1.0, -1, -1)
         self._has_squares = _has_16_bits(sample)
+        self._feature_error = _feature_error(sample, feature_map)
         # Squared terms decay twice as fast.
-        self._exponents = np.array([1, 1, 0, 2] if self._has_squares else [1, 1, 0])[:, None, None]
+        self._exponents = np.array([1, 1, 0, 2, 1] if self._has_squares else [1, 1, 0])[:, None, None]
 
     def sums(self, bounds: list[Range], take: Callable[[Range, np.ndarray], None]) -> None:
         """Call ``take`` with growing ranges of keys and their sums. The sorted ``bounds`` are among these ranges."""
@@ -130,8 +137,12 @@ class _KeyHead:
         # The sums of absolute values and of squares bound the rounding errors.
         sums = [(products, weights), (absolute_products, absolute_weights), magnitudes]
         if self._has_squares:
+            losses = np.zeros_like(products), np.zeros_like(weights)
+            if self._feature_error and features.min() < _MIN_NORMAL_HALF:
+                errors = _subnormal_errors(features, self._feature_error)
+                losses = np.dot(errors.T, values), np.dot(powers, errors)
             np.square(features, out=features)
-            sums.append((np.dot(features.T, np.square(values, out=values)), np.dot(powers**2, features)))
+            sums += [(np.dot(features.T, np.square(values, out=values)), np.dot(powers**2, features)), losses]
         return np.array(list(map(np.column_stack, sums)))
 
 
@@ -143,6 +154,15 @@ def _magnitudes(features: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, n
         sums = np.dot(peaks, np.abs(finite(values)))
     dim = features.shape[1]
     return np.tile(sums + peaks.sum(), (dim, 1)), np.full(dim, 2 * peaks.sum())
+
+
+def _feature_error(sample: Sample, feature_map: str) -> float:
+    """Return the error of a subnormal feature on tensor cores. Other maps than "elu" give numbers that 16 bits hold."""
+    return _HALF_STEP if (sample.arithmetic, feature_map) == ("float16", "elu") else 0.0
+
+
+def _subnormal_errors(features: np.ndarray, error: float) -> np.ndarray:
+    return np.where(features < _MIN_NORMAL_HALF, np.minimum(np.abs(features), error), 0.0)
 
 
 def _has_16_bits(sample: Sample) -> bool:
@@ -158,6 +178,7 @@ def exact_rows(
     _, _, tokens, width = sample.inputs.v.shape
     rows = sample.rows(queries)
     has_16_bits = _has_16_bits(sample)
+    feature_error = _feature_error(sample, feature_map)
     group_heads = heads // decays.size  # a group is the query heads that share a key head and a decay
     # The signed sums, the absolute sums, the magnitudes, and for 16 bits the error of tensor cores in unit roundoffs.
     sums = np.zeros((4 if has_16_bits else 3, batch, heads, len(rows), width + 1))
@@ -175,12 +196,20 @@ def exact_rows(
             indices = rows_by_keys.get(keys)
             if indices:
                 if has_16_bits:
-                    signed, absolute, magnitudes, squares = total
+                    signed, absolute, magnitudes, squares, losses = total
                     tensor_errors = SUM_ROUNDINGS * abs(signed) + TERM_ROUNDINGS * squares**0.5
+                    tensor_errors += losses / unit_roundoff(sample.arithmetic)
                     total = np.array([signed, absolute, magnitudes, tensor_errors])
                 # The decay from the last key to the query cancels if rows are normalized.
                 gaps = 0 if normalize else rows[indices, None] + offsets[b % len(offsets)] + 1 - keys.stop
                 products = features[:, :, indices] @ total[:, None]
+                if has_16_bits and feature_error:  # the features of the queries may be subnormal, too
+                    query_losses = _subnormal_errors(q[:, indices], feature_error) @ absolute
+                    products[-1] += query_losses / unit_roundoff(sample.arithmetic)
+                if sample.arithmetic == "float16" and decay < 1:  # and so may a value after its decay within a tile
+                    tile_factor = 1 / max(decay**_TILE_KEYS, 1 / _TILE_KEYS)
+                    value_losses = np.minimum(products[1], tile_factor * _HALF_STEP * products[1, ..., -1:])
+                    products[-1] += value_losses / unit_roundoff(sample.arithmetic)
                 products[np.arange(len(products)) != _MAGNITUDES] *= decay**gaps
                 sums[:, b][:, query_heads.slice, indices] = products
             sample.progress((b * decays.size + group + keys.stop / tokens) / (batch * decays.size))

@@ -7,11 +7,13 @@ from dataclasses import dataclass
 import numpy as np
 
 from ...exact import finite
-from ...float_limits import FloatLimits
+from ...float_limits import FloatLimits, split_errors
 from .block_sums import Scores
 
 # Above this many steps, a float16 weight has all its digits.
 _SUBNORMAL_STEPS = 2.0**11
+# So has a larger weight in two float16 parts.
+_MIN_SPLIT_WEIGHT = 2.0**-17
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -44,8 +46,13 @@ class RangeErrors:
         block.largest_value[...] = largest_value
         for errors in (block.below, block.above):
             errors += min(limits.term_step, largest_value) * len(values)
-        if not weights.min() >= max(limits.min_weight, _SUBNORMAL_STEPS * limits.weight_step):
-            block._add_small_weights(weights, values, limits)
+        smallest = np.fmin.reduce(weights, axis=None)
+        if smallest < limits.min_weight:
+            block._add_flushed(weights, finite(values), limits.min_weight)
+        if smallest < _SUBNORMAL_STEPS * limits.weight_step:
+            block._add_rounded(np.minimum(finite(weights), limits.weight_step), finite(values))
+        if smallest < _MIN_SPLIT_WEIGHT and limits.splits_weights:
+            block._add_rounded(split_errors(finite(weights)), finite(values))
         if pairs.overflows is not None:
             visible = True if pairs.visible is None else pairs.visible
             errors = 2 * score_error * finite(pairs.sizes + np.abs(pairs.scores))
@@ -54,19 +61,18 @@ class RangeErrors:
             block.is_unbounded[...] = (pairs.overflows.may_drop & visible & ~is_negligible).any(axis=-1)
         return block
 
-    def _add_small_weights(self, weights: np.ndarray, values: np.ndarray, limits: FloatLimits) -> None:
-        if limits.weight_step:  # subnormal weights are rounded up or down
-            errors = np.minimum(finite(weights), limits.weight_step) @ np.abs(finite(values))
-            self.below[...] += errors
-            self.above[...] += errors
-            return
-        # A weight that counts as 0 takes its term away, so the sign of its value tells which way the sum moves.
-        is_flushed = (weights > 0) & (weights < limits.min_weight)
+    def _add_flushed(self, weights: np.ndarray, values: np.ndarray, min_weight: float) -> None:
+        """A weight that counts as 0 takes its term away, so the sign of its value tells which way the sum moves."""
+        is_flushed = (weights > 0) & (weights < min_weight)
         if is_flushed.any():
             flushed = np.where(is_flushed, weights, 0.0)
-            values = finite(values)
             self.below[...] += flushed @ np.maximum(values, 0)
             self.above[...] += flushed @ np.maximum(-values, 0)
+
+    def _add_rounded(self, weight_errors: np.ndarray, values: np.ndarray) -> None:
+        errors = weight_errors @ np.abs(values)
+        self.below[...] += errors
+        self.above[...] += errors
 
     def merge(self, other: RangeErrors, rows: tuple[int | slice | np.ndarray, ...]) -> None:
         """Add the keys of ``other``, which has only the ``rows`` that this index selects."""
