@@ -29,6 +29,7 @@ from ..storage import (
     common_dtype,
     element_dtype,
     target_of,
+    unconverted,
 )
 from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
@@ -77,6 +78,8 @@ def convert(
         _output_for(name, source, dtype or SUPPORTED.get(source.dtype.name, common), (units or {}).get(name))
         for name, source in sources.items()
     ]
+    for source in sources.values():
+        unconverted(source).use_scratch(os.path.dirname(os.path.abspath(out)))
     mark = _mark(sources, outputs)  # a resumed copy must have the same mark
     record = out + PART_SUFFIX + ".done"
     file, done_blocks = _open_or_create(out, outputs, mark, record, overwrite=overwrite)

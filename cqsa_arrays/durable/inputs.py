@@ -380,7 +380,7 @@ class _InputFields(Fields):
             case [str(file), str(dataset), int(size), *hashes] if len(hashes) in (1, 2) and 0 <= size < LARGEST:
                 are_hashes = all(isinstance(text, str) and _PART_HASH.fullmatch(text) for text in hashes)
                 if are_hashes and file and can_name_a_file(file) and can_name_a_file(dataset):
-                    return KnownPart(file, dataset, size, *hashes)
+                    return KnownPart(file, dataset, size, *map(str, hashes))
         raise self.wrong("parts")
 
     def _place(self, name: str) -> str | None:

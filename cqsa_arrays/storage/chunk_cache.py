@@ -126,7 +126,7 @@ class ChunkCache:
             chunk = self._decode((*slab, columns))
             pieces = Range(0, len(slab[2])).split(self._piece_tokens)
             try:
-                for entry, head, piece in itertools.product(*map(range, chunk.shape[:2]), pieces):
+                for entry, head, piece in itertools.product(range(len(slab[0])), range(len(slab[1])), pieces):
                     position = self._position(slot, columns, entry, head, piece.start)
                     file.write_from(np.ascontiguousarray(chunk[entry, head, piece.slice]), position)
             except StorageError:

@@ -22,7 +22,7 @@ from .named import Opener
 from .parts.joining import check_fit, token_spans
 from .parts.patterns import is_pattern, matches
 from .placeholders import DIMENSION_MARK
-from .references import parse_reference, split_reference
+from .references import Reference, parse_reference, split_reference
 from .stored_array import JOINED, VIRTUAL, WHOLE_FILE, StoredArray
 from .zarr import store as zarr_store
 
@@ -110,8 +110,10 @@ def describe(path: str | os.PathLike[str], *, locking: Locking = None, follow_li
     >>> print(describe("qkv.h5"))                                     # doctest: +SKIP
     """
     path = os.fspath(path)
-    if is_pattern(split_reference(path)[0]):
-        return _describe_parts(path, locking, follow_links)
+    if not os.path.exists(path):
+        reference = parse_reference(path, locking)
+        if reference.transposed or is_pattern(reference.path):
+            return _describe_joined(path, reference, Opener(None, locking, "path", follow_links))
     for describe_format in (_describe_shards, _describe_flat, _describe_zarr):
         info = describe_format(path)
         if info is not None:
@@ -128,21 +130,21 @@ def describe(path: str | os.PathLike[str], *, locking: Locking = None, follow_li
     return FileInfo(path, os.stat(path).st_size, rows, attributes)
 
 
-def _describe_parts(reference: str, locking: Locking, follow_links: bool) -> FileInfo:
-    """Describe the array that a pattern names, or else those that its first file has, as joined from all files."""
-    parsed = parse_reference(reference, locking)
-    opener = Opener(locking=locking, argument="path", follow_links=follow_links)
-    files = opener.inputs_among(matches(parsed.path).files, parsed.path, parsed.name)
+def _describe_joined(text: str, parsed: Reference, opener: Opener) -> FileInfo:
+    """Describe a pattern or a name with ".T": the array that it names, or else those that its first file has."""
+    files = [parsed.path]
+    if is_pattern(parsed.path):
+        files = opener.inputs_among(matches(parsed.path).files, parsed.path, parsed.name)
     if parsed.name is not None:
         rows = [_describe_stored(parsed.name, opener.array(parsed).stored)]
     else:
         rows = []
-        for row in describe(files[0], locking=locking, follow_links=follow_links).datasets:
+        for row in describe(files[0], locking=opener.locking, follow_links=opener.follow_links).datasets:
             try:
                 rows.append(_describe_stored(row.name, opener.array(parsed._replace(name=row.name)).stored))
             except CqsaError as error:
                 rows.append(DatasetInfo(row.name, (), "-", "-", JOINED, None, 0, str(error), tuple(files)))
-    return FileInfo(reference, sum(row.stored_bytes for row in rows), tuple(rows), {})
+    return FileInfo(text, sum(row.stored_bytes for row in rows), tuple(rows), {})
 
 
 def _describe_stored(name: str, stored: StoredArray, stored_bytes: int | None = None) -> DatasetInfo:

@@ -86,7 +86,7 @@ class PartInspector:
         if not is_hdf5(path):
             return self._inspect(path, name)
         check_locking(self._locking)
-        preload(f"{__package__}.h5.lookalikes")
+        _preload_hdf5()
         from .h5.lookalikes import outline
 
         seen = outline(path, name, self._locking)
@@ -229,11 +229,15 @@ def check_locking(locking: object, argument: str = "locking") -> None:
         raise ArgumentError(argument, repr(locking), "True, False, 'best-effort' or None", remedy)
 
 
+def _preload_hdf5() -> None:
+    for name in ("links", "slabs", "stored", "chunked", "virtual", "lookalikes"):
+        preload(f"cqsa_arrays.storage.h5.{name}")
+
+
 @contextmanager
 def opened(path: str, locking: Locking) -> Iterator[h5py.File]:
     """Open the file at ``path`` for reading in h5py. Errors of h5py are raised as StorageError."""
-    for name in ("links", "slabs", "stored", "chunked", "virtual"):
-        preload(f"cqsa_arrays.storage.h5.{name}")
+    _preload_hdf5()
     from .h5.slabs import open_for_reading
 
     check_locking(locking)

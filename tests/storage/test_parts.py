@@ -12,9 +12,12 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from support.cases.part_files import FORMS, join_virtually, save, save_parts
+import xarray
+from support.cases.part_files import FORMS, join_virtually, measure_without_gpu, save, save_parts, save_virtual
 from support.command_line import environment, run_command
-from support.systems import needs_posix
+from support.fresh_process import in_fresh_process
+from support.peak import cache_kernels
+from support.systems import needs_linux, needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, Options, StorageError
@@ -185,6 +188,16 @@ def test_the_layout_of_the_call_or_of_the_names_chooses_the_axis():
     assert attend(pattern) == expected
 
 
+def test_a_part_with_its_channels_in_another_order_is_named():
+    for number, channels in enumerate((range(8), range(8), range(7, -1, -1))):
+        coordinates = {"time": 80 * number + np.arange(80), "channel": list(channels)}
+        day = xarray.DataArray(X[80 * number :][:80], coordinates, ("time", "channel"), name="x")
+        day.T.to_netcdf(f"day-{number}.nc", engine="h5netcdf")
+    assert attend("day-[01].nc:/x.T") == pytest.approx(attend(X[:160]), abs=1e-5)
+    with pytest.raises(ArgumentError, match=r"q, part .*day-2\.nc:/x"):
+        attend("day-*.nc:/x.T")
+
+
 def test_other_operations_and_parameters_take_patterns():
     pattern = save_parts(X, LENGTHS, "gzip")
     weight = X[:8]
@@ -217,6 +230,7 @@ def test_commands_take_patterns(capsys):
         assert "/k has 3 parts, from " in run_command(capsys, "info", name).out
         [row, *_] = json.loads(run_command(capsys, "info", name, "--json").out)["datasets"]
         assert (row["shape"], row["parts"][-1]) == ([240, 8], os.path.abspath("part-2.h5") + ":/k")
+    assert "8 x 30" in run_command(capsys, "info", "part-1.h5.T").out
     assert run_command(capsys, "convert", "part-*.h5", "-o", "part-all.h5").code == 0
     assert run_command(capsys, "convert", "part-*.h5", "-o", "part-all.h5", "--overwrite").code == 0
     assert np.array_equal(cqsa.open("part-all.h5").v, X)
@@ -288,6 +302,21 @@ def test_an_open_array_notices_a_rewritten_file(form, name):
     for one in arrays:
         with pytest.raises(StorageError, match=r"part-1\..*has changed since it was opened"):
             one[-1]
+
+
+@pytest.mark.slow
+@needs_linux("the peak of resident memory")
+@pytest.mark.parametrize("kind", ["npy", "gzip", "columns", "gathered"])
+def test_the_peak_stays_in_the_budget(kind):
+    x = np.random.default_rng(0).integers(0, 4, (4, 9000, 64)).astype("f4")
+    if kind == "gathered":
+        sources = [h5py.VirtualSource(save(f"half-{i}", x[i::2])[:-3], "x", x[::2].shape) for i in range(2)]
+        name = save_virtual("all.h5", x.shape, x.dtype, [(np.s_[i::2], sources[i]) for i in range(2)])
+    else:
+        name = save_parts(x, (4000, 5000), kind, axis=1)
+    cache_kernels()
+    found = in_fresh_process(measure_without_gpu, os.path.abspath(name), os.path.abspath("out.h5"), "14MiB", "auto", 2)
+    assert found["peak"] <= found["plan"] <= found["budget"]
 
 
 MANY = """

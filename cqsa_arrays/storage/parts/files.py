@@ -94,8 +94,10 @@ class PartFiles:
             whole_parts = [Span(number, 0, array.part_tokens(part)) for number, part in enumerate(array.parts)]
             if self.spans == whole_parts:
                 return ""
-        axes = [(placement.part, *placement.target, *placement.origin) for placement in array.virtual.placements]
-        numbers = [(part, [(x.start, x.block, x.count, x.stride) for x in runs]) for part, *runs in axes]
+        numbers = [
+            (placement.part, [(x.start, x.block, x.count, x.stride) for x in (*placement.target, *placement.origin)])
+            for placement in array.virtual.placements
+        ]
         return f"{numbers} {array.virtual.fill.hex()}"
 
     def expect(self, contents: Sequence[PartContent]) -> None:

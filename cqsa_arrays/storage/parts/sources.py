@@ -58,7 +58,7 @@ class PartsSource(TokenSource):
         self.description = f"{array.description}, {array.parts_summary}"
 
     @lazy_attribute
-    def identity(self) -> dict[str, object]:  # type: ignore[override]
+    def identity(self) -> dict[str, object]:
         array = self.files.array
         return {"shape": list(array.shape), "dtype": array.dtype.name, "linked_from": array.paths}
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import itertools
+import sys
 
 import h5py
 import numpy as np
+
+from support.peak import measure
 
 FORMS = ("h5", "gzip", "columns", "npy", "fortran", "npz", "safetensors", "zarr")
 
@@ -66,3 +69,9 @@ def join_virtually(path: str, array: np.ndarray, lengths, stem: str = "part") ->
         if length
     ]
     return save_virtual(path, array.shape, array.dtype, mappings)
+
+
+def measure_without_gpu(*arguments) -> dict:
+    """``measure`` for a fresh process, in which the search for a GPU must not load CuPy."""
+    sys.modules["cupy"] = None
+    return measure(*arguments)
