@@ -224,7 +224,9 @@ def opened_inputs(
     call = stored_call(path, locking)
     named = named_inputs(named or {}, call.inputs)
     arrays = {}
+    finders: dict[Locking, Finder] = {}  # a finder opens the same parts only once
     for name, known_input in call.inputs.items():
         input_locking = stored_locking(call.records[name]) if locking is None else locking
-        arrays[name] = Finder(path, "verify", input_locking, depth).find(name, known_input, named.get(name))
+        finder = finders.setdefault(input_locking, Finder(path, "verify", input_locking, depth))
+        arrays[name] = finder.find(name, known_input, named.get(name))
     return replace(call, arrays=arrays)
