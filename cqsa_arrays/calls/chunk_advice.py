@@ -18,11 +18,9 @@ def with_chunk_advice(error: BudgetError, inputs: Inputs) -> BudgetError:
     if not staging:
         return error
     name = max(staging, key=staging.__getitem__)
-    if staging[name] < MIN_SHARE * error.needed_bytes:
+    if staging[name] < MIN_SHARE * (error.needed_host_bytes or error.needed_bytes):
         return error
-    advised = BudgetError(
-        error.phrase, f" The chunks of {name} take {format_bytes(staging[name])} to decode:"
-        f" {sources[name].chunks_note}. cqsa convert makes a copy without chunks.",
-    )  # fmt: skip
-    advised.needed_bytes = error.needed_bytes
-    return advised
+    return error.with_advice(
+        f" The chunks of {name} take {format_bytes(staging[name])} to decode: {sources[name].chunks_note}. cqsa convert"
+        " makes a copy without chunks."
+    )

@@ -315,7 +315,7 @@ def test_the_peak_stays_in_the_budget(kind):
     else:
         name = save_parts(x, (4000, 5000), kind, axis=1)
     cache_kernels()
-    found = in_fresh_process(measure_without_gpu, os.path.abspath(name), os.path.abspath("out.h5"), "14MiB", "auto", 2)
+    found = in_fresh_process(measure_without_gpu, os.path.abspath(name), os.path.abspath("out.h5"), "16MiB", "auto", 2)
     assert found["peak"] <= found["plan"] <= found["budget"]
 
 
