@@ -30,7 +30,7 @@ from gpu_stages import FURTHER_STAGES, STAGES, Step
 from report import ROOT, commit, machine
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.kernels.cuda.failures import describe_machine, failures_on
+from cqsa_arrays.kernels.cuda.failures import COMPUTES_INSTEAD, describe_machine, failures_on
 from cqsa_arrays.system.codefiles import write_atomically
 from cqsa_arrays.system.devices import gpus, resolve_device
 
@@ -47,6 +47,7 @@ class Running:
     cores: set[int]
     began: float
     resources: ExitStack
+    log_start: int = 0  # earlier attempts have written the log up to here
 
     def outcome(self, deadline: float) -> str | None:
         """Return how it has ended or must end; None if it goes on."""
@@ -115,20 +116,28 @@ class Run:
         if not step.all_gpus:
             environment["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
         with open(self.folder / f"{step.name}.log", "a", encoding="utf-8") as log:
+            log_start = log.tell()
             process = subprocess.Popen(command, stdout=log, stderr=log, cwd=ROOT, env=environment, process_group=0)
         resources.callback(kill_group, process)
         if self.trial:
             step = replace(step, limit_s=None)  # emulated kernels are slow
-        return Running(step, process, cores, time.monotonic(), resources)
+        return Running(step, process, cores, time.monotonic(), resources, log_start)
 
     def _record(self, ended: Running, outcome: str) -> None:
         seconds = round(time.monotonic() - ended.began)
+        if outcome == PASSED and self._has_fallen_back(ended):  # it has timed or tested a substitute
+            outcome = FAILED
         entry = {"outcome": outcome, "exit_code": ended.process.returncode, "s": seconds}
         # A kernel that has failed is replaced by another, so that no step need notice it.
         entry["kernel_failures"] = [asdict(failure) for failure in failures_on(0)]
         self.steps[ended.step.name] = entry | self.origin
         write_atomically(self.path, json.dumps({"trial": self.trial, "steps": self.steps}, indent=1).encode())
         print(f"{ended.step.name}: {outcome} after {seconds} s", flush=True)
+
+    def _has_fallen_back(self, ended: Running) -> bool:
+        """Whether this attempt has warned of a substitute. The record of failures lacks those of the installation."""
+        log = (self.folder / f"{ended.step.name}.log").read_bytes()
+        return COMPUTES_INSTEAD.encode() in log[ended.log_start :]
 
 
 def kill_group(process: subprocess.Popen) -> None:

@@ -102,7 +102,7 @@ STAGES = {
     "check": [
         pytest_step("tests", f"-n {{cores}} -m 'not whole_gpu' --ignore={RANDOM_CALLS} tests/gpu", FEW_TESTS),
         Step("doctor", "-m cqsa_arrays doctor --check --quick --json", limit_s=400, all_gpus=True),
-        pytest_step("tests-whole-gpu", "-n 1 -m whole_gpu tests/gpu", "--collect-only", journal="tests"),
+        pytest_step("tests-whole-gpu", "-n 1 -m whole_gpu tests/gpu", "-k rows_lie_far_apart", journal="tests"),
         pytest_step("random-calls", f"-n {{cores}} {RANDOM_CALLS}", "-k 'step.cu-0'", journal="tests"),
         # Again those that have failed beside others.
         pytest_step("tests-alone", "-n 1 -m 'not whole_gpu' tests/gpu", FEW_TESTS, journal="tests"),

@@ -16,7 +16,7 @@ from ..storage import is_on_gpu
 from ..storage.partfile import PASSES_SUFFIX
 from ..system.errors import BudgetError, CqsaError, GpuKernelError
 from ..system.gpu_scope import is_cupy
-from ..system.units import format_bytes
+from ..system.units import format_bytes, parse_bytes
 from ..system.wording import Choice
 from .out_arrays import check_arrays, dtype_of, given_arrays
 from .placement import BEGUN_THERE, device_for, may_leave_gpu, place
@@ -160,12 +160,22 @@ def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[
     try:
         return _plan_with_changes(request, passes, stack)
     except BudgetError as error:
-        if not _fits_with_output_file(request):
-            raise
+        raise _with_advice(error, request, passes) from None
+
+
+def _with_advice(error: BudgetError, request: Request, passes: list[Pass]) -> BudgetError:
+    """Add what the planner of one pass cannot know: that a second budget is too small, or that a file would help."""
+    budgets = {"memory": request.memory, "host_memory": request.options.host_memory}
+    is_too_small = [size is not None and parse_bytes(size, name) < error.needed_bytes for name, size in budgets.items()]
+    if all(is_too_small) and not passes[0].gpus:
+        both = Choice("memory", error.needed_bytes), " and ", Choice("host_memory", error.needed_bytes, rare=True)
+        error = error.with_advice(" Both budgets bound the CPU, so pass ", *both, ".")
+    if _fits_with_output_file(request):
         outputs = [output for checked in passes for output in checked.outputs]
         size = format_bytes(sum(output.size_bytes for output in outputs if output.name in request.reduction.returns))
-        advice = " Or pass ", Choice("out", EXAMPLE_OUT), f": then the result, {size}, is not in memory."
-        raise error.with_advice(*advice) from None
+        out = Choice("out", EXAMPLE_OUT)
+        error = error.with_advice(" Or pass ", out, f": then the result, {size}, is not in memory.")
+    return error
 
 
 def _fits_with_output_file(request: Request) -> bool:

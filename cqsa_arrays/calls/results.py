@@ -34,7 +34,7 @@ from ..storage.adapters import is_plain
 from ..storage.dimensions import with_row_labels
 from ..storage.dtypes import dtype_name
 from ..storage.libraries.results import empty_for
-from ..system.gpu_scope import gpu_scope, is_cupy, scope_of
+from ..system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
 from .arguments import FLOATS, check_out_path, compute_dtype, named_array, resolve_dtype
 from .out_arrays import check_arrays, copy_result, dtype_of, given_arrays
 from .request import Job, Pass, Request
@@ -127,25 +127,7 @@ def gpu_of_results(checked: Pass) -> int | None:
         return next((array.device.id for array in given_arrays(request.out) if is_cupy(array)), None)
     if request.state.earlier_place == "host":
         return None
-    index = unconverted(checked.rows).device_index
-    # A result that belongs on the host may not fit the GPU. So the others wait there too, for ``result_for_caller``.
-    if index is not None and any(_gpu_of_input(checked, output) is None for output in _returned_outputs(checked)):
-        return None
-    return index
-
-
-def _returned_outputs(checked: Pass) -> list[Output]:
-    """Return the outputs of a pass that the caller gets as arrays like its inputs."""
-    reduction = checked.request.reduction
-    if not reduction.keeps_library:
-        return []
-    return [output for output in checked.outputs if output.name in reduction.returns]
-
-
-def _gpu_of_input(checked: Pass, output: Output) -> int | None:
-    """Return the GPU of the input whose place and library a new ``output`` takes, such as v for dv."""
-    name, _ = checked.request.reduction.labelled_like(output.name)
-    return unconverted(checked.inputs[name]).device_index
+    return unconverted(checked.rows).device_index
 
 
 def describe_result(checked: Pass) -> Result:
@@ -303,9 +285,9 @@ def result_for_caller(checked: Pass, output: Output, array: Any) -> Any:
     if request.out is not None or not reduction.keeps_library or request.state.earlier_place == "host":
         return array
 
-    if output.name in reduction.returns:
-        array = _on_gpu(array, output, _gpu_of_input(checked, output))
     row_input, feature_input = reduction.labelled_like(output.name)
+    if output.name in reduction.returns:  # a pass has all its results in one place, but dv belongs where v is
+        array = _moved(array, output, unconverted(checked.inputs[row_input]).device_index)
     row_array = request.argument(row_input)
     if is_plain(row_array):  # it has no names or labels, only a library
         return like(array, row_array)
@@ -317,9 +299,11 @@ def result_for_caller(checked: Pass, output: Output, array: Any) -> Any:
     return with_row_labels(array, output.layout, given[row_input], source, _new_axes(reduction, feature_input))
 
 
-def _on_gpu(array: Any, output: Output, index: int | None) -> Any:
-    """Return the result ``array`` on GPU ``index``, as a copy unless it is there. None leaves it where it is."""
-    if index is None or (is_cupy(array) and array.device.id == index):
+def _moved(array: Any, output: Output, index: int | None) -> Any:
+    """Return the result ``array`` on GPU ``index``, or on the host for None. It is copied unless it is there."""
+    if index is None:
+        return to_host(array)
+    if is_cupy(array) and array.device.id == index:
         return array
     with gpu_scope(index):
         arrays, _ = result_arrays([output], None, on_gpu=True, model=None)

@@ -73,7 +73,9 @@ def no_kernel_fails(request, monkeypatch, tmp_path_factory):
     monkeypatch.setattr(failures, "_UNSAVED", {})
     failures._warn_once.cache_clear()
     yield
-    assert file.load() is None or "sabotage" in request.fixturenames, file.load()
+    if "sabotage" not in request.fixturenames:
+        assert file.load() is None, file.load()
+        assert not failures._warn_once.cache_info().currsize, "a kernel was replaced: see the logged warning"
 
 
 @pytest.fixture(autouse=True)

@@ -52,6 +52,17 @@ def test_a_step_that_fails_or_hangs_is_recorded_and_the_others_run(run, runner, 
     assert gpu.model in recorded["gpus"][0]
 
 
+def test_a_step_that_falls_back_fails_until_it_does_not(run, runner):
+    assert run({"only": [step("timed", f"print('The CPU {runner.COMPUTES_INSTEAD}')")]}) == (1, {"timed": "failed"})
+    assert run({"only": [step("timed", "pass")]}, "--retry") == (0, {"timed": "passed"})
+
+
+def test_steps_share_their_compiled_kernels(run, tmp_path, monkeypatch):
+    monkeypatch.delenv("CUPY_CACHE_DIR", raising=False)
+    run({"only": [step("cache", "import os; print(os.environ['CUPY_CACHE_DIR'])")]})
+    assert (tmp_path / "cache.log").read_text().strip() == os.path.expanduser("~/.cupy/kernel_cache")
+
+
 def test_a_run_continues_where_it_was_cut_off(run, runner, tmp_path, monkeypatch):
     first = [step("good", "print('once')"), step("bad", "exit('again')")]
     assert run({"first": first}) == (1, {"good": "passed", "bad": "failed"})

@@ -35,3 +35,4 @@ def test_the_host_budget_is_enough_for_every_pass():
 def test_on_the_cpu_the_budget_that_is_too_small_is_named():
     x = zeros((1000, 8), "f4")
     assert follow_advice(cqsa.plan, (x, x, x), "cpu", {"memory": 1 << 30, "host_memory": 1}) == ["host_memory"]
+    assert follow_advice(cqsa.plan, (x, x, x), "cpu", {"memory": 2, "host_memory": 1}) == ["host_memory", "memory"]

@@ -20,7 +20,7 @@ from ...system.gpu_health import MIN_NVRTC, REINSTALL, newer_compiler_advice
 from ...system.platforms import host
 from ...version import __version__
 from .cache import cache_file
-from .failures import cuda_failure, passing_failure, record_failure, require_no_failure
+from .failures import cuda_failure, record_failure, require_no_failure, transient_failure
 from .source import flattened
 from .variant import Variant
 
@@ -53,7 +53,7 @@ def load(variant: Variant, device_index: int) -> LoadedKernel:
         code = compiled(text, options, log_compilation)
     except CompilerError as error:
         cause = f"the compiler does not work: {shorten(str(error), 300)}{_old_compiler_advice()}"
-        raise passing_failure(device_index, cause.rstrip("."), REINSTALL) from error
+        raise transient_failure(device_index, cause.rstrip("."), REINSTALL) from error
     except KernelError as error:
         log = str(error.phrase)
         cause = f"{name} does not compile: {_first_error(log)}{_old_compiler_advice()}"

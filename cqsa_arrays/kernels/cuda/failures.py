@@ -28,6 +28,8 @@ from .cache import cache_file
 
 logger = logging.getLogger("cqsa_arrays")
 REPORT = "Please report this with the output of cqsa doctor --check --json."
+# Every warning of a substitute has these words.
+COMPUTES_INSTEAD = "computes instead, which may be several times slower"
 LIFETIME_DAYS = 7
 _DAY_S = 24 * 3600
 
@@ -82,11 +84,11 @@ def cuda_failure(cache_key: object, index: int, cause: str, options: Sequence[st
     if is_kernel_fault(error):
         return record_failure(cache_key, index, cause, options)
     if is_cublas_without_memory(error):
-        return passing_failure(index, cause, "The GPU is probably full: free memory there.")
-    return passing_failure(index, cause, "Check the GPU with nvidia-smi, and the installation with cqsa doctor.")
+        return transient_failure(index, cause, "The GPU is probably full: free memory there.")
+    return transient_failure(index, cause, "Check the GPU with nvidia-smi, and the installation with cqsa doctor.")
 
 
-def passing_failure(index: int, cause: str, remedy: str) -> GpuKernelError:
+def transient_failure(index: int, cause: str, remedy: str) -> GpuKernelError:
     """Return the error for a failure on GPU ``index`` that is no fault of a kernel, and so is not recorded."""
     return kernel_error(f"cuda:{index} ({describe_machine(index)}): {cause}", f"{remedy} Later calls try again.")
 
@@ -119,7 +121,7 @@ def retry_advice() -> str:
 
 def warn_of_substitute(failure: GpuKernelError, substitute: str) -> None:
     """Log, once in a process, that ``substitute`` is used in place of a kernel that has failed."""
-    _warn_once(f"{failure.cause}. {substitute} computes instead, which may be several times slower. {failure.advice}")
+    _warn_once(f"{failure.cause}. {substitute} {COMPUTES_INSTEAD}. {failure.advice}")
 
 
 @lru_cache

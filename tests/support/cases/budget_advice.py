@@ -56,7 +56,8 @@ def follow_advice(plan, arguments, device, budgets):
         if "Or pass out=" in message:
             attempt(out="out.h5")
             advised.append("out")
-        named = {name: int(size) for name, size in re.findall(r"[Pp]ass (?:Options\()?(\w*memory)=(\d+)", message)}
+        named = {name: int(size) for name, size in re.findall(r"(?:ass|and) (?:Options\()?(\w*memory)=(\d+)", message)}
         assert named.keys() - set(advised), f"after {budgets}: {message}"
+        assert device != "cpu" or not {"memory", "host_memory"} & set(advised), f"after {budgets}: {message}"
         advised += named
         budgets = budgets | named

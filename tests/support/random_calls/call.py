@@ -11,13 +11,13 @@ import numpy as np
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda.call import PART_UNIT
-from support.cases.gpu_cases import host, sized
+from support.cases.gpu_cases import host
 from support.cases.random_attention import pick
 
 # Errors of an element, relative to the sum of the magnitudes of its terms.
 TOLERANCE = {"float16": 3e-3, "bfloat16": 2.4e-2, "float32": 1e-5, "float64": 1e-13}
-# The multiplications of a call, roughly.
-MAX_WORK = sized(2e9, 4e7)
+# The multiplications of a call, roughly. A real GPU gets no more, so that the mock can repeat its failures.
+MAX_WORK = 4e7
 # The first two styles keep all arrays on the GPU, and so launch the kernel of their set-up.
 STYLES = ("many keys", "resident", "anywhere", "smallest budget")
 HOOKED_SCORES = ("softcap", "alibi", "bias array", "mask array", "formula")
