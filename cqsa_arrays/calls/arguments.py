@@ -413,12 +413,14 @@ def build_problem(
 ) -> Problem:
     """Return the problem for the planner. The arithmetic is float64 for float64 inputs, otherwise float32."""
     compute = compute_dtype(inputs[reduction.inputs[0].name].dtype)
-    operands = []
+    operands: list[tuple[str, Operand]] = []
     first_name_by_content: dict[object, str] = {}
     for name, source in inputs.named.items():
         if not reduction.axis_of(name):  # kernels do not read it
             continue
         operand = _operand(source, compute, gpu)
+        if any(unconverted(inputs[earlier]) is unconverted(source) for earlier, _ in operands):
+            operand = replace(operand, held_bytes=0)  # its caches are counted for the earlier input
         if gpu is None and not operand.in_place:
             content_key = source.content_key
             if content_key is not None:

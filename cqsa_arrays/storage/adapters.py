@@ -31,6 +31,7 @@ from .libraries.views import viewed_dataset
 from .libraries.wrappers import MEANINGS, mask_of, nested_arrays
 from .named import refuse_parts
 from .source import TokenSource
+from .zarr.source import ZarrSource
 
 EXPECTED = (
     "a NumPy or CuPy array, np.memmap, h5py dataset, an array from cqsa_arrays.open(), or one with DLPack or slices"
@@ -95,7 +96,11 @@ def _sliced_source(
         layout = view_layout(dataset, rank, argument, layout)
         require_sources(dataset)
     dtype = element_dtype(element_type(array, argument), argument)
-    source = SlicedSource(array, dtype, parse_layout(layout, rank, argument), argument, positions=positions)
+    axes = parse_layout(layout, rank, argument)
+    if library_of(array) == "zarr":  # its tall chunks are decoded once
+        source: TokenSource = ZarrSource(array, dtype, axes, argument)
+    else:
+        source = SlicedSource(array, dtype, axes, argument, positions=positions)
     return with_missing(source, missing_marks(array, argument), argument)
 
 

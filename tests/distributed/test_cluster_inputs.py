@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import xarray
 import zarr
+from support.cases.part_files import join_virtually, save_parts
 from support.systems import require_posix
 
 import cqsa_arrays as cqsa
@@ -198,3 +199,13 @@ def test_copies_do_not_lose_units_or_the_names_of_levels():
         on_cluster(k, k, grid.stack(point=("x", "y")))
     with pytest.raises(cqsa.ArgumentError, match="found the unit 'm'"):
         on_cluster(k.assign_attrs(units="m"), k, k, score=cqsa.gaussian(1.0))
+
+
+def test_parts_and_transposed_arrays_reach_the_workers():
+    x = X[0]
+    pattern = save_parts(x, (15, 25))
+    join_virtually("all.h5", x, (15, 25))
+    with h5py.File("all.h5") as file:
+        out = on_cluster(pattern, file["x"], save_parts(x.T, (1, 39), "npy", "last", 1) + ".T", lanes=2)
+    assert np.allclose(out, cqsa.attention(x, x, x), atol=1e-5)
+    assert cqsa.verify("out.h5").passed
