@@ -108,7 +108,8 @@ class _Tasks:
         # Dask gives the task of a dead worker to another one, where it may wait behind a second task.
         busy = {address for address, assigned in processing.items() if not our_keys.isdisjoint(assigned)}
         may_submit = len(busy) < min(left, len(self._threads))
-        if may_submit or not processing.keys() == self._workers == self._described:
+        is_up_to_date = processing.keys() == self._workers and self._described == self._workers
+        if may_submit or not is_up_to_date:
             self._update_workers(set(processing))
         unassigned = our_keys.difference(*processing.values())  # submitted, but with no worker yet
         taken = busy | self._reserved_workers(unassigned)

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ..storage import JOB_SUFFIX, describe
+from ..storage.partfile import PASSES_SUFFIX
 from ..storage.path_limit import check_path_length
 from ..storage.zarr.output import NEW_STORE, REPLACED_STORE
 from ..system.disks import remove_if_present
@@ -144,11 +145,15 @@ class JobFolder:
     def check_path_lengths(self, lanes: int, scratch: str | None, *, added_characters: int = 0) -> None:
         """Raise ArgumentError if the system would refuse the longest path of a job, which is that of a state file.
 
-        ``added_characters`` is how much longer the output of an earlier pass is than ``out``.
+        ``added_characters`` is how much longer the output of an earlier pass is than ``out``. A job that has begun
+        is not checked: it may get by with shorter names.
         """
+        if self.exists or os.path.exists(os.path.join(self.out + PASSES_SUFFIX, "call")):
+            return
         key = "0" * 16
         states = os.sep + JobPaths("", key).states(lanes - 1, "10-01234567")  # under the tenth claim of the lane
-        check_path_length("out", self.out, added_characters + len(f"{JOB_SUFFIX}/{key}.gone{states}"))
+        directory = f"{key}.gone" if lanes > 1 else key  # the states of merged lanes stay until the job is removed
+        check_path_length("out", self.out, added_characters + len(f"{JOB_SUFFIX}/{directory}{states}"))
         if scratch:
             check_path_length("scratch", scratch, len(f"{states}.over"), folder=scratch)
 

@@ -94,10 +94,10 @@ def _who_finishes(setup: Setup) -> tuple[str, ...]:
 
 def _prepare_output_path(setup: Setup, stop: Stop) -> None:
     """Drop an existing job if a restart was asked for. Raises ArgumentError if the output may not be created."""
-    setup.folder.check_path_lengths(setup.plan.lanes, setup.scratch)
     if setup.restart:
         setup.check_target()
         ending.drop_call(setup.out, stop, overwrite=setup.overwrite)
+    setup.folder.check_path_lengths(setup.plan.lanes, setup.scratch)
     if setup.call is None:
         if unfinished_passes(setup.out):
             raise other_job_error(setup.out)

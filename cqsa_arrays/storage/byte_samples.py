@@ -20,9 +20,14 @@ SAMPLES = 64
 SAMPLE_BYTES = 4096
 
 
+def own_bytes(source: TokenSource) -> Range | None:
+    """The bytes of its file that hold the elements of ``source`` and nothing else; None if there is no such range."""
+    return source.place if isinstance(source, ContiguousSource) else None
+
+
 def stored_bytes(source: TokenSource, file_bytes: int) -> Range:
     """The bytes of its file that hold the elements of ``source``; all ``file_bytes`` if they are not in one piece."""
-    place = source.place if isinstance(source, ContiguousSource) else None
+    place = own_bytes(source)
     return Range(0, file_bytes) if place is None else place
 
 

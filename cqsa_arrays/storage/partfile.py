@@ -24,7 +24,7 @@ JOB_SUFFIX = ".job"
 # Likewise for the earlier passes of a call that has several.
 PASSES_SUFFIX = ".passes"
 # What the longest path in an unfinished Zarr store adds to that of the output.
-_STORE_CHARACTERS = len(".part.new-01234567/store/name_of_array/c.1000.1000.1000.0")
+_STORE_CHARACTERS = len(".part.new-01234567/store/column_sums/c.100.100.0")
 
 _OTHER_FORMATS = {
     ".npz": "NumPy", ".bin": "raw", ".raw": "raw", ".n5": "N5", ".pt": "PyTorch", ".pth": "PyTorch",

@@ -66,7 +66,7 @@ def test_the_longest_output_works_and_a_longer_one_is_refused(
     name, call, durable, max_length, folder_of_length, monkeypatch
 ):
     if name == "out.zarr" and not durable:
-        max_length = 202
+        max_length = 211
     longest, too_long = (folder_of_length(length - len(name) - 1) for length in (max_length, max_length + 1))
     expected = CALLS[call]()
     system = LimitedSystem(monkeypatch)
@@ -85,6 +85,24 @@ def test_a_long_scratch_directory_is_refused(call, durable, folder_of_length, tm
     with pytest.raises(cqsa.ArgumentError, match=r"^scratch: .* 230 characters"):
         CALLS[call](out=tmp_path / "out.npy", options=options(durable, scratch=scratch))
     assert (system.runs, os.listdir(scratch), os.listdir(tmp_path)) == (0, [], [])
+
+
+def test_a_job_that_has_begun_goes_on_if_its_names_fit(folder_of_length, monkeypatch):
+    out = os.path.join(folder_of_length(190), "out.npy")
+    with monkeypatch.context() as patch:
+        patch.setattr("cqsa_arrays.durable.folder.check_path_length", lambda *arguments: None)
+        with pytest.raises(cqsa.JobStopped):
+            CALLS["one pass"](out=out, options=options(durable=True, max_time_s=0))
+    LimitedSystem(monkeypatch)
+    result = CALLS["one pass"](out=out, options=options(durable=True))
+    np.testing.assert_allclose(result[...], CALLS["one pass"](), atol=1e-5)
+
+
+def test_a_job_of_one_lane_works_up_to_200_characters(folder_of_length, monkeypatch):
+    folder = folder_of_length(192)
+    LimitedSystem(monkeypatch)
+    CALLS["one pass"](out=os.path.join(folder, "out.npy"), options=cqsa.Options(durable=True, chunks=3, checkpoint_s=0))
+    assert os.listdir(folder) == ["out.npy"]
 
 
 def test_a_system_without_the_limit_takes_long_paths(folder_of_length):
