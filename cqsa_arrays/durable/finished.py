@@ -65,6 +65,8 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
         return False  # the caller asks for a full check, but the output has only a sampled hash
     if not all(_is_in_place(stored[name], now, setup.out) for name, now in current.items()):
         return False
+    if all(now.full is not None for now in current.values()):  # the full hashes agree, so times do not matter
+        return True
     # No input file may have changed since the output was written. An array in memory has no times to prove that.
     return all(now.hints is not None and now.hints.ctime_ns < written_ns for now in current.values())
 

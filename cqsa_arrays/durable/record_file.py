@@ -157,7 +157,10 @@ def link_once(source: str, target: str, instead: Callable[[str, str], None] | No
         if os.path.exists(target):
             return False
         fallback = instead or host.rename
-        fallback(source, target)
+        try:
+            fallback(source, target)
+        except FileExistsError:  # another process was first: on Windows, a rename may report that
+            return False
     return True
 
 

@@ -10,7 +10,7 @@ from functools import cache
 
 from ..engine import Inputs
 from ..storage import Locking, TokenSource, dataset_in, is_cheaper_to_sample, place_of, unconverted
-from ..storage.byte_samples import sampled_checksum, stored_bytes
+from ..storage.byte_samples import own_bytes, sampled_checksum, stored_bytes
 from ..storage.content import Check, full_hash, never_stop, sampled_hash
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.platforms import host
@@ -107,6 +107,8 @@ class InputWatch:
                 raise _changed_error(name, path)
             content_key = (path, identity.get("dataset"), known.layout, known.transposed, known.sample)
             checksum = self._checksum(name)
+            if self._proves_a_write(name, hints, checksum):
+                raise _changed_error(name, path)
             if resamples or hints != known.hints or checksum != self._checksums[name]:
                 if content_key not in verified and not self._has_content(name, known, hints):
                     raise _changed_error(name, path)
@@ -121,6 +123,12 @@ class InputWatch:
         with suppress(OSError), open(str(source.identity["path"]), "rb", buffering=0, opener=host.open_file) as file:
             return sampled_checksum(file.fileno(), stored_bytes(source, self.known[name].size or 0))
         return None
+
+    def _proves_a_write(self, name: str, hints: Hints, checksum: int | None) -> bool:
+        """Whether ``checksum`` differs from the last one, and both cover only elements of the open file."""
+        before = self._checksums[name]
+        is_comparable = hints.inode == self._inodes[name] and own_bytes(self._sources[name]) is not None
+        return is_comparable and None not in (before, checksum) and checksum != before
 
     def _has_content(self, name: str, known: KnownInput, hints: Hints) -> bool:
         """Whether the file that now has the input's path has the ``known`` content."""

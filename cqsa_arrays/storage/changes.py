@@ -1,12 +1,13 @@
 """Detect input files that change during a call that is not durable: its result would mix old and new data.
 
 Changes are detected by size and modification time, which unlike samples cover every byte, and by ``byte_samples`` for
-writes that leave the time as it was. The change time (ctime) is not used: backup programs move it when they set tags or
+writes that leave the time as it was. The change time (ctime) proves nothing: backup programs move it to set tags or
 flags. A file that the caller has open for writing can get new times without new data, so only its elements are sampled.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
@@ -15,7 +16,7 @@ from typing import Any, NamedTuple
 from ..scoring.ranges import Range
 from ..system.errors import StorageError
 from ..system.platforms import host
-from .byte_samples import sampled_checksum, stored_bytes
+from .byte_samples import MAX_WHOLE_BYTES, sampled_checksum, stored_bytes
 from .content import sampled_hash
 from .conventions import library_of
 from .converted import unconverted
@@ -24,6 +25,7 @@ from .libraries.views import viewed_dataset
 from .parts.sources import PartsSource
 from .source import TokenSource
 
+logger = logging.getLogger("cqsa_arrays")
 ZARR_METADATA = ("zarr.json", ".zarray")
 # Members of these archives are opened by name, and only at the first read.
 ARCHIVES = (".npz", ".zip")
@@ -50,6 +52,14 @@ class _OpenFile(NamedTuple):
             return sampled_checksum(self.descriptor, place)
         return None
 
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether its change time has moved, and samples cannot rule out a write whose time was set back."""
+        is_sampled = any(len(place) > MAX_WHOLE_BYTES for place in self.checksums)
+        with suppress(OSError):
+            return is_sampled and os.fstat(self.descriptor).st_ctime_ns != self.status.st_ctime_ns
+        return False
+
     def is_unwritten(self) -> bool:
         try:
             now = os.fstat(self.descriptor)
@@ -66,6 +76,7 @@ class ChangeWatch:
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
         self._files: dict[str, _OpenFile] = {}
+        self._doubted: set[str] = set()  # the paths of which a warning has been logged
         self._samples: dict[str, str] = {}
         self._watched_parts: dict[int, object] = {}
         # Checks of files have a string as their key; checks of samples have (name, path).
@@ -102,6 +113,13 @@ class ChangeWatch:
         for name, path, is_unchanged in self._checks.values():
             if not is_unchanged():
                 raise _changed_error(name, path)
+        for path, file in self._files.items():
+            if path not in self._doubted and file.is_in_doubt:
+                self._doubted.add(path)
+                logger.warning(
+                    "%s: its metadata changed during the call. Its modification time and sampled bytes did not, so the"
+                    " result is kept. If a program has written to it and set the time back, repeat the call.", path,
+                )  # fmt: skip
 
     def _watch_open_file(self, name: str, path: str, source: TokenSource) -> None:
         """Watch a file that ``source`` holds open. Renaming or removing it is harmless: the source still reads it."""

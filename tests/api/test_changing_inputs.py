@@ -128,7 +128,9 @@ def test_only_the_input_is_sampled_in_a_large_file(tokens, written, during_the_f
 
 
 @pytest.mark.usefixtures("frozen_times")
-@pytest.mark.parametrize(("check_inputs", "written"), [("sampled", ...), ("full", (1, 333, 3))])
+@pytest.mark.parametrize(
+    ("check_inputs", "written"), [("sampled", ...), ("sampled", (1, 333, 3)), ("full", (1, 333, 3))]
+)
 def test_a_job_notices_a_write_that_the_times_do_not_show(check_inputs, written, monkeypatch):
     def run(*arguments):
         np.load("k.npy", mmap_mode="r+")[written] = 0
@@ -138,6 +140,28 @@ def test_a_job_notices_a_write_that_the_times_do_not_show(check_inputs, written,
     monkeypatch.setattr(lanes, "run", run)
     with pytest.raises(cqsa.StorageError, match="has changed while it was read"):
         SINGLE["attention"]("k.npy", out="out.h5", options=cqsa.Options(durable=True, check_inputs=check_inputs))
+
+
+@needs_posix("a change time in os.stat")
+def test_a_new_change_time_of_a_sampled_input_is_logged(during_the_first_pass, caplog):
+    def move_the_change_time():
+        before = os.stat("k.npy").st_ctime_ns
+        while os.stat("k.npy").st_ctime_ns == before:
+            set_the_same_mode()
+
+    for repeats, warnings in ((1, 0), (5, 1)):
+        np.save("k.npy", np.tile(OLD, (repeats, 1, 1)))
+        during_the_first_pass(move_the_change_time)
+        cqsa.layer_norm("k.npy")
+        assert caplog.text.count("its metadata changed") == warnings
+
+
+def test_full_hashes_keep_a_finished_job_after_a_change_of_metadata():
+    options = cqsa.Options(durable=True, check_inputs="full")
+    cqsa.layer_norm("k.npy", out="out.npy", options=options)
+    os.utime("out.npy", (2, 2))  # older than the change time of the input
+    cqsa.layer_norm("k.npy", out="out.npy", options=options)
+    assert os.stat("out.npy").st_mtime == 2
 
 
 def set_a_tag():
