@@ -29,6 +29,7 @@ from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State
 from ...storage import INTEGERS, is_on_gpu, unconverted
 from ...storage.inputs import Inputs
+from ...storage.libraries.wrappers import mask_of
 from ...system.blas import single_threaded_blas, single_threaded_blas_here
 from ...system.devices import Gpu, resolve_devices
 from ...system.errors import ArgumentError
@@ -147,7 +148,7 @@ class RowFunction(BlockReduction):
         result = function(*arrays)
         rows = len(arrays[0])
         remedy = "Compute each row from the same row of the arguments, and reduce only along axis=-1."
-        if not isinstance(result, xp.ndarray) or np.ma.isMaskedArray(result):
+        if not isinstance(result, xp.ndarray) or _is_masked(result):
             actual = f"a result of type {type(result).__name__}"
             if not np.isscalar(result):
                 remedy = _conversion_advice(result, xp.__name__)
@@ -250,11 +251,19 @@ def _trial_result(reduction: RowFunction, samples: list[np.ndarray], gpu: int | 
         return to_host(reduction.call(list(map(xp.asarray, samples)), xp))
 
 
+def _is_masked(result: object) -> bool:
+    """Whether ``result`` is a masked array of NumPy, or has masked elements in the way of another library."""
+    mask = mask_of(result)
+    return np.ma.isMaskedArray(result) or (mask is not None and bool(mask.any()))
+
+
 def _conversion_advice(result: object, library: str) -> str:
     if result is None:
         return "Return the result, also if it is computed in place."
-    if np.ma.isMaskedArray(result):
+    if _is_masked(result) and hasattr(result, "filled"):
         return "Return result.filled(np.nan)."
+    if _is_masked(result):
+        return "Return a plain array, with NaN for the masked elements."
     if isinstance(result, tuple):
         return f"Join several results with {library}.column_stack, or call map_rows for each."
     return f"Return {library}.asarray(result)."
