@@ -204,7 +204,7 @@ def exact_lse(sample: Sample) -> Expected:
     sums_error = 1e-13 if sample.arithmetic == "float64" else 5e-6
     allowed = np.abs(upper - lse) + sums_error * np.maximum(1, np.abs(lse))
     is_unbounded = may_drop & ~(np.isfinite(lse) & (kept == lse))
-    return Expected(rows, lse[..., None], allowed, may_overflow=may_be_nan | is_unbounded, is_unbounded=is_unbounded)
+    return Expected(rows, lse[..., None], allowed, may_overflow=may_be_nan, is_unbounded=is_unbounded)
 
 
 def _log_sum_exp(scores: np.ndarray) -> np.ndarray:

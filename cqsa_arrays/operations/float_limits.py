@@ -129,8 +129,15 @@ def score_overflows(
     else:
         rises, falls = np.False_, _overflowing_distances(score, keys.shape[1], base, limits)
     if score.formula is not None:
-        changes = _leaves_range(score.formula, {**indices, score.variable: base}, limits)
-        rises = falls = rises | falls | changes
+        limited_base = base if isinstance(score, DotProduct) or not falls.any() else np.where(falls, np.inf, base)
+        limited, has_left = _limited_formula(score.formula, {**indices, score.variable: limited_base}, limits)
+        changes = rises | falls
+        if has_left:
+            exact = evaluate(score.formula, {**indices, score.variable: base}, {})[0]
+            is_close = np.abs(limited - exact) <= _FORMULA_CHANGE * np.maximum(1, np.abs(exact))
+            changes = changes | (np.isfinite(exact) & ~is_close)
+        rises = rises | (changes & (limited != -np.inf))
+        falls = changes
     elif isinstance(score, DotProduct) and score.softcap is not None:  # the cap keeps only the sign, which may be wrong
         falls = rises | falls
     if not max(scores.max(), -scores.min()) <= limits.largest:  # a bias may be as large as the type allows
@@ -171,8 +178,8 @@ def _overflowing_distances(score: Score, dim: int, base: np.ndarray, limits: Flo
     return np.False_ if base.max() < limit else base >= limit
 
 
-def _leaves_range(formula: Node, variables: Mapping[str, Any], limits: FloatLimits) -> Any:
-    """Return where the value of a formula changes if each of its steps overflows and underflows as in a kernel."""
+def _limited_formula(formula: Node, variables: Mapping[str, Any], limits: FloatLimits) -> tuple[np.ndarray, bool]:
+    """Return the value of a formula whose steps overflow and underflow as in a kernel, and whether any step does."""
     has_left = False
 
     def limited(node: Node) -> np.ndarray:
@@ -189,10 +196,7 @@ def _leaves_range(formula: Node, variables: Mapping[str, Any], limits: FloatLimi
         return np.where(overflows, value * np.inf, np.where(underflows, 0.0, value))
 
     value = limited(formula)
-    if not has_left:
-        return np.False_
-    exact = evaluate(formula, variables, {})[0]
-    return np.isfinite(exact) & ~(np.abs(value - exact) <= _FORMULA_CHANGE * np.maximum(1, np.abs(exact)))
+    return value, has_left
 
 
 def _finite(values: np.ndarray) -> np.ndarray:

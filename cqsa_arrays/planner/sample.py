@@ -19,9 +19,10 @@ class Expected:
     of the output is allowed in addition. ``may_be_nan`` marks infinite values that become NaN in a kernel that rounds a
     tiny weight to 0.
 
-    Two more arrays, (batch, heads, R), mark rows in which finite inputs may leave the range of the arithmetic. If a row
-    ``may_overflow``, it may hold NaN and infinities. If it ``is_unbounded``, it may hold anything, as it may
-    if its bound has overflowed too. Such a row is undetermined where it would otherwise fail.
+    Three more arrays, (batch, heads, R), mark rows in which finite inputs may leave the range of the arithmetic. If a
+    row ``may_overflow``, it may hold NaN and infinities. If it ``is_unbounded``, or its bound has overflowed too, it
+    may hold any numbers or infinities. Such rows are undetermined where they would otherwise fail. A row that
+    ``is_open`` lacks a term that overflow has removed, also in ``values``: it keeps its bound, but never passes.
     """
 
     rows: np.ndarray
@@ -30,6 +31,7 @@ class Expected:
     may_be_nan: np.ndarray | None = field(default=None, kw_only=True)
     may_overflow: np.ndarray | None = field(default=None, kw_only=True)
     is_unbounded: np.ndarray | None = field(default=None, kw_only=True)
+    is_open: np.ndarray | None = field(default=None, kw_only=True)
 
     def reshaped(self, shape: tuple[int, ...]) -> Expected:
         """Return the same rows with another ``shape`` of the values."""
@@ -44,6 +46,7 @@ class Expected:
             may_be_nan=marks(self.may_be_nan, 4),
             may_overflow=marks(self.may_overflow, 3),
             is_unbounded=marks(self.is_unbounded, 3),
+            is_open=marks(self.is_open, 3),
         )
 
 

@@ -14,7 +14,7 @@ from ..planner.sample import Expected
 from ..storage import as_numpy
 from .arrays import argmax, check_shape, comparable, differences, ratio
 from .error_report import ElementError, ErrorReport, Index, RowError
-from .tolerance import Allowance, Tolerance, allowance, before_overflow, tolerance_of
+from .tolerance import TOLERANCES, Allowance, Tolerance, allowance, before_overflow, tolerance_of
 
 
 def attention_reference(expected: Mapping[str, Expected]) -> ReferenceRows:
@@ -56,8 +56,12 @@ def compare_rows(
     expected, excused = _expected_and_excused(got, reference, has_float16_weights)
     stored = np.dtype(name if stored is None else stored)
     expected, is_open = _nearest_right_rows(got, expected, reference, stored, limits.row, allowed.size)
+    sum_errors = TOLERANCES["float32"].row * allowed.size
+    if reference.rounding is not None:
+        sum_errors = sum_errors + reference.rounding.out
+    unstored = before_overflow(got, expected, sum_errors[..., None], stored)
     # A mismatch is a NaN or an infinity on either side that the other side does not have.
-    difference, mismatch = differences(before_overflow(got, expected, stored), np.where(excused, got, expected))
+    difference, mismatch = differences(unstored, np.where(excused, got, expected))
     # A row is not determined if rounding its scores may change it too much to judge it. There, only mismatches count.
     difference = np.where(allowed.out_determined[..., None] | mismatch, difference, 0.0)
     determined = allowed.out_determined & ~is_open
@@ -70,7 +74,7 @@ def compare_rows(
         is_right = (norms(difference) / allowed.size <= limits.row + allowed.row) & allowed.out_determined
         is_right &= lse_errors <= limits.lse + allowed.lse
         has_overflowed = reference.range_errors.may_be_nan & np.isnan(got).all(axis=-1)
-        has_overflowed |= reference.range_errors.is_unbounded & ~is_right
+        has_overflowed |= reference.range_errors.is_unbounded & ~is_right & ~(np.isnan(got) & mismatch).any(axis=-1)
         difference[has_overflowed] = 0.0
         mismatch[has_overflowed] = False
         lse_errors[has_overflowed] = 0.0

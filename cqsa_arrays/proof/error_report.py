@@ -94,7 +94,7 @@ class ErrorReport(Report):
             return []
         if self.arithmetic is None:  # indices of top_k
             return [
-                f"  not determined: {self.undetermined} of {self.rows} rows list other keys of nearly equal scores;"
+                f"  not determined: {self.undetermined} of {self.rows} rows differ in near ties or in small scores;"
                 " verify tells a near tie from a wrong index"
             ]
         return [

@@ -22,7 +22,7 @@ from .checks import coarsest
 from .error_report import ErrorReport
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import read_exactly
-from .ties import find_ties
+from .ties import find_ties, score_differences
 from .tolerance import HEADINGS, Report, Tolerance, Verdict, row_scale, tolerance_of, worst_verdict
 
 _BLOCK_ELEMENTS = 1 << 20
@@ -70,7 +70,7 @@ class OutputComparison(Report):
         if self.unchecked:
             lines.append(
                 f"  Too many rows differ: {self.unchecked} of them were not checked against float64."
-                " `cqsa verify --rows all` checks them."
+                " To check them, verify both files with --rows all, or rows=None in Python."
             )
         if self.note:
             lines.append(f"  {self.note}")
@@ -194,6 +194,8 @@ class OutputPair:
                 relative = np.select([may_tie, errors > 0], [1.5, 2.0])
             else:
                 relative = errors / (np.maximum(sizes, 1) if self.name == "lse" else row_scale(sizes))
+            if self.name == "scores":
+                relative = np.maximum(relative, score_differences(got, other))
             yield _Block(b, h, part, errors, sizes, relative, may_tie, int(is_settled.sum()))
 
     def _read(self, batch: int, head: int, tokens: Range) -> np.ndarray:

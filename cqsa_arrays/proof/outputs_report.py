@@ -103,7 +103,7 @@ def output_errors(
 
     is_float = dtype.kind not in "biu"
     if is_float:
-        got = before_overflow(got, values, dtype)
+        got = before_overflow(got, values, allowed[:, None], dtype)
 
     def marked(rows: np.ndarray | None) -> np.ndarray:
         return np.zeros(len(got), bool) if rows is None else rows[counted]
@@ -127,11 +127,13 @@ def output_errors(
         allowed = with_rounding if tolerance is None else tolerance * scales
 
     errors, shares = _errors_and_shares(got, values, allowed)  # a share above 1 exceeds the allowed error
-    is_unbounded = marked(expected.is_unbounded) | (may_overflow & ~np.isfinite(expected.allowed[counted]))
-    is_lost = is_unbounded & (shares > 1)
+    # The bound of a row may overflow although its values do not. NaN and infinities of the inputs reach both.
+    has_no_bound = ~np.isfinite(expected.allowed[counted]) & (may_overflow | np.isfinite(values).all(axis=1))
+    is_unbounded = marked(expected.is_unbounded) | has_no_bound
+    is_lost = is_unbounded & (shares > 1) & ~(np.isnan(got) & ~np.isnan(values)).any(axis=1)
     errors[is_lost] = shares[is_lost] = 0.0
     has_overflowed |= is_lost
-    undetermined |= has_overflowed
+    undetermined |= has_overflowed | marked(expected.is_open)
     error_size = norms(errors / np.sqrt(sizes.size)) / typical_size if typical_size else norms(errors)
     frobenius = float(np.nan_to_num(error_size))
     if is_float and can_be_undetermined:

@@ -7,13 +7,14 @@ from typing import NamedTuple
 import numpy as np
 
 from ..operations.exact import finite
+from .tolerance import row_scale
 
 
 class Ties(NamedTuple):
     """Two kinds of rows whose indices differ. Near ties cannot explain any other such row.
 
     In ``settled`` rows, the same keys have changed places with keys of nearly equal scores. For ``open`` rows only the
-    inputs can tell: they list another key that may tie with the last one, or keys that tie only beside a far larger
+    inputs can tell: they list another key that may tie with the last one, or keys that tie only beside a larger
     score of their row.
     """
 
@@ -24,7 +25,7 @@ class Ties(NamedTuple):
 def find_ties(indices: np.ndarray, expected: np.ndarray, scores: np.ndarray, tolerance: float) -> Ties:
     """Compare ``indices`` with the ``expected`` ones, which have these ``scores``. All are (..., count).
 
-    Two scores tie if they differ by at most ``tolerance`` of the larger, or of the median of their row.
+    Two scores tie if they differ by at most ``tolerance`` of the larger.
 
     >>> lists = np.array([[4, 6, 5, 7], [4, 5, 6, 9], [5, 4, 6, 7]])
     >>> ties = find_ties(lists, np.tile([4, 5, 6, 7], (3, 1)), np.tile([3.0, 2.0, 2.0, 1.0], (3, 1)), 1e-5)
@@ -43,14 +44,24 @@ def find_ties(indices: np.ndarray, expected: np.ndarray, scores: np.ndarray, tol
     with np.errstate(invalid="ignore", over="ignore"):  # a score that is not finite ties with none
         gaps = np.where(has_moved, np.abs(scores - moved_scores), 0.0)
     sizes = np.abs(finite(scores))
-    medians = np.sort(sizes)[:, (sizes.shape[1] - 1) // 2, None]
-    pair_sizes = np.maximum(np.maximum(sizes, np.abs(finite(moved_scores))), medians)
+    pair_sizes = np.maximum(sizes, np.abs(finite(moved_scores)))
     has_same_keys = ~(has_moved & (places < 0)).any(axis=1)
     is_settled = is_list & has_same_keys & (gaps <= tolerance * pair_sizes).all(axis=1)
     may_tie = is_list & (gaps <= tolerance * sizes.max(axis=1, keepdims=True)).all(axis=1)
     ties.settled[differs] = is_settled
     ties.open[differs] = may_tie & ~is_settled
     return ties
+
+
+@np.errstate(invalid="ignore", over="ignore")
+def score_differences(scores: np.ndarray, expected: np.ndarray) -> np.ndarray:
+    """Return the largest relative difference of a finite score in each row of (..., count).
+
+    In the norm of a row, a huge score would hide the others. So each counts relative to itself, or to the median of its
+    place in the other rows if that is larger.
+    """
+    sizes = np.abs(finite(expected)).reshape(-1, expected.shape[-1])
+    return (np.abs(finite(scores - expected)) / row_scale(sizes.T).T.reshape(expected.shape)).max(axis=-1)
 
 
 def _places_in(expected: np.ndarray, indices: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -234,17 +234,21 @@ def _allowed_frobenius(row_norms: np.ndarray, size: np.ndarray, inherent: np.nda
     return max(0.0, math.hypot(tolerance * relative_size, score_error) - tolerance)
 
 
-@np.errstate(invalid="ignore")
-def before_overflow(got: np.ndarray, expected: np.ndarray, dtype: Any) -> np.ndarray:
-    """Return ``got``, with each infinity replaced by the number nearest to ``expected`` that ``dtype`` stores as such.
+@np.errstate(invalid="ignore", over="ignore")
+def before_overflow(got: np.ndarray, expected: np.ndarray, errors: Any, dtype: Any) -> np.ndarray:
+    """Return ``got`` with a finite number for each infinity that storing in ``dtype`` explains.
 
-    >>> before_overflow(np.array([np.inf, np.inf, -np.inf]), np.array([1e5, 65000, 1e5]), "float16").tolist()
-    [100000.0, 65504.0, -inf]
+    Before it was stored, a result may have been off by ``errors``. The number is the nearest to ``expected``.
+
+    >>> before_overflow(np.full(3, np.inf), np.array([1e5, 65500, 65000]), 100, "float16").tolist()
+    [100000.0, 65504.0, inf]
     """
     largest = float(ml_dtypes.finfo(np.dtype(dtype)).max)
-    # An infinity in place of a far smaller number stays what it is: a mismatch.
-    has_overflowed = np.isinf(got) & np.isfinite(expected) & (np.sign(got) * expected > largest / 2)
-    return np.where(has_overflowed, np.copysign(np.maximum(np.abs(expected), largest), got), got)
+    is_explained = np.isinf(got) & np.isfinite(expected)
+    if not is_explained.any():
+        return got
+    is_explained &= (expected + np.sign(got) * errors).astype(dtype) == got
+    return np.where(is_explained, np.copysign(np.maximum(np.abs(expected), largest), got), got)
 
 
 def row_scale(sizes: np.ndarray) -> np.ndarray:

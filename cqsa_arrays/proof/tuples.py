@@ -14,7 +14,7 @@ from ..storage import check_open
 from ..system.errors import ArgumentError
 from .arrays import comparable, compare_arrays, is_integer, read_block
 from .error_report import ErrorReport
-from .ties import find_ties
+from .ties import find_ties, score_differences
 from .tolerance import HEADINGS, Tolerance, Verdict, worst_verdict
 
 
@@ -71,7 +71,7 @@ def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None
         if not is_integer(array):
             reports.append(compare_arrays(array, expected_array, tolerance))
         elif _is_top_k(got) and _is_top_k(expected):
-            indices = _IndicesUpToTies(array, expected_array, expected[0], reports[0].tolerance.row)
+            indices = _IndicesUpToTies(got, expected, reports[0].tolerance.row)
             report = compare_arrays(indices, expected_array, None)
             reports.append(replace(report, undetermined=indices.undetermined_rows))
         else:
@@ -105,16 +105,16 @@ def _is_top_k(arrays: Sequence[Any]) -> bool:
 class _IndicesUpToTies:
     """The indices of ``top_k``. A row that differs from the reference only by near ties reads as the reference's.
 
-    So does a row that ties may explain, but only the inputs can tell. Such rows count as ``undetermined_rows``.
+    So does a row that ties may explain, but only the inputs can tell. Such rows count as ``undetermined_rows``, like
+    those in which one score differs, although their norm may hide it.
     """
 
-    def __init__(self, indices: Any, expected: Any, expected_scores: Any, tolerance: float) -> None:
-        self.shape = indices.shape
-        self.dtype = indices.dtype
+    def __init__(self, got: Sequence[Any], expected: Sequence[Any], tolerance: float) -> None:
+        self._scores, self._indices = got
+        self._expected_scores, self._expected = expected
+        self.shape = self._indices.shape
+        self.dtype = self._indices.dtype
         self.undetermined_rows = 0
-        self._indices = indices
-        self._expected = expected
-        self._expected_scores = expected_scores
         self._tolerance = tolerance
 
     def __getitem__(self, key: tuple[Any, ...]) -> np.ndarray:
@@ -122,7 +122,8 @@ class _IndicesUpToTies:
         expected = read_block(self._expected, key, "reference")
         scores = read_block(self._expected_scores, key, "reference").astype(np.float64)
         ties = find_ties(indices, expected, scores, self._tolerance)
-        self.undetermined_rows += int(ties.open.sum())
+        got_scores = read_block(self._scores, key, "out").astype(np.float64)
+        self.undetermined_rows += int((ties.open | (score_differences(got_scores, scores) > self._tolerance)).sum())
         return np.where((ties.settled | ties.open)[..., None], expected, indices)
 
 

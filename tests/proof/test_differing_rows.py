@@ -141,9 +141,10 @@ def test_wrong_statistics_do_not_explain_the_sums_that_follow_from_them(few_chec
     assert cqsa.compare("other.h5", "right.h5").verdict == "failed"
 
 
-def test_one_large_score_does_not_make_ties_of_the_others():
-    scores = np.array([[1e7, 3, 2, 1]], "float32")
-    report = cqsa.compare((scores, np.array([[0, 3, 2, 1]])), (scores, np.array([[0, 1, 2, 3]])))
+@pytest.mark.parametrize("scores", [[1e7, 3, 2, 1, 0, -1, -2], [0, -1, -2, -1e9, -1e9, -1e9, -1e9]])
+def test_large_scores_do_not_make_ties_of_the_others(scores):
+    scores = np.array([scores], "float32")
+    report = cqsa.compare((scores, np.array([[0, 2, 1, 3, 4, 5, 6]])), (scores, np.arange(7)[None]))
     assert report.verdict == "undetermined"
 
 
@@ -160,3 +161,16 @@ def test_ties_of_random_lists_follow_the_definition():
         has_same_keys = set(got) == set(listed)
         assert (ties.settled[row], ties.open[row]) == (may_tie and has_same_keys, may_tie and not has_same_keys)
     assert min(ties.settled.sum(), ties.open.sum()) > 20
+
+
+def test_huge_scores_hide_no_other_score_of_their_row():
+    x = np.random.default_rng(0).random((700, 2), "float32")
+    for name, array in {"q": x, "k": x[:5], "bias": np.float32([[0, 0, -1e9, -1e9, -1e9]])}.items():
+        np.save(name, array)
+    scores, indices = (array[...] for array in cqsa.top_k("q.npy", "k.npy", 5, bias="bias.npy", out="right.h5"))
+    shutil.copy("right.h5", "other.h5")
+    wrong = scores.copy()
+    wrong[600, :2] = 50, 40
+    write("scores", 600, wrong[600])
+    assert cqsa.compare("other.h5", "right.h5").verdict == "failed"
+    assert not cqsa.compare((wrong, indices), (scores, indices)).passed

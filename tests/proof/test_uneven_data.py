@@ -104,7 +104,7 @@ def test_an_outlying_query_leaves_the_other_sums_checked(place):
     call = cqsa.attention_backward, q, k, normal(100, 1), normal(100, 1)
     assert verdict(*call, score=score) == "undetermined"
     assert verdict(*call, score=score, spoil=times(1.05, 7)) == "failed"
-    if place < 1e4:  # beyond, the outlier may give its weight to any key
+    if place != 1e12:  # there, the outlier may give its weight to any key
         assert verdict(cqsa.column_sums, q, k, score=score, spoil=times(1.05, k.sum(axis=1).argmin())) == "failed"
 
 
@@ -144,12 +144,14 @@ def test_only_the_row_that_overflows_is_undetermined(function, score):
     assert verdict(*call, score=score, spoil=times(np.nan, 7)) == "failed"
 
 
-def test_a_key_that_overflows_without_weight_changes_no_verdict():
-    q, k, v = normal(3, 600, 4)
-    k[5] = 1e30
-    for call in ((cqsa.attention, q, k, v), (cqsa.log_sum_exp, q, k), (cqsa.top_k, q, k, 3)):
-        assert verdict(*call, score=cqsa.gaussian(1)) == "passed"
-        assert verdict(*call, score=cqsa.gaussian(1), spoil=times(np.nan, 7)) == "failed"
+@pytest.mark.parametrize(("dtype", "fill"), [("float32", 1e30), ("float32", -3.4e38), ("float64", 1e307)])
+def test_a_key_that_overflows_without_weight_changes_no_verdict(dtype, fill):
+    q, k, v = normal(3, 600, 4, dtype=dtype)
+    k[5] = fill
+    gradients = cqsa.attention_backward, q, k, v, v
+    for call in ((cqsa.attention, q, k, v), (cqsa.log_sum_exp, q, k), (cqsa.top_k, q, k, 3), gradients):
+        assert verdict(*call, score=cqsa.gaussian(0.3)) == "passed"
+        assert verdict(*call, score=cqsa.gaussian(0.3), spoil=times(np.nan, 7)) == "failed"
 
 
 def test_a_step_of_a_formula_overflows():
@@ -164,6 +166,8 @@ def test_a_result_may_be_too_large_for_its_type():
     assert verdict(cqsa.attention, q, k, v + 1e6, dtype="float16") == "passed"
     assert verdict(cqsa.attention, q, k, v + 1e6, dtype="float16", spoil=times(-1)) == "failed"
     assert verdict(cqsa.attention, q, k, v + 6e4, dtype="float16", spoil=times(np.inf, 7)) == "failed"
+    largest = np.full_like(v, 65504)
+    assert verdict(cqsa.attention, q, k, largest, dtype="float16", spoil=times(np.inf, 7)) == "failed"
 
 
 def test_a_decay_may_underflow_before_large_products():
@@ -180,3 +184,20 @@ def test_a_hidden_layer_overflows_in_one_row():
     call = cqsa.feed_forward, x, 100 * up, down / 1e6
     assert verdict(*call) == "undetermined"
     assert verdict(*call, spoil=times(np.nan, 7)) == "failed"
+
+
+def test_a_formula_that_falls_to_minus_infinity_explains_no_nan():
+    q, k, v = normal(3, 60, 2)
+    k[3] = 1e30
+    score = lambda squared_distance: -np.log(1 + squared_distance) - squared_distance  # noqa: E731
+    assert verdict(cqsa.attention, q, k, v, score=score) == "passed"
+    assert verdict(cqsa.attention, q, k, v, score=score, spoil=times(np.nan)) == "failed"
+
+
+@pytest.mark.parametrize("place", range(4))
+@pytest.mark.parametrize("share", [-1, 1 / 3])
+def test_the_largest_float64_fails_no_right_result(place, share):
+    arrays = np.random.default_rng(0).random((4, 40, 2))
+    arrays[place, 3] = share * np.finfo("f8").max
+    assert verdict(cqsa.attention_backward, *arrays) != "failed"
+    assert verdict(cqsa.layer_norm, np.tile(arrays[place] * [1, 0.9], 4)) != "failed"

@@ -41,19 +41,19 @@ _ROWS_AT_ONCE = 1 << 12
 class _Sums:
     """Sums of terms for some ``rows`` of an output, a bound on their error, and the ``norms`` of the terms.
 
-    ``is_flushed`` marks the rows with an infinite term whose weight a kernel may treat as 0. ``is_unbounded`` marks
-    those with a weight that overflow may remove.
+    ``is_flushed`` marks the rows with an infinite term whose weight a kernel may treat as 0. ``is_open`` marks
+    those that lack the weights of a query whose scores have all overflowed.
     """
 
     def __init__(self, rows: np.ndarray, shape: tuple[int, ...], width: int) -> None:
         self.rows = rows
         self.values = np.zeros((*shape[:2], len(rows), width))
         self.errors, self.norms, self.magnitudes = np.zeros((3, *shape[:2], len(rows)))
-        self.is_flushed, self.is_unbounded = np.zeros((2, *self.errors.shape), bool)
+        self.is_flushed, self.is_open = np.zeros((2, *self.errors.shape), bool)
 
     def add(self, index: Any, terms: Terms) -> None:
         self.is_flushed[index] |= terms.is_flushed
-        self.is_unbounded[index] |= terms.is_unbounded
+        self.is_open[index] |= terms.is_open
         self.values[index] += terms.values.reshape(len(terms.values), -1)
         self.errors[index] += terms.errors.sum(axis=1)
         self.norms[index] = np.hypot(self.norms[index], norms(terms.sizes))
@@ -70,7 +70,7 @@ class _Sums:
             allowed,
             may_be_nan=self.is_flushed[..., None] & np.isinf(self.values),
             may_overflow=may_overflow,
-            is_unbounded=self.is_unbounded,
+            is_open=self.is_open,
         )
 
 

@@ -42,22 +42,22 @@ class Terms(NamedTuple):
     errors: np.ndarray
     sizes: np.ndarray
     magnitudes: np.ndarray
-    is_unbounded: Any
+    is_open: Any
     is_flushed: Any = False
 
 
 class _Weights(NamedTuple):
     """The weights P of a tile, and their ``errors``, of which ``relative_errors`` are those that rounding causes.
 
-    ``magnitudes`` are the largest weights that a kernel may have, or inf where overflow may give NaN. ``is_unbounded``
-    marks the pairs that have weight, and that overflow may drop.
+    ``magnitudes`` are the largest weights that a kernel may have, or inf where overflow may give NaN. ``is_open``
+    marks the pairs of queries whose scores have all overflowed to -inf, so that they have no weights.
     """
 
     values: np.ndarray
     errors: np.ndarray
     relative_errors: np.ndarray
     magnitudes: np.ndarray
-    is_unbounded: np.ndarray
+    is_open: np.ndarray
 
 
 def _weights(sample: Sample, tile: ScoreTile, m: np.ndarray, normalizer: Any, unit: float) -> _Weights:
@@ -72,16 +72,18 @@ def _weights(sample: Sample, tile: ScoreTile, m: np.ndarray, normalizer: Any, un
     weights = np.exp(exponents) / normalizer
     # An error e of a score changes its weight by the factor exp(e), also a weight that is 0 in float64.
     upper = np.exp(np.minimum(highest, _MAX_EXPONENT)) / normalizer
-    errors = upper * -np.expm1(-np.maximum(highest - exponents, exponent_errors))
-    errors += np.minimum(upper, max(limits.min_weight, limits.weight_step)) + limits.step  # it may count as 0
+    errors = upper * -np.expm1(-np.fmax(highest - exponents, exponent_errors))
+    errors += np.minimum(upper, max(limits.min_weight, limits.weight_step))  # it may count as 0
 
-    may_overflow = np.isfinite(highest) & (highest > _MAX_EXPONENT) & (exponents < _MAX_EXPONENT)
-    is_unbounded = np.zeros(weights.shape, bool)
+    magnitudes = np.minimum(finite(upper), 1.0)
+    is_open = np.zeros(weights.shape, bool)
     if tile.overflows is not None:
-        may_overflow |= tile.overflows.may_be_nan | tile.overflows.may_drop
-        is_unbounded = tile.overflows.may_drop & ~(upper < limits.min_weight)
-    magnitudes = np.where(may_overflow, np.inf, finite(upper))
-    return _Weights(weights, errors, np.expm1(np.minimum(exponent_errors, _MAX_EXPONENT)), magnitudes, is_unbounded)
+        is_open = tile.overflows.may_drop & (m == -np.inf)
+        errors = np.where(tile.overflows.may_drop, np.maximum(errors, upper), errors)
+        weights[is_open] = errors[is_open] = 0.0
+        # A dropped pair is hidden, so it does not get the NaN of its query.
+        magnitudes[tile.overflows.may_be_nan | (tile.overflows.may_drop & np.isnan(weights))] = np.inf
+    return _Weights(weights, errors, np.expm1(np.minimum(exponent_errors, _MAX_EXPONENT)), magnitudes, is_open)
 
 
 class _Products(NamedTuple):
@@ -116,7 +118,7 @@ class TileTerms:
             self._is_hidden &= ~tile.overflows.may_drop
         self._normalizer = self._of_queries("l")
         self._weights = _weights(sample, tile, self._of_queries("m"), self._normalizer, self._unit)
-        self._is_unbounded = self._weights.is_unbounded.any(axis=0 if of_keys else 1)
+        self._is_open = self._weights.is_open.any(axis=0 if of_keys else 1)
 
     def terms(self, range_of_values: Callable[[], ValueRange], *, doubts_delta: bool) -> Iterator[Terms]:
         """Yield the terms of each output.
@@ -154,7 +156,7 @@ class TileTerms:
         errors = self._visible(self._weights.errors)
         magnitudes = self._visible(self._weights.magnitudes)
         output = "sums" if self._of_keys else "total"
-        return Terms(output, weights.sum(axis=1), errors, weights, magnitudes, self._is_unbounded)
+        return Terms(output, weights.sum(axis=1), errors, weights, magnitudes, self._is_open)
 
     def _products(self) -> _Products:
         grad = self._of_queries("grad_output")
@@ -172,7 +174,7 @@ class TileTerms:
         values = self._visible(weights.values + products.grad_nans) @ finite(grad)
         errors = self._visible(weights.errors * lengths + self._limits.step * np.sqrt(grad.shape[1]))
         magnitudes = self._visible(weights.magnitudes * np.maximum(norms(finite(grad))[:, None], 1.0))
-        return Terms("dv", values, errors, self._visible(weights.values * lengths), magnitudes, self._is_unbounded)
+        return Terms("dv", values, errors, self._visible(weights.values * lengths), magnitudes, self._is_open)
 
     def _delta(self, products: _Products) -> Terms:
         """Return the terms of the sum of P * (grad_output . v). A kernel takes it from the forward pass."""
@@ -192,9 +194,7 @@ class TileTerms:
             self._normalizer, 1.0
         )
         magnitudes = np.fmax(weights.magnitudes * np.maximum(sums, 1.0), self._overflows(products.finite_sizes))
-        return Terms(
-            "delta", terms.sum(axis=1), self._visible(errors), terms, self._visible(magnitudes), self._is_unbounded
-        )
+        return Terms("delta", terms.sum(axis=1), self._visible(errors), terms, self._visible(magnitudes), self._is_open)
 
     def _dq_or_dk(self, products: _Products, range_of_values: Callable[[], ValueRange], doubts_delta: bool) -> Terms:
         """Return the terms that follow from dS = P * (grad_output . v - delta) * slope."""
@@ -214,7 +214,8 @@ class TileTerms:
             noise = noise + self._of_queries("delta_error")
         upper = weights + weight_errors
         errors = np.abs(differences) * (weight_errors * np.abs(slopes) + upper * slope_errors)
-        errors += upper * noise * np.abs(slopes) + limits.step * (1 + np.abs(slopes))
+        errors += upper * noise * np.abs(slopes)
+        errors += np.minimum(limits.step * (1 + np.abs(slopes)), upper * np.abs(differences * slopes))  # underflow
 
         # Mark the rows with an infinite term that a kernel may turn into NaN, as by a weight or slope that it flushes.
         is_flushed: Any = False
@@ -236,8 +237,12 @@ class TileTerms:
         underflow = limits.step * np.sqrt(dim) * (self._visible(np.array(largest_factor)) + np.abs(terms))
         errors = self._visible(errors) * lengths + underflow
         magnitudes = self._visible(magnitudes) * np.fmax(lengths / smallest_factor, 1.0)
+        if not isinstance(sample.attention.score, DotProduct):  # a difference may overflow, also without weight
+            spans = np.add.outer(*(np.abs(finite(points)).max(axis=1) for points in (tile.q, tile.k)))
+            spans = spans * (2 * largest_factor if limits.on_gpu else 1.0)
+            magnitudes = np.fmax(magnitudes, self._visible(np.where(spans > limits.largest, np.inf, 0.0)))
         output = "dk" if self._of_keys else "dq"
-        return Terms(output, values, errors, terms * lengths, magnitudes, self._is_unbounded, is_flushed)
+        return Terms(output, values, errors, terms * lengths, magnitudes, self._is_open, is_flushed)
 
     def _magnitudes(
         self, products: _Products, delta: np.ndarray, slopes: Any, range_of_values: Callable[[], ValueRange]
@@ -259,17 +264,21 @@ class TileTerms:
 def _vector_gradients(
     sample: Sample, tile: ScoreTile, terms: np.ndarray, *, of_keys: bool
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return dk or dq for the gradients ``terms`` of the pairs, and the norms of the vectors that these multiply."""
+    """Return dk or dq for the gradients ``terms`` of the pairs, and the norms of the vectors that these multiply.
+
+    Vectors and norms that overflow become the largest float, so that a term of 0 stays 0.
+    """
     score = sample.attention.score
     owners, partners = map(finite, (tile.k, tile.q) if of_keys else (tile.q, tile.k))
     if isinstance(score, DotProduct):
-        partners = score.scale * partners
-        return terms @ partners, norms(partners)
+        partners = np.nan_to_num(score.scale * partners)
+        return terms @ partners, np.nan_to_num(norms(partners))
     values = np.empty_like(owners)
     widths = bandwidths(score, owners.shape[1])
     for d, width in enumerate(widths):
-        values[:, d] = (terms * (2 * (owners[:, d, None] - partners[:, d]) / width / width)).sum(axis=1)
-    return values, _derivative_norms(owners, partners, widths)
+        derivatives = 2 * (owners[:, d, None] - partners[:, d]) / width / width
+        values[:, d] = (terms * np.nan_to_num(derivatives)).sum(axis=1)
+    return values, np.nan_to_num(_derivative_norms(owners, partners, widths), nan=np.finfo(np.float64).max)
 
 
 def _derivative_norms(owners: np.ndarray, partners: np.ndarray, widths: np.ndarray) -> np.ndarray:

@@ -94,6 +94,7 @@ class Norm(Layer):
     def exact(self, x: Any, tokens: Any, weights: Mapping[str, Any], rounding: Rounding) -> tuple[Any, Any]:
         x = self.as_matrix(x)
         if self.centered:
+            rounding.add_up(x)
             x = x - np.median(x, axis=1, keepdims=True)
             x = x - x.mean(axis=1, keepdims=True)
         unit = np.clip(np.abs(x).max(axis=1, keepdims=True), max(1e-300, math.sqrt(self.eps)), 1e300)

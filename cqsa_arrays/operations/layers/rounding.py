@@ -34,6 +34,11 @@ class Rounding:
         self.may_overflow |= ~is_in_range.reshape(*self.may_overflow.shape, -1).all(axis=2)
         return self.of_operand(results) + self._terms * self.underflow
 
+    def add_up(self, rows: np.ndarray) -> None:
+        """Note that a device sums the elements of these ``rows``, and subtracts the mean from each."""
+        is_in_range = np.abs(rows).sum(axis=1) < self.largest_sum / OVERFLOW_MARGIN
+        self.may_overflow |= ~is_in_range.reshape(*self.may_overflow.shape, -1).all(axis=2)
+
     def of_operand(self, operand: Any) -> Any:
         """Return the errors of a bias or residual. Twice the bound of one rounding covers a sum of a few."""
         if unit_roundoff(self._stored) == self.unit:

@@ -230,7 +230,6 @@ def exact_rows(
         is_unbounded |= may_overflow & (sums[1, ..., -1] > limit)
         may_vanish = errors[..., -1] > np.abs(values[..., -1])
         is_unbounded |= may_vanish
-        may_overflow |= may_vanish
         weights = np.where(values[..., -1:] == 0, np.inf, values[..., -1:])  # a row without weight gives zeros
         values = values / weights
         smallest_weights = np.abs(weights) - np.where(may_vanish, 0.0, errors[..., -1])[..., None]

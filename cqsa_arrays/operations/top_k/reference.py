@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ...planner.sample import Expected, Sample
-from ..exact import read_tokens, tiles_of_queries
+from ..exact import finite, norms, read_tokens, tiles_of_queries
 
 
 def best_of(scores: np.ndarray, indices: np.ndarray, count: int) -> tuple[np.ndarray, np.ndarray]:
@@ -29,14 +29,15 @@ def expected_keys(sample: Sample, count: int) -> dict[str, Expected]:
     batches, heads, tokens, _ = sample.inputs.q.shape
     rows = sample.rows(tokens)
     scores, indices, errors = np.zeros((3, batches, heads, len(rows), count))
-    is_unbounded = np.zeros((batches, heads, len(rows)), bool)
+    may_overflow, is_unbounded = np.zeros((2, batches, heads, len(rows)), bool)
     shape = batches, heads, tokens, count
     if all(output.shape == shape for output in sample.outputs.named.values()):  # otherwise ``verify`` raises an error
         for b, h in product(range(batches), range(heads)):
-            scores[b, h], indices[b, h], errors[b, h], is_unbounded[b, h] = _check_head(sample, b, h, rows)
+            lists = _check_head(sample, b, h, rows)
+            scores[b, h], indices[b, h], errors[b, h], may_overflow[b, h], is_unbounded[b, h] = lists
     allowed = np.hypot.reduce(errors, axis=-1)
     return {
-        "scores": Expected(rows, scores, allowed, is_unbounded=is_unbounded),
+        "scores": Expected(rows, scores, allowed, may_overflow=may_overflow, is_unbounded=is_unbounded),
         "indices": Expected(rows, indices, np.zeros_like(allowed), is_unbounded=is_unbounded),
     }
 
@@ -44,13 +45,14 @@ def expected_keys(sample: Sample, count: int) -> dict[str, Expected]:
 class _Lists(NamedTuple):
     """The exact ``scores`` of the listed keys, their ``indices``, and the ``errors`` of the scores, (rows, count).
 
-    An index that cannot be right is inverted, so that it differs from the stored one. ``is_unbounded`` marks the rows
-    whose list may have been changed by a score that overflows.
+    An index that cannot be right is inverted, so that it differs from the stored one. ``may_overflow`` marks the rows
+    that list a score that may overflow, and ``is_unbounded`` all whose list such a score may have changed.
     """
 
     scores: np.ndarray
     indices: np.ndarray
     errors: np.ndarray
+    may_overflow: np.ndarray
     is_unbounded: np.ndarray
 
 
@@ -91,6 +93,12 @@ def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> _Lis
     best_later = np.maximum.accumulate(later[:, ::-1], axis=1)[:, ::-1].astype(dtype)
     is_right = np.isnan(scores) | ((scores + errors).astype(dtype) >= best_later)
     is_right &= (scores == -np.inf) == (listed == -1)  # a place is empty, or has a visible key
+    # The scores of a row are judged by their norm, in which a huge one hides the errors of the others.
+    info = np.finfo(dtype)
+    allowed = errors + float(info.eps) * np.abs(finite(scores)) + float(info.tiny)
+    differences = np.abs(finite(stored - scores))
+    is_hidden = norms(differences) <= norms(allowed)
+    is_right &= (differences <= 2 * allowed) | ~is_hidden[:, None]
     # The stored scores must be in order exactly, and no key may be listed twice.
     _, in_order = best_of(stored, listed, listed.shape[1])
     is_right &= in_order == listed
@@ -98,4 +106,4 @@ def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> _Lis
     has_duplicate = ((np.diff(ascending) == 0) & (ascending[:, 1:] >= 0)).any(axis=1)
     is_right[has_duplicate] = False
     misses_dropped = ~(best_dropped < (scores - errors)[:, -1]) & (best_dropped != -np.inf)
-    return _Lists(scores, np.where(is_right, listed, ~listed), errors, lists_overflow | misses_dropped)
+    return _Lists(scores, np.where(is_right, listed, ~listed), errors, lists_overflow, lists_overflow | misses_dropped)
