@@ -31,12 +31,13 @@ from ..storage import (
     target_of,
     unconverted,
 )
+from ..storage.parts.outputs import FIRST_PART
 from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, StorageError
 from ..system.maps import allocate
 from ..system.platforms import host
-from .inputs import describe_input
+from .inputs import describe_input, part_files
 from .record_file import read_record, write_record
 
 BLOCK_BYTES = 8 << 20
@@ -82,7 +83,7 @@ def convert(
         unconverted(source).use_scratch(os.path.dirname(os.path.abspath(out)))
     mark = _mark(sources, outputs)  # a resumed copy must have the same mark
     record = out + PART_SUFFIX + ".done"
-    file, done_blocks = _open_or_create(out, outputs, mark, record, overwrite=overwrite)
+    file, done_blocks = _open_or_create(out, outputs, mark, record, _origin(sources, out), overwrite=overwrite)
     total_bytes = sum(output.size_bytes for output in outputs)
     copied_bytes = 0
     committed_at = time.monotonic()
@@ -123,8 +124,18 @@ def _mark(sources: Mapping[str, TokenSource], outputs: Sequence[Output]) -> str:
     return sha256(json.dumps([content, blocks, BLOCK_BYTES, form]).encode()).hexdigest()[:16]
 
 
+def _origin(sources: Mapping[str, TokenSource], out: str) -> dict[str, str]:
+    """Return the attribute by which the pattern of the sources recognizes their copy; none if they have no parts."""
+    for files in map(part_files, sources.values()):
+        if files is not None and files.array.parts:
+            folder = os.path.dirname(os.path.realpath(out))
+            with suppress(ValueError):  # they are on different drives
+                return {FIRST_PART: os.path.relpath(os.path.realpath(files.array.parts[0].file_or_folder), folder)}
+    return {}
+
+
 def _open_or_create(
-    out: str, outputs: list[Output], mark: str, record: str, *, overwrite: bool
+    out: str, outputs: list[Output], mark: str, record: str, origin: Mapping[str, str], *, overwrite: bool
 ) -> tuple[OutputFile, int]:
     """Open the unfinished file of this copy, or create it; return it with the number of blocks that it has."""
     attributes = {"conversion": mark}
@@ -137,7 +148,7 @@ def _open_or_create(
     with suppress(FileNotFoundError):
         host.remove(record)
         sync_directory(os.path.dirname(record))
-    return OutputFile.create(out, outputs, attributes=attributes, overwrite=overwrite), 0
+    return OutputFile.create(out, outputs, attributes={**attributes, **origin}, overwrite=overwrite), 0
 
 
 def _blocks(source: TokenSource) -> Iterator[tuple[Range, Range, Range]]:

@@ -21,6 +21,7 @@ from .disk_array import DiskArray
 from .dtypes import element_dtype
 from .inspection import require_sources, with_sources
 from .layout import PAIR_INPUTS, Layout, parse_layout
+from .libraries.backing import backing_datasets
 from .libraries.device import DeviceSource
 from .libraries.dlpack import DLPACK_ERRORS, host_view, import_tensor
 from .libraries.gpu_import import as_cupy, as_numpy, is_on_gpu
@@ -94,7 +95,8 @@ def _sliced_source(
         from .h5.stored import view_layout
 
         layout = view_layout(dataset, rank, argument, layout)
-        require_sources(dataset)
+    for backing in backing_datasets(array):
+        require_sources(backing)
     dtype = element_dtype(element_type(array, argument), argument)
     axes = parse_layout(layout, rank, argument)
     if library_of(array) == "zarr":  # its tall chunks are decoded once

@@ -35,8 +35,7 @@ def _open_stored_elements(stored: StoredArray, locking: Locking) -> TokenSource:
         files = PartFiles(stored, locking, open_part)
         if files.spans is not None:
             return JoinedSource(files, open_part)
-        gather = partial(_gather, stored, placements_of(stored), files.unchanged_part, locking)
-        return PlacedSource(files, gather)
+        return PlacedSource(files, partial(gather, stored, placements_of(stored), files.unchanged_part, locking))
     if stored.offset is not None:
         has_rows = stored.layout.has_rows and not stored.fortran
         return ContiguousSource(stored) if has_rows else TransposedSource(stored)
@@ -61,7 +60,7 @@ def memory_map(stored: StoredArray) -> np.memmap:
 def read_wanted(stored: StoredArray, locking: Locking, wanted: Sequence[Indices]) -> np.ndarray:
     """Return a copy of the elements at the ``wanted`` indices of every axis, in which missing ones are NaN."""
     if stored.has_parts:
-        elements = _gather(stored, placements_of(stored), stored.parts.__getitem__, locking, wanted)
+        elements = gather(stored, placements_of(stored), stored.parts.__getitem__, locking, wanted)
     elif stored.transposed:
         return read_wanted(stored.as_stored, locking, wanted[::-1]).T
     elif stored.kind in HDF5_KINDS:  # not through a map, in which a truncated file would end the process
@@ -90,7 +89,7 @@ def _read_zarr(stored: StoredArray, wanted: Sequence[Indices]) -> np.ndarray:
     return elements
 
 
-def _gather(
+def gather(
     array: StoredArray,
     placements: Sequence[Placement],
     part_of: Callable[[int], StoredArray],

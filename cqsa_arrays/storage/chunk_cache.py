@@ -85,6 +85,18 @@ class ChunkCache:
                 else:
                     self._read_decoded(slab, wanted, target)
 
+    def swap_chunks(self, other: ChunkCache) -> None:
+        """Exchange the files and their chunks with ``other``, a cache of the same array."""
+        self._file, other._file = other._file, self._file
+        self._slots, other._slots = other._slots, self._slots
+        self._free_slots, other._free_slots = other._free_slots, self._free_slots
+
+    def detached(self) -> ChunkCache:
+        """Move the decoded chunks to a new cache, which only keeps them, so that this one can be closed."""
+        keeper = ChunkCache(self._shape, self._chunk, self._dtype, self._decode)
+        keeper.swap_chunks(self)
+        return keeper
+
     def close(self) -> None:
         if self._file is not None:
             self._file.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -9,18 +10,23 @@ from typing import Any
 import numpy as np
 
 from ..system.errors import ArgumentError, one_line
+from ..system.lazy import lazy_attribute
 from ..system.tables import grid_drawing, html_table
 from ..system.units import format_bytes
-from .array_reading import memory_map, open_source, read_wanted
-from .conventions import refuse_reversed_array
+from .array_reading import gather, memory_map, open_source, read_wanted
+from .conventions import decode_missing, refuse_reversed_array
 from .inspection import Locking, input_names, inspect_array, opened
 from .layout import Layout
 from .libraries.sliced import read_slice
-from .parts.joining import check_fit
+from .parts.joining import check_fit, parts_fit, placements_of
+from .parts.placement import Indices, Placement
 from .selection import select
 from .source import TokenSource
 from .stored_array import JOINED, StoredArray
 from .zarr import store as zarr_store
+
+# A slice checks all files of an array of up to this many parts, and otherwise only those that it reads.
+MAX_PARTS_CHECKED = 256
 
 
 class DiskArray:
@@ -40,8 +46,9 @@ class DiskArray:
     ((1, 8, 4096, 64), dtype('float16'), (2, 64))
     """
 
-    def __init__(self, stored: StoredArray, locking: Locking = None) -> None:
+    def __init__(self, stored: StoredArray, locking: Locking = None, is_from_pickle: bool = False) -> None:
         self.stored = stored
+        self._is_from_pickle = is_from_pickle  # another machine may see other inodes
         self.locking = locking  # passed to h5py whenever the file is opened
         self._map: np.memmap | None = None
         self._parts_fit = False
@@ -60,7 +67,7 @@ class DiskArray:
 
         ``layout`` then names the reversed axes. Parts are reversed one by one, and joined afterwards.
         """
-        return DiskArray(self.stored.reversed(), self.locking)
+        return DiskArray(self.stored.reversed(), self.locking, self._is_from_pickle)
 
     @property
     def dtype(self) -> np.dtype:
@@ -85,12 +92,16 @@ class DiskArray:
         return self.shape[0]
 
     def __getitem__(self, key: Any) -> np.ndarray:
-        self._check_readable()
+        self.stored.check_readable()
+        if len(self.stored.parts) <= MAX_PARTS_CHECKED:
+            self.stored.check_unchanged(inodes=not self._is_from_pickle)
+        if self.stored.has_parts:
+            return select(self.shape, self.dtype, key, self._read_parts)
         if self.stored.offset is not None:
             if self._map is None:
                 self._map = memory_map(self.stored)
             return self._map.view(np.ndarray)[key]
-        if self.stored.has_parts or self.stored.transposed:
+        if self.stored.transposed:
             return select(self.shape, self.dtype, key, partial(read_wanted, self.stored, self.locking))
         if self.stored.kind in zarr_store.KINDS:
             array = zarr_store.open_array(self.stored.path, self.stored.name, self.stored.label)
@@ -100,6 +111,20 @@ class DiskArray:
 
         with opened(self.stored.path, self.locking) as file:
             return read_selection(file[encoded(self.stored.name)], key, self.dtype)
+
+    def _read_parts(self, wanted: list[Indices]) -> np.ndarray:
+        def unchanged_part(number: int) -> StoredArray:
+            part = self.stored.parts[number]
+            part.check_unchanged(inodes=not self._is_from_pickle)
+            return part
+
+        elements = gather(self.stored, self._placements, unchanged_part, self.locking, wanted)
+        decode_missing(elements, self.dtype, self.stored.missing_marks, self.stored.label)
+        return elements
+
+    @lazy_attribute
+    def _placements(self) -> Sequence[Placement]:
+        return placements_of(self.stored)
 
     def __array__(self, dtype: np.dtype | None = None, copy: bool | None = None) -> np.ndarray:
         return np.array(self[...], dtype=dtype, copy=copy)
@@ -111,7 +136,8 @@ class DiskArray:
             how = "memory-mapped"
         else:
             how = self.stored.parts_summary or f"read by blocks: {self.stored.not_mapped}"
-        form = f"{self.layout}{self.stored.shape} {self.dtype.name}"
+        shape = self.stored.shape if parts_fit(self.stored) else "(parts of different shapes)"
+        form = f"{self.layout}{shape} {self.dtype.name}"
         return f"<DiskArray {one_line(self.stored.label)} {form}, {one_line(how)}>"
 
     def _repr_html_(self) -> str:
@@ -127,9 +153,9 @@ class DiskArray:
         rows.append(("chunks", " x ".join(map(str, stored.chunks))))
         return html_table(stored.label, rows) + grid_drawing(self.shape, stored.chunks)
 
-    def __reduce__(self) -> tuple[type[DiskArray], tuple[StoredArray, Locking]]:
+    def __reduce__(self) -> tuple[type[DiskArray], tuple[StoredArray, Locking, bool]]:
         """Pickle the location of the array without its elements: another process opens the file again."""
-        return type(self), (self.stored, self.locking)
+        return type(self), (self.stored, self.locking, True)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Read a pickle of dc534db, which holds the attributes."""
@@ -137,7 +163,7 @@ class DiskArray:
 
     def in_layout(self, layout: Layout) -> DiskArray:
         """The same array, with its axes interpreted as ``layout``."""
-        return DiskArray(self.stored.in_layout(layout), self.locking)
+        return DiskArray(self.stored.in_layout(layout), self.locking, self._is_from_pickle)
 
     def first_part(self) -> DiskArray:
         """The first part of a pattern or a list that is not empty, with the axes of the whole; else this array."""

@@ -19,7 +19,7 @@ from . import flat
 from .conventions import refuse_reversed_array
 from .inspection import Locking, inspect_array, opened, with_sources
 from .named import Opener
-from .parts.joining import check_fit, token_spans
+from .parts.joining import check_fit, parts_fit, token_spans
 from .parts.patterns import is_pattern, matches
 from .placeholders import DIMENSION_MARK
 from .references import Reference, parse_reference, split_reference
@@ -139,7 +139,8 @@ def _describe_joined(text: str, parsed: Reference, opener: Opener) -> FileInfo:
         rows = [_describe_stored(parsed.name, opener.array(parsed).stored)]
     else:
         rows = []
-        for row in describe(files[0], locking=opener.locking, follow_links=opener.follow_links).datasets:
+        first = opener.first_input(parsed.path) if is_pattern(parsed.path) else parsed.path
+        for row in describe(first, locking=opener.locking, follow_links=opener.follow_links).datasets:
             try:
                 rows.append(_describe_stored(row.name, opener.array(parsed._replace(name=row.name)).stored))
             except CqsaError as error:
@@ -162,9 +163,10 @@ def _describe_stored(name: str, stored: StoredArray, stored_bytes: int | None = 
     except CqsaError as error:
         layout = "-"
         note = str(error)
+    shape = stored.shape if parts_fit(stored) else ()
     size = stored.nbytes if stored_bytes is None else stored_bytes
     parts = tuple(part.place for part in stored.parts)
-    return DatasetInfo(name, stored.shape, layout, stored.dtype.name, stored.kind, stored.offset, size, note, parts)
+    return DatasetInfo(name, shape, layout, stored.dtype.name, stored.kind, stored.offset, size, note, parts)
 
 
 def _describe_shards(path: str) -> FileInfo | None:

@@ -138,7 +138,7 @@ def with_sources(
             part = inspect_part(path, source.name)
             parts.append(replace(part, reversed_by="") if part.reversed_by else part)  # the mapping orders its axes
         placed += placements(mapping, numbers[source], parts[numbers[source]].shape, stored.place)
-    units = common_units(parts, argument)
+    units = common_units([stored, *parts], argument)
     return replace(
         stored, parts=tuple(parts), virtual=Virtual(tuple(placed), fill), units=stored.units or units,
         unreadable=unreadable_part(parts),
@@ -165,19 +165,6 @@ def require_sources(dataset: h5py.Dataset, visited: Sequence[str] = ()) -> None:
             else:
                 placements(mapping, 0, target.shape or (), path)  # raises if the source is too short
                 require_sources(target, visited)
-
-
-def is_output(path: str, locking: Locking) -> bool:
-    """Whether a call or a conversion has written the file ``path``. Raises StorageError if it cannot be read."""
-    header = flat.flat_file(path)
-    if header is not None:
-        names = set(header.attributes)
-    elif zarr_store.is_store(path):
-        names = set(zarr_store.root_attributes(path))
-    else:
-        with opened(path, locking) as file:
-            names = set(file.attrs)
-    return "conversion" in names or {"creator", "inputs", "plan"} <= names
 
 
 def has_array(path: str, name: str, locking: Locking) -> bool:

@@ -10,12 +10,14 @@ from typing import NamedTuple
 from ..system.errors import ArgumentError, CqsaError
 from .conventions import refuse_reversed_array
 from .disk_array import DiskArray, dataset_in
-from .inspection import Locking, PartInspector, is_output
+from .inspection import Locking, PartInspector
 from .layout import Layout
 from .partfile import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from .parts.joining import joined
+from .parts.outputs import is_made_from
 from .parts.patterns import is_pattern, matches
 from .references import Reference, only_name, parse_reference
+from .signatures import is_hdf5
 from .stored_array import JOINED, StoredArray
 
 # What a call writes beside its output.
@@ -55,23 +57,35 @@ class Opener(NamedTuple):
     def parts(self, places: Sequence[tuple[str, str | None]], folder: str, pattern: str = "") -> DiskArray:
         """Open the array of these parts, each a file in or below ``folder`` and a name."""
         inspect_part = PartInspector(self._part, self.locking)
-        parts = [self._part(path, None) if name is None else inspect_part(path, name) for path, name in places]
+        parts = []
+        for path, name in places:
+            try:
+                parts.append(self._part(path, None) if name is None else inspect_part(path, name))
+            except ArgumentError:  # the pattern may match the result of an earlier call, which has other arrays
+                if not (pattern and is_made_from(path, (file for file, _ in places), self.locking)):
+                    raise
         return DiskArray(joined(parts, os.path.abspath(folder), pattern, self.argument), self.locking)
 
     def inputs_among(self, files: Sequence[str], pattern: str, name: str | None) -> list[str]:
         """Return the matches of ``pattern`` without the call's own output. Raises ArgumentError if none is left."""
-        inputs = [file for file in files if not self._is_own_output(file, name)]
+        inputs = [file for file in files if not self._is_own_output(file, name, files)]
         if not inputs:
             remedy = "Check the pattern, and name a data set after it, such as part-*.h5:/x."
             raise ArgumentError(self.argument, f"{pattern!r}, which matches no file", "a file or its parts", remedy)
         return inputs
+
+    def first_input(self, pattern: str) -> str:
+        """Return the first match of ``pattern`` that was not computed from the others. Raises as ``inputs_among``."""
+        files = self.inputs_among(matches(pattern).files, pattern, None)
+        return next((file for file in files if not is_made_from(file, files, self.locking)), files[0])
 
     def without_output(self, array: DiskArray) -> DiskArray:
         """Return ``array`` without the call's own output, which its pattern has matched when it was opened."""
         stored = array.stored
         if stored.kind != JOINED or not stored.pattern or self.output is None:
             return array
-        parts = [part for part in stored.parts if not self._is_own_output(part.path, part.name)]
+        files = [part.file_or_folder for part in stored.parts]
+        parts = [part for part in stored.parts if not self._is_own_output(part.file_or_folder, part.name, files)]
         if len(parts) in (0, len(stored.parts)):
             return array
         rest = joined(parts, stored.path, stored.pattern, self.argument)
@@ -101,10 +115,11 @@ class Opener(NamedTuple):
                 error.argument, f"{error.found} in the part {path}", error.expected, error.remedy
             ) from error
 
-    def _is_own_output(self, path: str, name: str | None) -> bool:
+    def _is_own_output(self, path: str, name: str | None, files: Sequence[str]) -> bool:
         """Whether ``path`` is the output of the call, or lies in it or in the files of its job.
 
-        A file of that name stays a part if it has the array and no call has written it, so that it is not overwritten.
+        A file of that name that has the array stays a part, so that it is not overwritten, unless it was computed from
+        the other ``files``.
         """
         if self.output is None or os.path.basename(self.output) not in path:
             return False
@@ -115,10 +130,11 @@ class Opener(NamedTuple):
         if not real.startswith(os.path.join(output, "")):
             return False
         try:
-            self._in_file(path, name, is_part=True)
-            return is_output(output, self.locking)
+            if name is not None or not is_hdf5(path):  # else any of its data sets may be meant
+                self._in_file(path, name, is_part=True)
         except CqsaError:
             return True
+        return is_made_from(output, files, self.locking)
 
 
 def refuse_parts(stored: StoredArray, argument: str) -> None:

@@ -17,7 +17,7 @@ from . import flat
 from .disk_array import DiskArray
 from .inspection import Locking, input_names
 from .named import Opener
-from .parts.patterns import is_pattern, matches
+from .parts.patterns import is_pattern
 from .references import Reference, parse_reference
 from .stored_array import WHOLE_FILE, StoredArray
 from .zarr import store as zarr_store
@@ -102,7 +102,7 @@ def open_file(
     opener = Opener(layout, locking, "path", follow_links, output)
     first = files[0].path
     if files[0].name is None and is_pattern(first):
-        first = opener.inputs_among(matches(first).files, first, None)[0]
+        first = opener.first_input(first)
     if any(file.name is not None for file in files) or _is_one_array(first):
         return _open(opener, files, None)
     arrays = {

@@ -19,6 +19,7 @@ from .adapters import as_array, check_open, is_dataset
 from .advice import dtype_advice, number_advice
 from .disk_array import DiskArray
 from .inspection import array_names, opened, require_sources
+from .layout import Layout
 from .libraries.gpu_import import is_on_gpu
 from .libraries.sliced import NETCDF_LOCK, is_sliced, read_slice, read_values
 from .libraries.views import viewed_dataset
@@ -27,6 +28,7 @@ from .named import dataset as named_dataset
 from .named import refuse_parts
 from .parts.patterns import is_pattern
 from .references import parse_reference, resolve_reference
+from .stored_array import JOINED
 from .zarr import store as zarr_store
 
 
@@ -106,6 +108,8 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
         with _hdf5_dataset(path, name, argument) as dataset:
             return read_slice(dataset, (), argument)
     check_open(values, argument)
+    if isinstance(values, DiskArray) and values.stored.kind == JOINED:
+        return _joined_along_tokens(values, argument)[...]
     dataset_of_values = values if is_dataset(values) else viewed_dataset(values)
     if dataset_of_values is not None:
         require_sources(dataset_of_values)
@@ -169,6 +173,14 @@ def _indirect_array(reference: str, argument: str) -> DiskArray | None:
                 return None
     # The functions that take such names have no argument follow_links, and have always read any virtual data set.
     array = named_dataset(reference, argument=argument, follow_links=is_virtual)
-    if array.ndim > 1:
+    return _joined_along_tokens(array, argument)
+
+
+def _joined_along_tokens(array: DiskArray, argument: str) -> DiskArray:
+    """Return ``array`` with any parts joined along its tokens, which segment ids have last. Raises ArgumentError."""
+    if array.ndim == 2 and argument in ("query_ids", "key_ids") and array.stored.kind == JOINED:
+        array = array.in_layout(Layout("bn"))
+        array.check_axes(argument)
+    elif array.ndim > 1:
         refuse_parts(array.stored, argument)
     return array

@@ -86,6 +86,8 @@ class StoredArray:
     """The pattern that has matched the parts, as the user typed it."""
     virtual: Virtual | None = None
     """Where the sources of a virtual data set lie."""
+    file_inode: int = field(default=0, compare=False)
+    """The inode of its file, or 0. It means something only on the machine that has opened the file."""
 
     @property
     def has_parts(self) -> bool:
@@ -154,8 +156,11 @@ class StoredArray:
         """The paths of ``files``, and of the files whose links led to them."""
         return [path for file in self.files for path in (file.path, *file.linked_from)]
 
-    def check_unchanged(self) -> None:
-        """Raise StorageError if one of its files was removed or changed since it was described."""
+    def check_unchanged(self, *, inodes: bool = False) -> None:
+        """Raise StorageError if one of its files was removed or changed since it was described.
+
+        ``inodes`` also notices another file of the same size and time.
+        """
         for file in self.files:
             if file.kind == VIRTUAL and not file.file_mtime_ns:  # the caller's file, which is open for writing
                 continue
@@ -163,12 +168,14 @@ class StoredArray:
                 status = os.stat(file.path)
             except OSError as error:
                 raise StorageError(f"{file.label}: {error.strerror}. The file is no longer accessible.") from error
-            if (status.st_size, status.st_mtime_ns) != (file.file_size, file.file_mtime_ns):
+            is_replaced = inodes and file.file_inode not in (0, status.st_ino)
+            if is_replaced or (status.st_size, status.st_mtime_ns) != (file.file_size, file.file_mtime_ns):
                 raise StorageError(f"{file.label}: the file has changed since it was opened. Open it again.")
 
     @property
     def nbytes(self) -> int:
-        return math.prod(self.shape) * self.dtype.itemsize
+        shapes = [part.shape for part in self.parts] if self.kind == JOINED else [self.shape]
+        return sum(map(math.prod, shapes)) * self.dtype.itemsize
 
     @property
     def chunk_bytes(self) -> int:
@@ -193,8 +200,12 @@ class StoredArray:
 
     def name_within(self, folder: str) -> str:
         """Return the name of its file or Zarr folder, without ``folder`` if it is in or below that."""
-        path = os.path.dirname(self.path) if self.kind == "zarr" else self.path
-        return path.removeprefix(os.path.join(folder, ""))
+        return self.file_or_folder.removeprefix(os.path.join(folder, ""))
+
+    @property
+    def file_or_folder(self) -> str:
+        """Its file, or the folder of a Zarr array."""
+        return os.path.dirname(self.path) if self.kind == "zarr" else self.path
 
     @property
     def place(self) -> str:

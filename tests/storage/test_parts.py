@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import xarray
 from support.cases.part_files import FORMS, join_virtually, measure_without_gpu, save, save_parts, save_virtual
-from support.command_line import environment, run_command
+from support.command_line import environment, run_command, run_without_trial
 from support.fresh_process import in_fresh_process
 from support.peak import cache_kernels
 from support.systems import needs_linux, needs_posix
@@ -99,6 +99,8 @@ def test_raw_files_and_folders_with_numbers_or_brackets():
         os.makedirs(f"run[1]/day{day}")
         X[(day - 9) * 120 :][:120].tofile(f"run[1]/day{day}/x.bin")
     assert np.array_equal(cqsa.open("run[1]/day*/x.bin", shape=(120, 8), dtype="f4"), X)
+    with pytest.raises(StorageError, match="No such file"):
+        cqsa.open("run[1]/missing.h5")
     assert attend("run[1]/**/x.bin:120x8:float32") == EXPECTED
 
 
@@ -120,6 +122,42 @@ def test_a_pattern_never_matches_the_output(form, out, durable):
     if form == "npy":
         assert attend(cqsa.open(pattern), out=out, options=options) == EXPECTED
     assert cqsa.verify(out).passed
+
+
+@pytest.mark.parametrize("writer", ["convert", "attend"])
+def test_a_part_that_an_earlier_command_wrote_is_not_overwritten(writer, capsys):
+    np.save("raw.npy", X)
+    inputs = ["raw.npy"] if writer == "convert" else ["--q", "raw.npy", "--k", "raw.npy", "--v", "raw.npy"]
+    for day in range(2):
+        assert run_without_trial(capsys, writer, *inputs, "-o", f"day-{day}.npy").code == 0
+    with pytest.raises(ArgumentError, match="which is an input"):
+        attend("day-*.npy", out="day-1.npy", options=Options(overwrite=True))
+    assert (
+        "which is an input" in run_without_trial(capsys, "convert", "day-*.npy", "-o", "day-1.npy", "--overwrite").err
+    )
+
+
+def test_a_script_that_opens_a_pattern_runs_twice():
+    save_parts(X, (100, 140))
+    for _ in range(2):
+        assert attend(cqsa.open("*.h5")["x"], out="a.h5", options=Options(overwrite=True)) == EXPECTED
+
+
+def test_ids_of_a_batch_are_joined_along_their_tokens():
+    ids = np.arange(240).reshape(2, 120) // 50
+    x = X.reshape(2, 1, 120, 8)
+    pattern = save_parts(ids, (20, 100), "npy", axis=1)
+    for given in (pattern, cqsa.open(pattern)):
+        assert np.array_equal(attend(x, mask=cqsa.segments(given)), attend(x, mask=cqsa.segments(ids)))
+
+
+def test_a_replaced_file_of_the_same_size_and_time_is_noticed():
+    array = cqsa.open(save("a", X, "npy"))
+    save("b", -X, "npy")
+    os.utime("b.npy", ns=(0, os.stat("a.npy").st_mtime_ns))
+    os.replace("b.npy", "a.npy")
+    with pytest.raises(StorageError, match="has changed"):
+        array[0]
 
 
 def test_a_part_is_not_overwritten():

@@ -3,6 +3,7 @@
 import errno
 import os
 from collections import Counter
+from contextlib import closing
 
 import h5py
 import numpy as np
@@ -13,6 +14,7 @@ from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, BudgetError, Options
+from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import chunk_cache
 from cqsa_arrays.storage.h5.chunked import ChunkedSource
 from cqsa_arrays.storage.zarr.source import ZarrSource
@@ -133,6 +135,28 @@ def test_chunks_that_span_all_tokens_are_decoded_once(form, decoded):
     assert np.allclose(out, cqsa.attention(LONG, LONG, LONG, **WINDOW), atol=1e-5)
     assert list(decoded.values()) == [1] * 6
     assert sorted(os.listdir()) == ["out.h5", name.partition(":")[0]]
+
+
+def test_arrays_of_h5py_and_zarr_are_decoded_once_too(decoded):
+    tall("gzip")
+    with h5py.File("x.h5") as file:
+        for array in (file["x"], zarr.open_array(tall("zarr"))):
+            decoded.clear()
+            assert np.array_equal(
+                cqsa.map_rows(lambda rows: rows, array, memory="24MiB", out=np.empty_like(LONG)), LONG
+            )
+            assert len(decoded) == 6
+            assert max(decoded.values()) <= 2  # the function is first tried on a few rows
+
+
+def test_tall_chunks_of_parts_stay_decoded_between_sweeps(decoded):
+    pattern = save_parts(LONG[0, :7500], [1500] * 5, "columns")
+    with closing(cqsa.open(pattern).source()) as source:
+        out = np.empty((1, 1, 100, 5), "f4")
+        for start in (*range(0, 7500, 500),) * 2:
+            source.read(Range(0, 1), Range(0, 1), Range(start, start + 100), out)
+            assert np.array_equal(out[0, 0], LONG[0, start : start + 100])
+    assert decoded.total() == 5 * 5
 
 
 def test_the_file_of_decoded_chunks_is_reused(decoded, monkeypatch):

@@ -3,6 +3,7 @@
 import os
 import shutil
 
+import dask.array
 import h5py
 import numpy as np
 import pytest
@@ -119,6 +120,7 @@ def test_a_missing_source_is_named_on_every_way(fault, capsys):
     with h5py.File("all.h5") as file:
         arrays = name, file["x"], file["x"].astype("f8")
         calls = [lambda x=x: cqsa.attention(X, x, X) for x in arrays]
+        calls.append(lambda: cqsa.attention(X, dask.array.from_array(file["x"]), X))
         calls += [lambda x=x: cqsa.compare(x, X) for x in arrays] + [lambda x=x: cqsa.alibi(x) for x in arrays]
         for call in (*calls, lambda: cqsa.open(name)):
             with pytest.raises(cqsa.CqsaError, match=r"part-1\.h5"):

@@ -102,7 +102,7 @@ def stored_from(
         path=os.path.abspath(path), name=name if name == WHOLE_FILE else name.removeprefix("/"), shape=array.shape,
         layout=axes, dtype=array.dtype, kind=kind, chunks=None, filters=(),
         offset=array.offset, not_mapped=None, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
-        opaque=array.opaque, fortran=array.fortran, compressed_member=array.compressed_member,
+        opaque=array.opaque, fortran=array.fortran, compressed_member=array.compressed_member, file_inode=status.st_ino,
     )  # fmt: skip
 
 

@@ -54,7 +54,6 @@ class ChunkedSource(TokenSource):
         self.cell = self._grid.cell
         self.chunks_note = stored.chunks_note
         self._box_bytes = self._grid.box_bytes
-        self._cache: ChunkCache | None = None
         self.is_writable = not owns_file and dataset.file.mode != "r"
         self.identity = stored.identity
         self.content_key = stored.content_key
@@ -64,7 +63,7 @@ class ChunkedSource(TokenSource):
             _, chunk_cache_bytes, _ = dataset.id.get_access_plist().get_chunk_cache()
             self.held_bytes += chunk_cache_bytes + INDEX_ENTRY_BYTES * chunk_count(dataset)
         if stored.filters and not self.is_writable and 0 not in self.shape and is_tall(self._grid, self.shape):
-            self._cache = ChunkCache(self.shape, self._grid.cell, self.dtype, self._decode)
+            self.chunk_cache = ChunkCache(self.shape, self._grid.cell, self.dtype, self._decode)
             self._box_bytes = min(self._box_bytes, max(stored.chunk_bytes, MAX_CACHED_BOX_BYTES))
             self.has_cache = True
             self.cell = 1, 1, 1, self.shape[3]
@@ -74,19 +73,19 @@ class ChunkedSource(TokenSource):
     def _thread_bytes(self) -> int:
         """The memory of a thread that decodes gzip."""
         assert self._inflater is not None
-        return self._inflater.thread_bytes + (self._stored.chunk_bytes if self._cache else 0)
+        return self._inflater.thread_bytes + (self._stored.chunk_bytes if self.chunk_cache else 0)
 
     def use_scratch(self, folder: str | None) -> None:
-        if self._cache is not None:
-            self._cache.folder = folder
+        if self.chunk_cache is not None:
+            self.chunk_cache.folder = folder
 
     def use_threads(self, threads: int, allowed_bytes: int) -> None:
         """Decode gzip on at most ``threads`` threads: as many as fit in ``allowed_bytes``, or in what HDF5 needs."""
         if self._inflater is not None:
             room_bytes = max(allowed_bytes, self.staging_bytes(self.dtype))
             self._threads = max(1, min(threads, room_bytes // self._thread_bytes))
-            if self._cache is not None:
-                self._cache.threads = self._threads
+            if self.chunk_cache is not None:
+                self.chunk_cache.threads = self._threads
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """One box, and the copies of a chunk that its filters make in buffers that grow by doubling."""
@@ -99,8 +98,8 @@ class ChunkedSource(TokenSource):
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._stored.label)
-        if self._cache is not None:
-            self._cache.read(batch, heads, tokens, out)
+        if self.chunk_cache is not None:
+            self.chunk_cache.read(batch, heads, tokens, out)
             self.bytes_read += out.size * self.dtype.itemsize
             return
         if self._inflater is not None and self._inflate(self._inflater, (batch, heads, tokens), out):
@@ -168,13 +167,13 @@ class ChunkedSource(TokenSource):
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         if self._file is None or not self._dataset:  # closed: ``read`` will raise the error
             return iter(())
-        if self._cache is not None:  # each block would read its chunks again
+        if self.chunk_cache is not None:  # each block would read its chunks again
             return iter(())
         return self._file.read_ahead(self._spans(batch, heads, tokens))
 
     def close(self) -> None:
-        if self._cache is not None:
-            self._cache.close()
+        if self.chunk_cache is not None:
+            self.chunk_cache.close()
         if self._owns_file:
             self._dataset.file.close()
         if self._file is not None:

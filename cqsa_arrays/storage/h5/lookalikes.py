@@ -38,7 +38,7 @@ class Outline(NamedTuple):
             return None
         return replace(
             model, path=os.path.abspath(path), shape=self.shape, chunks=self.chunks, offset=self.offset, file_size=size,
-            file_mtime_ns=mtime_ns,
+            file_mtime_ns=mtime_ns, file_inode=self.status.st_ino,
         )  # fmt: skip
 
 

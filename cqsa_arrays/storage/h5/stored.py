@@ -103,6 +103,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         not_mapped=not_mapped,
         file_size=status.st_size if status else 0,
         file_mtime_ns=status.st_mtime_ns if status else 0,
+        file_inode=status.st_ino if status else 0,
         opaque=_is_unmarked_opaque(dataset),
         unreadable=unreadable,
         dimensions=dimension_names,

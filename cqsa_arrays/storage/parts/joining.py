@@ -119,6 +119,15 @@ def check_fit(array: StoredArray, argument: str) -> None:
     raise ArgumentError(argument, found, expected, remedy)
 
 
+def parts_fit(array: StoredArray) -> bool:
+    """Whether ``check_fit`` accepts ``array``. If not, its shape has no meaning."""
+    try:
+        check_fit(array, "array")
+    except ArgumentError:
+        return False
+    return True
+
+
 def placements_of(array: StoredArray) -> Sequence[Placement]:
     """Return where the parts lie, on the axes as they are stored."""
     if array.virtual is not None:

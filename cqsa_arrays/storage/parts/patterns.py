@@ -25,7 +25,9 @@ def is_pattern(path: str) -> bool:
     >>> is_pattern("part-*.h5"), is_pattern("part-1.h5")
     (True, False)
     """
-    return _WILDCARD.search(path) is not None and not os.path.lexists(path)
+    if _WILDCARD.search(path) is None or os.path.lexists(path):
+        return False
+    return _WILDCARD.search(path, len(fixed_folder(path))) is not None
 
 
 def fixed_folder(pattern: str) -> str:

@@ -17,6 +17,7 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.errors import StorageError
 from ...system.lazy import lazy_attribute
+from ..chunk_cache import ChunkCache
 from ..chunk_grid import ChunkGrid
 from ..contiguous import mapped, mapping_of
 from ..converted import unconverted
@@ -29,6 +30,8 @@ from .placement import Indices
 # Parts that stay open between reads. A part that needs a library holds memory; a contiguous one only a descriptor.
 MAX_OPEN = 2
 MAX_OPEN_CONTIGUOUS = 8
+# Closed parts whose tall chunks stay decoded for the next sweep over the keys. Each takes a descriptor.
+MAX_KEPT_CACHES = 32
 # What HDF5 needs for one open file, and the copies of a chunk that its filters make.
 LIBRARY_BYTES = 2 << 20
 CHUNK_COPIES = 6
@@ -95,6 +98,7 @@ class _OpenParts:
         self._max_open = max_open
         self._lock = threading.RLock()  # the garbage collector may end a prefetch while it is held
         self._parts: OrderedDict[int, _OpenPart] = OrderedDict()
+        self._kept_caches: OrderedDict[int, ChunkCache] = OrderedDict()
         self._closed_bytes_read = 0
 
     @property
@@ -112,7 +116,7 @@ class _OpenParts:
             if number not in self._parts:
                 unused = [other for other, part in self._parts.items() if not part.users]
                 self._close(unused[: max(0, len(self._parts) + 1 - self._max_open)])
-                self._parts[number] = _OpenPart(self._open_source(self._files.unchanged_part(number)))
+                self._parts[number] = _OpenPart(self._open(number))
             self._parts.move_to_end(number)
             part = self._parts[number]
             part.users += 1
@@ -125,11 +129,28 @@ class _OpenParts:
     def close(self) -> None:
         with self._lock:
             self._close(list(self._parts))
+            self._drop_caches(0)
+
+    def _open(self, number: int) -> TokenSource:
+        source = self._open_source(self._files.unchanged_part(number))
+        cache = unconverted(source).chunk_cache
+        if cache is not None and number in self._kept_caches:
+            cache.swap_chunks(self._kept_caches.pop(number))
+        self._drop_caches(MAX_KEPT_CACHES)
+        return source
+
+    def _drop_caches(self, kept: int) -> None:
+        while len(self._kept_caches) > kept:
+            _, cache = self._kept_caches.popitem(last=False)
+            cache.close()
 
     def _close(self, numbers: list[int]) -> None:
         for number in numbers:
             source = self._parts.pop(number).source
             self._closed_bytes_read += source.bytes_read
+            cache = unconverted(source).chunk_cache
+            if cache is not None:
+                self._kept_caches[number] = cache.detached()
             source.close()
 
 

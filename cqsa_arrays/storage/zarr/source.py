@@ -22,34 +22,33 @@ class ZarrSource(SlicedSource):
     ) -> None:
         super().__init__(array, dtype, layout, label, identity)
         self.chunks_note = f"{label} has chunks of {' x '.join(map(str, array.chunks))}"
-        self._cache = None
         if 0 not in self.shape and is_tall(self._grid, self.shape):
-            self._cache = ChunkCache(self.shape, self._grid.cell, dtype, self._decode)
+            self.chunk_cache = ChunkCache(self.shape, self._grid.cell, dtype, self._decode)
             self.has_cache = True
             self.cell = 1, 1, 1, self.shape[3]
             self.description += ", decoded once into a temporary file"
 
     def use_scratch(self, folder: str | None) -> None:
-        if self._cache is not None:
-            self._cache.folder = folder
+        if self.chunk_cache is not None:
+            self.chunk_cache.folder = folder
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
-        if self._cache is None:
+        if self.chunk_cache is None:
             return super().staging_bytes(compute_dtype)
         chunk_bytes = math.prod(self._grid.cell) * self.dtype.itemsize
         return (CHUNK_COPIES + 1) * chunk_bytes + min(chunk_bytes, PIECE_BYTES)
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-        if self._cache is None:
+        if self.chunk_cache is None:
             super().read(batch, heads, tokens, out)
             return
         check_widening(self.dtype, out.dtype, self._label)
-        self._cache.read(batch, heads, tokens, out)
+        self.chunk_cache.read(batch, heads, tokens, out)
         self.bytes_read += out.size * self.dtype.itemsize
 
     def close(self) -> None:
-        if self._cache is not None:
-            self._cache.close()
+        if self.chunk_cache is not None:
+            self.chunk_cache.close()
 
     def _decode(self, box: Box) -> np.ndarray:
         key = tuple(axis.slice for axis in self.layout.order(box))

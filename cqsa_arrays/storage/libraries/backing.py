@@ -1,0 +1,31 @@
+"""Trace the arrays of dask, xarray and h5netcdf to the h5py data sets from which they read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from ..conventions import library_of
+from .views import viewed_dataset
+
+
+def backing_datasets(array: Any) -> Iterator[Any]:
+    """Yield the open h5py data sets behind ``array``, as far as they can be traced."""
+    # An array without these attributes is not traced, and one whose file is gone raises when it is read.
+    with suppress(AttributeError, KeyError, TypeError, ValueError, OSError):
+        match library_of(array):
+            case "h5py":
+                viewed = viewed_dataset(array)
+                dataset = array if viewed is None else viewed
+                if dataset and hasattr(type(dataset), "is_virtual"):
+                    yield dataset
+            case "dask":  # it stores what it slices under these keys
+                for key in (key for key in array.dask.layers if key.startswith("original-")):
+                    yield from backing_datasets(array.dask[key])
+            case "xarray" if hasattr(array, "variable"):
+                yield from backing_datasets(array.variable._data)
+            case "xarray":  # lazy indexers around the array of a backend
+                yield from backing_datasets(array.get_array() if hasattr(array, "get_array") else array.array)
+            case "h5netcdf":
+                yield from backing_datasets(array._h5ds)
