@@ -7,12 +7,12 @@ import os
 from typing import Any
 
 from ..scoring.expressions.formula import SQUARE
-from ..scoring.expressions.tracing import trace
+from ..scoring.expressions.tracing import collected_constants, trace
 from ..scoring.expressions.tree import nodes_of, variables_of
 from ..scoring.scores.score import Distance
 from ..storage.adapters import is_plain
 from ..storage.parameters import units_of
-from ..storage.quantities import Agreement, agreement, check_units
+from ..storage.quantities import check_units, is_power, is_ratio
 from ..system.errors import ArgumentError
 from .advice import refuse_uncalled
 from .arguments import named_array
@@ -49,25 +49,35 @@ def _units_of_points(request: Request, name: str) -> list[Any]:
 
 def _check(score: Any, points: list[tuple[str, Any]]) -> None:
     """Compare all units with that of the last of the ``points``, which are pairs of an argument and a unit."""
+    points = sorted(points, key=lambda point: not is_ratio(point[1]))  # a ratio suits most units, so it cannot decide
     partner, wanted = points[-1]
     if isinstance(score, Distance):
         bandwidth_units = score.units
     elif callable(score):
         refuse_uncalled(score, "score")
-        formula = trace(score)
+        with collected_constants() as constants:
+            formula = trace(score)
         if SQUARE not in variables_of(formula):
             return
         bandwidth_units = ()
-        for unit in {unit for _, _, table in nodes_of(formula, "table") for unit in table.units}:
-            if agreement(unit, wanted, is_length=True) is not Agreement.SAME:  # a bandwidth, or something else
-                text = "a table of the score has the unit %r, and %s has %r: nothing is converted"
-                logger.warning(text, unit, partner, str(wanted))
+        table_units = [unit for *_, table in nodes_of(formula, "table") for unit in table.units]
+        _warn_of_other_units("a table", table_units, points[-1])
+        _warn_of_other_units("a constant", units_of(constants, "score"), points[-1])
     else:
         return
     for name, unit in points[:-1]:
         check_units(unit, wanted, name, partner, _advice(name, unit, partner, wanted))
     for unit in bandwidth_units:
         check_units(unit, wanted, "bandwidth", partner, _advice("bandwidth", unit, partner, wanted), is_length=True)
+
+
+def _warn_of_other_units(what: str, units: list[Any], point: tuple[str, Any]) -> None:
+    """Warn of the ``units`` of numbers in a formula, which may be a bandwidth or anything else."""
+    partner, wanted = point
+    for unit in dict.fromkeys(map(str, units)):
+        if not is_power(unit, wanted):
+            text = "%s of the score has the unit %r, and %s has %r: nothing is converted"
+            logger.warning(text, what, unit, partner, str(wanted))
 
 
 def _advice(name: str, unit: Any, partner: str, wanted: Any) -> str:
@@ -83,4 +93,6 @@ def _advice(name: str, unit: Any, partner: str, wanted: Any) -> str:
             f"A distance needs one unit: convert the values of {name}, and set its attribute units. If they are"
             " converted already, correct the attribute."
         )
-    return f"A distance needs one unit: pass {name}.to({str(wanted)!r}), or plain numbers in that unit."
+    return (
+        f"A distance needs one unit: convert {name}, as .to({str(wanted)!r}) does for a quantity."
+    )

@@ -19,6 +19,7 @@ from ..scoring.scores.bias import DistanceBias
 from ..scoring.scores.score import Distance, DotProduct, Score
 from ..storage import as_floats, check_open, is_on_gpu
 from ..storage.advice import number_advice
+from ..storage.libraries.wrappers import mask_of
 from ..system.errors import ArgumentError
 from ..system.units import counted
 from .advice import refuse_uncalled, score_advice
@@ -92,6 +93,8 @@ def _has_axes(scale: Any) -> bool:
         return False
     check_open(scale, "scale")
     shape = getattr(scale, "shape", None)
+    if shape == () and mask_of(scale) is not None and scale.mask:
+        raise ArgumentError("scale", "a masked number", "a value", _DEFAULT_SCALE)
     if shape or is_on_gpu(scale):
         return True
     try:

@@ -29,7 +29,7 @@ from .libraries.host import HostSource, MemmapSource, base_memmap
 from .libraries.sliced import SlicedSource, as_block, element_type, is_sliced, is_sparse, sliceable
 from .libraries.tensors import refuse_unreadable
 from .libraries.views import viewed_dataset
-from .libraries.wrappers import MEANINGS, mask_of, nested_arrays
+from .libraries.wrappers import MEANINGS, mask_of, nested_arrays, unit_of
 from .named import refuse_parts
 from .source import TokenSource
 from .zarr.source import ZarrSource
@@ -217,6 +217,8 @@ def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
         return np.asarray(values)
     except DLPACK_ERRORS as error:  # lists of different lengths, of quantities, or of GPU arrays
         remedy = f"{str(error).rstrip('.')}. Join its items into one array with their own library."
+        if any(unit_of(item) is not None for item in nested_arrays(values)):
+            remedy = "Pass plain numbers, each in the unit of its coordinate, or one quantity that holds them all."
         if "inhomogeneous" in str(error):
             remedy = "Its items differ in length. Pad them to one length, and hide the padding with cqsa.lengths."
         raise ArgumentError(argument, type_name(values), "an array of numbers", remedy) from error

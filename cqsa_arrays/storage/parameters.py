@@ -23,7 +23,7 @@ from .layout import Layout
 from .libraries.gpu_import import is_on_gpu
 from .libraries.sliced import NETCDF_LOCK, is_sliced, read_slice, read_values
 from .libraries.views import viewed_dataset
-from .libraries.wrappers import nested_arrays, unit_of
+from .libraries.wrappers import mask_of, nested_arrays, unit_of
 from .named import dataset as named_dataset
 from .named import refuse_parts
 from .parts.patterns import is_pattern
@@ -113,6 +113,8 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
     dataset_of_values = values if is_dataset(values) else viewed_dataset(values)
     if dataset_of_values is not None:
         require_sources(dataset_of_values)
+    if getattr(values, "shape", None) == () and mask_of(values) is not None and values.mask:
+        raise ArgumentError(argument, "a masked number", "a value", "Pass the number that it stands for.")
     if is_dataset(values) or is_sliced(values):
         return read_slice(values, (slice(None),) * len(values.shape or ()), argument)
     # These are copied to a NumPy array. ``as_array`` would leave the first on its GPU, and may refuse the second.

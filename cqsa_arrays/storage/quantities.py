@@ -18,7 +18,10 @@ from .unit_names import CALENDAR, Measure, measure_of
 logger = logging.getLogger("cqsa_arrays")
 
 # What programs write for numbers without a unit.
-_NO_UNIT = frozenset(("", "1", "-", "none", "unknown", "no_unit", "unitless", "dimensionless"))
+_NO_UNIT = frozenset(("", "-", "none", "unknown", "no_unit", "unitless"))
+# A ratio suits any unit, as plain numbers do, but not a fraction of itself.
+_RATIOS = ("", "1", "dimensionless")
+_FRACTIONS = ("%", "percent", "permille", "ppm", "ppb")
 # What libraries raise for units of different dimensions.
 _CONVERSION_ERRORS = ("UnitConversionError", "DimensionalityError")
 _USUAL_CALENDARS = ("standard", "gregorian", "proleptic_gregorian")
@@ -35,7 +38,7 @@ class Agreement(Enum):
 def stated_unit(attributes: Any) -> str | None:
     """Return the attribute ``units`` among the ``attributes`` of HDF5, netCDF, Zarr or xarray; None if there is none.
 
-    >>> stated_unit({"units": b"km"}), stated_unit({"units": "1"})
+    >>> stated_unit({"units": b"km"}), stated_unit({"units": "none"})
     ('km', None)
     """
     if "units" not in attributes:
@@ -55,12 +58,23 @@ def stated_unit(attributes: Any) -> str | None:
 
 def is_unit(value: object) -> bool:
     """Whether ``value``, which an array gives as its unit, says more than that it holds plain numbers."""
-    return value is not None and _text(value).lower() not in _NO_UNIT
+    if isinstance(value, (str, bytes)):
+        return _text(value).lower() not in _NO_UNIT
+    return value is not None and str(value).lower() not in _NO_UNIT - {""}  # astropy writes "" for a ratio
+
+
+def is_ratio(unit: object) -> bool:
+    """Whether ``unit`` is that of dimensionless numbers."""
+    return _text(unit).lower() in _RATIOS
 
 
 def _text(unit: object) -> str:
     text = unit.decode(errors="replace") if isinstance(unit, bytes) else str(unit)
     return " ".join(text.split())
+
+
+def _shown(unit: object) -> str:
+    return repr(_text(unit) or "dimensionless")
 
 
 def check_units(unit: Any, wanted: Any, argument: str, partner: str, remedy: str, *, is_length: bool = False) -> None:
@@ -70,7 +84,7 @@ def check_units(unit: Any, wanted: Any, argument: str, partner: str, remedy: str
     """
     verdict = agreement(unit, wanted, is_length=is_length)
     if verdict is Agreement.DIFFERENT:
-        raise ArgumentError(argument, f"the unit {_text(unit)!r}", f"{_text(wanted)!r}, as {partner} has", remedy)
+        raise ArgumentError(argument, f"the unit {_shown(unit)}", f"{_shown(wanted)}, as {partner} has", remedy)
     if verdict is Agreement.UNKNOWN:
         text = "%s has the unit %r, and %s has %r: they are taken for the same, and nothing is converted"
         logger.warning(text, argument, _text(unit), partner, _text(wanted))
@@ -89,6 +103,13 @@ def agreement(unit: Any, other: Any, *, is_length: bool = False) -> Agreement:
         other = getattr(other, "function_unit", other)
     if unit is None or other is None or _text(unit) == _text(other):
         return Agreement.SAME
+    if is_ratio(unit) or is_ratio(other):
+        return _beside_ratio(other if is_ratio(unit) else unit)
+    items = _text(unit).split(", ")
+    other_items = _text(other).split(", ")
+    if len(items) == len(other_items) > 1 and CALENDAR not in _text(unit) + _text(other):  # one for each coordinate
+        verdicts = {agreement(*pair, is_length=is_length) for pair in zip(items, other_items, strict=True)}
+        return next(worst for worst in (Agreement.DIFFERENT, Agreement.UNKNOWN, Agreement.SAME) if worst in verdicts)
     measure = measure_of(_text(unit))
     other_measure = measure_of(_text(other))
     if measure is None or other_measure is None:
@@ -103,6 +124,32 @@ def agreement(unit: Any, other: Any, *, is_length: bool = False) -> Agreement:
         is_text = isinstance(unit, str) or isinstance(other, str)
         return Agreement.UNKNOWN if is_text else Agreement.SAME
     return Agreement.SAME if is_length else _by_origin(measure, other_measure)
+
+
+def _beside_ratio(unit: Any) -> Agreement:
+    """Compare ``unit`` with that of dimensionless numbers. Only a multiple of that, such as percent, differs."""
+    measure = measure_of(_text(unit))
+    if is_ratio(unit) or (measure is not None and measure.powers):
+        return Agreement.SAME
+    is_scaled = measure is not None and not math.isclose(measure.size, 1)
+    if is_scaled or _text(unit).lower() in _FRACTIONS or _by_conversion(unit, "") is Agreement.DIFFERENT:
+        return Agreement.DIFFERENT
+    return Agreement.SAME
+
+
+def is_power(unit: Any, base: Any) -> bool:
+    """Whether ``unit`` is known to be ``base``, its square, or the inverse of either, as in a formula of a distance."""
+    if agreement(unit, base, is_length=True) is Agreement.SAME:
+        return True
+    measure = measure_of(_text(unit))
+    base_measure = measure_of(_text(base))
+    if measure is None or base_measure is None:
+        return False
+    return any(
+        measure.powers == {(name, own * power) for name, own in base_measure.powers}
+        and math.isclose(measure.size, base_measure.size**power)
+        for power in (2, -1, -2)
+    )
 
 
 def _by_origin(measure: Measure, other: Measure) -> Agreement:

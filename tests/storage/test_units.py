@@ -3,6 +3,7 @@
 import logging
 import pickle
 
+import dask.array
 import h5py
 import netCDF4
 import numpy as np
@@ -50,6 +51,11 @@ def in_folder(tmp_path, monkeypatch, caplog):
         ("day since 2000-01-01T01:30:00+01:30", "days since 2000-1-1", "same", "same"),
         ("days since 1999-12-31 23:00:00 -1:00", "days since 2000-1-1 0:0:0.0", "same", "same"),
         ("days since the start", "days since 2000-01-01", "unknown", "same"),
+        ("%", "1", "different", "different"),
+        ("m/km", "dimensionless", "different", "different"),
+        ("1", "km", "same", "same"),
+        ("km, s", "m, s", "different", "different"),
+        ("meters, s", "m, s", "unknown", "unknown"),
         (None, "km", "same", "same"),
     ],
 )
@@ -158,6 +164,29 @@ def test_a_table_in_another_unit_gets_a_warning(caplog):
     widths = cqsa.table(subclass(X[:, 0], unit="m"))
     cqsa.log_sum_exp(X, subclass(X, unit="km"), score=lambda squared_distance, key: -squared_distance / widths[key])
     assert "a table of the score has the unit 'm', and k has 'km'" in caplog.text
+
+
+@pytest.mark.parametrize(("unit", "warns"), [("m", True), ("m**2", True), ("km", False), ("km**2", False)])
+def test_a_constant_in_another_unit_gets_a_warning(unit, warns, caplog):
+    width = subclass(2.0, unit=unit)
+    cqsa.log_sum_exp(X, subclass(X, unit="km"), score=lambda squared_distance: -squared_distance / width)
+    assert ("a constant of the score has the unit" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("carrier", ["xarray", "hdf5", "astropy", "pint"])
+def test_a_ratio_differs_only_from_its_fractions(carrier):
+    make = CARRIERS[carrier]
+    ratios = make(X, "" if carrier in ("astropy", "pint") else "1")
+    with pytest.raises(cqsa.ArgumentError, match=r"^bandwidth: found the unit '(%|percent)'"):
+        cqsa.log_sum_exp(ratios, ratios, score=cqsa.gaussian(make(X[0], "percent")))
+    cqsa.log_sum_exp(make(X, "km"), ratios, score=SCORE)
+    with pytest.raises(cqsa.ArgumentError, match=r"^bandwidth: found the unit 'm"):
+        cqsa.log_sum_exp(make(X, "km"), ratios, score=cqsa.gaussian(make(X[0], "m")))
+
+
+def test_dask_shows_the_unit_of_its_data_set():
+    with h5py.File(in_hdf5(X, "m").removesuffix(":/x")) as file, pytest.raises(cqsa.ArgumentError, match="unit 'm'"):
+        cqsa.log_sum_exp(dask.array.from_array(file["x"]), subclass(X, unit="km"), score=SCORE)
 
 
 def test_the_remedy_for_times_works():

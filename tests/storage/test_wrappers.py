@@ -68,6 +68,16 @@ def test_masked_items_of_lists_and_formulas_are_refused():
         cqsa.attention(X, X, X, score=lambda product: product * subclass(2.0, mask=np.True_))
 
 
+def test_masks_of_other_forms():
+    for mask in (True, (X > 0).tolist()):
+        assert np.isnan(cqsa.attention(X, X, Holder(X, mask=mask))).all()
+    with pytest.raises(cqsa.ArgumentError, match="v: found an attribute mask of another shape"):
+        cqsa.attention(X, X, Holder(X, mask=X[:, 0] > 0.5))
+    for call in (cqsa.gaussian, lambda scale: cqsa.attention(X, X, X, scale=scale)):
+        with pytest.raises(cqsa.ArgumentError, match="found a masked number"):
+            call(subclass(0.5, mask=np.True_))
+
+
 def test_a_coordinate_called_mask_is_none():
     values = xarray.DataArray(X[:, 0], {"mask": ("point", X[:, 0] > 0.5)}, "point")
     np.testing.assert_allclose(cqsa.attention(X, X, values), cqsa.attention(X, X, X[:, 0]))

@@ -45,6 +45,7 @@ _STEPS = {
     f"more than {MAX_OPERATIONS} operations": (
         "A value that is used twice counts twice. np.clip, // and != are two operations; % uses its operands twice."
     ),
+    "type Quantity": "Pass a plain number, in the unit of the points.",
     "the number inf": "Leave that limit out, or pass None to np.clip.",
     "the number nan": "A score of -np.inf hides a pair.",
     "a condition of Python, such as if, and, min(...)": (

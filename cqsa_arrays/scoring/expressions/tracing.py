@@ -6,7 +6,9 @@ import inspect
 import linecache
 import math
 import traceback
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial, reduce
 from typing import Any
@@ -193,6 +195,20 @@ def _operations(node: Node) -> int:
     return 1 + sum(map(_operations, node[1:])) if isinstance(node, tuple) and node[0] != "table" else 0
 
 
+_CONSTANTS: ContextVar[list[Any] | None] = ContextVar("constants", default=None)
+
+
+@contextmanager
+def collected_constants() -> Iterator[list[Any]]:
+    """Yield a list that gets the constants of the functions traced meanwhile. A tree keeps only their values."""
+    constants: list[Any] = []
+    token = _CONSTANTS.set(constants)
+    try:
+        yield constants
+    finally:
+        _CONSTANTS.reset(token)
+
+
 def _node_of(given: Any) -> Node:
     """Return the node of a symbol or number."""
     if isinstance(given, Symbol):
@@ -201,6 +217,9 @@ def _node_of(given: Any) -> Node:
         raise Refused("an array, which is not a table")
     if getattr(getattr(given, "mask", None), "shape", None) == () and given.mask:
         raise Refused("a masked number")
+    constants = _CONSTANTS.get()
+    if constants is not None:
+        constants.append(given)
     try:
         number = float(given)
     except (TypeError, ValueError, RuntimeError) as error:

@@ -145,7 +145,7 @@ def _fill_masked(block: np.ndarray, argument: str) -> np.ndarray:
     """Return ``block`` as a plain array, with NaN for masked floats. Raises ArgumentError for other masked elements."""
     if isinstance(block, np.ma.MaskedArray) and np.ma.is_masked(block):
         if block.dtype.name not in SUPPORTED:
-            remedy = "Say what they stand for: np.ma.filled(array[...], value), or fillna(value) in pandas."
+            remedy = f"Say what they stand for: np.ma.filled({argument}[...], value), or fillna(value) in pandas."
             raise ArgumentError(argument, f"masked elements of type {block.dtype}", "a value for each", remedy)
         block = np.where(block.mask, block.dtype.type(np.nan), block.data)
     return np.asarray(block)
@@ -193,6 +193,7 @@ def _foreign_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     mask = mask_of(array)
     if mask is None or isinstance(block, np.ma.MaskedArray):
         return block
+    _check_mask_shape(mask, array, argument)
     return _with_mask(block, mask[key] if mask.shape else mask, argument)
 
 
@@ -238,11 +239,14 @@ def _host_block(part: Any, argument: str) -> np.ndarray:
 
 
 def _with_mask(block: np.ndarray, mask: Any, argument: str) -> np.ndarray:
-    missing = as_numpy(mask, argument).astype(bool, copy=False)
-    if missing.shape not in ((), block.shape):
+    _check_mask_shape(mask, block, argument)
+    return np.ma.MaskedArray(np.asarray(block), as_numpy(mask, argument).astype(bool, copy=False))
+
+
+def _check_mask_shape(mask: Any, array: Any, argument: str) -> None:
+    if tuple(mask.shape) not in ((), tuple(array.shape)):
         remedy = f"Pass np.ma.array(values, mask=...), with a mask of the shape of {argument}."
         raise ArgumentError(argument, "an attribute mask of another shape", "one for each element", remedy)
-    return np.ma.MaskedArray(np.asarray(block), missing)
 
 
 def element_type(array: Any, argument: str) -> np.dtype:

@@ -23,6 +23,8 @@ def mask_of(array: Any) -> Any:
     if has_labels(array):  # xarray also shows a coordinate of that name
         return None
     mask = getattr(array, "mask", None)
+    if isinstance(mask, list) or (mask is True and library_of(array) != "netCDF4"):  # there it is a setting
+        return np.asarray(mask)
     return mask if hasattr(mask, "shape") and hasattr(mask, "dtype") else None
 
 
@@ -52,7 +54,9 @@ def _inner_array(array: Any) -> Any:
         return array.data
     if library_of(array) == "xarray":  # its public ``data`` would load a file
         return getattr(getattr(array, "variable", array), "_data", None)
-    return getattr(array, "_meta", None) if library_of(array) == "dask" else None
+    if library_of(array) == "dask" and hasattr(array, "_meta"):  # ``from_array`` keeps its argument under this key
+        return array.dask.get(f"original-{getattr(array, 'name', '')}", array._meta)
+    return None
 
 
 def without_unit(array: Any) -> Any:
