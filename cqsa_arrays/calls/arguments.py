@@ -37,6 +37,7 @@ from ..storage.advice import number_advice
 from ..storage.contiguous import mapping_of
 from ..storage.dtypes import dtype_name
 from ..storage.layout import PAIR_INPUTS
+from ..storage.libraries.tensors import refuse_unreadable
 from ..system.devices import Gpu
 from ..system.disks import can_name_a_file
 from ..system.errors import ArgumentError
@@ -329,6 +330,7 @@ def checked_integer(value: Any, argument: str, least: int, remedy: str, most: in
 def checked_flag(value: Any, argument: str, remedy: str = "Leave it out for False.") -> bool:
     """Return ``value`` as a bool. Raises ArgumentError unless it is a Python or NumPy boolean."""
     if not isinstance(value, (bool, np.bool_)):
+        refuse_unreadable(value, argument)
         raise ArgumentError(argument, shown(value), "True or False", remedy)
     return bool(value)
 

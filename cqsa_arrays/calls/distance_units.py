@@ -93,6 +93,4 @@ def _advice(name: str, unit: Any, partner: str, wanted: Any) -> str:
             f"A distance needs one unit: convert the values of {name}, and set its attribute units. If they are"
             " converted already, correct the attribute."
         )
-    return (
-        f"A distance needs one unit: convert {name}, as .to({str(wanted)!r}) does for a quantity."
-    )
+    return f"A distance needs one unit: convert {name} to that of {partner}, or pass plain numbers in that unit."

@@ -100,6 +100,13 @@ def test_jax_refuses_traced_arrays_and_the_remedy_works():
     for data, call in (*ARGUMENTS.values(), (1.0, lambda cap: cqsa.attention(X, X, X, softcap=cap))):
         with pytest.raises(cqsa.ArgumentError, match=r"jax\.pure_callback"):
             jax.jit(call)(data)
+    for call in (lambda a: cqsa.attention(X, X, X, causal=a), lambda a: cqsa.top_k(X, X, 1, score=lambda key: key * a)):
+        with pytest.raises(cqsa.ArgumentError, match=r"jax\.pure_callback"):
+            jax.jit(call)(True)
+    deleted = jax.numpy.array(X)
+    deleted.delete()
+    with pytest.raises(cqsa.ArgumentError, match="v: found a deleted array"):
+        cqsa.attention(X, X, deleted)
     x = X.astype("f4")
     result = jax.jit(lambda x: jax.pure_callback(cqsa.attention, x, x, x, x))(x)
     np.testing.assert_allclose(result, cqsa.attention(x, x, x), 1e-6)

@@ -11,6 +11,7 @@ from typing import Any
 from ...calls.arguments import check_layout, checked_flag, checked_integer, shown
 from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
+from ...storage.libraries.tensors import refuse_unreadable
 from ...storage.parameters import read_whole
 from ...system.errors import ArgumentError
 from ..entry import Array, Call, operation
@@ -413,6 +414,7 @@ def _checked_number(value: Any, argument: str, least: float = -math.inf) -> floa
     """Return a finite number of at least ``least``."""
     if isinstance(value, Real) and not isinstance(value, bool) and math.isfinite(value) and float(value) >= least:
         return float(value)
+    refuse_unreadable(value, argument)
     expected = f"a finite number, at least {least}" if math.isfinite(least) else "a finite number"
     raise ArgumentError(argument, shown(value), expected, "Take it from the configuration of the model.")
 

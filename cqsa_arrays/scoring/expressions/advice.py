@@ -58,6 +58,8 @@ _STEPS = {
 
 def step_advice(found: str) -> str:
     """Return a sentence on what to write instead of the step ``found``, or ""."""
+    if found.startswith("type ") and found.endswith("Tracer"):
+        return "A traced number has no value: make the call outside jax.jit, or through jax.pure_callback."
     return _STEPS.get(found, "")
 
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from ...system.errors import ArgumentError
 
-# The methods by which wrappers give a tensor with all their values: of shards, of a mask, of a pending transfer.
-_GATHERING = {"full_tensor": "full_tensor()", "to_tensor": "to_tensor(float('nan'))", "trigger_wait": "wait()"}
+# The methods by which wrappers give a tensor with all their values: of shards, or of a pending transfer.
+_GATHERING = {"full_tensor": "full_tensor()", "trigger_wait": "wait()"}
 _OUTSIDE = "Make the call outside the function that is traced"
 _TORCH_REMEDY = f"{_OUTSIDE}, or in an operator of torch.library.custom_op."
 _JAX_REMEDY = f"{_OUTSIDE}, or through jax.pure_callback."
@@ -28,6 +28,9 @@ def refuse_unreadable(array: Any, argument: str) -> None:
     if tracer_remedy is not None:
         found = f"a {kind.__name__}, which stands for an array while a function is traced"
         raise ArgumentError(argument, found, "an array with values", tracer_remedy)
+    if hasattr(kind, "is_deleted") and array.is_deleted():
+        remedy = "Compute it again, and do not donate it to a compiled function."
+        raise ArgumentError(argument, "a deleted array, which has no memory", "stored elements", remedy)
     if not hasattr(kind, "untyped_storage"):
         return
     torch = sys.modules.get("torch")
@@ -69,6 +72,9 @@ def _memory_advice(tensor: Any, argument: str) -> str:
     for method, call in _GATHERING.items():
         if hasattr(type(tensor), method):
             return f"Pass {argument}.{call}."
+    if hasattr(type(tensor), "to_tensor"):  # a masked tensor
+        filler = "float('nan')" if tensor.dtype.is_floating_point else "value"
+        return f"Say what its masked elements stand for: pass {argument}.to_tensor({filler})."
     if hasattr(type(tensor), "materialize") or getattr(tensor, "is_meta", False):  # a lazy module's, or a meta tensor
         return "It has no values yet: load or compute them first."
     if str(getattr(tensor, "layout", "torch.strided")) != "torch.strided":
