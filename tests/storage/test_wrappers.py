@@ -78,6 +78,11 @@ def test_masks_of_other_forms():
             call(subclass(0.5, mask=np.True_))
 
 
+def test_a_masked_result_of_a_row_function_is_refused():
+    with pytest.raises(cqsa.ArgumentError, match="NaN for the masked elements"):
+        cqsa.map_rows(lambda rows: subclass(rows, mask=rows > 0.5), X)
+
+
 def test_a_coordinate_called_mask_is_none():
     values = xarray.DataArray(X[:, 0], {"mask": ("point", X[:, 0] > 0.5)}, "point")
     np.testing.assert_allclose(cqsa.attention(X, X, values), cqsa.attention(X, X, X[:, 0]))
