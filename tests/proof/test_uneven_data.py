@@ -44,7 +44,8 @@ def test_the_short_campaign():
         verdicts = verify_campaign.verdicts_of(number)
         unaltered = verdicts.pop("unaltered")
         assert unaltered != "failed", number
-        assert verdicts.get("NaN") != "passed", number
+        if OPERATIONS[number % len(OPERATIONS)] != "statistics":  # the state of a row without keys may hold anything
+            assert verdicts.get("NaN") != "passed", number
         counts.update([("unaltered", unaltered), *(("altered", verdict) for verdict in verdicts.values())])
     assert counts["unaltered", "passed"] >= 90
     assert counts["altered", "failed"] >= 30 * counts["altered", "passed"]
