@@ -240,8 +240,10 @@ def _plan_without_room(request: Request, stack: ExitStack, refusal: BudgetError)
         try:  # version 0.2.0 did not count them, and its budgets must stay enough
             jobs = _plan_each(check_call(request.with_state(earlier_place="beside the budget"), stack))
         except BudgetError as last_refusal:
-            # If only the host is too small now, a larger budget of the GPU would not help.
-            raise last_refusal if last_refusal.needed_host_bytes else refusal from None
+            # If the host is too small even so, a larger budget of the GPU would not help.
+            if refusal.needed_bytes and error.needed_host_bytes and last_refusal.needed_host_bytes:
+                raise error from None
+            raise refusal from None
         logger.warning("the results of earlier passes stay on the GPU, outside the budget. To count them: %s", refusal)
         return jobs
 
