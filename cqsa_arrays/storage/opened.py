@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from typing import Any
 
@@ -119,6 +119,9 @@ def open_file(
 
 def _texts(path: Paths) -> list[str]:
     """Return the items of a list of paths, or the only one. Raises ArgumentError for other lists."""
+    if isinstance(path, (Iterator, Set)):  # such as ``Path.glob``, whose order depends on the disk
+        remedy = 'Pass a list, or a pattern such as "run/part-*.h5".'
+        raise ArgumentError("path", f"a {type(path).__name__}", "the names of the parts in their order", remedy)
     if not isinstance(path, (list, tuple)):
         return [os.fspath(path)]  # type: ignore[arg-type]
     others = [item for item in path if not isinstance(item, (str, os.PathLike))]

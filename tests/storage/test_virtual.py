@@ -5,8 +5,10 @@ import shutil
 
 import dask.array
 import h5py
+import netCDF4
 import numpy as np
 import pytest
+import xarray
 from h5py import VirtualSource, h5d, h5p, h5s, h5t
 from support.cases.part_files import join_virtually, save, save_parts, save_virtual
 from support.command_line import run_command
@@ -128,6 +130,32 @@ def test_a_missing_source_is_named_on_every_way(fault, capsys):
     outcome = run_command(capsys, "info", "all.h5")
     assert "/x has 2 parts, from part-0.h5:/x to part-1.h5:/x" in outcome.out
     assert "no: " in outcome.out
+
+
+@pytest.mark.parametrize("reader", ["netCDF4", "xarray over netcdf4", "xarray over h5netcdf"])
+def test_a_missing_source_is_named_behind_the_readers_of_netcdf(reader):
+    def attend():
+        if reader == "netCDF4":
+            file = netCDF4.Dataset("all.h5")
+        elif reader == "xarray over netcdf4":
+            file = xarray.open_dataset("all.h5", engine="netcdf4")
+        else:
+            file = xarray.open_dataset("all.h5", engine="h5netcdf", phony_dims="sort")
+        with file:
+            return cqsa.attention(X, file["x"], X)
+
+    save_parts(X, (50, 70))
+    join_virtually("all.h5", X, (50, 70))
+    np.testing.assert_allclose(attend(), cqsa.attention(X, X, X), atol=1e-6)
+    os.remove("part-1.h5")
+    with pytest.raises(StorageError, match=r"part-1\.h5"):
+        attend()
+
+
+def test_parts_without_an_order_are_refused(tmp_path):
+    for paths in tmp_path.glob("*.h5"), {"a.h5", "b.h5"}:
+        with pytest.raises(cqsa.ArgumentError, match="in their order"):
+            cqsa.open(paths)
 
 
 def test_a_virtual_data_set_of_itself_is_refused():

@@ -1,7 +1,8 @@
-"""Trace the arrays of dask, xarray and h5netcdf to the h5py data sets from which they read."""
+"""Trace the arrays of dask, xarray, h5netcdf and netCDF4 to the h5py data sets from which they read."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -29,3 +30,19 @@ def backing_datasets(array: Any) -> Iterator[Any]:
                 yield from backing_datasets(array.get_array() if hasattr(array, "get_array") else array.array)
             case "h5netcdf":
                 yield from backing_datasets(array._h5ds)
+            case "netCDF4":
+                yield from _datasets_of_netcdf(array)
+
+
+def _datasets_of_netcdf(variable: Any) -> Iterator[Any]:
+    """Yield the data set of a variable of netCDF4. That package hides its handles, so the file is opened again."""
+    import h5py
+
+    from ..h5.links import H5PY_ERRORS
+
+    with suppress(*H5PY_ERRORS):
+        group = variable.group()
+        path = group.filepath()
+        if os.path.isfile(path):
+            with h5py.File(path, locking=False) as file:  # netCDF4 may hold the lock
+                yield from backing_datasets(file[group.path][variable.name])
