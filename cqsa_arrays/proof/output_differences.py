@@ -70,7 +70,7 @@ class OutputComparison(Report):
         if self.unchecked:
             lines.append(
                 f"  Too many rows differ: {self.unchecked} of them were not checked against float64."
-                " To check them, verify both files with --rows all, or rows=None in Python."
+                " To check them, verify all rows of both files."
             )
         if self.note:
             lines.append(f"  {self.note}")

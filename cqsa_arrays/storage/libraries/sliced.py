@@ -245,7 +245,7 @@ def _with_mask(block: np.ndarray, mask: Any, argument: str) -> np.ndarray:
 
 def _check_mask_shape(mask: Any, array: Any, argument: str) -> None:
     if tuple(mask.shape) not in ((), tuple(array.shape)):
-        remedy = f"Pass np.ma.array(values, mask=...), with a mask of the shape of {argument}."
+        remedy = f"Pass np.ma.masked_array(values, mask), with a mask of the shape of {argument}."
         raise ArgumentError(argument, "an attribute mask of another shape", "one for each element", remedy)
 
 
