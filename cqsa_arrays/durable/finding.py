@@ -86,14 +86,14 @@ class Finder:
                 first_error = StorageError(
                     f"{name}: {place} has changed since {since} (different:"
                     f" {', '.join(different)}). If the original data is in another file, name it: ",
-                    self._how_to_name(name),
+                    self._how_to_name(name, stored),
                 )  # fmt: skip
         if first_error is not None:
             raise first_error
         what = f"folder with the part {stored.parts[0].file}:" if _is_listed(stored) else "file"
         raise StorageError(
             f"{name}: the input {stored.dataset} of {self.out} was not found: no {what}"
-            f" {' or '.join(self._candidates(stored))}. Name where it is now: ", self._how_to_name(name),
+            f" {' or '.join(self._candidates(stored))}. Name where it is now: ", self._how_to_name(name, stored),
         )  # fmt: skip
 
     def _candidates(self, stored: KnownInput) -> list[str]:
@@ -127,7 +127,7 @@ class Finder:
             others = f", and so are {len(missing) - 1} others" if len(missing) > 1 else ""
             raise StorageError(
                 f"{name}: the part {missing[0]} of {self.out} is missing{others}. Put it back, or name the folder or a"
-                " pattern of the parts: ", self._how_to_name(name),
+                " pattern of the parts: ", self._how_to_name(name, stored),
             )  # fmt: skip
         return _as_recorded(self._opener(name, stored).parts(places, folder), stored)
 
@@ -176,7 +176,7 @@ class Finder:
             raise other_input_error(name, array.stored.label, self.out, different, of_file=True)
         raise StorageError(
             f"{name}: {array.stored.label} is not the input that {self.out} was computed from (different:"
-            f" {', '.join(different)}). Name that input: ", self._how_to_name(name),
+            f" {', '.join(different)}). Name that input: ", self._how_to_name(name, stored),
         )  # fmt: skip
 
     def _differences(self, stored: KnownInput, array: DiskArray) -> list[str]:
@@ -188,9 +188,13 @@ class Finder:
                 return differences(stored, describe_input(source, full=True))
         return different
 
-    def _how_to_name(self, name: str) -> Phrase:
+    def _how_to_name(self, name: str, stored: KnownInput) -> Phrase:
         """The end of an error message: the call with which the user names the input."""
-        return Phrase.of(Call(self.command, self.out, (naming_argument(name),)), ".")
+        argument = naming_argument(name)
+        if _is_listed(stored) and argument.name != "inputs":
+            extension = os.path.splitext(stored.parts[0].file)[1]
+            argument = replace(argument, value=f"FOLDER/*{extension}")
+        return Phrase.of(Call(self.command, self.out, (argument,)), ".")
 
 
 def _is_listed(stored: KnownInput) -> bool:

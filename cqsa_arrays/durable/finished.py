@@ -10,6 +10,8 @@ from typing import Any
 from ..scoring.attention import Attention
 from ..storage import describe
 from ..storage.zarr import output as zarr_output
+from ..system.errors import ArgumentError
+from ..system.wording import Choice, Phrase
 from .earlier_records import upgraded
 from .inputs import KnownInput, differences, read_inputs
 from .setup import Setup
@@ -69,6 +71,27 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
         return True
     # No input file may have changed since the output was written. An array in memory has no times to prove that.
     return all(now.hints is not None and now.hints.ctime_ns < written_ns for now in current.values())
+
+
+def refuse_other_parts(setup: Setup) -> None:
+    """Raise ArgumentError, naming a file, if ``setup.out`` was computed from other parts than this job has."""
+    try:
+        input_records, _ = read_call(describe(setup.out, locking=setup.watch.locking).attributes)
+        stored = read_inputs(input_records)
+    except (OSError, KeyError, ValueError, RecursionError):
+        return
+    for name, now in setup.watch.known.items():
+        if name not in stored or not (stored[name].parts and now.parts):
+            continue
+        old_files = dict.fromkeys(part.file for part in stored[name].parts)
+        new_files = dict.fromkeys(part.file for part in now.parts)
+        changes = [f"{file} is new" for file in new_files if file not in old_files]
+        changes += [f"{file} is missing" for file in old_files if file not in new_files]
+        if changes:
+            setup.check_target(overwrite=True)  # never advise to replace a file that cannot be replaced
+            found = f"{setup.out}, which exists, but the input {name} now has other files ({changes[0]})"
+            remedy = Phrase.of("Choose another name, or replace it: ", Choice("overwrite", True, rare=True), ".")
+            raise ArgumentError("out", found, "a new file", remedy)
 
 
 def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:

@@ -17,7 +17,7 @@ from .attempt import newest_checkpoint_now, read_checkpoint
 from .call_record import other_job_error, unfinished_passes
 from .claims import Observer, Worker
 from .ending import JobEnded, is_complete, publish_output, remove_job
-from .finished import is_result_of
+from .finished import is_result_of, refuse_other_parts
 from .folder import Listing, list_files
 from .job_record import read_job_record
 from .lanes import NO_WORK, Ended, run_lanes
@@ -50,7 +50,10 @@ def run_durable(setup: Setup, stop: Stop) -> Ended:
         raise failed(error.filename or setup.folder.path, error) from error
     except ArgumentError:
         # The output may exist already because it is the result of this very job. That is a success.
-        if setup.restart or setup.overwrite or setup.folder.exists or not is_result_of(setup):
+        if setup.restart or setup.overwrite or setup.folder.exists:
+            raise
+        if not is_result_of(setup):
+            refuse_other_parts(setup)
             raise
         return Ended(NO_WORK)
     except DeviceMemoryError as error:  # raised before anything is computed

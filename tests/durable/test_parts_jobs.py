@@ -144,7 +144,7 @@ def test_a_job_keeps_its_list_and_a_repeated_command_notices_other_files(capsys)
 def test_a_job_is_told_where_its_parts_have_moved(kind, how, capsys):
     assert run_without_trial(capsys, *attend(inputs(kind, "old"), "--prepare")).code == 0
     os.rename("old", "new")
-    with pytest.raises(StorageError, match=r"part-0\.h5.*cqsa\.resume\('out\.h5', q=\.\.\.\)"):
+    with pytest.raises(StorageError, match=r"part-0\.h5.*cqsa\.resume\('out\.h5', q='FOLDER/\*\.h5'\)"):
         cqsa.resume("out.h5")
     place = {"folder": "new", "array": cqsa.open("new/part-*.h5:/x")}.get(how, "new/*.h5")
     if how == "renamed":
@@ -155,6 +155,39 @@ def test_a_job_is_told_where_its_parts_have_moved(kind, how, capsys):
     named = dict.fromkeys("qkv", place)
     cqsa.resume("out.h5", **named)
     assert cqsa.verify("out.h5", **named).passed
+
+
+@pytest.mark.parametrize("operation", [cqsa.attention, cqsa.attention_backward])
+def test_a_finished_output_names_the_files_that_its_pattern_matches_now(operation):
+    name = save_parts(X[:60], (20, 20, 20))
+    arrays = [name] * (3 if operation is cqsa.attention else 4)
+
+    def refusal():
+        with pytest.raises(cqsa.ArgumentError, match=r"which exists.* now has other files.*overwrite=True") as caught:
+            operation(*arrays, out="out.h5", options=Options(durable=True))
+        return str(caught.value)
+
+    operation(*arrays, out="out.h5", options=Options(durable=True))
+    save("part-100", X[:20])
+    assert "part-100.h5 is new" in refusal()
+    os.remove("part-100.h5")
+    os.rename("part-2.h5", "part-7.h5")
+    assert "part-7.h5 is new" in refusal()
+    os.remove("part-7.h5")
+    assert "part-2.h5 is missing" in refusal()
+
+
+def test_a_slice_of_very_many_parts_never_returns_a_rewritten_one():
+    for number in range(300):
+        np.save(f"part-{number}.npy", X[2 * number : 2 * number + 2])
+    array = cqsa.open("part-*.npy")
+    np.save("part-150.npy", X[:1])
+    np.testing.assert_array_equal(array[:300], X[:300])
+    for key in (..., 300, slice(299, 301), slice(None, None, -1), [0, 301], (slice(None), 3), np.arange(600) == 300):
+        with pytest.raises(StorageError, match=r"part-150\.npy"):
+            array[key]
+    with pytest.raises(StorageError, match=r"part-150\.npy"):
+        array.T[150 * 16]  # each reversed part has 16 tokens
 
 
 def test_a_list_is_found_again_after_its_folder_has_moved():

@@ -16,7 +16,7 @@ from typing import Any
 from ...durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
 from ...durable.call_record import PassesRecord, PassSize, other_job_error, pass_path, record_path, unfinished_passes
 from ...durable.ending import drop_call, remove_ended_passes, remove_remains
-from ...durable.finished import is_result_of
+from ...durable.finished import is_result_of, refuse_other_parts
 from ...durable.inputs import read_known_inputs
 from ...durable.job_record import read_job_record
 from ...durable.lanes import NO_WORK
@@ -280,7 +280,9 @@ def _make_room(last: Setup, inputs: list[str], stop: Stop) -> bool:
     if had_job and folder.exists:
         raise other_job_error(out)
     remove_ended_passes(out)
-    if not (last.restart or last.overwrite) and is_result_of(last):
-        return False
+    if not (last.restart or last.overwrite):
+        if is_result_of(last):
+            return False
+        refuse_other_parts(last)
     check_target(out, inputs, overwrite=last.overwrite, of_job=True)
     return True
