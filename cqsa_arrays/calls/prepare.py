@@ -132,6 +132,7 @@ def plan_pass(checked: Pass) -> Job:
         gpus=gpus,
         device=checked.device,
         device_reason=checked.device_reason,
+        values=checked.values,
         plan=plan,
     )
 

@@ -18,6 +18,7 @@ from ..planner import INPUTS, MASKS, Plan
 from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
 from ..scoring.scores.bias import BiasSum, DistanceBias
+from ..skipping.values import Values
 from ..storage import (
     DiskArray,
     HostSource,
@@ -182,6 +183,8 @@ class Pass:
     gpus: tuple[Gpu, ...] = ()
     device: Any = None
     device_reason: str = ""
+    # Set by ``skipping``, if the pairs that matter depend on the values. It keeps them from being measured twice.
+    values: Values | None = None
 
     @property
     def gpu(self) -> Gpu | None:

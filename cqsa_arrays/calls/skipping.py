@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
+from ..durable.findings import begins_afresh
 from ..durable.folder import JobFolder
 from ..durable.job_record import JobRecord
 from ..planner import Budget, Plan
@@ -59,11 +60,18 @@ def seems_to_skip(checked: Pass, first: FirstPass | None) -> bool:
         return False
     wait_for_inputs(checked)
     try:
-        first.check_sample()
+        _sampled(checked, first)
     except NoSkipping as reason:
         logger.debug("every pair is computed: %s", reason)
         return False
     return True
+
+
+def _sampled(checked: Pass, first: FirstPass) -> FirstPass:
+    """Return ``first`` with the gaps that the values allow. Raises NoSkipping if a sample says that it does not pay."""
+    if checked.values is None:
+        checked.values = first.values()
+    return first.sampled(checked.values)
 
 
 def plan_with_skipping_note(job: Job) -> Plan:
@@ -84,12 +92,15 @@ def skipping(job: Job) -> Iterator[Job]:
         yield job
         return
     record = _unfinished_record(job)
+    if record is not None and begins_afresh(_folder(job), record):
+        job = _replacing(job, record)
+        record = None
     decided = job
     try:
         if record is None and _is_large(job) and not _output_exists(job):
             decided = _run_first_pass(job)
             record = _unfinished_record(job)  # another process may have begun the job meanwhile
-        if record is not None and not _agrees(decided, record):
+        if record is not None and not (_agrees(decided, record) or begins_afresh(_folder(job), record)):
             decided = job  # frees the sorted inputs
             decided = _as_recorded(job, record)
         yield decided
@@ -209,6 +220,16 @@ def _unfinished_record(job: Job) -> JobRecord | None:
         return None
 
 
+def _folder(job: Job) -> JobFolder:
+    return JobFolder(os.fspath(job.request.out))
+
+
+def _replacing(job: Job, record: JobRecord) -> Job:
+    """Return the job as one that may begin in place of that of ``record``, even if the call only resumes."""
+    options = replace(job.request.options, overwrite=job.request.options.overwrite or record.overwrite)
+    return replace(job, request=replace(job.request, resumes=False, options=options))
+
+
 def _output_exists(job: Job) -> bool:
     """Whether the output file exists and may not be replaced, so that nothing will be computed."""
     out = job.request.out
@@ -220,7 +241,7 @@ def _run_first_pass(job: Job) -> Job:
     try:
         first = _allowed_pass(job)
         wait_for_inputs(job)
-        first.check_sample()
+        first = _sampled(job, first)
         if job.request.options.progress:
             logger.info("reading the inputs once, to find the pairs that cannot matter")
         return _plan_with_verdict(job, first, first.run())
@@ -260,7 +281,7 @@ def _as_recorded(job: Job, record: JobRecord) -> Job:
     if job.request.options.progress and job.attention.bias is None:
         logger.info("restoring the order of the points and the list of near keys")
     wait_for_inputs(job)
-    paths = record.paths(JobFolder(os.fspath(job.request.out)))
+    paths = record.paths(_folder(job))
     verdict = first.repeat(stored, paths.findings)
     return job if verdict is None else _plan_with_verdict(job, first, verdict)
 

@@ -7,9 +7,12 @@ from contextlib import suppress
 
 from ..planner import Plan
 from ..skipping.findings import file_checksum
+from ..skipping.verdict import VERSION, WINDOW
 from ..system.disks import remove_if_present
+from ..system.errors import START_OVER, StorageError
 from ..system.platforms import host
-from .folder import JobPaths
+from .folder import JobFolder, JobPaths, list_files
+from .job_record import JobRecord
 from .record_file import create_unique
 
 
@@ -19,11 +22,8 @@ def store_findings(paths: JobPaths, plan: Plan) -> None:
     All processes write the same bytes, and the job's record has their checksum. So any of them may replace the file.
     """
     verdict = plan.problem.skipping
-    if verdict is None or verdict.findings is None:
+    if verdict is None or verdict.findings is None or _is_intact(paths, verdict.checksum):
         return
-    with suppress(OSError), open(paths.findings, "rb", opener=host.open_file) as stored:
-        if file_checksum(stored) == verdict.checksum:
-            return
     temporary = f"{paths.findings}.new-{secrets.token_hex(4)}"
     try:
         with open(create_unique(temporary), "wb") as file:
@@ -33,3 +33,41 @@ def store_findings(paths: JobPaths, plan: Plan) -> None:
         host.replace(temporary, paths.findings)
     finally:
         remove_if_present(temporary)
+
+
+def begins_afresh(folder: JobFolder, job: JobRecord) -> bool:
+    """Whether a new job replaces this one: it has lost the findings of an earlier search, and has committed nothing."""
+    stored = job.problem.get("skipping")
+    if not isinstance(stored, dict) or stored.get("version") not in range(VERSION) or not _has_lost(folder, job):
+        return False
+    try:
+        listing = list_files(job.paths(folder).directory)
+    except FileNotFoundError:  # the job has just ended
+        return False
+    return not (listing.done or listing.checkpoints)
+
+
+def require_findings(folder: JobFolder, job: JobRecord, plan: Plan) -> None:
+    """Raise StorageError if the job has lost its findings, and the search of ``plan`` has not found them again."""
+    verdict = plan.problem.skipping
+    is_repeated = verdict is not None and verdict.to_dict() == job.problem.get("skipping")
+    if not is_repeated and _has_lost(folder, job):
+        raise StorageError(
+            f"{job.paths(folder).findings}: the job's list of near keys is missing or damaged, and a new search does"
+            f" not find the same. Put the file back, or finish the job with cqsa_arrays {job.package} and the inputs"
+            " that it began with. Otherwise: ", START_OVER,
+        )  # fmt: skip
+
+
+def _has_lost(folder: JobFolder, job: JobRecord) -> bool:
+    """Whether the job has stored findings that are no longer intact. Those without a version have stored none."""
+    stored = job.problem.get("skipping")
+    if not isinstance(stored, dict) or "version" not in stored or stored.get("method") == WINDOW:
+        return False
+    return not _is_intact(job.paths(folder), stored.get("checksum"))
+
+
+def _is_intact(paths: JobPaths, checksum: object) -> bool:
+    with suppress(OSError), open(paths.findings, "rb", opener=host.open_file) as stored:
+        return file_checksum(stored) == checksum
+    return False

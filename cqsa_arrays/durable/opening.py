@@ -26,7 +26,7 @@ from .call_record import unfinished_passes
 from .claims import Worker
 from .earlier_records import is_unbound
 from .ending import JobEnded, remove_other_jobs, was_finished
-from .findings import store_findings
+from .findings import begins_afresh, require_findings, store_findings
 from .folder import MAX_RETRIES, JobFolder, JobPaths, list_files
 from .inputs import KnownInput, read_known_inputs
 from .job_record import JobRecord, choice, read_job_record
@@ -101,13 +101,26 @@ def open_job(setup: Setup, worker: Worker, stop: Stop) -> OpenJob:
             else:  # another worker is beginning it
                 wait.sleep()
         elif job.paths(folder).find_output():
-            return _open_output(setup, job, worker, stop)
+            if setup.problem.get("skipping") == job.problem.get("skipping") or not begins_afresh(folder, job):
+                return _open_output(setup, job, worker, stop)
+            _drop_for_new_search(setup, job)
+            retries.count()
         elif _has_ended(folder, job, stop):
             _remove_ended_job(setup, job)
             setup.check_target()  # the ended job may have published an output that must not be overwritten
             retries.count()
         else:  # its output has appeared after all
             retries.count()
+
+
+def _drop_for_new_search(setup: Setup, job: JobRecord) -> None:
+    """Drop a job that ``begins_afresh``, if it is that of this call. Several workers may do so at once."""
+    _check_same_inputs(setup, job)
+    check_same_problem(_without_skipping(setup.problem), _without_skipping(job.problem), setup.name)
+    logger.info("the job has lost its list of near keys and has committed nothing, so it begins afresh")
+    paths = job.paths(setup.folder)
+    ending.rename_if_present(paths.output, paths.dropped)
+    ending.remove_job(setup.folder, job)
 
 
 def _remove_ended_job(setup: Setup, job: JobRecord) -> None:
@@ -316,14 +329,9 @@ def _new_job_record(setup: Setup) -> JobRecord:
 
 def _check_same(setup: Setup, job: JobRecord) -> None:
     """Raise ArgumentError or StorageError if this call differs from the unfinished job in problem, inputs or device."""
-    problem = setup.problem
-    if any(known.parts for known in setup.watch.known.values()):
-        setup.watch.require_same_parts(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
-    # The fingerprint of a function covers its results for the first rows, so a changed input changes it, too.
-    # The same goes for the pairs that are skipped. So these two are compared after the inputs.
-    check_same_problem(_without_fingerprint(problem), _without_fingerprint(job.problem), setup.name)
-    setup.watch.require_same(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
-    check_same_problem(problem, job.problem, setup.name)
+    _check_same_inputs(setup, job)
+    require_findings(setup.folder, job, setup.plan)
+    check_same_problem(setup.problem, job.problem, setup.name)
     if not job.uses_device_of(setup.plan) and not setup.moves:
         plan = setup.plan
         found, expected = plan.device, job.device
@@ -338,9 +346,23 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
         raise ArgumentError("lanes", setup.plan.lanes, f"{job.lanes}, as in the unfinished job", remedy)
 
 
+def _check_same_inputs(setup: Setup, job: JobRecord) -> None:
+    """Like ``_check_same``, for the inputs and the facts of the problem that do not depend on their content."""
+    if any(known.parts for known in setup.watch.known.values()):
+        setup.watch.require_same_parts(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
+    # The fingerprint of a function covers its results for the first rows, so a changed input changes it, too.
+    # The same goes for the pairs that are skipped. So these two are compared after the inputs.
+    check_same_problem(_without_fingerprint(setup.problem), _without_fingerprint(job.problem), setup.name)
+    setup.watch.require_same(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
+
+
+def _without_skipping(problem: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in problem.items() if name != "skipping"}
+
+
 def _without_fingerprint(problem: dict[str, Any]) -> dict[str, Any]:
     """The problem without the facts that depend on the content of the inputs."""
-    problem = {name: value for name, value in problem.items() if name != "skipping"}
+    problem = _without_skipping(problem)
     reduction = problem.get("reduction")
     if not isinstance(reduction, dict):
         return problem

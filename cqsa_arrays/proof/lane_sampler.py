@@ -13,7 +13,8 @@ import numpy as np
 
 from ..calls.prepare import Job
 from ..calls.resumable.share import output_spec, plan_of
-from ..durable import Listing, Place, SavedJob, SavedLane
+from ..durable import JobFolder, Listing, Place, SavedJob, SavedLane, require_job
+from ..durable.findings import require_findings
 from ..system.errors import StorageError
 from .checks import rows_of
 
@@ -40,6 +41,8 @@ class LaneSampler:
     @classmethod
     def of(cls, job: Job, path: str, seed: int) -> LaneSampler:
         """Return the sampler of the unfinished ``job`` whose output is ``path``."""
+        folder = JobFolder(path)
+        require_findings(folder, require_job(folder), job.plan)
         return cls(job, SavedJob.of(path, partial(plan_of, job)), np.random.default_rng(seed))
 
     def read_lanes(self, read: Callable[[SavedLane], list[T]]) -> tuple[int, list[T]]:

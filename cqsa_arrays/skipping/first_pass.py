@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, Self
 
 import numpy as np
 
@@ -19,8 +19,9 @@ from ..system.lazy import lazy_attribute
 from ..system.units import format_bytes
 from .boxes import MAX_NODES
 from .errors import NoSkipping
-from .reading import Resources, Side
-from .verdict import Relevance, Verdict
+from .reading import Head, Resources, Side
+from .values import Values
+from .verdict import FIRST_STORED_VERSION, VERSION, Relevance, Verdict
 from .visibility import Visibility
 
 # The first pass must save this many pairs for each token that it reads, by the type of the score.
@@ -88,6 +89,9 @@ class FirstPass(ABC):
     less a reserve. ``may_sort`` says whether the kernel accepts the tokens in another order. If there is a faster way
     to compute all pairs, ``break_even`` is the share of the pairs that takes as long under a sparse mask.
 
+    ``spread_bits`` (batch, query heads) says how much the values differ in size; see ``Relevance.score_gap``. Without
+    it they may be of any size. ``sampled`` and ``with_values`` set it.
+
     The subclasses are ``WindowPass`` in ``window.py``, for a bias by the distance of tokens, and ``PointPass`` in
     ``points.py``, for distances of points. Only ``PointPass`` overrides ``disk_bytes`` and ``_overhead``.
     """
@@ -105,6 +109,7 @@ class FirstPass(ABC):
     scratch: str | None = None
     keys_are_rows: bool = False  # if so, the plan transposes the mask
     break_even: float = 1.0
+    spread_bits: np.ndarray | None = None
 
     def check_shapes(self) -> None:
         """Check that the pass may pay and fits the budget, by shapes and parameters alone."""
@@ -116,8 +121,45 @@ class FirstPass(ABC):
         if not self._saves(0):
             raise NoSkipping(TOO_SMALL)
 
+    def sampled(self, values: Values | None) -> Self:
+        """Return the pass with the gaps that its ``values`` allow, if a sample says that it is worth trying."""
+        if values is None:
+            self._check_sample()
+            return self
+        if not values.is_scanned:  # most calls that gain nothing need not read their values
+            self._with_equal_values._check_sample()
+        first = self.with_values(values)
+        first._check_sample()
+        return first
+
+    def values(self) -> Values | None:
+        """Return the values, still unread, if the gaps depend on them."""
+        if not self.relevance.by_values:
+            return None
+        query_heads = self.queries.points.shape[1]
+        spare_bytes = int(self.room_bytes * 2 * RESERVED_SHARE)
+        source = self.keys.sources["v"]
+        return Values(source, self.keys.dtype, query_heads, self.visibility, self.resources, spare_bytes)
+
+    def with_values(self, values: Values | None) -> Self:
+        """Return the pass with the gaps that its ``values`` allow. Unless one is special, it reads them no more."""
+        if values is None:
+            return self
+        keys = replace(self.keys, has_ordinary_values=values.scan.are_ordinary)
+        return replace(self, keys=keys, spread_bits=values.scan.spread_bits)
+
+    @property
+    def _with_equal_values(self) -> Self:
+        """The best case of this pass, for estimates only."""
+        return replace(self, spread_bits=np.zeros(self.queries.points.shape[:2]))
+
+    def _score_gap(self, head: Head, terms: float) -> int:
+        """Return the gap of a query ``head``, if the weights left out add up to ``terms`` times the largest."""
+        spread_bits = math.inf if self.spread_bits is None else float(self.spread_bits[head])
+        return self.relevance.score_gap(self.keys.dtype, terms, spread_bits)
+
     @abstractmethod
-    def check_sample(self) -> None:
+    def _check_sample(self) -> None:
         """Check by a sample of the tokens that the pass is worth trying."""
 
     @abstractmethod
@@ -162,9 +204,12 @@ class FirstPass(ABC):
         if not all(type(x) is int and -1 <= x < 2**60 for x in parameters):
             return None
         try:
-            return self._repeat(stored, findings_path)
+            verdict = self._repeat(stored, findings_path)
         except NoSkipping:  # an input has changed
             return None
+        if verdict is not None and stored.get("version") in range(FIRST_STORED_VERSION, VERSION):
+            return replace(verdict, version=stored["version"])
+        return verdict
 
     @lazy_attribute
     def resources(self) -> Resources:

@@ -270,7 +270,8 @@ class _FirstPoints(PointPass):
     def _radii(self, anchors: np.ndarray) -> np.ndarray:
         """Return the squared distances whose scores are a gap below those at ``anchors``, rounded up."""
         info = np.finfo(self.keys.dtype)
-        radii = anchors + self._gap if self._score.kind == "gaussian" else np.square(np.sqrt(anchors) + self._gap)
+        gap = self.relevance.score_gap(self.keys.dtype, self.keys.tokens)  # whatever the values are
+        radii = anchors + gap if self._score.kind == "gaussian" else np.square(np.sqrt(anchors) + gap)
         roundings = 4 * (len(self._factors) + 8)
         return radii * (1 + roundings * info.eps) + roundings * info.tiny
 

@@ -30,7 +30,7 @@ from .reading import MIN_SLICE_BYTES, Head, read_block
 from .sample import Sample
 from .search import PROBES, HeadSearch
 from .sorting import MAX_TOKENS, Sorting
-from .verdict import SORTED, STORED, Verdict
+from .verdict import SORTED, STORED, VERSION, Verdict
 
 # Memory of a run of keys: two pieces of a table at most, and the arrays from which they are made.
 RUN_BYTES = 224
@@ -106,7 +106,7 @@ class PointPass(FirstPass):
         if not self._is_separable:
             self._require_few_layers()
 
-    def check_sample(self) -> None:
+    def _check_sample(self) -> None:
         # The larger the call, the less a useless pass matters, so the sample is judged more optimistically.
         if self._saves(0, passes=100):
             return
@@ -116,20 +116,21 @@ class PointPass(FirstPass):
             looseness = 1.5
         else:
             looseness = 2.0
-        sample = Sample(
-            self.queries, self.keys, self.visibility, self._score, self._factors, self._gap, looseness, self.resources
-        )
-        if not self._has_far_pairs(sample, in_stored_order=False):
+        if not self._has_far_pairs(looseness, in_stored_order=False):
             raise NoSkipping("in a sample of the points, too few keys are provably negligible")
         why_unsorted = self._with_shared_points._why_unsorted
-        if why_unsorted and not self._has_far_pairs(sample, in_stored_order=True):
+        if why_unsorted and not self._has_far_pairs(looseness, in_stored_order=True):
             raise NoSkipping(f"points that follow each other are not near, and they keep their order: {why_unsorted}")
 
-    def _has_far_pairs(self, sample: Sample, *, in_stored_order: bool) -> bool:
-        """Whether enough heads have enough negligible pairs in the ``sample``."""
+    def _has_far_pairs(self, looseness: float, *, in_stored_order: bool) -> bool:
+        """Whether enough heads have enough negligible pairs in a sample."""
         needed_heads = MIN_HEAD_SHARE * len(self.queries.heads)
         sparse_heads = 0
         for head in self.queries.heads:
+            gap = self._gap(head)
+            sample = Sample(
+                self.queries, self.keys, self.visibility, self._score, self._factors, gap, looseness, self.resources
+            )
             if sample.far_share(head, in_stored_order=in_stored_order) >= MIN_FAR_SHARE:
                 sparse_heads += 1
             if sparse_heads >= needed_heads:
@@ -193,7 +194,9 @@ class PointPass(FirstPass):
         findings = Findings.read(findings_path, stored["checksum"], sides, len(self.queries.heads))
         if findings is not None:
             return search._verdict(search._sort_inputs(findings.arrangements), settings, findings.runs)
-        # The file is missing or damaged, so search again.
+        # The file is missing or damaged, so search again. The gaps of earlier versions did not depend on the values.
+        if stored.get("version") == VERSION:
+            search = search.with_values(search.values())
         arranged = search._sort_inputs(search._arrange() if settings.sorts else ())
         runs = search._runs(arranged, settings, NO_LIMIT)
         return None if runs is None else search._verdict(arranged, settings, runs)
@@ -207,9 +210,8 @@ class PointPass(FirstPass):
         with np.errstate(all="ignore"):
             return self._score.factors(self.keys.points.shape[3]).astype(self.keys.dtype)
 
-    @property
-    def _gap(self) -> int:
-        return self.relevance.score_gap(self.keys.dtype, self.keys.tokens)
+    def _gap(self, head: Head) -> int:
+        return self._score_gap(head, self.keys.tokens)
 
     @property
     def _with_shared_points(self) -> Self:
@@ -379,7 +381,7 @@ class PointPass(FirstPass):
         return HeadSearch(
             queries=clouds.queries,
             floors=floors,
-            gap=self._gap,
+            gap=self._gap(head),
             leaf=settings.leaf,
             costly_keys=self._costly_keys(settings),
             run_keys=self._run_keys,

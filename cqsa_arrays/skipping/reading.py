@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
 from typing import NamedTuple, TypeVar
@@ -58,6 +58,14 @@ class Resources:
             return tokens - tokens % chunk
         return min(chunk, max(tokens, spare_bytes // token_bytes))
 
+    def shares(self, source: TokenSource, heads: Range, dtype: str, spare_bytes: int) -> list[Iterator[Range]]:
+        """Return for each thread the blocks of tokens in which it reads its share of some ``heads`` as ``dtype``."""
+        _, _, tokens, dim = source.shape
+        token_bytes = len(heads) * max(8, dim * np.dtype(dtype).itemsize)
+        block_tokens = self.block_tokens(source, token_bytes, spare_bytes // self.threads)
+        blocks_per_thread = -(-tokens // (block_tokens * self.threads))
+        return [each_block(share, block_tokens) for share in Range(0, tokens).split(blocks_per_thread * block_tokens)]
+
     def map(self, work: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Return ``work(item)`` of each item, in order. Infinite bounds are expected, so NumPy does not warn."""
         numbered = list(enumerate(items))
@@ -86,10 +94,14 @@ class Scan(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Side:
-    """The inputs along the queries, or along the keys, read as ``dtype``. The first of them is q or k."""
+    """The inputs along the queries, or along the keys, read as ``dtype``. The first of them is q or k.
+
+    If the side ``has_ordinary_values``, no visible token is special in "v", which is therefore not read for flags.
+    """
 
     sources: Mapping[str, TokenSource]
     dtype: str
+    has_ordinary_values: bool = False
 
     @property
     def points(self) -> TokenSource:
@@ -114,7 +126,8 @@ class Side:
 
         The largest score "m" is left out: it may be -inf, and it is NaN only if another input is.
         """
-        return {identity(source): source for name, source in self.sources.items() if name != "m"}
+        unchecked = ("m", "v") if self.has_ordinary_values else ("m",)
+        return {identity(source): source for name, source in self.sources.items() if name not in unchecked}
 
     @property
     def heads(self) -> list[Head]:
@@ -122,7 +135,7 @@ class Side:
 
     def reading(self, others: Mapping[str, TokenSource]) -> Side:
         """Return this side with the inputs that ``others`` names replaced."""
-        return Side({name: others.get(name, source) for name, source in self.sources.items()}, self.dtype)
+        return replace(self, sources={name: others.get(name, source) for name, source in self.sources.items()})
 
     def read(self, head: Head, tokens: Range, resources: Resources) -> Scan:
         """Read a slice of the points of one head. The other inputs may be much wider, and are read in parts."""
@@ -139,8 +152,8 @@ class Side:
     def flag_all(self, flags: np.ndarray, resources: Resources, spare_bytes: int) -> None:
         """Set the flags of all tokens in ``flags`` (batch, heads, tokens). Each input is read once."""
 
-        def flag(source: TokenSource, batch: int, heads: Range, block_tokens: int, tokens: Range) -> None:
-            for some in each_block(tokens, block_tokens):
+        def flag(source: TokenSource, batch: int, heads: Range, blocks: Iterator[Range]) -> None:
+            for some in blocks:
                 block = read_heads(source, batch, heads, some, self.dtype)
                 norms = np.einsum("hnd,hnd->hn", block, block)
                 flags[batch, heads.slice, some.slice] |= self._flags(source, block, norms)
@@ -148,11 +161,8 @@ class Side:
 
         for source in self.distinct.values():
             for batch, heads in stored_together(source):
-                token_bytes = len(heads) * max(8, source.shape[3] * np.dtype(self.dtype).itemsize)
-                tokens = resources.block_tokens(source, token_bytes, spare_bytes // resources.threads)
-                blocks_per_thread = -(-self.tokens // (tokens * resources.threads))
-                shares = Range(0, self.tokens).split(blocks_per_thread * tokens)
-                resources.map(partial(flag, source, batch, heads, tokens), shares)
+                shares = resources.shares(source, heads, self.dtype, spare_bytes)
+                resources.map(partial(flag, source, batch, heads), shares)
 
     def _flags(self, source: TokenSource, vectors: np.ndarray, norms: np.ndarray) -> np.ndarray:
         """Return the flags of ``vectors`` of one input, whose squared ``norms`` are given."""

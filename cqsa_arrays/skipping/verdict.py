@@ -12,35 +12,49 @@ from .order import Order
 
 WINDOW, STORED, SORTED = "window", "stored", "sorted"
 # Raise this whenever the same parameters give another mask, because unfinished jobs must keep their masks.
-VERSION = 2
+VERSION = 3
+# From this version on, a job stores all that its mask is made of: its windows, or the findings of its search.
+FIRST_STORED_VERSION = 2
 
 
 class Relevance(NamedTuple):
     """Keys may be left out if their weights add up to less than ``2**-bits`` of the row's ``rank``-th largest weight.
 
     ``bits`` has one number for float32 and one for float64. If it is None, any smaller weight may be left out.
+
+    A reduction that goes ``by_values`` only sums weights, and weights times values. It may also leave out what the
+    rounding of these sums would lose.
     """
 
     bits: tuple[int, int] | None
     rank: int = 1
+    by_values: bool = False
 
-    def score_gap(self, dtype: str, terms: float) -> int:
+    def score_gap(self, dtype: str, terms: float, spread_bits: float = math.inf) -> int:
         """Return how much lower a score must be, if the weights left out add up to ``terms`` times the largest.
+
+        In each column of the values, the magnitudes differ by at most a factor of ``2**spread_bits``.
 
         >>> WEIGHTS.score_gap("float32", 2**20), NORMALIZER.score_gap("float64", 2**20)
         (84, 52)
+        >>> [WEIGHTED_SUMS.score_gap("float64", 2**20, spread_bits) for spread_bits in (0, 10, math.inf)]
+        [52, 59, 680]
         """
         if self.bits is None:
             return 0
-        float32_bits, float64_bits = self.bits
-        bits = float64_bits if dtype == "float64" else float32_bits
+        column = 1 if dtype == "float64" else 0
+        bits: float = self.bits[column]
+        if self.by_values:
+            bits = min(bits, ROUNDING_BITS[column] + spread_bits)
         return math.ceil(bits * math.log(2) + math.log(terms))
 
 
 # Kernels count smaller weights as 0.
 WEIGHTS = Relevance((100, 960))
-# A smaller share does not change the rounded sum of the weights.
-NORMALIZER = Relevance((25, 54))
+# A smaller share does not change a rounded sum.
+ROUNDING_BITS = 25, 54
+NORMALIZER = Relevance(ROUNDING_BITS)
+WEIGHTED_SUMS = WEIGHTS._replace(by_values=True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -148,6 +148,18 @@ class Visibility:
         """Return the keys that some row may see. A bias of -inf hides its key."""
         weights = self.key_weights(head)
         return Shown(self.extent(self.intervals.of(*head)).keys, None if weights is None else weights != -np.inf)
+
+    def shown_to_any(self, heads: Sequence[Head]) -> Shown:
+        """Return at least the keys that any of the ``heads`` sees."""
+        runs, flags = self.shown_keys(heads[0])
+        if not self.differs_by("head"):
+            return Shown(runs, flags)
+        for head in heads[1:]:
+            more = self.shown_keys(head)
+            runs = tables.bridged(np.sort(np.concatenate([runs, more.runs]), axis=0), 0)
+            if flags is not None and more.flags is not None:
+                flags |= more.flags
+        return Shown(runs, flags)
 
     def shown_queries(self, head: Head) -> Shown:
         """Return the queries that may see a key."""

@@ -66,12 +66,12 @@ class WindowPass(FirstPass):
     def check_shapes(self) -> None:
         super().check_shapes()
         self._require_few_layers()
-        # Try the best case: no padding, equal weights, and all norms 0.
+        # Try the best case: no padding, equal weights and values, and all norms 0.
         keys = _Keys(self.visibility.intervals, np.array(self.relevance.rank), np.zeros(()))
-        if not self._pays(keys, np.zeros((*self.queries.points.shape[:2], 1))):
+        if not self._with_equal_values._pays(keys, np.zeros((*self.queries.points.shape[:2], 1))):
             raise NoSkipping("the bias falls too slowly, or not on both sides, for a window that saves time")
 
-    def check_sample(self) -> None:
+    def _check_sample(self) -> None:
         of_queries, of_keys = self._norms(SAMPLE_POINTS)
         norms = np.nan_to_num(_product(of_queries, of_keys), posinf=0)  # special tokens widen only some windows
         if not self._pays(self._keys, norms):
@@ -137,7 +137,7 @@ class WindowPass(FirstPass):
         of_keys = []
         for entry, key_head in self.keys.heads:
             query_heads = [(entry, key_head * group + member) for member in range(group)]
-            shown_keys = self._shown_to_any(query_heads)
+            shown_keys = self.visibility.shown_to_any(query_heads)
             key_norms = self._largest_norms(self.keys, (entry, key_head), shown_keys, tokens)
             of_keys += [key_norms] * group
             for head in query_heads:
@@ -152,18 +152,6 @@ class WindowPass(FirstPass):
         """Return the queries that may see a key. Rows that see only padding count as hidden."""
         rows = self.visibility.extent(self._keys.intervals.of(*head)).rows
         return self.visibility.shown_queries(head)._replace(runs=rows)
-
-    def _shown_to_any(self, heads: Sequence[Head]) -> Shown:
-        """Return at least the keys that any of the ``heads`` sees."""
-        runs, flags = self.visibility.shown_keys(heads[0])
-        if not self.visibility.differs_by("head"):
-            return Shown(runs, flags)
-        for head in heads[1:]:
-            more = self.visibility.shown_keys(head)
-            runs = tables.bridged(np.sort(np.concatenate([runs, more.runs]), axis=0), 0)
-            if flags is not None and more.flags is not None:
-                flags |= more.flags
-        return Shown(runs, flags)
 
     def _largest_norms(self, side: Side, head: Head, shown: Shown, tokens: int) -> np.ndarray:
         """Return a bound on the norms in each block of the first ``tokens``; inf if a shown token is special.
@@ -229,9 +217,9 @@ class WindowPass(FirstPass):
             if slope == slope_after < 0:
                 # On both sides of each layer, the weights are a geometric series.
                 terms = min(self.keys.tokens, 2 * len(keys.intervals.layers) * (1 - 1 / slope))
-                gap = self.relevance.score_gap(self.keys.dtype, terms)
+                gaps = np.array([self._score_gap((entry, head), terms) for entry in range(len(norms))])[:, None]
                 table_spread = max(table) - min(table) + BIAS_SLACK * max(map(abs, table)) + 1
-                distances[:, head] = (gap + table_spread + gains[:, head]) / -slope
+                distances[:, head] = (gaps + table_spread + gains[:, head]) / -slope
         reaches = (distances + keys.spans[..., None]) * (1 + BIAS_SLACK)
         return np.where(reaches < self.keys.tokens, np.ceil(reaches), UNBOUNDED).astype(np.int64)
 

@@ -28,7 +28,7 @@ from ...scoring.masking.condition import intervals_of, is_computed
 from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Causal, Full, Layers, Pieces, Window
 from ...scoring.state_layout import Field, State
-from ...skipping.verdict import NORMALIZER, WEIGHTS, Relevance
+from ...skipping.verdict import NORMALIZER, WEIGHTED_SUMS, Relevance
 from ...storage.inputs import Inputs
 from ...system.devices import Gpu
 from ...system.forks import LazyModule
@@ -67,7 +67,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
 
     kind = "attention"
     accumulates_in_output = calibrates = True
-    relevance: ClassVar[Relevance] = WEIGHTS
+    relevance: ClassVar[Relevance] = WEIGHTED_SUMS
     # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.
     needs_panels: ClassVar[bool] = False
     cpu_kernels: ClassVar[tuple[str, ...]] = VECTOR, NUMBA, SYMMETRIC

@@ -51,6 +51,7 @@ class SavedStatistics(Statistics):
     """The forward pass. It keeps m and l apart, because a rounded log-sum-exp loses log(l) beside a huge score."""
 
     kind = "backward.forward"
+    relevance = WEIGHTS  # the later passes keep these weights, so m, l and acc must include them
     returns_state = False
     needs_panels = True
     cpu_kernels = (VECTOR,)

@@ -1,0 +1,60 @@
+"""Jobs of 0.4.0 without their findings, which today's search need not find again."""
+
+import json
+import os
+from pathlib import Path
+
+import h5py
+import pytest
+from store_cpu_modes import JOBS, run
+from support.cases.skipping_cases import verdicts  # noqa: F401
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.proof.partial import verify_partial
+from cqsa_arrays.skipping import search
+from cqsa_arrays.skipping.verdict import VERSION
+
+pytestmark = pytest.mark.usefixtures("verdicts")
+
+
+def lose_findings(*, with_commits):
+    [findings] = Path("out.h5.job").glob("*/findings")
+    intact = findings.read_bytes()
+    findings.unlink()
+    if with_commits:
+        for file in findings.parent.glob("lane-*"):
+            file.unlink()
+    return findings, intact
+
+
+def stored_version():
+    with h5py.File("out.h5") as file:
+        return json.loads(file.attrs["plan"])["skipped"]["version"]
+
+
+@pytest.mark.parametrize("repeats_call", [False, True])
+def test_a_job_without_committed_work_searches_afresh(unpack, repeats_call):
+    unpack("9495188-cpu-modes", "sorted")
+    lose_findings(with_commits=True)
+    if repeats_call:
+        with pytest.raises(cqsa.ArgumentError, match="as in the unfinished job"):
+            run(JOBS["sorted"]._replace(keywords={"score": cqsa.gaussian(0.005)}), "out.h5")
+        run(JOBS["sorted"], "out.h5")
+    else:
+        cqsa.resume("out.h5")
+    assert stored_version() == VERSION
+    assert cqsa.verify("out.h5", rows=16).passed
+    assert sorted(os.listdir()) == ["finished.h5", "out.h5", "x.h5"]
+
+
+def test_a_job_with_committed_work_says_that_its_findings_are_lost(unpack, monkeypatch):
+    unpack("9495188-cpu-modes", "sorted")
+    monkeypatch.setattr(search.HeadSearch, "_is_dense", lambda _: True)  # a search that finds other keys
+    findings, intact = lose_findings(with_commits=False)
+    for function in (cqsa.resume, verify_partial):
+        with pytest.raises(cqsa.StorageError, match=r"findings: the job's list of near keys is missing.* 0\.4\.0"):
+            function("out.h5")
+    findings.write_bytes(intact)
+    cqsa.resume("out.h5", device="cpu")
+    assert stored_version() == 2
+    assert cqsa.verify("out.h5", rows=16).passed
