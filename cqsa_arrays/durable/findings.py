@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from contextlib import suppress
+from functools import partial
 
 from ..planner import Plan
 from ..skipping.findings import file_checksum
@@ -11,6 +12,7 @@ from ..skipping.verdict import VERSION, WINDOW
 from ..system.disks import remove_if_present
 from ..system.errors import START_OVER, StorageError
 from ..system.platforms import host
+from .attempt import newest_checkpoint_now
 from .folder import JobFolder, JobPaths, list_files
 from .job_record import JobRecord
 from .record_file import create_unique
@@ -41,10 +43,9 @@ def begins_afresh(folder: JobFolder, job: JobRecord) -> bool:
     if not isinstance(stored, dict) or stored.get("version") not in range(VERSION) or not _has_lost(folder, job):
         return False
     try:
-        listing = list_files(job.paths(folder).directory)
-    except FileNotFoundError:  # the job has just ended
+        return not _has_committed_pairs(job.paths(folder))
+    except FileNotFoundError:  # the job has just committed or ended
         return False
-    return not (listing.done or listing.checkpoints)
 
 
 def require_findings(folder: JobFolder, job: JobRecord, plan: Plan) -> None:
@@ -65,6 +66,15 @@ def _has_lost(folder: JobFolder, job: JobRecord) -> bool:
     if not isinstance(stored, dict) or "version" not in stored or stored.get("method") == WINDOW:
         return False
     return not _is_intact(job.paths(folder), stored.get("checksum"))
+
+
+def _has_committed_pairs(paths: JobPaths) -> bool:
+    """Whether any lane has committed work. One that was stopped at once has a checkpoint without any."""
+    list_again = partial(list_files, paths.directory)
+    listing = list_again()
+    lanes = sorted({*listing.done, *listing.checkpoints})
+    records = (newest_checkpoint_now(paths, None, lane, listing, list_again) for lane in lanes)
+    return any(record is None or record.last.pairs > 0 for record in records)
 
 
 def _is_intact(paths: JobPaths, checksum: object) -> bool:

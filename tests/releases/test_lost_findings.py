@@ -10,6 +10,7 @@ from store_cpu_modes import JOBS, run
 from support.cases.skipping_cases import verdicts  # noqa: F401
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.durable import JobFolder, findings, require_job
 from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.skipping import search
 from cqsa_arrays.skipping.verdict import VERSION
@@ -18,13 +19,13 @@ pytestmark = pytest.mark.usefixtures("verdicts")
 
 
 def lose_findings(*, with_commits):
-    [findings] = Path("out.h5.job").glob("*/findings")
-    intact = findings.read_bytes()
-    findings.unlink()
+    [path] = Path("out.h5.job").glob("*/findings")
+    intact = path.read_bytes()
+    path.unlink()
     if with_commits:
-        for file in findings.parent.glob("lane-*"):
+        for file in path.parent.glob("lane-*"):
             file.unlink()
-    return findings, intact
+    return path, intact
 
 
 def stored_version():
@@ -50,11 +51,27 @@ def test_a_job_without_committed_work_searches_afresh(unpack, repeats_call):
 def test_a_job_with_committed_work_says_that_its_findings_are_lost(unpack, monkeypatch):
     unpack("9495188-cpu-modes", "sorted")
     monkeypatch.setattr(search.HeadSearch, "_is_dense", lambda _: True)  # a search that finds other keys
-    findings, intact = lose_findings(with_commits=False)
+    path, intact = lose_findings(with_commits=False)
     for function in (cqsa.resume, verify_partial):
         with pytest.raises(cqsa.StorageError, match=r"findings: the job's list of near keys is missing.* 0\.4\.0"):
             function("out.h5")
-    findings.write_bytes(intact)
+    path.write_bytes(intact)
     cqsa.resume("out.h5", device="cpu")
     assert stored_version() == 2
     assert cqsa.verify("out.h5", rows=16).passed
+
+
+def test_a_checkpoint_without_pairs_is_no_committed_work(unpack, monkeypatch):
+    unpack("9495188-cpu-modes", "sorted")
+    job = JOBS["sorted"]
+    options = cqsa.Options(durable=True, threads=1, lanes=3, restart=True, max_time_s=1e-9)
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.attention(*job.arguments, **job.keywords, out="out.h5", options=options)
+    path, _ = lose_findings(with_commits=False)
+    monkeypatch.setattr(findings, "VERSION", VERSION + 1)
+    folder = JobFolder("out.h5")
+    assert not findings.begins_afresh(folder, require_job(folder))
+    for file in path.parent.glob("lane-0.*"):  # only the first lane has computed before the stop
+        file.unlink()
+    assert list(path.parent.glob("lane-1.*.1"))
+    assert findings.begins_afresh(folder, require_job(folder))
