@@ -137,9 +137,10 @@ class Arranger:
                     end += len(members)
 
             to_sort = [Range(borders[group], borders[group + 1]) for group in np.flatnonzero(is_ordinary)]
-            sort_in_space(entries, all_points(side, head, self.resources), to_sort, self.factors, self.resources)
+            points = all_points(side, head, self.resources)
+            sort_in_space(entries, points, to_sort, self.factors, self.resources, counts_from_lowest=False)
             arrangement.order[head] = entries
-            del entries  # before those of the next head are allocated
+            del entries, points  # before those of the next head are allocated
 
 
 def _first_true(flags: np.ndarray, count: int, resources: Resources) -> np.ndarray:
@@ -163,13 +164,22 @@ def all_points(side: Side, head: Head, resources: Resources) -> np.ndarray:
 
 
 def sort_in_space(
-    entries: np.ndarray, points: np.ndarray, groups: Sequence[Range], factors: np.ndarray, resources: Resources
+    entries: np.ndarray,
+    points: np.ndarray,
+    groups: Sequence[Range],
+    factors: np.ndarray,
+    resources: Resources,
+    *,
+    counts_from_lowest: bool = True,
 ) -> None:
     """Sort each of the ``groups`` of ``entries`` in place. The entries are int64 indices of finite ``points``.
 
     The order is that of a k-d tree whose nodes are the aligned ranges of ``CELL * 2**n`` places. During the work, an
     entry is a sort key: a rounded coordinate in its high bits, and the token in its low bits. All keys are distinct,
     so the order is the same on every machine. ``factors`` scale the axes, as they do in a distance.
+
+    Coordinates count from the end of a node that is nearest to 0, or from 0 within it, so that they keep their digits.
+    Jobs of 0.3.0 need ``counts_from_lowest``, with which a fill value such as -1e20 makes all others equal.
     """
     tokens, dim = points.shape
     token_mask = (1 << tokens.bit_length()) - 1
@@ -180,11 +190,12 @@ def sort_in_space(
         stride = -(-nodes.shape[1] // SAMPLE_POINTS)
         sample = points.take(nodes[:, ::stride].T & token_mask, axis=0)
         low = sample.min(axis=0)
-        axes = ((sample.max(axis=0) - low) * factors).argmax(axis=1)[:, None]
-        origins = np.take_along_axis(low, axes, 1)
+        high = sample.max(axis=0)
+        axes = ((high - low) * factors).argmax(axis=1)[:, None]
+        origins = np.take_along_axis(low if counts_from_lowest else np.clip(0, low, high), axes, 1)
         for some in Range(0, nodes.shape[1]).split(slice_entries):
             members = nodes[:, some.slice] & token_mask
-            # The bits of each member's coordinate on its node's axis, counted from the sample's lowest.
+            # The bits of each member's coordinate on its node's axis, counted from the node's origin.
             bits = np.subtract(points.take(members * dim + axes), origins, dtype=np.float64).view(np.int64)
             bits ^= (bits >> 63) & np.iinfo(np.int64).max  # negative floats then compare like integers
             nodes[:, some.slice] = (bits & ~token_mask) | members

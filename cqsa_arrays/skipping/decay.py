@@ -15,15 +15,12 @@ from ..scoring.expressions.tree import Node, variables_of
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 
-# A formula is bounded on 2**PIECE_BITS pieces for each power of 2 of the squared distance.
-PIECE_BITS = 6
-# The number of powers of 2 that a table of pieces covers.
-OCTAVES = 112
+# A formula is bounded on 2**PIECE_BITS pieces for each power of 2 of the squared distance. float64 has eight times as
+# many powers, so it gets fewer pieces for each.
+PIECE_BITS = {"float32": 6, "float64": 4}
 # The exponent at which a table ends is a multiple of this, so that similar clouds share a table.
 SHARED_OCTAVES = 16
 PIECES_AT_ONCE = 2048
-# Shifting the bits of a float64 by this much leaves its exponent and the first PIECE_BITS bits of its mantissa.
-_SHIFT = 52 - PIECE_BITS
 
 
 class Rounding(NamedTuple):
@@ -109,6 +106,7 @@ class FormulaDecay(Decay):
         pieces = _pieces(node, head if "head" in variables_of(node) else 0, top, rounding)
         count = int(pieces.starts.searchsorted(limit, "right"))
         self._first = pieces.first
+        self._shift = pieces.shift
         self._floors = np.append(pieces.floors[:count], -np.inf)  # the last entry serves all distances beyond the limit
         self.best_floor = float(self._floors.max())
         self._running_floors = np.minimum.accumulate(self._floors)
@@ -118,7 +116,7 @@ class FormulaDecay(Decay):
         self._reaches = np.concatenate([[-1], pieces.starts[1:count], [np.inf]])
 
     def _piece_of(self, squares: np.ndarray) -> np.ndarray:
-        return (np.abs(squares, dtype=np.float64).view(np.int64) >> _SHIFT) - self._first
+        return (np.abs(squares, dtype=np.float64).view(np.int64) >> self._shift) - self._first
 
     def floor_at(self, squares: np.ndarray) -> np.ndarray:
         return self._floors.take(self._piece_of(squares), mode="clip")
@@ -133,10 +131,12 @@ class FormulaDecay(Decay):
 class _Pieces(NamedTuple):
     """Lower and upper bounds on a formula, for ranges of squared distances that begin at ``starts``.
 
-    Piece i holds the squared distances whose leading bits are ``first + i``. Piece 0 also holds all smaller ones.
+    Piece i holds the squared distances whose bits as a float64, shifted right by ``shift``, are ``first + i``. Piece 0
+    also holds all smaller ones.
     """
 
     first: int
+    shift: int
     starts: np.ndarray
     floors: np.ndarray
     ceilings: np.ndarray
@@ -145,11 +145,17 @@ class _Pieces(NamedTuple):
 @lru_cache(maxsize=2)
 @np.errstate(all="ignore")
 def _pieces(node: Node, head: int, top: int, rounding: Rounding) -> _Pieces:
-    """Bound a formula up to the squared distance ``2**top``. A piece that may give NaN has no bounds."""
+    """Bound a formula up to the squared distance ``2**top``. A piece that may give NaN has no bounds.
+
+    The pieces begin at the smallest normal number. One distant point, such as a fill value, may set ``top``, so that
+    says nothing about the distances at which the formula falls.
+    """
     exponent_bias = 1023  # of float64
-    first = max(top - OCTAVES + exponent_bias, 1) << PIECE_BITS
-    last = min(top + exponent_bias, 2 * exponent_bias + 1) << PIECE_BITS
-    edges = (np.arange(first, last + 1) << _SHIFT).view(np.float64)
+    bits = PIECE_BITS[rounding.dtype]
+    shift = np.finfo(np.float64).nmant - bits  # leaves the exponent and the first bits of the mantissa
+    first = (np.finfo(rounding.dtype).minexp + exponent_bias) << bits
+    last = min(top + exponent_bias, 2 * exponent_bias + 1) << bits
+    edges = (np.arange(first, last + 1) << shift).view(np.float64)
     edges[0] = 0
     floors = np.empty(last - first)
     ceilings = np.empty(last - first)
@@ -160,7 +166,7 @@ def _pieces(node: Node, head: int, top: int, rounding: Rounding) -> _Pieces:
         scores = rounded_outward(enclose(node, variables, rounding.dtype), rounding.dtype)
         floors[some.slice] = np.where(scores.may_be_nan, -np.inf, scores.low)
         ceilings[some.slice] = np.where(scores.may_be_nan, np.inf, scores.high)
-    return _Pieces(first, edges[:-1], floors, ceilings)
+    return _Pieces(first, shift, edges[:-1], floors, ceilings)
 
 
 def decay_of(score: Distance, head: int, limit: float, rounding: Rounding) -> Decay:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple, Self, cast
 
 import numpy as np
@@ -41,6 +43,8 @@ STORED_RUN_BYTES = 4
 # The pass is made if a sample finds MIN_FAR_SHARE of the pairs negligible, in at least MIN_HEAD_SHARE of the heads.
 MIN_FAR_SHARE = 0.5
 MIN_HEAD_SHARE = 0.25
+# The sample is cautious if all pairs take less time than this many passes: a useless one would add more than a fifth.
+CAUTIOUS_PASSES = 2
 # The queries in a leaf, which share one search: a panel of the CPU kernel, or a part of a GPU's launch.
 CPU_LEAF = 48
 GPU_LEAF = 384
@@ -110,32 +114,59 @@ class PointPass(FirstPass):
         # The larger the call, the less a useless pass matters, so the sample is judged more optimistically.
         if self._saves(0, passes=100):
             return
+        seems_sparse = self._has_far_pairs(partial(Sample.far_share, in_stored_order=False))
+        if not seems_sparse and not self._has_close_keys():
+            raise NoSkipping("in a sample of the points, too few keys are provably negligible")
+        why_unsorted = self._with_shared_points._why_unsorted
+        if why_unsorted and not self._has_far_pairs(partial(Sample.far_share, in_stored_order=True)):
+            raise NoSkipping(f"points that follow each other are not near, and they keep their order: {why_unsorted}")
+
+    def _has_close_keys(self) -> bool:
+        """Whether most pairs are negligible beside the nearest keys. It scans all keys, unless that cannot help."""
+        if not self._may_probe or not self._has_far_pairs(Sample.far_share_at_best):
+            return False
+
+        def far_share(sample: Sample, head: Head) -> float:
+            return sample.far_share_by_scan(head, self.relevance.rank + self._leaves_one_out(head))
+
+        return self._has_far_pairs(far_share)
+
+    @property
+    def _may_probe(self) -> bool:
+        """Whether a search may measure single keys. Without that, a close key gives no better floor."""
+        return not self.on_gpu and (not self._why_unsorted or self._sorts_only_if_q_equals_k)
+
+    def _has_far_pairs(self, far_share: Callable[[Sample, Head], float]) -> bool:
+        """Whether the ``far_share`` of negligible pairs is large enough in the samples of enough heads."""
+        needed_heads = MIN_HEAD_SHARE * len(self.queries.heads)
+        sparse_heads = 0
+        for head in self.queries.heads:
+            if far_share(self._sample(head), head) >= MIN_FAR_SHARE:
+                sparse_heads += 1
+            if sparse_heads >= needed_heads:
+                return True
+        return False
+
+    def _sample(self, head: Head) -> Sample:
         if self._saves(0, passes=5):
             looseness = 1.0
         elif self._saves(0, passes=2):
             looseness = 1.5
         else:
             looseness = 2.0
-        if not self._has_far_pairs(looseness, in_stored_order=False):
-            raise NoSkipping("in a sample of the points, too few keys are provably negligible")
-        why_unsorted = self._with_shared_points._why_unsorted
-        if why_unsorted and not self._has_far_pairs(looseness, in_stored_order=True):
-            raise NoSkipping(f"points that follow each other are not near, and they keep their order: {why_unsorted}")
-
-    def _has_far_pairs(self, looseness: float, *, in_stored_order: bool) -> bool:
-        """Whether enough heads have enough negligible pairs in a sample."""
-        needed_heads = MIN_HEAD_SHARE * len(self.queries.heads)
-        sparse_heads = 0
-        for head in self.queries.heads:
-            gap = self._gap(head)
-            sample = Sample(
-                self.queries, self.keys, self.visibility, self._score, self._factors, gap, looseness, self.resources
-            )
-            if sample.far_share(head, in_stored_order=in_stored_order) >= MIN_FAR_SHARE:
-                sparse_heads += 1
-            if sparse_heads >= needed_heads:
-                return True
-        return False
+        # Caution relies on the scan, which finds the calls that a cautious sample wrongly rejects.
+        is_small = not self._saves(0, passes=math.ceil(CAUTIOUS_PASSES / self.break_even))
+        return Sample(
+            queries=self.queries,
+            keys=self.keys,
+            visibility=self.visibility,
+            score=self._score,
+            factors=self._factors,
+            gap=self._gap(head),
+            looseness=looseness,
+            is_cautious=is_small and self._may_probe,
+            resources=self.resources,
+        )
 
     def describe(self) -> str:
         order = f"in stored order: {self._why_unsorted}" if self._why_unsorted else "sorted in space"

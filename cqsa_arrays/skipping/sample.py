@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import numpy as np
@@ -12,8 +13,13 @@ from ..storage import HostSource
 from .arrangement import CELL
 from .decay import Rounding, decay_of
 from .first_pass import SAMPLE_POINTS
-from .reading import MIN_SLICE_BYTES, Head, Resources, Side, key_head_of, read_block
+from .reading import MIN_SLICE_BYTES, Head, Resources, Side, each_block, key_head_of, read_block
 from .visibility import Visibility
+
+# This many queries are compared with all keys.
+SCANNED_QUERIES = 8
+# A cautious estimate from the sample alone counts only the keys beyond this many times the reach.
+CAUTIOUS_MARGIN = 2
 
 
 @dataclass(frozen=True)
@@ -22,7 +28,8 @@ class Sample:
 
     The boxes of a search overstate the distance of the nearest key. The sample assumes that they do so by ``looseness``
     times the spacing of the keys, or times that distance itself if it is smaller. The caller chooses this factor: the
-    larger it is, the less likely a search seems to pay.
+    larger it is, the less likely a search seems to pay. If the sample ``is_cautious``, it counts only keys that
+    are far beyond the reach of a query.
     """
 
     queries: Side
@@ -32,6 +39,7 @@ class Sample:
     factors: np.ndarray
     gap: int
     looseness: float
+    is_cautious: bool
     resources: Resources
 
     @np.errstate(all="ignore")
@@ -62,12 +70,75 @@ class Sample:
         nearest += assumed_overstatement
 
         # Count the pairs whose scores are a gap below that floor.
+        margin = CAUTIOUS_MARGIN if self.is_cautious else 1
+        return self._share_beyond_reach(head, squares, np.square(nearest), margin)
+
+    @np.errstate(all="ignore")
+    def far_share_at_best(self, head: Head) -> float:
+        """Return what ``far_share_by_scan`` would give if each query had its keys at distance 0. This needs no scan."""
+        queries, squares = self._scanned_queries(head)
+        return self._share_beyond_reach(head, squares, np.zeros((len(queries), 1)), self._box_margin())
+
+    @np.errstate(all="ignore")
+    def far_share_by_scan(self, head: Head, rank: int) -> float:
+        """Like ``far_share`` for sorted points, but with floors from the ``rank``-th nearest of all keys.
+
+        This reads all keys. It sees what a sample of them misses: a copy of each query, or small clusters.
+        """
+        queries, squares = self._scanned_queries(head)
+        nearest = self._nearest_squares(queries, head, rank)
+        return self._share_beyond_reach(head, squares, nearest, self._box_margin())
+
+    def _box_margin(self) -> float:
+        """Return how many times the reach two points must be apart, so that their boxes are out of reach, too.
+
+        In many dimensions, a tree splits each axis only once or twice. Boxes then part two points only by their
+        difference in one coordinate. The factors on that difference are fitted to searches of normal points.
+        """
+        dim = len(self.factors)
+        factor = min(max(dim**2 / 3, 1), 20) if self.is_cautious else 2
+        return factor * math.sqrt(dim)
+
+    def _scanned_queries(self, head: Head) -> tuple[np.ndarray, np.ndarray]:
+        """Return some of the sampled queries, and their squared distances (queries, keys) from the sampled keys."""
+        key_head = key_head_of(head, self.queries.points, self.keys.points)
+        key_places, query_places = self._places(head)
+        step = -(-len(query_places) // SCANNED_QUERIES)
+        queries = _points_at(self.queries, head, query_places[::step])
+        return queries, self._squares(queries, _points_at(self.keys, key_head, key_places))
+
+    def _nearest_squares(self, queries: np.ndarray, head: Head, rank: int) -> np.ndarray:
+        """Return the squared distances (n, 1) of the ``queries`` from their ``rank``-th nearest visible keys."""
+        key_head = key_head_of(head, self.queries.points, self.keys.points)
+        shown = self.visibility.shown_keys(head)
+        nearest = np.full((len(queries), rank), np.inf, self.keys.dtype)
+        token_bytes = max(self.keys.point_bytes, len(queries) * nearest.itemsize)
+        block_tokens = self.resources.block_tokens(self.keys.points, token_bytes, self.resources.size_bytes // 4)
+        for some in each_block(Range(0, self.keys.tokens), block_tokens):
+            keys = read_block(self.keys.points, key_head, some, self.keys.dtype)
+            coordinates = np.ascontiguousarray(keys.T)  # NumPy is slow along short rows
+            is_shown = shown.within(some)
+            for query, smallest in zip(queries, nearest, strict=True):
+                differences = coordinates - query[:, None]
+                differences *= self.factors[:, None]
+                squares = np.einsum("dk,dk->k", differences, differences)
+                candidates = np.append(smallest, squares[is_shown & (squares < smallest[-1])])
+                smallest[:] = np.partition(candidates, rank - 1)[:rank]
+        return nearest[:, -1:]
+
+    def _share_beyond_reach(self, head: Head, squares: np.ndarray, nearest: np.ndarray, margin: float) -> float:
+        """Return the share of the finite ``squares`` (queries, keys) that lie ``margin`` times as far as rows reach.
+
+        The floor of a row is its score at the squared distance ``nearest`` (queries, 1).
+        """
+        if not np.isfinite(squares).any():
+            return 0.0
         squares = np.where(np.isfinite(squares), squares, np.nan)
         rounding = Rounding.of(len(self.factors), self.keys.dtype)
         _, head_number = head
         decay = decay_of(self.score, head_number, float(np.nanmax(squares)), rounding)
-        thresholds = np.maximum(decay.floor_at(np.square(nearest)) - self.gap, -np.finfo(np.float64).max)
-        far_pairs = np.count_nonzero(squares > decay.reach(thresholds))
+        thresholds = np.maximum(decay.floor_at(nearest) - self.gap, -np.finfo(np.float64).max)
+        far_pairs = np.count_nonzero(squares > margin**2 * decay.reach(thresholds))
         finite_pairs = np.count_nonzero(squares >= 0)  # the others are NaN
         return far_pairs / finite_pairs
 

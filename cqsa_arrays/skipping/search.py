@@ -27,6 +27,10 @@ GOOD_FLOOR_SHARE = 0.25
 BEAM_NODES = 4
 # A search that tests each query of a leaf stops at a level with more live nodes than this.
 MAX_ROW_NODES = 32
+# A row is a *stray* if its squared reach is this many times the lower quartile of its leaf.
+STRAY_RATIO = 32
+# Strays get a beam search each if their leaf has more keys than this, which take about as long.
+STRAY_KEYS = 2048
 
 
 class _Leaves(NamedTuple):
@@ -216,10 +220,8 @@ class HeadSearch:
 
         Seen from afar, all keys of a cluster are nearly equally distant: the box of a leaf cannot tell them apart.
         """
-        heaviest = widened(self._tree.heaviest, 1, self._rounding.dtype)
-        # The queries (leaves, leaf) of each leaf. A short leaf repeats its last query.
-        rows = leaves.starts[:, None] + np.minimum(np.arange(self.leaf), leaves.sizes[:, None] - 1)
-        reaches = self.floors.decay.reach(self._thresholds(leaves.floors) - heaviest)[rows]
+        rows = self._rows_of(leaves)
+        reaches = self._reaches(leaves)[rows]
         points = leaves.points[:, rows]
         is_far_from_box = self._test_of_boxes(leaves)
 
@@ -249,6 +251,9 @@ class HeadSearch:
 
     def _refine(self, leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
         """Return ``runs`` with fewer keys for the costly leaves: by better floors, and then by testing each query."""
+        if self.floors.keys is not None:
+            runs = self._without_strays(leaves, runs)
+
         costly = self._costly(leaves, runs)
         if not len(costly):
             return runs
@@ -259,6 +264,40 @@ class HeadSearch:
         if not len(costly):
             return runs
         return _with_better(leaves, runs, costly, self._live_runs(costly, self._test_of_rows(leaves), MAX_ROW_NODES))
+
+    def _without_strays(self, leaves: _Leaves, runs: np.ndarray) -> np.ndarray:
+        """Return ``runs`` with fewer keys for the leaves in which some rows have much poorer floors than the others.
+
+        A plane of the tree may part a query from its copy or its cluster. That one row then sets the reach of its leaf.
+        """
+        large = np.flatnonzero((_key_counts(leaves, runs) > STRAY_KEYS) & ~leaves.has_special)
+        if not len(large):
+            return runs
+        rows = self._rows_of(leaves)[large]
+        reaches = self._reaches(leaves)[rows]
+        quartiles = np.sort(reaches)[:, self.leaf // 4, None]
+        is_stray = reaches > STRAY_RATIO * np.maximum(quartiles, 0)
+        strays = np.unique(rows[is_stray])
+        level = self._tree.level_of(self.floors.rank)
+        for some in self.resources.slices(len(strays), 4 * BEAM_NODES * max(8, self.factors.nbytes)):
+            chosen = strays[some.slice]
+            points = leaves.points[:, chosen]
+            nodes = self._tree.best_nodes(points, level, BEAM_NODES, self._merit)
+            floors = self.floors.in_nodes(leaves.rows[chosen], points, level, nodes)
+            leaves.floors[chosen] = np.fmax(leaves.floors[chosen], floors)
+        improved = large[self._reaches(leaves)[rows].max(axis=1) < reaches.max(axis=1)]
+        if not len(improved):
+            return runs
+        return _with_better(leaves, runs, improved, self._live_runs(improved, self._test_of_boxes(leaves), MAX_NODES))
+
+    def _rows_of(self, leaves: _Leaves) -> np.ndarray:
+        """Return the queries (leaves, leaf) of each leaf. A short leaf repeats its last query."""
+        return leaves.starts[:, None] + np.minimum(np.arange(self.leaf), leaves.sizes[:, None] - 1)
+
+    def _reaches(self, leaves: _Leaves) -> np.ndarray:
+        """Return for each query the squared distance beyond which not even the heaviest key matters."""
+        heaviest = widened(self._tree.heaviest, 1, self._rounding.dtype)
+        return self.floors.decay.reach(self._thresholds(leaves.floors) - heaviest)
 
     def _merit(self, squares: np.ndarray, weights: np.ndarray | None) -> np.ndarray:
         return -squares if weights is None else self.floors.decay.floor_at(squares) + weights

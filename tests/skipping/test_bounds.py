@@ -12,7 +12,7 @@ from cqsa_arrays.scoring.expressions.tracing import trace
 from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
-from cqsa_arrays.skipping import boxes, first_pass, points, window
+from cqsa_arrays.skipping import boxes, first_pass, points, search, window
 from cqsa_arrays.skipping.first_verdicts import pass_for
 from cqsa_arrays.skipping.reading import Resources, Side
 from cqsa_arrays.skipping.verdict import NORMALIZER, WEIGHTS, Relevance
@@ -153,6 +153,54 @@ def test_keys_are_negligible_with_their_weights(name):
         assert_negligible(scores, scores > -np.inf, live & (scores > -np.inf), relevance, dtype)
         shares.append(live.mean())
     assert min(shares) < 0.3
+
+
+@pytest.mark.parametrize("name", FORMULAS)
+def test_keys_are_negligible_beside_fill_values(name):
+    rng = np.random.default_rng(len(name))
+    score = Distance(formula=trace(FORMULAS[name]))
+    shares = []
+    for trial in range(5):
+        dtype = ("float64", "float32")[trial % 2]
+        fills = [-9999, 1e14] if dtype == "float32" else [-9999, 1e20, -1e20, 9.97e36, 1e140]
+        q = cloud("uniform", rng, 500, 2, dtype)
+        k = cloud(rng.choice(["uniform", "duplicates"]), rng, 900, 2, dtype)
+        for x in (q, k):
+            x.flat[rng.integers(x.size, size=3)] = rng.choice(fills, 3)
+        verdict = first_pass_of(Attention(Full(), score), RELEVANCES[trial], q, k).run()
+        q = q[verdict.order.queries[0, 0]]
+        k = k[verdict.order.keys[0, 0]]
+        squares = np.square(q.astype("f8")[:, None] - k).sum(axis=2)
+        with np.errstate(all="ignore"):
+            scores = evaluate(score.node, {"squared_distance": squares, "head": 0}, {})[0]
+        live = shown(verdict.live, len(q), len(k))
+        assert live[np.isnan(scores)].all()
+        assert_negligible(scores, scores > -np.inf, live & (scores > -np.inf), RELEVANCES[trial], dtype)
+        shares.append(live.mean())
+    assert min(shares[::2]) < 0.5
+
+
+def test_keys_are_negligible_beside_the_floors_of_strays(monkeypatch):
+    rng = np.random.default_rng(5)
+    pairs = {0: 0, np.inf: 0}  # by the number of keys from which a leaf looks for strays
+    for trial in range(15):
+        dtype = rng.choice(["float32", "float64"])
+        relevance = RELEVANCES[trial % 5]
+        centres = rng.standard_normal((900 // (2 * relevance.rank - 1), rng.integers(3, 11)))
+        k = np.resize(centres, (900, centres.shape[1]))
+        q, k = (k + 0.01 * rng.standard_normal((2, *k.shape))).astype(dtype)
+        weights = rng.uniform(-20, 20, 900).astype(dtype) * (trial % 2)
+        attention = Attention(Full(), Distance("gaussian", (0.003,)))
+        for stray_keys in pairs:
+            monkeypatch.setattr(search, "STRAY_KEYS", stray_keys)
+            verdict = first_pass_of(attention, relevance, q, k, weights=weights[None] if trial % 2 else None).run()
+            rows = verdict.order.queries[0, 0]
+            keys = verdict.order.keys[0, 0]
+            scores = weights[keys] - np.square((q[rows, None].astype("f8") - k[keys]) / 0.003).sum(axis=2) / 2
+            live = shown(verdict.live, 900, 900)
+            assert_negligible(scores, np.ones_like(live), live, relevance, dtype)
+            pairs[stray_keys] += live.sum()
+    assert pairs[0] < 0.8 * pairs[np.inf]
 
 
 @pytest.mark.parametrize("relevance", [NORMALIZER, Relevance(None, 10)])
