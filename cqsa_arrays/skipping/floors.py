@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
@@ -12,6 +13,7 @@ from ..scoring.masking.base import IntervalMask
 from ..scoring.ranges import Range
 from .boxes import Tree
 from .decay import Decay
+from .hidden_windows import HiddenKeys
 from .reading import Resources
 
 
@@ -21,12 +23,20 @@ def widened(scores: np.ndarray | float, direction: int, dtype: str) -> np.ndarra
     return scores * (1 + error * np.sign(scores, dtype=np.float64))
 
 
+class _Probes(NamedTuple):
+    """The ``keys`` (n, m, D) that each row measures, and their ``weights``. A key with a NaN does not count."""
+
+    keys: np.ndarray
+    weights: np.ndarray | None
+
+
 @dataclass(frozen=True)
 class Floors:
     """Finds ``rank`` visible keys for each row in given nodes, and bounds their scores, ``weights`` included.
 
     ``layers`` say which keys a row sees; None means all. If the points of the ``keys`` (n, D) are given, they are
     measured one by one. Otherwise the far corners of boxes stand in for them, which leaves 2 to 6 times the pairs.
+    No floor rests on the keys that are ``hidden`` from its row.
     """
 
     tree: Tree
@@ -36,6 +46,7 @@ class Floors:
     keys: np.ndarray | None
     weights: np.ndarray | None
     resources: Resources
+    hidden: HiddenKeys | None = None
 
     def in_nodes(self, rows: np.ndarray, points: np.ndarray, level: int, nodes: np.ndarray) -> np.ndarray:
         """Return the floors of ascending ``rows`` at ``points`` (D, n), from distinct ``nodes`` (n, m) of ``level``."""
@@ -44,21 +55,57 @@ class Floors:
         floors = np.full(len(rows), -np.inf)
         node_keys = min(self.tree.cell << level, self.tree.tokens)
         keys_per_row = node_keys * nodes.shape[1]
-        if keys_per_row >= self.rank:
-            row_bytes = keys_per_row * max(8, len(points) * points.itemsize)
-            for some in self.resources.slices(len(rows), row_bytes):
-                floors[some.slice] = self._by_keys(points[:, some.slice], nodes[some.slice], node_keys)
+        if keys_per_row < self.rank:
+            return floors
+        key_bytes = max(8, len(points) * points.itemsize)
+        if self.hidden is not None:  # the place of each key
+            key_bytes += 8
+        for some in self.resources.slices(len(rows), keys_per_row * key_bytes):
+            if self.hidden is None:
+                probes = self._all_keys(nodes[some.slice], node_keys)
+            else:
+                probes = self._visible_keys(rows[some.slice], nodes[some.slice], node_keys)
+            floors[some.slice] = self._by_keys(points[:, some.slice], probes)
         return floors
 
-    def _by_keys(self, points: np.ndarray, nodes: np.ndarray, size: int) -> np.ndarray:
-        """Return the floors from the distances to all keys of the ``nodes``, which hold ``size`` keys each."""
+    def _all_keys(self, nodes: np.ndarray, size: int) -> _Probes:
+        """Return the keys of the ``nodes``, which hold ``size`` keys each."""
         assert self.keys is not None
-        squares = self.tree.distances(points, _of_nodes(self.keys, nodes, size))
-        if self.weights is None and self.decay.is_monotonic:
+        weights = None if self.weights is None else _of_nodes(self.weights, nodes, size)
+        return _Probes(_of_nodes(self.keys, nodes, size), weights)
+
+    def _visible_keys(self, rows: np.ndarray, nodes: np.ndarray, size: int) -> _Probes:
+        """Like ``_all_keys``, but without those that are hidden from the ``rows``.
+
+        A row that sees too few of them takes as many keys, evenly spread, from ever higher ancestors of its first node.
+        So a wide window costs no more distances than a narrow one.
+        """
+        assert self.keys is not None
+        assert self.hidden is not None
+        places = (nodes[:, :, None] * size + np.arange(size)).reshape(len(rows), -1)
+        is_hidden = self.hidden.among(rows, places)
+        count = places.shape[1]
+        first_keys = np.minimum(places[:, 0], self.tree.tokens - 1)
+        lacking = np.flatnonzero(is_hidden.sum(axis=1) > count - self.rank)
+        while len(lacking) and size < self.tree.tokens:
+            size *= 2
+            starts = first_keys[lacking, None] // size * size
+            lengths = np.clip(self.tree.tokens - starts, count, max(size, count))  # so that no key is taken twice
+            places[lacking] = starts + np.arange(count) * lengths // count
+            is_hidden[lacking] = self.hidden.among(rows[lacking], places[lacking])
+            lacking = lacking[is_hidden[lacking].sum(axis=1) > count - self.rank]
+        keys = self.keys.take(places, axis=0, mode="clip")
+        np.copyto(keys[:, :, 0], np.nan, where=is_hidden)
+        return _Probes(keys, None if self.weights is None else self.weights.take(places, mode="clip"))
+
+    def _by_keys(self, points: np.ndarray, probes: _Probes) -> np.ndarray:
+        """Return the floor of each point from the distances to its ``probes``."""
+        squares = self.tree.distances(points, probes.keys)
+        if probes.weights is None and self.decay.is_monotonic:
             return self.decay.floor_at(_ranked(squares, self.rank))
         scores = self.decay.floor_at(squares)
-        if self.weights is not None:
-            scores += widened(_of_nodes(self.weights, nodes, size), -1, points.dtype.name)
+        if probes.weights is not None:
+            scores += widened(probes.weights, -1, points.dtype.name)
         return np.fmax(-_ranked(-scores, self.rank), -np.inf)  # NaN becomes -inf
 
     def by_corners(self, rows: np.ndarray, points: np.ndarray, level: int, nodes: np.ndarray) -> np.ndarray:
@@ -86,10 +133,11 @@ class Floors:
         """Return the floor of each point from the far corner of its node; -inf if the node has too few keys."""
         _, _, counts, lightest, heaviest = self.tree.levels[level]
         floors = self.decay.floor_within(self.tree.farthest(points, level, nodes))
-        weights = heaviest if self.rank == 1 else lightest
+        needed_keys = self.rank if self.hidden is None else self.rank + self.hidden.window.width
+        weights = heaviest if needed_keys == 1 else lightest
         if weights is not None:
             floors += widened(weights.take(nodes), -1, points.dtype.name)
-        return np.where(counts.take(nodes) >= self.rank, floors, -np.inf)
+        return np.where(counts.take(nodes) >= needed_keys, floors, -np.inf)
 
 
 def _of_nodes(array: np.ndarray, nodes: np.ndarray, size: int) -> np.ndarray:

@@ -15,6 +15,7 @@ from ..storage.inputs import Inputs
 from .arrangement import KEY_KINDS, QUERY_KINDS, Arrangement
 from .boxes import Tree, boxes_of
 from .clouds import ORDINARY, Cloud, SortedCloud, StoredCloud
+from .hidden_windows import HiddenKeys, HiddenWindow
 from .reading import Head, Resources, Side, key_head_of
 from .visibility import Visibility
 
@@ -23,7 +24,8 @@ class HeadClouds(NamedTuple):
     """The ``queries`` and the ``keys`` of one head.
 
     In sorted order, the kind of the queries changes only at ``borders``; in stored order there are no borders.
-    ``layers`` say which keys a row sees. None means all keys, except the row's own unless it ``sees_own``.
+    ``layers`` say which keys a row sees. None means all keys, except those that are ``hidden``, or else the row's own
+    unless it ``sees_own``.
     """
 
     queries: Cloud
@@ -31,6 +33,7 @@ class HeadClouds(NamedTuple):
     borders: np.ndarray
     layers: Sequence[IntervalMask] | None
     sees_own: bool
+    hidden: HiddenKeys | None = None
 
 
 def stored_head(queries: Side, keys: Side, visibility: Visibility, head: Head, resources: Resources) -> HeadClouds:
@@ -48,8 +51,9 @@ def stored_head(queries: Side, keys: Side, visibility: Visibility, head: Head, r
 
 
 def sorted_head(
-    inputs: Inputs, of_queries: Arrangement, of_keys: Arrangement, head: Head, dtype: str, *, sees_own: bool
-) -> HeadClouds:
+    inputs: Inputs, of_queries: Arrangement, of_keys: Arrangement, head: Head, dtype: str, *, sees_own: bool,
+    window: HiddenWindow,
+) -> HeadClouds:  # fmt: skip
     """Return a query ``head`` of the sorted ``inputs``, without the hidden keys at their end."""
     key_head = key_head_of(head, inputs.q, inputs.k)
     key_count = of_keys.visible_keys(key_head)
@@ -58,12 +62,16 @@ def sorted_head(
         is_visible = array_of(inputs.masks[0])[head][0, :key_count]
         weights = np.where(is_visible, np.zeros(key_count, dtype) if weights is None else weights, -np.inf)
     key_kinds = KEY_KINDS.repeat(of_keys.group_sizes[key_head])[:key_count]
+    hidden = None
+    if window.width:
+        hidden = HiddenKeys(window, of_queries.order[head], of_keys.order[key_head][:key_count])
     return HeadClouds(
         queries=SortedCloud(array_of(inputs.q)[head], dtype, QUERY_KINDS.repeat(of_queries.group_sizes[head])),
         keys=SortedCloud(array_of(inputs.k)[key_head][:key_count], dtype, key_kinds, weights),
         borders=np.cumsum(of_queries.group_sizes[head]),
         layers=None,
-        sees_own=sees_own,
+        sees_own=sees_own and hidden is None,
+        hidden=hidden,
     )
 
 

@@ -31,6 +31,8 @@ class Order:
     ``queries`` and ``keys`` (batch, heads, tokens) hold the caller's index of the token at each place. ``outputs`` says
     of each output whether it lies along the keys. Restoring an output uses ``spare_bytes`` of memory, and a file in
     ``scratch`` if it does not fit. ``reads`` lists the bytes that restoring has read.
+
+    If there are ``hidden_windows``, int32 (batch, heads, 2), the kernel must hide that ``HiddenWindow`` of each head.
     """
 
     inputs: Inputs
@@ -41,6 +43,7 @@ class Order:
     scratch: str | None
     spare_bytes: int = 0
     reads: list[int] = field(default_factory=list)
+    hidden_windows: np.ndarray | None = None
 
     @property
     def bytes_read(self) -> int:

@@ -25,6 +25,7 @@ from .findings import Findings
 from .first_pass import RESERVED_SHARE, FirstPass, pair_flops
 from .floors import Floors
 from .heads import HeadClouds, array_of, largest_square, sorted_head, stored_head
+from .hidden_windows import NO_WINDOW, HiddenWindow, hidden_window
 from .near_masks import near_mask, sorted_intervals
 from .order import Order
 from .permutation import PLACE_BYTES
@@ -127,7 +128,8 @@ class PointPass(FirstPass):
             return False
 
         def far_share(sample: Sample, head: Head) -> float:
-            return sample.far_share_by_scan(head, self.relevance.rank + self._leaves_one_out(head))
+            hidden_keys = self._leaves_one_out(head) + self._hidden_window(head).width  # they may be the nearest
+            return sample.far_share_by_scan(head, self.relevance.rank + hidden_keys)
 
         return self._has_far_pairs(far_share)
 
@@ -298,8 +300,38 @@ class PointPass(FirstPass):
         return {mask: self.visibility.hides_only_own(mask) for mask in distinct if self.visibility.hidden_pairs(mask)}
 
     def _leaves_one_out(self, head: Head) -> bool:
-        """Whether the rows of a ``head`` see the same keys, except that none sees its own."""
+        """Whether the sorted mask of a ``head`` hides each row's own key."""
+        if self._hidden_windows:
+            return False
         return self._row_dependent_masks.get(self.visibility.intervals.of(*head), False)
+
+    @property
+    def _mask_can_be_sorted(self) -> bool:
+        """Whether intervals can describe the mask in sorted order."""
+        return self._is_separable and (self._sorting.is_square or not self._row_dependent_masks)
+
+    @lazy_attribute
+    def _hidden_windows(self) -> dict[Mask, HiddenWindow]:
+        """The window that each row-dependent mask hides, if the points can be sorted only because the kernel hides it.
+
+        Only ``top_k`` on the CPU can, because it knows the caller's indices.
+        """
+        if self._mask_can_be_sorted or not self.may_sort or self.relevance.bits is not None:
+            return {}
+        windows = {}
+        for mask in self._row_dependent_masks:
+            window = hidden_window(self.visibility, mask)
+            if window is None:
+                return {}
+            windows[mask] = window
+        return windows
+
+    def _hidden_window(self, head: Head) -> HiddenWindow:
+        return self._hidden_windows.get(self.visibility.intervals.of(*head), NO_WINDOW)
+
+    @property
+    def _widest_window(self) -> int:
+        return max((window.width for window in self._hidden_windows.values()), default=0)
 
     @property
     def _is_separable(self) -> bool:
@@ -311,7 +343,7 @@ class PointPass(FirstPass):
         """The reason why the points must keep their stored order; None if they can be sorted."""
         if not self.may_sort:
             return "this kernel needs it"
-        if not self._is_separable or (self._row_dependent_masks and not self._sorting.is_square):
+        if not (self._mask_can_be_sorted or self._hidden_windows):
             return "the mask depends on it"
         if max(self.queries.tokens, self.keys.tokens) > MAX_TOKENS:
             return "they are too many to sort"
@@ -327,8 +359,8 @@ class PointPass(FirstPass):
         has_key_outputs = any(self.outputs.values())
         query_heads = self.queries.points.shape[1]
         if not has_key_outputs and not sorting.needs_booleans and nan_has_no_weight(self._score, query_heads):
-            # Among equal scores, top_k returns the first keys. One more is needed if the query's own key is hidden.
-            keys_for_nan = self.relevance.rank + 1
+            # Among equal scores, top_k returns the first keys. The query's own key or window may be among them.
+            keys_for_nan = self.relevance.rank + max(1, self._widest_window)
         return Arranger(
             self.queries, self.keys, self.visibility, sorting.is_square, keys_for_nan, self._factors, self.resources,
             sorting.spare_bytes,
@@ -339,7 +371,11 @@ class PointPass(FirstPass):
         if not arrangements:
             return Arranged((), None)
         orders = [arrangement.order for arrangement in arrangements]
-        return Arranged(arrangements, self._sorting.run(orders, self.outputs))
+        order = self._sorting.run(orders, self.outputs)
+        if self._hidden_windows:
+            windows = np.array([self._hidden_window(head) for head in self.queries.heads], np.int32)
+            order = replace(order, hidden_windows=windows.reshape(*self.queries.points.shape[:2], 2))
+        return Arranged(arrangements, order)
 
     def _room_for_mask(self, arranged: Arranged) -> int:
         return self._sorting.room_bytes - (0 if arranged.order is None else self._sorting.held_bytes)
@@ -379,8 +415,10 @@ class PointPass(FirstPass):
             return stored_head(self.queries, self.keys, self.visibility, head, self.resources)
         of_queries = arranged.arrangements[0]
         of_keys = arranged.arrangements[-1]
-        sees_own = not self._leaves_one_out(head)
-        return sorted_head(arranged.order.inputs, of_queries, of_keys, head, self.keys.dtype, sees_own=sees_own)
+        return sorted_head(
+            arranged.order.inputs, of_queries, of_keys, head, self.keys.dtype,
+            sees_own=not self._leaves_one_out(head), window=self._hidden_window(head),
+        )  # fmt: skip
 
     def _runs_of_head(self, clouds: HeadClouds, settings: Settings, head: Head, max_runs: int) -> np.ndarray | None:
         """Build the tree of one head and search it. Return the runs (3, n); None if they exceed ``max_runs``.
@@ -398,7 +436,7 @@ class PointPass(FirstPass):
             limit = float(rounding.raised(largest_square(clouds.queries, tree, self._factors, self.resources)))
         rank = self.relevance.rank
         # If a row sees all keys but its own, one of the keys that it finds may be that hidden one.
-        if clouds.layers is None and not clouds.sees_own:
+        if clouds.layers is None and clouds.hidden is None and not clouds.sees_own:
             rank += 1
         floors = Floors(
             tree=tree,
@@ -408,6 +446,7 @@ class PointPass(FirstPass):
             keys=cast(SortedCloud, clouds.keys).points if settings.probes else None,
             weights=clouds.keys.weights,
             resources=self.resources,
+            hidden=clouds.hidden,
         )
         return HeadSearch(
             queries=clouds.queries,
@@ -439,14 +478,16 @@ class PointPass(FirstPass):
         The number of near keys doubles with each coordinate. The result must not depend on the device, because a job
         may continue on another one.
         """
-        keys = max(COSTLY_KEYS, COSTLY_KEYS_PER_RANK * self.relevance.rank) * 2.0 ** min(len(self._factors), 64)
+        hidden_keys = self._widest_window if settings.sorts else 0  # they may be the nearest, and no search drops them
+        base_keys = max(COSTLY_KEYS, COSTLY_KEYS_PER_RANK * self.relevance.rank, hidden_keys)
+        keys = base_keys * 2.0 ** min(len(self._factors), 64)
         return keys * settings.leaf / CPU_LEAF
 
     def _verdict(self, arranged: Arranged, settings: Settings, runs: Sequence[np.ndarray]) -> Verdict | None:
         """Return the verdict in which each leaf sees its ``runs``; None if its mask cannot be used.
 
         ``visible`` is the caller's mask, and ``live`` the part of it within the runs. Both are in sorted order if the
-        points are.
+        points are. They then still show any hidden windows, which are part of the order.
         """
         visible = self.visibility.intervals
         if arranged.order is not None:

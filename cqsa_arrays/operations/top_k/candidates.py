@@ -139,6 +139,9 @@ class SearchCall(Call):
     mutex = Field(POINTER)
     coordinate_factors = Field(POINTER)  # for ``pairs``: the scale of a product, or the factors of a distance
     key_indices = Field(Strided)  # int32 (batch, key heads, keys), if the keys are sorted: the caller's index of each
+    # If the mask hides a window of the caller's indices: int32 (batch, heads, 1, 2), and the index of each row.
+    hidden_windows = Field(Strided)
+    query_indices = Field(Strided)
 
 
 class Rows:

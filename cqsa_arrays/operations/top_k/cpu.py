@@ -96,19 +96,32 @@ class HostTopK(PanelKernel):
         attention = _by_products(part.attention) if self._code.screens else part.attention
         mask = attention.mask
         masks = [mask]
-        key_indices: tuple[int, ...] = NO_ARRAY
-        if self._order is not None:  # the keys are sorted
-            key_indices = strided(self._order.keys[part.group.batch.slice, part.group.key_heads.slice, :, None])
-            if isinstance(mask, Layers):  # the first layer goes first: it has the nearest keys, which raise the floors
-                masks = [mask.layers[0], Layers(mask.layers[1:])]
+        if self._order is not None and isinstance(mask, Layers):
+            # The keys are sorted. The first layer goes first: it has the nearest keys, which raise the floors.
+            masks = [mask.layers[0], Layers(mask.layers[1:])]
+        order_fields = self._order_fields(part)
         blocks = [block.key_block for block in part.columns]
         by_rows = bool(self._code.score_rows)
         for launch_mask in masks:
             for inputs in launches(part.rows, blocks, replace(attention, mask=launch_mask), self.chunk_rows, by_rows):
-                self._search(inputs, state, key_indices, addresses, done if launch_mask is masks[-1] else None)
+                self._search(inputs, state, order_fields, addresses, done if launch_mask is masks[-1] else None)
+
+    def _order_fields(self, part: Part) -> tuple[int, ...]:
+        """Return the ``key_indices``, ``hidden_windows`` and ``query_indices`` of a ``SearchCall``."""
+        order = self._order
+        if order is None:
+            return 3 * NO_ARRAY
+        batch = part.group.batch.slice
+        key_indices = strided(order.keys[batch, part.group.key_heads.slice, :, None])
+        if order.hidden_windows is None:
+            return key_indices + 2 * NO_ARRAY
+        heads = part.group.query_heads.slice
+        windows = strided(order.hidden_windows[batch, heads, None])
+        query_indices = strided(order.queries[batch, heads, part.rows.tokens.slice, None])
+        return key_indices + windows + query_indices
 
     def _search(
-        self, inputs: Descriptor, state: State, key_indices: tuple[int, ...], addresses: np.ndarray, done: Done
+        self, inputs: Descriptor, state: State, order_fields: tuple[int, ...], addresses: np.ndarray, done: Done
     ) -> None:
         """Divide one launch into work items, pack its ``SearchCall``, and run it."""
         batches, heads, rows, count = state["scores"].shape
@@ -136,7 +149,7 @@ class HostTopK(PanelKernel):
             item_rows, panels, segment_keys, *fields,
             *strided(state["scores"]), *strided(state["indices"]), count, self._scratch.capacity,
             segments, segment_step, segments // shares, mutex.ctypes.data if shares > 1 else 0,
-            self._factors.ctypes.data, *key_indices,
+            self._factors.ctypes.data, *order_fields,
         )  # fmt: skip
         flops = items * item_rows * keys * 2 * head_dim
         # Rows are done when all their shares are.

@@ -18,6 +18,7 @@ from ...scoring.masking.base import FAR
 from ...system.ir_builder import I1, I32, I64, Value, Variable, subroutine
 from . import screen
 from .candidates import Rows, SearchCall, decode, encode, merge_into, partial_sort, state_entry
+from .hidden_window import drop_hidden_keys, hide_scores
 from .pairs import pair_score
 from .sizes import ROW_BYTES
 
@@ -320,8 +321,10 @@ def _add_block(
         return size, lacks_bound
 
     with parts(e, offset, block.count) as (first, keys):
-        passing_rows = compare(first, keys)
-        with _set_bits(e, passing_rows & ((1 << panel.rows) - 1)) as row:  # only rows that exist
+        passing_rows = compare(first, keys) & ((1 << panel.rows) - 1)  # only rows that exist
+        with e.when(call.hidden_windows.data.is_set & (passing_rows != 0)):
+            drop_hidden_keys(e, call, item, panel, passing_keys, start + first, keys)
+        with _set_bits(e, passing_rows) as row:
             size, lacks_bound = append(row, first)
             # Make room if the next part might not fit.
             with e.when((size.value >= call.capacity - PART_KEYS) | (lacks_bound.value != 0)):
@@ -348,6 +351,8 @@ def _block_limits(
         e.store(limit, limits, 0, v)
         has_no_floor = e.reduce("or", (limit == -np.inf) & e.below(panel.rows - v * e.lanes))
         with e.when(has_no_floor & (call.count < block.count)):
+            with e.when(call.hidden_windows.data.is_set):
+                hide_scores(e, call, item, panel, block, start, v)
             first_limit = _first_limit(e, call, rows, v, block, key_terms if distance else None)
             e.store(e.maximum(first_limit, limit), limits, 0, v)
     return [e.load(limits, 0, v) for v in range(e.tile.vectors)]
