@@ -49,5 +49,5 @@ def drop_hidden_keys(
         window = _Window(e, call, item, panel, v, start)
         word = e.variable(e.load(words, 0, v, e.words))
         with e.loop(keys) as key:
-            word.value = e.where(window.hides(key), word.value & ~(1 << key).astype(I32), word.value)
+            word.value = e.where(window.hides(key), word.value & ~(e.value(1) << key).astype(I32), word.value)
         e.store(word.value, words, 0, v)
