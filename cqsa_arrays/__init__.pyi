@@ -24,6 +24,7 @@ from .masks import segments as segments
 from .masks import window as window
 from .operations.backward.api import attention_backward as attention_backward
 from .operations.backward.api import column_sums as column_sums
+from .operations.kernel_matrix.api import kernel_matrix as kernel_matrix
 from .operations.layers.api import feed_forward as feed_forward
 from .operations.layers.api import layer_norm as layer_norm
 from .operations.layers.api import linear as linear

@@ -222,7 +222,7 @@ def _compute_file(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunRepo
         sync=request.options.sync,
     )
     with file:
-        report = _execute(job, file)
+        report = execute(job, file)
         watch.check()
         file.finish()
     return stored_results(request.out, request.reduction, request.locking), report
@@ -235,13 +235,14 @@ def _compute_arrays(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunRe
         arrays, views = result_arrays(job.outputs, request.out, result.on_device, request.row_array)
     sink = ArraySink(views)
     accumulator = sink.first if result.holds_states else None
-    report = _execute(job, sink, accumulator)
+    report = execute(job, sink, accumulator)
     watch.check()
     results = {output.name: result_for_caller(job, output, arrays[output.name]) for output in job.outputs}
     return results, report
 
 
-def _execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
+def execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
+    """Run the plan of ``job``, which is ready, and write its outputs to ``sink`` in the caller's order."""
     problem = job.plan.problem
     results = OutputResults.of_plan(job.plan, sink, accumulator)
     progress: Progress = ProgressBar(problem.pairs, problem.flops) if job.request.options.progress else Silent()

@@ -117,7 +117,7 @@ def _is_large(checked: Pass) -> bool:
     batch, heads, queries, _ = shape
     keys = checked.inputs.k.shape[2]
     cost_in_pairs = pass_pairs(checked.attention.score, shape, keys, _value_dim(checked), on_gpu=bool(checked.gpus))
-    return batch * heads * queries * keys > cost_in_pairs
+    return batch * heads * queries * keys * checked.request.state.expected_runs > cost_in_pairs
 
 
 def _value_dim(checked: Pass) -> int:
@@ -174,6 +174,7 @@ def _first_pass(checked: Pass) -> FirstPass:
         budget.scratch,
         keys_are_rows=reduction.axis_of("k") == ROWS,
         break_even=SYMMETRIC_BREAK_EVEN if _is_symmetric(checked) else 1.0,
+        expected_runs=request.state.expected_runs,
     )
 
 
@@ -287,10 +288,16 @@ def _as_recorded(job: Job, record: JobRecord) -> Job:
 
 
 def _plan_with_verdict(job: Job, first: FirstPass, verdict: Verdict) -> Job:
+    plan = with_verdict(job, verdict).plan
+    return replace(job, plan=replace(plan, skipping_disk_bytes=_disk_bytes(job, first)))
+
+
+def with_verdict(job: Job, verdict: Verdict) -> Job:
     """Plan the job again, with the verdict's mask of live pairs, and its sorted inputs if it has any."""
     dense = job.plan.problem
     inputs = job.inputs if verdict.order is None else verdict.order.inputs
     attention = replace(dense.definition, mask=verdict.live)
     problem = arguments.build_problem(dense.reduction, inputs, dense.result, attention, job.gpu)
     plan = plan_problem(replace(job, inputs=inputs), replace(problem, skipping=verdict), job.gpus)
-    return replace(job, plan=replace(plan, skipping_disk_bytes=_disk_bytes(job, first)))
+    # The plan may be the cached one of another thread, whose verdict is equal but has other sorted values.
+    return replace(job, plan=replace(plan, problem=replace(plan.problem, skipping=verdict)))

@@ -109,6 +109,7 @@ class FirstPass(ABC):
     scratch: str | None = None
     keys_are_rows: bool = False  # if so, the plan transposes the mask
     break_even: float = 1.0
+    expected_runs: int = 1  # of the plan, all of which gain by one pass
     spread_bits: np.ndarray | None = None
 
     def check_shapes(self) -> None:
@@ -250,7 +251,7 @@ class FirstPass(ABC):
         cost = pass_pairs(
             self.attention.score, shape, self.keys.tokens, self._value_dim, on_gpu=self.on_gpu, passes=passes
         )
-        return live_pairs <= min(MAX_LIVE_SHARE * self._pairs, self._pairs - cost)
+        return live_pairs <= min(MAX_LIVE_SHARE * self._pairs, self._pairs - cost / self.expected_runs)
 
     def _require_few_layers(self) -> None:
         if len(self.visibility.intervals.layers) > MAX_LAYERS:

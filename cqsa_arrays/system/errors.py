@@ -39,13 +39,17 @@ class ArgumentError(CqsaError, ValueError):
 
     def __init__(self, argument: str, found: object, expected: str | Phrase, remedy: str | Phrase) -> None:
         # As text, because ``found`` may be an object that cannot be pickled.
-        self._phrases = tuple(map(Phrase.of, (found, expected, remedy)))
+        self._phrases = Phrase.of(found), Phrase.of(expected), Phrase.of(remedy)
         self.argument = argument
         self.found, self.expected, self.remedy = map(str, self._phrases)
         super().__init__(Choice(argument), ": found ", found, "; expected ", expected, ". ", remedy)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.argument, *self._phrases), self.__dict__
+
+    def renamed(self, argument: str) -> ArgumentError:
+        """Return this error for a function that calls the argument by another name."""
+        return type(self)(argument, *self._phrases)
 
 
 class MissingArrayError(ArgumentError, AttributeError):

@@ -1,0 +1,56 @@
+"""A matrix's own copy of its points, so that the caller may change, close or delete the originals."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from ...scoring.ranges import Range
+from ...skipping.reading import each_block, read_block
+from ...skipping.scratch import ScratchFile, ScratchSource
+from ...storage import HostSource, Layout, TokenSource
+from ...storage.dtypes import block_rows
+from ...system.maps import allocate
+
+_ONLY_HEAD = (0, 0)
+
+
+def copy_of(points: TokenSource, dtype: str, name: str, room_bytes: int, scratch: str | None) -> TokenSource:
+    """Return a copy of ``points`` as ``dtype``: in memory if it fits ``room_bytes``, or else in a file in ``scratch``.
+
+    Raises StorageError if the points cannot be read, or the file cannot be written.
+    """
+    _, _, count, dim = points.shape
+    point_bytes = dim * np.dtype(dtype).itemsize
+    if count * point_bytes <= room_bytes:
+        array = allocate((count, dim), dtype)
+        for some in _blocks(points):
+            array[some.slice] = read_block(points, _ONLY_HEAD, some, dtype)
+        return HostSource(array, Layout("nd"), name)
+    file = ScratchFile(scratch)
+    for some in _blocks(points):
+        block = read_block(points, _ONLY_HEAD, some, dtype)
+        file.write(np.ascontiguousarray(block), some.start * point_bytes)
+    copy = ScratchSource(file, points.shape, np.dtype(dtype), name)
+    copy.content_key = file  # by which a plan sees that q is k
+    return copy
+
+
+def are_equal(x: TokenSource, y: TokenSource, dtype: str) -> bool:
+    """Whether both have the same points. They are read up to the first difference, unless they are one array."""
+    if x.shape != y.shape:
+        return False
+    if x.content_key is not None and x.content_key == y.content_key:
+        return True
+    for some in _blocks(x):
+        of_x = read_block(x, _ONLY_HEAD, some, dtype)
+        of_y = read_block(y, _ONLY_HEAD, some, dtype)
+        if not np.array_equal(of_x, of_y, equal_nan=True):
+            return False
+    return True
+
+
+def _blocks(points: TokenSource) -> Iterator[Range]:
+    _, _, count, dim = points.shape
+    return each_block(Range(0, count), block_rows(8 * dim))

@@ -1,0 +1,131 @@
+"""What a kernel matrix and its transpose share: the points, the budget, and the searches that have been made."""
+
+from __future__ import annotations
+
+import math
+import threading
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+
+from ...calls.arguments import compute_dtype, resolve_budget
+from ...calls.placement import may_leave_gpu
+from ...calls.prepare import wait_for_inputs
+from ...calls.request import Pass
+from ...kernels.cuda.failures import warn_of_substitute
+from ...storage import converted
+from ...storage.inputs import Inputs
+from ...system.errors import BudgetError, GpuKernelError
+from ...system.wording import Choice
+from .multiplier import Multiplier
+from .points import are_equal, copy_of
+
+# The share of the host's budget for the copy of each set of points. A larger set is copied to a file.
+POINTS_SHARE = 1 / 16
+MIB = 1 << 20
+
+
+class _Variant(NamedTuple):
+    """A way to use the matrix that needs a search of its own."""
+
+    is_transposed: bool
+    dtype: np.dtype
+
+
+class Products:
+    """The products of the matrix of a ``checked`` pass, whose inputs q and k are copied. Any thread may call it.
+
+    Raises BudgetError, DeviceError or StorageError.
+    """
+
+    def __init__(self, checked: Pass) -> None:
+        request = checked.request
+        budget = resolve_budget(request.memory, request.options, None, checked.gpus)
+        self._budget_bytes = budget.host_bytes or budget.memory_bytes
+        self._may_leave_gpu = may_leave_gpu(request, checked)
+
+        dtype = compute_dtype(checked.rows.dtype)
+        room_bytes = int(self._budget_bytes * POINTS_SHARE)
+        wait_for_inputs(checked)
+        x = copy_of(checked.inputs.q, dtype, "x", room_bytes, budget.scratch)
+        y = x
+        if not are_equal(checked.inputs.q, checked.inputs.k, dtype):
+            y = copy_of(checked.inputs.k, dtype, "y", room_bytes, budget.scratch)
+        request = replace(request, q=None, k=None, score=None)  # so that the caller's arrays can be freed
+        self._checked = replace(checked, request=request, inputs=Inputs(q=x, k=y), rows=x)
+
+        self.dtype = np.dtype(dtype)
+        self.shape = x.shape[2], y.shape[2]
+        self.is_symmetric = x is y and checked.attention.transposed() == checked.attention
+        # If more than one variant can occur, the two that were used last share the budget.
+        self._max_multipliers = 1 if self.is_symmetric and dtype == "float64" else 2
+        self._multipliers: dict[_Variant, Multiplier] = {}
+        self._lock = threading.Lock()
+        self._multiplier(_Variant(False, self.dtype))
+
+    def multiply(self, v: np.ndarray, dtype: np.dtype, *, transposed: bool) -> np.ndarray:
+        """Return the product of the matrix, or of its transpose, with the columns ``v``, computed in ``dtype``."""
+        with self._lock:
+            return self._multiplier(_Variant(transposed, dtype)).multiply(v)
+
+    def _multiplier(self, variant: _Variant) -> Multiplier:
+        multiplier = self._multipliers.pop(variant, None)
+        if multiplier is None:
+            if len(self._multipliers) == self._max_multipliers:
+                least_recent = next(iter(self._multipliers))
+                del self._multipliers[least_recent]
+            multiplier = self._new_multiplier(variant)
+        self._multipliers[variant] = multiplier
+        return multiplier
+
+    def _new_multiplier(self, variant: _Variant) -> Multiplier:
+        checked = self._pass_of(variant)
+        try:
+            return Multiplier(checked)
+        except BudgetError as error:
+            raise self._for_whole_matrix(error, checked) from None
+        except GpuKernelError as failure:
+            if not (checked.gpus and self._may_leave_gpu):
+                raise
+            warn_of_substitute(failure, "The CPU")
+        self._checked = replace(self._checked, gpus=(), device="cpu")
+        return self._new_multiplier(variant)
+
+    @property
+    def _share(self) -> float:
+        """The share of the host's budget for one multiplier."""
+        return (1 - 2 * POINTS_SHARE) / self._max_multipliers
+
+    def _pass_of(self, variant: _Variant) -> Pass:
+        checked = self._checked
+        q = converted(checked.inputs.q, variant.dtype, "x")
+        k = converted(checked.inputs.k, variant.dtype, "y")
+        attention = checked.attention
+        if variant.is_transposed:
+            q, k = k, q
+            attention = attention.transposed()
+        request = checked.request.with_state(earlier_bytes=int(self._budget_bytes * (1 - self._share)))
+        return replace(checked, request=request, inputs=Inputs(q=q, k=k), rows=q, attention=attention)
+
+    def _for_whole_matrix(self, error: BudgetError, checked: Pass) -> BudgetError:
+        """Return an error that names a budget of the host whose share is enough. That of a GPU is not shared."""
+        needed_bytes = error.needed_host_bytes if checked.gpus else error.needed_bytes
+        if not needed_bytes:
+            return error
+        own_bytes = needed_bytes - checked.request.state.earlier_bytes
+        total_bytes = math.ceil(own_bytes / self._share / MIB) * MIB
+        request = checked.request
+        advice: list[object] = []
+        if request.memory is not None and not checked.gpus:
+            advice += [Choice("memory", total_bytes), " and "]
+        if request.options.host_memory is not None or not advice:
+            advice += [Choice("host_memory", total_bytes, rare=True), " and "]
+        refusal = BudgetError(
+            "The budget is too small for the products of this matrix. Pass ", *advice[:-1], " or more."
+        )
+        if checked.gpus:
+            refusal.needed_host_bytes = total_bytes
+        else:
+            refusal.needed_bytes = total_bytes
+        return refusal
