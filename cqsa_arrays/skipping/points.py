@@ -195,6 +195,8 @@ class PointPass(FirstPass):
 
     def _decide(self) -> Verdict:
         leaf = GPU_LEAF if self.on_gpu else CPU_LEAF
+        if self.expected_runs > 1 and not self.on_gpu and self.keys.dtype == "float64":
+            leaf //= 2  # a longer search for fewer pairs; the panels of float64 have half the rows
         leaf <<= (self.queries.tokens // (leaf * MAX_LEAVES)).bit_length()
         search = self._with_shared_points
         sorts = not search._why_unsorted

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Self, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,6 +17,9 @@ from .band import Band, Line
 from .base import ANY, FAR, IntervalMask, Mask, Sizes
 from .tables import END, Table
 
+T = TypeVar("T")
+# A mask of several layers keeps at most this many of its counts and lists of runs, and only lists up to this length.
+MAX_ANSWERS = 16
 # The largest width and offset of a window, so that its bounds fit 64 bits at every row.
 MAX_REACH = FAR // 4
 _FIRST, _LAST = Line(-FAR), Line(FAR)
@@ -209,11 +212,28 @@ class Layers(Mask):
         """The tables of the layers: one operation on all of them is faster than one on each."""
         return tuple(layer.table for layer in self.layers)
 
+    @lazy_attribute
+    def _answers(self) -> dict[Hashable, Any]:
+        return {}
+
+    def _answer(self, function: Callable[..., T], *ranges: Range) -> T:
+        """Return ``function(tables, *ranges)``. Recent results are kept: each run of a plan asks for the same ones."""
+        cache_key = function, *ranges
+        answer = self._answers.get(cache_key)  # one look-up, because another thread may clear the cache
+        if answer is None:
+            answer = function(self.tables, *ranges)
+            if len(self._answers) >= MAX_ANSWERS:
+                self._answers.clear()
+            is_long = isinstance(answer, tuple) and len(answer) > MAX_ANSWERS
+            if not is_long:  # no plan counts this memory
+                self._answers[cache_key] = answer
+        return answer
+
     def runs(self, rows: Range) -> tuple[Range, ...]:
-        return tables.runs(self.tables, rows)
+        return self._answer(tables.runs, rows)
 
     def pairs(self, queries: Range, keys: Range) -> int:
-        return tables.pairs(self.tables, queries, keys)
+        return self._answer(tables.pairs, queries, keys)
 
     def shifted(self, rows: int) -> Mask:
         return layered(layer.shifted(rows) for layer in self.layers)
