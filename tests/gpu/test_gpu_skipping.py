@@ -70,3 +70,31 @@ def test_a_stopped_job_of_files_ends_with_the_same_bits(gpu, verdicts, monkeypat
     with h5py.File("out.h5") as resumed, h5py.File("whole.h5") as whole:
         assert all(np.array_equal(resumed[one], whole[one]) for one in whole)
     assert cqsa.verify("out.h5", rows=16).passed
+
+
+@pytest.mark.parametrize(("bandwidth", "skip"), [(0.003, True), (0.5, False)])
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.mock_ci(cases="float32-0.003")
+def test_a_kernel_matrix_multiplies_on_the_gpu(gpu, verdicts, bandwidth, skip, dtype):  # noqa: F811
+    import cupy
+
+    x = X[::2].astype(dtype)
+    v = np.random.default_rng(1).standard_normal((len(X), 2)).astype(dtype)
+    on_gpu = cupy.asarray(x)
+    matrix = cqsa.kernel_matrix(on_gpu, X, score=cqsa.gaussian(bandwidth), options=cqsa.Options(skip=skip))
+    on_gpu[...] = 0
+    [multiplier] = matrix._products._multipliers.values()
+    plan = multiplier._planned[1].job.plan
+    assert plan.device == "cuda:0"
+    assert (plan.problem.skipping is not None) == skip
+
+    rows = slice(None, None, len(x) // 100)
+    dense = np.exp(np.square(x[rows, None].astype("f8") - X).sum(axis=2) / (-2 * bandwidth**2))
+    tolerance = 30 * np.finfo(dtype).eps * (dense @ abs(v))
+    product = matrix @ cupy.asarray(v)
+    assert isinstance(product, cupy.ndarray)
+    assert (abs(product.get()[rows] - dense @ v) <= tolerance).all()
+    u = np.zeros(len(x), dtype)
+    u[rows] = 1
+    np.testing.assert_allclose(u @ matrix, dense.sum(axis=0), atol=30 * np.finfo(dtype).eps * dense.sum(axis=0).max())
+    np.testing.assert_allclose((cupy.asarray(u) @ matrix).get(), u @ matrix)
