@@ -93,8 +93,11 @@ def shows_keys(table: Table) -> bool:
 
 
 def _slices(layers: Sequence[Table], rows: Range) -> Iterator[Range]:
-    """Split ``rows`` so that the layer with the most pieces has at most ``SLICE_PIECES`` in each part."""
-    starts = max((table[START] for table in layers), key=len)[SLICE_PIECES::SLICE_PIECES].tolist()
+    """Split ``rows`` so that each part has about ``SLICE_PIECES`` in all layers together."""
+    finest = max((table[START] for table in layers), key=len)
+    all_pieces = sum(table.shape[1] for table in layers)
+    step = max(1, SLICE_PIECES * len(finest) // all_pieces)
+    starts = finest[step::step].tolist()
     borders = [rows.start, *(row for row in starts if rows.start < row < rows.stop), rows.stop]
     return (Range(*part) for part in pairwise(borders))
 
