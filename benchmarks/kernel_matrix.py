@@ -3,7 +3,8 @@
     python benchmarks/kernel_matrix.py [--json benchmarks/results/kernel_matrix.json]
 
 It needs SciPy. Points are *near* within 8.6 bandwidths, beyond which a weight is below 1e-16. Both sides build their
-matrix within the time. The memory is the peak of a new process, above that before it builds the matrix.
+matrix within the time. The memory is the peak of a new process, above that before it builds the matrix. It is
+stored beside the times, in a file whose name ends in _memory.json.
 """
 
 from __future__ import annotations
@@ -107,10 +108,13 @@ def main() -> None:
     arguments = parser.parse_args()
     rows = table(chain(products(), single_calls()))
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
-        memory = {near_points: pool.apply(matrix_mib, (near_points,)) for near_points in (50, 500)}
-    print(f"peak MiB of {10 * POINTS:,} points, by the near points of each: {memory}")
+        memory = table(
+            {"points": 10 * POINTS, "near each": near_points, "peak, MiB": pool.apply(matrix_mib, (near_points,))}
+            for near_points in (50, 500)
+        )
     if arguments.json:
-        store(arguments.json, {"machine": machine(), "rows": rows, "peak MiB by near points": memory})
+        store(arguments.json, {"machine": machine(), "rows": rows})
+        store(arguments.json.removesuffix(".json") + "_memory.json", {"machine": machine(), "rows": memory})
 
 
 if __name__ == "__main__":
