@@ -26,7 +26,7 @@ DASK, RAY = ["distributed>=2024.8"], ["ray>=2.40,<3"]
 TOKENIZERS = "tokenizers>=0.20,<2"
 TEST = [
     "pytest>=8", "pytest-xdist>=3.5", "pytest-timeout>=2.3", "hypothesis>=6", "joblib>=1.4", "nbclient>=0.10",
-    "ipykernel>=6.29", "psutil>=5.9", NVRTC, TOKENIZERS, *PLOT, *FORMATS, *DASK,
+    "ipykernel>=6.29", "psutil>=5.9", "scipy>=1.13", NVRTC, TOKENIZERS, *PLOT, *FORMATS, *DASK,
 ]  # fmt: skip
 
 # Older h5py: HDF5 crashes at the end of a process that has met a full disk. Older llvmlite: its LLVM spills registers.
