@@ -214,6 +214,9 @@ POINTS = np.zeros((5, 2))
         (lambda: cqsa.kernel_matrix(POINTS, np.zeros((0, 2)), score=NARROW), r"y: found shape \(0, 2\)"),
         (lambda: cqsa.kernel_matrix(POINTS.astype(complex), score=NARROW), "x: found dtype complex128"),
         (lambda: cqsa.kernel_matrix(POINTS, score=None), "score: found None"),
+        (lambda: cqsa.kernel_matrix(POINTS, score=lambda product: product), "score: found a function that does not"),
+        (lambda: cqsa.kernel_matrix(POINTS, score=NARROW) @ np.ones(5, complex), "Multiply v.real and v.imag"),
+        (lambda: cqsa.kernel_matrix(POINTS, score=NARROW) @ cqsa.kernel_matrix(POINTS, score=NARROW), "aslinearop"),
         (lambda: cqsa.kernel_matrix(POINTS, score=NARROW, options=cqsa.Options(durable=True)), "durable: "),
         (lambda: cqsa.kernel_matrix(POINTS, score=NARROW) @ np.zeros(4), r"v: found shape \(4,\); expected \(5,\)"),
         (lambda: POINTS @ cqsa.kernel_matrix(POINTS, score=NARROW), r"u: found shape \(5, 2\)"),
@@ -230,6 +233,8 @@ def test_a_masked_element_is_not_taken_for_its_stored_number():
     assert np.isnan(cqsa.kernel_matrix(POINTS, score=NARROW) @ v).all()
 
 
-def test_pickling_is_refused():
+def test_it_does_not_pass_for_an_array_or_a_pickle():
+    with pytest.raises(TypeError, match="never stored"):
+        np.asarray(cqsa.kernel_matrix(POINTS, score=NARROW))
     with pytest.raises(TypeError, match="call kernel_matrix in the process"):
         pickle.dumps(cqsa.kernel_matrix(POINTS, score=NARROW))

@@ -94,6 +94,9 @@ class KernelMatrix:
     def __repr__(self) -> str:
         return f"<kernel matrix of shape {self.shape} and dtype {self.dtype}>"
 
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> NoReturn:
+        raise TypeError("a kernel matrix is never stored: write K @ v, or u @ K with a NumPy array u")
+
     def __reduce__(self) -> NoReturn:
         raise TypeError("a kernel matrix cannot be pickled or copied: call kernel_matrix in the process that uses it")
 
@@ -104,6 +107,12 @@ class KernelMatrix:
 
     def _operand(self, given: Any, name: str) -> _Operand:
         """Return the vector or matrix ``given``. It is copied unless it is on the host. Raises ArgumentError."""
+        if isinstance(given, KernelMatrix):
+            remedy = "Multiply the results of SciPy's aslinearoperator."
+            raise ArgumentError(name, "another kernel matrix", "a vector or a matrix of numbers", remedy)
+        if getattr(getattr(given, "dtype", None), "kind", "") == "c":
+            remedy = f"Multiply {name}.real and {name}.imag separately."
+            raise ArgumentError(name, f"dtype {given.dtype}", "real numbers", remedy)
         try:
             source = as_source(given, "v")
         except ArgumentError as error:
@@ -185,8 +194,11 @@ def kernel_matrix(
     The entries that a row leaves out add up to less than the rounding of its largest entry, whatever ``v`` is. So the
     error of a product is small beside the *largest* element of ``v``. If the sizes in ``v`` span many orders of
     magnitude, as the scalings of Sinkhorn's algorithm do, a tiny entry can meet a huge element. Then use `log_sum_exp`
-    with ``bias=np.log(v)``, or pass ``Options(skip=False)``. As with a sparse matrix, a NaN or an infinity in ``v``
-    need not reach the rows that are far from it.
+    with ``bias=np.log(v)``, or pass ``Options(skip=False)``. Even then, entries below 2^-960 of the largest in their
+    row (2^-100 in float32) count as 0.
+
+    As with a sparse matrix, a NaN or an infinity in ``v`` need not reach the rows that are far from it. An infinite
+    entry makes its row NaN.
 
     Examples
     --------
@@ -196,10 +208,6 @@ def kernel_matrix(
     >>> (K @ np.array([1.0, 0.0, 2.0])).round(3)
     array([1.   , 0.369, 2.   ])
     """
-    if score is None:
-        raise ArgumentError(
-            "score", None, "cqsa.gaussian(...), cqsa.laplacian(...) or a function", "Pass one of these."
-        )
     if isinstance(options, Options) and options.durable:
         raise ArgumentError("durable", True, "False for a kernel matrix", "Leave it out.")
     request = Request(
@@ -226,6 +234,10 @@ def _checked_points(request: Request, stack: ExitStack) -> Pass:
             _check_shapes(*(tuple(array.shape) for array in arrays))
         raise error.renamed(_NAMES[error.argument]) from None
     _check_shapes(*(tuple(checked.inputs[name].layout.order(checked.inputs[name].shape)) for name in _NAMES))
+    if not isinstance(checked.attention.score, Distance):
+        found = "None" if request.score is None else "a function that does not use squared_distance"
+        expected = "cqsa.gaussian(...), cqsa.laplacian(...) or a function of squared_distance"
+        raise ArgumentError("score", found, expected, "For dot products, use cqsa.statistics.")
     return checked
 
 
