@@ -76,13 +76,20 @@ def test_distant_keys_are_negligible(kind, monkeypatch):
         widths = 10.0 ** rng.uniform(-5, -2) * rng.uniform(1, 3, dim)
         score = Distance(rng.choice(["gaussian", "laplacian"]), tuple(widths))
         live = (verdict := first_pass_of(Attention(mask, score), relevance, q, k).run()).live
+        asked = shown(mask, len(q), len(k))
+        live = shown(live, len(q), len(k))
         if order := verdict.order:
             assert all((np.sort(one[0, 0]) == np.arange(one.size)).all() for one in (order.queries, order.keys))
             q, k = q[order.queries[0, 0]], k[order.keys[0, 0]]
             np.testing.assert_array_equal(order.inputs.k.array[0, 0], k)
+            asked = asked[np.ix_(order.queries[0, 0], order.keys[0, 0])]
+            if order.hidden_windows is not None:  # the kernel hides these pairs
+                low, high = order.hidden_windows[0, 0]
+                offsets = order.keys[0, 0] - order.queries[0, 0, :, None]
+                live &= (offsets < low) | (offsets >= high)
         squares = np.square((q.astype("f8")[:, None] - k) / widths).sum(axis=2)
         scores = -squares / 2 if score.kind == "gaussian" else -np.sqrt(squares)
-        shares.append(assert_negligible(scores, *(shown(m, len(q), len(k)) for m in (mask, live)), relevance, dtype))
+        shares.append(assert_negligible(scores, asked, live, relevance, dtype))
     assert min(shares) < 0.6
 
 
