@@ -74,7 +74,7 @@ def test_a_stopped_job_of_files_ends_with_the_same_bits(gpu, verdicts, monkeypat
 
 @pytest.mark.parametrize(("bandwidth", "skip"), [(0.003, True), (0.5, False)])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-@pytest.mark.mock_ci(cases="float32-0.003")
+@pytest.mark.mock_ci(cases="float32-0.003-True")
 def test_a_kernel_matrix_multiplies_on_the_gpu(gpu, verdicts, bandwidth, skip, dtype):  # noqa: F811
     import cupy
 
