@@ -130,6 +130,7 @@ def test_reserved_memory_errors_and_more_deaths_than_retries(here) -> None:
 
 
 def test_the_script_of_the_guide(here) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "guide" / "ray.md").read_text()
-    assert "out.h5:/out" in run(re.search(r"```py\n(.*?)```", page, re.DOTALL)[1])
+    page = (Path(__file__).parents[2] / "docs" / "guide" / "dask.md").read_text(encoding="utf-8")
+    section = page.partition("\n## Ray\n")[2]
+    assert "out.h5:/out" in run(re.search(r"```py\n(.*?)```", section, re.DOTALL)[1])
     assert np.array_equal(cqsa.open("out.h5:/out")[...], alone(8, "500MiB"))

@@ -1,4 +1,4 @@
-"""Whole jobs under a hard limit of the operating system: none dies at the budget and what docs/guide/slurm.md adds.
+"""Whole jobs under a hard limit of the operating system: none dies at the budget and what docs/guide/clusters.md adds.
 
 A limit of data (RLIMIT_DATA, ``ulimit -d``) counts every private writable page from when it is reserved, thread stacks
 included; memory.max of a control group counts pages that were touched, and files', which the system can take back.
@@ -28,7 +28,7 @@ from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.system.workers import DEFAULT_STACK_BYTES, stack_bytes
 
 MIB = 1 << 20
-# As docs/guide/slurm.md has it: Python, libraries and the compiler, and what each thread reserves.
+# As docs/guide/clusters.md has it: Python, libraries and the compiler, and what each thread reserves.
 BASELINE_BYTES, THREAD_BYTES = 300 * MIB, 2 * MIB
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="limits are Linux's")
