@@ -96,7 +96,7 @@ def check_output(path: str | os.PathLike[str], load: Callable[[str], Any]) -> No
     np.save(q, _normal((2, 700, 16), "float32", seed=0))
     try:
         expected = attention(q, q, q, device="cpu", options=Options(chunks=7))
-        options = Options(durable=True, chunks=7, lanes=2, max_time_s=1e-6)
+        options = Options(durable=True, chunks=7, lanes=2, max_time=1e-6)
         try:
             attention(q, q, q, out=path, device="cpu", options=options)
         except JobStopped:

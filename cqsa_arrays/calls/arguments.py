@@ -259,10 +259,10 @@ def _check_scratch(scratch: object) -> None:
 
 def _check_durable_options(options: Options, out: object) -> None:
     """Check the times, that only a durable job has a time limit or restarts, and that a durable job writes a file."""
-    for name in ("checkpoint_s", "max_time_s"):
+    for name in ("checkpoint", "max_time"):
         if getattr(options, name) is not None:
             parse_seconds(getattr(options, name), name)
-    for name, default in (("max_time_s", None), ("restart", False)):
+    for name, default in (("max_time", None), ("restart", False)):
         if not options.durable and getattr(options, name) != default:
             found = shown(getattr(options, name))
             raise ArgumentError(name, found, f"{default}, or a durable job", "Pass Options(durable=True) and out=.")

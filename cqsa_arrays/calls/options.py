@@ -4,87 +4,96 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, fields
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from ..system.aliases import NAMES, with_field_aliases
 from ..system.pickles import listed_options
 
 
+@with_field_aliases
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """Less common settings of `attention`, `statistics` and `plan`. The defaults suit most uses.
+    """Less common settings of a call. Every operation takes them as ``options``, and the defaults suit most uses.
+
+    Options are immutable. Use ``dataclasses.replace`` to make a changed copy.
 
     Parameters
     ----------
     host_memory : int or str, optional
-        Bound on host memory, in bytes or as text such as "2GiB". On the CPU, the smaller of it and ``memory`` counts.
-        With a GPU, the default is half of the host's memory.
+        Budget for host memory (RAM), in bytes or as text such as "2GiB". When a GPU computes, the default is half of
+        the host's memory. When the CPU computes, the smaller of ``host_memory`` and ``memory`` applies.
     scratch : path, optional
-        Directory for partial results that do not fit in memory. The default is the directory of the output file, or
-        else the system's temporary directory.
+        Directory for partial results that do not fit in memory. The default is the directory of the output file, or the
+        system's temporary directory if there is no output file.
     cover : {"auto", "cqs", "rectangular"}, default "auto"
-        How the work is divided into tasks.
+        How the pairs of queries and keys are divided into tasks. With "auto", the planner chooses.
     chunks : int, optional
-        Number of chunks of the CQS cover. The default is the smallest number that has a perfect difference set and fits
-        in memory.
+        Number of chunks into which the "cqs" cover splits the tokens. The default is the smallest number that has a
+        perfect difference set and lets a task fit in memory.
     threads : int, optional
-        Number of threads. The default is one for each processor that this process may use, or as many as fit the
-        budget and speed up the call. The bits of the result depend on the plan, not on the threads; but under a tight
-        budget more threads can lead to another plan.
+        Number of threads. By default there is one for each processor that the process may use, unless more threads
+        would exceed the budget or would not speed up the call. The number of threads does not change the result of a
+        given plan, but under a tight budget it can lead to a different plan, which rounds differently.
     kernel : {"auto", "vector", "numba"}, default "auto"
-        The kernel of the CPU. "numba" computes `attention`, `statistics` and `log_sum_exp` with plain loops in float64,
-        which is much slower. "auto" takes the vector kernel, or these loops if it fails its self-test. The other
-        two imply the device "cpu". An unfinished job keeps its kernel.
+        Which CPU kernel to use. "vector" is the fast kernel. "numba" computes `attention`, `statistics` and
+        `log_sum_exp` with plain float64 loops, and is much slower. Both imply ``device="cpu"``. "auto" uses the vector
+        kernel, and falls back to Numba if that kernel fails its self-test. An unfinished job keeps its kernel.
     reads : {"auto", "mapped", "positioned"}, default "auto"
-        How contiguous data sets in files are read: through windows of a memory map, or by positioned reads. "auto" maps
-        files on a local disk, unless that would slow a job that is bound by reading. The plan says which is used, and
-        why. The result is the same, and a truncated file raises StorageError either way.
+        How contiguous arrays in files are read: through a memory map, or with ordinary read calls. "auto" maps files on
+        a local disk, unless that would slow down a job that is limited by reading. The plan shows the choice and its
+        reason. Both methods give the same result, and both raise StorageError for a truncated file.
     skip : bool, default True
-        Whether a large call with a distance or ALiBi first proves which pairs cannot matter, and leaves them out. The
-        result is as exact either way. An unfinished job continues as it began.
+        Whether a large call with a distance score or ALiBi first finds the pairs whose weights are provably negligible,
+        and does not compute them. An unfinished job keeps the setting that it started with.
     overwrite : bool, default False
         Whether an existing output file may be replaced.
     sync : bool, default True
-        Whether an output file is flushed to disk before it gets its name. False is faster for temporary results: the
-        file survives a kill, but not always a crash of the system. Durable jobs and Zarr stores are always flushed.
+        Whether an output file is flushed to disk before it gets its final name. False is faster for temporary results.
+        The file then survives if the process is killed, but may not survive a crash of the operating system. Durable
+        jobs and Zarr stores are always flushed.
     follow_links : bool, default False
-        Whether to follow external links in input files to any file. By default they may lead only to files in the
-        folder of the input file or below it.
+        Whether external links in input files may point to any file. By default they may point only to files in the
+        folder of the input file or its subfolders.
     locking : bool or "best-effort", optional
-        Whether to lock the HDF5 files that are opened by path. Pass False for disks that do not support locks. By
-        default HDF5 decides. `verify` and `resume` open the files in the same way.
+        Whether to lock HDF5 files that are opened by path. Pass False on file systems that do not support locks. By
+        default HDF5 decides. `verify` and `resume` later use the same setting.
     progress : bool, default False
-        Whether to show a progress bar on standard error. Outside of terminals and notebooks, a line is written each
-        minute.
+        Whether to show a progress bar on standard error. If that is neither a terminal nor a notebook, one line is
+        written each minute instead.
     durable : bool, default False
-        Whether to run a job that can be resumed; ``out`` must be a path. The job commits its progress to the folder
-        ``out + ".job"``. After an interruption, the same call continues from the last commit. Ctrl-C commits first; a
-        second Ctrl-C stops at once.
+        Whether to run the call as a job that can be resumed. This requires ``out`` to be a path. The job regularly
+        commits (saves) its progress to the folder ``out + ".job"``. After an interruption, the same call continues from
+        the last commit. Ctrl-C commits and then stops, and a second Ctrl-C stops at once.
     lanes : int, default 1
-        Number of independent shares of the work. Several processes may compute the lanes of one durable job at the same
-        time. The bits of the result depend on this number. Each GPU gets at least one lane. With the default, an
-        unfinished job keeps its number of lanes. There may be fewer lanes than asked for, if they would be too small.
+        Number of lanes, which are independent shares of the work. Several processes can compute the lanes of one
+        durable job at the same time. The last bits of the result depend on this number. Each GPU gets at least one
+        lane, and a small problem may get fewer lanes than requested. With the default, an unfinished job keeps its
+        lanes.
     cpu_lanes : int, default 0
-        Number of lanes of a durable job on a GPU that are reserved for CPUs. They are the last lanes, and only workers
-        that call ``run_lane(out, device="cpu")`` compute them.
-    checkpoint_s : float or str, optional
-        Time between commits, in seconds or as text such as "10min". By default commits take at most 3 % of the time.
-    max_time_s : float or str, optional
-        Time limit of a durable job, in seconds or as text such as "8h". Then the job commits its progress and raises
-        JobStopped.
+        Number of lanes that a durable job on a GPU reserves for CPUs. They are the last lanes, and only workers that
+        call ``run_lane(out, device="cpu")`` compute them.
+    checkpoint : float or str, optional
+        Time between commits, in seconds or as text such as "10min". The default is chosen so that commits take at most
+        3 % of the run time.
+    max_time : float or str, optional
+        Time limit of a durable job, in seconds or as text such as "8h". At the limit, the job commits its progress and
+        raises JobStopped.
     restart : bool, default False
-        Whether to discard an unfinished job of the same output and start over.
+        Whether to discard an unfinished job that has the same output, and start over.
     check_inputs : {"sampled", "full"}, default "sampled"
-        How a job and its output recognize their inputs later. "sampled" hashes 64 blocks of 16 tokens, spread over each
-        input. It detects a change of the file's size, or of one of these blocks. "full" also hashes everything, which
-        reads all inputs once more, and detects every change.
+        How much of each input is hashed, so that `resume` and `verify` can detect a changed input. "sampled" hashes 64
+        blocks of 16 tokens, spread over the input. It detects a change in these blocks or in the size of the file.
+        "full" also hashes all the data. It detects every change, but reads all inputs one more time.
     trace : path, optional
-        File for a timeline of the run: what each thread did when. https://ui.perfetto.dev and chrome://tracing open it,
-        and ``cqsa plot`` draws it.
+        File in which to record a timeline of what each thread did. Open it with https://ui.perfetto.dev or
+        chrome://tracing, or draw it with ``cqsa plot``.
+    checkpoint_s, max_time_s : float or str, optional
+        Aliases of ``checkpoint`` and ``max_time``. Passing both a name and its alias raises ArgumentError.
 
     Examples
     --------
-    >>> Options(durable=True, max_time_s="8h")
-    Options(durable=True, max_time_s='8h')
+    >>> Options(durable=True, max_time="8h")
+    Options(durable=True, max_time='8h')
     """
 
     host_memory: int | str | None = None
@@ -109,9 +118,13 @@ class Options:
     reads: str = "auto"
     skip: bool = True
 
+    if TYPE_CHECKING:  # the decorator adds these names of checkpoint_s and max_time_s
+        checkpoint: float | str | None = None
+        max_time: float | str | None = None
+
     def __repr__(self) -> str:
         changed = [field.name for field in fields(self) if getattr(self, field.name) != field.default]
-        arguments = ", ".join(f"{name}={getattr(self, name)!r}" for name in changed)
+        arguments = ", ".join(f"{NAMES.get(name, name)}={getattr(self, name)!r}" for name in changed)
         return f"Options({arguments})"
 
     def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:

@@ -122,7 +122,7 @@ def default_lanes(out: str | os.PathLike[str], options: Options) -> int:
 def _for_workers(request: Request, copies: Copies) -> Request:
     """Return ``request`` with its inputs in files, and paths that are the same for every process."""
     options = request.options
-    for name in ("max_time_s", "trace", "cpu_lanes"):
+    for name in ("max_time", "trace", "cpu_lanes"):
         given = getattr(options, name)
         if given:
             raise ArgumentError(name, given, "nothing, on a cluster", "Leave it out. To stop, interrupt the call.")

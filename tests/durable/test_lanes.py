@@ -243,8 +243,8 @@ def test_lanes_without_a_job_have_the_bits_of_one(here, cover, lanes) -> None:
     [
         ({"durable": True}, "durable: found no out=; expected the path of a new file"),
         ({"lanes": 0}, "lanes: found 0; expected a whole number, at least 1"),
-        ({"checkpoint_s": -1.0}, "checkpoint_s: found -1.0"),
-        ({"max_time_s": 3.0}, "max_time_s: found 3.0; expected None, or a durable job"),
+        ({"checkpoint_s": -1.0}, "checkpoint: found -1.0"),
+        ({"max_time_s": 3.0}, "max_time: found 3.0; expected None, or a durable job"),
     ],
 )
 def test_options_of_jobs_that_cannot_be(options, says) -> None:

@@ -25,7 +25,7 @@ def test_pickles(release):
 
 def test_options_are_a_frozen_dataclass():
     assert {OPTIONS, dataclasses.replace(OPTIONS)} == {OPTIONS}
-    assert list(inspect.signature(cqsa.Options).parameters) == list(dataclasses.asdict(OPTIONS))
+    assert inspect.signature(cqsa.Options).parameters.keys() == {*dataclasses.asdict(OPTIONS), "checkpoint", "max_time"}
     with pytest.raises(TypeError, match="unexpected keyword argument 'thread'"):
         cqsa.Options(thread=2)
     with pytest.raises(dataclasses.FrozenInstanceError):

@@ -19,6 +19,7 @@ from ...durable.status import call_status
 from ...planner.reduction import Reduction
 from ...storage import JOB_SUFFIX, PART_SUFFIX, Locking, describe, target_of
 from ...storage.partfile import PASSES_SUFFIX
+from ...system.aliases import with_aliases
 from ...system.disks import SEPARATORS
 from ...system.errors import ArgumentError, JobBusyError, StorageError
 from ...system.units import parse_seconds
@@ -64,6 +65,7 @@ def status(out: str | os.PathLike[str]) -> JobStatus:
 
 
 @untraced
+@with_aliases
 def resume(
     out: str | os.PathLike[str],
     *,
@@ -147,6 +149,7 @@ def resume(
 
 
 @untraced
+@with_aliases
 def run_lane(
     out: str | os.PathLike[str],
     lane: int | None = None,
@@ -247,7 +250,7 @@ def _options(max_time: float | str | None, progress: bool, check_inputs: str) ->
     """Return the options of a call that continues a job. They are checked here, even if the job is finished."""
     check_depth(check_inputs)
     limit_s = None if max_time is None else parse_seconds(max_time, "max_time")
-    return Options(durable=True, progress=progress, max_time_s=limit_s, check_inputs=check_inputs)
+    return Options(durable=True, progress=progress, max_time=limit_s, check_inputs=check_inputs)
 
 
 def returned(results: Mapping[str, Any]) -> Any:
