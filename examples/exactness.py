@@ -1,8 +1,9 @@
 """
-How exact are the element types?
-================================
+How accurate is each dtype?
+===========================
 
-The result in float64, float32 and float16, beside the formula in float64.
+This example computes attention in float64, float32 and float16, and compares each result with the textbook formula in
+float64.
 """
 
 import matplotlib.pyplot as plt
@@ -12,14 +13,14 @@ import cqsa_arrays as cqsa
 
 
 def formula(q, k, v):
-    """All scores at once, which takes tokens x tokens numbers."""
+    """Compute attention from the whole matrix of scores."""
     scores = q @ k.T / np.sqrt(q.shape[1])
     weights = np.exp(scores - scores.max(axis=1, keepdims=True))
     return weights @ v / weights.sum(axis=1, keepdims=True)
 
 
 # %%
-# The inputs are rounded to the type first, so that what is measured is the error of the computation alone:
+# Round the inputs to each dtype first, so that only the error of the computation is measured.
 
 tokens = (250, 500, 1000, 2000, 4000)
 errors = {}
@@ -32,7 +33,7 @@ for name in ("float64", "float32", "float16"):
     print(f"{name}, {count} tokens\n{report}\n")
 
 # %%
-# The error does not grow with the number of tokens:
+# The error does not grow with the number of tokens.
 
 figure, axes = plt.subplots(figsize=(7, 3.5), layout="constrained")
 for (name, found), color in zip(errors.items(), ("#1f2933", "#0f766e", "#c2703d"), strict=True):

@@ -2,8 +2,9 @@
 Fit bandwidths by their gradient
 ================================
 
-Kernel regression has a bandwidth for each feature. A grid search over four of them takes thousands of trials. With the
-gradient of the leave-one-out error, SciPy needs a few dozen, and finds the features that do not matter.
+Kernel regression can use a different bandwidth for each feature. A grid search over four bandwidths takes thousands of
+trials. Given the gradient of the leave-one-out error, SciPy's optimizer needs only a few dozen, and it also finds out
+which features do not matter.
 """
 
 import matplotlib.pyplot as plt
@@ -13,21 +14,22 @@ from scipy.optimize import minimize
 import cqsa_arrays as cqsa
 
 # %%
-# The target changes quickly with the first feature, slowly with the second, and not with the others:
+# The target changes quickly with the first feature and slowly with the second. It does not depend on the other two.
 
 rng = np.random.default_rng(0)
 x = rng.uniform(-1, 1, (1500, 4))
 y = np.sin(8 * x[:, :1]) + x[:, 1:2] + 0.2 * rng.standard_normal((1500, 1))
 
 # %%
-# Bandwidths of a score are constants, so divide the points by them instead. The scaled points are both queries and
-# keys, and their gradient is ``dq + dk``. The mask leaves each point out of its own prediction.
+# ``attention_backward`` treats the bandwidth of a score as a constant, so divide the points by the bandwidths instead.
+# The scaled points are both the queries and the keys, so the gradient with respect to them is ``dq + dk``. The mask
+# excludes each point from its own prediction.
 
 leave_one_out = {"score": cqsa.gaussian(1.0), "mask": ~cqsa.window(0, 0)}
 
 
 def error_and_gradient(log_bandwidths):
-    """Return the mean squared error, and its gradient by the logarithms."""
+    """Return the mean squared error, and its gradient with respect to ``log_bandwidths``."""
     z = x / np.exp(log_bandwidths)
     forward = cqsa.statistics(z, z, y, **leave_one_out)
     residuals = forward.output() - y

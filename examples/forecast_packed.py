@@ -2,9 +2,10 @@
 Forecast packed recordings
 ==========================
 
-An attention layer as in a modern language model, on heartbeats instead of words: recordings of different lengths are
-packed into one array, each token sees a window of its own recording, and query heads share keys. The layer needs no
-training: it finds earlier moments that looked like the present one, and continues as they did.
+This example applies the attention layer of a modern language model to heartbeats instead of words. Recordings of
+different lengths are packed into one array, each token sees a window of its own recording, and several query heads
+share each key head. The layer needs no training. It finds earlier moments that resemble the present one, and predicts
+that the signal will continue as it did then.
 """
 
 import matplotlib.pyplot as plt
@@ -14,7 +15,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.demo import load_recording
 
 # %%
-# Three pieces of an electrocardiogram, with 90 samples a second, stand for three recordings.
+# Three pieces of an electrocardiogram, at 90 samples per second, serve as three recordings.
 
 signal = load_recording()
 signal = signal[: len(signal) // 4 * 4].reshape(-1, 4).mean(axis=1).astype("float32")
@@ -22,9 +23,9 @@ lengths = [9000, 3600, 5400]
 packed, recording = signal[: sum(lengths)], np.repeat([0, 1, 2], lengths)
 
 # %%
-# Every sample is a token. Its value is what follows: the next half second. It is compared with other tokens by the
-# samples before it: half a second of them in the first key head, one and a half in the second. As in the example of
-# the electrocardiogram with noise, one more column turns a dot product into a squared distance.
+# Every sample is a token, and its value is the next half second of the signal. Tokens are compared by the signal that
+# leads up to them: half a second in the first key head, and one and a half seconds in the second. Appending 1 to each
+# query, and minus half its squared length to each key, makes the dot product act as a negative squared distance.
 
 ahead, contexts, sharpness = 45, (45, 135), (1, 2, 4, 8)
 before = np.lib.stride_tricks.sliding_window_view(np.pad(packed, (max(contexts) - 1, 0)), max(contexts))
@@ -35,19 +36,20 @@ keys = np.concatenate([looks, -0.5 * (looks**2).sum(axis=2, keepdims=True)], axi
 queries = np.concatenate([looks, np.ones_like(looks[..., :1])], axis=2)
 
 # %%
-# Four query heads share each key head. They differ in how sharply they prefer the most similar moments.
+# Four query heads share each key head. They differ in how strongly they prefer the most similar moments.
 
 heads = np.concatenate([[factor * query for factor in sharpness] for query in queries]).astype("float32")
 
 # %%
-# A token may only see moments whose continuation is over, so the window ends half a second before it. It reaches back
-# for half a minute, but not into another recording.
+# A token may use only those moments whose continuation is already known, so its window ends half a second before it.
+# The window reaches back half a minute, but not into another recording.
 
 mask = cqsa.window(30 * 90, 0, offset=-ahead) & cqsa.segments(recording)
 forecasts = cqsa.attention(heads, keys, np.stack([values] * 2), mask=mask, scale=1)
 
 # %%
-# The mean of all heads is the forecast. How good is it, where at least ten seconds are known?
+# The forecast is the mean of all heads. Measure its error wherever at least ten seconds of the recording are known, and
+# compare it with always predicting the mean of the signal.
 
 forecast, known = forecasts.mean(axis=0), np.concatenate([np.arange(n) for n in lengths]) > 10 * 90
 known &= np.concatenate([np.arange(n)[::-1] for n in lengths]) >= ahead

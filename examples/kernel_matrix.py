@@ -2,9 +2,9 @@
 Solve with a kernel matrix
 ==========================
 
-SciPy's iterative solvers need only the products of a matrix, so ``kernel_matrix`` never stores it. Here a ridge solve
-restores lost samples of an electrocardiogram, and eigenvectors sort its beats by shape. Both problems are small enough
-to check against a dense matrix.
+SciPy's iterative solvers only multiply a matrix by vectors, so ``kernel_matrix`` never has to store the matrix. In this
+example, kernel ridge regression restores missing samples of an electrocardiogram, and eigenvectors group its beats by
+shape. Both problems are small enough to check against a dense matrix.
 """
 
 import matplotlib.pyplot as plt
@@ -18,13 +18,14 @@ from cqsa_arrays.demo import load_recording
 
 
 def dense_matrix(points, bandwidth):
-    """Return the stored Gaussian kernel matrix, for the checks."""
+    """Return the Gaussian kernel matrix as an array, to check the results."""
     return np.exp(-cdist(points, points, "sqeuclidean") / (2 * bandwidth**2))
 
 
 # %%
-# Take ten seconds of record 208 of the MIT-BIH Arrhythmia Database, and lose 40% of the samples at random. Kernel ridge
-# regression solves (K + ridge I) weights = samples. A second matrix then predicts at all times.
+# Take ten seconds of record 208 of the MIT-BIH Arrhythmia Database, and discard 40% of the samples at random. Kernel
+# ridge regression solves ``(K + ridge * I) @ weights = samples``. A second kernel matrix, between all times and the
+# times that were kept, then predicts the whole signal.
 
 rate = 360
 signal = load_recording()
@@ -44,8 +45,9 @@ dense_system = dense_matrix(seconds[kept], bandwidth) + ridge * np.eye(K.shape[0
 assert np.allclose(weights, np.linalg.solve(dense_system, truth[kept]), atol=1e-6)
 
 # %%
-# Now each beat of the whole five minutes is a point: the 0.4 s around its peak, less their mean. The leading
-# eigenvectors of the kernel matrix give each beat a place, near the beats of similar shape.
+# For the second problem, each beat of the whole five-minute recording is one point. Its coordinates are the 0.4 seconds
+# of signal around its peak, minus their mean. The two leading eigenvectors of the kernel matrix place the beats in a
+# plane, where beats of similar shape lie close together.
 
 peaks, _ = find_peaks(signal[rate:-rate], prominence=1, distance=rate // 3, wlen=rate)
 offsets = np.arange(-rate // 5, rate // 5)
@@ -61,8 +63,8 @@ assert np.allclose(values, dense_values[-2:])
 assert np.allclose(np.abs(vectors.T @ dense_vectors[:, -2:]), np.eye(2))
 
 # %%
-# The sign of an eigenvector is arbitrary, so make its largest element positive. Together, the two separate the narrow
-# beats from the wide ones.
+# The sign of an eigenvector is arbitrary, so make its largest element positive. Together, the two eigenvectors separate
+# the narrow beats from the wide beats.
 
 second, first = (vector * np.sign(vector[np.abs(vector).argmax()]) for vector in vectors.T)
 

@@ -2,8 +2,9 @@
 Mean-shift clustering
 =====================
 
-Points climb to where samples are densest: each step moves every point to the mean of all samples around it, which is
-attention with a Gaussian kernel. Points that meet belong to one cluster.
+Mean shift finds clusters by moving points towards the regions where the samples are densest. Each step moves every
+point to the weighted mean of the samples around it, which is attention with a Gaussian kernel. Points that end up in
+the same place belong to the same cluster.
 """
 
 import matplotlib.pyplot as plt
@@ -12,7 +13,7 @@ import numpy as np
 import cqsa_arrays as cqsa
 
 # %%
-# Samples around five centers, one of them wide:
+# Draw samples around five centers, some more widely spread than others.
 
 rng = np.random.default_rng(1)
 centers = np.array([[0.0, 0.0], [3.0, 0.5], [1.0, 3.0], [4.5, 3.5], [-2.0, 2.5]])
@@ -21,7 +22,8 @@ truth = rng.integers(0, 5, 6000)
 samples = centers[truth] + spread[truth, None] * rng.standard_normal((6000, 2))
 
 # %%
-# All points see all samples, and no matrix of distances is formed:
+# Repeat the step until the points stop moving. Every point is compared with every sample, but the matrix of distances
+# is never stored.
 
 points = samples.copy()
 steps, largest = 0, 1.0
@@ -30,7 +32,7 @@ while largest > 1e-4:
     largest = np.linalg.norm(moved - points, axis=1).max()
     points, steps = moved, steps + 1
 peaks, cluster = np.unique(points.round(1), axis=0, return_inverse=True)
-print(f"{len(peaks)} clusters after {steps} steps, the last of at most {largest:.0e}")
+print(f"{len(peaks)} clusters after {steps} steps; in the last step, no point moved more than {largest:.0e}")
 
 # %%
 figure, axes = plt.subplots(figsize=(7, 5), layout="constrained")

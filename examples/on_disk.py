@@ -2,7 +2,8 @@
 From file to file in little memory
 ==================================
 
-Attention over an HDF5 file within a memory budget that is smaller than the inputs.
+This example reads its inputs from an HDF5 file and writes the result to another file, within a memory budget that is
+smaller than the inputs.
 """
 
 import json
@@ -16,7 +17,7 @@ import numpy as np
 import cqsa_arrays as cqsa
 
 # %%
-# Two heads of 16,384 tokens, 24 MiB in all:
+# Write queries, keys and values with two heads of 16,384 tokens. Together they take 24 MiB.
 
 folder = tempfile.TemporaryDirectory()
 inputs, output = Path(folder.name) / "qkv.h5", Path(folder.name) / "out.h5"
@@ -26,21 +27,22 @@ with h5py.File(inputs, "w") as file:
         file[name] = rng.standard_normal((2, 16_384, 64), dtype="float32")
 
 # %%
-# The plan shows what will run and every buffer that it will allocate:
+# The plan shows how the call will run, and lists every buffer that it will allocate.
 
 q, k, v = (f"{inputs}:/{name}" for name in "qkv")
 plan = cqsa.plan(q, k, v, causal=True, memory="12MiB", out=output)
 print(str(plan).replace(folder.name + "/", ""))
 
 # %%
-# Run it, read one vector of the result from the file, and check some rows against float64:
+# Run the call, read one row of the result from the file, and check some rows against a computation in float64.
 
 out = cqsa.attention(q, k, v, causal=True, memory="12MiB", out=output)
 print(out[1, 12_345, :4])
 print(cqsa.verify(output, rows=64))
 
 # %%
-# The same problem with other budgets. With less memory, chunks are smaller, and the inputs are read more often:
+# Now plan the same problem with other budgets. With less memory, the chunks are smaller and the inputs are read more
+# often.
 
 budgets = ("6MiB", "8MiB", "12MiB", "24MiB", "48MiB")
 options = cqsa.Options(overwrite=True)

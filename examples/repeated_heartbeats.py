@@ -2,8 +2,9 @@
 Find repeated heartbeats
 ========================
 
-Which beat of an electrocardiogram repeats most closely, and which has no match at all? Each window of the recording
-looks for its nearest neighbours among all the others. The distance to the nearest one is called the *matrix profile*.
+Which beat of an electrocardiogram is repeated most closely, and which beat is unlike any other? To find out, this
+example searches for the nearest neighbours of every short window of the recording. The distances from each window to
+its nearest neighbour are known as the *matrix profile*.
 """
 
 import matplotlib.pyplot as plt
@@ -13,8 +14,8 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.demo import load_recording
 
 # %%
-# Take five minutes of record 208 of the MIT-BIH Arrhythmia Database, at 90 samples a second. Each window of one second
-# gets mean 0 and variance 1, so that only its shape counts.
+# Take five minutes of record 208 of the MIT-BIH Arrhythmia Database, at 90 samples per second. Normalize each
+# one-second window to mean 0 and variance 1, so that only its shape matters.
 
 rate = 90
 signal = load_recording().reshape(-1, 4).mean(axis=1).astype("float32")
@@ -22,13 +23,15 @@ windows = np.lib.stride_tricks.sliding_window_view(signal, rate)
 shapes = (windows - windows.mean(axis=1, keepdims=True)) / windows.std(axis=1, keepdims=True)
 
 # %%
-# A window resembles those that overlap it, so a mask hides them. The matrix of all distances would take 2.9 GB.
+# Every window resembles the windows that overlap it, so a mask hides them. The search has a budget of 16 MiB, whereas
+# the matrix of all distances would take 2.9 GB.
 
 scores, indices = cqsa.top_k(shapes, shapes, 5, score=cqsa.laplacian(1), mask=~cqsa.window(rate, rate), memory="16MiB")
 profile = -scores[:, 0]
 
 # %%
-# Stretches where the baseline only drifts repeat too. Beats are the windows with a sharp peak, here at a third.
+# Stretches in which the baseline merely drifts also repeat. To select the beats, keep the windows that have a sharp
+# peak one third of the way in.
 
 beats = np.flatnonzero((shapes.argmax(axis=1) == rate // 3) & (shapes.max(axis=1) > 2.5))
 extremes = {"closest repeat": beats[profile[beats].argmin()], "most unusual beat": beats[profile[beats].argmax()]}

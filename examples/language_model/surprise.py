@@ -3,7 +3,7 @@
     pip install '.[model]'
     python examples/language_model/surprise.py book.txt
 
-Weights and activations stay on disk. Kill it at any time: the same command continues.
+Weights and activations stay on disk. You can stop the script at any time, and run the same command to continue.
 """
 
 import argparse
@@ -47,7 +47,7 @@ class Model:
         self.work = Path(work, hashlib.sha256(repr((config, files)).encode() + self.ids.tobytes()).hexdigest()[:12])
 
     def job(self, name, operation, *arguments, **keywords):
-        """Run or continue a job, and return its file. That has its name only once it is complete."""
+        """Run or continue a job, and return its output file, which exists only once it is complete."""
         durable, out = len(self.ids) >= LONG_TEXT, self.work / f"{name}.npy"
         is_kept = durable or out.stem == "x" or out.parent == self.work
         if not (is_kept and out.exists()):
@@ -90,7 +90,7 @@ class Model:
         return self.job("hidden", cqsa.rms_norm, x, self.weights["norm.weight"], eps=self.config["rms_norm_eps"])
 
     def surprise(self, hidden):
-        """Return -log2 of the probability of each token after the first. The logits never exist whole."""
+        """Return -log2 of the probability of each token after the first. The logits are never all stored."""
         table = self.weights["lm_head.weight"]
         total, following = self.job("total", cqsa.log_sum_exp, hidden, table, scale=1.0), np.roll(self.ids, -1)
         logit = self.job("logit", cqsa.map_rows, lambda h, ids: (h * cqsa.open(table)[ids]).sum(-1), hidden, following)
@@ -98,7 +98,7 @@ class Model:
 
 
 def plot(words, surprise, received, layer, path):
-    """Draw both for each token, and name the highest token in each of 12 sections."""
+    """Plot the surprise and the received attention, and label the highest token in each of 12 sections."""
     from matplotlib.figure import Figure
 
     top, bottom = (figure := Figure((11, 6), layout="constrained")).subplots(2, sharex=True)
@@ -133,9 +133,11 @@ def main(argv=None):
 
     add = (parser := argparse.ArgumentParser(description=__doc__.splitlines()[0])).add_argument
     add("text", type=Path, help="a text file")
-    add("--encoding", help="of the text (default: UTF-8, or what its byte order mark says)")
+    add("--encoding", help="encoding of the text (default: UTF-8, or as its byte order mark indicates)")
     add("--model", default=MODEL, help="a folder, or a name on the hub (default: %(default)s)")
-    add("--tokens", type=int, help="read at most so many (default: 8192, or the model's context if that is shorter)")
+    add(
+        "--tokens", type=int, help="number of tokens to read (default: 8192, or the model's context if that is shorter)"
+    )
     add("--memory", help="budget of each job (default: 96MiB, or twice a feed-forward layer if that is more)")
     add("--work", default="activations", help="folder for the activations (default: %(default)s)")
     add("--plot", type=Path, default="surprise.png", help="picture to write (default: %(default)s)")
