@@ -2,9 +2,14 @@
 Remove noise from an electrocardiogram
 ======================================
 
-Heartbeats repeat. *Non-local means* removes noise from such a signal by averaging every short window with all other
-windows that look alike, wherever they are. That average is attention: windows are queries, keys and values at once.
+Heartbeats repeat. *Non-local means* removes noise from such a signal by replacing each sample with a weighted average of
+all samples whose surroundings look similar, wherever they are in the recording. That average is attention.
+
+This example draws the picture in the README. To save the picture, pass a file name:
+``python examples/denoise_signal.py docs/figures/denoised.png``.
 """
+
+import sys
 
 import matplotlib.pyplot as plt
 import numpy as np
@@ -13,46 +18,48 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.demo import load_recording
 
 # %%
-# Take 80 seconds of a real recording (360 samples a second, in millivolts) and add noise.
+# Load five minutes of record 208 of the MIT-BIH Arrhythmia Database (360 samples per second, in millivolts), and add
+# noise.
 
-clean = load_recording()[:28_800]
-noise = 0.1
-noisy = clean + noise * np.random.default_rng(0).standard_normal(clean.shape)
-
-# %%
-# Every window of 24 samples is a vector. The weight of two windows should fall with their squared distance,
-# :math:`e^{-|a - b|^2 / h^2}`. Appending the constant 1 to the queries, and minus half the squared length to the
-# keys, turns a dot product into that distance. 28,777 windows make 828 million pairs; they are never stored.
-
-width = 24
-windows = np.lib.stride_tricks.sliding_window_view(noisy, width).astype("float32")
-queries = np.hstack([windows, np.ones((len(windows), 1), "float32")])
-keys = np.hstack([windows, -0.5 * (windows**2).sum(axis=1, keepdims=True)])
-bandwidth = 1.2 * noise * np.sqrt(2 * width)
-averaged = cqsa.attention(queries, keys, windows, scale=2 / bandwidth**2, memory="64MiB")
+recording = load_recording()
+noisy = recording + np.random.default_rng(0).normal(0, 0.15, recording.shape)
 
 # %%
-# Each sample lies in up to 24 windows; their mean is the result.
+# The window of 21 samples around each sample is both its query and its key, and the sample itself is the value. The
+# weight of a pair is a Gaussian function of the distance between the two windows. There are 11.7 billion pairs, whose
+# weights would take 43 GiB if they were stored.
 
-total, count = np.zeros_like(clean), np.zeros_like(clean)
-for offset in range(width):
-    total[offset : offset + len(windows)] += averaged[:, offset]
-    count[offset : offset + len(windows)] += 1
-denoised = total / count
+windows = np.lib.stride_tricks.sliding_window_view(noisy.astype("float32"), 21)
+denoised = cqsa.attention(windows, windows, windows[:, 10], score=cqsa.gaussian(0.4), memory="64MiB")[:, 0]
 
+# %%
+# The first and last 10 samples have no complete window, so leave them out of the comparison.
+
+recording = recording[10:-10]
+noisy = noisy[10:-10]
 for name, signal in {"with noise": noisy, "denoised": denoised}.items():
-    ratio_db = 10 * np.log10(clean.var() / np.mean((signal - clean) ** 2))
-    print(f"{name}: signal-to-noise ratio {ratio_db:.1f} dB")
+    error = np.sqrt(np.mean((signal - recording) ** 2))
+    print(f"{name}: root mean square error {error:.3f} mV")
 
 # %%
-shown = slice(360 * 45, 360 * 50)
-seconds = np.arange(len(clean))[shown] / 360
-figure, (top, bottom) = plt.subplots(2, sharex=True, sharey=True, figsize=(9, 5), layout="constrained")
-top.plot(seconds, noisy[shown], color="#c2703d", linewidth=0.8, label="with noise")
-bottom.plot(seconds, clean[shown], color="#b8c0c8", linewidth=2.6, label="recording")
-bottom.plot(seconds, denoised[shown], color="#0f766e", linewidth=1.1, label="denoised")
-for axes in (top, bottom):
-    axes.set_ylabel("lead II (mV)")
-    axes.legend(loc="upper right", ncols=2, frameon=False)
-bottom.set_xlabel("time (s)")
+# Plot three seconds. The beat in the middle has an unusual shape, which the average preserves.
+
+seconds = (10 + np.arange(len(recording))) / 360
+shown = (seconds >= 46) & (seconds <= 49)
+figure, (left, right) = plt.subplots(
+    1, 2, sharey=True, figsize=(10, 2.4), layout="constrained", gridspec_kw={"wspace": 0.06}
+)
+left.plot(seconds[shown], noisy[shown], color="#c2703d", linewidth=0.8)
+left.set_title("Input: an electrocardiogram with added noise", loc="left")
+left.set_ylabel("voltage (mV)")
+right.plot(seconds[shown], recording[shown], color="#b8c0c8", linewidth=3, label="original recording")
+right.plot(seconds[shown], denoised[shown], color="#0f766e", linewidth=1, label="output")
+right.set_title("Output: each sample averaged with similar samples", loc="left")
+right.legend(loc="upper left", ncols=2, frameon=False, borderaxespad=0)
+for axes in (left, right):
+    axes.set(xlabel="time (s)", xlim=(46, 49), xticks=range(46, 50), ylim=(-2.2, 1.9))
+    axes.spines[["top", "right"]].set_visible(False)
+
+if len(sys.argv) > 1:
+    figure.savefig(sys.argv[1], dpi=130)
 plt.show()
