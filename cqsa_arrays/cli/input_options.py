@@ -1,11 +1,11 @@
-"""The options for the input arrays, masks and scores."""
+"""Options that several commands share: the input and output files, masks, scores and biases."""
 
 from __future__ import annotations
 
-from .suggesting import Parser
-from .values import DTYPE, FLOATS, LAYOUT, NUMBER, NUMBERS, PLACE, WHOLE, WINDOW
+from . import values
+from .groups import Group, Option, flag, listed, option, positional
 
-LAYOUT_DEFAULT = "the data sets' attribute, or by number of dimensions"
+_CONTENTS = {"q": "the queries", "k": "the keys", "v": "the values"}
 
 
 def flag_of(name: str) -> str:
@@ -13,70 +13,122 @@ def flag_of(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def add_inputs(parser: Parser, arrays: tuple[str, ...] = ("q", "k", "v"), lacks: tuple[str, ...] = ()) -> None:
-    """Add options for the data sets ``arrays``, and the groups "masks", "scores" and "dtype" that are not in ``lacks``.
-
-    If the command lacks masks or scores, its parsed arguments still get the defaults of these options.
-    """
-    add = parser.add_option
+def input_file(arrays: tuple[str, ...]) -> Option:
+    """Return the positional argument for the file that contains ``arrays``."""
     names = ", ".join(f"/{name}" for name in arrays)
-    parser.set_defaults(arrays=arrays)
-    text = f"file with {names} (not needed if options name them all)"
-    parser.add_argument("input", nargs="?", metavar="QKV.h5", help=text)
-    for name in arrays:
-        add(flag_of(name), PLACE, f"data set for {name}", f"/{name} of QKV.h5")
-    for group, add_group in {"masks": _add_masks, "scores": _add_scores}.items():
-        if group in lacks:
-            hidden = Parser()
-            add_group(hidden)
-            parser.set_defaults(**vars(hidden.parse_args([])))
-        else:
-            add_group(parser)
-    add("--layout", LAYOUT, f"order of the axes: {listed(LAYOUT.words)}", LAYOUT_DEFAULT)
-    if "dtype" not in lacks:
-        add("--dtype", DTYPE, f"element type of the output: {listed(DTYPE.words)}", "that of the inputs")
+    text = f"input file with the arrays {names}; not needed if each array is given by its option"
+    return positional("input", "QKV.h5", text, nargs="?")
 
 
-def _add_masks(parser: Parser) -> None:
-    parser.add_flag("--causal", "query i sees only the keys j <= i")
-    text = "segment ids of the tokens: a query sees only the keys of its segment"
-    parser.add_option("--segments", PLACE, text, "all keys", dest="query_ids")
-    parser.add_option("--key-segments", PLACE, "segment ids of the keys", "those of the queries", dest="key_ids")
+def input_array(name: str) -> Option:
+    """Return the option that names the input ``name`` by itself."""
+    text = f"read {_CONTENTS.get(name, name)} from this array"
+    return option(Group.FILES, flag_of(name), values.PLACE, text, f"/{name} of the input file")
 
 
-def _add_scores(parser: Parser) -> None:
-    """Add the options for masks other than --causal, for scores and for biases.
-
-    The arguments of ``add`` are the flag, the kind of its value, its help, and the default as the help shows it.
-    """
-    add = parser.add_option
-    add(
-        "--offset", WHOLE, "shift the queries by N tokens, for --causal, --window, --alibi and --relative-bias; without"
-        " these, query i sees only the keys j <= i + N", "0",
-    )  # fmt: skip
-    add("--window", WINDOW, "query i sees only LEFT keys before it and RIGHT after it", "all keys")
-    text = "number of keys before the padding, one or one per batch entry, or FILE.h5:/PATH"
-    add("--lengths", NUMBERS, text, "all keys", dest="keys")
-    add("--mask", PLACE, "booleans or 0/1 (batch, heads, queries, keys), true where a key is seen", "all keys")
-    add("--scale", NUMBER, "factor of the scores q.k", "1/sqrt(head dim)")
-    add("--softcap", NUMBER, "limit scores to X: a score s becomes X tanh(s / X)", "no limit")
-    for name, weight in (("gaussian", "exp(-(distance / H)^2 / 2)"), ("laplacian", "exp(-distance / H)")):
-        text = f"weight points by {weight} instead of products: one bandwidth, or one for each coordinate"
-        add(f"--{name}", FLOATS._replace(metavar="H,..."), text, "products")
-    add(
-        "--alibi", FLOATS, "subtract X times the distance of query and key from their score: a number,"
-        " one for each head, or FILE.h5:/PATH", "0", dest="slopes",
-    )  # fmt: skip
-    add(
-        "--relative-bias", PLACE, "add a bias by the position of the key relative to the query: 2 r + 1 numbers, from"
-        " -r to r, or as many for each head", "none", dest="table",
-    )  # fmt: skip
-    text = "add an array (batch, heads, queries, keys) to the scores, in which axes of length 1 count for all"
-    add("--bias", PLACE, text, "none")
-    text = "compute every pair, also those that a distance or ALiBi proves negligible"
-    parser.add_argument("--no-skip", dest="skip", action="store_false", help=text)
+def output_file(**settings: object) -> Option:
+    """Return the option -o. ``settings`` give it a default, or make it required."""
+    return option(Group.FILES, "-o --out", values.OUT, "output file; its extension selects the format", "", **settings)
 
 
-def listed(names: tuple[str, ...]) -> str:
-    """Return ``names`` as a list in a sentence."""
-    return f"{', '.join(names[:-1])} or {names[-1]}"
+OVERWRITE = flag(Group.FILES, "--overwrite", "replace the output file if it exists")
+
+
+def layout(default_text: str, **settings: object) -> Option:
+    """Return the option --layout."""
+    text = (
+        f"order of the axes: {listed(values.LAYOUT.words)}, where b is the batch, h the heads, n the tokens and d the"
+    )
+    return option(Group.FILES, "--layout", values.LAYOUT, f"{text} elements of a token", default_text, **settings)
+
+
+def dtype(default_text: str, **settings: object) -> Option:
+    """Return the option --dtype."""
+    text = f"dtype of the output: {listed(values.DTYPE.words)}"
+    return option(Group.FILES, "--dtype", values.DTYPE, text, default_text, **settings)
+
+
+LAYOUT = layout('the attribute "layout" of the array, or else bhnd, hnd or nd by its number of axes')
+DTYPE = dtype("the dtype of the inputs")
+
+# ---- masks
+
+CAUSAL = flag(Group.MASKS, "--causal", "query i sees only the keys j <= i")
+WINDOW = option(
+    Group.MASKS, "--window", values.WINDOW,
+    'query i sees only the keys from i - LEFT to i + RIGHT, such as 127,0; either number may be "all"', "no window",
+)  # fmt: skip
+OFFSET = option(
+    Group.MASKS, "--offset", values.WHOLE,
+    "place query i at position i + N for --causal, --window, --alibi and --relative-bias; without any of these,"
+    " --offset implies --causal", "0",
+)  # fmt: skip
+LENGTHS = option(
+    Group.MASKS, "--lengths", values.NUMBERS,
+    "hide padding: queries see only the first N keys; give one number, one per batch entry such as 512,300, or an"
+    " array as FILE.h5:/PATH", "no padding", dest="keys",
+)  # fmt: skip
+SEGMENTS = option(
+    Group.MASKS, "--segments", values.PLACE,
+    "array with an integer id for each token, such as its document; a query sees only the keys with the same id",
+    "no segments", dest="query_ids",
+)  # fmt: skip
+KEY_SEGMENTS = option(
+    Group.MASKS, "--key-segments", values.PLACE, "array with separate ids for the keys", "the ids of --segments",
+    dest="key_ids",
+)  # fmt: skip
+MASK = option(
+    Group.MASKS, "--mask", values.PLACE,
+    "boolean or 0/1 array that broadcasts to (batch, heads, queries, keys); true means that the query sees the key",
+    "none",
+)  # fmt: skip
+MASKS = (CAUSAL, WINDOW, OFFSET, LENGTHS, SEGMENTS, KEY_SEGMENTS, MASK)
+
+# ---- scores and biases
+
+_BANDWIDTHS = values.FLOATS._replace(metavar="H,...")
+SCORES = (
+    option(
+        Group.SCORES, "--scale", values.NUMBER, "multiply the dot products of queries and keys by X, such as 0.125",
+        "1/sqrt(d) for queries of d elements",
+    ),
+    option(
+        Group.SCORES, "--gaussian", _BANDWIDTHS,
+        "score by distance, so that a key has the weight exp(-(distance / H)^2 / 2); give one bandwidth H, or one per"
+        " coordinate such as 0.5,2", "score by dot product",
+    ),
+    option(
+        Group.SCORES, "--laplacian", _BANDWIDTHS, "like --gaussian, with the weight exp(-distance / H)",
+        "score by dot product",
+    ),
+    option(
+        Group.SCORES, "--softcap", values.NUMBER, "keep scores between -X and X: a score s becomes X * tanh(s / X)",
+        "no limit",
+    ),
+    option(
+        Group.SCORES, "--bias", values.PLACE,
+        "add this array to the scores; it must broadcast to (batch, heads, queries, keys)", "none",
+    ),
+    option(
+        Group.SCORES, "--alibi", values.FLOATS,
+        "subtract X * |i - j| from the score of query i and key j (ALiBi); give one slope X, one per head such as"
+        " 0.5,0.25, or an array as FILE.h5:/PATH", "none", dest="slopes",
+    ),
+    option(
+        Group.SCORES, "--relative-bias", values.PLACE,
+        "add a bias that depends on j - i to the score of query i and key j; the array lists it for j - i from -r to r,"
+        " and has the shape (2r + 1,) or (heads, 2r + 1)", "none", dest="table",
+    ),
+    flag(
+        Group.ADVANCED, "--no-skip",
+        "compute every query-key pair, even where --gaussian, --laplacian or --alibi makes its weight negligible",
+        dest="skip", action="store_false",
+    ),
+)  # fmt: skip
+
+# The options that an operation omits, for each word in ``Command.lacks``.
+LACKING = {
+    "masks": (CAUSAL, SEGMENTS, KEY_SEGMENTS),
+    "scores": (WINDOW, OFFSET, LENGTHS, MASK, *SCORES),
+    "dtype": (DTYPE,),
+}

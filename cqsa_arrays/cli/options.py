@@ -1,196 +1,222 @@
-"""The options of each subcommand. ``parser`` adds --json.
+"""The options of each command.
 
 The ``dest`` of each option is the name of the Python argument that it sets. Error messages find the option by it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
 
 from ..operations import Command, collect
+from . import input_options as inputs
+from . import run_options as run
 from . import values
-from .input_options import LAYOUT_DEFAULT, add_inputs, listed
-from .run_options import add_check_inputs, add_division, add_files, add_moved_inputs, add_resources, add_run
-from .suggesting import Parser
-from .values import DEVICE, DTYPE, FILTER, LAYOUT, NUMBER, OUT, PLACE, ROWS, SIZE, TIME, TOLERANCE, WHOLE, Kind
+from .groups import Group, Option, flag, listed, option, positional
+from .values import Kind
 
 SHELLS = ("bash", "zsh", "fish")
 OPERATIONS: dict[str, Command] = {command.name: command for command in collect("command", "COMMANDS")}
 
 
-def _attend(parser: Parser) -> None:
-    add_inputs(parser)
-    _new_job(parser, "/out, and the log-sum-exp as /lse")
+@dataclass(frozen=True, slots=True)
+class CommandOptions:
+    """The ``options`` of a command, and the input ``arrays`` that it requires.
+
+    The command does not accept the ``omitted`` options, but its parsed arguments get their defaults.
+    """
+
+    options: tuple[Option, ...]
+    arrays: tuple[str, ...] = ()
+    omitted: tuple[Option, ...] = ()
 
 
-def _operation(parser: Parser, command: Command) -> None:
-    for flag, settings in command.options.items():
-        keywords = dict(settings)
-        if "type" in settings:  # the name of a Kind, in lower case
-            keywords["type"] = getattr(values, settings["type"].upper()).convert
-        parser.add_argument(flag, **keywords)
-    add_inputs(parser, command.arrays, command.lacks)
-    parser.add_flag("--plan", "only show the plan of each pass", dest="dry_run")
-    _new_job(parser, command.outputs)
+def _computing(
+    out: Option, others: tuple[Option, ...], arrays: tuple[str, ...] = ("q", "k", "v"), omitted: tuple[Option, ...] = ()
+) -> CommandOptions:
+    """Return the options of a command that describes a computation on ``arrays``, with ``others`` added."""
+    options = (
+        inputs.input_file(arrays),
+        out,
+        *map(inputs.input_array, arrays),
+        inputs.LAYOUT,
+        inputs.DTYPE,
+        *inputs.MASKS,
+        *inputs.SCORES,
+        *others,
+        run.READS,
+        run.FOLLOW_LINKS,
+        run.LOCKING,
+        run.JSON,
+    )
+    return CommandOptions(tuple(entry for entry in options if entry not in omitted), arrays, omitted)
 
 
-def _new_job(parser: Parser, outputs: str) -> None:
-    add_resources(parser)
-    add_division(parser)
-    parser.add_option("-o --out", OUT, f"HDF5, .npy, .safetensors or .zarr output: {outputs}", required=True)
-    parser.add_flag("--overwrite", "replace an existing output file")
-    parser.add_flag("--restart", "discard an unfinished job of this output and start over")
-    parser.add_flag("--prepare", "only begin the job; workers run it with cqsa lane")
-    add_run(parser)
-    add_check_inputs(parser, "how to recognize the inputs later")
-    add_files(parser, links=True)
+def _operation(command: Command) -> CommandOptions:
+    own = tuple(_own_option(name, settings) for name, settings in command.options.items())
+    plan = flag(Group.OWN, "--plan", "print the plan (memory and expected time) and compute nothing", dest="dry_run")
+    omitted = tuple(entry for word in command.lacks for entry in inputs.LACKING[word])
+    return _computing(_OUT, (*own, plan, *_NEW_JOB), command.arrays, omitted)
 
 
-def _resume(parser: Parser) -> None:
-    _unfinished_job(parser, "device to continue on: cpu, cuda, cuda:1, ...", "that of the job")
+def _own_option(name: str, settings: Mapping[str, Any]) -> Option:
+    """Return the option for an entry of ``Command.options``."""
+    keywords = dict(settings)
+    words = keywords.pop("words", ())
+    if "type" in keywords:  # the name of a Kind, in lower case
+        keywords["type"] = getattr(values, keywords["type"].upper()).convert
+    return Option(Group.OWN, (name,), keywords, words)
 
 
-def _lane(parser: Parser) -> None:
-    parser.add_option("--lane", WHOLE, "number of the lane, from 0", "the next free one")
-    _unfinished_job(parser, "another GPU of the same kind, such as cuda:1", "the device of the job")
+_OUT = inputs.output_file(required=True)
+_PLANNED_OUT = inputs.output_file(default="out.h5")
+_JOB = positional("out", "OUT.h5", "output file of the job")
 
+_NEW_JOB = (
+    inputs.OVERWRITE, *run.resources(), run.MAX_TIME, run.CHECKPOINT, run.RESTART, *run.WORKERS, run.PREPARE,
+    *run.DIVISION, run.CHECK_INPUTS, run.QUIET, run.TRACE,
+)  # fmt: skip
+_PLAN = (*run.resources(run.DEVICES + run.GPU_MODELS), run.CHECKPOINT, *run.WORKERS, *run.DIVISION)
 
-def _unfinished_job(parser: Parser, device_help: str, default_device: str) -> None:
-    parser.add_argument("out", metavar="OUT.h5", help="output file of the job")
-    parser.add_option("--device", DEVICE, device_help, default_device)
-    parser.add_option("--memory", SIZE, "memory budget", "that of the job")
-    add_run(parser)
-    add_moved_inputs(parser)
-    add_files(parser)
+_UNFINISHED_JOB = (
+    _JOB, run.memory("the budget of the job"), run.device("the device of the job", values.DEVICE.words), run.MAX_TIME,
+    *run.MOVED_INPUTS, run.CHECK_INPUTS, run.LOCKING, run.QUIET, run.TRACE, run.JSON,
+)  # fmt: skip
+_LANE = option(Group.OWN, "--lane", values.WHOLE, "compute lane N, counted from 0", "the first free lane")
 
+# --tasks and --time are the names of --workers and --max-time in SLURM's terms.
+_SUBMIT = (
+    _JOB,
+    flag(Group.OWN, "--slurm", "write a SLURM job array (required)", required=True),
+    option(
+        Group.OWN, "--workers --tasks", values.WHOLE, "number of tasks in the job array; each runs one process",
+        required=True, dest="tasks",
+    ),
+    option(
+        Group.OWN, "--max-time --time", values.TIME,
+        "time limit of each task, such as 8h, and at least 10min; shortly before it, the task saves its progress and is"
+        " requeued", "the limit that SLURM sets", dest="time_s",
+    ),
+    option(
+        Group.OWN, "--cpus", values.WHOLE, "number of CPUs to request for each task",
+        "the --threads of the job, or else the processors of this machine",
+    ),
+    option(
+        Group.OWN, "--sbatch", Kind("OPTION"),
+        "pass an option to sbatch, such as --sbatch=--partition=long; may be repeated", "none",
+        dest="directives", action="append", default=[],
+    ),
+    flag(Group.OWN, "--go", "submit the script with sbatch after writing it"),
+)  # fmt: skip
 
-def _submit(parser: Parser) -> None:
-    add = parser.add_option
-    parser.add_argument("out", metavar="OUT.h5", help="output file of the job")
-    parser.add_flag("--slurm", "as a job array of SLURM (required)", required=True)
-    add("--tasks", WHOLE, "number of workers", required=True)
-    add("--cpus", WHOLE, "processors of each worker", "the threads of the job, or the processors of this machine")
-    text = "time limit of each worker, such as 8h; it is queued again if lanes are left"
-    add("--time", TIME, text, "that of SLURM", dest="time_s")
-    text = "another option for sbatch, such as --sbatch=--partition=long; may be repeated"
-    add("--sbatch", Kind("OPTION"), text, "none", dest="directives", action="append", default=[])
-    parser.add_flag("--go", "submit the script, too")
+_STATUS = (_JOB, flag(Group.OWN, "--watch", "update the status every 3 s until the job is finished"), run.JSON)
 
+_SAMPLE = (
+    option(Group.OWN, "--seed", values.WHOLE, "seed of the random choice of rows", default=0),
+    option(
+        Group.OWN, "--tolerance", values.TOLERANCE,
+        "largest relative error that passes, in the Frobenius norm, such as 1e-5", "depends on the dtype",
+    ),
+)  # fmt: skip
+_VERIFY = (
+    positional("path", "OUT.h5", "output file of cqsa attend or of another operation"),
+    option(Group.OWN, "--rows", values.ROWS, 'number of rows to check in each head, or "all"', default=256),
+    *_SAMPLE,
+    flag(
+        Group.OWN, "--partial",
+        "check an unfinished job: its finished rows and, for attention, the partial results of the other rows",
+    ),
+    *run.MOVED_INPUTS, run.CHECK_INPUTS, run.LOCKING, run.QUIET, run.JSON,
+)  # fmt: skip
+_COMPARE = (
+    positional("result", "A.h5", "output file to check, or a single array such as A.h5:/out"),
+    positional("reference", "B.h5", "output file or array with the expected values", nargs="?"),
+    inputs.LAYOUT,
+    option(
+        Group.OWN, "--against", values.DEVICE, "recompute some rows on this device, such as cpu or cuda:1",
+        "compare with B.h5", dest="device",
+    ),
+    option(Group.OWN, "--rows", values.WHOLE, "number of consecutive rows that --against recomputes", default=256),
+    *_SAMPLE,
+    run.FOLLOW_LINKS, run.LOCKING, run.JSON,
+)  # fmt: skip
 
-def _status(parser: Parser) -> None:
-    parser.add_argument("out", metavar="OUT.h5", help="output file of the job")
-    parser.add_flag("--watch", "show it again every 3 s until the job is finished")
+_MAKE = (
+    positional("path", "QKV.h5", "HDF5 file to write"),
+    inputs.layout("bhnd", default="bhnd"),
+    inputs.dtype("float32", default="float32"),
+    inputs.OVERWRITE,
+    option(Group.OWN, "--tokens", values.WHOLE, "number of queries, such as 5000, 100k or 1e9", required=True),
+    option(Group.OWN, "--heads", values.WHOLE, "number of query heads", default=1),
+    option(Group.OWN, "--head-dim", values.WHOLE, "number of elements in each query and key", default=64),
+    option(Group.OWN, "--batch", values.WHOLE, "batch size", default=1),
+    option(Group.OWN, "--key-tokens", values.WHOLE, "number of keys and of values", "the same as --tokens"),
+    option(
+        Group.OWN, "--key-heads", values.WHOLE, "number of key and value heads, which must divide --heads",
+        "the same as --heads",
+    ),
+    option(Group.OWN, "--value-dim", values.WHOLE, "number of elements in each value", "the same as --head-dim"),
+    option(Group.OWN, "--seed", values.WHOLE, "seed of the random numbers", default=0),
+    option(Group.OWN, "--scale", values.NUMBER, "standard deviation of the random numbers", "1", default=1.0),
+    flag(Group.OWN, "--shared", "store a single array under the three names /q, /k and /v"),
+    option(Group.ADVANCED, "--chunk-tokens", values.WHOLE, "store the arrays in HDF5 chunks of N tokens", "contiguous"),
+    option(
+        Group.ADVANCED, "--compression", values.FILTER,
+        f"compress the chunks with {listed(values.FILTER.words)}; requires --chunk-tokens", "none",
+    ),
+    run.LOCKING, run.JSON,
+)  # fmt: skip
+_INFO = (
+    positional("path", "FILE", "HDF5, .npy, safetensors or Zarr file, or a quoted pattern such as 'part-*.h5'"),
+    run.FOLLOW_LINKS, run.LOCKING, run.JSON,
+)  # fmt: skip
+_CONVERT = (
+    positional("source", "FILE", "input file with /q, /k and /v, or a single array such as store.zarr/q", nargs="?"),
+    _OUT, *map(inputs.input_array, "qkv"), inputs.LAYOUT, inputs.DTYPE, inputs.OVERWRITE,
+    run.FOLLOW_LINKS, run.LOCKING, run.JSON,
+)  # fmt: skip
 
+_DEMO = (
+    option(
+        Group.OWN, "--samples", values.ROWS,
+        'use the first N samples of the recording, which has 108000 at 360 per second, or "all"', default=43_200,
+    ),
+    option(
+        Group.OWN, "--directory", Kind("DIR"), "existing directory for the plot and the HDF5 files",
+        "the current directory", default=".",
+    ),
+    flag(Group.OWN, "--keep", "keep the HDF5 input and output files, which are otherwise deleted"),
+    run.memory("64MiB", default="64MiB"),
+    run.JSON,
+)  # fmt: skip
+_DOCTOR = (
+    flag(Group.OWN, "--check", "test each kernel on the GPU and the CPU against a float64 reference"),
+    flag(Group.OWN, "--quick", "do not measure the speed of the devices"),
+    run.JSON,
+)
+_PLOT = (
+    positional("path", "FILE.json", 'timeline written by --trace, or plan printed by "cqsa plan --json"'),
+    replace(_OUT, settings={**_OUT.settings, "metavar": "PICTURE"}),
+)
+_SHELL = Option(Group.OWN, ("shell",), {"choices": SHELLS, "metavar": "SHELL", "help": listed(SHELLS)})
 
-def _plan(parser: Parser) -> None:
-    add_inputs(parser)
-    add_resources(parser, models=True)
-    add_division(parser)
-    _planned_out(parser)
-
-
-def _tune(parser: Parser) -> None:
-    add_inputs(parser)
-    add_resources(parser)
-    parser.set_defaults(lanes=None, workers=None)
-    _planned_out(parser)
-
-
-def _planned_out(parser: Parser) -> None:
-    parser.add_option("-o --out", OUT, "output file that attend would write; it is not created", default="out.h5")
-    add_files(parser, links=True)
-
-
-def _verify(parser: Parser) -> None:
-    parser.add_argument("path", metavar="OUT.h5", help="output file of cqsa attend or another operation")
-    _sample(parser, ROWS, 'tokens to check in each head, or "all"')
-    parser.add_flag("--partial", "check an unfinished job: its finished rows, and for attention also the partial ones")
-    parser.add_flag("--quiet", "show no progress")
-    add_moved_inputs(parser)
-    add_files(parser)
-
-
-def _compare(parser: Parser) -> None:
-    parser.add_argument("result", metavar="A.h5", help="output file to check, or a data set such as A.h5:/out")
-    parser.add_argument("reference", metavar="B.h5", nargs="?", help="output file or data set with the expected values")
-    text = "recompute rows of the output file on this device: cpu, cuda, cuda:1, ..."
-    parser.add_option("--against", DEVICE, text, "none", dest="device")
-    _sample(parser, WHOLE, "rows to recompute with --against")
-    parser.add_option("--layout", LAYOUT, f"axes of both data sets: {listed(LAYOUT.words)}", LAYOUT_DEFAULT)
-    add_files(parser, links=True)
-
-
-def _sample(parser: Parser, rows: Kind, rows_help: str) -> None:
-    parser.add_option("--rows", rows, rows_help, default=256)
-    parser.add_option("--seed", WHOLE, "seed for the choice of rows", default=0)
-    parser.add_option("--tolerance", TOLERANCE, "largest relative Frobenius error that passes", "by element type")
-
-
-def _make(parser: Parser) -> None:
-    add = parser.add_option
-    parser.add_argument("path", metavar="QKV.h5", help="HDF5 file to write: /q, /k and /v")
-    add("--tokens", WHOLE, "number of query tokens", required=True)
-    add("--key-tokens", WHOLE, "number of key tokens", "as --tokens")
-    add("--batch", WHOLE, "batch size", default=1)
-    add("--heads", WHOLE, "number of query heads", default=1)
-    add("--key-heads", WHOLE, "number of key heads, which query heads share", "as --heads")
-    add("--head-dim", WHOLE, "elements of each query and key", default=64)
-    add("--value-dim", WHOLE, "elements of each value", "as --head-dim")
-    add("--dtype", DTYPE, f"element type: {listed(DTYPE.words)}", default="float32")
-    add("--layout", LAYOUT, f"order of the axes: {listed(LAYOUT.words)}", default="bhnd")
-    add("--seed", WHOLE, "seed of the random numbers", default=0)
-    add("--scale", NUMBER, "standard deviation of the numbers", "1", default=1.0)
-    parser.add_flag("--shared", "write one data set under the three names /q, /k and /v")
-    add("--chunk-tokens", WHOLE, "write data sets in chunks of N tokens", "contiguous data sets")
-    add("--compression", FILTER, f"compression of the chunks: {listed(FILTER.words)}", "none")
-    parser.add_flag("--overwrite", "replace an existing file")
-    add_files(parser)
-
-
-def _convert(parser: Parser) -> None:
-    add = parser.add_option
-    text = "file with /q, /k and /v, or one array, such as store.zarr/q"
-    parser.add_argument("source", nargs="?", metavar="FILE", help=text)
-    for name in "qkv":
-        add(f"--{name}", PLACE, f"array to be copied as /{name}", f"/{name} of FILE")
-    add("-o --out", OUT, "new HDF5, .npy or safetensors file", required=True)
-    add("--dtype", DTYPE, f"element type of the copies: {listed(DTYPE.words)}", "as they are")
-    add("--layout", LAYOUT, f"order of the axes in FILE: {listed(LAYOUT.words)}", LAYOUT_DEFAULT)
-    parser.add_flag("--overwrite", "replace an existing file")
-    add_files(parser, links=True)
-
-
-def _info(parser: Parser) -> None:
-    parser.add_argument("path", metavar="FILE", help="HDF5, .npy, safetensors or Zarr file, or a pattern of parts")
-    add_files(parser, links=True)
-
-
-def _demo(parser: Parser) -> None:
-    add = parser.add_option
-    add("--directory", Kind("DIR"), "directory for the plot and the HDF5 files", "the current one", default=".")
-    add("--samples", ROWS, 'use the first N samples, 360 a second, or "all" 108000', default=43_200)
-    add("--memory", SIZE, "memory budget", default="64MiB")
-    parser.add_flag("--keep", "keep the HDF5 files")
-
-
-def _completion(parser: Parser) -> None:
-    parser.add_argument("shell", choices=SHELLS, metavar="SHELL", help=f"the shell: {listed(SHELLS)}")
-
-
-def _plot(parser: Parser) -> None:
-    parser.add_argument("path", metavar="FILE.json", help="timeline of --trace, or the output of cqsa plan --json")
-    parser.add_option("-o --out", Kind("PICTURE"), "SVG, PNG or PDF file to write", required=True)
-
-
-def _doctor(parser: Parser) -> None:
-    parser.add_flag("--check", "compare GPU and CPU with float64, kernel by kernel")
-    parser.add_flag("--quick", "measure no rates")
-
-
-COMMANDS: dict[str, Callable[[Parser], None]] = {
-    "attend": _attend, "resume": _resume, "lane": _lane, "submit": _submit, "status": _status, "plan": _plan,
-    "verify": _verify, "compare": _compare, "make": _make, "info": _info, "convert": _convert, "demo": _demo,
-    "plot": _plot, "doctor": _doctor, "tune": _tune, "completion": _completion,
-    **{name: partial(_operation, command=command) for name, command in OPERATIONS.items()},
-}  # fmt: skip
+COMMANDS: dict[str, CommandOptions] = {
+    "attend": _computing(_OUT, _NEW_JOB),
+    "plan": _computing(_PLANNED_OUT, _PLAN),
+    "verify": CommandOptions(_VERIFY),
+    "compare": CommandOptions(_COMPARE),
+    "make": CommandOptions(_MAKE),
+    "info": CommandOptions(_INFO),
+    "convert": CommandOptions(_CONVERT),
+    "status": CommandOptions(_STATUS),
+    "resume": CommandOptions(_UNFINISHED_JOB),
+    "lane": CommandOptions((_LANE, *_UNFINISHED_JOB)),
+    "submit": CommandOptions(_SUBMIT),
+    **{name: _operation(command) for name, command in OPERATIONS.items()},
+    "demo": CommandOptions(_DEMO),
+    "doctor": CommandOptions(_DOCTOR),
+    "tune": _computing(_PLANNED_OUT, run.resources(), omitted=run.WORKERS),
+    "plot": CommandOptions(_PLOT),
+    "completion": CommandOptions((_SHELL,)),
+}

@@ -2,31 +2,79 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
-from collections.abc import Sequence
+import shutil
+import textwrap
+from argparse import SUPPRESS, Namespace
+from collections.abc import Iterable, Mapping, Sequence
 
 from ..system.errors import ArgumentError
 from ..version import __version__
 from . import options, texts
+from .groups import Group, flag
 from .input_options import flag_of
+from .run_options import HELP
 from .suggesting import Parser
+
+_VERSION = f"cqsa_arrays {__version__}"
+_MIN_WIDTH = 20
 
 
 def build_parser() -> Parser:
     """Return the parser of ``cqsa``."""
-    parser = Parser(prog="cqsa", description=texts.DESCRIPTION, epilog=texts.EPILOG)
-    parser.add_argument("--version", action="version", version=f"cqsa_arrays {__version__}")
-    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND", title="commands")
-    for name, add_options in options.COMMANDS.items():
-        text = texts.COMMANDS[name]
-        command = commands.add_parser(
-            name, prog=f"cqsa {name}", usage=f"cqsa {name} {text.usage}", help=text.summary,
-            description=text.description, epilog=text.epilog,
-        )  # fmt: skip
-        add_options(command)
-        if text.has_json:
-            command.add_flag("--json", "print one JSON object instead of text")
+    parser = Parser(prog="cqsa", usage="cqsa COMMAND [options]", description=_wrapped(texts.DESCRIPTION))
+    # argparse lists subcommands under a single title. So its list is hidden, and each title is a group without options.
+    subparsers = parser.add_subparsers(dest="command", required=True, metavar="COMMAND", help=SUPPRESS)
+    name_width = max(map(len, texts.COMMANDS))
+    for title, names in texts.COMMAND_GROUPS.items():
+        summaries = {name.ljust(name_width): texts.COMMANDS[name].summary for name in names}
+        parser.add_argument_group(title, _table(summaries))
+        for name in names:
+            text = texts.COMMANDS[name]
+            usage = f"cqsa {name} {text.usage}"
+            command = subparsers.add_parser(
+                name, prog=f"cqsa {name}", usage=usage, description=_wrapped(text.description)
+            )
+            _define(command, options.COMMANDS[name], text)
+            parser.commands[name] = command
+    version = flag(Group.PRINTING, "--version", "show the version and exit", action="version", version=_VERSION)
+    parser.add_options([HELP, version])
+    parser.add_argument_group("examples", texts.EXAMPLES)
+    parser.add_argument_group("how to write values", _table(texts.VALUES))
+    _add_exit_codes(parser, texts.EXIT_CODES)
     return parser
+
+
+def _define(parser: Parser, command: options.CommandOptions, text: texts.CommandText) -> None:
+    """Give the parser of a command its options, and the sections of its help that follow them."""
+    parser.add_options([*command.options, HELP])
+    if command.arrays:
+        parser.set_defaults(arrays=command.arrays)
+    if command.omitted:
+        hidden = Parser()
+        hidden.add_options(command.omitted)
+        parser.set_defaults(**vars(hidden.parse_args([])))
+    parser.add_argument_group("examples", text.examples)
+    _add_exit_codes(parser, texts.COMMON_EXIT_CODES + text.exit_codes)
+
+
+def _add_exit_codes(parser: Parser, codes: Iterable[int]) -> None:
+    parser.add_argument_group("exit codes", _table({str(code): texts.EXIT_CODES[code] for code in sorted(codes)}))
+
+
+def _wrapped(text: str, indent: int = 0) -> str:
+    """Return ``text`` with each paragraph wrapped to the terminal, leaving room for ``indent`` columns before it."""
+    width = max(shutil.get_terminal_size().columns - 2 - indent, _MIN_WIDTH)  # argparse leaves 2 columns free, too
+    return "\n\n".join(textwrap.fill(paragraph, width, break_on_hyphens=False) for paragraph in text.split("\n\n"))
+
+
+def _table(rows: Mapping[str, str]) -> str:
+    """Return two columns for the body of a group: names, and their wrapped texts."""
+    indent = max(map(len, rows), default=0) + 2
+    lines = []
+    for name, text in rows.items():
+        wrapped = _wrapped(text, 2 + indent)  # argparse indents the body by 2 columns
+        lines.append(name.ljust(indent) + wrapped.replace("\n", "\n" + " " * indent))
+    return "\n".join(lines)
 
 
 def parsed(parser: Parser, argv: Sequence[str] | None) -> Namespace:

@@ -1,78 +1,145 @@
-"""Groups of options that several subcommands share: resources, division of the work, time limits and files."""
+"""Options that several commands share: resources, stopping and resuming, workers, file access and printing."""
 
 from __future__ import annotations
 
 from ..system.gpu_models import MODELS
-from .input_options import listed
-from .suggesting import Parser
-from .values import COVER, DEPTH, DEVICE, KERNEL, NAMED, PLACE, READS, SIZE, TIME, WHETHER, WHOLE, Kind
+from . import values
+from .groups import Group, Option, flag, option
+from .values import Kind
+
+# ---- memory and devices
+
+DEVICES = ("auto", *values.DEVICE.words)
+GPU_MODELS = tuple(f"cuda:{key}" for key in MODELS)
 
 
-def add_resources(parser: Parser, *, models: bool = False) -> None:
-    """Memory, devices and threads that the run may use; ``models`` allows GPU models that this machine lacks."""
-    devices: tuple[str, ...] = ("auto", *DEVICE.words)
-    text = "auto (a GPU if it pays), cpu, cuda:1, cuda:0,cuda:1, cuda (all equal GPUs)"
-    if models:
-        devices += tuple(f"cuda:{key}" for key in MODELS)
-        text += ", or a model that this machine lacks: cuda:h200, cuda:a100, ..."
-    add = parser.add_option
-    add("--memory", SIZE, "memory budget, such as 512MiB or 1G", "half of the device's memory")
-    add("--device", DEVICE._replace(words=devices), text, default="auto")
-    add("--host-memory", SIZE, "budget for host memory", "half of it if a GPU computes")
-    add("--scratch", Kind("DIR"), "directory for partial results that do not fit in memory", "that of OUT.h5")
-    add("--threads", WHOLE, "number of threads", "one for each processor, or as many as fit the budget")
-    add(
-        "--reads", READS, "how to read contiguous data sets: mapped, positioned, or auto, which maps local files unless"
-        " the job is bound by reading", default="auto",
+def memory(default_text: str, **settings: object) -> Option:
+    """Return the option --memory."""
+    text = "memory budget on the device that computes, such as 512MiB or 4G"
+    return option(Group.RESOURCES, "--memory", values.SIZE, text, default_text, **settings)
+
+
+def device(default_text: str, words: tuple[str, ...] = DEVICES, **settings: object) -> Option:
+    """Return the option --device, with ``words`` as its usual values."""
+    text = "where to compute: cpu, one GPU such as cuda:1, a list such as cuda:0,cuda:1, or cuda for all identical GPUs"
+    return option(Group.RESOURCES, "--device", Kind("DEVICE", words=words), text, default_text, **settings)
+
+
+def resources(devices: tuple[str, ...] = DEVICES) -> tuple[Option, ...]:
+    """Return the options for the resources of a new job. ``devices`` are the usual values of --device."""
+    return (
+        memory("half of the RAM, or half of the GPU's memory"),
+        device("auto, which uses a GPU if there is one and the job is large enough", devices, default="auto"),
+        option(
+            Group.RESOURCES, "--host-memory", values.SIZE, "budget for RAM while a GPU computes, such as 8G",
+            "half of the RAM",
+        ),
+        option(
+            Group.RESOURCES, "--threads", values.WHOLE, "number of CPU threads",
+            "one per processor, or as many as fit the budget",
+        ),
+        option(
+            Group.RESOURCES, "--scratch", Kind("DIR"), "directory for partial results that do not fit in memory",
+            "the directory of the output file",
+        ),
     )  # fmt: skip
 
 
-def add_division(parser: Parser) -> None:
-    """How the work is divided and saved."""
-    add = parser.add_option
-    add("--cover", COVER, f"how to divide the work: {listed(COVER.words)}", default="auto")
-    text = "kernel of the CPU: vector, numba (plain loops in float64) or auto (vector if it works)"
-    add("--kernel", KERNEL, text, default="auto")
-    add("--chunks", WHOLE, "number of chunks of the CQS cover", "chosen by the planner")
-    add("--lanes", WHOLE, "number of independent shares of the work, for several processes", "1, or that of the job")
-    text = "of the lanes of a GPU's job, so many are for processors: cqsa lane --device cpu"
-    add("--cpu-lanes", WHOLE, text, default=0)
-    text = "number of processes that will share the work: four lanes for each, unless --lanes is given"
-    add("--workers", WHOLE, text, "1")
-    add("--checkpoint", TIME, "time between commits, such as 10min", "chosen by the planner", dest="checkpoint_s")
+# ---- stopping and resuming
 
+MAX_TIME = option(
+    Group.JOB, "--max-time", values.TIME, "save the progress and stop after this time, such as 90s or 8h", "no limit",
+    dest="max_time_s",
+)  # fmt: skip
+CHECKPOINT = option(
+    Group.JOB, "--checkpoint", values.TIME, "save the progress at this interval, such as 10min",
+    "chosen so that saving takes at most 3 percent of the time", dest="checkpoint_s",
+)  # fmt: skip
+RESTART = flag(Group.JOB, "--restart", "discard an unfinished job with the same output file, and start over")
 
-def add_run(parser: Parser) -> None:
-    """The time limit of a run, and what it reports."""
-    add = parser.add_option
-    add("--max-time", TIME, "commit and stop after this time, such as 90s or 8h", "no limit", dest="max_time_s")
-    parser.add_flag("--quiet", "print neither progress nor a summary")
-    add("--trace", Kind("FILE.json"), "write a timeline of the run, for Perfetto, Chrome or cqsa plot", "none")
+# ---- several processes
 
+WORKERS = (
+    option(
+        Group.WORKERS, "--workers", values.WHOLE,
+        "number of processes that will share the job; unless --lanes is given, the job gets 4 lanes per process", "1",
+    ),
+    option(
+        Group.WORKERS, "--lanes", values.WHOLE,
+        "split the job into N independent parts, called lanes; a process computes one lane at a time",
+        "1; an unfinished job keeps its number",
+    ),
+    option(
+        Group.WORKERS, "--cpu-lanes", values.WHOLE,
+        'reserve the last N lanes of a GPU job for CPUs, which run "cqsa lane OUT.h5 --device cpu"', default=0,
+    ),
+)  # fmt: skip
+PREPARE = flag(
+    Group.WORKERS, "--prepare", 'create the job but compute nothing; each process then runs "cqsa resume OUT.h5"'
+)
 
-def add_moved_inputs(parser: Parser) -> None:
-    """Where the inputs of an output or job are now, and how they are checked."""
-    add = parser.add_option
-    for name in ("q", "k", "v", "bias"):
-        add(
-            f"--{name}", PLACE, f"where {name} is now", "the same place relative to OUT.h5, or the path given to attend"
-        )
-    text = "where an array of the mask is now; repeat it for several, in their order"
-    add("--mask", PLACE, text, "as for --q", action="append")
-    text = "where another input is now, by its name in the plan; may be repeated"
-    add("--input", NAMED, text, "as for --q", dest="inputs", action="append")
-    add_check_inputs(parser, "how to check that the inputs are unchanged")
+# ---- inputs that have moved
 
+_OLD_PLACE = "its old path relative to OUT.h5, or else its original path"
+MOVED_INPUTS = (
+    option(Group.MOVED, "--q", values.PLACE, "new location of the query array", _OLD_PLACE),
+    option(Group.MOVED, "--k", values.PLACE, "new location of the key array", "as for --q"),
+    option(Group.MOVED, "--v", values.PLACE, "new location of the value array", "as for --q"),
+    option(Group.MOVED, "--bias", values.PLACE, "new location of the bias array", "as for --q"),
+    option(
+        Group.MOVED, "--mask", values.PLACE,
+        "new location of the mask array; if the mask has several arrays, repeat the option in their original order",
+        "as for --q", action="append",
+    ),
+    option(
+        Group.MOVED, "--input", values.NAMED,
+        "new location of any other input, by its name, such as grad_output; may be repeated", "as for --q",
+        dest="inputs", action="append",
+    ),
+)  # fmt: skip
 
-def add_check_inputs(parser: Parser, purpose: str) -> None:
-    """How much of the inputs is hashed."""
-    text = f"{purpose}: sampled (hash 64 blocks of 16 tokens) or full (hash everything)"
-    parser.add_option("--check-inputs", DEPTH, text, default="sampled")
+# ---- advanced
 
+DIVISION = (
+    option(
+        Group.ADVANCED, "--cover", values.COVER,
+        "how the query-key pairs are divided into tasks: cqs (cyclic quorum sets), rectangular (tiles of queries and"
+        " keys), or auto to let the planner choose", default="auto",
+    ),
+    option(
+        Group.ADVANCED, "--chunks", values.WHOLE, "number of chunks into which the cqs cover splits the tokens",
+        "chosen to fit the memory budget",
+    ),
+    option(
+        Group.ADVANCED, "--kernel", values.KERNEL,
+        "CPU kernel: vector (fast) or numba (plain float64 loops, for checking); auto uses vector unless it fails its"
+        " self-test", default="auto",
+    ),
+)  # fmt: skip
+READS = option(
+    Group.ADVANCED, "--reads", values.READS,
+    "how contiguous arrays are read: mapped (through a memory map) or positioned (with read calls); auto maps local"
+    " files unless reading limits the speed of the job", default="auto",
+)  # fmt: skip
+CHECK_INPUTS = option(
+    Group.ADVANCED, "--check-inputs", values.DEPTH,
+    "how much of each input is hashed to detect that it has changed: sampled (64 blocks of 16 tokens) or full",
+    default="sampled",
+)  # fmt: skip
+FOLLOW_LINKS = flag(
+    Group.ADVANCED, "--follow-links", "follow HDF5 external links even if they lead out of the input file's directory"
+)
+LOCKING = option(
+    Group.ADVANCED, "--locking", values.WHETHER,
+    "HDF5 file locking: on, off (for file systems without locks) or best-effort", "the setting of the HDF5 library",
+)  # fmt: skip
 
-def add_files(parser: Parser, *, links: bool = False) -> None:
-    """How files are opened. ``links`` adds --follow-links."""
-    if links:
-        parser.add_flag("--follow-links", "follow external links to files outside the folder of the input")
-    text = "lock HDF5 files while they are open: on, off (for disks without locks) or best-effort"
-    parser.add_option("--locking", WHETHER, text, "HDF5 decides")
+# ---- printing
+
+QUIET = flag(Group.PRINTING, "--quiet", "print no progress and no summary of the job")
+JSON = flag(Group.PRINTING, "--json", "print the result as one JSON object; an error still goes to standard error")
+TRACE = option(
+    Group.PRINTING, "--trace", Kind("FILE.json"),
+    'write a timeline of the run, which "cqsa plot" or Perfetto can show', "no timeline",
+)  # fmt: skip
+HELP = flag(Group.PRINTING, "-h --help", "show this help and exit", action="help")

@@ -63,7 +63,7 @@ def _action_of(parser: Parser, choice: Choice) -> Action | None:
 def _option(action: Action, choice: Choice) -> str:
     if not action.option_strings:
         return choice.name
-    name = action.option_strings[-1]  # the long form, if there are two
+    name = next(flag for flag in action.option_strings if flag.startswith("--"))
     if choice.value is None or action.nargs == 0:
         return name
     if choice.value is ...:

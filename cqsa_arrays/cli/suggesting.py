@@ -9,48 +9,31 @@ from typing import Any, NoReturn
 
 from ..compat.flags import released_meaning
 from ..system.errors import one_line
-from .values import Kind
+from .groups import Group, Option
 
 
 class Parser(argparse.ArgumentParser):
     """An argparse parser that suggests corrections for typos, and keeps the line breaks of help texts.
 
-    ``words`` maps the ``dest`` of an argument to its usual values, for suggestions and completion. The library decides
-    which values are valid.
+    ``actions`` are its arguments and options, in the order of the help. ``words`` maps the ``dest`` of each to its
+    usual values, for suggestions and completion. ``commands`` are the parsers of the subcommands by name.
     """
 
     def __init__(self, **settings: Any) -> None:
+        self.actions: list[argparse.Action] = []
         self.words: dict[str, tuple[str, ...]] = {}
-        super().__init__(formatter_class=argparse.RawDescriptionHelpFormatter, **settings)
+        self.commands: dict[str, Parser] = {}
+        super().__init__(formatter_class=argparse.RawDescriptionHelpFormatter, add_help=False, **settings)
 
-    @property
-    def actions(self) -> tuple[argparse.Action, ...]:
-        """The arguments and options, in the order of the help."""
-        return tuple(self._actions)
-
-    @property
-    def commands(self) -> dict[str, Parser]:
-        """The parsers of the subcommands by name."""
-        for action in self.actions:
-            if isinstance(action, argparse._SubParsersAction):
-                return dict(action.choices)
-        return {}
-
-    def add_argument(self, *names: Any, words: Sequence[str] = (), **settings: Any) -> argparse.Action:
-        """Add an argument as argparse does. ``words`` are its usual values, ``choices`` all that are allowed."""
-        action = super().add_argument(*names, **settings)
-        self.words[action.dest] = tuple(action.choices or words)
-        return action
-
-    def add_option(self, names: str, kind: Kind, text: str, default_text: str = "", **settings: Any) -> None:
-        """Add an option with a value. Its help ends with its default, or ``default_text``, unless it is required."""
-        note = "required" if settings.get("required") else f"default: {default_text or settings['default']}"
-        settings.update(metavar=kind.metavar, type=kind.convert, words=kind.words)
-        self.add_argument(*names.split(), help=f"{text} ({note})", **settings)
-
-    def add_flag(self, name: str, text: str, **settings: Any) -> None:
-        """Add an option without a value."""
-        self.add_argument(name, action="store_true", help=text, **settings)
+    def add_options(self, options: Sequence[Option]) -> None:
+        """Add ``options`` under the titles of their groups. Within a group they keep their order."""
+        for group in Group:
+            section = self.add_argument_group(group.value)  # the help omits it if it stays empty
+            for option in options:
+                if option.group is group:
+                    action = section.add_argument(*option.names, **option.settings)
+                    self.actions.append(action)
+                    self.words[action.dest] = tuple(action.choices or option.words)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse as argparse does, but report unknown options before any other error."""

@@ -1,173 +1,152 @@
-"""Help texts of ``cqsa`` and of each subcommand."""
+"""Help texts of ``cqsa`` and of each command. Blank lines separate paragraphs, which are wrapped to the terminal."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ..operations import Command
 from .options import OPERATIONS
 
-DESCRIPTION = "Exact attention over HDF5 arrays larger than memory, within the memory budget you set."
+DESCRIPTION = """\
+Compute exact attention on arrays that are larger than memory, within a memory budget that you set.
+Run "cqsa COMMAND --help" for the options of a command."""
 
-EXIT_CODES = """\
-exit codes:
-  0    success; also if this process has finished its share of a job and others continue
-  1    a verification or comparison failed
-  2    an error, which one line on standard error describes
-  3    a job reached its time limit; its progress is committed, and cqsa resume continues it
-  4    no error was found, but some rows are not determined: their scores are too large for the precision
-  5    cqsa lane has found no lane to take
-  130  interrupted (Ctrl-C)    141  standard output was closed early    143  terminated"""
+# The titled groups of commands, in the order of the help.
+COMMAND_GROUPS = {
+    "compute attention": ("attend", "plan"),
+    "check a result": ("verify", "compare"),
+    "prepare inputs": ("make", "info", "convert"),
+    "manage long jobs": ("status", "resume", "lane", "submit"),
+    "other operations": tuple(OPERATIONS),
+    "tools": ("demo", "doctor", "tune", "plot", "completion"),
+}
 
-JSON = "With --json, standard output is one JSON object. It is empty if the command ends without a result."
+EXAMPLES = """\
+cqsa make qkv.h5 --tokens 10k --heads 4                # write random inputs
+cqsa plan qkv.h5 --memory 64MiB --causal               # show the plan
+cqsa attend qkv.h5 -o out.h5 --memory 64MiB --causal   # compute attention
+cqsa verify out.h5                                     # check against float64"""
 
-EPILOG = f"""\
-examples:
-  cqsa make qkv.h5 --tokens 100k --heads 4            write synthetic inputs
-  cqsa plan qkv.h5 --memory 64MiB --causal            show the plan and its expected time
-  cqsa attend qkv.h5 -o out.h5 --memory 64MiB --causal
-  cqsa verify out.h5                                  check sampled rows against float64
+VALUES = {
+    "sizes": "512MiB, 1.5G or 2GB (1G means 1GiB)",
+    "counts": "100000, 100k or 1e5",
+    "times": "90s, 10min or 8h",
+    "arrays": "file.h5:/x, or x.npy. A quoted pattern such as 'part-*.h5:/x' joins many files along the token axis."
+    " Append .T if the tokens are the last axis: file.h5:/x.T",
+}
 
-Write sizes as 512MiB, 1.5G or 2GB (1G is 1GiB), counts as 100000, 100k or 1e5, and times as 90s, 10min or 8h.
-Name an array as file.h5:/x, its parts in many files as 'part-*.h5:/x', and one with the tokens last as file.h5:/x.T.
-
-{EXIT_CODES}"""
+EXIT_CODES = {
+    0: "success; other processes may still be working on a shared job",
+    1: "a check failed",
+    2: "an error, which is described on standard error",
+    3: 'the time limit was reached; "cqsa resume" continues the job',
+    4: "no error was found, but rounding leaves some rows undetermined",
+    5: '"cqsa lane" found no free lane',
+    130: "interrupted by Ctrl-C",
+    141: "standard output was closed early",
+    143: "terminated by SIGTERM or SIGHUP",
+}
+# Every command may end with these codes.
+COMMON_EXIT_CODES = (0, 2, 130, 141, 143)
 
 
 @dataclass(frozen=True, slots=True)
 class CommandText:
-    """Help of a subcommand: usage, a summary for the list of commands, a description, and examples."""
+    """Help of a command. ``summary`` is its line in the list of commands; ``exit_codes`` adds to the common codes."""
 
     usage: str
     summary: str
     description: str
     examples: str
-    has_json: bool = True
-
-    @property
-    def epilog(self) -> str:
-        lines = (f"  {line}" for line in self.examples.splitlines())
-        return "\n".join(["examples:", *lines, "", EXIT_CODES, *(["", JSON] if self.has_json else [])])
+    exit_codes: tuple[int, ...] = ()
 
 
 COMMANDS = {
     "attend": CommandText(
         "[QKV.h5] -o OUT.h5 [options]",
-        "compute attention from /q, /k and /v of a file, and write it to another file",
+        "compute attention from /q, /k and /v of a file",
         """\
-Compute softmax(scale * q.k) v from the data sets /q, /k and /v. Write the result as /out and the log-sum-exp as /lse.
+Compute softmax(scale * q @ k.T) @ v from the arrays /q, /k and /v of the input file. The output file gets the result as
+/out, and the log-sum-exp of the scores of each query as /lse. It is an HDF5 file, unless its name ends in .npy,
+.safetensors or .zarr.
 
-A pattern of files, in quotes, names parts that are joined along the tokens. If the tokens are the last axis, append .T
-to the name of the array or the file.
-
-Progress is committed to the folder OUT.h5.job. After an interruption, repeat the command or run "cqsa resume OUT.h5"
-to continue from the last commit. If the job is finished and its inputs are unchanged, nothing is computed again.
-Progress is shown as a bar in a terminal, and elsewhere as one line a minute.""",
+The job saves its progress in the directory OUT.h5.job. After an interruption, repeat the command or run "cqsa resume
+OUT.h5". If the job is finished and its inputs are unchanged, nothing is computed again.""",
         """\
-cqsa attend qkv.h5 -o out.h5 --memory 4G --causal
-cqsa attend --q a.h5:/q --k b.h5:/keys --v b.h5:/values -o out.h5
-cqsa attend 'run/part-*.h5' -o out.h5 --window 127,0
-cqsa attend qkv.mat.T -o out.h5
-cqsa attend qkv.h5 -o out.h5 --device cuda --max-time 8h --overwrite""",
-    ),
-    "resume": CommandText(
-        "OUT.h5 [options]",
-        "continue an unfinished job from its last commit",
-        """\
-Continue the job that writes OUT.h5, with the inputs and options that it was started with. The inputs must hold the
-same data. If a file has moved, name its new location with --q, --k or --v; for parts, their folder or a pattern.""",
-        """\
-cqsa resume out.h5
-cqsa resume out.h5 --q moved.h5:/q --k moved.h5:/k --v moved.h5:/v
-cqsa resume out.h5 --max-time 8h
-cqsa resume out.h5 --device cpu --memory 2G""",
-    ),
-    "lane": CommandText(
-        "OUT.h5 [options]",
-        "run one lane of a job, beside other workers",
-        """\
-Take the next free lane of the job that writes OUT.h5, and run it to its end. Any number of processes may do so at once,
-on all machines that share the folder. If no lane is left then, the process finishes the output, together with others
-that are there. The exit code is 5 if there is no lane to take: others compute what is left, or the job is finished.""",
-        """\
-cqsa attend qkv.h5 -o out.h5 --memory 4G --lanes 64 --prepare
-cqsa lane out.h5
-while cqsa lane out.h5 --quiet; do :; done""",
-    ),
-    "submit": CommandText(
-        "OUT.h5 --slurm --tasks N [options]",
-        "write a script that runs a job on a cluster, and submit it",
-        """\
-Write OUT.h5.sbatch, a job array of SLURM whose tasks work on the job that writes OUT.h5. They continue after their time
-limit, and after the failure of a node, until the output is complete. With --go, the script is submitted.""",
-        """\
-cqsa attend qkv.h5 -o out.h5 --memory 4G --threads 16 --lanes 64 --prepare
-cqsa submit out.h5 --slurm --tasks 8 --time 8h --go""",
-        has_json=False,
-    ),
-    "status": CommandText(
-        "OUT.h5 [--watch] [--json]",
-        "show the progress of a job, and who works on it",
-        """\
-Show how much of the job that writes OUT.h5 is committed, the remaining time, which process computes which lane, and
-which lanes are slow or were left by a process that has ended. Nothing is changed. With --watch --json, each line is a
-JSON object.""",
-        """\
-cqsa status out.h5
-cqsa status out.h5 --watch
-cqsa status out.h5 --json""",
+cqsa attend qkv.h5 -o causal.h5 --memory 4G --causal
+cqsa attend --q q.npy --k k.npy --v v.npy -o out.npy
+# Join many files along the token axis. Each query sees the last 128 keys.
+cqsa attend 'part-*.h5' -o window.h5 --window 127,0
+# Append .T if the tokens are the last axis, as in files from MATLAB.
+cqsa attend qkv.mat.T -o matlab.h5
+# Stop after 8 hours. The same command continues the job.
+cqsa attend qkv.h5 -o long.h5 --max-time 8h""",
+        exit_codes=(3,),
     ),
     "plan": CommandText(
         "[QKV.h5] [options]",
-        "show what attend would do, without reading data",
+        "show the memory and time that attend would need",
         """\
-Print the plan of attend with the same options: its memory, its expected time, and the alternative. No data is read,
-and nothing is written. --device may also be a GPU model that this machine lacks.""",
+Show how "cqsa attend" would run with the same options: how it would divide the work, how much memory it would use and
+how long it would take. The result is not computed, and the output file is not written.
+
+--device also accepts a GPU model that this machine does not have, such as cuda:h200 or cuda:a100. With --workers, the
+plan ends with the expected speed-up.""",
         """\
 cqsa plan qkv.h5 --memory 64MiB --causal
 cqsa plan qkv.h5 --memory 4G --device cuda:h200
-cqsa plan qkv.h5 --json""",
+cqsa plan qkv.h5 --json > plan.json""",
     ),
     "verify": CommandText(
         "OUT.h5 [options]",
-        "check an output file against a float64 reference of its inputs",
+        "check an output file against a float64 reference",
         """\
-Compare sampled rows of OUT.h5 with a float64 reference of its inputs, which must be unchanged. The exit code is 1 if an
-error exceeds its tolerance. It is 4 if no error was found but some rows are not determined: their scores are so large
-that rounding alone can change the result by over 1 %.""",
+Recompute a sample of the rows of OUT.h5 in float64, and compare them with the stored rows. The output file records its
+inputs and options, so you need not repeat them. The inputs must be unchanged.
+
+The exit code is 1 if an error exceeds its tolerance. It is 4 if no error was found but some rows are undetermined:
+their scores are so large that rounding alone can change the result by more than 1 percent.""",
         """\
 cqsa verify out.h5
-cqsa verify out.h5 --q moved.h5:/q --k moved.h5:/k --v moved.h5:/v
 cqsa verify out.h5 --rows all --json
-cqsa verify out.h5 --partial""",
+# The input file has moved since the job ran.
+cqsa verify out.h5 --q moved.h5:/q --k moved.h5:/k --v moved.h5:/v
+cqsa verify unfinished.h5 --partial""",
+        exit_codes=(1, 4),
     ),
     "compare": CommandText(
-        "A.h5 B.h5 [options]\n       cqsa compare OUT.h5 --against DEVICE [options]",
-        "compare two outputs, or an output with its recomputation on another device",
+        "A.h5 B.h5 [options]\n       cqsa compare A.h5 --against DEVICE [options]",
+        "compare two outputs, or a GPU's output with the CPU",
         """\
-Compare all results in two output files of an operation, or two data sets of the same shape. With --against, compute
-rows of an output file again on another device, and compare both results with float64. The exit code is 1 if an error
-exceeds its tolerance.""",
+Compare every result in two output files of the same operation, or compare two arrays of the same shape. The exit code
+is 1 if a difference is too large.
+
+With --against, recompute some rows of A.h5 on the given device, and check both the stored and the new rows against
+float64. --tolerance does not apply to this form.""",
         """\
 cqsa compare gpu.h5 cpu.h5
-cqsa compare out.h5:/out reference.h5:/out --tolerance 1e-5
-cqsa compare out.h5 --against cpu""",
+cqsa compare gpu.h5:/out cpu.h5:/out --tolerance 1e-5
+cqsa compare gpu.h5 --against cpu""",
+        exit_codes=(1, 4),
     ),
     "make": CommandText(
         "QKV.h5 --tokens N [options]",
-        "write synthetic /q, /k and /v of any size",
+        "write a file with random /q, /k and /v of any size",
         """\
-Write normally distributed random numbers as /q, /k and /v, in bounded memory. With the same seed, longer inputs begin
-with the tokens of shorter ones.""",
+Write an HDF5 file with normally distributed random arrays /q, /k and /v, for tests and benchmarks. The file may be
+larger than memory. With the same seed, a longer file begins with the tokens of a shorter file.""",
         """\
-cqsa make qkv.h5 --tokens 1e5 --heads 4 --head-dim 64
-cqsa make qkv.h5 --tokens 10k --dtype bfloat16 --layout bnhd --chunk-tokens 256 --compression gzip""",
+cqsa make random.h5 --tokens 10k --heads 4 --head-dim 64
+cqsa make half.h5 --tokens 10k --dtype bfloat16 --layout bnhd
+cqsa make packed.h5 --tokens 10k --chunk-tokens 256 --compression gzip""",
     ),
     "info": CommandText(
-        "FILE [--json]",
-        "show what a file holds and how it would be read",
+        "FILE [options]",
+        "list the arrays in a file, and how they would be read",
         """\
-List the arrays of a file or a pattern, with their parts and external links, and whether each can be memory-mapped.
-Others are read several times slower.""",
+List the arrays in a file with their shapes, dtypes and external links, and show whether each array can be
+memory-mapped. Arrays that cannot be mapped, such as compressed arrays, are read several times more slowly; "cqsa
+convert" makes a copy that can be mapped.""",
         """\
 cqsa info qkv.h5
 cqsa info 'part-*.h5'
@@ -175,81 +154,159 @@ cqsa info out.h5 --json""",
     ),
     "convert": CommandText(
         "[FILE] -o OUT.h5 [options]",
-        "copy arrays to a file that attention reads fast",
+        "copy arrays to a file that is fast to read",
         """\
-Copy /q, /k and /v, or a single array, to a new file in which they are contiguous and the tokens of each head lie
-together. Memory is bounded. After an interruption, repeat the command to go on.""",
+Copy /q, /k and /v, or a single array, to a new HDF5, .npy or safetensors file. In the copy, each array is contiguous
+and the tokens of each head are stored together, which is the fastest form to read. --layout describes the input.
+
+The arrays may be larger than memory. After an interruption, repeat the command to continue.""",
         """\
-cqsa convert qkv.zarr -o qkv.h5
-cqsa convert --q q.npy --k k.npy --v v.npy -o qkv.h5 --dtype float16
-cqsa convert 'channels-*.h5:/x.T' -o x.h5
-cqsa convert model.safetensors:layers.0.q -o q.npy""",
+cqsa convert 'part-*.h5' -o joined.h5
+cqsa convert --q q.npy --k k.npy --v v.npy -o half.h5 --dtype float16
+# Copy a single array whose tokens are the last axis.
+cqsa convert qkv.mat:/q.T -o queries.npy""",
+    ),
+    "status": CommandText(
+        "OUT.h5 [options]",
+        "show the progress of a job",
+        """\
+Show how much of the job that writes OUT.h5 is done and saved, and how much time remains. If the job is split into
+lanes, also show which process computes each lane, and which lanes are slow or abandoned. The job is not changed.
+
+With --watch and --json, each update is a JSON object on one line.""",
+        """\
+cqsa status out.h5
+cqsa status out.h5 --watch
+cqsa status out.h5 --json""",
+    ),
+    "resume": CommandText(
+        "OUT.h5 [options]",
+        "continue an unfinished job",
+        """\
+Continue the job that writes OUT.h5 from its saved progress, with the inputs and options that it was started with. The
+inputs must be unchanged. If they have moved, give their new locations with --q, --k and --v. For an input in many
+files, give their directory or a pattern.
+
+--device moves the job to another device. The job then gets the default memory budget of that device, unless you also
+pass --memory.""",
+        """\
+cqsa resume out.h5
+cqsa resume out.h5 --max-time 8h
+cqsa resume out.h5 --device cpu --memory 2G
+cqsa resume out.h5 --q moved.h5:/q --k moved.h5:/k --v moved.h5:/v""",
+        exit_codes=(3,),
+    ),
+    "lane": CommandText(
+        "OUT.h5 [options]",
+        "compute one lane (independent part) of a shared job",
+        """\
+Compute one lane of the job that writes OUT.h5, then exit. A lane is an independent part of a job; "cqsa attend --lanes
+N" creates N of them. Any number of processes may run this command at the same time, on any machines that share the
+directory. After the last lane, the processes that are still running complete the output file.
+
+--device selects another GPU of the same kind as the job's GPU, or the CPU for lanes reserved with --cpu-lanes. The exit
+code is 5 if no lane is free, because the job is finished or other processes are computing the remaining lanes.""",
+        """\
+cqsa attend qkv.h5 -o shared.h5 --memory 4G --lanes 8 --prepare
+cqsa lane shared.h5
+# Compute lanes until none is free.
+while cqsa lane shared.h5 --quiet; do :; done""",
+        exit_codes=(3, 5),
+    ),
+    "submit": CommandText(
+        "OUT.h5 --slurm --workers N [options]",
+        "write a SLURM script for a job, and optionally submit it",
+        """\
+Write OUT.h5.sbatch, a script for a SLURM job array whose tasks share the job that writes OUT.h5. A task is requeued
+when it reaches its time limit or its node fails, until the output is complete. The script is submitted only with --go.
+
+First create the job with --prepare and a budget for RAM, which SLURM reserves for each task: --memory for a CPU job,
+or --host-memory for a GPU job.""",
+        """\
+cqsa attend qkv.h5 -o job.h5 --device cpu --memory 4G --workers 8 --prepare
+cqsa submit job.h5 --slurm --workers 8 --max-time 8h""",
     ),
     "demo": CommandText(
         "[options]",
-        "denoise a real electrocardiogram by all-pairs attention",
+        "denoise a real electrocardiogram with attention",
         """\
-Remove noise from two minutes of an electrocardiogram by comparing every short window with every other, in a few MiB
-of memory. Check the result against float64, and draw cqsa_demo.png if Matplotlib is installed.""",
+Add noise to two minutes of a real electrocardiogram, then remove it with attention: each short window of the signal is
+replaced by a weighted mean of similar windows. The demo checks the result against float64, and draws cqsa_demo.png if
+Matplotlib is installed.""",
         """\
 cqsa demo
 cqsa demo --samples all
-cqsa demo --samples 20k --memory 16MiB --directory /tmp""",
-    ),
-    "plot": CommandText(
-        "FILE.json -o PICTURE",
-        "draw the timeline of a run, or the memory and the mask of a plan",
-        "Draw a timeline that attend or resume wrote with --trace, or a plan of cqsa plan --json. Needs Matplotlib.",
-        """\
-cqsa plot trace.json -o trace.png
-cqsa plot plan.json -o plan.svg""",
-        has_json=False,
+cqsa demo --samples 20k --memory 16MiB --keep""",
+        exit_codes=(1, 4),
     ),
     "doctor": CommandText(
-        "[--check] [--quick] [--json]",
-        "show what this machine offers, what is missing, and how to get it",
+        "[options]",
+        "check the installation and the hardware",
         """\
-Show processor, memory, GPUs and optional packages, and what to do about those that are missing. Short computations
-measure how fast the devices are; the first time they also compile the kernels.
+Show the CPU, memory, GPUs and optional packages of this machine, and how to install what is missing. Short computations
+measure the speed of each device, so that later plans predict times better. The first run also compiles the kernels.
 
-With --check, every kernel family and dtype, a streamed file and a resumed job are computed on the GPU and on the CPU,
-and compared with float64. The exit code is 1 if one fails. Attach the output to a bug report.""",
+With --check, run every kernel family and dtype, a job on files and a resumed job on both the GPU and the CPU, and
+compare the results with float64. The exit code is 1 if a check fails. Please attach this output to a bug report.""",
         """\
 cqsa doctor
 cqsa doctor --quick --json
 cqsa doctor --check""",
+        exit_codes=(1,),
     ),
     "tune": CommandText(
         "[QKV.h5] [options]",
-        "try the best plans of attend, and keep the fastest for later runs",
+        "time several plans, and keep the fastest for later jobs",
         """\
-Run attend with the same options several times, each time with another plan, and discard the results. The fastest plan
-is used from then on for problems of the same shapes, types, mask, device and memory. It may round differently.""",
+Run "cqsa attend" with the given options several times, each time with a different plan. Later jobs with the same
+shapes, dtypes, mask, device and memory budget use the fastest plan, which may round differently.
+
+Tuning takes several times as long as the job itself. The results are written to the directory of the output file, and
+then deleted.""",
+        "cqsa tune qkv.h5 --memory 4G --causal",
+    ),
+    "plot": CommandText(
+        "FILE.json -o PICTURE",
+        "draw the timeline of a run, or a plan",
         """\
-cqsa tune qkv.h5 --memory 4G --causal""",
+Draw the timeline that a job wrote with --trace, or the memory and the mask of a plan. The picture is an SVG, PNG or PDF
+file. This command requires Matplotlib.""",
+        """\
+cqsa attend qkv.h5 -o traced.h5 --trace trace.json
+cqsa plot trace.json -o trace.png
+cqsa plan qkv.h5 --causal --json > plan.json
+cqsa plot plan.json -o plan.svg""",
     ),
     "completion": CommandText(
-        "bash | zsh | fish",
-        "print a script that lets a shell complete commands and options",
+        "SHELL",
+        "print a tab-completion script for bash, zsh or fish",
         "Print a script that lets the shell complete commands, options, their values and file names.",
         """\
-eval "$(cqsa completion bash)"                              in ~/.bashrc
-eval "$(cqsa completion zsh)"                               in ~/.zshrc, after compinit
+# In ~/.bashrc:
+eval "$(cqsa completion bash)"
+# In ~/.zshrc, after compinit:
+eval "$(cqsa completion zsh)"
+# Once, for fish:
 cqsa completion fish > ~/.config/fish/completions/cqsa.fish""",
-        has_json=False,
     ),
 }
 
 
-COMMANDS |= {
-    name: CommandText(
-        "[QKV.h5] -o OUT.h5 [options]",
-        command.summary,
-        f"""\
-{command.summary.capitalize()}. Write {command.outputs}.
+def _operation_text(command: Command) -> CommandText:
+    required = [f"{name} {entry['metavar']}" for name, entry in command.options.items() if entry.get("required")]
+    purpose = command.description or f"{command.summary.capitalize()}."
+    description = f"""\
+{purpose} The output file gets {command.outputs}.
 
-It is a job like those of "cqsa attend": status, resume, lane and verify work on its output.""",
-        f"cqsa {name} {command.example}\ncqsa {name} {command.example} --plan",
+Like "cqsa attend", this command runs a job that saves its progress. The commands status, resume, lane, submit, verify
+and compare work on its output file."""
+    return CommandText(
+        " ".join(["[QKV.h5] -o OUT.h5", *required, "[options]"]),
+        command.summary,
+        description,
+        f"cqsa {command.name} {command.example} --plan\ncqsa {command.name} {command.example}",
+        exit_codes=(3,),
     )
-    for name, command in OPERATIONS.items()
-}
+
+
+COMMANDS |= {name: _operation_text(command) for name, command in OPERATIONS.items()}

@@ -14,6 +14,7 @@ from ..system.forks import preload
 class Command:
     """A subcommand of ``cqsa`` that runs the public ``function`` on the data sets ``arrays``, as a durable job.
 
+    ``summary`` is its line in ``cqsa --help``. ``description`` opens its own help, by default with the summary.
     ``options`` has the keywords of ``add_argument`` for each flag that only this command has. A flag sets the
     function's argument of the same name. A "type" names a ``Kind`` of ``cli/values.py`` in lower case. The parser is
     built before NumPy may be imported, so ``command.py`` and ``__init__.py`` of an operation import only this class.
@@ -27,6 +28,7 @@ class Command:
     example: str
     options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     lacks: tuple[Literal["masks", "scores", "dtype"], ...] = ()  # the groups of ``cqsa attend``'s options that it omits
+    description: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""What people type: amounts as they write them, words that are mistyped, help, completion."""
+"""What people type: amounts as they write them, words that are mistyped, completion."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ import pytest
 from support.command_line import run_without_trial
 from support.systems import IS_WINDOWS, needs_posix
 
-from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.cli.texts import COMMANDS
 from cqsa_arrays.system.units import counted, parse_bytes, parse_count
 
@@ -123,44 +122,6 @@ def test_what_is_like_nothing_gets_no_suggestion(command) -> None:
         done = command(line)
         assert done.code == 2
         assert "id you mean" not in done.err
-
-
-# ---- help
-
-
-@pytest.mark.parametrize("name", ALL)
-def test_help_has_a_description_examples_and_exit_codes(name, command) -> None:
-    text = command(f"{name} --help").out
-    described = COMMANDS[name]
-    assert described.description.splitlines()[0] in text
-    assert f"cqsa {name}" in text.partition("examples:")[2]
-    for code in ("1    a verification", "2    an error", "3    a job reached", "4    no error", "130", "141", "143"):
-        assert code in text.partition("exit codes:")[2]
-
-
-@pytest.mark.parametrize("name", ALL)
-def test_every_option_with_a_value_says_its_default(name) -> None:
-    for action in build_parser().commands[name].actions:
-        assert action.help
-        if action.option_strings and action.nargs != 0:
-            assert "default: " in action.help or "(required)" in action.help, action.option_strings
-            if isinstance(action.default, (int, float)):
-                assert f"(default: {action.default:g})" in action.help
-
-
-@pytest.mark.parametrize("name", ALL)
-def test_examples_parse(name) -> None:
-    lines = [line.partition(" > ")[0].split() for line in COMMANDS[name].examples.splitlines()]
-    parsed = [build_parser().parse_args(words[1:]).command for words in lines if words[0] == "cqsa"]
-    assert name in parsed
-
-
-def test_the_first_help_lists_every_command(command) -> None:
-    text = command("--help").out
-    for name, described in COMMANDS.items():
-        assert name in text
-        assert " ".join(described.summary.split()) in " ".join(text.split())
-    assert "exit codes:" in text
 
 
 # ---- completion

@@ -148,7 +148,7 @@ def test_other_writers_of_the_name_cost_no_work(cli, expected, one_pass):
 
 def test_an_input_that_changes_between_passes(cli, expected, monkeypatch):
     after_a_pass(monkeypatch, lambda: np.save("grad.npy", -GRAD))
-    assert "cqsa resume out.h5 --input NAME=PLACE" in cli(*BACKWARD, *LANES, code=2)
+    assert "cqsa resume out.h5 --input NAME=FILE.h5:/PATH" in cli(*BACKWARD, *LANES, code=2)
     os.mkdir("old")
     np.save("old/grad.npy", GRAD)
     assert "one of" in cli("resume", "out.h5", "--input", "grad=old/grad.npy", code=2)

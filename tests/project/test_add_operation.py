@@ -36,3 +36,5 @@ def test_the_example_is_one_folder(tmp_path):
         printed = python("-m", "cqsa_arrays", *shlex.split(line)).stdout
     assert "PASSED: potential, softening 0.01" in printed
     assert "--causal" not in python("-m", "cqsa_arrays", "potential", "--help").stdout
+    listed = python("-m", "cqsa_arrays", "--help").stdout.partition("other operations:\n")[2].partition("\n\n")[0]
+    assert "compute the potential of point masses" in listed

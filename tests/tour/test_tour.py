@@ -1,6 +1,5 @@
 """A short tour of every operation, file format and command: the heart of the README's ``pytest``."""
 
-import re
 import shlex
 
 import h5py
@@ -124,8 +123,7 @@ COMMANDS = {
 
 
 def test_the_tour_has_every_command():
-    listed = build_parser().format_help().partition("COMMAND\n")[2].partition("\n\n")[0]
-    assert COMMANDS.keys() == set(re.findall(r"(?m)^    (\S+)", listed))
+    assert COMMANDS.keys() == build_parser().commands.keys()
 
 
 @pytest.mark.parametrize("command", COMMANDS)

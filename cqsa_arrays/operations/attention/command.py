@@ -4,7 +4,14 @@ from .. import Command
 
 COMMANDS = (
     Command(
-        "log-sum-exp", "log_sum_exp", ("q", "k"), "/lse", "compute the log-sum-exp of the scores of each query",
-        "qkv.h5 --gaussian 0.1 -o density.h5", lacks=("dtype",),
+        name="log-sum-exp",
+        function="log_sum_exp",
+        arrays=("q", "k"),
+        outputs="the result as /lse",
+        summary="compute the log-sum-exp of the scores of each query",
+        description="For each query, compute log(sum(exp(score))) over the keys that it sees. With --gaussian, this is"
+        " the logarithm of a kernel density estimate, up to an additive constant.",
+        example="qkv.h5 --gaussian 0.1 -o density.h5",
+        lacks=("dtype",),
     ),
-)  # fmt: skip
+)

@@ -2,15 +2,28 @@
 
 from .. import Command
 
-_FORWARD = "output of cqsa attend with the same inputs and options (default: compute it first)"
+_FORWARD = 'reuse this output of "cqsa attend" with the same inputs and options (default: compute attention first)'
 COMMANDS = (
     Command(
-        "backward", "attention_backward", ("q", "k", "v", "grad_output"), "/dq, /dk and /dv",
-        "compute the gradients of attention", "qkv.h5 --grad-output grad.h5:/out --causal -o gradients.h5",
-        {"--forward": {"metavar": "FILE.h5", "help": _FORWARD}},
+        name="backward",
+        function="attention_backward",
+        arrays=("q", "k", "v", "grad_output"),
+        outputs="the gradients as /dq, /dk and /dv",
+        summary="compute the gradients of attention",
+        description="Compute the gradients of a loss with respect to q, k and v. The input grad_output is the gradient"
+        " of that loss with respect to the output of attention, and has the shape of that output.",
+        example="qkv.h5 --grad-output grad.npy --causal -o grads.h5",
+        options={"--forward": {"metavar": "FILE.h5", "help": _FORWARD}},
     ),
     Command(
-        "column-sums", "column_sums", ("q", "k"), "/sums", "compute the attention that each key receives",
-        "qkv.h5 --causal -o sums.h5", lacks=("dtype",),
+        name="column-sums",
+        function="column_sums",
+        arrays=("q", "k"),
+        outputs="the result as /sums",
+        summary="compute the total attention that each key receives",
+        description="For each key, compute the sum of its softmax weights over all queries. These are the column sums"
+        " of the attention matrix.",
+        example="qkv.h5 --causal -o sums.h5",
+        lacks=("dtype",),
     ),
-)  # fmt: skip
+)

@@ -3,18 +3,27 @@
 from .. import Command
 
 FEATURE_MAPS = ("elu", "relu", "identity")
-_FEATURE_MAP = "applied to queries and keys: elu, relu or identity (default: elu, plus 1)"
-_DECAY = "with --causal, weight key j by X^(i - j): a number, or one for each head (default: 1)"
-_NORMALIZE = "do not divide a row by its sum of weights"
+_FEATURE_MAP = "the function phi, applied to each element: elu (meaning elu(x) + 1), relu or identity (default: elu)"
+_DECAY = (
+    "multiply the weight of key j for query i by X^(i - j); give one X in (0, 1], such as 0.99, or one per head;"
+    " requires --causal (default: no decay)"
+)
+_NORMALIZE = "do not divide each row by the sum of its weights"
 COMMANDS = (
     Command(
-        "linear-attention", "linear_attention", ("q", "k", "v"), "/out", "compute linear attention",
-        "qkv.h5 --causal --decay 0.99 -o out.h5",
-        {
+        name="linear-attention",
+        function="linear_attention",
+        arrays=("q", "k", "v"),
+        outputs="the result as /out",
+        summary="compute linear attention",
+        description="Compute attention with the weights dot(phi(q[i]), phi(k[j])) instead of a softmax. The time grows"
+        " linearly with the number of tokens.",
+        example="qkv.h5 --causal --decay 0.99 -o linear.h5",
+        options={
             "--feature-map": {"words": FEATURE_MAPS, "default": "elu", "metavar": "NAME", "help": _FEATURE_MAP},
             "--decay": {"type": "floats", "metavar": "X,...", "help": _DECAY},
             "--no-normalize": {"dest": "normalize", "action": "store_false", "help": _NORMALIZE},
         },
         lacks=("scores",),
     ),
-)  # fmt: skip
+)

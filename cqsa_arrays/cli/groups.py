@@ -1,0 +1,64 @@
+"""The description of an option, and the titled groups in which ``--help`` shows the options of a command."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any
+
+from .values import Kind
+
+
+class Group(Enum):
+    """The groups of options and their titles, in the order of the help: the common ones first."""
+
+    FILES = "input and output"
+    OWN = "options of this command"
+    RESOURCES = "memory and devices"
+    MASKS = "masks (a query sees a key only if every given mask allows it)"
+    SCORES = "scores and biases"
+    JOB = "stopping and resuming"
+    WORKERS = "sharing a job between processes"
+    MOVED = "inputs that have moved"
+    ADVANCED = "advanced"
+    PRINTING = "printing"
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """An option or a positional argument. ``names`` and ``settings`` are the arguments of argparse's ``add_argument``.
+
+    ``words`` are its usual values, for suggestions and completion. The library decides which values are valid.
+    """
+
+    group: Group
+    names: tuple[str, ...]
+    settings: Mapping[str, Any]
+    words: Sequence[str] = ()
+
+
+def option(group: Group, names: str, kind: Kind, text: str, default_text: str = "", **settings: Any) -> Option:
+    """Return an option with a value. Its help ends with its default, or ``default_text``, unless it is required."""
+    note = "required" if settings.get("required") else f"default: {default_text or settings['default']}"
+    settings.update(metavar=kind.metavar, type=kind.convert, help=f"{text} ({note})")
+    return Option(group, tuple(names.split()), settings, kind.words)
+
+
+def flag(group: Group, names: str, text: str, **settings: Any) -> Option:
+    """Return an option without a value."""
+    return Option(group, tuple(names.split()), {"action": "store_true", "help": text, **settings})
+
+
+def positional(dest: str, metavar: str, text: str, **settings: Any) -> Option:
+    """Return a positional argument that names a file."""
+    return Option(Group.FILES, (dest,), {"metavar": metavar, "help": text, **settings})
+
+
+def listed(names: Sequence[str]) -> str:
+    """Return ``names`` as a list in a sentence.
+
+    >>> listed(["bash", "zsh", "fish"])
+    'bash, zsh or fish'
+    """
+    return f"{', '.join(names[:-1])} or {names[-1]}"
