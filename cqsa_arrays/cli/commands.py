@@ -140,7 +140,7 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
 
 def _stop(arguments: Namespace) -> Stop:
     """Return the ``Stop`` for the time limit and for signals. A signal that has arrived already counts too."""
-    stop = Stop(arguments.max_time_s, arguments.began, REASONS)
+    stop = Stop(arguments.max_time, arguments.began, REASONS)
     if arguments.termination.reason is not None:
         stop.ask(arguments.termination.reason)
     return stop

@@ -45,7 +45,7 @@ def request_of(arguments: Namespace, *, progress: bool = False) -> Request:
 def _options(arguments: Namespace, progress: bool) -> Options:
     """Return the ``Options`` of a durable job. Each argument that has the name of an option sets it."""
     settings = {name: getattr(arguments, name) for name in vars(arguments).keys() & signature(Options).parameters}
-    settings.pop("max_time_s", None)  # the command counts it from its own start
+    settings.pop("max_time", None)  # the command counts it from its own start
     settings.setdefault("overwrite", True)  # commands without --overwrite write no output
     settings.update(progress=progress, durable=True, lanes=_lanes(arguments))
     return Options(**settings)

@@ -48,12 +48,11 @@ def resources(devices: tuple[str, ...] = DEVICES) -> tuple[Option, ...]:
 # ---- stopping and resuming
 
 MAX_TIME = option(
-    Group.JOB, "--max-time", values.TIME, "save the progress and stop after this time, such as 90s or 8h", "no limit",
-    dest="max_time_s",
-)  # fmt: skip
+    Group.JOB, "--max-time", values.TIME, "save the progress and stop after this time, such as 90s or 8h", "no limit"
+)
 CHECKPOINT = option(
     Group.JOB, "--checkpoint", values.TIME, "save the progress at this interval, such as 10min",
-    "chosen so that saving takes at most 3 percent of the time", dest="checkpoint_s",
+    "chosen so that saving takes at most 3 percent of the time",
 )  # fmt: skip
 RESTART = flag(Group.JOB, "--restart", "discard an unfinished job with the same output file, and start over")
 

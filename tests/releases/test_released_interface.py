@@ -49,7 +49,7 @@ def test_names_arguments_and_flags_are_still_offered(release):
 @pytest.mark.parametrize("release", RELEASES)
 def test_abbreviated_flags_keep_their_meaning(release):
     released, parser = json.loads((STORED / f"{release}.json").read_text()), build_parser()
-    assert parser.parse_args(["resume", "out.h5", "--ma=9"]).max_time_s == 9
+    assert parser.parse_args(["resume", "out.h5", "--ma=9"]).max_time == 9
     for name, command in parser.commands.items():
         flags = [one for one in released.get(f"cqsa {name}", ()) if one.startswith("--")]
         for prefix in {flag[:length] for flag in flags for length in range(3, len(flag))}:

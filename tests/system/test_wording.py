@@ -25,7 +25,7 @@ NAMED = [
     (Choice("out", "my file.h5"), "out='my file.h5'", "--out 'my file.h5'"),
     (Choice("overwrite", True, rare=True), "Options(overwrite=True)", "--overwrite"),
     (Choice("scratch", ..., rare=True), "Options(scratch=...)", "--scratch DIR"),
-    (Choice("checkpoint_s"), "checkpoint_s", "--checkpoint"),
+    (Choice("checkpoint"), "checkpoint", "--checkpoint"),
     (Choice("tolerance", ...), "tolerance=...", "cqsa verify --tolerance X"),
     (Choice("chunks", 1), "chunks=1", "--chunks 1"),
     (Choice("layout", False), "layout=False", "--layout off"),
@@ -104,7 +104,7 @@ def test_no_message_writes_a_setting_itself() -> None:
     """It would be wrong for one of the two; the command's own files may write options."""
     parser = build_parser()
     names = {action.dest for command in parser.commands.values() for action in command.actions}
-    assert {"memory", "overwrite", "checkpoint_s", "scratch"} <= names
+    assert {"memory", "overwrite", "checkpoint", "scratch"} <= names
     python = re.compile(rf"\b({'|'.join(sorted(names | {'follow_links', 'durable'}))})=|\bOptions\(")
     option, commands = re.compile(r"--[a-z]"), re.compile(r"cli/|compat/flags|operations/\w+/command\.py")
     wrong = [
