@@ -116,9 +116,9 @@ def lane(arguments: Namespace) -> str | None:
 
 def _lane_summary(ended: Ended, done: int | None) -> str:
     if done is None:
-        return "there is no lane to take"
+        return "no lane is free"
     if not ended.lanes:
-        return f"lane {done} was done before"
+        return f"lane {done} was already done"
     return f"lane {done}: {format_seconds(ended.report.elapsed_s)}, {ended.report.rate / 1e9:.1f} GFLOP/s"
 
 
@@ -167,8 +167,9 @@ def _summary(report: RunReport, plan: Plan) -> str:
         return "already finished, nothing to compute (--overwrite computes it again)"
     summary = (
         f"{format_seconds(report.elapsed_s)}, {report.rate / 1e9:.1f} GFLOP/s, {plan.cover_name} cover,"
-        f" read {format_bytes(report.input_read_bytes)}, moved {format_bytes(report.state_moved_bytes)} of states,"
-        f" used at most {format_bytes(plan.memory_bytes)} on {plan.device}"
+        f" read {format_bytes(report.input_read_bytes)} of inputs,"
+        f" moved {format_bytes(report.state_moved_bytes)} of partial results,"
+        f" used at most {format_bytes(plan.memory_bytes)} of memory on {plan.device}"
     )
     if plan.problem.skipping is not None:
         return f"{summary}\nskipped {plan.problem.skipping}: {plan.problem.pairs:.3g} pairs are left"
