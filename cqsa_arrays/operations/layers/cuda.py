@@ -6,9 +6,9 @@ This module knows no particular layer. Each layer's ``launch`` method calls the 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import cupy
 import numpy as np
@@ -20,13 +20,8 @@ from ...planner.kernel import Part, Slots
 from ...planner.sizes import Residency
 from ...scoring.state_layout import State, rows_of_state
 from ...system.cupy_internals import Matrices, multiply_transposed, without_tf32
-from ..blocks import ALIGNMENT, Scratch
+from ..blocks import ALIGNMENT, BlockReduction, Scratch
 from .step import ITEMSIZES, Rotation, Rows, Shape, pack_step, step_variant
-
-if TYPE_CHECKING:
-    from .function import RowFunction
-    from .layer import Layer
-    from .rotation import Rotary
 
 # For a batch of matrices with fewer rows than this, it is faster to copy them into one matrix first.
 MIN_MATRIX_ROWS = 128
@@ -42,16 +37,30 @@ class _Spacing(NamedTuple):
     stride: int
 
 
+class Launchable(Protocol):
+    """What a ``Launcher`` needs of a layer. ``Layer`` documents the members."""
+
+    @property
+    def row_has_all_heads(self) -> bool: ...
+
+    @property
+    def is_single_product(self) -> bool: ...
+
+    def launch(self, launcher: Launcher, x: Rows, residual: Rows | None, out: Rows) -> None: ...
+
+
 class DeviceLayer(QueuedKernel):
-    """Computes the blocks of a part, one after the other."""
+    """Computes the blocks of a part, one after the other, in slices of ``slice_tokens``."""
 
     is_serial = True
 
-    def __init__(self, layer: Layer, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
+    def __init__(
+        self, layer: Launchable, problem: Problem, slots_of: Slots, *, block_tokens: int, slice_tokens: int
+    ) -> None:
         super().__init__(problem)
         self._layer = layer
-        self._block_tokens = sizes.block_tokens(layer.block_rows(problem, gpu=True))
-        self._slice_tokens = sizes.block_tokens(layer.slice_rows(problem, sizes))
+        self._block_tokens = block_tokens
+        self._slice_tokens = slice_tokens
         self._frequencies = next(iter(slots_of("frequencies")), None)
         self._scratch = next(iter(slots_of("scratch")), None)
         self._launcher: Launcher | None = None
@@ -73,7 +82,7 @@ class Launcher:
     slice, whose widths are the layer's ``device_widths``.
     """
 
-    def __init__(self, layer: Layer, whole: Mapping[str, Any], frequencies: Any, scratch: Any) -> None:
+    def __init__(self, layer: Launchable, whole: Mapping[str, Any], frequencies: Any, scratch: Any) -> None:
         self._layer = layer
         self._frequencies = frequencies
         self._scratch = scratch
@@ -171,15 +180,20 @@ class Launcher:
             self._step(activation, hidden, hidden, bias=self._address("up_bias"))
         return hidden
 
-    def rotate(self, layer: Rotary, x: Rows, residual: Rows | None, out: Rows) -> None:
-        """Write the rotary embedding of ``x + bias``, plus the residual, to ``out``."""
-        head_dim = out.dim if layer.split_heads else x.dim
+    def rotate(
+        self, x: Rows, residual: Rows | None, out: Rows, *, head_dim: int, frequencies_for: Callable[[int], np.ndarray],
+        offset: int, interleaved: bool, float_angles: bool,
+    ) -> None:  # fmt: skip
+        """Write the rotary embedding of ``x + bias``, plus the residual, to ``out``.
+
+        ``frequencies_for(head_dim)`` is called for the first slice only. ``offset`` is the position of token 0.
+        """
         if not self.copied.size:
-            self._upload_frequencies(layer.frequencies_for(head_dim))
+            self._upload_frequencies(frequencies_for(head_dim))
         self._step(
             "rotate", x, out, bias=self._address("bias"), residual=residual, frequencies=self._frequencies.data.ptr,
-            position=layer.offset + self._first_token,
-            rotation=Rotation(head_dim, self.copied.size, layer.interleaved, layer.angle_dtype == "float32"),
+            position=offset + self._first_token,
+            rotation=Rotation(head_dim, self.copied.size, interleaved, float_angles),
         )  # fmt: skip
 
     def _upload_frequencies(self, frequencies: np.ndarray) -> None:
@@ -282,7 +296,7 @@ class DeviceFunction(QueuedKernel):
 
     is_serial = True
 
-    def __init__(self, reduction: RowFunction, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
+    def __init__(self, reduction: BlockReduction, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
         super().__init__(problem)
         self._reduction = reduction
         self._block_tokens = sizes.block_tokens(reduction.block_rows(problem, gpu=True))

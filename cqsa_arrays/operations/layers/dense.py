@@ -159,7 +159,7 @@ class RotatedLinear(Linear, Rotary):
 
     def launch(self, launcher: Launcher, x: Rows, residual: Rows | None, out: Rows) -> None:
         product = launcher.product(self.launch_normed(launcher, x), "weight", out)
-        launcher.rotate(self, product, residual, out)  # this step also adds the bias
+        Rotary.launch(self, launcher, product, residual, out)  # this step also adds the bias
 
     @property
     def is_single_product(self) -> bool:

@@ -265,7 +265,9 @@ class Layer(BlockReduction):
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         self.load(problem, sizes, gpu=True)
-        return cuda.DeviceLayer(self, problem, sizes, slots_of)
+        block_tokens = sizes.block_tokens(self.block_rows(problem, gpu=True))
+        slice_tokens = sizes.block_tokens(self.slice_rows(problem, sizes))
+        return cuda.DeviceLayer(self, problem, slots_of, block_tokens=block_tokens, slice_tokens=slice_tokens)
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
         if gpu:

@@ -117,7 +117,16 @@ class Rotary(Layer, Verified):
         turned += swapped
 
     def launch(self, launcher: Launcher, x: Rows, residual: Rows | None, out: Rows) -> None:
-        launcher.rotate(self, x, residual, out)
+        launcher.rotate(
+            x,
+            residual,
+            out,
+            head_dim=out.dim if self.split_heads else x.dim,
+            frequencies_for=self.frequencies_for,
+            offset=self.offset,
+            interleaved=self.interleaved,
+            float_angles=self.angle_dtype == "float32",
+        )
 
     def for_self_test(self) -> Layer:
         changes: dict[str, Any] = {"frequencies": (1.0, 0.3, 0.1) if self.frequencies else None, "offset": 1000}

@@ -2,20 +2,45 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 import cupy
 import numpy as np
 
 from ...engine.cuda.self_test import require_cupy_passed, upload
 from ...kernels.cuda.cubin import load
+from ...planner.sample import Expected
 from ..exact import unit_roundoff
-from .cuda import Launcher
+from .cuda import Launchable, Launcher
 from .step import step_variant
 
-if TYPE_CHECKING:
-    from .layer import Layer
+
+class TestedLayer(Launchable, Protocol):
+    """What the self-test needs of a layer. ``Layer`` documents the members."""
+
+    kind: ClassVar[str]
+    matrices: ClassVar[tuple[str, ...]]
+    probes_wide_rows: ClassVar[bool]
+
+    @property
+    def given(self) -> tuple[str, ...]: ...
+
+    @property
+    def split_heads(self) -> int | None: ...
+
+    @property
+    def join_heads(self) -> bool: ...
+
+    def __hash__(self) -> int: ...
+
+    def for_self_test(self) -> TestedLayer: ...
+
+    def expected(
+        self, x: np.ndarray, residual: Any, tokens: np.ndarray, weights: Mapping[str, Any], arithmetic: str, *,
+        on_gpu: bool,
+    ) -> Expected: ...  # fmt: skip
 
 
 class Probe(NamedTuple):
@@ -34,7 +59,7 @@ PROBES = (
 WIDE_PROBE = Probe(2, 8328, is_scattered=False)
 
 
-def require_sound(layer: Layer, dtype: str, result: str) -> None:
+def require_sound(layer: TestedLayer, dtype: str, result: str) -> None:
     """Raise DeviceError unless the current GPU computes ``layer`` from ``dtype`` to ``result`` within its bound."""
     small_layer = _small_instance(layer)
     code_digest = load(step_variant("add", dtype, dtype, dtype), cupy.cuda.runtime.getDevice()).digest
@@ -51,11 +76,11 @@ def require_sound(layer: Layer, dtype: str, result: str) -> None:
 
 
 @lru_cache(maxsize=64)
-def _small_instance(layer: Layer) -> Layer:
+def _small_instance(layer: TestedLayer) -> TestedLayer:
     return layer.for_self_test()
 
 
-def _random_arrays(layer: Layer, dtype: str, result: str, probe: Probe) -> dict[str, np.ndarray]:
+def _random_arrays(layer: TestedLayer, dtype: str, result: str, probe: Probe) -> dict[str, np.ndarray]:
     """Return the weights, "x", "residual" and "out", which is NaN. Scattered rows have one more element."""
     tokens, width, is_scattered = probe
     in_heads = 2 if layer.join_heads else 1
@@ -73,7 +98,7 @@ def _random_arrays(layer: Layer, dtype: str, result: str, probe: Probe) -> dict[
     return arrays
 
 
-def _mismatch(layer: Layer, dtype: str, result: str, probe: Probe) -> str:
+def _mismatch(layer: TestedLayer, dtype: str, result: str, probe: Probe) -> str:
     """Run one probe on the GPU. Return what is wrong, or "" if all rows are within their bounds."""
     tokens, width, is_scattered = probe
     arrays = _random_arrays(layer, dtype, result, probe)
