@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..durable.call_record import pass_path
 from ..kernels.cuda.failures import warn_of_substitute
@@ -19,7 +19,7 @@ from ..system.gpu_scope import is_cupy
 from ..system.units import format_bytes, parse_bytes
 from ..system.wording import Choice
 from .out_arrays import check_arrays, dtype_of, given_arrays
-from .placement import BEGUN_THERE, device_for, may_leave_gpu, place
+from .placement import Placement, device_for, may_leave_gpu, place
 from .prepare import check_pass, checked_request, plan_pass
 from .request import Job, Pass, Pending, Request
 from .results import gpu_of_results
@@ -93,8 +93,7 @@ def _check_passes(
     reductions = reductions_of(request.reduction, request)
     passes: list[Pass] = []
     earlier = _EarlierResults()  # stands in for the results of earlier passes, which have not run
-    device = request.device
-    device_reason = request.state.device_reason
+    placement = Placement.requested(request)
     for number, reduction in enumerate(reductions):
         is_last = reduction is request.reduction
         pass_request = request if len(reductions) == 1 else _request_of(request, reduction, earlier)
@@ -103,8 +102,8 @@ def _check_passes(
             pass_request = replace(pass_request, out=pass_path(folder, number), options=options)
         checked = check_pass(pass_request, stack)
         if compares_devices and number == 0:  # the first pass decides for all
-            device, device_reason = device_for(request, checked)
-        place(checked, device, device_reason)
+            placement = device_for(request, checked)
+        place(checked, placement)
         if on_cpu and checked.gpus:
             return []
         if not is_last:
@@ -157,10 +156,10 @@ def _computed_targets(request: Request, targets: Sequence[Any]) -> tuple[Any, ..
 
 def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[Job]:
     """Return the job of each of the ``passes`` of ``request``. Raises the BudgetError of the one that needs most."""
-    try:
-        return _plan_with_changes(request, passes, stack)
-    except BudgetError as error:
-        raise _with_advice(error, request, passes) from None
+    attempt = _plan_on_working_device(request, passes, stack)
+    if attempt.refusal is not None:
+        raise _with_advice(attempt.refusal, request, passes) from None
+    return attempt.jobs
 
 
 def _with_advice(error: BudgetError, request: Request, passes: list[Pass]) -> BudgetError:
@@ -185,84 +184,104 @@ def _fits_with_output_file(request: Request) -> bool:
     try:
         with ExitStack() as stack:
             to_file = checked_request(replace(request, out=EXAMPLE_OUT, dry_run=True))
-            _plan_with_changes(to_file, check_call(to_file, stack), stack)
+            attempt = _plan_on_working_device(to_file, check_call(to_file, stack), stack)
     except CqsaError:
         return False
-    return True
+    return attempt.refusal is None
 
 
-def _plan_with_changes(request: Request, passes: list[Pass], stack: ExitStack) -> list[Job]:
-    """Return the jobs of ``plan_passes``.
+class _Attempt(NamedTuple):
+    """The ``jobs`` of all passes of a call. If a pass does not fit its budget, there is a ``refusal`` and no jobs."""
 
-    If planning fails, the call is checked and planned again with one of these changes:
+    jobs: list[Job]
+    refusal: BudgetError | None = None
 
-    - No kernel works on the GPU: the CPU computes, if it may.
-    - Earlier results do not fit the GPU's budget: they go to the host.
-    - Earlier results do not fit the host's budget, and ``out`` is arrays on the host: they go to files.
-    - The call was too small for a GPU, but has no plan on the CPU: it goes to the GPU after all.
-    """
+
+def _plan_on_working_device(request: Request, passes: list[Pass], stack: ExitStack) -> _Attempt:
+    """Plan the passes. If no kernel works on the GPU, plan them for the CPU, unless the call is bound to that GPU."""
     try:
-        return _plan_each(passes)
+        return _plan_within_budget(request, passes, stack)
     except GpuKernelError as failure:
         if not may_leave_gpu(request, passes[0]):
             raise
         warn_of_substitute(failure, "The CPU")
-        request = replace(request, device="cpu").with_state(device_reason="no kernel works on the GPU")
-        passes = check_call(request, stack)
-    except BudgetError as error:
-        if passes[-1].request.state.earlier_device_bytes:  # earlier results are on the GPU
-            return _plan_without_room(request, stack, error)
-        first = passes[0]
-        targets = given_arrays(request.out)
-        has_host_targets = bool(targets) and not is_cupy(targets[0])
-        if len(passes) > 1 and has_host_targets and first.request.out is None:  # earlier results are in memory
-            # Any name of a folder plans them as files. The run makes the real folder.
-            passes = check_call(request, stack, "scratch", compares_devices=first.device != request.device)
-        elif first.device_reason not in (request.state.device_reason, BEGUN_THERE):
-            # Any other reason means that ``device_for`` has just chosen the CPU because a GPU would not pay.
-            passes = check_call(request, stack, compares_devices=False)
-        else:
-            raise
-    return _plan_with_changes(request, passes, stack)
+    on_cpu = replace(request, device="cpu").with_state(device_reason="no kernel works on the GPU")
+    return _plan_within_budget(on_cpu, check_call(on_cpu, stack), stack)
 
 
-def _plan_without_room(request: Request, stack: ExitStack, refusal: BudgetError) -> list[Job]:
-    """Return the jobs of a call whose earlier results do not fit the budget of its GPU, as ``refusal`` says.
+def _plan_within_budget(request: Request, passes: list[Pass], stack: ExitStack) -> _Attempt:
+    """Plan the passes. If they do not fit, try other places for the earlier results, and then another device."""
+    if passes[-1].request.state.earlier_device_bytes:
+        return _plan_with_earlier_on_gpu(request, passes, stack)
+    attempt = _plan_with_earlier_on_host(request, passes, stack)
+    if attempt.refusal is None or not passes[0].gpu_would_not_pay:
+        return attempt
+    # A slower plan on the GPU is better than none.
+    on_gpu = check_call(request, stack, compares_devices=False)
+    return _plan_with_earlier_on_host(request, on_gpu, stack)
 
-    These results go to the host. If that does not fit either, they stay on the GPU, outside the budget.
+
+def _plan_with_earlier_on_host(request: Request, passes: list[Pass], stack: ExitStack) -> _Attempt:
+    """Plan the passes. If they do not fit and ``out`` is arrays on the host, move the earlier results to files."""
+    attempt = _plan_each(passes)
+    if attempt.refusal is None:
+        return attempt
+    first = passes[0]
+    targets = given_arrays(request.out)
+    has_host_targets = bool(targets) and not is_cupy(targets[0])
+    has_earlier_in_memory = len(passes) > 1 and first.request.out is None
+    if not (has_host_targets and has_earlier_in_memory):
+        return attempt
+    # Any name of a folder plans them as files: the run makes the real folder. The device stays the same.
+    in_files = check_call(request, stack, "scratch", compares_devices=first.device != request.device)
+    return _plan_each(in_files)
+
+
+def _plan_with_earlier_on_gpu(request: Request, passes: list[Pass], stack: ExitStack) -> _Attempt:
+    """Plan passes whose earlier results are on the GPU. If they do not fit its budget, move them to the host.
+
+    If that does not fit either, they stay on the GPU, outside the budget.
     """
-    try:
-        on_host = request.with_state(earlier_place="host")
-        return _plan_with_changes(on_host, check_call(on_host, stack), stack)
-    except BudgetError as error:
-        if 0 < error.needed_bytes < refusal.needed_bytes:
-            refusal = error
-        try:  # version 0.2.0 did not count them, and its budgets must stay enough
-            jobs = _plan_each(check_call(request.with_state(earlier_place="beside the budget"), stack))
-        except BudgetError as last_refusal:
-            # If the host is too small even so, a larger budget of the GPU would not help.
-            if refusal.needed_bytes and error.needed_host_bytes and last_refusal.needed_host_bytes:
-                raise error from None
-            raise refusal from None
+    on_gpu = _plan_each(passes)
+    if on_gpu.refusal is None:
+        return on_gpu
+
+    host_request = request.with_state(earlier_place="host")
+    on_host = _plan_with_earlier_on_host(host_request, check_call(host_request, stack), stack)
+    if on_host.refusal is None:
+        return on_host
+    host_needs_less = 0 < on_host.refusal.needed_bytes < on_gpu.refusal.needed_bytes
+    refusal = on_host.refusal if host_needs_less else on_gpu.refusal
+
+    # Version 0.2.0 did not count the earlier results, and a budget that was enough for it must stay enough.
+    uncounted = _plan_each(check_call(request.with_state(earlier_place="beside the budget"), stack))
+    if uncounted.refusal is None:
         logger.warning("the results of earlier passes stay on the GPU, outside the budget. To count them: %s", refusal)
-        return jobs
+        return uncounted
+    # If the host is too small even without them, a larger budget of the GPU would not help.
+    if refusal.needed_bytes and on_host.refusal.needed_host_bytes and uncounted.refusal.needed_host_bytes:
+        return on_host
+    return _Attempt([], refusal)
 
 
 def planned_passes(request: Request, folder: str | None, *, compares_devices: bool = False) -> list[Job]:
     """Return the jobs of the passes of ``request`` as it is, not fused, with closed inputs; see ``check_call``."""
     with ExitStack() as stack:
-        return _plan_each(_check_passes(checked_request(request), stack, folder, compares_devices))
+        attempt = _plan_each(_check_passes(checked_request(request), stack, folder, compares_devices))
+    if attempt.refusal is not None:
+        raise attempt.refusal
+    return attempt.jobs
 
 
-def _plan_each(passes: list[Pass]) -> list[Job]:
-    """Plan every pass. If some do not fit, raise the BudgetError of the one that needs most."""
+def _plan_each(passes: list[Pass]) -> _Attempt:
+    """Plan every pass as it is. If several do not fit, the refusal is that of the pass that needs most."""
     jobs = []
-    errors = []
+    refusals = []
     for checked in passes:
         try:
             jobs.append(plan_pass(checked))
-        except BudgetError as error:
-            errors.append(error)
-    if errors:
-        raise max(errors, key=lambda error: (error.needed_bytes, error.needed_host_bytes))
-    return jobs
+        except BudgetError as refusal:
+            refusals.append(refusal)
+    if refusals:
+        return _Attempt([], max(refusals, key=lambda refusal: (refusal.needed_bytes, refusal.needed_host_bytes)))
+    return _Attempt(jobs)

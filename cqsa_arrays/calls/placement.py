@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from functools import lru_cache
 from math import prod
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..durable.call_record import unfinished_passes
 from ..planner.protocols import OnGpu
@@ -20,27 +20,42 @@ from .out_arrays import given_arrays
 from .request import Pass, Request, unfinished_job
 from .results import describe_result
 
-BEGUN_THERE = "the job was begun there"
+
+class Placement(NamedTuple):
+    """The ``device`` of all passes of a call. If "auto" has become "cpu", the plan shows the ``reason`` to the user.
+
+    ``gpu_would_not_pay`` says that the CPU was chosen only because it is faster, so the call may still use a GPU.
+    """
+
+    device: Any
+    reason: str = ""
+    gpu_would_not_pay: bool = False
+
+    @classmethod
+    def requested(cls, request: Request) -> Placement:
+        """Return the device that ``request`` names."""
+        return cls(request.device, request.state.device_reason)
 
 
-def device_for(request: Request, first: Pass) -> tuple[Any, str]:
-    """Return the device of all passes of a call, and the reason if "auto" has become "cpu".
+def device_for(request: Request, first: Pass) -> Placement:
+    """Choose the device of all passes of a call.
 
     "auto" becomes "cpu" if a GPU would not pay for the ``first`` pass. An unfinished job keeps its device. If
     "auto" is returned, ``place`` looks for a GPU.
     """
     if not (isinstance(request.device, str) and request.device == "auto"):
-        return request.device, request.state.device_reason
+        return Placement.requested(request)
     if not _has_cupy(sys.modules.get("cupy")):
-        return "cpu", ""
+        return Placement("cpu")
     if request.options.durable and not request.options.restart:
         record = unfinished_passes(request.out) or unfinished_job(request)
         if record is not None:
-            return ("cpu", BEGUN_THERE) if record.request.get("device") == "cpu" else ("auto", "")
+            began_on_cpu = record.request.get("device") == "cpu"
+            return Placement("cpu", "the job was begun there") if began_on_cpu else Placement("auto")
     target = _first_target(request)
     # Lanes for CPUs beside a GPU, or an array on a GPU, ask for that GPU however small the call is.
     if request.options.cpu_lanes or arguments.gpu_of_arrays(first.inputs, target) is not None:
-        return "auto", ""
+        return Placement("auto")
 
     # Dry runs and output files show the plan, whose reason quotes the exact work. For other calls a bound is enough.
     shows_plan = request.dry_run or (request.out is not None and target is None)
@@ -48,25 +63,26 @@ def device_for(request: Request, first: Pass) -> tuple[Any, str]:
     if not shows_plan and isinstance(reduction, HasWholeKernel):
         pairs, pair_flops = reduction.max_work(first.inputs, first.attention)
         if pairs * pair_flops < devices.MIN_GPU_FLOPS:
-            return "cpu", "the call is small"
+            return Placement("cpu", "the call is small", gpu_would_not_pay=True)
     return _device_by_work(first)
 
 
-def _device_by_work(first: Pass) -> tuple[str, str]:
-    """Return the device and reason for a pass of data on the host, by its operations and the bytes to copy."""
+def _device_by_work(first: Pass) -> Placement:
+    """Choose the device for a pass of data on the host, by its operations and the bytes to copy."""
     reduction = first.request.reduction
     problem = arguments.build_problem(reduction, first.inputs, describe_result(first), first.attention, None)
     flops = problem.pairs * problem.flops_per_pair
     copied_bytes = problem.output_bytes + sum(prod(operand.shape) * operand.itemsize for operand in problem.operands)
     if devices.gpu_pays(flops, copied_bytes):
-        device = "auto" if devices.resolve_device("auto", None) else "cpu"
-        return device, ""
+        return Placement("auto" if devices.resolve_device("auto", None) else "cpu")
     if flops < devices.MIN_GPU_FLOPS:
-        return "cpu", f"a GPU pays from {devices.MIN_GPU_FLOPS:.0e} operations on, and this call has {flops:.2g}"
-    return "cpu", (
-        f"a GPU pays from {devices.MIN_GPU_FLOPS_PER_BYTE} operations for each copied byte on, and this call has"
-        f" {flops / copied_bytes:.2g}"
-    )
+        reason = f"a GPU pays from {devices.MIN_GPU_FLOPS:.0e} operations on, and this call has {flops:.2g}"
+    else:
+        reason = (
+            f"a GPU pays from {devices.MIN_GPU_FLOPS_PER_BYTE} operations for each copied byte on, and this call has"
+            f" {flops / copied_bytes:.2g}"
+        )
+    return Placement("cpu", reason, gpu_would_not_pay=True)
 
 
 def _first_target(request: Request) -> Any:
@@ -94,11 +110,13 @@ def _has_cupy(imported: object) -> bool:
     return has_cupy()
 
 
-def place(checked: Pass, device: object, reason: str) -> None:
-    """Give a pass the GPUs of ``device``. Raises ArgumentError or DeviceError if they cannot compute it."""
+def place(checked: Pass, placement: Placement) -> None:
+    """Give a pass the GPUs of ``placement``. Raises ArgumentError or DeviceError if they cannot compute it."""
     request = checked.request
+    device = placement.device
     checked.device = device
-    checked.device_reason = reason
+    checked.device_reason = placement.reason
+    checked.gpu_would_not_pay = placement.gpu_would_not_pay
     if device == "cpu" and request.device == "auto":  # ``device_for`` chose it, so no array is on a GPU
         return
     if not isinstance(request.reduction, OnGpu):

@@ -25,7 +25,7 @@ from .gpu_kernel import plan_with_sound_kernel
 from .open_inputs import open_inputs
 from .options import DEFAULTS
 from .parts import with_parts_opened
-from .placement import place
+from .placement import Placement, place
 from .plans import adopted_plan, plan_for
 from .request import Job as Job
 from .request import Pass, Request, earlier_job, is_begun
@@ -47,7 +47,7 @@ def prepared(request: Request) -> Iterator[Job]:
     request = checked_request(request)
     with ExitStack() as stack:
         checked = check_pass(request, stack)
-        place(checked, request.device, request.state.device_reason)
+        place(checked, Placement.requested(request))
         yield plan_pass(checked)
 
 
@@ -132,6 +132,7 @@ def plan_pass(checked: Pass) -> Job:
         gpus=gpus,
         device=checked.device,
         device_reason=checked.device_reason,
+        gpu_would_not_pay=checked.gpu_would_not_pay,
         values=checked.values,
         plan=plan,
     )

@@ -180,10 +180,11 @@ class Pass:
     attention: Attention
     outputs: list[Output]
     began: float  # time.monotonic() at the start of its check
-    # Set by ``placement.place``: the GPUs that compute (none for the CPU), and the device and reason that chose them.
+    # Set by ``placement.place``: the GPUs that compute (none for the CPU), and the fields of the ``Placement``.
     gpus: tuple[Gpu, ...] = ()
     device: Any = None
     device_reason: str = ""
+    gpu_would_not_pay: bool = False
     # Set by ``skipping``, if the pairs that matter depend on the values. It keeps them from being measured twice.
     values: Values | None = None
 
