@@ -168,7 +168,7 @@ def _with_gpu_estimates(plan: Plan, machine: Machine, gpu: Gpu) -> Plan:
         alternative = estimated_on(gpu, problem, alternative, machine)
     source = rate_source(kernel_of(problem, chosen, gpu), gpu)
     reason = plan.reason
-    if "estimated" in reason:  # it quotes the times behind the choice, which differ from those that the plan shows
+    if plan.reason_quotes_times:  # the choice was made with other times than the plan shows
         reason += ", at fixed reference rates"
     return replace(plan, chosen=chosen, alternative=alternative, reason=reason, rate_source=source)
 

@@ -56,7 +56,7 @@ def _require_general_kernel(plan: Plan, gpu: Gpu, first_failure: GpuKernelError)
     except DeviceMemoryError:
         raise
     except GpuKernelError as failure:
-        if failure.cause == first_failure.cause:  # the operation has only this kernel
+        if failure.cause == first_failure.cause:  # say it once: both plans may have the same kernel
             raise first_failure from None
         cause = f"{first_failure.cause}. The general kernel fails too: {failure.cause}"
         advice = " ".join(dict.fromkeys([first_failure.advice, failure.advice]))

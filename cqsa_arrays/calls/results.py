@@ -160,15 +160,13 @@ def describe_result(checked: Pass) -> Result:
         and all(map(_kernels_can_write, accumulated_targets))
     )
     if targets:
-        place = "array"
         description = "the array given as out="
     else:
-        place = "new array"
         description = "a new array in memory" if len(outputs) == 1 else "new arrays in memory"
     return Result(
         dtype=dtype,
         itemsize=itemsize,
-        place=place,
+        place="array" if targets else "new array",
         outputs=fields.of_rows,
         staging_bytes=0,
         description=description,

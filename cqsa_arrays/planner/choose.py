@@ -90,21 +90,23 @@ def choose(
 
     cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
     best_cqs = best(cqs)
-    chosen, reason = _select(best_cqs, best_rectangular, cover, cost, lanes)
+    selection = _select(best_cqs, best_rectangular, cover, cost, lanes)
     # CQS Divide must be able to commit often enough: as wanted, or at least as often as the rectangular cover.
-    if durable and cover == "auto" and chosen is not None and best_rectangular is not None:
+    if durable and cover == "auto" and selection.chosen is not None and best_rectangular is not None:
         shortest_interval_s = partial(min_interval_s, problem, rates=machine.rates)
         wanted_s = MAX_INTERVAL_S if interval_s is None else interval_s
         limit_s = max(wanted_s, shortest_interval_s(best_rectangular))
-        cqs_interval_s = shortest_interval_s(chosen)
+        cqs_interval_s = shortest_interval_s(selection.chosen)
         if cqs_interval_s > limit_s:  # smaller groups of heads have fewer states to save
             saved_in_time = [candidate for candidate in cqs if shortest_interval_s(candidate) <= limit_s]
-            chosen, reason = _select(best(saved_in_time), best_rectangular, cover, cost, lanes)
-            if chosen is best_rectangular:
+            selection = _select(best(saved_in_time), best_rectangular, cover, cost, lanes)
+            if selection.chosen is best_rectangular:
                 reason = f"cqs could be saved only every {format_seconds(cqs_interval_s)}"
+                selection = _Selection(best_rectangular, reason)
+    chosen, reason, quotes_times = selection
     if chosen is not None:
         alternative = best_rectangular if chosen.cover == "cqs" else best_cqs
-        return Plan(problem, device, budget, chosen, alternative, reason)
+        return Plan(problem, device, budget, chosen, alternative, reason, reason_quotes_times=quotes_times)
 
     # Nothing fits. Try again in ways that need less memory, or say which budget is too small.
     choose_again = partial(
@@ -286,38 +288,46 @@ def _larger_budget(budget: Budget, needed_bytes: int) -> Choice:
     return Choice("memory", needed_bytes)
 
 
+class _Selection(NamedTuple):
+    """The ``chosen`` candidate, if any fits, and the ``reason``, which may quote a ratio of estimated times."""
+
+    chosen: Candidate | None
+    reason: str
+    quotes_times: bool = False
+
+
 def _select(
     cqs: Candidate | None, rectangular: Candidate | None, cover: str, cost: Callable[[Candidate], Cost], lanes: int
-) -> tuple[Candidate | None, str]:
-    """Choose between the best candidates of the two covers. Return the choice, if any fits, and the reason for it.
+) -> _Selection:
+    """Choose between the best candidates of the two covers.
 
     A candidate is None if its cover does not fit. The first rule that applies decides.
     """
     if cover != "auto":
         chosen = cqs if cover == "cqs" else rectangular
-        return chosen, "asked for"
+        return _Selection(chosen, "asked for")
     if cqs is None or rectangular is None:
         chosen = rectangular if cqs is None else cqs
-        return chosen, "the only cover that fits the budget"
+        return _Selection(chosen, "the only cover that fits the budget")
 
     rectangular_cost = cost(rectangular)
     # A plan writes behind if a CPU streams short tiles, as under a narrow mask. No comparison is needed then.
     if rectangular.residency.writes_behind and not rectangular_cost.missing_lanes:
-        return rectangular, "rows see few keys, so that short tiles suffice"
+        return _Selection(rectangular, "rows see few keys, so that short tiles suffice")
     cqs_cost = cost(cqs)
     if cqs_cost.missing_lanes != rectangular_cost.missing_lanes:
         chosen = cqs if cqs_cost.missing_lanes < rectangular_cost.missing_lanes else rectangular
-        return chosen, "the cover that gives the most lanes"
+        return _Selection(chosen, "the cover that gives the most lanes")
     if cqs_cost.writes_too_much and rectangular_cost.seconds < MAX_DETOUR * cqs_cost.seconds:
         written = format_bytes(cqs_cost.written_bytes)
         output = format_bytes(cqs.traffic.output_written_bytes)
-        return rectangular, f"cqs would write {written} of states for {output} of output"
+        return _Selection(rectangular, f"cqs would write {written} of states for {output} of output")
     max_slowdown = MAX_SLOWDOWN if lanes == 1 else MAX_SLOWDOWN_OF_LANES
     ratio = cqs_cost.seconds / rectangular_cost.seconds
     if ratio > max_slowdown:
         slower = f"{ratio - 1:.0%} slower" if ratio < 2 else f"{ratio:.3g} times as slow"
-        return rectangular, f"cqs is estimated to be {slower}"
-    return cqs, f"the default; the other would save less than {100 * (max_slowdown - 1):.0f} %"
+        return _Selection(rectangular, f"cqs is estimated to be {slower}", quotes_times=True)
+    return _Selection(cqs, f"the default; the other would save less than {100 * (max_slowdown - 1):.0f} %")
 
 
 def _budget_error(problem: Problem, budget: Budget, machine: Machine, cover: str, chunks: int | None) -> BudgetError:

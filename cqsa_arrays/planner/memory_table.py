@@ -19,7 +19,9 @@ STREAMED_PIECE_BYTES = 2 << 20
 # Stack and heap touched by each thread that we start: for the kernel, for the output, and one that reads ahead.
 THREAD_BYTES = 256 << 10
 # The terms that several devices have in common.
-_SHARED = "result", "skipping"
+_RESULT = "result"
+_SKIPPING = "skipping"
+_SHARED = _RESULT, _SKIPPING
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,12 +92,12 @@ def _process_terms(
         MemoryTerm("read and write staging", staging_bytes),
         MemoryTerm("threads", threads * THREAD_BYTES),
         MemoryTerm("earlier passes", result.earlier_bytes),
-        MemoryTerm("skipping", problem.skipping.held_bytes if problem.skipping else 0),
+        MemoryTerm(_SKIPPING, problem.skipping.held_bytes if problem.skipping else 0),
         MemoryTerm("caches of the inputs", sum(operand.held_bytes for operand in operands)),
         MemoryTerm("chunks touched by a read", max(operand.touched_bytes for operand in operands)),
         MemoryTerm("mask tiles", tile_bytes),
         MemoryTerm("cover", sizes.cover_bytes),
-        MemoryTerm("result", problem.output_bytes if result.place == "new array" and not result.on_device else 0),
+        MemoryTerm(_RESULT, problem.output_bytes if result.place == "new array" and not result.on_device else 0),
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Literal
 
 from ..scoring.state_layout import Field
 from ..storage.inputs import MASKS as MASKS
@@ -51,7 +52,7 @@ class Result:
 
     dtype: str
     itemsize: int
-    place: str
+    place: Literal["new array", "array", "file"]
     outputs: tuple[Field, ...]
     staging_bytes: int
     description: str

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 
 from ..cover import Cover, RectangularCover, set_size
 from ..scoring.ranges import Cut
@@ -99,6 +99,8 @@ class Plan:
     why_all_pairs: str = ""
     # The disk space for sorted inputs, for putting outputs into the caller's order, and for the search of a job.
     skipping_disk_bytes: int = 0
+    # Whether ``reason`` compares the estimated times of the two covers.
+    reason_quotes_times: bool = field(default=False, compare=False)
 
     @property
     def read_methods(self) -> dict[str, ReadMethod]:

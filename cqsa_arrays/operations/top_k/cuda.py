@@ -52,8 +52,9 @@ class ScreenedVariant(TopKVariant):
 
     probe_count = 5  # so few that the screen rules out most keys of the self-test
 
-    def __str__(self) -> str:
-        return super().__str__().replace("plain arithmetic", "plain arithmetic after a screen on tensor cores")
+    @property
+    def method(self) -> str:
+        return "plain arithmetic after a screen on tensor cores"
 
     @property
     def similar(self) -> str:

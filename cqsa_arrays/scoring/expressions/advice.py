@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import traceback
 
-from .tree import MAX_OPERATIONS
-
 _TOKENS = "query and key are the numbers of two tokens, not their vectors"
 _VECTORS = f"{_TOKENS}. Those enter a score as product, or as squared_distance, whose root is the distance."
 TABLE = (
@@ -36,31 +34,34 @@ _SPELLINGS = {
     "fmin": "np.minimum(x, y)",
     "isin": "(x == 1) | (x == 2)",
 }
-# The advice for each step that cannot be traced, by the words in which tracing reports it.
-_STEPS = {
-    **{f"np.{name}": f"Write it as in {spelling}." for name, spelling in _SPELLINGS.items()},
-    **dict.fromkeys(("np.matmul", "np.dot", "np.sum", "np.norm", "np.einsum", "the attribute .sum"), _VECTORS),
-    "np.divide": "Divide with //, or multiply the other side.",
-    "the attribute .astype": "Leave it out: a comparison counts as 0 or 1.",
-    f"more than {MAX_OPERATIONS} operations": (
-        "A value that is used twice counts twice. np.clip, // and != are two operations; % uses its operands twice."
-    ),
-    "type Quantity": "Pass a plain number, in the unit of the points.",
-    "the number inf": "Leave that limit out, or pass None to np.clip.",
-    "the number nan": "A score of -np.inf hides a pair.",
-    "a condition of Python, such as if, and, min(...)": (
-        "Write np.where for if, np.minimum and np.maximum for min and max, and (a < b) & (b < c) for a < b < c."
-    ),
-    "a function that needs a number, such as math.exp or float": "Use NumPy's functions, such as np.exp.",
-    "an array, which is not a table": f"Pass one number as array.item(). For a number of each token: {TABLE}",
+_VECTOR_FUNCTIONS = ("matmul", "dot", "sum", "norm", "einsum")
+# The advice for a function of NumPy, by its name.
+FOR_FUNCTION = {
+    **{name: f"Write it as in {spelling}." for name, spelling in _SPELLINGS.items()},
+    **dict.fromkeys(_VECTOR_FUNCTIONS, _VECTORS),
+    "divide": "Divide with //, or multiply the other side.",
 }
+# The advice for an attribute that arrays have and symbols lack, by its name.
+FOR_ATTRIBUTE = {"sum": _VECTORS, "astype": "Leave it out: a comparison counts as 0 or 1."}
+FOR_LONG_FORMULA = (
+    "A value that is used twice counts twice. np.clip, // and != are two operations; % uses its operands twice."
+)
+FOR_INFINITY = "Leave that limit out, or pass None to np.clip."
+FOR_NAN = "A score of -np.inf hides a pair."
+FOR_PYTHON_CONDITION = (
+    "Write np.where for if, np.minimum and np.maximum for min and max, and (a < b) & (b < c) for a < b < c."
+)
+FOR_FUNCTION_OF_NUMBERS = "Use NumPy's functions, such as np.exp."
+FOR_ARRAY = f"Pass one number as array.item(). For a number of each token: {TABLE}"
 
 
-def step_advice(found: str) -> str:
-    """Return a sentence on what to write instead of the step ``found``, or ""."""
-    if found.startswith("type ") and found.endswith("Tracer"):
+def constant_advice(kind: type) -> str:
+    """Return what to pass instead of a constant of this type, which ``float`` refuses; "" if nothing is known."""
+    if kind.__name__.endswith("Tracer"):
         return "A traced number has no value: make the call outside jax.jit, or through jax.pure_callback."
-    return _STEPS.get(found, "")
+    if kind.__name__ == "Quantity":
+        return "Pass a plain number, in the unit of the points."
+    return ""
 
 
 def parameter_advice(name: str, argument: str) -> str:
@@ -74,6 +75,7 @@ def parameter_advice(name: str, argument: str) -> str:
 
 def is_indexing(error: BaseException) -> bool:
     """Whether ``error`` comes from an array or a list that was indexed by a symbol."""
+    # Python raises a plain TypeError for a list, so only its message tells this case from others.
     is_of_list = isinstance(error, TypeError) and "indices must be integers" in str(error)
     return isinstance(error, IndexError) or is_of_list or _library_in(error, _ARRAY_LIBRARIES) is not None
 

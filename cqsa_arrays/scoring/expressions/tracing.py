@@ -22,7 +22,16 @@ from .tree import DIFFERENCE, MAX_OPERATIONS, PREDICATES, Node, Table, nodes_of,
 
 
 class Refused(TypeError):
-    """Raised while a function is traced, for what trees cannot express."""
+    """Raised while a function is traced, for what trees cannot express. ``remedy`` says what to write instead."""
+
+    def __init__(self, found: str, remedy: str = "") -> None:
+        super().__init__(found)
+        self.remedy = remedy
+
+
+def _refused_function(name: str) -> Refused:
+    """Return the error for NumPy's function ``name``."""
+    return Refused(f"np.{name}", advice.FOR_FUNCTION.get(name, ""))
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +140,7 @@ class Symbol(Operators):
 
     def __init__(self, node: Node, language: Language) -> None:
         if _operations(node) > MAX_OPERATIONS:
-            raise Refused(f"more than {MAX_OPERATIONS} operations")
+            raise Refused(f"more than {MAX_OPERATIONS} operations", advice.FOR_LONG_FORMULA)
         self.node = node
         self._language = language
 
@@ -146,12 +155,12 @@ class Symbol(Operators):
         node = rule(*nodes) if rule else (name, *nodes)
         operations = {part[0] for part in walk(node) if isinstance(part, tuple)}
         if not operations <= {"table", *self._language.operations}:
-            raise Refused(f"np.{name}")
+            raise _refused_function(name)
         return Symbol(node, self._language)
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Symbol:
         if method != "__call__" or options:
-            raise Refused(f"np.{ufunc.__name__}")
+            raise _refused_function(ufunc.__name__)
         return self._apply(ufunc.__name__, *inputs)
 
     def __array_function__(self, function: Any, _types: Any, arguments: tuple[Any, ...], options: Any) -> Symbol:
@@ -159,7 +168,7 @@ class Symbol(Operators):
             limits = {name.removeprefix("a_"): limit for name, limit in options.items()}
             return self._apply("positive", arguments[0]).clip(*arguments[1:], **limits)
         if function is not np.where or len(arguments) != 3:
-            raise Refused(f"np.{function.__name__}")
+            raise _refused_function(function.__name__)
         return self._apply("where", *arguments)
 
     def clip(self, min: Any = None, max: Any = None) -> Symbol:
@@ -177,13 +186,13 @@ class Symbol(Operators):
         return Symbol(("less", 0.0, entry) if table.is_boolean else entry, self._language)
 
     def __bool__(self) -> bool:
-        raise Refused("a condition of Python, such as if, and, min(...)")
+        raise Refused("a condition of Python, such as if, and, min(...)", advice.FOR_PYTHON_CONDITION)
 
     def __float__(self) -> float:
-        raise Refused("a function that needs a number, such as math.exp or float")
+        raise Refused("a function that needs a number, such as math.exp or float", advice.FOR_FUNCTION_OF_NUMBERS)
 
     def __getattr__(self, name: str) -> Any:
-        raise AttributeError(f"the attribute .{name}")
+        raise AttributeError(f"the attribute .{name}", name=name, obj=self)
 
 
 # A symbol is immutable, like a number: x += y makes a new one.
@@ -214,7 +223,7 @@ def _node_of(given: Any) -> Node:
     if isinstance(given, Symbol):
         return given.node
     if isinstance(given, (np.ndarray, list, tuple)) and np.ndim(given):
-        raise Refused("an array, which is not a table")
+        raise Refused("an array, which is not a table", advice.FOR_ARRAY)
     if getattr(getattr(given, "mask", None), "shape", None) == () and given.mask:
         raise Refused("a masked number")
     constants = _CONSTANTS.get()
@@ -223,11 +232,11 @@ def _node_of(given: Any) -> Node:
     try:
         number = float(given)
     except (TypeError, ValueError, RuntimeError) as error:
-        raise Refused(f"type {type(given).__name__}") from error
+        raise Refused(f"type {type(given).__name__}", advice.constant_advice(type(given))) from error
     if number == -math.inf:  # JSON has no infinities
         return "log", 0.0
     if not math.isfinite(number):
-        raise Refused(f"the number {number}")
+        raise Refused(f"the number {number}", advice.FOR_NAN if math.isnan(number) else advice.FOR_INFINITY)
     return number
 
 
@@ -285,8 +294,17 @@ def _refusal(error: Exception, function: Callable[..., Any], language: Language)
     if not isinstance(error, (TypeError, AttributeError, RecursionError)):
         return None
     found = "recursion" if isinstance(error, RecursionError) else str(error)
-    remedy = f"{advice.step_advice(found)} {language.remedy}".lstrip()
+    remedy = f"{_step_advice(error)} {language.remedy}".lstrip()
     return ArgumentError(language.argument, f"{found}{line}", language.kind, remedy)
+
+
+def _step_advice(error: Exception) -> str:
+    """Return a sentence on what to write instead of the step that has raised ``error``, or ""."""
+    if isinstance(error, Refused):
+        return error.remedy
+    if isinstance(error, AttributeError) and isinstance(error.obj, Symbol):
+        return advice.FOR_ATTRIBUTE.get(str(error.name), "")
+    return ""
 
 
 def trace_condition(function: Callable[..., Any]) -> Node:

@@ -55,8 +55,12 @@ class TiledVariant(Variant):
     warp_groups: bool = False
 
     def __str__(self) -> str:
-        method = "products on tensor cores" if self.tensor else "plain arithmetic"
-        return f"{self.source}, {method}, {self.block_rows} rows x {self.block_keys} columns at once"
+        return f"{self.source}, {self.method}, {self.block_rows} rows x {self.block_keys} columns at once"
+
+    @property
+    def method(self) -> str:
+        """How the kernel computes its products, as plans show it."""
+        return "products on tensor cores" if self.tensor else "plain arithmetic"
 
     @property
     def architecture(self) -> str | None:
