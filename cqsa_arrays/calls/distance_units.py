@@ -26,7 +26,7 @@ def with_checked_units(request: Request) -> Request:
 
     This precedes the cache of small calls and the merging of batch axes, which see only plain arrays.
     """
-    if request.score is None or request.resumes or request.state.has_checked_units:
+    if request.score is None or not request.needs_matching or request.state.has_checked_units:
         return request
     if is_plain(request.q) and is_plain(request.k):
         return request

@@ -65,7 +65,7 @@ def _array_and_layout(request: Request, spec: Input, given: Any) -> tuple[Any, s
     array = arguments.named_array(given, spec.name, layout, request.options)
     if not spec.layouts:
         return array, layout
-    if isinstance(array, MatchedArray) or (request.resumes and isinstance(array, DiskArray)):
+    if isinstance(array, MatchedArray) or (isinstance(array, DiskArray) and not request.needs_matching):
         return array, array.layout
     return array, _layout_of_rank(spec, array)
 
@@ -90,7 +90,7 @@ def _matched_rows(request: Request) -> dict[str, Any]:
 
     This serves reductions without q and k, such as layers. The result is empty if there is nothing to match.
     """
-    if request.resumes:  # the inputs are opened as the job's record describes them
+    if not request.needs_matching:
         return {}
     reduction = request.reduction
     specs = [spec for spec in reduction.inputs if not (spec.scalars or spec.made_by)]
@@ -141,7 +141,7 @@ def _open_sources(request: Request, arrays: Mapping[str, Any], stack: ExitStack)
             source = stack.enter_context(closing(as_source(array, name, layout)))
             sources[name] = _shared(source, sources.values())
             files = part_files(source)
-            if files is not None and sources[name] is source and not request.resumes:
+            if files is not None and sources[name] is source and request.needs_matching:
                 check_part_labels(files.array, name, request.locking)
     return Inputs(**sources)
 
@@ -165,7 +165,9 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     # Find the files of the arrays, and match their dimensions and labels. Those of the mask follow in ``_open_pairs``.
     given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
     given |= {spec.name: request.others.get(spec.name) for spec in reduction.inputs if spec.like_result}
-    matched = given if request.resumes else arguments.matched_arguments(given, request.layout, request.options)
+    matched = given
+    if request.needs_matching:
+        matched = arguments.matched_arguments(given, request.layout, request.options)
     if matched is not given:  # only then can labels have put an input into another order
         positions = _result_positions(request, matched)
         if positions:

@@ -101,6 +101,7 @@ class Request:
     options: Options = DEFAULTS
     moves: bool = False  # an unfinished job may continue on another device
     resumes: bool = False  # continue an existing job; never start a new one
+    inputs_are_matched: bool = False  # an earlier call has matched their dimensions, labels and units
     dry_run: bool = False  # only the plan is wanted
     falls_back: bool = True  # another kernel may take over from one that does not work on a GPU
     keeps_alive: object = None  # plans are cached, so their reductions refer to the caller's objects only weakly
@@ -135,6 +136,11 @@ class Request:
         usual = {name: others.pop(name, None) for name in INPUTS}
         mask_arrays = tuple(others.pop(name) for name in MASKS if name in others)
         return replace(self, **usual, others=others, mask_arrays=mask_arrays)
+
+    @property
+    def needs_matching(self) -> bool:
+        """Whether dimensions, labels and units of the inputs are still to be matched. A job did so when it began."""
+        return not (self.inputs_are_matched or self.resumes)
 
     @property
     def row_array(self) -> Any:

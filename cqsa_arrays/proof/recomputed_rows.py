@@ -99,8 +99,7 @@ def recompute(
     else:
         attention = computation.attention.shifted(rows.start)
     reduction = Verified.of(reduction).of_rows(rows) or reduction  # None if positions do not matter to it
-    # No job is resumed: ``resumes`` makes the call take the inputs as they are, without matching their labels again.
-    request = Request(reduction=reduction, attention=attention, device=device, dtype=dtype, resumes=True)
+    request = Request(reduction=reduction, attention=attention, device=device, dtype=dtype, inputs_are_matched=True)
     results: dict[str, Any] = {}  # of the passes so far, which are inputs of the next
     for planned in planned_passes(request.with_arrays(given), None):
         with prepared(planned.request.with_arrays(results)) as job:
