@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import cupy
 import numpy as np
@@ -28,6 +28,7 @@ from ...kernels.cuda.variant import Variant
 from ...planner import Problem
 from ...planner.buffers import keys_of_block
 from ...planner.sizes import Residency, aligned
+from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...system.cupy_internals import is_out_of_memory, library_errors
 from ...version import __version__
@@ -38,6 +39,19 @@ logger = logging.getLogger("cqsa_arrays")
 _CLEARED: set[object] = set()
 # Computes a probe. Returns what is wrong, or "", and whether the probe is conclusive.
 Trial = Callable[[], tuple[str, bool]]
+
+
+class ProbeSpec(NamedTuple):
+    """What a probe has in common with the call that it precedes. ``bias_dtype`` is None without a bias array."""
+
+    head_dim: int
+    value_dim: int
+    attention: Attention
+    bias_dtype: str | None
+
+    @classmethod
+    def of(cls, problem: Problem) -> ProbeSpec:
+        return cls(problem.head_dim, problem.value_dim, problem.attention, problem.bias_dtype)
 
 
 def checked_kernel(problem: Problem, size: Residency, slots_of: Callable[[str], Sequence[Any]]) -> CudaKernel:
@@ -58,37 +72,37 @@ def checked_kernel(problem: Problem, size: Residency, slots_of: Callable[[str], 
         partial=slots_of("partial states"),
         tiles=slots_of("mask tiles"),
         scores=slots_of("kept scores"),
-        check=partial(require_sound, problem),
+        check=partial(require_sound, ProbeSpec.of(problem)),
         general=problem.general_kernel,
     )
 
 
-def require_sound(problem: Problem, variant: Variant, merged: bool) -> None:
+def require_sound(spec: ProbeSpec, variant: Variant, merged: bool) -> None:
     """Raise GpuKernelError unless ``variant`` passes on the current device; if ``merged``, with the merging kernel."""
     if merged:
-        require_sound(problem, variant, merged=False)
+        require_sound(spec, variant, merged=False)
 
     def trial() -> tuple[str, bool]:
-        dims = problem.head_dim, problem.value_dim
-        probe, expected = make_probe(variant, *dims, problem.attention, problem.bias_dtype, divided=merged)
+        dims = spec.head_dim, spec.value_dim
+        probe, expected = make_probe(variant, *dims, spec.attention, spec.bias_dtype, divided=merged)
         return expected.mismatch(*_compute(probe, variant, merged)), expected.is_conclusive
 
     variants = (variant, merge_variant(variant.element)) if merged else (variant,)
-    require_passed(problem, variants, trial)
+    require_passed(spec, variants, trial)
 
 
-def require_passed(problem: Problem, variants: tuple[Variant, ...], trial: Trial) -> None:
+def require_passed(spec: ProbeSpec, variants: tuple[Variant, ...], trial: Trial) -> None:
     """Raise GpuKernelError unless ``variants`` pass their ``trial`` on the current device, or have passed it before."""
-    cache_key = cupy.cuda.runtime.getDevice(), variants, problem.head_dim, problem.value_dim
+    cache_key = cupy.cuda.runtime.getDevice(), variants, spec.head_dim, spec.value_dim
     # An inconclusive probe clears the kernel only for this score and bias, whose numbers may be the cause.
-    narrow_key = cache_key, problem.attention.score, problem.attention.bias
+    narrow_key = cache_key, spec.attention.score, spec.attention.bias
     if cache_key in _CLEARED or narrow_key in _CLEARED:
         return
-    is_conclusive = _self_test(problem, variants, trial)
+    is_conclusive = _self_test(spec, variants, trial)
     _CLEARED.add(cache_key if is_conclusive else narrow_key)
 
 
-def _self_test(problem: Problem, variants: tuple[Variant, ...], trial: Trial) -> bool:
+def _self_test(spec: ProbeSpec, variants: tuple[Variant, ...], trial: Trial) -> bool:
     """Compute the probe, unless the cache has a verdict. Return whether it is conclusive. Raises GpuKernelError.
 
     The same code serves several dimensions. It has to pass for each, and a failure counts for all.
@@ -96,7 +110,7 @@ def _self_test(problem: Problem, variants: tuple[Variant, ...], trial: Trial) ->
     index = cupy.cuda.runtime.getDevice()
     code = tuple(load(variant, index).digest for variant in variants)
     name = f"the kernel {' with '.join(variant.source for variant in variants)} for {variants[0].element}"
-    if not _run_trial(name, code, (problem.head_dim, problem.value_dim), variants[0].options, trial):
+    if not _run_trial(name, code, (spec.head_dim, spec.value_dim), variants[0].options, trial):
         logger.warning(
             "the self-test of %s is inconclusive: the score is undefined or too sensitive for its random data."
             " Compare some rows of the result with the CPU.", variants[0].source,

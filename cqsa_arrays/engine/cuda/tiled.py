@@ -312,7 +312,7 @@ class TiledKernel(QueuedKernel):
 
 def require_sound(problem: Problem, variant: TiledVariant, attention: Attention) -> None:
     """Raise DeviceError unless ``variant``, which is compiled for ``attention``, passes on the current device."""
-    self_test.require_passed(problem, (variant,), lambda: _trial(problem, variant, attention))
+    self_test.require_passed(self_test.ProbeSpec.of(problem), (variant,), lambda: _trial(problem, variant, attention))
 
 
 def _trial(problem: Problem, variant: TiledVariant, attention: Attention) -> tuple[str, bool]:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...engine.cuda.kernel import DeviceState, QueuedKernel
-from ...engine.cuda.self_test import checked_kernel, require_sound
+from ...engine.cuda.self_test import ProbeSpec, checked_kernel, require_sound
 from ...kernels.cuda.call import Finish
 from ...planner import Problem
 from ...planner.kernel import Part, Slots
@@ -18,7 +18,7 @@ from .workspace import partial_buffer
 def check_ahead(problem: Problem, sizes: Residency) -> None:
     """Load and test the kernels of ``problem`` on the current device. Raises DeviceError."""
     variant = checked_kernel(problem, sizes, lambda _: ()).variant
-    require_sound(problem, variant, merged=bool(partial_buffer(problem, sizes).size_bytes))
+    require_sound(ProbeSpec.of(problem), variant, merged=bool(partial_buffer(problem, sizes).size_bytes))
 
 
 class DeviceAttention(QueuedKernel):

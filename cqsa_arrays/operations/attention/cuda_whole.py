@@ -8,7 +8,7 @@ from typing import Any
 
 import cupy
 
-from ...engine.cuda.self_test import require_sound
+from ...engine.cuda.self_test import ProbeSpec, require_sound
 from ...engine.cuda.whole import keep_until_copied
 from ...kernels.base import KeyBlock
 from ...kernels.cuda.bounds import BOUND_SLOTS, bounded_layers, slot_shape
@@ -94,11 +94,11 @@ class DeviceWhole:
 
     def _kernel_with_workspace(self) -> CudaKernel:
         """Allocate one slot of each kind, which is enough because the launches of a stream follow each other."""
-        problem: Any = self  # the self-test reads the dimensions, the attention and the type of the bias
+        spec = ProbeSpec(self.head_dim, self.value_dim, self.attention, self.bias_dtype)
         return CudaKernel(
             self._dtype, head_dim=self.head_dim, value_dim=self.value_dim, attention=self.attention,
             pairs=self.bias_dtype, rows=self._rows_per_key_head, part_keys=self._part_keys,
-            check=partial(require_sound, problem),
+            check=partial(require_sound, spec),
             bounds=list(cupy.empty((self._bounded_layers, *self._bounds_shape), "i8")) if self._bounded_layers else (),
             numbers=[cupy.empty((1, self._numbers_size), self._real)] if self._numbers_size else (),
             partial=[cupy.empty(self._partial_size, self._real)] if self._partial_size else (),
