@@ -38,11 +38,23 @@ from ..panels import PanelKernel, launches, score_variant
 MAX_ITEM_PRODUCTS = 1 << 34
 
 
+def _uses_row_kernel(
+    dtype: str, shape: tuple[int, int, int, int], attention: Attention, *, is_biased: bool, needs_panels: bool
+) -> bool:
+    """Whether the kernel computes single rows instead of panels of rows. ``shape`` is (rows, D, Dv, keys).
+
+    The two kernels round differently, so plans and whole calls must choose alike.
+    """
+    return not needs_panels and attention.score.is_product and suits(dtype, *shape, is_biased)
+
+
 def by_rows(problem: Problem, needs_panels: bool) -> bool:
-    """Whether the kernel computes single rows instead of panels of rows."""
+    """Whether a plan of ``problem`` uses the row kernel."""
     shape = problem.query_tokens, problem.head_dim, problem.value_dim, problem.key_tokens
-    is_possible = not needs_panels and problem.attention.score.is_product
-    return is_possible and suits(problem.compute_dtype, *shape, score_variant(problem).is_biased)
+    is_biased = score_variant(problem).is_biased
+    return _uses_row_kernel(
+        problem.compute_dtype, shape, problem.attention, is_biased=is_biased, needs_panels=needs_panels
+    )
 
 
 def load_kernel(problem: Problem, needs_panels: bool) -> None:
@@ -232,8 +244,10 @@ class HostWhole:
         bias = inputs.get("bias")
         booleans = inputs.get("mask1")
         variant = variant_of(dtype, attention, head_dim, bias is not None, booleans is not None)
-        allows_single_rows = not self.needs_panels and attention.score.is_product
-        single_rows = allows_single_rows and suits(dtype, rows, head_dim, value_dim, keys, variant.is_biased)
+        single_rows = _uses_row_kernel(
+            dtype, (rows, head_dim, value_dim, keys), attention, is_biased=variant.is_biased,
+            needs_panels=self.needs_panels,
+        )  # fmt: skip
         self_test.require_sound(dtype, single_rows, variant)  # first, because it remembers a failure to compile
         # The queries, their single block of keys and the booleans all begin at token 0.
         launch = Descriptor(q, 0, ((0, k, v),), attention, bias, booleans, 0, single_rows)
