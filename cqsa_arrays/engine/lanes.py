@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 from queue import SimpleQueue
 from typing import NamedTuple
 
@@ -25,7 +23,7 @@ from ..scoring.ranges import Range
 from ..scoring.state_layout import State
 from ..storage.inputs import Inputs
 from ..system.maps import allocate
-from ..system.waits import result_of
+from ..system.ordered import results_in_order
 from .checkpoint import NoCheckpoint
 from .executor import RunReport, run
 from .progress import Progress
@@ -86,7 +84,8 @@ def run_lanes(plan: Plan, inputs: Inputs, results: OutputResults, progress: Prog
         if len(devices) > 1:
             pool = stack.enter_context(ThreadPoolExecutor(len(devices), "cqsa-device"))
             stack.callback(cancelled.set)  # after an error, the other devices stop soon
-            reports = _in_order((pool.submit(run_lane, lane) for lane in range(plan.lanes)), len(devices))
+            futures = (pool.submit(run_lane, lane) for lane in range(plan.lanes))
+            reports = results_in_order(futures, ahead=len(devices))  # no more, because unmerged states may be large
         else:
             reports = map(run_lane, range(plan.lanes))
         total = RunReport(elapsed_s=0.0, flops=0, input_read_bytes=0, state_moved_bytes=0)
@@ -104,14 +103,6 @@ def run_lanes(plan: Plan, inputs: Inputs, results: OutputResults, progress: Prog
         flops=plan.problem.flops,
         input_read_bytes=inputs.bytes_read - bytes_read_before,
     )
-
-
-def _in_order(futures: Iterator[Future[RunReport]], ahead: int) -> Iterator[RunReport]:
-    """Yield the result of each lane in order. Start at most ``ahead`` later lanes meanwhile: states may be large."""
-    started = deque(islice(futures, ahead))
-    while started:
-        started.extend(islice(futures, 1))
-        yield result_of(started.popleft())
 
 
 def _close_all(files: dict[int, StateFile]) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from itertools import count
+from itertools import count, islice
 from typing import TypeVar
 
 from .limits import machine_bytes, processors, room_bytes
@@ -48,21 +48,27 @@ def in_order(
     thread_numbers = count()
     this_thread = threading.local()
 
-    def run(item: Item) -> Result:
+    def run(item: Item) -> tuple[Item, Result]:
         if not hasattr(this_thread, "number"):  # its first item
             this_thread.number = next(thread_numbers)
             host.move_to_processor(this_thread.number)  # Linux may leave new threads on one processor for seconds
-        return compute(item)
+        return item, compute(item)
 
     pool = Pool(threads, "stream")
-    pending: deque[tuple[Item, Future[Result]]] = deque()
     try:
-        for item in items:
-            pending.append((item, pool.submit(run, item)))
-            if len(pending) == 2 * threads:
-                oldest, future = pending.popleft()
-                take(oldest, result_of(future))
-        for item, future in pending:
-            take(item, result_of(future))
+        futures = (pool.submit(run, item) for item in items)
+        for item, result in results_in_order(futures, ahead=2 * threads - 1):
+            take(item, result)
     finally:
         pool.close(cancel=True)
+
+
+def results_in_order(futures: Iterator[Future[Result]], ahead: int) -> Iterator[Result]:
+    """Yield the result of each future in order, while at most ``ahead`` later ones have been started.
+
+    ``futures`` must be lazy: taking a future from it starts the work.
+    """
+    started = deque(islice(futures, ahead))
+    while started:
+        started.extend(islice(futures, 1))
+        yield result_of(started.popleft())
