@@ -151,7 +151,10 @@ def describe_result(checked: Pass) -> Result:
 
     # The output can hold the states if it is on the device that computes, and has the type of the arithmetic.
     on_device = gpu_of_results(checked) is not None
-    accumulated_targets = (*targets[:1], *targets[len(fields.of_rows) :])  # the first, and those along the columns
+    # ``targets`` has the outputs along the rows, then those along the columns. Kernels would accumulate in the first
+    # output along the rows, and in every output along the columns.
+    column_targets = targets[len(fields.of_rows) :]
+    accumulated_targets = (*targets[:1], *column_targets)
     holds_states = (
         request.reduction.accumulates_in_output
         and (on_device or not checked.gpus)

@@ -167,9 +167,10 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
     for checked in passes:
         if checked.gpus != gpus:  # all passes must be on one device
             return None
-        inputs = _input_keys(checked, sources)
+        inputs = _input_keys(checked)
         if inputs is None:
             return None
+        sources |= _given_sources(checked, inputs)
         kernel = _kernel(checked, threads)
         if kernel is None:
             return None
@@ -231,33 +232,34 @@ def _has_foreign_array(request: Request) -> bool:
     return not all(is_cupy(getattr(array, "array", array)) for array in given)
 
 
-def _input_keys(checked: Pass, sources: dict[InputKey, TokenSource]) -> dict[str, InputKey] | None:
-    """Return an ``InputKey`` for each input that the kernel reads; None if the pass must be streamed.
-
-    The inputs that the caller has given are added to ``sources``.
-    """
+def _input_keys(checked: Pass) -> dict[str, InputKey] | None:
+    """Return the ``InputKey`` of each input that the kernel reads; None if the pass needs the executor."""
     device_index = checked.gpus[0].index if checked.gpus else None
-    # The executor serves results that leave the GPU, and masks that the host computes tile by tile.
+    # Only the executor copies results from the GPU, and sends it masks that the host computes tile by tile.
     if checked.gpus and (gpu_of_results(checked) != device_index or is_computed(checked.attention.mask)):
         return None
     dtype = _compute_dtype(checked)
     keys: dict[str, InputKey] = {}
-    copied_elements = 0
+    copied: list[TokenSource] = []
     for name, source in checked.inputs.named.items():
+        is_read_by_kernel = checked.request.reduction.axis_of(name) is not None
         if _is_read_in_place(source, device_index, dtype):
             # A ``Pending`` input is the result of an earlier pass, which stores it under the name of its output.
-            key = InputKey(source.name if type(source) is Pending else name)
-        elif checked.request.reduction.axis_of(name) is None:  # the kernel does not read it
-            continue
-        else:
-            copied_elements += math.prod(source.shape)
-            if not _can_copy(source, device_index) or copied_elements > MAX_COPIED_ELEMENTS:
-                return None
-            key = InputKey(name, source.shape, source.dtype)
-        keys[name] = key
-        if type(source) is not Pending:
-            sources[key] = source
+            keys[name] = InputKey(source.name if type(source) is Pending else name)
+        elif is_read_by_kernel:
+            keys[name] = InputKey(name, source.shape, source.dtype)
+            copied.append(source)
+    if not all(_can_copy(source, device_index) for source in copied):
+        return None
+    if sum(math.prod(source.shape) for source in copied) > MAX_COPIED_ELEMENTS:
+        return None
     return keys
+
+
+def _given_sources(checked: Pass, keys: Mapping[str, InputKey]) -> dict[InputKey, TokenSource]:
+    """Return the source for each of the ``keys`` whose input comes from the caller, not from an earlier pass."""
+    sources = checked.inputs.named
+    return {key: sources[name] for name, key in keys.items() if type(sources[name]) is not Pending}
 
 
 def _is_read_in_place(source: TokenSource, device_index: int | None, dtype: np.dtype) -> bool:

@@ -21,6 +21,7 @@ from ..planner.symmetry import SYMMETRIC
 from ..scoring.attention import Attention
 from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
+from ..storage.inputs import Inputs
 from ..system.errors import ArgumentError
 from ..system.tables import html_of_text
 from ..system.units import counted
@@ -124,32 +125,63 @@ def _check_place(
 
     A place is a range of rows of one group of heads that have all seen the same keys.
     """
-    problem = sampler.job.plan.problem
-    job_record = sampler.saved.fact
-    # A job that has sorted its points counts rows and keys in that order.
-    inputs = exact_sources(problem.order.inputs if problem.order else sampler.job.inputs)
-    attention = _attention_of(problem, place)
-    has_used_only_cpus = job_record.device == "cpu" and not job_record.moves  # moves to another device
-    takes_long = len(rows) * _keys_seen(place) >= LONG_PAIRS
-    with closing(ShareBar("verify", progress and takes_long)) as bar:
-        reference = reference_rows(
-            inputs.q, inputs.k, inputs.v, rows, attention=attention, bias=inputs.bias, masks=inputs.masks,
-            only=(place.group, place.keys), arithmetic=problem.compute_dtype, progress=bar.reach,
-            gpu_weights=None if has_used_only_cpus else inputs.q.dtype.name,
-            loops=NUMBA not in job_record.arithmetic.split(),  # the Numba loops must not check themselves
-        )  # fmt: skip
-    # Symmetric mode flushes small weights by the score of a row's own key, even if the state has not seen that key.
-    if SYMMETRIC in job_record.arithmetic and not place.finished:
+    reference = _reference_at(sampler, place, rows, progress)
+    is_symmetric = SYMMETRIC in sampler.saved.fact.arithmetic.split()
+    if is_symmetric and not place.finished:
+        # This mode flushes a weight to 0 if it is tiny beside that of the row's own key, even if the state has not seen
+        # that key yet. The finished row will be exact, but the state need not be.
         out, lse = _without_flushing(out, lse, reference, _keys_seen(place))
-        if reference.infinities is not None:  # weights are relative to that of the row's own key, which is 1
-            log_factors = np.minimum(finite(reference.lse), 0.0)
-            reference = replace(reference, infinities=reference.infinities.scaled(log_factors))
-    # The dtype of a state is that of the arithmetic.
-    dtype = tolerance_dtype(out.dtype, inputs.q.dtype, ANY_DEVICE)
+        reference = _relative_to_own_key(reference)
+    # ``out`` has the dtype of the output if the rows are finished, and else that of the arithmetic.
+    q_dtype = _inputs_of(sampler).q.dtype
+    dtype = tolerance_dtype(out.dtype, q_dtype, ANY_DEVICE)
     return compare_rows(
         out.astype("f8"), lse.astype("f8"), reference, dtype, tolerance=tolerance, stored=out.dtype,
-        has_float16_weights=inputs.q.dtype == np.float16 and not has_used_only_cpus,
+        has_float16_weights=q_dtype == np.float16 and _may_have_used_gpu(sampler),
     )  # fmt: skip
+
+
+def _reference_at(sampler: LaneSampler, place: Place, rows: np.ndarray, progress: bool) -> ReferenceRows:
+    """Compute ``rows`` in float64, over the keys that ``place`` has seen."""
+    problem = sampler.job.plan.problem
+    inputs = _inputs_of(sampler)
+    job_used_numba = NUMBA in sampler.saved.fact.arithmetic.split()
+    takes_long = len(rows) * _keys_seen(place) >= LONG_PAIRS
+    with closing(ShareBar("verify", progress and takes_long)) as bar:
+        return reference_rows(
+            inputs.q,
+            inputs.k,
+            inputs.v,
+            rows,
+            attention=_attention_of(problem, place),
+            bias=inputs.bias,
+            masks=inputs.masks,
+            only=(place.group, place.keys),
+            arithmetic=problem.compute_dtype,
+            progress=bar.reach,
+            gpu_weights=inputs.q.dtype.name if _may_have_used_gpu(sampler) else None,
+            loops=not job_used_numba,  # the Numba loops must not check themselves
+        )
+
+
+def _inputs_of(sampler: LaneSampler) -> Inputs:
+    """Return the inputs in the order in which the job counts rows and keys. That is sorted if it has sorted points."""
+    order = sampler.job.plan.problem.order
+    return exact_sources(order.inputs if order else sampler.job.inputs)
+
+
+def _may_have_used_gpu(sampler: LaneSampler) -> bool:
+    """Whether the job runs on a GPU, or has been moved from another device."""
+    record = sampler.saved.fact
+    return record.device != "cpu" or record.moves > 0
+
+
+def _relative_to_own_key(reference: ReferenceRows) -> ReferenceRows:
+    """Scale the weights of infinite values as symmetric mode does: relative to a weight of 1 for the row's own key."""
+    if reference.infinities is None:
+        return reference
+    log_factors = np.minimum(finite(reference.lse), 0.0)
+    return replace(reference, infinities=reference.infinities.scaled(log_factors))
 
 
 def _keys_seen(place: Place) -> int:

@@ -168,18 +168,29 @@ class Sorting:
         return sources
 
     def _sorted_file(self, source: TokenSource, order: np.ndarray) -> ScratchFile:
-        """Return a file that begins with the ``sorted_copy``."""
-        _, all_heads, tokens, dim = source.shape
-        row_bytes = dim * source.dtype.itemsize
-        room_bytes = max(self.spare_bytes // 2, self.resources.slice_bytes)  # the other half is for chunks of a file
+        """Return a scratch file with the bytes of ``sorted_copy(source, order)``, without holding them in memory."""
         file = ScratchFile(self.scratch)
         for batch, heads in stored_together(source):
-            offset = (batch * all_heads + heads.start) * tokens * row_bytes
-            blocks = _blocks(source, batch, heads, order, self.resources, self.spare_bytes // 2)
-            for places, vectors in permuted(blocks, len(heads) * tokens, row_bytes, room_bytes, file, offset):
-                file.write(vectors, offset + places.start * row_bytes)
-            del vectors  # before the buffer of the next heads is allocated
+            self._write_sorted_heads(file, source, order, batch, heads)
         return file
+
+    def _write_sorted_heads(
+        self, file: ScratchFile, source: TokenSource, order: np.ndarray, batch: int, heads: Range
+    ) -> None:
+        """Write the sorted vectors of some ``heads`` to their part of ``file``.
+
+        If they do not fit in memory, ``permuted`` first uses the file from there on as its own scratch space. The heads
+        must therefore be written in ascending order.
+        """
+        _, head_count, tokens, dim = source.shape
+        row_bytes = dim * source.dtype.itemsize
+        start_byte = (batch * head_count + heads.start) * tokens * row_bytes
+        # Half of the spare memory is for reading the source, and half for the rows that are being put in order.
+        reading_bytes = self.spare_bytes // 2
+        ordering_bytes = max(self.spare_bytes // 2, self.resources.slice_bytes)
+        unsorted = _blocks(source, batch, heads, order, self.resources, reading_bytes)
+        for rows, vectors in permuted(unsorted, len(heads) * tokens, row_bytes, ordering_bytes, file, start_byte):
+            file.write(vectors, start_byte + rows.start * row_bytes)
 
 
 def _as_source(array: np.ndarray, name: str) -> TokenSource:

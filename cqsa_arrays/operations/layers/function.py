@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
@@ -288,16 +288,28 @@ def _check_integers(name: str, rows: Any, dtype: str) -> None:
 
 
 def _integer_dtype(request: Request, out: Any, result: np.ndarray) -> str | None:
-    """Return the type of results that are integers or booleans; None if they are floats, or are wanted as floats."""
-    wanted = request.dtype if out is None else getattr(out, "dtype", "")
-    if wanted is None:
-        if result.dtype == np.bool_ and not _continues_int64(request):
-            return "bool"
-        return None if result.dtype.name in FLOATS else "int64"
-    name = ""
-    with suppress(TypeError, ValueError, SyntaxError):  # an invalid dtype is reported with the other arguments
-        name = np.dtype(wanted).name
-    return name if name in (*INTEGERS, "bool") and result.dtype.name not in FLOATS else None
+    """Return the integer or boolean dtype of the output; None if the output has floats.
+
+    ``result`` is that of the trial. The caller chooses a dtype with the array ``out``, or else with ``request.dtype``.
+    """
+    if result.dtype.name in FLOATS:
+        return None
+    if out is not None:
+        return _integer_name(getattr(out, "dtype", ""))
+    if request.dtype is not None:
+        return _integer_name(request.dtype)
+    if result.dtype == np.bool_ and not _continues_int64(request):
+        return "bool"
+    return "int64"
+
+
+def _integer_name(dtype: Any) -> str | None:
+    """Return the name of an integer or boolean ``dtype``; None for anything else."""
+    try:
+        name = np.dtype(dtype).name
+    except (TypeError, ValueError, SyntaxError):  # an invalid dtype is reported with the other arguments
+        return None
+    return name if name in (*INTEGERS, "bool") else None
 
 
 def _continues_int64(request: Request) -> bool:
