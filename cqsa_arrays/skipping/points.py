@@ -11,7 +11,6 @@ from typing import Any, NamedTuple, Self, cast
 
 import numpy as np
 
-from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import FIRST_ARRAY, Condition
 from ..scoring.scores.score import Distance
 from ..system.lazy import lazy_attribute
@@ -25,13 +24,13 @@ from .findings import Findings
 from .first_pass import RESERVED_SHARE, FirstPass, pair_flops
 from .floors import Floors
 from .heads import HeadClouds, array_of, largest_square, sorted_head, stored_head
-from .hidden_windows import NO_WINDOW, HiddenWindow, hidden_window
 from .near_masks import near_mask, sorted_intervals
 from .order import Order
 from .permutation import PLACE_BYTES
 from .reading import MIN_SLICE_BYTES, Head, read_block
 from .sample import Sample
 from .search import PROBES, HeadSearch
+from .sortable_mask import SortableMask
 from .sorting import MAX_TOKENS, Sorting
 from .verdict import SORTED, STORED, VERSION, Verdict
 
@@ -108,7 +107,7 @@ class PointPass(FirstPass):
         super().check_shapes()
         if not np.isfinite(self._factors).all():
             raise NoSkipping("the bandwidth is so small that its inverse overflows")
-        if not self._is_separable:
+        if not self._mask.is_separable:
             self._require_few_layers()
 
     def _check_sample(self) -> None:
@@ -128,7 +127,7 @@ class PointPass(FirstPass):
             return False
 
         def far_share(sample: Sample, head: Head) -> float:
-            hidden_keys = self._leaves_one_out(head) + self._hidden_window(head).width  # they may be the nearest
+            hidden_keys = self._mask.leaves_one_out(head) + self._mask.window(head).width  # they may be the nearest
             return sample.far_share_by_scan(head, self.relevance.rank + hidden_keys)
 
         return self._has_far_pairs(far_share)
@@ -296,56 +295,17 @@ class PointPass(FirstPass):
         )
 
     @lazy_attribute
-    def _row_dependent_masks(self) -> dict[Mask, bool]:
-        """The heads' masks whose rows differ in their keys. Each maps to whether it hides only the row's own key."""
-        distinct = {self.visibility.intervals.of(*head) for head in self.queries.heads}
-        return {mask: self.visibility.hides_only_own(mask) for mask in distinct if self.visibility.hidden_pairs(mask)}
-
-    def _leaves_one_out(self, head: Head) -> bool:
-        """Whether the sorted mask of a ``head`` hides each row's own key."""
-        if self._hidden_windows:
-            return False
-        return self._row_dependent_masks.get(self.visibility.intervals.of(*head), False)
-
-    @property
-    def _mask_can_be_sorted(self) -> bool:
-        """Whether intervals can describe the mask in sorted order."""
-        return self._is_separable and (self._sorting.is_square or not self._row_dependent_masks)
-
-    @lazy_attribute
-    def _hidden_windows(self) -> dict[Mask, HiddenWindow]:
-        """The window that each row-dependent mask hides, if the points can be sorted only because the kernel hides it.
-
-        Only ``top_k`` on the CPU can, because it knows the caller's indices.
-        """
-        if self._mask_can_be_sorted or not self.may_sort or self.relevance.bits is not None:
-            return {}
-        windows = {}
-        for mask in self._row_dependent_masks:
-            window = hidden_window(self.visibility, mask)
-            if window is None:
-                return {}
-            windows[mask] = window
-        return windows
-
-    def _hidden_window(self, head: Head) -> HiddenWindow:
-        return self._hidden_windows.get(self.visibility.intervals.of(*head), NO_WINDOW)
-
-    @property
-    def _widest_window(self) -> int:
-        return max((window.width for window in self._hidden_windows.values()), default=0)
-
-    @property
-    def _is_separable(self) -> bool:
-        """Whether the mask only selects queries and keys, and perhaps hides the diagonal."""
-        return all(self._row_dependent_masks.values())
+    def _mask(self) -> SortableMask:
+        # Only the CPU kernel of ``top_k`` can hide windows, because it knows the caller's indices.
+        kernel_hides_windows = self.may_sort and self.relevance.bits is None
+        return SortableMask(self.visibility, self.queries.heads, self._sorting.is_square, kernel_hides_windows)
 
     @lazy_attribute
     def _why_unsorted(self) -> str | None:
         """The reason why the points must keep their stored order; None if they can be sorted."""
         if not self.may_sort:
             return "this kernel needs it"
-        if not (self._mask_can_be_sorted or self._hidden_windows):
+        if not self._mask.allows_sorting:
             return "the mask depends on it"
         if max(self.queries.tokens, self.keys.tokens) > MAX_TOKENS:
             return "they are too many to sort"
@@ -362,7 +322,7 @@ class PointPass(FirstPass):
         query_heads = self.queries.points.shape[1]
         if not has_key_outputs and not sorting.needs_booleans and nan_has_no_weight(self._score, query_heads):
             # Among equal scores, top_k returns the first keys. The query's own key or window may be among them.
-            keys_for_nan = self.relevance.rank + max(1, self._widest_window)
+            keys_for_nan = self.relevance.rank + max(1, self._mask.widest_window)
         return Arranger(
             self.queries, self.keys, self.visibility, sorting.is_square, keys_for_nan, self._factors, self.resources,
             sorting.spare_bytes,
@@ -374,8 +334,8 @@ class PointPass(FirstPass):
             return Arranged((), None)
         orders = [arrangement.order for arrangement in arrangements]
         order = self._sorting.run(orders, self.outputs)
-        if self._hidden_windows:
-            windows = np.array([self._hidden_window(head) for head in self.queries.heads], np.int32)
+        if self._mask.has_windows:
+            windows = np.array([self._mask.window(head) for head in self.queries.heads], np.int32)
             order = replace(order, hidden_windows=windows.reshape(*self.queries.points.shape[:2], 2))
         return Arranged(arrangements, order)
 
@@ -419,7 +379,7 @@ class PointPass(FirstPass):
         of_keys = arranged.arrangements[-1]
         return sorted_head(
             arranged.order.inputs, of_queries, of_keys, head, self.keys.dtype,
-            sees_own=not self._leaves_one_out(head), window=self._hidden_window(head),
+            sees_own=not self._mask.leaves_one_out(head), window=self._mask.window(head),
         )  # fmt: skip
 
     def _runs_of_head(self, clouds: HeadClouds, settings: Settings, head: Head, max_runs: int) -> np.ndarray | None:
@@ -480,7 +440,7 @@ class PointPass(FirstPass):
         The number of near keys doubles with each coordinate. The result must not depend on the device, because a job
         may continue on another one.
         """
-        hidden_keys = self._widest_window if settings.sorts else 0  # they may be the nearest, and no search drops them
+        hidden_keys = self._mask.widest_window if settings.sorts else 0  # they may be the nearest, and no search drops them
         base_keys = max(COSTLY_KEYS, COSTLY_KEYS_PER_RANK * self.relevance.rank, hidden_keys)
         keys = base_keys * 2.0 ** min(len(self._factors), 64)
         return keys * settings.leaf / CPU_LEAF
@@ -494,7 +454,7 @@ class PointPass(FirstPass):
         visible = self.visibility.intervals
         if arranged.order is not None:
             of_queries, of_keys = arranged.arrangements[0], arranged.arrangements[-1]  # they may be the same
-            visible = sorted_intervals(of_queries, of_keys, self._leaves_one_out)
+            visible = sorted_intervals(of_queries, of_keys, self._mask.leaves_one_out)
         live = near_mask(runs, visible, self.queries.points.shape[1])
         if not self._is_usable(live):
             return None

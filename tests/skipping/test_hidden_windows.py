@@ -8,7 +8,7 @@ from support.cases.skipping_cases import FORMULAS, cloud, log_weights, skipped
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.proof.partial import verify_partial
-from cqsa_arrays.skipping import hidden_windows, points
+from cqsa_arrays.skipping import hidden_windows, sortable_mask
 
 SCORE = cqsa.laplacian(1)
 THEILER = ~cqsa.window(50, 50)
@@ -116,7 +116,7 @@ def test_a_stopped_job_continues_in_its_order(verdicts, monkeypatch, tmp_path, m
     options = Options(durable=True, lanes=3, max_time_s=1e-9)
     with monkeypatch.context() as patch:
         if method == "stored":  # as release 0.4.0 began such jobs
-            patch.setattr(points, "hidden_window", lambda *_: None)
+            patch.setattr(sortable_mask, "hidden_window", lambda *_: None)
         with pytest.raises(cqsa.JobStopped):
             cqsa.top_k("x.h5:/x", "x.h5:/x", 3, score=SCORE, mask=THEILER, out="out.h5", options=options)
     assert skipped(verdicts, method)
