@@ -29,8 +29,9 @@ from .boxes import Level, Tree, boxes_of
 from .clouds import ORDINARY, Cloud, SortedCloud, Tokens
 from .first_pass import FirstPass
 from .heads import array_of
+from .near_keys import Settings
 from .near_masks import near_mask
-from .points import PointPass, Settings
+from .points import PointPass
 from .reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read_block
 from .verdict import WINDOW, Verdict
 from .window import UNBOUNDED, WindowPass, blocks_of

@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, Self, cast
+from typing import Any, Self, cast
 
 import numpy as np
 
@@ -15,24 +15,23 @@ from ..scoring.masking.condition import FIRST_ARRAY, Condition
 from ..scoring.scores.score import Distance
 from ..system.lazy import lazy_attribute
 from ..system.units import format_bytes
-from .arrangement import CELL, Arrangement, Arranger
+from .arrangement import Arrangement, Arranger
 from .boxes import MAX_NODES, Tree
-from .clouds import SortedCloud
-from .decay import Rounding, decay_of, nan_has_no_weight
+from .decay import nan_has_no_weight
 from .errors import NoSkipping
 from .findings import Findings
 from .first_pass import RESERVED_SHARE, FirstPass, pair_flops
-from .floors import Floors
-from .heads import HeadClouds, array_of, largest_square, sorted_head, stored_head
+from .heads import array_of
+from .near_keys import Arranged, NearKeySearch, Settings, first_leaf, max_leaf
 from .near_masks import near_mask, sorted_intervals
 from .order import Order
 from .permutation import PLACE_BYTES
 from .reading import MIN_SLICE_BYTES, Head, read_block
 from .sample import Sample
-from .search import PROBES, HeadSearch
+from .search import PROBES
 from .sortable_mask import SortableMask
 from .sorting import MAX_TOKENS, Sorting
-from .verdict import SORTED, STORED, VERSION, Verdict
+from .verdict import VERSION, Verdict
 
 # Memory of a run of keys: two pieces of a table at most, and the arrays from which they are made.
 RUN_BYTES = 224
@@ -45,63 +44,15 @@ MIN_FAR_SHARE = 0.5
 MIN_HEAD_SHARE = 0.25
 # The sample is cautious if all pairs take less time than this many passes: a useless one would add more than a fifth.
 CAUTIOUS_PASSES = 2
-# The queries in a leaf, which share one search: a panel of the CPU kernel, or a part of a GPU's launch.
-CPU_LEAF = 48
-GPU_LEAF = 384
-# Leaves grow if a head would have more of them than this.
-MAX_LEAVES = 1 << 19
 # The overhead of a run for each of its rows, in operations.
 RUN_FLOPS = 7000
-# These set how many keys make a leaf worth a second search; see ``PointPass._costly_keys``.
-COSTLY_KEYS = 512
-COSTLY_KEYS_PER_RANK = 16
 # At least this much of the budget is left to the plan.
 MIN_PLAN_BYTES = 7 << 19
 NO_LIMIT = 2**62
 
 
-class Settings(NamedTuple):
-    """The choices that determine a search. A job's record stores them.
-
-    ``sorts``: the points are sorted in space. ``leaf``: the number of queries that share a search. ``probes``: a query
-    finds its floor by measuring single keys, not boxes.
-    """
-
-    sorts: bool
-    leaf: int
-    probes: bool
-
-    @classmethod
-    def from_record(cls, stored: Mapping[str, Any]) -> Settings | None:
-        leaf, *probes = stored["parameters"]
-        is_known = (stored.get("method"), *probes) in ((SORTED, PROBES), (SORTED,), (STORED,))
-        if not (is_known and 0 < leaf // CPU_LEAF <= MAX_TOKENS):
-            return None
-        return cls(stored["method"] == SORTED, leaf, bool(probes))
-
-    @property
-    def method(self) -> str:
-        return SORTED if self.sorts else STORED
-
-    @property
-    def parameters(self) -> tuple[int, ...]:
-        return (self.leaf, PROBES) if self.probes else (self.leaf,)
-
-    @property
-    def cell(self) -> int:
-        """The keys in a leaf of the tree."""
-        return max(CELL, self.leaf // 8)
-
-
-class Arranged(NamedTuple):
-    """The ``arrangements`` of the tokens and the ``order`` with the sorted inputs; ``((), None)`` in stored order."""
-
-    arrangements: tuple[Arrangement, ...]
-    order: Order | None
-
-
 class PointPass(FirstPass):
-    """Searches a tree of boxes. Its stored parameters are the size of a leaf, then ``PROBES`` if it probes keys."""
+    """Decides whether and how to search for near keys within the budget. A job stores its ``Settings``."""
 
     def check_shapes(self) -> None:
         super().check_shapes()
@@ -193,10 +144,9 @@ class PointPass(FirstPass):
         return total_bytes
 
     def _decide(self) -> Verdict:
-        leaf = GPU_LEAF if self.on_gpu else CPU_LEAF
-        if self.expected_runs > 1 and not self.on_gpu and self.keys.dtype == "float64":
-            leaf //= 2  # a longer search for fewer pairs; the panels of float64 have half the rows
-        leaf <<= (self.queries.tokens // (leaf * MAX_LEAVES)).bit_length()
+        # For a plan that runs many times, a longer search for fewer pairs pays. Panels of float64 have half the rows.
+        is_halved = self.expected_runs > 1 and not self.on_gpu and self.keys.dtype == "float64"
+        leaf = first_leaf(self.queries.tokens, on_gpu=self.on_gpu, is_halved=is_halved)
         search = self._with_shared_points
         sorts = not search._why_unsorted
         min_slice_tokens = max(MAX_NODES, MIN_SLICE_BYTES // self.keys.point_bytes)
@@ -209,8 +159,7 @@ class PointPass(FirstPass):
         if not settings.sorts:
             self._require_few_layers()
         arranged = self._sort_inputs(self._arrange() if settings.sorts else ())
-        max_leaf = max(CPU_LEAF, GPU_LEAF, min(self.queries.tokens, self.keys.tokens))
-        while settings.leaf <= max_leaf:
+        while settings.leaf <= max_leaf(self.queries.tokens, self.keys.tokens):
             runs = self._runs(arranged, settings, self._max_runs(arranged, settings))
             if runs is not None:
                 verdict = self._verdict(arranged, settings, runs)
@@ -361,66 +310,17 @@ class PointPass(FirstPass):
 
     def _runs(self, arranged: Arranged, settings: Settings, max_runs: int) -> tuple[np.ndarray, ...] | None:
         """Return the runs of each query head; None if they are more than ``max_runs``."""
-        of_heads = []
-        for head in self.queries.heads:
-            if max_runs < self.queries.tokens // settings.leaf:  # each leaf has at least one run
-                return None
-            runs = self._runs_of_head(self._clouds(arranged, head), settings, head, max_runs)
-            if runs is None:
-                return None
-            of_heads.append(runs.astype(np.int64, copy=False))
-            max_runs -= runs.shape[1]
-        return tuple(of_heads)
-
-    def _clouds(self, arranged: Arranged, head: Head) -> HeadClouds:
-        if arranged.order is None:
-            return stored_head(self.queries, self.keys, self.visibility, head, self.resources)
-        of_queries = arranged.arrangements[0]
-        of_keys = arranged.arrangements[-1]
-        return sorted_head(
-            arranged.order.inputs, of_queries, of_keys, head, self.keys.dtype,
-            sees_own=not self._mask.leaves_one_out(head), window=self._mask.window(head),
-        )  # fmt: skip
-
-    def _runs_of_head(self, clouds: HeadClouds, settings: Settings, head: Head, max_runs: int) -> np.ndarray | None:
-        """Build the tree of one head and search it. Return the runs (3, n); None if they exceed ``max_runs``.
-
-        A run is the first row of a leaf, the first key, and the key after the last. ``Floors`` bounds the ``rank``-th
-        best score of each query from below. The search drops the keys whose scores are a ``gap`` below that floor.
-        """
-        _, head_number = head
-        if not clouds.keys.tokens:
-            return np.zeros((3, 1), np.int64)  # one empty run for all rows
-        tree = Tree(clouds.keys, settings.cell, self._factors, self.resources)
-        rounding = Rounding.of(len(self._factors), self.keys.dtype)
-        limit = np.inf
-        if self._score.formula is not None:  # a formula is bounded only up to the largest distance that occurs
-            limit = float(rounding.raised(largest_square(clouds.queries, tree, self._factors, self.resources)))
-        rank = self.relevance.rank
-        # If a row sees all keys but its own, one of the keys that it finds may be that hidden one.
-        if clouds.layers is None and clouds.hidden is None and not clouds.sees_own:
-            rank += 1
-        floors = Floors(
-            tree=tree,
-            decay=decay_of(self._score, head_number, limit, rounding),
-            rank=rank,
-            layers=clouds.layers,
-            keys=cast(SortedCloud, clouds.keys).points if settings.probes else None,
-            weights=clouds.keys.weights,
-            resources=self.resources,
-            hidden=clouds.hidden,
-        )
-        return HeadSearch(
-            queries=clouds.queries,
-            floors=floors,
-            gap=self._gap(head),
-            leaf=settings.leaf,
-            costly_keys=self._costly_keys(settings),
-            run_keys=self._run_keys,
-            borders=clouds.borders,
-            is_square=self._sorting.is_square,
-            sees_own=clouds.sees_own,
+        return NearKeySearch(
+            queries=self.queries,
+            keys=self.keys,
+            mask=self._mask,
+            score=self._score,
             factors=self._factors,
+            rank=self.relevance.rank,
+            gap_of=self._gap,
+            run_keys=self._run_keys,
+            arranged=arranged,
+            settings=settings,
             resources=self.resources,
         ).runs(max_runs)
 
@@ -433,17 +333,6 @@ class PointPass(FirstPass):
         assert verdict.findings is not None
         leaf = verdict.parameters[0]
         return self._run_keys * leaf * sum(runs.shape[1] for runs in verdict.findings.runs)
-
-    def _costly_keys(self, settings: Settings) -> float:
-        """Return how many keys of a leaf take as long as a closer search.
-
-        The number of near keys doubles with each coordinate. The result must not depend on the device, because a job
-        may continue on another one.
-        """
-        hidden_keys = self._mask.widest_window if settings.sorts else 0  # they may be the nearest, and no search drops them
-        base_keys = max(COSTLY_KEYS, COSTLY_KEYS_PER_RANK * self.relevance.rank, hidden_keys)
-        keys = base_keys * 2.0 ** min(len(self._factors), 64)
-        return keys * settings.leaf / CPU_LEAF
 
     def _verdict(self, arranged: Arranged, settings: Settings, runs: Sequence[np.ndarray]) -> Verdict | None:
         """Return the verdict in which each leaf sees its ``runs``; None if its mask cannot be used.

@@ -9,7 +9,7 @@ from support.cases.gpu_cases import sized
 from support.cases.skipping_cases import cloud, skipped, verdicts  # noqa: F401
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.skipping import points, window
+from cqsa_arrays.skipping import near_keys, window
 
 TOKENS = sized(20_000, 500)
 X = cloud("uniform", np.random.default_rng(0), TOKENS, 2) * np.float32([1, 0.05])
@@ -44,7 +44,7 @@ CALLS = {
 def test_skipping_changes_no_result(gpu, verdicts, monkeypatch, name):  # noqa: F811
     import cupy
 
-    monkeypatch.setattr(points, "GPU_LEAF", sized(points.GPU_LEAF, 96))
+    monkeypatch.setattr(near_keys, "GPU_LEAF", sized(near_keys.GPU_LEAF, 96))
     monkeypatch.setattr(window, "MIN_BLOCK_TOKENS", sized(window.MIN_BLOCK_TOKENS, 50))
     function, arrays, keywords, method, passes = CALLS[name]
     results = function(*map(cupy.asarray, arrays), **keywords)
@@ -56,7 +56,7 @@ def test_skipping_changes_no_result(gpu, verdicts, monkeypatch, name):  # noqa: 
 
 @pytest.mark.parametrize("name", ["regression", "neighbours", "alibi, column sums"])
 def test_a_stopped_job_of_files_ends_with_the_same_bits(gpu, verdicts, monkeypatch, tmp_path, name):  # noqa: F811
-    monkeypatch.setattr(points, "GPU_LEAF", sized(points.GPU_LEAF, 96))
+    monkeypatch.setattr(near_keys, "GPU_LEAF", sized(near_keys.GPU_LEAF, 96))
     monkeypatch.chdir(tmp_path)
     function, arrays, keywords, method, passes = CALLS[name]
     with h5py.File("x.h5", "w") as file:

@@ -12,7 +12,7 @@ from cqsa_arrays.scoring.expressions.tracing import trace
 from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
-from cqsa_arrays.skipping import boxes, first_pass, points, search, window
+from cqsa_arrays.skipping import boxes, first_pass, near_keys, points, search, window
 from cqsa_arrays.skipping.first_verdicts import pass_for
 from cqsa_arrays.skipping.reading import Resources, Side
 from cqsa_arrays.skipping.verdict import NORMALIZER, WEIGHTS, Relevance
@@ -27,8 +27,8 @@ RELEVANCES = WEIGHTS, NORMALIZER, Relevance(None), Relevance(None, 12), Relevanc
 def keep_every_mask(monkeypatch):
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
     monkeypatch.setattr(window, "MAX_LIVE_SHARE", 1)
-    monkeypatch.setattr(points, "CPU_LEAF", 24)  # tighter bounds show more faults
-    monkeypatch.setattr(points, "COSTLY_KEYS", 100)
+    monkeypatch.setattr(near_keys, "CPU_LEAF", 24)  # tighter bounds show more faults
+    monkeypatch.setattr(near_keys, "COSTLY_KEYS", 100)
     monkeypatch.setattr(points, "RUN_FLOPS", 0)
 
 

@@ -12,7 +12,7 @@ from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.skipping import skipping
 from cqsa_arrays.scoring.definitions import in_intervals, key_intervals
 from cqsa_arrays.scoring.masking.condition import intervals_of
-from cqsa_arrays.skipping import first_pass, points, reading, values
+from cqsa_arrays.skipping import first_pass, near_keys, points, reading, values
 
 KINDS = "alike", "normal", "units", "a zero column", "one large", "one small", "subnormal", "labels", "huge", "nan"
 NARROW = cqsa.gaussian(0.004)
@@ -82,7 +82,7 @@ def assert_lost_in_rounding(scores, live, v):
 
 @pytest.mark.parametrize("method", ["sorted", "stored", "window"])
 def test_what_is_left_out_is_lost_in_the_rounding_of_each_element(verdicts, monkeypatch, method):
-    monkeypatch.setattr(points, "CPU_LEAF", 24)
+    monkeypatch.setattr(near_keys, "CPU_LEAF", 24)
     gains = Counter()
     for trial in range(20):
         rng = np.random.default_rng([trial, len(method)])

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from cqsa_arrays.skipping import first_pass, points, window
+from cqsa_arrays.skipping import first_pass, near_keys, points, window
 
 CLOUDS = "uniform", "clusters", "outliers", "duplicates", "grid", "offset", "line", "scales", "skewed"
 
@@ -65,7 +65,7 @@ def verdicts(monkeypatch):
     monkeypatch.setattr(first_pass, "MIN_TOKEN_PAIRS", dict.fromkeys(first_pass.MIN_TOKEN_PAIRS, 0))
     monkeypatch.setattr(first_pass, "MIN_SAVED_FLOPS", 0)
     monkeypatch.setattr(points, "MIN_FAR_SHARE", 0)
-    monkeypatch.setattr(points, "COSTLY_KEYS", 50)
+    monkeypatch.setattr(near_keys, "COSTLY_KEYS", 50)
     monkeypatch.setattr(points, "RUN_FLOPS", 0)
     monkeypatch.setattr(first_pass, "MAX_LIVE_SHARE", 1)
     monkeypatch.setattr(window, "MAX_LIVE_SHARE", 1)

@@ -1,0 +1,184 @@
+"""Finds the keys near each leaf of queries, one head after the other, and holds the settings of that search."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple, cast
+
+import numpy as np
+
+from ..scoring.scores.score import Distance
+from .arrangement import CELL, Arrangement
+from .boxes import Tree
+from .clouds import SortedCloud
+from .decay import Rounding, decay_of
+from .floors import Floors
+from .heads import HeadClouds, largest_square, sorted_head, stored_head
+from .order import Order
+from .reading import Head, Resources, Side
+from .search import PROBES, HeadSearch
+from .sortable_mask import SortableMask
+from .sorting import MAX_TOKENS
+from .verdict import SORTED, STORED
+
+# The queries in a leaf, which share one search: a panel of the CPU kernel, or a part of a GPU's launch.
+CPU_LEAF = 48
+GPU_LEAF = 384
+# Leaves grow if a head would have more of them than this.
+MAX_LEAVES = 1 << 19
+# These set how many keys make a leaf worth a second search; see ``NearKeySearch._costly_keys``.
+COSTLY_KEYS = 512
+COSTLY_KEYS_PER_RANK = 16
+
+
+def first_leaf(query_tokens: int, *, on_gpu: bool, is_halved: bool) -> int:
+    """Return the number of queries in a leaf with which a search begins."""
+    leaf = GPU_LEAF if on_gpu else CPU_LEAF
+    if is_halved:
+        leaf //= 2
+    return leaf << (query_tokens // (leaf * MAX_LEAVES)).bit_length()
+
+
+def max_leaf(query_tokens: int, key_tokens: int) -> int:
+    """Return the largest number of queries in a leaf that is worth trying."""
+    return max(CPU_LEAF, GPU_LEAF, min(query_tokens, key_tokens))
+
+
+class Settings(NamedTuple):
+    """The choices that determine a search. A job's record stores them.
+
+    ``sorts``: the points are sorted in space. ``leaf``: the number of queries that share a search. ``probes``: a query
+    finds its floor by measuring single keys, not boxes.
+    """
+
+    sorts: bool
+    leaf: int
+    probes: bool
+
+    @classmethod
+    def from_record(cls, stored: Mapping[str, Any]) -> Settings | None:
+        leaf, *probes = stored["parameters"]
+        is_known = (stored.get("method"), *probes) in ((SORTED, PROBES), (SORTED,), (STORED,))
+        if not (is_known and 0 < leaf // CPU_LEAF <= MAX_TOKENS):
+            return None
+        return cls(stored["method"] == SORTED, leaf, bool(probes))
+
+    @property
+    def method(self) -> str:
+        return SORTED if self.sorts else STORED
+
+    @property
+    def parameters(self) -> tuple[int, ...]:
+        return (self.leaf, PROBES) if self.probes else (self.leaf,)
+
+    @property
+    def cell(self) -> int:
+        """The keys in a leaf of the tree."""
+        return max(CELL, self.leaf // 8)
+
+
+class Arranged(NamedTuple):
+    """The ``arrangements`` of the tokens and the ``order`` with the sorted inputs; ``((), None)`` in stored order."""
+
+    arrangements: tuple[Arrangement, ...]
+    order: Order | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class NearKeySearch:
+    """Searches a tree of boxes around the keys of each head.
+
+    ``factors`` scale the coordinates by the bandwidths. A key is dropped if its score is ``gap_of(head)`` below the
+    ``rank``-th best score of the query. ``run_keys`` is the overhead of a run, as the number of keys that take as long.
+    """
+
+    queries: Side
+    keys: Side
+    mask: SortableMask
+    score: Distance
+    factors: np.ndarray
+    rank: int
+    gap_of: Callable[[Head], int]
+    run_keys: float
+    arranged: Arranged
+    settings: Settings
+    resources: Resources
+
+    def runs(self, max_runs: int) -> tuple[np.ndarray, ...] | None:
+        """Return the runs of each query head; None if they are more than ``max_runs``."""
+        of_heads = []
+        for head in self.queries.heads:
+            if max_runs < self.queries.tokens // self.settings.leaf:  # each leaf has at least one run
+                return None
+            runs = self._runs_of_head(self._clouds(head), head, max_runs)
+            if runs is None:
+                return None
+            of_heads.append(runs.astype(np.int64, copy=False))
+            max_runs -= runs.shape[1]
+        return tuple(of_heads)
+
+    def _clouds(self, head: Head) -> HeadClouds:
+        arranged = self.arranged
+        if arranged.order is None:
+            return stored_head(self.queries, self.keys, self.mask.visibility, head, self.resources)
+        of_queries = arranged.arrangements[0]
+        of_keys = arranged.arrangements[-1]
+        return sorted_head(
+            arranged.order.inputs, of_queries, of_keys, head, self.keys.dtype,
+            sees_own=not self.mask.leaves_one_out(head), window=self.mask.window(head),
+        )  # fmt: skip
+
+    def _runs_of_head(self, clouds: HeadClouds, head: Head, max_runs: int) -> np.ndarray | None:
+        """Build the tree of one head and search it. Return the runs (3, n); None if they exceed ``max_runs``.
+
+        A run is the first row of a leaf, the first key, and the key after the last. ``Floors`` bounds the ``rank``-th
+        best score of each query from below. The search drops the keys whose scores are a ``gap`` below that floor.
+        """
+        _, head_number = head
+        if not clouds.keys.tokens:
+            return np.zeros((3, 1), np.int64)  # one empty run for all rows
+        tree = Tree(clouds.keys, self.settings.cell, self.factors, self.resources)
+        rounding = Rounding.of(len(self.factors), self.keys.dtype)
+        limit = np.inf
+        if self.score.formula is not None:  # a formula is bounded only up to the largest distance that occurs
+            limit = float(rounding.raised(largest_square(clouds.queries, tree, self.factors, self.resources)))
+        rank = self.rank
+        # If a row sees all keys but its own, one of the keys that it finds may be that hidden one.
+        if clouds.layers is None and clouds.hidden is None and not clouds.sees_own:
+            rank += 1
+        floors = Floors(
+            tree=tree,
+            decay=decay_of(self.score, head_number, limit, rounding),
+            rank=rank,
+            layers=clouds.layers,
+            keys=cast(SortedCloud, clouds.keys).points if self.settings.probes else None,
+            weights=clouds.keys.weights,
+            resources=self.resources,
+            hidden=clouds.hidden,
+        )
+        return HeadSearch(
+            queries=clouds.queries,
+            floors=floors,
+            gap=self.gap_of(head),
+            leaf=self.settings.leaf,
+            costly_keys=self._costly_keys(),
+            run_keys=self.run_keys,
+            borders=clouds.borders,
+            is_square=self.mask.is_square,
+            sees_own=clouds.sees_own,
+            factors=self.factors,
+            resources=self.resources,
+        ).runs(max_runs)
+
+    def _costly_keys(self) -> float:
+        """Return how many keys of a leaf take as long as a closer search.
+
+        The number of near keys doubles with each coordinate. The result must not depend on the device, because a job
+        may continue on another one.
+        """
+        # Hidden keys may be the nearest, and no search drops them.
+        hidden_keys = self.mask.widest_window if self.settings.sorts else 0
+        base_keys = max(COSTLY_KEYS, COSTLY_KEYS_PER_RANK * self.rank, hidden_keys)
+        keys = base_keys * 2.0 ** min(len(self.factors), 64)
+        return keys * self.settings.leaf / CPU_LEAF
