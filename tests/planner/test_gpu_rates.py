@@ -153,3 +153,9 @@ def test_slices_of_gradients_and_parts_of_top_k_are_priced():
     kernel = gpu_rates.kernel_of(plan.problem, plan.chosen, H200)
     assert kernel.key_parts > 10
     assert kernel.similar == "split.cu"
+
+
+def test_only_a_reason_that_quotes_times_names_their_rates():
+    by_times = planned("h200", memory="16MiB")
+    assert by_times.reason.endswith("times as slow, at fixed reference rates")
+    assert "rates" not in planned("h200", memory="1GiB").reason
