@@ -2,8 +2,8 @@
 Remove noise from an electrocardiogram
 ======================================
 
-Heartbeats repeat. *Non-local means* removes noise from such a signal by replacing each sample with a weighted average of
-all samples whose surroundings look similar, wherever they are in the recording. That average is attention.
+Heartbeats repeat. *Non-local means* removes noise from such a signal by replacing each sample with a weighted average
+of all samples whose surroundings look similar, wherever they are in the recording. That average is attention.
 
 This example draws the picture in the README. To save the picture, pass a file name:
 ``python examples/denoise_signal.py docs/figures/denoised.png``.
