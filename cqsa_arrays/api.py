@@ -39,72 +39,81 @@ def attention(
     out: Any = None,
     options: Options = DEFAULTS,
 ) -> Call[Array]:
-    """Compute exact softmax attention in bounded memory.
+    """Compute exact softmax attention within a memory budget.
 
-    The result is ``softmax(scale * q k^T) v``, where the softmax of a query runs over the keys that it sees.
+    The result is ``softmax(scale * q @ k.T) @ v``. Each query has a *score* with each key, the softmax turns its scores
+    into weights, and its row of the result is the weighted mean of the values. A query *sees* all keys, unless a mask
+    hides some of them. The matrix of scores is never stored.
 
     Parameters
     ----------
     q : array_like, shape (batch, heads, Nq, D)
-        Queries: floats or integers. An array of NumPy, CuPy, h5py, xarray or any library with DLPack or slices, a
-        DataFrame, a list, or an array in a file, such as "file.h5:/q". Arrays in memory may have several batch axes.
-        The types of ``q``, ``k`` and ``v`` are promoted as in NumPy; integers alone give float64. A vector (N,) stands
-        for (N, 1). Named dimensions and labels are matched by name.
+        The queries, as floats or integers. The batch and head axes are optional, and arrays in memory may have several
+        batch axes. A vector of shape (N,) is treated as (N, 1). Pass a NumPy, CuPy, h5py or xarray array, any array
+        that supports DLPack or slicing, a DataFrame, a list, or the name of an array in a file, such as "file.h5:/q".
+        Named dimensions and labels are matched by name. The dtypes of ``q``, ``k`` and ``v`` are promoted as in NumPy.
+        If all three are integers, they are converted to float64.
     k : array_like, shape (batch, key_heads, Nk, D)
-        Keys. ``heads`` must be a multiple of ``key_heads``: query head h uses key head
+        The keys. ``heads`` must be a multiple of ``key_heads``. Query head h uses key head
         ``h // (heads // key_heads)``.
     v : array_like, shape (batch, key_heads, Nk, Dv)
-        Values.
+        The values, one row for each key.
     causal : bool, default False
-        Whether query i sees only the keys ``j <= i``.
+        If True, query i sees only the keys ``j <= i``.
     mask : Mask or array of bool, optional
-        The keys that each query sees, such as ``cqsa.causal(offset=2)``. By default it sees all of them. An array of
-        booleans, or of the integers 0 and 1, that broadcasts to (batch, heads, Nq, Nk) is true where a key is seen.
-        Masks and arrays combine by ``&`` and ``|``, and with ``causal``, ``score`` and ``bias``.
-    scale : float or (heads,) floats, optional
-        Factor of the scores, of all heads or of each. The default is ``1 / sqrt(D)``.
+        Which keys each query sees, such as ``cqsa.window(100, 0)``. An array must broadcast to (batch, heads, Nq, Nk),
+        and is True (or 1) where the query sees the key. Combine masks and arrays with ``&`` and ``|``. A mask can be
+        used together with ``causal``, ``score`` and ``bias``.
+    scale : float or array_like of shape (heads,), optional
+        The factor by which the dot products are multiplied, either one for all heads or one for each head. The default
+        is ``1 / sqrt(D)``.
     softcap : float, optional
-        Limit c of the scores: a scaled product s becomes ``c * tanh(s / c)``, before biases are added.
-    score : Distance or function, optional
-        What replaces the scores: `gaussian`, `laplacian`, or a function of ``product`` (the scaled products) or
-        ``squared_distance``, and of ``query``, ``key`` and ``head``, which are numbers from 0. It may use Python's
-        operators, ``abs``, and NumPy's minimum, maximum, clip, where, floor, exp, log, sqrt and tanh.
+        A soft limit c on the scores. Each scaled dot product s becomes ``c * tanh(s / c)`` before any bias is added.
+    score : Distance or callable, optional
+        A score to use instead of the scaled dot product: the result of `gaussian` or `laplacian`, or your own function.
+        The function names the parameters that it needs: either ``product`` (the scaled dot product) or
+        ``squared_distance``, and any of the indices ``query``, ``key`` and ``head``. It may use Python's operators,
+        ``abs``, and NumPy's minimum, maximum, clip, where, floor, exp, log, sqrt and tanh.
     bias : DistanceBias or array_like, optional
-        What is added to the scores after scaling: `alibi`, `relative_bias`, or an array that broadcasts to (batch,
-        heads, Nq, Nk), which is rounded to the precision of the scores. It may be in a file, like ``q``.
-        ``+`` adds biases by distance to each other and to one array.
+        A term that is added to the scores after scaling: the result of `alibi` or `relative_bias`, or an array that
+        broadcasts to (batch, heads, Nq, Nk). An array may be in a file, and is rounded to the precision of the scores.
+        Use ``+`` to combine several biases, of which at most one is an array.
     layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
-        Order of the axes of ``q``, ``k`` and ``v``: b = batch, h = heads, n = tokens, d = head dimension. By default it
-        is the attribute ``layout`` of a data set, or else "bhnd", "hnd" or "nd" by the number of dimensions.
+        The order of the axes of ``q``, ``k`` and ``v``, where b is the batch, h the heads, n the tokens (rows) and d
+        the elements of a row. The default is the ``layout`` attribute of an array in a file. Without that attribute it
+        is "bhnd", "hnd" or "nd", depending on the number of dimensions.
     memory : int or str, optional
-        Memory budget in bytes, or as text such as "512MiB". It bounds what the call adds to the resident memory of the
-        process, or the memory of the GPU that computes. Not counted are an ``out`` array, and the libraries and kernels
-        that the first call loads. The default is half of the memory of the machine or GPU.
+        The memory budget, in bytes or as text such as "512MiB". On the CPU it limits how much the call adds to the
+        resident memory of the process. On a GPU it limits the GPU memory that the call uses. It does not include an
+        array passed as ``out``, or the libraries and kernels that the first call loads. The default is half of the
+        memory of the machine or the GPU.
     device : str or list of str, default "auto"
-        "cpu", "cuda:1", or "cuda" for all equal GPUs, of which a short call uses the first. A list such as ["cuda:0",
-        "cuda:1"], or "cuda:0,cuda:1", names several that share the work. "auto" is the GPU that holds the arrays. For
-        other arrays it is the first GPU that can be used, or the CPU if there is none or the work is too little.
+        Where to compute: "cpu", one GPU such as "cuda:1", or several GPUs such as ["cuda:0", "cuda:1"] or
+        "cuda:0,cuda:1". "cuda" uses all GPUs of the same model, or only the first GPU for a short call. "auto" uses the
+        GPU that holds the arrays. For other arrays it uses the first usable GPU, or the CPU if there is no GPU or the
+        problem is small.
     dtype : dtype_like, optional
-        Element type of the result. The default is the common type of the inputs.
+        The dtype of the result. The default is the common dtype of the inputs.
     out : array or path, optional
-        A NumPy or CuPy array to fill, or the path of a new file. The extension chooses its format: .npy, .safetensors,
-        .zarr (not for bfloat16), or else HDF5. The file gets the result as /out and the natural log-sum-exp of the
-        scores as /lse.
+        A NumPy or CuPy array to fill, or the path of a new file. The file is HDF5, unless its extension is .npy,
+        .safetensors or .zarr (Zarr does not support bfloat16). It contains the result as /out, and the log-sum-exp of
+        each query's scores as /lse.
     options : Options, optional
-        Less common settings, such as jobs that can be resumed.
+        Less common settings, such as whether the call is a job that can be resumed.
 
     Returns
     -------
     array, shape (batch, heads, Nq, Dv)
-        The result in the layout of ``q``. It is ``out`` if that is an array, and the data set /out if that is a path.
-        Otherwise it is a new array of the library of ``q`` (NumPy if ``q`` is in a file).
+        The result, in the layout of ``q``. By default it is a new array of the same library as ``q``, or a NumPy array
+        if ``q`` is in a file. If ``out`` is an array, that array is returned. If ``out`` is a path, the result is a
+        `DiskArray`.
 
     Raises
     ------
     ArgumentError
-        If an argument cannot be used.
+        If an argument is invalid.
     BudgetError
-        If ``memory`` is too small for the smallest block of work. The message names the smallest budget.
+        If ``memory`` is too small for the smallest block of work. The message gives the smallest budget that works.
     DeviceError
         If the GPU is missing, fails or has no room for the result, or if a kernel fails its self-test.
     StorageError
@@ -112,11 +121,16 @@ def attention(
 
     Notes
     -----
-    The work is divided by CQS Divide of Stream-CQSA (Bian and Akey, arXiv 2604.20819) or by a rectangular tiling;
-    `plan` shows which. The arithmetic is float64 for float64 inputs and float32 for the others.
+    The work is divided into tasks either by CQS Divide, from Stream-CQSA (Bian and Akey, arXiv 2604.20819), or by
+    rectangular tiles. `plan` shows which method is used. Inputs of float64 are computed in float64, and narrower floats
+    in float32.
 
-    A query that sees no key has the result 0 and the log-sum-exp -inf. A NaN reaches exactly the rows that see it. A
-    score of +inf makes its row NaN. Weights below 2^-100 of the largest weight in a row (2^-960 in float64) count as 0.
+    If a query sees no key, its result is 0 and its log-sum-exp is -inf. A NaN in a key or value affects exactly the
+    queries that see it. A score of +inf makes the query's result NaN.
+
+    A weight below 2^-100 times the query's largest weight (2^-960 in float64) may be treated as 0. If the values are so
+    large that their sum overflows, the threshold is 2^-88 (2^-948 in float64). This matters only if the values span a
+    huge range.
 
     Examples
     --------
@@ -152,9 +166,10 @@ def plan(
     out: Any = None,
     options: Options = DEFAULTS,
 ) -> Plan:
-    """Return the plan that `attention` would run with the same arguments, without reading data.
+    """Return the plan that `attention` would follow with the same arguments, without computing the result.
 
-    It is the only item of ``attention.plan(...)``. Every operation has that method, with a plan for each of its passes.
+    For another operation, call its ``plan`` method, as in ``cqsa.top_k.plan(q, k, 10)``. That method returns a tuple
+    with one plan for each pass over the data.
 
     Parameters
     ----------
@@ -163,16 +178,16 @@ def plan(
     causal, mask, scale, softcap, score, bias, layout, memory, dtype, options : optional
         As for `attention`.
     device : str, default "auto"
-        "auto", "cpu", "cuda" or "cuda:1", or a GPU model that this machine lacks, such as "cuda:h200". On a machine
-        without a GPU, "cuda" plans for an H100.
+        As for `attention`. It may also name a GPU model that this machine does not have, such as "cuda:h200". On a
+        machine without a GPU, "cuda" plans for an H100.
     out : array or path, optional
         Where `attention` would write the result. Nothing is written.
 
     Returns
     -------
     Plan
-        The memory table, the expected time and the alternative that was rejected. ``print`` shows it as text, and
-        ``to_json()`` returns it as JSON.
+        How the work is divided, how much memory it needs and how long it is expected to take. Print it to see the
+        details.
 
     Raises
     ------
@@ -210,7 +225,7 @@ def statistics(
     device: str | Sequence[str] = "auto",
     options: Options = DEFAULTS,
 ) -> Call[BlockStatistics]:
-    """Compute attention over a part of the keys, as statistics that `merge` combines with those of the other parts.
+    """Compute attention over a subset of the keys, as a partial result that `merge` can combine with others.
 
     Parameters
     ----------
@@ -222,9 +237,9 @@ def statistics(
     Returns
     -------
     BlockStatistics
-        Arrays ``acc`` (batch, heads, Nq, Dv), ``m`` and ``l`` (batch, heads, Nq), without the axes that the layout of
-        ``q`` lacks: float64 for float64 inputs, float32 for the others. `merge` combines the statistics of disjoint
-        sets of keys; ``output()`` and ``lse()`` return the results.
+        Three arrays: ``acc`` of shape (batch, heads, Nq, Dv), and ``m`` and ``l`` of shape (batch, heads, Nq). They
+        have batch and head axes only if ``q`` does. Their dtype is float64 for float64 inputs, and float32 otherwise.
+        Call ``output()`` for the result of attention, and ``lse()`` for the log-sum-exp.
 
     Raises
     ------
@@ -233,8 +248,8 @@ def statistics(
 
     Notes
     -----
-    ``m`` is a reference score of each row, ``l`` the sum of ``exp(score - m)`` and ``acc`` the sum of the values with
-    these weights (Milakov and Gimelshein, "Online normalizer calculation for softmax", arXiv 1805.02867).
+    For each query, ``m`` is a reference score, ``l`` is the sum of the weights ``exp(score - m)``, and ``acc`` is the
+    weighted sum of the values (Milakov and Gimelshein, "Online normalizer calculation for softmax", arXiv 1805.02867).
 
     Examples
     --------
@@ -269,10 +284,10 @@ def log_sum_exp(
     out: Any = None,
     options: Options = DEFAULTS,
 ) -> Call[Array]:
-    """Compute the logarithm of the sum of ``exp(score)`` over the keys that each query sees.
+    """Compute ``log(sum(exp(score)))`` for each query, where the sum runs over the keys that the query sees.
 
-    With ``score=gaussian(h)`` it is a log density: the logarithm of a sum of Gaussians around the keys. No values are
-    read, and no matrix of scores is formed.
+    With ``score=gaussian(h)``, this is the logarithm of a kernel density estimate, up to its normalizing constant. The
+    matrix of scores is never stored.
 
     Parameters
     ----------
@@ -281,15 +296,15 @@ def log_sum_exp(
     causal, mask, scale, softcap, score, layout, memory, device, options : optional
         As for `attention`.
     bias : DistanceBias or array_like, optional
-        What is added to the scores, as for `attention`. Logarithms of the weights of keys are a bias of shape (Nk,).
+        As for `attention`. To weight the keys, pass the logarithms of their weights as an array of shape (Nk,).
     out : array or path, optional
-        An array to fill, or a new file, which gets the result as /lse; as for `attention`.
+        An array to fill, or the path of a new file, as for `attention`. A file contains the result as /lse.
 
     Returns
     -------
     array, shape (batch, heads, Nq)
-        Natural logarithms, without the axes that the layout of ``q`` lacks: float64 for float64 inputs, float32 for the
-        others. A query that sees no key has -inf.
+        The natural logarithms of the sums, or -inf for a query that sees no key. The result has batch and head axes
+        only if ``q`` does. Its dtype is float64 for float64 inputs, and float32 otherwise.
 
     Raises
     ------
@@ -298,7 +313,7 @@ def log_sum_exp(
 
     Examples
     --------
-    The density of normal samples at the origin, beside the exact 0.159:
+    Estimate the density of a two-dimensional normal distribution at the origin. The exact value is 0.159.
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> samples, h = np.random.default_rng(0).standard_normal((200_000, 2)), 0.1

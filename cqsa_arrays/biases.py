@@ -1,4 +1,4 @@
-"""The public functions that make biases, for the ``bias`` argument of `attention`, `plan` and `statistics`."""
+"""The public functions that make biases, for the ``bias`` argument of `attention` and other operations."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ _OFFSET_ADVICE = "Nk - Nq aligns the last query with the last key."
 
 @untraced
 def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
-    """Return the linear bias of ALiBi: the score of key j and query i gets ``-slopes[h] * abs(i + offset - j)``.
+    """Return the ALiBi bias, which adds ``-slopes[h] * abs(i + offset - j)`` to the score of query i and key j.
 
     Parameters
     ----------
-    slopes : float or (heads,) floats
-        Slope of all heads, or of each. Models with a power of 2 of heads use ``2.0 ** (-8 * np.arange(1, heads + 1) /
-        heads)``.
+    slopes : float or array_like of shape (heads,)
+        One slope for all heads, or one for each head h. If the number of heads is a power of 2, models usually use
+        ``2.0 ** (-8 * np.arange(1, heads + 1) / heads)``.
     offset : int, default 0
-        Shift of the queries. ``Nk - Nq`` aligns the last query with the last key.
+        The position of the first query. ``Nk - Nq`` aligns the last query with the last key.
 
     Returns
     -------
     DistanceBias
-        For the ``bias`` argument of `attention`, `plan` and `statistics`.
+        Pass it as the ``bias`` argument of an operation.
 
     Raises
     ------
@@ -47,7 +47,7 @@ def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
 
     Examples
     --------
-    The weights of the keys halve with each token of distance:
+    With a slope of log(2), the weight halves with each step away from the query:
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> q = k = np.zeros((3, 1))
@@ -68,32 +68,32 @@ def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
 
 @untraced
 def relative_bias(table: Any, offset: int = 0) -> DistanceBias:
-    """Return a bias by relative position, as in T5 and Swin: a table over the distance of a key from its query.
+    """Return a bias that is looked up in a table by the position of the key relative to the query, as in T5 and Swin.
 
-    The score of key j and query i gets ``table[h, r + clip(j - i - offset, -r, r)]``, where the table has ``2 r + 1``
-    entries for each head.
+    If the table has ``2 * r + 1`` entries for each head h, it adds ``table[h, r + clip(j - i - offset, -r, r)]`` to the
+    score of query i and key j.
 
     Parameters
     ----------
-    table : (2 r + 1,) or (heads, 2 r + 1) floats
-        Bias of each distance from ``-r`` to ``r``, of all heads or of each. The first and the last entry also apply to
-        keys that are further away.
+    table : array_like, shape (2 * r + 1,) or (heads, 2 * r + 1)
+        The bias for each relative position from ``-r`` to ``r``, either for all heads or for each head. The first and
+        last entries also apply to keys that are further away.
     offset : int, default 0
-        Shift of the queries. ``Nk - Nq`` aligns the last query with the last key.
+        The position of the first query. ``Nk - Nq`` aligns the last query with the last key.
 
     Returns
     -------
     DistanceBias
-        For the ``bias`` argument of `attention`, `plan` and `statistics`.
+        Pass it as the ``bias`` argument of an operation.
 
     Raises
     ------
     ArgumentError
-        If ``table`` does not hold finite numbers, or has an even number of entries, or ``offset`` is not an integer.
+        If ``table`` contains anything but finite numbers or has an even length, or if ``offset`` is not an integer.
 
     Examples
     --------
-    The key before each query has twice the weight of the others:
+    Give the key just before each query twice the weight of the other keys:
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> q = k = np.zeros((3, 1))

@@ -29,34 +29,38 @@ _COVARIANCE = (
 @untraced
 @keeps_labels(bandwidth=("qd",))
 def gaussian(bandwidth: Any) -> Distance:
-    """Return the score ``-sum_d ((q_d - k_d) / h_d)^2 / 2``, whose weights are those of a Gaussian around each query.
+    """Return the score ``-sum(((q - k) / bandwidth) ** 2) / 2``, which gives Gaussian weights around each query.
 
-    `attention` with this score is kernel regression (Nadaraya and Watson), and `log_sum_exp` a log density.
+    With this score, `attention` computes Nadaraya-Watson kernel regression, and `log_sum_exp` computes the logarithm of
+    an unnormalized kernel density estimate.
 
     Parameters
     ----------
-    bandwidth : float or (D,) floats
-        Standard deviation h, in the units of the points: of all coordinates, or of each.
+    bandwidth : float or array_like of shape (D,)
+        The standard deviation of the Gaussian, in the units of the points. Pass one number for all coordinates, or one
+        for each coordinate.
 
     Returns
     -------
     Distance
-        For the ``score`` argument of `attention`, `log_sum_exp`, `plan` and `statistics`.
+        Pass it as the ``score`` argument of an operation.
 
     Raises
     ------
     ArgumentError
-        If a bandwidth is not a positive number from 2^-400 to 2^400. A call with points that are not float64
-        raises it outside 2^-40 to 2^40. So does a call whose points and bandwidth have units that differ.
+        If a bandwidth is not a number from 2^-400 to 2^400. An operation that uses the score raises it if the points
+        and the bandwidth have different units, or if the points are not float64 and a bandwidth is outside 2^-40 to
+        2^40.
 
     Notes
     -----
-    Distances are computed from the differences of coordinates, in the precision of the inputs, and lose no digits where
-    the bandwidth is small beside the points. In float32, points over 1e19 bandwidths apart have no weight.
+    Distances are computed from the differences of coordinates, in the precision of the inputs. They therefore stay
+    accurate when the bandwidth is much smaller than the coordinates. In float32, points more than 1e19 bandwidths apart
+    have zero weight.
 
     Examples
     --------
-    A noisy sine, smoothed at 0 and at its maximum:
+    Smooth a noisy sine wave, and evaluate it at 0 and at its maximum:
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> rng = np.random.default_rng(0)
@@ -72,23 +76,25 @@ def gaussian(bandwidth: Any) -> Distance:
 @untraced
 @keeps_labels(bandwidth=("qd",))
 def laplacian(bandwidth: Any) -> Distance:
-    """Return the score ``-|q / h - k / h|``, minus the Euclidean distance of the points in units of the bandwidth.
+    """Return the score ``-norm((q - k) / bandwidth)``, the negative Euclidean distance in units of the bandwidth.
 
     Parameters
     ----------
-    bandwidth : float or (D,) floats
-        The distance h at which weights fall to 1 / e, in the units of the points: of all coordinates, or of each.
+    bandwidth : float or array_like of shape (D,)
+        The distance at which a weight falls to 1/e, in the units of the points. Pass one number for all coordinates, or
+        one for each coordinate.
 
     Returns
     -------
     Distance
-        For the ``score`` argument of `attention`, `log_sum_exp`, `plan` and `statistics`.
+        Pass it as the ``score`` argument of an operation.
 
     Raises
     ------
     ArgumentError
-        If a bandwidth is not a positive number from 2^-400 to 2^400. A call with points that are not float64
-        raises it outside 2^-40 to 2^40. So does a call whose points and bandwidth have units that differ.
+        If a bandwidth is not a number from 2^-400 to 2^400. An operation that uses the score raises it if the points
+        and the bandwidth have different units, or if the points are not float64 and a bandwidth is outside 2^-40 to
+        2^40.
 
     Examples
     --------

@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from .storage import open_file, open_raw
+from .storage import DiskArray, OpenedFile, open_file, open_raw
 from .system.untraced import untraced
 
 
@@ -20,53 +20,55 @@ def open(
     shape: int | Sequence[int] | None = None,
     dtype: Any = None,
     offset: int | None = None,
-) -> Any:
-    """Open the arrays of an HDF5, Zarr, .npz or safetensors file by name: ``.q``, ``.k``, ``.v`` and any other array.
+) -> OpenedFile | DiskArray:
+    """Open the arrays in a file without reading them.
 
-    A file that holds a single array is that array: an .npy file, or a raw file, for which ``shape`` and ``dtype`` must
-    be given. No data is read until an array is sliced or computed from, and no file stays open. Contiguous arrays are
-    memory-mapped. An array whose tokens are its last axis is used as its ``.T``.
+    An HDF5, Zarr, .npz or safetensors file gives an `OpenedFile`, whose attributes are the arrays: ``.q``, ``.k``,
+    ``.v`` or any other name. An .npy file or a raw binary file gives its only array. A raw file requires ``shape`` and
+    ``dtype``.
+
+    Data is read only when an array is sliced or used in a computation, and no file stays open. Contiguous arrays are
+    memory-mapped. If an array has its tokens (rows) along the last axis, use its transpose ``.T``.
 
     Parameters
     ----------
     path : str, path-like or list of them
-        The file, or one of its arrays, as in ``"file.h5:/x"``. A pattern such as ``"run/part-*.h5"`` or
-        ``"shard-*.npy"`` names the parts of each array, which are joined along the token axis; numbers in their names
-        sort as numbers. A list names the parts in its own order.
+        A file, or one array in a file, such as ``"file.h5:/x"``. A pattern such as ``"shard-*.npy"``, or a list of
+        files, names several parts that are joined along the token axis. The files of a pattern are sorted by name, with
+        numbers in numerical order. The files of a list keep their order.
     layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
-        Order of the axes. It overrides the attribute ``layout`` of the data sets. MATLAB stores axes in reverse order,
-        so its arrays need a layout or ``.T`` before they are computed from.
+        The order of the axes, as for `attention`. It overrides the ``layout`` attribute of the arrays. MATLAB stores
+        axes in reverse order, so its arrays need either a layout or ``.T`` before they can be used in a computation.
     locking : bool or "best-effort", optional
-        Whether to lock the file while it is open. Pass False for disks that do not support locks. By default HDF5
-        decides.
+        Whether to lock an HDF5 file while it is open. Pass False on file systems that do not support locks. By default
+        HDF5 decides.
     follow_links : bool, default False
-        Whether to follow external links and the sources of virtual data sets to any file. By default they may lead only
-        to files in the folder of ``path`` or below it.
+        Whether external links and virtual datasets may point to any file. By default they may point only to files in
+        the folder of ``path`` or its subfolders.
     shape : sequence of int, optional
-        Shape of the array in a raw file, whose elements are in C order.
+        The shape of the array in a raw file. Its elements must be in C order.
     dtype : {"float16", "bfloat16", "float32", "float64"} or numpy.dtype, optional
-        Element type of a raw file.
+        The dtype of the array in a raw file.
     offset : int, optional
-        Number of bytes before the elements of a raw file. By default it has no others.
+        The number of bytes that precede the array in a raw file. The default is 0.
 
     Returns
     -------
     OpenedFile or DiskArray
-        The attributes of an `OpenedFile` are `DiskArray` objects. A name that the file lacks raises an AttributeError
-        that lists the arrays present. A file with a single array gives a `DiskArray`.
+        A `DiskArray` if ``path`` names a single array, and otherwise an `OpenedFile`.
 
     Raises
     ------
     ArgumentError
         If /q, /k or /v exists but cannot be an input of `attention`, for example because netCDF attributes scale its
-        values or mark missing ones; if a pattern matches no file, or a part does not fit the others.
+        values. Also if a pattern matches no file, or if the parts do not fit together.
     StorageError
-        If the file cannot be read, or a source of a virtual data set is missing.
+        If the file cannot be read, or a source of a virtual dataset is missing.
 
     Warns
     -----
     UserWarning
-        If a data set needs a compression filter that is not installed.
+        If an array needs a compression filter that is not installed.
 
     Examples
     --------

@@ -19,23 +19,23 @@ _LARGEST = 2.0**64
 
 @untraced
 def table(values: Any) -> Table:
-    """Return numbers that a formula may look up: ``slopes = cqsa.table([0.5, 0.25])``, and in it ``slopes[head]``.
+    """Return a table of numbers that a score function or a `visible` condition can look up, as in ``slopes[head]``.
 
     Parameters
     ----------
-    values : (n,) numbers or booleans
-        One number for each head, each query or each key. The distinct tables of a score may have 65536 numbers.
+    values : array_like, shape (n,)
+        Numbers or booleans, such as one for each head, query or key. The distinct tables of one score function may
+        contain at most 65,536 numbers in total.
 
     Returns
     -------
     Table
-        To be indexed by ``head``, ``query``, ``key`` or ``key - query`` in a score function or in a condition of
-        `visible`, there also by ``batch``.
+        Index it with ``head``, ``query``, ``key`` or ``key - query``. A condition may also index it with ``batch``.
 
     Raises
     ------
     ArgumentError
-        If ``values`` are not finite numbers in one axis.
+        If ``values`` is not a one-dimensional array of finite numbers.
 
     Examples
     --------
@@ -59,34 +59,34 @@ def table(values: Any) -> Table:
 
 @untraced
 def visible(function: Callable[..., Any]) -> Mask:
-    """Return the mask of the pairs for which ``function`` holds: ``cqsa.visible(lambda query, key: key <= query)``.
+    """Return a mask that is defined by a condition, such as ``cqsa.visible(lambda query, key: key <= query)``.
 
-    The function is called once, with symbols. What each query sees becomes intervals of keys, so that hidden keys are
-    neither read nor computed. Where these would be many, as for ``(query - key) % 2 == 0``, the condition is
-    computed tile by tile, and empty tiles are skipped.
+    The function is called once, with symbolic arguments. The condition is then converted to intervals of visible keys
+    for each query, so that hidden keys are neither read nor computed. If there would be many intervals, as for
+    ``(query - key) % 2 == 0``, the condition is instead evaluated tile by tile, and fully hidden tiles are skipped.
 
     Parameters
     ----------
     function : callable
-        Its parameters are some of ``query``, ``key``, ``head`` and ``batch``, the numbers of each from 0. It returns a
-        condition, made with ``+ - *``, ``// % **`` by positive constants, comparisons, ``& | ^ ~``, ``abs``,
-        ``np.minimum``, ``np.maximum``, ``np.clip``, ``np.where`` and tables of whole numbers: see `table`. Divisors
-        and exponents may also depend on ``head`` and ``batch``.
+        A function of any of the indices ``query``, ``key``, ``head`` and ``batch``. It returns True where the query
+        sees the key. It may use ``+ - *``, comparisons, ``& | ^ ~``, ``abs``, ``np.minimum``, ``np.maximum``,
+        ``np.clip``, ``np.where``, and a `table` of integers. It may also use ``// % **`` if the divisor or exponent is
+        positive and depends on nothing but ``head`` and ``batch``.
 
     Returns
     -------
     Mask
-        For the ``mask`` argument of `attention`, `plan` and `statistics`. ``&`` and ``|`` combine it with masks.
+        Pass it as the ``mask`` argument of an operation.
 
     Raises
     ------
     ArgumentError
-        If the function does anything else; the message names the line. A call with the mask raises it if a table does
-        not have one number for each query, key or head, or if numbers could exceed 64 bits.
+        If the function does anything else. The message shows the line. An operation that uses the mask raises it if a
+        table does not have one number for each query, key or head, or if an integer could exceed 64 bits.
 
     Examples
     --------
-    Each query sees every second key before it:
+    Each query sees its own position and every second key before it:
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> q = k = np.zeros((5, 1))

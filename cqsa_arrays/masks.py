@@ -1,7 +1,4 @@
-"""The public functions that make masks, for the ``mask`` argument of `attention`, `plan` and `statistics`.
-
-``&`` shows the pairs that both masks show, ``|`` those that at least one of them shows.
-"""
+"""The public functions that make masks, for the ``mask`` argument of `attention` and other operations."""
 
 from __future__ import annotations
 
@@ -36,18 +33,18 @@ _COUNTS_ADVICE = (
 
 @untraced
 def causal(offset: Any = 0) -> Mask:
-    """Return the causal mask in which query i sees the keys ``j <= i + offset``.
+    """Return a causal mask, in which query i sees the keys ``j <= i + offset``.
 
     Parameters
     ----------
-    offset : int or (batch,) integers, default 0
-        Shift of the diagonal, from -2**62 to 2**62. 0 aligns it with the top left corner of the score matrix,
-        ``Nk - Nq`` with the bottom right corner. An array has an offset for each batch entry.
+    offset : int or array_like of shape (batch,), default 0
+        The shift of the diagonal, from -2**62 to 2**62. 0 aligns the first query with the first key, and ``Nk - Nq``
+        aligns the last query with the last key. An array gives one offset for each batch entry.
 
     Returns
     -------
     Mask
-        For the ``mask`` argument of `attention`, `plan` and `statistics`.
+        Pass it as the ``mask`` argument of an operation.
 
     Raises
     ------
@@ -56,7 +53,7 @@ def causal(offset: Any = 0) -> Mask:
 
     Examples
     --------
-    Two queries continue a sequence of three keys: the last query sees all of them.
+    With two queries and three keys, an offset of 1 lets the last query see all keys:
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> q, k, v = np.zeros((2, 1)), np.zeros((3, 1)), np.array([[0.0], [2.0], [7.0]])
@@ -71,30 +68,31 @@ def causal(offset: Any = 0) -> Mask:
 
 @untraced
 def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
-    """Return a sliding window: query i sees the keys from ``i + offset - left`` to ``i + offset + right``.
+    """Return a sliding window, in which query i sees the keys from ``i + offset - left`` to ``i + offset + right``.
 
     Parameters
     ----------
     left, right : int or None
-        Number of keys that a query sees before and after its own position, at most 2**60; None for all of them.
-        ``window(4095, 0)`` is a causal window of 4096 keys.
-    offset : int or (batch,) integers, default 0
-        Shift of the window. ``Nk - Nq`` aligns the last query with the last key. An array has an offset for each batch
-        entry.
+        The number of keys that a query sees before and after its own position, at most 2**60. None means all keys on
+        that side. For example, ``window(4095, 0)`` is a causal window of 4096 keys.
+    offset : int or array_like of shape (batch,), default 0
+        The shift of the window. ``Nk - Nq`` aligns the last query with the last key. An array gives one offset for each
+        batch entry.
 
     Returns
     -------
     Mask
-        For the ``mask`` argument of `attention`, `plan` and `statistics`. Time and reads are proportional to its width.
+        Pass it as the ``mask`` argument of an operation. The run time and the amount of data read are proportional to
+        the width of the window.
 
     Raises
     ------
     ArgumentError
-        If an argument is not an integer in its range.
+        If an argument is not an integer, or is out of range.
 
     Examples
     --------
-    The mean of each value and its neighbours, and of each value and the one before it:
+    Average each value with both of its neighbours, and then with only the previous value:
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> q = k = np.zeros((4, 1))
@@ -117,30 +115,30 @@ def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
 @untraced
 @keeps_labels(keys=("qb",), queries=("qb",))
 def lengths(keys: Any, queries: Any = None) -> Mask:
-    """Return the mask of padded sequences: the first queries of each see its first keys.
+    """Return a mask that hides the padding at the end of each sequence.
 
     Parameters
     ----------
-    keys : int or (batch,) integers
-        Number of keys before the padding, of all batch entries or of each.
-    queries : int or (batch,) integers, optional
-        Number of queries before the padding. The others see no key: their output is 0, their log-sum-exp -inf. Without
-        it all queries see the keys.
+    keys : int or array_like of shape (batch,)
+        The number of keys before the padding, either one number for all batch entries or one for each entry.
+    queries : int or array_like of shape (batch,), optional
+        The number of queries before the padding. Later queries see no key, so their result is 0 and their log-sum-exp
+        is -inf. By default no query counts as padding.
 
     Returns
     -------
     Mask
-        For the ``mask`` argument of `attention`, `plan` and `statistics`. Padding is neither read nor computed.
+        Pass it as the ``mask`` argument of an operation. Padding is neither read nor computed.
 
     Raises
     ------
     ArgumentError
-        If a length is not an integer or is negative. A call with the mask raises it if it has fewer tokens than that,
-        or another number of batch entries.
+        If a length is negative or not an integer. An operation that uses the mask raises it if a length exceeds the
+        number of tokens, or if the batch sizes differ.
 
     Examples
     --------
-    Two sequences, of three tokens and of one:
+    The first sequence has three tokens, and the second has one token followed by padding:
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> q = k = np.zeros((2, 1, 3, 1))
@@ -162,29 +160,30 @@ def lengths(keys: Any, queries: Any = None) -> Mask:
 @keeps_labels(query_ids=("qb", "qn"), key_ids=("qb", "kn"))
 @building_mask()
 def segments(query_ids: Any, key_ids: Any = None) -> Mask:
-    """Return the mask of packed sequences: query i sees the keys whose segment id is ``query_ids[i]``.
+    """Return a mask for packed sequences, in which each query sees only the keys in its own segment.
 
     Parameters
     ----------
-    query_ids : (Nq,) or (batch, Nq) integers
-        The segment of each query: the document that it belongs to, for example. Ids may be in any order.
-    key_ids : (Nk,) or (batch, Nk) integers, optional
-        The segment of each key; by default those of the queries.
+    query_ids : array_like of int, shape (Nq,) or (batch, Nq)
+        The segment of each query, such as the number of the document that contains it. The ids may be in any order.
+    key_ids : array_like of int, shape (Nk,) or (batch, Nk), optional
+        The segment of each key. The default is ``query_ids``.
 
     Returns
     -------
     Mask
-        For the ``mask`` argument of `attention`, `plan` and `statistics`. Time and reads are proportional to the pairs
-        within segments, if the tokens of a segment are neighbours. Scattered ids take about as long as no mask.
+        Pass it as the ``mask`` argument of an operation. If the tokens of each segment are consecutive, the run time
+        and the amount of data read are proportional to the number of pairs within segments. Scattered ids take about as
+        long as no mask.
 
     Raises
     ------
     ArgumentError
-        If ids are not integers. A call with the mask raises it if it has another number of tokens.
+        If the ids are not integers. An operation that uses the mask raises it unless there is one id for each token.
 
     Examples
     --------
-    Two sequences in one array, each causal:
+    Causal attention within each of two sequences that share one array:
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> q = k = np.zeros((5, 1))
@@ -214,27 +213,29 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
 @untraced
 @building_mask()
 def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
-    """Return a mask of whole blocks of the score matrix.
+    """Return a mask that shows or hides whole blocks of the score matrix.
 
     Parameters
     ----------
-    blocks : booleans, or a sparse matrix
-        Which blocks are visible: (query blocks, key blocks), the same for all heads, or (heads, ...) or (batch, heads,
-        ...). A sparse matrix of SciPy, in any format, shows the blocks whose entries are not zero.
+    blocks : array_like of bool, or sparse matrix
+        True for each block that is visible. With the shape (query blocks, key blocks), all heads have the same mask. An
+        array may also have a leading head axis, or leading batch and head axes. In a SciPy sparse matrix of any format,
+        the nonzero entries are the visible blocks.
     block : int or (int, int)
-        Number of tokens of a block, or of queries and of keys.
+        The size of a block in tokens, or its numbers of queries and keys.
 
     Returns
     -------
     Mask
-        For the ``mask`` argument of `attention`, `plan` and `statistics`. Each range of neighbouring blocks that a row
-        sees costs a pass over its queries.
+        Pass it as the ``mask`` argument of an operation. Each run of adjacent visible blocks in a row of ``blocks``
+        costs one pass over the queries of that row.
 
     Raises
     ------
     ArgumentError
-        If ``blocks`` is not boolean or has other axes, ``block`` is not positive, or a row has more than 1024 separate
-        ranges of blocks. A call with the mask raises it if the blocks do not cover its tokens.
+        If ``blocks`` is not boolean or has the wrong number of axes, if ``block`` is not positive, or if a row has more
+        than 1024 separate runs of blocks. An operation that uses the mask raises it if the blocks do not cover all
+        tokens.
 
     Examples
     --------
@@ -275,19 +276,20 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
 
 @untraced
 def global_tokens(count: int, *, offset: Any = 0) -> Mask:
-    """Return the mask of tokens that see all and that all see: the first ``count``.
+    """Return a mask in which the first ``count`` tokens see all tokens, and all tokens see them.
 
     Parameters
     ----------
     count : int
-        Number of global tokens, at the start of queries and keys. A call may have fewer tokens.
-    offset : int or (batch,) integers, default 0
-        The token of the first query, as for `window`. Queries that continue a sequence are then not global themselves.
+        The number of global tokens at the start of the sequence. It may exceed the number of tokens.
+    offset : int or array_like of shape (batch,), default 0
+        The position of the first query in the sequence, as for `window`. Query i is global only if
+        ``i + offset < count``.
 
     Returns
     -------
     Mask
-        For use beside another mask, as in Longformer: ``cqsa.window(256, 256) | cqsa.global_tokens(4)``.
+        Combine it with another mask, as Longformer does: ``cqsa.window(256, 256) | cqsa.global_tokens(4)``.
 
     Raises
     ------

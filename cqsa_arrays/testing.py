@@ -32,17 +32,22 @@ _DTYPES = ("float16", "bfloat16", "float32", "float64")
 def check_input(
     save: Callable[[np.ndarray], Any], *, layouts: Iterable[str] = LAYOUTS, dtypes: Iterable[str] = _DTYPES
 ) -> None:
-    """Check that attention reads an array as it is, block by block and each element once.
+    """Check that `attention` reads an array type or a file format correctly, block by block and each element once.
 
     Parameters
     ----------
     save : callable
-        Stores the NumPy array that it gets, and returns what users pass to `attention` for it: an array of a library,
-        or the name of a file. It is called once for each layout and element type.
+        Takes a NumPy array, stores it, and returns what a user would pass to `attention`: an array of your library, or
+        the name of a file. It is called once for each combination of layout and dtype.
     layouts : iterable of {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
-        Orders of the axes to try.
+        The layouts to test. The default is all of them.
     dtypes : iterable of {"float16", "bfloat16", "float32", "float64"}, optional
-        Element types to try.
+        The dtypes to test. The default is all of them.
+
+    Raises
+    ------
+    AssertionError
+        If a check fails.
     """
     for layout in layouts:
         for number, dtype in enumerate(dtypes):
@@ -87,9 +92,19 @@ def _random_range(rng: np.random.Generator, length: int) -> Range:
 
 
 def check_output(path: str | os.PathLike[str], load: Callable[[str], Any]) -> None:
-    """Check that outputs are written to ``path``, also by a job that is stopped and resumed.
+    """Check that a job can write its output in a file format, even if it is stopped and resumed.
 
-    ``load`` reads the output as users of the format do. The file must not exist yet.
+    Parameters
+    ----------
+    path : str or path-like
+        The output file, whose extension selects the format. It must not exist yet.
+    load : callable
+        Takes the path and returns the result, reading it as a user of the format would.
+
+    Raises
+    ------
+    AssertionError
+        If a check fails.
     """
     path = os.fspath(path)
     q = f"{path}.q.npy"

@@ -60,6 +60,7 @@ extensions = [
     "myst_parser",
     "numpydoc",
     "sphinx.ext.autodoc",
+    "sphinx.ext.autosummary",
     "sphinx.ext.viewcode",
     "sphinx_copybutton",
     "sphinx_design",
@@ -87,7 +88,9 @@ html_theme_options = {
 }
 
 toc_object_entries_show_parents = "hide"
+default_role = "autolink"  # `attention` in a docstring links to that function
 autodoc_typehints = "none"
+autodoc_member_order = "bysource"
 numpydoc_show_class_members = False
 nitpick_ignore_regex = [("py:.*", r"(np|numpy|cupy|h5py|os|collections)\..*")]
 copybutton_prompt_text = "$ "

@@ -26,7 +26,7 @@ def data_file(name: str) -> Traversable:
 
 
 def load_recording() -> np.ndarray:
-    """Return five minutes of an electrocardiogram: (108000,) float64, in millivolts at 360 Hz."""
+    """Return five minutes of an electrocardiogram at 360 Hz, as 108,000 float64 samples in millivolts."""
     with data_file(RECORDING).open("rb") as file, np.load(file) as arrays:
         return (arrays["samples"].astype(np.float64) - COUNTS_AT_ZERO) / COUNTS_PER_MV
 

@@ -19,23 +19,23 @@ from ..system.units import counted, format_bytes, format_seconds
 class SignalReport:
     """Signal-to-noise ratios in decibels, relative to the recording before noise was added.
 
-    The recording has noise of its own. Removing that counts as an error.
+    The original recording already contains some noise. Removing that noise counts as an error here.
 
-    Parameters
+    Attributes
     ----------
     samples : int
         Length of the signal.
     sampling_hz : float
         Sampling rate in Hz.
     noisy_db : float
-        Ratio of the signal with noise added.
+        The ratio after noise is added.
     smoothed_db : float
-        Ratio of the best moving average, whose width was chosen with the clean signal.
+        The ratio after the best moving average, whose width was chosen by comparison with the clean signal.
     smoothed_width : int
         Width of that moving average in samples.
     denoised_db : float
-        Ratio of the result of attention. It is given the noisy signal only, but its constants were tuned on this
-        recording.
+        The ratio after denoising with attention. The method uses only the noisy signal, but its constants were tuned on
+        this recording.
     noise_mv : float
         Estimated standard deviation of the noise in millivolts.
     bandwidth_mv : float
@@ -57,16 +57,16 @@ class SignalReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryReport:
-    """Memory of the demonstration in bytes.
+    """The memory that the demonstration was allowed and used, in bytes.
 
-    Parameters
+    Attributes
     ----------
     budget_bytes : int
         The budget.
     planned_bytes : int
-        The bound that the plan gives.
+        The upper bound from the plan.
     peak_bytes : int or None
-        The measured increase of resident memory; None if it could not be measured.
+        The measured increase in resident memory, or None if it could not be measured.
     score_matrix_bytes : int
         The size of the float32 matrix of all scores, which is never stored.
     """
@@ -80,24 +80,24 @@ class MemoryReport:
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoReport:
-    """The result of ``run_demo``. ``print`` shows it as text.
+    """The result of `run_demo`. Print it for a summary.
 
-    Parameters
+    Attributes
     ----------
     signal : SignalReport
         How much noise was removed.
     memory : MemoryReport
         The budget, and the memory used.
     error : ErrorReport
-        The comparison of sampled rows of the attention with float64.
+        The errors of sampled output rows against a float64 reference.
     elapsed_s : float
-        Time of the attention in seconds.
+        The run time of attention in seconds.
     flops : int
-        Floating-point operations of the attention.
+        The number of floating-point operations in attention.
     plot : str or None
         Path of the picture.
     notice : str or None
-        Why there is no picture.
+        The reason why no picture was drawn, if any.
     cover : str
         How the work was divided.
     """

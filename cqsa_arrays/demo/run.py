@@ -17,6 +17,7 @@ from ..calls.options import Options
 from ..engine import make_ready
 from ..planner import Plan
 from ..plotting.figures import PlotError
+from ..proof.error_report import ErrorReport
 from ..proof.verification import verify
 from ..storage import DiskArray
 from ..system.errors import ArgumentError, BudgetError
@@ -49,10 +50,10 @@ def run_demo(
     progress: bool = False,
     seed: int = 0,
 ) -> DemoReport:
-    """Denoise a real electrocardiogram by comparing every window with every other, within a memory budget.
+    """Denoise a real electrocardiogram by comparing all pairs of its short windows, within a memory budget.
 
-    Noise is added to the recording first. The windows are written to an HDF5 file, attention runs from file to file
-    in the seven tasks of a CQS cover, and sampled rows of its output are compared with float64.
+    The function adds noise to the recording and writes its windows to an HDF5 file. It then computes attention from
+    file to file in seven tasks, and checks a sample of the output rows against a float64 reference.
 
     Parameters
     ----------
@@ -61,11 +62,11 @@ def run_demo(
     samples : int, optional
         Number of samples to use from the beginning of the recording. The default is all 108,000.
     memory : int or str, default "64MiB"
-        Memory budget in bytes, or as text.
+        Memory budget, in bytes or as text such as "64MiB".
     plot : bool, default True
         Whether to write cqsa_demo.png.
     keep : bool, default False
-        Whether to keep the HDF5 files, as cqsa_demo_qkv.h5 and cqsa_demo_out.h5. Older ones are replaced.
+        Whether to keep the HDF5 files, as cqsa_demo_qkv.h5 and cqsa_demo_out.h5. Existing files are replaced.
     progress : bool, default False
         Whether to show a progress bar.
     seed : int, default 0
@@ -74,7 +75,7 @@ def run_demo(
     Returns
     -------
     DemoReport
-        The noise removed, the memory used and the error.
+        How much noise was removed, how much memory was used, and the error of the result.
 
     Raises
     ------
@@ -101,6 +102,7 @@ def run_demo(
         denoised = overlap_average(averaged, noisy)
         del averaged  # Windows does not remove a mapped file
         error = verify(output, rows=256, seed=seed)
+        assert isinstance(error, ErrorReport)  # the report for attention
     width = _best_width(clean, noisy)  # of a moving average, the baseline for the report
     signals = Signals(clean, noisy, recording.moving_average(noisy, width), denoised)
     signal_report = _signal_report(signals, width)

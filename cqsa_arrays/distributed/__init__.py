@@ -22,6 +22,8 @@ from .forecast import Forecast, forecast
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
+    from ..operations.entry import Array
+
 __all__ = ["Forecast", "attend", "forecast", "run"]
 
 DEFAULTS = Options()
@@ -48,56 +50,56 @@ def attend(
     options: Options = DEFAULTS,
     retries: int = 3,
     resources: Mapping[str, float] | None = None,
-) -> Any:
-    """Compute attention with all workers of a `Dask <https://distributed.dask.org>`_ or `Ray <https://docs.ray.io>`_
-    cluster, and write it to a file.
+) -> Array:
+    """Compute attention on all workers of a Dask or Ray cluster, and write the result to a file.
 
-    No array is sent: workers read the inputs and write the output themselves, as a durable job with ``lanes`` lanes. If
-    workers die, others continue their lanes. If the scheduler or this process ends, call the function again: the job
-    goes on from its last commits.
+    No arrays are sent between processes. The call runs as a durable job, in which each worker reads the inputs and
+    writes the output itself. If a worker dies, other workers continue its share. If the scheduler or the calling
+    process ends, call the function again to continue from the last saved progress.
 
     Parameters
     ----------
     client : distributed.Client or module
-        The connection to a Dask cluster: a ``LocalCluster``, one of dask-cuda, or one that dask-jobqueue has started
-        on SLURM. Or the module ``ray``, after ``ray.init()``.
+        For `Dask <https://distributed.dask.org>`_, a client of any cluster, such as a ``LocalCluster`` or a cluster
+        from dask-cuda or dask-jobqueue. For `Ray <https://docs.ray.io>`_, the module ``ray``, after ``ray.init()``.
     q, k, v : str, path-like or array_like
-        Arrays in files that all workers see under the same path: names such as "file.h5:/q", or arrays opened by
-        `cqsa_arrays.open`, h5py, zarr or ``np.memmap``. Arrays of Dask and xarray are first copied, block by block, to
-        the folder ``out + ".inputs"``.
+        Arrays in files that every worker can read under the same path. Pass names such as "file.h5:/q", or arrays
+        opened with `cqsa_arrays.open`, h5py, zarr or ``np.memmap``. Dask and xarray arrays are first copied, block by
+        block, to the folder ``out + ".inputs"``.
     out : str or path-like
         The file to write, as for `attention`.
     memory : int or str
-        Memory budget of each worker process, in bytes or as text such as "2GiB". A process computes one lane at a time,
-        even if it has several threads. Dask kills workers that exceed its memory limit, so leave 500 MiB to spare.
+        The memory budget of each worker process, in bytes or as text such as "2GiB". Dask kills a worker that exceeds
+        its own memory limit, so keep the budget at least 500 MiB below that limit.
     lanes : int, optional
-        Number of independent shares of the work. Choose several times as many as workers, so that they end together.
-        The bits of the result depend on this number, not on the cluster. The default is 16, or that of the unfinished
-        job.
-    causal, mask, scale, softcap, score, bias, layout, dtype
-        As for `attention`. Arrays for ``mask`` and ``bias`` must be in files, too.
+        The number of lanes, which are independent shares of the work. A process computes one lane at a time, even if it
+        has several threads. Use several lanes per worker, so that the workers finish together. The last bits of the
+        result depend on this number, but not on the cluster. The default is 16, or the number of the unfinished job.
+    causal, mask, scale, softcap, score, bias, layout, dtype : optional
+        As for `attention`. Arrays for ``mask`` and ``bias`` must also be in files.
     device : str, default "auto"
         Where each worker computes.
-    options : Options
-        As for `attention`. ``threads`` should be the number of processors that belong to a worker.
+    options : Options, optional
+        As for `attention`. Set ``threads`` to the number of processors that each worker has.
     retries : int, default 3
-        How often a task is started again after an error or the death of its worker. Unless this is 0, deaths do not
-        count as long as the job commits work between them.
+        How many times a task is restarted after an error or after its worker dies. Unless ``retries`` is 0, a lost
+        worker does not use up a retry if the job has saved progress since the previous loss.
     resources : mapping, optional
-        What each task needs, such as ``{"GPU": 1}``. If no worker offers it, the call waits for one. With Ray, "CPU"
-        defaults to ``options.threads`` or 1, and "memory" to the bytes of the budget and the process.
+        The resources that each task requires, such as ``{"GPU": 1}``. The call waits until a worker offers them. With
+        Ray, "CPU" defaults to ``options.threads`` or 1, and "memory" to the budget plus the memory of the process
+        itself.
 
     Returns
     -------
     DiskArray or dask.array.Array
-        The data set /out, as a lazy Dask array if ``q`` is one.
+        The array /out in the file. It is a lazy Dask array if ``q`` is a Dask array.
 
     Raises
     ------
     ArgumentError
-        If an input is not in a file, or an argument cannot be used.
+        If an input is not in a file, or an argument is invalid.
     distributed.KilledWorker, ray.exceptions.WorkerCrashedError
-        If workers keep dying while the job commits nothing, for example for lack of memory.
+        If workers keep dying before the job saves any progress, for example because they run out of memory.
     BudgetError, DeviceError, StorageError
         As for `attention`.
 
@@ -127,8 +129,8 @@ def run(
     retries: int = 3,
     resources: Mapping[str, float] | None = None,
     **keywords: Any,
-) -> Any:
-    """Compute another operation on a cluster, as `attend` computes attention.
+) -> Array | tuple[Array, ...]:
+    """Compute any operation on a cluster, in the same way that `attend` computes attention.
 
     Parameters
     ----------
@@ -137,16 +139,16 @@ def run(
     operation : function
         A function of this package that writes a file, such as `cqsa_arrays.top_k` or `cqsa_arrays.attention_backward`.
     *arguments
-        Its arguments. Arrays, also weights, must be as for `attend`.
+        The positional arguments of the operation. All arrays, including weights, must be given as for `attend`.
     out, memory, lanes, retries, resources
-        As for `attend`. Each pass has ``lanes`` lanes.
+        As for `attend`. If the operation makes several passes over the data, each pass has this number of lanes.
     **keywords
-        Its keyword arguments.
+        The keyword arguments of the operation.
 
     Returns
     -------
     DiskArray, dask.array.Array or tuple of them
-        What the operation returns for a file; lazy Dask arrays if its first argument is one.
+        The arrays in the output file. They are lazy Dask arrays if the first argument is a Dask array.
 
     Raises
     ------

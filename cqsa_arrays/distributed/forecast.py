@@ -10,7 +10,7 @@ from ..planner.groups import COLUMNS, ROWS
 from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
 from ..system.limits import machine_bytes
-from ..system.units import counted, format_bytes, format_seconds
+from ..system.units import counted, format_bytes, format_seconds, parse_bytes
 
 # Reads are counted for at least this many groups of heads, and extrapolated to the rest.
 MIN_COUNTED_GROUPS = 64
@@ -18,22 +18,22 @@ MIN_COUNTED_GROUPS = 64
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """What ``workers`` can expect of a plan, made by ``forecast``. Print it to read it.
+    """The expected time and disk traffic of a job with several workers, returned by `forecast`. Print it for a summary.
 
     Attributes
     ----------
     workers, lanes : int
-        Number of processes, and of shares of the work. A process computes one lane at a time, so at most ``lanes``
-        processes can work.
+        The number of processes, and the number of shares of the work. A process computes one lane at a time, so at most
+        ``lanes`` processes are busy.
     alone_s, compute_s : float
-        Seconds of computing for one worker alone, and for all workers together.
+        The computing time in seconds with one worker, and with all workers.
     read_bytes, input_bytes : int
-        Bytes of the inputs that each worker reads, and the size of the inputs. Data that does not fit in memory may be
+        The number of bytes that each worker reads, and the size of the inputs. Data that does not fit in memory may be
         read several times.
     merged_bytes : int
-        Bytes of the states of rows that several lanes share. They are read once more at the end.
+        The size of the partial results that lanes share. They are read once more at the end, to merge them.
     disk_rate : float
-        Bytes per second that all workers together are assumed to read.
+        The assumed read rate of all workers together, in bytes per second.
     """
 
     workers: int
@@ -57,12 +57,12 @@ class Forecast:
 
     @property
     def expected_s(self) -> float:
-        """Seconds until the output is finished. Workers read while they compute, and merge at the end."""
+        """The expected time in seconds until the output is finished, including reading and merging."""
         return max(self.compute_s, self.read_s) + 2 * self.merged_bytes / self.disk_rate
 
     @property
     def speedup(self) -> float:
-        """The time of one worker alone, divided by the expected time."""
+        """The time with one worker, divided by the expected time with all workers."""
         return self.alone_s / self.expected_s
 
     def __str__(self) -> str:
@@ -89,11 +89,28 @@ class Forecast:
         return "\n".join(lines)
 
 
-def forecast(plan: Plan, workers: int, *, disk_rate: float = Rates().disk_read_bytes) -> Forecast:
-    """Return what ``workers`` equal processes, each with the budget of ``plan``, can expect of it.
+def forecast(plan: Plan, workers: int, *, disk_rate: float | str = Rates().disk_read_bytes) -> Forecast:
+    """Estimate how long a plan takes with several identical workers, and how much data they read.
 
-    ``disk_rate`` is the total read rate of the file system that they share, in bytes per second. Raises
-    ArgumentError if there are no workers.
+    Parameters
+    ----------
+    plan : Plan
+        The plan of the job. Each worker has its memory budget.
+    workers : int
+        The number of worker processes.
+    disk_rate : float or str, optional
+        How much the shared file system can deliver per second to all workers together, in bytes or as text such as
+        "2GB".
+
+    Returns
+    -------
+    Forecast
+        The expected time, the amount of data read, and what limits the speedup.
+
+    Raises
+    ------
+    ArgumentError
+        If ``workers`` is less than 1, or ``disk_rate`` is text that is not a size.
 
     Examples
     --------
@@ -105,6 +122,8 @@ def forecast(plan: Plan, workers: int, *, disk_rate: float = Rates().disk_read_b
     """
     if workers < 1:
         raise ArgumentError("workers", workers, "at least 1", "One worker computes all lanes in turn.")
+    if isinstance(disk_rate, str):
+        disk_rate = parse_bytes(disk_rate, "disk_rate")
     problem = plan.problem
     active = min(workers, plan.lanes)
     lane_s = plan.expected_s / plan.lanes  # of an average lane

@@ -33,11 +33,27 @@ SLOW = 0.5
 
 @dataclass(frozen=True, slots=True)
 class LaneStatus:
-    """The status of a lane: its committed visible pairs, whether it is ``done``, and the process that runs it.
+    """The progress of one lane, which is an independent share of a job.
 
-    ``running_since`` and ``committed_at`` are times (``time.time()``) on the machine that computed. ``pairs`` and
-    ``computed_s`` are None for a finished job. ``rate`` is that of the last commits, in pairs per second. ``left_by``
-    is the process that ended before the lane was done, if no other has claimed the lane since.
+    Attributes
+    ----------
+    lane : int
+        The index of the lane.
+    pairs : int or None
+        The number of (query, key) pairs that the lane has computed and saved. None if the job is finished.
+    computed_s : float or None
+        The time spent on these pairs, in seconds. None if the job is finished.
+    done : bool
+        Whether the lane is complete.
+    running : str or None
+        The process that is computing the lane, if any.
+    running_since, committed_at : float or None
+        When that process started, and when the lane last saved its progress. Both are values of ``time.time()`` on the
+        machine that computed the lane.
+    rate : float or None
+        The recent speed, in pairs per second.
+    left_by : str or None
+        The process that ended before completing the lane, if no other process has taken over.
     """
 
     lane: int
@@ -53,31 +69,31 @@ class LaneStatus:
 
 @dataclass(frozen=True, slots=True)
 class JobStatus:
-    """The committed progress of a job, made by ``cqsa_arrays.status``. Print it to read it.
+    """The saved progress of a durable job, returned by `status`. Print it for a summary.
 
     Attributes
     ----------
     out : str
         The output file.
     state : {"running", "stopped", "finished"}
-        "running" if a process works on the job.
+        An unfinished job is "running" while at least one process works on it.
     pairs, done_pairs : int
-        Visible (query, key) pairs of the job, and how many of them are done.
+        The number of visible (query, key) pairs in the job, and how many of them are done.
     flops : int
-        Floating-point operations of the whole job.
+        The number of floating-point operations in the whole job.
     rate, left_s : float or None
-        Pairs per second over the last commits of the running lanes (if none runs, of the fastest lane), and the
-        remaining time in seconds at that rate.
+        The recent speed of all running lanes in pairs per second, and the remaining time in seconds at that speed. If
+        no lane is running, the speed of the fastest lane is used.
     computed_s : float or None
-        Seconds that all runs took until their last commits; None for a finished job.
+        The total time in seconds that all runs spent on the saved work. None if the job is finished.
     begun : float or None
-        When the job began, as ``time.time()``; None for a finished job.
+        When the job started, as a value of ``time.time()``. None if the job is finished.
     device : str
-        Where it is computed.
+        Where the job is computed.
     lanes : tuple of LaneStatus
         The progress of each lane.
     finishing : tuple of str
-        The processes that merge lanes, and check and publish the output.
+        The processes that are merging the lanes and completing the output file.
     """
 
     out: str
@@ -95,7 +111,7 @@ class JobStatus:
 
     @property
     def running(self) -> bool:
-        """Whether a process works on the job."""
+        """Whether a process is working on the job."""
         return self.state == "running"
 
     @property
@@ -105,7 +121,7 @@ class JobStatus:
 
     @property
     def share(self) -> float:
-        """The share of the job that is done, from 0 to 1."""
+        """The fraction of the job that is done, from 0 to 1."""
         return 1.0 if self.finished else self.done_pairs / max(1, self.pairs)
 
     @property
@@ -116,7 +132,7 @@ class JobStatus:
         return tuple(lane for lane, rate in rates.items() if rate < SLOW * usual)
 
     def to_json(self) -> str:
-        """One JSON object."""
+        """Return the status as JSON text."""
         more = {"running": self.running, "finished": self.finished, "slow": self.slow}
         return json.dumps({**asdict(self), **more})
 

@@ -58,17 +58,24 @@ class Budget:
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How one attention problem will be run, made by ``cqsa_arrays.plan``.
+    """How a call will be computed, returned by `plan` and by the ``plan`` method of each operation.
 
-    ``print(plan)`` shows it: the cover, every buffer, and the expected time beside that of the alternative. The same
-    plan gives the same bits. ``memory_bytes`` is the memory that the run adds to the process or takes on the GPU.
+    Print it to see how the work is divided, the size of every buffer, and the expected time of both the chosen method
+    and the alternative. Running the same plan on the same inputs gives the same result, bit for bit.
 
-    ``device`` names several GPUs as "cuda:0,cuda:1"; each computes some lanes.
-
-    ``kernel`` describes the kernel for people. ``arithmetic`` names the part of it that decides the bits: the
-    instruction set of a CPU, or the compute capability of a GPU and its kernel. The tasks of every group of heads are
-    divided among ``lanes``, which run independently of each other. The last ``cpu_lanes`` of a plan for a GPU are for
-    processors with the instruction set ``cpu_arithmetic``.
+    Attributes
+    ----------
+    device : str
+        Where the call runs, such as "cpu", "cuda:0" or "cuda:0,cuda:1".
+    kernel : str
+        A description of the kernel.
+    arithmetic : str
+        The properties of the kernel that affect rounding: the instruction set of a CPU, or the compute capability of a
+        GPU and the name of its kernel.
+    lanes : int
+        The number of lanes, which are shares of the work that run independently. Each GPU computes some of them.
+    cpu_lanes : int
+        How many of the last lanes of a GPU job are reserved for CPUs.
     """
 
     problem: Problem
@@ -84,7 +91,7 @@ class Plan:
     # Seconds of ``chosen`` and of ``alternative`` by measured rates of this machine, if any. No choice depends on them.
     measured_s: tuple[float, ...] = ()
     cpu_lanes: int = 0
-    cpu_arithmetic: str = ""
+    cpu_arithmetic: str = ""  # the instruction set of the CPUs that compute ``cpu_lanes``
     # How tasks are assigned to lanes; see ``planner.assignment``.
     deal: str = BALANCED
     # The origin of the compute rate on which ``expected_s`` rests.
@@ -114,7 +121,7 @@ class Plan:
 
     @property
     def expected_s(self) -> float:
-        """Seconds that the run is expected to take on this machine."""
+        """The expected run time on this machine, in seconds."""
         return self.measured_s[0] if self.measured_s else self.chosen.estimated_s
 
     @property
@@ -145,6 +152,7 @@ class Plan:
 
     @property
     def cover_name(self) -> str:
+        """How the work is divided into tasks: "cqs" or "rectangular"."""
         return self.chosen.cover
 
     @property
@@ -162,7 +170,7 @@ class Plan:
 
     @property
     def memory_bytes(self) -> int:
-        """Upper bound on the resident memory that the run adds to the process."""
+        """An upper bound on the memory that the call adds to the process, or uses on the GPU."""
         return self.chosen.memory_bytes
 
     @property
@@ -216,7 +224,7 @@ class Plan:
 
     @property
     def identity(self) -> str:
-        """Short hash of everything that decides the bits of the result, and of nothing else."""
+        """A short hash of the parts of the plan that affect the bits of the result."""
         problem = self.problem
         chosen = self.chosen
         facts: dict[str, object] = {

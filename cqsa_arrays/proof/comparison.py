@@ -8,12 +8,12 @@ or infinite in one array, and not the same in the other, counts as an infinite e
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, overload
 
 from ..system.forks import LazyModule
 from ..system.untraced import untraced
 from .error_report import ErrorReport
-from .tolerance import Tolerance
+from .tolerance import Report, Tolerance
 from .tuples import compare_results
 
 if TYPE_CHECKING:
@@ -22,36 +22,46 @@ else:
     two_outputs = LazyModule(".two_outputs", __package__)  # arrays are compared without the engine
 
 
+@overload
+def compare(out: str | os.PathLike[str], reference: Any, *, tolerance: Tolerance | float | None = None) -> Report: ...
+@overload
+def compare(out: Any, reference: str | os.PathLike[str], *, tolerance: Tolerance | float | None = None) -> Report: ...
+@overload
+def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> ErrorReport: ...
 @untraced
-def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> ErrorReport | Any:
-    """Return the errors of ``out`` against ``reference``: two arrays, two results of a call, or two output files.
+def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = None) -> Report:
+    """Compare two arrays, two results of an operation, or two output files.
 
     Parameters
     ----------
-    out, reference : array-like, tuple of arrays, BlockStatistics, str or path-like
-        NumPy or CuPy arrays, memory maps, h5py datasets, arrays of ``cqsa_arrays.open``, or any array with DLPack. They
-        are read block by block, so they may be larger than memory. Rows are the vectors along the last axis. Of two
-        output files of an operation, all results are compared. If they differ by more than the tolerance, the float64
-        reference of their inputs decides whether rounding explains that. Tuples are compared array by array, and
-        statistics by their output and log-sum-exp. Of the scores and indices of ``top_k``, keys with nearly equal
-        scores may change places.
+    out, reference : array_like, tuple of arrays, BlockStatistics, str or path-like
+        The result to check, and the result to check it against. An array may be a NumPy or CuPy array, a memory map, an
+        h5py dataset, a `DiskArray`, or any array that supports DLPack. Arrays are read block by block, so they may be
+        larger than memory. A row is a vector along the last axis.
     tolerance : Tolerance or float, optional
-        The relative Frobenius error that passes. The default depends on ``out.dtype`` and is for scores of moderate
-        size: arrays do not show how large their scores were. ``verify`` takes that into account. Integers must be
-        equal; a tolerance applies to them only outside tuples.
+        The largest relative Frobenius error that passes. The default depends on ``out.dtype``. It assumes scores of
+        moderate size, because the arrays do not show how large the scores were. For large scores, use `verify`.
+        Integers must be equal, unless you compare two single arrays and pass a tolerance.
 
     Returns
     -------
-    ErrorReport
-        Print it to read it; ``report.passed`` is the verdict. The report on two output files has ``passed``,
-        ``verdict``, ``to_json()``, the ``differences`` of each array, and any ``checks`` against float64. That on
-        tuples also has a report on each array, as ``arrays``.
+    Report
+        An `ErrorReport` for two arrays, a `TupleReport` for tuples or statistics, and an `OutputComparison` for two
+        output files. ``report.passed`` is True if every error is within the tolerance. Print the report for details.
 
     Raises
     ------
     ArgumentError
-        If the shapes differ, if an array is empty or masked, if a dataset belongs to a closed file or has attributes
-        that change the meaning of its numbers, or if the dtype has no default tolerance.
+        If the shapes differ, if an array is empty or masked, or if the dtype has no default tolerance. Also if a
+        dataset belongs to a closed file, or has attributes that change the meaning of its values.
+
+    Notes
+    -----
+    Tuples are compared array by array, and statistics by their output and log-sum-exp. In the results of `top_k`, keys
+    with nearly equal scores may change places.
+
+    For two output files, all results in the files are compared. If they differ by more than the tolerance, a float64
+    reference is computed from their inputs to decide whether rounding explains the difference.
 
     Examples
     --------

@@ -14,10 +14,17 @@ Index = tuple[int, ...]
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class RowError:
-    """The worst row, (batch, head, row) for attention outputs, and its error.
+    """The worst row of a result. It exceeds its tolerance the most or, if all rows pass, has the largest error.
 
-    ``inherent`` is allowed in addition to the tolerance: the error that rounding the row's scores can cause in any
-    kernel of that precision. The worst row fails by the most; if all pass, it has the largest error.
+    Attributes
+    ----------
+    index : tuple of int
+        The position of the row. For attention it is (batch, head, token).
+    error : float
+        The relative error of the row.
+    inherent : float
+        The error that is allowed in addition to the tolerance, because rounding the row's scores can cause it in any
+        kernel of the same precision.
     """
 
     index: Index
@@ -27,7 +34,17 @@ class RowError:
 
 @dataclass(frozen=True, slots=True)
 class ElementError:
-    """The element with the largest absolute error."""
+    """The element of a result that has the largest absolute error.
+
+    Attributes
+    ----------
+    index : tuple of int
+        The position of the element.
+    error : float
+        Its absolute error.
+    got, expected : float
+        Its value in the result and in the reference.
+    """
 
     index: Index
     error: float
@@ -38,21 +55,47 @@ class ElementError:
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True, repr=False)
 class ErrorReport(Report):
-    """The errors of a result against a reference.
+    """The errors of one array against a reference: the `Report` for attention, or for a comparison of two arrays.
 
-    ``frobenius`` is the norm of the difference over the norm of the reference. A row's error is the norm of its
-    difference over the norm of its reference row, or over the median norm of its neighbours (rows that are not 0, along
-    the last axis but one) if that is larger: a row that is small because its values cancel still has the rounding error
-    of the values. If the whole reference is 0, errors are absolute. ``nans`` and ``infs`` count elements of the result,
-    ``mismatches`` the elements for which result and reference are neither both finite nor the same NaN or infinity.
-    ``lse`` is the largest error of the log-sum-exp relative to max(1, abs(lse)), None if it was not compared. ``seed``
-    is the seed with which the rows were sampled.
+    Attributes
+    ----------
+    frobenius : float
+        The norm of the difference, divided by the norm of the reference. If the reference is all zeros, errors are
+        absolute.
+    worst_row : RowError
+        The worst row and its relative error.
+    worst_element : ElementError
+        The element with the largest absolute error.
+    nans, infs : int
+        The numbers of NaNs and infinities in the result.
+    mismatches : int
+        The number of elements that are NaN or infinite in one array, and not the same in the other. For integer arrays,
+        the number of elements that differ.
+    rows : int
+        The number of rows that were checked.
+    tolerance : Tolerance
+        The tolerance that was applied.
+    lse : RowError or None
+        The worst log-sum-exp, with its error relative to ``max(1, abs(lse))``. None if it was not compared.
+    seed : int or None
+        The seed with which the rows were sampled, or None if they were not sampled.
+    inherent : float
+        The error that rounding the scores may add to ``frobenius``. It is allowed in addition to the tolerance.
+    undetermined : int
+        The number of rows that cannot be judged, because they overflow or underflow, or because rounding their scores
+        may change them by more than 1 % in any kernel. These rows never pass.
+    arithmetic : str or None
+        The precision of the computation, to which ``undetermined`` refers.
+    excused : int
+        The number of elements for which both NaN and an infinity are accepted, because an infinite value has a
+        negligible weight there.
 
-    If the scores are known (``verify``), a row's error is relative to its own norm, or to its norm without
-    cancellation. ``inherent`` is the error that rounded scores may add to ``frobenius``. ``undetermined`` counts the
-    rows that rounded scores may change by over 1 % in any kernel of that ``arithmetic``, and those that overflow or
-    underflow leaves open. These rows never pass. ``excused`` counts the elements in which an infinite value has so
-    small a weight that both NaN and its infinity are right. Of integers, ``mismatches`` counts those that differ.
+    Notes
+    -----
+    A row can be small because its terms cancel, and still have the rounding error of those terms. `compare` therefore
+    divides a row's error by the larger of two norms: the norm of its reference row, and the median norm of the nonzero
+    rows along the second-to-last axis. `verify` knows the scores, so it uses the row's own norm or the norm that the
+    row would have without cancellation.
     """
 
     frobenius: float

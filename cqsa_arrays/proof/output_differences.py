@@ -31,10 +31,24 @@ _BLOCK_ELEMENTS = 1 << 20
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True, repr=False)
 class OutputComparison(Report):
-    """The ``differences`` of two results of an operation, and ``checks`` of each against float64, if any were made.
+    """The `Report` of `compare` for two output files.
 
-    ``unchecked`` counts the differing rows that these checks have left out. ``ties`` counts the rows of ``top_k`` in
-    which only keys of nearly equal scores have changed places. They do not count as differences.
+    Attributes
+    ----------
+    subject : str
+        A description of what was compared.
+    differences : tuple of OutputErrors
+        The differences between the two files, for each output array.
+    checks : mapping of str to Report
+        If the files differ by more than the tolerance, the check of each file against a float64 reference. These checks
+        then decide the verdict.
+    note : str
+        An explanation of the result, if it needs one.
+    unchecked : int
+        The number of differing rows that these checks left out. If there are any, the comparison does not pass.
+    ties : int
+        For `top_k`, the number of rows in which only keys with nearly equal scores have changed places. They do not
+        count as differences.
     """
 
     subject: str

@@ -25,10 +25,24 @@ ROW_FACTOR = 5
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class OutputErrors:
-    """The errors of one output. ``rows`` counts the checked rows, ``failed`` and ``undetermined`` some of these.
+    """The errors of one output array of an operation.
 
-    ``frobenius`` is the relative error of all checked rows. The ``worst`` row, (batch, head, token), has
-    ``worst_share`` of the error that is allowed for it. In ``excused`` elements, both NaN and an infinity are right.
+    Attributes
+    ----------
+    name : str
+        The name of the array, such as "dq".
+    rows : int
+        The number of rows that were checked.
+    failed, undetermined : int
+        How many of these rows are wrong, and how many cannot be judged.
+    frobenius : float
+        The relative error of all checked rows together.
+    worst : tuple of int
+        The position of the worst row, as (batch, head, token).
+    worst_share : float
+        The error of that row, as a fraction of the error that is allowed for it.
+    excused : int
+        The number of elements for which both NaN and an infinity are accepted.
     """
 
     name: str
@@ -58,7 +72,15 @@ class OutputErrors:
 
 @dataclass(frozen=True, slots=True)
 class OutputsReport(Report):
-    """What ``verify`` finds in the result of an operation other than attention."""
+    """The `Report` of `verify` for an operation other than attention.
+
+    Attributes
+    ----------
+    reduction : str
+        A description of the operation.
+    outputs : tuple of OutputErrors
+        The errors of each output array.
+    """
 
     reduction: str
     outputs: tuple[OutputErrors, ...]

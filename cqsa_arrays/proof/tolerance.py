@@ -55,11 +55,10 @@ def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:
 
 
 class Report(ABC):
-    """What all reports share. The first line of their text is the summary.
+    """Base class of the reports that `verify` and `compare` return.
 
-    The subclasses are in this folder: ``ErrorReport`` (error_report.py), ``OutputsReport`` (outputs_report.py),
-    ``OutputComparison`` (output_differences.py), ``PartialReport`` (attention_partial.py) and ``PathComparison``
-    (attention_recomputation.py).
+    Every report has ``passed``, ``verdict`` and ``to_json()``. Print it to see the errors, with a summary on the first
+    line.
     """
 
     __slots__ = ()
@@ -67,11 +66,15 @@ class Report(ABC):
     @property
     @abstractmethod
     def verdict(self) -> Verdict:
-        """ "failed" if an error is above its tolerance, else "undetermined" if any row is, else "passed"."""
+        """One of "passed", "failed" and "undetermined".
+
+        A result has failed if an error exceeds its tolerance. Otherwise it is undetermined if the check could not
+        decide for some rows, usually because rounding alone can change them too much.
+        """
 
     @property
     def passed(self) -> bool:
-        """Whether every row is determined and every error within its tolerance; a NaN error is not."""
+        """Whether the verdict is "passed". An undetermined result or a NaN error does not pass."""
         return self.verdict == "passed"
 
     def __repr__(self) -> str:
@@ -81,7 +84,7 @@ class Report(ABC):
         return html_of_text(str(self))
 
     def to_json(self) -> str:
-        """Return a JSON object: the fields, ``passed`` and ``verdict``; errors may be the strings "nan" and "inf"."""
+        """Return the report as JSON text. Errors that are not finite become the strings "nan" and "inf"."""
         return json.dumps(_for_json(self), allow_nan=False)
 
 
@@ -103,16 +106,16 @@ def _for_json(value: Any) -> Any:
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Tolerance:
-    """The largest errors that pass.
+    """The largest errors with which a result passes.
 
     Parameters
     ----------
     frobenius : float
-        The relative error of the whole result in the Frobenius norm.
+        The limit on the relative error of the whole result, in the Frobenius norm.
     lse : float, default 5e-6
-        The error of a log-sum-exp, relative to ``max(1, abs(lse))``.
-    row_factor : float
-        A single row may have an error of ``row_factor * frobenius``.
+        The limit on the error of a log-sum-exp, relative to ``max(1, abs(lse))``.
+    row_factor : float, default 10
+        The relative error of a single row may be up to ``row_factor * frobenius``.
 
     Raises
     ------

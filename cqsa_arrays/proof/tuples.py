@@ -20,10 +20,16 @@ from .tolerance import HEADINGS, Tolerance, Verdict, worst_verdict
 
 @dataclass(frozen=True, slots=True, repr=False)
 class TupleReport(ErrorReport):
-    """The reports on the ``arrays`` of a result, in their order.
+    """The `Report` of `compare` for results that consist of several arrays, such as gradients.
 
-    Counts are summed over all arrays. Errors and tolerance are those of the worst array: the one with the largest error
-    among those with the worst verdict. Indices begin with its position.
+    It also has the attributes of an `ErrorReport`. Their counts are summed over all arrays. Their errors and tolerance
+    describe the worst array, which has the worst verdict and then the largest error. Each index starts with the
+    position of that array in the result.
+
+    Attributes
+    ----------
+    arrays : tuple of ErrorReport
+        One report for each array, in order.
     """
 
     arrays: tuple[ErrorReport, ...] = ()
@@ -52,7 +58,7 @@ def has_several_arrays(result: Any, argument: str) -> bool:
     return isinstance(result, tuple) or len(kinds) > 1
 
 
-def compare_results(out: Any, reference: Any, tolerance: Tolerance | float | None) -> ErrorReport | Any:
+def compare_results(out: Any, reference: Any, tolerance: Tolerance | float | None) -> ErrorReport:
     """Compare two arrays, or two results of several arrays."""
     if has_several_arrays(out, "out") or has_several_arrays(reference, "reference"):
         return compare_tuples(out, reference, tolerance)

@@ -24,8 +24,8 @@ from ..storage.inputs import PAIRS
 from ..system.errors import ArgumentError
 from ..system.untraced import untraced
 from .checks import Computation, sampled
-from .error_report import ErrorReport
 from .in_memory import request_of, verify_result
+from .tolerance import Report
 from .verifiers import verifier_for
 
 
@@ -46,69 +46,76 @@ def verify(
     inputs: Mapping[str, Any] | None = None,
     progress: bool = False,
     **keywords: Any,
-) -> ErrorReport | Any:
-    """Compare sampled rows of a result with a float64 reference, which shares no arithmetic with the kernels.
+) -> Report:
+    """Check a sample of the rows of a result against an independent float64 reference.
+
+    There are three ways to call it:
+
+    ``verify("out.h5")``
+        Checks the output file of any operation. The file records its inputs and settings, so you do not repeat them.
+        You may also pass the `DiskArray` that the operation returned.
+    ``verify(result, q, k, v, causal=True)``
+        Checks a result of `attention` or `statistics` that is in memory. Repeat the arguments of the original call.
+    ``verify(result, cqsa.top_k, q, k, 10)``
+        Checks a result of another operation that is in memory. Pass the operation, and then repeat its arguments.
 
     Parameters
     ----------
-    path : str, path-like or result
-        A file that ``attention(out=...)`` or another operation wrote. It names its inputs, mask and scale. Or what a
-        call has returned: NumPy or CuPy arrays, or ``BlockStatistics``.
+    path : str, path-like, array, tuple of arrays or BlockStatistics
+        The output file, or the result that the operation returned.
     *arguments
-        For a returned result, the arguments of its call, as in ``verify(out, q, k, v)``. The function of another
-        operation comes first, as in ``verify(result, cqsa.top_k, q, k, 10)``.
+        For a result in memory, the positional arguments of the original call, optionally preceded by the operation.
     rows : int or None, default 256
-        Number of query tokens to check in every batch and head: the first, the last and a random sample. None checks
-        all of them.
+        The number of rows to check in each batch entry and head: the first row, the last row and a random sample. None
+        checks all rows.
     seed : int, default 0
-        Seed of the sample.
+        The seed of the random sample.
     tolerance : float, optional
-        Replaces the error allowed for the output. The default is the dtype's bound on the relative Frobenius error,
-        plus the error that rounding large scores causes in any arithmetic of that precision.
+        The largest relative error that passes. The default is a bound on the relative Frobenius error that depends on
+        the dtype, plus the error that rounding large scores causes in any computation of that precision.
     locking : bool, optional
-        False opens files on file systems without locks. The default opens inputs as the run did.
-    check_inputs : {"sampled", "full"}
-        "sampled" compares a hash of sampled blocks, which detects every change of the file's size and every change in
-        one of the blocks. "full" compares a hash of the whole input, if the output has one (``Options.check_inputs``).
+        Pass False on file systems that do not support locks. By default the inputs are opened as in the original call.
+    check_inputs : {"sampled", "full"}, default "sampled"
+        How to check that the input files are unchanged. "sampled" detects a change in the size of a file or in a sample
+        of its blocks. "full" compares a hash of all the data, if the original call stored one (see `Options`).
     q, k, v, bias : str or DiskArray, optional
-        New places of inputs that have moved, as "file.h5:/q" or an array of ``cqsa_arrays.open``. Each input is
-        searched at its old path relative to the output, then at the path that was given.
+        For an output file, the new location of an input that has moved, such as "file.h5:/q". By default each input is
+        looked for first at its old location relative to the output, and then at the path that was originally given.
     mask : str, DiskArray or list of them, optional
-        Likewise for the arrays of the mask, in the order in which they were combined.
+        For an output file, the new locations of the mask's arrays, in the order in which they were combined.
     inputs : mapping, optional
-        Likewise for the inputs of other operations, by name, such as "grad_output".
+        For an output file, the new locations of other inputs, by name, such as ``{"grad_output": "new.h5:/grad"}``.
     progress : bool, default False
-        Whether to show a progress bar on standard error; in a log, a line every minute.
+        Whether to show a progress bar on standard error.
     **keywords
-        For a returned result, the keywords of its call, such as ``causal=True``. So are ``bias`` and ``mask`` then.
+        For a result in memory, the keyword arguments of the original call, such as ``causal=True``. In this case
+        ``bias`` and ``mask`` also have their original meaning.
 
     Returns
     -------
-    ErrorReport
-        ``report.passed`` says whether every error is within its tolerance. Rows whose scores are so large that rounding
-        them may change the result by over 1 % count as ``report.undetermined`` and never pass. The report on another
-        operation has ``passed``, ``verdict``, ``to_json()``, and the errors of each array as ``outputs``.
+    Report
+        An `ErrorReport` for attention and its statistics, and an `OutputsReport` for other operations.
+        ``report.passed`` is True if every error is within its tolerance. A row never passes if its scores are so large
+        that rounding them may change its result by more than 1 %. The verdict is then "undetermined".
 
     Raises
     ------
     ArgumentError
-        If the file is not an output of this package, or a returned result does not fit the arguments.
+        If the file is not an output of this package, or if a result in memory does not match the arguments.
     StorageError
-        If an input is not found or has changed.
+        If an input file is missing or has changed.
 
     Examples
     --------
-    >>> import os, tempfile, h5py, numpy as np, cqsa_arrays as cqsa
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     with h5py.File(os.path.join(folder, "qkv.h5"), "w") as file:
-    ...         for name in "qkv":
-    ...             file[name] = np.random.default_rng(0).random((100, 8))
-    ...     arrays = cqsa.open(os.path.join(folder, "qkv.h5"))
-    ...     out = cqsa.attention(arrays.q, arrays.k, arrays.v, out=os.path.join(folder, "out.h5"))
-    ...     cqsa.verify(os.path.join(folder, "out.h5")).passed
+    >>> import numpy as np, cqsa_arrays as cqsa
+    >>> x = np.random.default_rng(0).random((100, 8), dtype="float32")
+    >>> np.save("x.npy", x)
+    >>> out = cqsa.attention("x.npy", "x.npy", "x.npy", out="checked.h5")
+    >>> cqsa.verify("checked.h5").passed
     True
-    >>> q, k, v = np.random.default_rng(0).random((3, 100, 8), dtype="float32")
-    >>> cqsa.verify(cqsa.attention(q, k, v, causal=True), q, k, v, causal=True).passed
+    >>> cqsa.verify(cqsa.attention(x, x, x, causal=True), x, x, x, causal=True).passed
+    True
+    >>> cqsa.verify(cqsa.top_k(x, x, 10), cqsa.top_k, x, x, 10).passed
     True
     """
     if rows is not None:

@@ -65,21 +65,22 @@ def array_namespace(array: Array, argument: str = "array") -> ModuleType:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class BlockStatistics:
-    """The softmax statistics of query rows over one set of keys.
+    """The partial result of attention over a subset of the keys, returned by `statistics`.
 
     Parameters
     ----------
-    acc : array of shape (..., rows, Dv)
-        The sum of the values, weighted by ``exp(score - m)``.
-    m : array of shape (..., rows)
-        The base of the exponents, near the log-sum-exp of the scores.
-    l : array of shape (..., rows)
+    acc : array, shape (..., rows, Dv)
+        For each query, the sum of the values with the weights ``exp(score - m)``.
+    m : array, shape (..., rows)
+        The reference score that is subtracted to avoid overflow. It is close to the log-sum-exp of the scores.
+    l : array, shape (..., rows)
         The sum of the weights.
 
     Raises
     ------
     ArgumentError
-        If the arrays are not all float32 or all float64, or not all on the host or all on one GPU. They are not copied.
+        Unless the three arrays have the same dtype, float32 or float64, and are all on the host or all on one GPU. The
+        arrays are not copied.
 
     See Also
     --------
@@ -137,10 +138,10 @@ class BlockStatistics:
 
     @untraced
     def output(self, dtype: Any = None, out: Array | None = None) -> Array:
-        """Return ``acc / l``, (..., rows, Dv), in ``dtype`` (the state's by default); 0 for rows that saw no key.
+        """Return the result of attention, ``acc / l``, with shape (..., rows, Dv). It is 0 for a query that saw no key.
 
-        The division is written to ``out``, if given, which has the state's dtype. It may be ``acc`` itself, which makes
-        the state invalid.
+        ``dtype`` is the dtype of the result, by default that of ``acc``. ``out`` is an optional array that receives the
+        quotient, and must have the dtype of ``acc``. It may be ``acc`` itself, which makes the statistics invalid.
         """
         self._check_out(out)
         # Do not warn of 0 / 0 in rows that saw no key, of NaN rows, or of overflow in a narrow dtype.
@@ -151,9 +152,9 @@ class BlockStatistics:
 
     @untraced
     def lse(self, out: Array | None = None) -> Array:
-        """Return ``m + log(l)``, the natural log-sum-exp of the scores, (..., rows); -inf for rows that saw no key.
+        """Return the log-sum-exp, ``m + log(l)``, with shape (..., rows). It is -inf for a query that saw no key.
 
-        It is written to ``out``, which may be ``m``, or to a new array.
+        ``out`` is an optional array that receives the result. It may be ``m`` itself.
         """
         self._check_out(out)
         log = _functions(array_namespace(self.l)).log
@@ -173,28 +174,33 @@ class BlockStatistics:
 
 @untraced
 def merge(a: BlockStatistics, b: BlockStatistics) -> BlockStatistics:
-    """Combine the statistics of the same rows over two disjoint sets of keys.
+    """Combine the statistics of the same queries over two disjoint sets of keys.
 
     Parameters
     ----------
     a, b : BlockStatistics
-        Statistics of the same query rows. No key may be in both.
+        Statistics of the same queries. No key may be in both sets.
 
     Returns
     -------
     BlockStatistics
-        The statistics over all keys of ``a`` and ``b``. ``merge(a, b)`` and ``merge(b, a)`` agree bit for bit, except
-        for NaN payloads; different groupings agree within rounding. Rows that saw no key on one side keep the bits of
-        the other. If ``b`` is on another GPU than ``a``, it is copied to that of ``a``.
+        The statistics over the keys of both ``a`` and ``b``. If ``b`` is on a different GPU, it is copied to the GPU of
+        ``a``.
 
     Raises
     ------
     ArgumentError
         If the shapes, dtypes or array libraries of ``a`` and ``b`` differ.
 
+    Notes
+    -----
+    ``merge(a, b)`` and ``merge(b, a)`` agree bit for bit, except for the payloads of NaNs. Merging three or more
+    statistics in a different order changes only the rounding. If a query saw no key in one argument, its statistics are
+    copied unchanged from the other argument.
+
     Examples
     --------
-    Attention over all keys, from two halves:
+    Compute attention over each half of the keys, and combine the results:
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> q, k, v = np.random.default_rng(0).random((3, 100, 8))

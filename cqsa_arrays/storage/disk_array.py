@@ -30,20 +30,26 @@ MAX_PARTS_CHECKED = 256
 
 
 class DiskArray:
-    """An array in a file, or in the files of its parts, read when it is sliced. No file stays open.
+    """An array in a file, or in several files, that is read only when it is sliced. No file stays open.
 
-    Indexing works as in NumPy; arrays in Zarr stores take the keys that zarr takes. Slices of contiguous data in one
-    file are read-only views of a memory map; other slices are copies. ``.T`` reverses the axes. Pickling stores the
-    location of the data, a few hundred bytes for each file, so that an array can be sent to other processes that see
-    the same files.
+    `open` returns such arrays, and so does every operation whose ``out`` is a path. Pass one to any operation as an
+    input, slice it to get a NumPy array, or read all of it with ``np.asarray``.
 
-    Reading raises StorageError if a file was removed or changed after it was opened; of a Zarr array, only its metadata
-    are watched. A view that was taken before the change is not protected: it shows whatever the file holds, and ends
-    the process if the file has become shorter. Copy a slice to keep it.
+    Indexing works as in NumPy, except that an array in a Zarr store accepts the same indices as the zarr package. If
+    the data is contiguous in one file, a slice is a read-only view of a memory map. Otherwise it is a copy. Pickling
+    stores only the location of the data, so the array can be sent to any process that can read the same files.
 
-    >>> q = open_file("qkv.h5").q                                     # doctest: +SKIP
-    >>> q.shape, q.dtype, q[0, 0, :2].shape                           # doctest: +SKIP
-    ((1, 8, 4096, 64), dtype('float16'), (2, 64))
+    Reading raises StorageError if a file was removed or changed after the array was opened. For a Zarr array, only
+    changes to its metadata are detected. A view that you took earlier is not protected: it shows the current contents
+    of the file, and crashes the process if the file has become shorter. Copy a slice if you need to keep it.
+
+    Examples
+    --------
+    >>> import numpy as np, cqsa_arrays as cqsa
+    >>> x = np.ones((100, 16), "float32")
+    >>> result = cqsa.attention(x, x, x, out="result.h5")
+    >>> result.shape, result[:2].shape, np.asarray(result).dtype
+    ((100, 16), (2, 16), dtype('float32'))
     """
 
     def __init__(self, stored: StoredArray, locking: Locking = None, is_from_pickle: bool = False) -> None:
@@ -55,7 +61,7 @@ class DiskArray:
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Lengths of the axes, in the order of ``layout``. Raises ArgumentError if its parts do not fit that layout."""
+        """The lengths of the axes. Raises ArgumentError if the array has parts that do not fit together."""
         if not self._parts_fit:
             check_fit(self.stored, "array")
             self._parts_fit = True
@@ -63,19 +69,20 @@ class DiskArray:
 
     @property
     def T(self) -> DiskArray:
-        """The array with its axes reversed, for files that have the tokens last. Nothing is read.
+        """The array with its axes reversed, for files that store the tokens along the last axis. No data is read.
 
-        ``layout`` then names the reversed axes. Parts are reversed one by one, and joined afterwards.
+        A layout then refers to the reversed axes. If the array has parts, each part is reversed before they are joined.
         """
         return DiskArray(self.stored.reversed(), self.locking, self._is_from_pickle)
 
     @property
     def dtype(self) -> np.dtype:
-        """Element type. For bfloat16 this is the type of ml_dtypes, however the elements are stored."""
+        """The dtype of the elements. For bfloat16 it is ``ml_dtypes.bfloat16``, however the file stores them."""
         return self.stored.dtype
 
     @property
     def ndim(self) -> int:
+        """The number of axes."""
         return len(self.stored.shape)
 
     @property
@@ -85,7 +92,7 @@ class DiskArray:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all elements."""
+        """The total size of the elements in bytes."""
         return self.stored.nbytes
 
     def __len__(self) -> int:

@@ -24,9 +24,10 @@ from .zarr import store as zarr_store
 
 
 class OpenedFile:
-    """The arrays in a file, a pattern or a list of files: ``file.q`` or, for any name, ``file["/group/name"]``.
+    """The arrays in a file or in several files, returned by `open`. No file stays open.
 
-    An unknown name raises AttributeError, which lists the arrays of the file. The file does not stay open.
+    Get a `DiskArray` as an attribute, such as ``file.q``, or by its path, such as ``file["/group/name"]``. An unknown
+    name raises an AttributeError that lists the arrays in the file.
     """
 
     # The files of a list, or the one file or pattern. Pickles of earlier releases have only the path.

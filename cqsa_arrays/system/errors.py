@@ -15,12 +15,11 @@ START_OVER = Phrase.of("Start the job over with ", Choice("restart", True, rare=
 class CqsaError(Exception):
     """Base class of all errors that this package raises deliberately.
 
-    ``str(error)`` is the message as worded for Python, on one line, with unprintable characters escaped. The command
-    line formats ``phrase`` with its own option names. Errors can be pickled, to be sent between processes.
+    The message is a single line, with unprintable characters escaped. Errors can be pickled and sent between processes.
     """
 
     def __init__(self, *parts: object) -> None:
-        self.phrase = Phrase.of(*parts)
+        self.phrase = Phrase.of(*parts)  # the command line formats it with its own option names
         super().__init__(str(self.phrase))
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -31,7 +30,7 @@ class CqsaError(Exception):
 
 
 class ArgumentError(CqsaError, ValueError):
-    """An argument that cannot be used. The message names it, what was found, what was expected and what to do.
+    """An argument is invalid. The message says what was found, what was expected and what to do.
 
     >>> str(ArgumentError("threads", 0, "at least 1", "Leave it out."))
     'threads: found 0; expected at least 1. Leave it out.'
@@ -57,9 +56,15 @@ class MissingArrayError(ArgumentError, AttributeError):
 
 
 class BudgetError(CqsaError, MemoryError):
-    """A memory budget that is too small for the smallest unit of the work."""
+    """The memory budget is too small for the smallest block of work.
 
-    needed_bytes = 0  # the smallest budget, if it is known
+    Attributes
+    ----------
+    needed_bytes : int
+        The smallest budget that works, or 0 if it is not known.
+    """
+
+    needed_bytes = 0
     needed_host_bytes = 0  # the smallest ``host_memory``, if a GPU's budget is enough but that of its host is not
 
     def with_advice(self, *parts: object) -> BudgetError:
@@ -71,7 +76,7 @@ class BudgetError(CqsaError, MemoryError):
 
 
 class DeviceError(CqsaError, RuntimeError):
-    """A GPU that is missing, fails or no longer responds, or a processor whose kernel fails."""
+    """A GPU is missing, has failed or no longer responds, or a CPU kernel has failed."""
 
 
 class KernelError(DeviceError):
@@ -90,7 +95,13 @@ class GpuKernelError(KernelError):
 
 
 class DeviceMemoryError(DeviceError, MemoryError):
-    """A GPU that has less free memory than the plan needs. ``free_bytes`` is how much it had."""
+    """A GPU has less free memory than the plan needs.
+
+    Attributes
+    ----------
+    free_bytes : int
+        The memory that was free.
+    """
 
     def __init__(self, message: str | Phrase, free_bytes: int) -> None:
         self.free_bytes = free_bytes
@@ -101,15 +112,15 @@ class DeviceMemoryError(DeviceError, MemoryError):
 
 
 class StorageError(CqsaError, OSError):
-    """A file, data set or disk that cannot be read or written as asked."""
+    """A file, or an array in a file, cannot be read or written."""
 
 
 class JobStopped(CqsaError):
-    """A job that stopped on request. All finished work is committed, and another run can continue it."""
+    """A durable job has stopped on request or at its time limit. Its progress is saved, so it can be resumed."""
 
 
 class JobBusyError(CqsaError):
-    """A job whose remaining work is all being done by other processes."""
+    """Other processes are already computing the remaining work of a durable job."""
 
 
 @contextmanager

@@ -9,6 +9,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.parser import build_parser
+from cqsa_arrays.distributed import forecast
 
 SETTINGS = pytest.mark.parametrize(("name", "alias"), [("max_time", "max_time_s"), ("checkpoint", "checkpoint_s")])
 
@@ -68,3 +69,9 @@ def test_no_function_has_a_unit_in_a_keyword():
     functions = filter(inspect.isfunction, (getattr(cqsa, name) for name in cqsa.__all__))
     keywords = {keyword for function in functions for keyword in inspect.signature(function).parameters}
     assert [keyword for keyword in keywords if keyword.endswith(("_s", "_bytes"))] == []
+
+
+def test_a_disk_rate_may_be_text_like_every_size():
+    x = np.ones((100, 4), "float32")
+    plan = cqsa.plan(x, x, x, device="cpu")
+    assert forecast(plan, 2, disk_rate="2GB") == forecast(plan, 2, disk_rate=2e9)

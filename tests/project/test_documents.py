@@ -72,7 +72,7 @@ def test_the_reference_lists_every_public_name(suffix: str) -> None:
     public = getattr(module, "__all__", [name for name in defined if not name.startswith("_")])
     listed = set(
         re.findall(
-            r"^\.\. (?:auto\w+|data):: (\S+)$", (ROOT / "docs/reference/api.md").read_text(encoding="utf-8"), re.M
+            r"^\.\. (?:auto\w+|data):: ([\w.]+)", (ROOT / "docs/reference/api.md").read_text(encoding="utf-8"), re.M
         )
     )
     assert public

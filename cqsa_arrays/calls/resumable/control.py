@@ -17,7 +17,7 @@ from ...durable.ending import remove_ended_passes, remove_remains
 from ...durable.lanes import NO_WORK
 from ...durable.status import call_status
 from ...planner.reduction import Reduction
-from ...storage import JOB_SUFFIX, PART_SUFFIX, Locking, describe, target_of
+from ...storage import JOB_SUFFIX, PART_SUFFIX, DiskArray, Locking, describe, target_of
 from ...storage.partfile import PASSES_SUFFIX
 from ...system.aliases import with_aliases
 from ...system.disks import SEPARATORS
@@ -33,23 +33,22 @@ from .share import processes, resumed
 
 @untraced
 def status(out: str | os.PathLike[str]) -> JobStatus:
-    """Return the progress of a durable job. Nothing is changed.
+    """Return the progress of a durable job, without changing it.
 
     Parameters
     ----------
     out : str or path-like
-        The file that the job writes, or has written.
+        The file that the job writes or has written.
 
     Returns
     -------
     JobStatus
-        ``state`` is "running", "stopped" or "finished", ``share`` the part that is done (0 to 1) and ``left_s`` the
-        remaining time in seconds. ``print`` shows it as text, and ``to_json()`` returns it as JSON.
+        Whether the job is running, stopped or finished, how much of it is done, and how much time remains.
 
     Raises
     ------
     ArgumentError
-        If no job writes or has written ``out``.
+        If there is no job for ``out``, either finished or unfinished.
     StorageError
         If a file cannot be read.
 
@@ -80,48 +79,50 @@ def resume(
     bias: Any = None,
     mask: Any = None,
     inputs: Mapping[str, Any] | None = None,
-) -> Any:
-    """Continue an unfinished durable job from its last commit, with the settings that it was started with.
+) -> DiskArray | tuple[DiskArray, ...]:
+    """Continue an unfinished durable job from its last saved progress, with the settings that it was started with.
 
     Parameters
     ----------
     out : str or path-like
         The file that the job writes.
     device : str, optional
-        Another device to continue on, such as "cpu" or "cuda". From there on, the bits of the result are those of that
-        device.
+        A different device to continue on, such as "cpu" or "cuda". The remaining work is then rounded as on that
+        device, so the last bits of the result can change.
     memory : int or str, optional
-        Another memory budget, in bytes or as text such as "4GiB".
+        A different memory budget, in bytes or as text such as "4GiB".
     max_time : float or str, optional
-        Time limit in seconds, or as text such as "8h". When it is reached, the job commits its progress and raises
-        JobStopped.
+        A time limit, in seconds or as text such as "8h". At the limit, the job saves its progress and raises
+        JobStopped. ``max_time_s`` is accepted as an alias.
     progress : bool, default False
         Whether to show a progress bar.
     check_inputs : {"sampled", "full"}, default "sampled"
-        How to check that the inputs hold the same data as when the job was started: by the hashes of sampled blocks, or
-        by those of everything. See `Options`. File times and names do not matter.
+        How to check that the inputs are unchanged: by hashing a sample of blocks, or all the data. See `Options`. The
+        names and modification times of the files do not matter.
     q, k, v, bias : str or DiskArray, optional
-        Where an input is now, as "file.h5:/q" or an array of `cqsa_arrays.open`. By default it is looked for first at
-        its old place relative to ``out``, then at the path that was given, relative to the working directory.
+        The new location of an input that has moved, such as "file.h5:/q". By default each input is looked for first at
+        its old location relative to ``out``, and then at the path that was originally given, relative to the working
+        directory.
     mask : str, DiskArray or list of them, optional
-        Likewise for the arrays of the mask, in the order in which they were combined.
+        The new locations of the mask's arrays, in the order in which they were combined.
     inputs : mapping, optional
-        Likewise for the inputs of other operations, by name, such as "grad_output".
+        The new locations of other inputs, by name, such as ``{"grad_output": "new.h5:/grad"}``.
 
     Returns
     -------
-    DiskArray, shape (batch, heads, Nq, Dv)
-        The data set /out in the layout of the job, as `attention` returns it; for another operation, what that returns.
-        Nothing is computed if the job is already finished.
+    DiskArray or tuple of DiskArray
+        The result in the output file, as the original call would have returned it. If the job is already finished,
+        nothing is computed.
 
     Raises
     ------
     JobStopped
-        If ``max_time`` is reached. Another call continues from there.
+        If ``max_time`` is reached. Call the function again to continue.
     JobBusyError
-        If other processes are computing everything that is left.
+        If other processes are already computing all the remaining work.
     ArgumentError
-        If there is no such job, or if its inputs were arrays in memory. In that case repeat the call that started it.
+        If there is no such job. Also if its inputs were arrays in memory, in which case you continue the job by
+        repeating the call that started it.
     BudgetError, DeviceError, StorageError
         As for `attention`.
 
@@ -166,43 +167,43 @@ def run_lane(
     mask: Any = None,
     inputs: Mapping[str, Any] | None = None,
 ) -> int | None:
-    """Compute one lane of an unfinished durable job to its end. If no lane is left then, finish the output.
+    """Compute one lane (an independent share) of an unfinished durable job. After the last lane, finish the output.
 
-    Any number of processes may do so at the same time, also on several machines that share a file system. A lane whose
-    process has died is free again, and continues from its last commit. The bits of the result do not depend on who
-    computes which lane.
+    Any number of processes can call this function at the same time, even on different machines that share a file
+    system. If a process dies, another process can continue its lane from the last saved progress. The result does not
+    depend on which process computes which lane.
 
     Parameters
     ----------
     out : str or path-like
-        The file that the job writes. ``cqsa attend --prepare`` begins a job without computing anything.
+        The file that the job writes. To create a job without computing anything, use ``cqsa attend --prepare``.
     lane : int, optional
-        The number of the lane, from 0. By default the first that nobody computes.
+        The index of the lane, starting at 0. The default is the first unfinished lane that no process is computing.
     device : str, optional
-        Where to compute: another GPU of the same kind as that of the job. By default the device of the job.
-    memory, max_time, progress, check_inputs, q, k, v, bias, mask, inputs
+        Where to compute, such as another GPU of the same model as the job's GPU. The default is the job's device.
+    memory, max_time, progress, check_inputs, q, k, v, bias, mask, inputs : optional
         As for `resume`.
 
     Returns
     -------
     int or None
-        The number of the lane, which is now done or was already. None if there was no lane to take: other processes
-        compute all that is left, or the job is finished.
+        The index of the lane, which is now complete. None if no lane was available, because the job is finished or
+        other processes are computing all the remaining work.
 
     Raises
     ------
     JobStopped
-        If ``max_time`` is reached. Another worker continues from there.
+        If ``max_time`` is reached. Any worker can continue the lane later.
     JobBusyError
-        If another process computes ``lane``.
+        If another process is computing ``lane``.
     ArgumentError
-        If there is no such job or lane, or if the device computes with other kernels than the job.
+        If there is no such job or lane, or if the device would use different kernels than the job.
     BudgetError, DeviceError, StorageError
-        As for `attention`. The job is kept, and others go on.
+        As for `attention`. The job is kept, and other workers continue.
 
     Examples
     --------
-    One worker. Start the same loop in as many processes as you like:
+    A worker calls the function in a loop. You can start the same loop in any number of processes:
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> x = np.ones((3, 100, 16), "float32")

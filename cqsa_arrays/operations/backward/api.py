@@ -37,37 +37,43 @@ def attention_backward(
     out: Any = None,
     options: Options = DEFAULTS,
 ) -> Call[tuple[Array, Array, Array]]:
-    """Compute the gradients of ``sum(attention(q, k, v) * grad_output)`` by q, k and v, in bounded memory.
+    """Compute the gradients of a loss with respect to the queries, keys and values, within a memory budget.
+
+    These are the gradients of ``sum(attention(q, k, v) * grad_output)``.
 
     Parameters
     ----------
     q, k, v : array_like
         Queries, keys and values, as for `attention`.
     grad_output : array_like, shape (batch, heads, Nq, Dv)
-        The gradient of a loss by the result of `attention`, in its layout. Its type is promoted with theirs.
+        The gradient of the loss with respect to the result of `attention`, in the layout of that result. Its dtype is
+        promoted with the dtypes of ``q``, ``k`` and ``v``.
     forward : BlockStatistics, path or DiskArray, optional
-        What `statistics` returned, or the file that `attention` wrote, for the same inputs and keywords. Without it,
-        or if it has fewer digits than the arithmetic, the forward pass runs first. A file is checked against the inputs
-        and keywords, statistics only for their shape.
+        The forward pass for the same inputs and keywords: either the result of `statistics`, or a file that `attention`
+        wrote. If it is omitted, or is less precise than the computation, the forward pass runs first. A file is checked
+        against the inputs and keywords. For statistics, only the shape is checked.
     causal, mask, scale, softcap, score, bias : optional
-        As for `attention`. They are constants, and get no gradient.
+        As for `attention`. They are treated as constants, and have no gradient.
     layout, memory, device, dtype : optional
         As for `attention`.
-    out : tuple of three arrays or path, optional
-        Arrays to fill, or a new file, which gets /dq, /dk, /dv and a few numbers of each query for `verify`.
+    out : tuple of three arrays, or path, optional
+        Arrays to fill, or the path of a new file. A file contains /dq, /dk and /dv, and a few numbers per query that
+        `verify` needs.
     options : Options, optional
-        Less common settings, such as jobs that can be resumed.
+        Less common settings, such as whether the call is a job that can be resumed.
 
     Returns
     -------
     dq, dk, dv : arrays
-        The gradients, with the shapes, layouts and libraries of ``q``, ``k`` and ``v``. A key head sums all its query
-        heads. Queries that see no key, and keys that no query sees, have the gradient 0.
+        The gradients, with the same shapes, layouts and array libraries as ``q``, ``k`` and ``v``. If several query
+        heads share a key head, their contributions are summed. The gradient is 0 for a query that sees no key, and for
+        a key that no query sees.
 
     Raises
     ------
     ArgumentError
-        If an argument cannot be used, such as a ``grad_output`` of another shape or a file of other inputs.
+        If an argument is invalid, for example if ``grad_output`` has the wrong shape or ``forward`` was computed from
+        other inputs.
     BudgetError, DeviceError, StorageError
         As for `attention`.
 
@@ -107,7 +113,7 @@ def column_sums(
     out: Any = None,
     options: Options = DEFAULTS,
 ) -> Call[Array]:
-    """Compute the attention that each key receives: its softmax weights, summed over all queries.
+    """Compute the attention that each key receives, which is the sum of its softmax weights over all queries.
 
     Parameters
     ----------
@@ -116,15 +122,17 @@ def column_sums(
     causal, mask, scale, softcap, score, bias, layout, memory, device : optional
         As for `attention`.
     out : array or path, optional
-        An array to fill, or a new file, which gets /sums and two numbers of each query for `verify`.
+        An array to fill, or the path of a new file. A file contains /sums, and two numbers per query that `verify`
+        needs.
     options : Options, optional
-        Less common settings, such as jobs that can be resumed.
+        Less common settings, such as whether the call is a job that can be resumed.
 
     Returns
     -------
     array, shape (batch, heads, Nk)
-        The sums of each query head, without the axes that the layout lacks: float64 for float64 inputs, float32 for the
-        others. Those of a head add up to the number of queries that see a key. The array is of the library of ``k``.
+        One sum for each key and each query head, in the array library of ``k``. The sums of a head add up to the number
+        of queries that see at least one key. The result has batch and head axes only if the inputs do. Its dtype is
+        float64 for float64 inputs, and float32 otherwise.
 
     Raises
     ------

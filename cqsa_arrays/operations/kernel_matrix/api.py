@@ -37,14 +37,16 @@ class _Operand(NamedTuple):
 
 
 class KernelMatrix:
-    """The matrix that `kernel_matrix` returns. It supports ``K @ v``, ``u @ K`` and ``K.T``.
+    """A kernel matrix that is never stored, returned by `kernel_matrix`. It supports ``K @ v``, ``u @ K`` and ``K.T``.
+
+    It cannot be converted to an array, copied or pickled.
 
     Attributes
     ----------
     shape : tuple of int
-        (N, M).
+        (N, M), the numbers of points in ``x`` and ``y``.
     dtype : numpy.dtype
-        float64 for points of float64 or integers, and otherwise float32.
+        float64 if the points are float64 or integers, and float32 otherwise.
     """
 
     ndim = 2
@@ -59,7 +61,7 @@ class KernelMatrix:
 
     @property
     def T(self) -> KernelMatrix:
-        """The transpose. Unless the matrix is symmetric, its first product makes a search of its own."""
+        """The transpose. Unless the matrix is symmetric, its first product searches the points again."""
         if self._products.is_symmetric:
             return self
         return KernelMatrix(self._products, transposed=not self._is_transposed)
@@ -158,47 +160,49 @@ def kernel_matrix(
 ) -> KernelMatrix:
     """Return the matrix ``K[i, j] = exp(score(x[i], y[j]))`` as a linear operator, without storing it.
 
-    SciPy's ``cg``, ``eigsh``, ``svds`` and ``aslinearoperator`` accept it. The points are sorted and searched once, so
-    that each product computes only the entries that matter.
+    SciPy's ``cg``, ``eigsh``, ``svds`` and ``aslinearoperator`` accept the result. The points are sorted and searched
+    for neighbours once, so that each product can skip the negligible entries.
 
     Parameters
     ----------
     x : array_like, shape (N, D)
-        The points of the rows: any array that `attention` accepts, also on a GPU or in a file. A vector (N,) stands for
-        (N, 1). The matrix keeps a copy, so later changes of ``x`` do not affect it. A copy that would take more than a
-        sixteenth of the budget is a temporary file in ``options.scratch``.
+        One point for each row of the matrix. It may be any array that `attention` accepts, including one on a GPU or in
+        a file. A vector of shape (N,) is treated as (N, 1). The matrix keeps a copy, so later changes to ``x`` do not
+        affect it. If the copy would take more than 1/16 of the budget, it is kept in a temporary file in
+        ``options.scratch``.
     y : array_like, shape (M, D), optional
-        The points of the columns. The default is ``x``.
-    score : Distance or function
-        The logarithm of the kernel: `gaussian`, `laplacian` or a function of ``squared_distance``, as for `attention`.
+        One point for each column of the matrix. The default is ``x``.
+    score : Distance or callable
+        The logarithm of the kernel: the result of `gaussian` or `laplacian`, or a function of ``squared_distance`` as
+        for `attention`.
     memory : int or str, optional
-        Memory budget of the matrix and its transpose together, as for `attention`. The vectors that are multiplied, and
-        the products, are in the host's memory and are not counted.
+        The memory budget, as for `attention`. The matrix and its transpose share it. It does not include the vectors
+        that you multiply or their products, which are held in host memory.
     device, options : optional
-        As for `attention`, but without durable jobs.
+        As for `attention`, except that durable jobs are not supported.
 
     Returns
     -------
     KernelMatrix
-        An object with ``shape``, ``dtype`` and ``T``. ``K @ v`` takes (M,) or (M, C) and returns (N,) or (N, C);
-        ``u @ K`` takes (N,) or (C, N) and returns (M,) or (C, M). A product is an array of the library of the vector,
-        without labels. It is computed in float64 if the matrix or the vector is float64.
+        A matrix of shape (N, M). ``K @ v`` takes ``v`` of shape (M,) or (M, C), and ``u @ K`` takes ``u`` of shape (N,)
+        or (C, N). A product is an array of the same library as the vector, without labels. It is computed in float64 if
+        the matrix or the vector is float64.
 
     Raises
     ------
     ArgumentError, BudgetError, DeviceError, StorageError
-        As for `attention`. Products raise them too.
+        As for `attention`. A product can raise the same errors.
 
     Notes
     -----
-    The entries that a row leaves out add up to less than the rounding of its largest entry, whatever ``v`` is. So the
-    error of a product is small beside the *largest* element of ``v``. If the sizes in ``v`` span many orders of
-    magnitude, as the scalings of Sinkhorn's algorithm do, a tiny entry can meet a huge element. Then use `log_sum_exp`
-    with ``bias=np.log(v)``, or pass ``Options(skip=False)``. Even then, entries below 2^-960 of the largest in their
-    row (2^-100 in float32) count as 0.
+    In each row, the skipped entries add up to less than the rounding error of the largest entry. The choice does not
+    depend on ``v``, so the error of a product is small compared with the *largest* element of ``v``. This matters if
+    the elements of ``v`` span many orders of magnitude, as in Sinkhorn's algorithm, because a tiny entry may then
+    multiply a huge element. In that case, use `log_sum_exp` with ``bias=np.log(v)``, or pass ``Options(skip=False)``.
+    Even then, entries below 2^-960 times the largest entry in their row (2^-100 in float32) are treated as 0.
 
-    As with a sparse matrix, a NaN or an infinity in ``v`` need not reach the rows that are far from it. An infinite
-    entry makes its row NaN.
+    As with a sparse matrix, a NaN or an infinity in ``v`` may not affect the rows of distant points. An infinite entry
+    of the matrix makes its row of the product NaN.
 
     Examples
     --------

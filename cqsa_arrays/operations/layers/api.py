@@ -44,51 +44,54 @@ def linear(
     Parameters
     ----------
     x : array_like, shape (..., tokens, features)
-        Any array or file that `attention` takes.
-    weight : array_like, shape (out, features)
-        As PyTorch stores it: an array, or a name such as "model.safetensors:lm_head.weight". It must fit the budget,
-        in float32 or float64.
-    bias : array_like, shape (out,), optional
-        Added to each row.
+        Any array or file that `attention` accepts.
+    weight : array_like, shape (out_features, features)
+        The weight matrix, with its axes ordered as in PyTorch. Pass an array, or a name such as
+        "model.safetensors:lm_head.weight". The whole matrix must fit in the budget as float32 or float64.
+    bias : array_like, shape (out_features,), optional
+        A vector that is added to each row.
     rotary : mapping, optional
-        Applies `rotary` to the split heads, with these of its keywords, such as ``{"base": 100000}``.
+        Keywords of `rotary`, such as ``{"base": 100000}``. If given, the rotary embedding is applied to each head of
+        the result. It requires ``split_heads``.
     norm : {"layer", "rms"}, optional
-        Applies `layer_norm` or `rms_norm` to ``x`` first.
+        If given, `layer_norm` or `rms_norm` is applied to ``x`` first.
     norm_weight, norm_bias, eps : optional
-        The arguments of that norm.
+        The ``weight``, ``bias`` and ``eps`` of that normalization.
     residual : array_like, optional
-        Added last. It has the shape of the result; batch and heads are broadcast.
+        An array that is added last. It has the shape of the result, but its batch and head axes are broadcast.
     split_heads : int, optional
-        Number of heads of the result: (batch, tokens, out) becomes (batch, heads, tokens, out / heads).
-        The batch axis may be missing.
+        Splits the result into this number of heads, so that (batch, tokens, out_features) becomes (batch, heads,
+        tokens, out_features / heads). The batch axis is optional.
     join_heads : bool, default False
-        Whether ``x`` is (batch, heads, tokens, D), and the features of a token are the vectors of all its heads. The
-        batch axis may be missing.
+        If True, ``x`` has the shape (batch, heads, tokens, D), and the heads of each token are concatenated to form its
+        features. The batch axis is optional.
     layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
-        Order of the axes of the arrays that have heads, as for `attention`.
+        The order of the axes in the arrays that have heads, as for `attention`.
     memory : int or str, optional
-        Memory budget in bytes, or as text such as "512MiB". The default is half of the memory of the machine or GPU.
+        The memory budget, in bytes or as text such as "512MiB". The default is half of the memory of the machine or the
+        GPU.
     device : str, default "auto"
-        "auto", "cpu", "cuda" or "cuda:1", as for `attention`.
-    dtype : dtype, optional
-        Float type of the result. The default is the narrowest that holds all inputs. The arithmetic is float64 if the
-        inputs need it, and else float32.
+        Where to compute, as for `attention`.
+    dtype : dtype_like, optional
+        The floating-point dtype of the result. The default is the common dtype of the inputs. The computation uses
+        float64 if the inputs need it, and float32 otherwise.
     out : array or path, optional
-        An array to fill, or a new file, which gets the result as /out; as for `attention`.
+        An array to fill, or the path of a new file, as for `attention`. A file contains the result as /out.
     options : Options, optional
-        Less common settings, such as jobs that can be resumed.
+        Less common settings, such as whether the call is a job that can be resumed.
 
     Returns
     -------
-    array, shape (..., tokens, out)
-        An array of the library of ``x``, ``out`` itself, or the array in the new file.
+    array, shape (..., tokens, out_features)
+        A new array of the same library as ``x``. If ``out`` is an array, that array is returned. If ``out`` is a path,
+        the result is a `DiskArray`.
 
     Raises
     ------
     ArgumentError
-        If shapes do not match, or an argument is invalid. Nothing is written.
+        If the shapes do not match, or an argument is invalid. Nothing is written.
     BudgetError
-        If the budget does not hold the weights and some rows. It names the smallest budget that does.
+        If the weights and a few rows do not fit in the budget. The message gives the smallest budget that works.
     DeviceError, StorageError
         As for `attention`.
 
@@ -117,30 +120,31 @@ def feed_forward(
     layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
 ) -> Call[Array]:  # fmt: skip
-    """Compute ``activation(x @ up.T) @ down.T``. The hidden activations exist for one block of rows at a time.
+    """Compute ``activation(x @ up.T) @ down.T``, keeping the hidden activations of only one block of rows at a time.
 
     Parameters
     ----------
     x : array_like, shape (..., tokens, features)
-        Any array or file that `attention` takes.
+        Any array or file that `attention` accepts.
     up : array_like, shape (hidden, features)
-        The first weight, as for `linear`.
-    down : array_like, shape (out, hidden)
-        The last weight.
+        The first weight matrix, given like the ``weight`` of `linear`.
+    down : array_like, shape (out_features, hidden)
+        The second weight matrix.
     gate : array_like, shape (hidden, features), optional
-        With it the hidden activations are ``activation(x @ gate.T) * (x @ up.T)``. SwiGLU is a gate with "silu".
+        If given, the hidden activations are ``activation(x @ gate.T) * (x @ up.T)``. For SwiGLU, pass a gate and
+        ``activation="silu"``.
     activation : {"gelu", "gelu_tanh", "relu", "silu"}, default "gelu"
-        "gelu" is the exact one, and "gelu_tanh" the approximation that GPT-2 uses.
+        The activation function. "gelu" is the exact GELU, and "gelu_tanh" is the approximation that GPT-2 uses.
     up_bias, down_bias, gate_bias : array_like, optional
-        Vectors that are added to the three products.
+        Vectors that are added to the products with ``up``, ``down`` and ``gate``.
     norm, norm_weight, norm_bias, eps : optional
-        A norm of ``x``, as for `linear`.
+        A normalization that is applied to ``x`` first, as for `linear`.
     residual, split_heads, join_heads, layout, memory, device, dtype, out, options : optional
         As for `linear`.
 
     Returns
     -------
-    array, shape (..., tokens, out)
+    array, shape (..., tokens, out_features)
         As for `linear`.
 
     Raises
@@ -177,11 +181,11 @@ def layer_norm(
     Parameters
     ----------
     x : array_like, shape (..., tokens, features)
-        Any array or file that `attention` takes.
+        Any array or file that `attention` accepts.
     weight, bias : array_like, shape (features,), optional
-        Factor and offset of each feature.
+        A factor and an offset for each feature.
     eps : float, default 1e-5
-        Added to the variance.
+        A small number that is added to the variance.
     residual, split_heads, join_heads, layout, memory, device, dtype, out, options : optional
         As for `linear`.
 
@@ -221,7 +225,7 @@ def rms_norm(
     x, weight, bias : array_like
         As for `layer_norm`.
     eps : float, default 1e-5
-        Added to the mean of the squares.
+        A small number that is added to the mean of the squares.
     residual, split_heads, join_heads, layout, memory, device, dtype, out, options : optional
         As for `linear`.
 
@@ -255,23 +259,25 @@ def rotary(
     layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
 ) -> Call[Array]:  # fmt: skip
-    """Apply rotary position embedding: turn pair i of each head's vector by the angle ``position * frequencies[i]``.
+    """Apply a rotary position embedding, which rotates pair i of a token's features by ``position * frequencies[i]``.
 
     Parameters
     ----------
     x : array_like, shape (batch, heads, tokens, D)
         Queries or keys, as for `attention`.
     base : float, default 10000
-        The frequencies are ``base ** (-2 i / D)``. Configurations of models call it ``rope_theta``.
+        Sets the frequencies to ``base ** (-2 * i / D)``. Model configurations call it ``rope_theta``.
     frequencies : array_like, shape (F,), optional
-        Replaces them, as for scaled variants. If 2 F is less than D, the last features stay as they are.
+        Frequencies to use instead, for example for a scaled embedding. If ``2 * F < D``, the remaining features are not
+        rotated.
     offset : int, default 0
-        Position of the first token.
+        The position of the first token.
     interleaved : bool, default False
-        Whether the pairs are the features (2 i, 2 i + 1). By default they are (i, i + F), as for Llama in transformers.
+        If True, pair i consists of the features ``2 * i`` and ``2 * i + 1``. By default it consists of the features
+        ``i`` and ``i + F``, as in the Llama model of the transformers package.
     angle_dtype : {"float64", "float32"}, default "float64"
-        Type to which frequencies and angles are rounded. "float32" reproduces transformers, and changes an angle by
-        about 1e-7 of its size.
+        The dtype to which frequencies and angles are rounded. "float32" reproduces the transformers package, and gives
+        each angle a relative error of about 1e-7.
     residual, split_heads, join_heads, layout, memory, device, dtype, out, options : optional
         As for `linear`.
 
@@ -314,40 +320,45 @@ def map_rows(
     layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
 ) -> Call[Array]:  # fmt: skip
-    """Apply a function to the rows of arrays, block by block.
+    """Apply a function to the rows of one or more arrays, block by block.
 
-    The budget counts the arguments and the result of the function, but nothing else that it allocates or refers to.
-    No job or output stores the function. To continue a durable job, repeat the call; `resume` and `verify` cannot.
+    The memory budget includes the arguments and the result of the function, but not other arrays that it allocates or
+    uses. The function is not stored in a job or an output file, so `resume` and `verify` cannot work from these files.
+    To continue a durable job, repeat the call.
 
     Parameters
     ----------
     function : callable
-        Gets a copy of the same rows of each array, (rows, features), or (rows,) of a vector. Floats of 16 bits arrive
-        as float32. It returns (rows, out) or (rows,), and a row's result must depend on that row alone. It is tried on
-        the first rows, and then called from several threads at once, unless ``Options(threads=1)`` is given.
+        Receives a copy of the same rows from each array, with the shape (rows, features), or (rows,) for a vector.
+        16-bit floats are passed as float32. It must return the shape (rows, out_features) or (rows,), and each row of
+        its result must depend only on the same row of its arguments. It is first called on a few rows as a trial, and
+        then from several threads at once, unless you pass ``Options(threads=1)``.
     *arrays : array_like, shape (..., tokens, features) or (tokens,)
-        Any arrays or files that `attention` takes. Batch and heads of later ones are broadcast to the first.
+        Any arrays or files that `attention` accepts. Their batch and head axes are broadcast to match the first array.
     block_rows : int, optional
-        Most rows of a call. By default the widest argument or the result has 262,144 elements on the CPU.
+        The largest number of rows in one call of ``function``. On the CPU, the default gives the widest argument or
+        result 262,144 elements.
     layout, memory : optional
         As for `linear`.
     device : str, default "auto"
-        On a GPU the function gets and returns CuPy arrays. "auto" is the CPU unless an array is on a GPU.
-    dtype : dtype, optional
-        Type of the result. The default is that of the function's results, but 16 bits if all arrays have them, and
-        int64 for all integers. An integer that the type cannot hold is an error.
+        On a GPU, the function receives and returns CuPy arrays. "auto" uses the CPU unless an array is on a GPU.
+    dtype : dtype_like, optional
+        The dtype of the result. The default is the dtype that the function returns, with two exceptions: floats are
+        stored in 16 bits if all arrays are 16-bit floats, and integers are stored as int64. An integer that does not
+        fit in the dtype raises an error.
     out, options : optional
         As for `linear`.
 
     Returns
     -------
-    array, shape (..., tokens, out) or (..., tokens)
+    array, shape (..., tokens, out_features) or (..., tokens)
         As for `linear`.
 
     Raises
     ------
     ArgumentError
-        If the arrays have different numbers of rows, or the function changes that number. No output file appears.
+        If the arrays have different numbers of rows, or the function returns a different number of rows than it
+        received. No output file is created.
     BudgetError, DeviceError, StorageError
         As for `attention`.
 

@@ -54,48 +54,52 @@ def linear_attention(
     out: Any = None,
     options: Options = DEFAULTS,
 ) -> Call[Array]:
-    """Compute attention with the weights ``phi(q[i]) . phi(k[j])``, in a time that is linear in the tokens.
+    """Compute attention with the weights ``phi(q[i]) @ phi(k[j])``, in time proportional to the number of tokens.
 
     Parameters
     ----------
     q, k, v : array_like
-        Queries (batch, heads, Nq, D), keys (batch, key heads, Nk, D) and values (batch, key heads, Nk, Dv), in memory
-        or in files, as for `attention`. No scale is applied.
+        Queries, keys and values, as for `attention`. No scale is applied.
     causal : bool, default False
-        Whether query i sees only the keys ``j <= i``.
+        If True, query i sees only the keys ``j <= i``.
     feature_map : {"elu", "relu", "identity"}, default "elu"
-        The function ``phi`` of each element; "elu" is ``elu(x) + 1``.
-    decay : float or floats, optional
-        Multiplies the weights by ``decay ** (i - j)``: a number in (0, 1] for all heads, each head or each key head. It
-        needs ``causal`` or a causal mask, whose offset is added to i if it is positive.
+        The function ``phi``, which is applied to each element. "elu" means ``elu(x) + 1``.
+    decay : float or array_like, optional
+        Multiplies each weight by ``decay ** (i - j)``. Pass numbers in (0, 1]: one for all heads, one for each head, or
+        one for each key head. It requires ``causal=True`` or a causal mask. If that mask has a positive offset, the
+        offset is added to i.
     normalize : bool, default True
-        Whether each row is divided by the sum of its weights. A row whose sum is 0 gives zeros.
+        Whether to divide each row of the result by the sum of its weights. If that sum is 0, the row is 0.
     mask : Mask, optional
-        `segments` whose keys are consecutive, `lengths`, `causal`, or their intersection.
+        A mask from `causal`, `lengths` or `segments`, or several of these combined with ``&``. The keys of each segment
+        must be consecutive.
     layout, memory, device : optional
         As for `attention`.
-    dtype : dtype, optional
-        Type of the result, by default that of the inputs. The arithmetic is float32, or float64 for float64 inputs.
+    dtype : dtype_like, optional
+        The dtype of the result. The default is the dtype of the inputs. Inputs of float64 are computed in float64, and
+        narrower floats in float32.
     out : array or path, optional
-        An array to fill, or a new file, which gets the result as /out; as for `attention`.
+        An array to fill, or the path of a new file, as for `attention`. A file contains the result as /out.
     options : Options, optional
-        Less common settings, such as jobs that can be resumed.
+        Less common settings, such as whether the call is a job that can be resumed.
 
     Returns
     -------
     array, shape (batch, heads, Nq, Dv)
-        In the layout and library of ``q``. A feature or value that is not finite gives NaN in the rows that see it.
+        The result, in the layout and array library of ``q``. A feature or value that is not finite gives NaN for the
+        queries that see it.
 
     Raises
     ------
     ArgumentError
-        For a decay outside (0, 1] or without a causal mask, for another mask such as a window, and as for `attention`.
+        If an argument is invalid. This includes a decay outside (0, 1], a decay without a causal mask, and an
+        unsupported mask such as a window.
     BudgetError, DeviceError, StorageError
         As for `attention`.
 
     Examples
     --------
-    With equal features, a decay gives an exponential moving sum:
+    If all queries and keys are equal, a decay gives an exponential moving sum of the values:
 
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> q = k = np.zeros((4, 1))

@@ -33,32 +33,32 @@ def top_k(
     out: Any = None,
     options: Options = DEFAULTS,
 ) -> Call[tuple[Array, Array]]:
-    """Find the keys with the highest scores for each query, exactly and in bounded memory.
+    """Find the keys with the highest scores for each query, exactly and within a memory budget.
 
-    These are the keys that get the most attention. With ``score=laplacian(1)`` they are the nearest neighbours, and the
-    scores are minus their Euclidean distances.
+    These are the keys that receive the most attention. With ``score=laplacian(1)`` they are the nearest neighbours, and
+    the scores are the negative Euclidean distances.
 
     Parameters
     ----------
     q, k : array_like
         Queries and keys, as for `attention`.
     count : int
-        Number of keys for each query, at least 1. It may exceed the number of keys.
+        The number of keys to find for each query, at least 1. It may exceed the number of keys.
     causal, mask, scale, softcap, score, bias, layout, memory, device : optional
-        As for `attention`. For plain dot products pass ``scale=1``.
+        As for `attention`. For unscaled dot products, pass ``scale=1``.
     out : tuple of two arrays, or path, optional
-        Arrays to fill with the scores and the indices, or a new file, which gets them as /scores and /indices.
+        Arrays to fill with the scores and the indices, or the path of a new file. A file contains /scores and /indices.
     options : Options, optional
-        Less common settings, such as jobs that can be resumed.
+        Less common settings, such as whether the call is a job that can be resumed.
 
     Returns
     -------
     scores : array, shape (batch, heads, Nq, count)
-        Best first, in the layout and library of ``q``: float64 for float64 inputs, and if samples of the inputs show
-        that scores leave the range of float32; otherwise float32.
+        The scores in descending order, in the layout and array library of ``q``. The dtype is float32, unless the
+        inputs are float64 or a sample of them has scores outside the range of float32. Then it is float64.
     indices : array of int64, shape (batch, heads, Nq, count)
-        Positions of these keys in ``k``. JAX makes them int32 unless its 64-bit types are enabled; if an index
-        would not fit, they stay a NumPy or CuPy array.
+        The positions of these keys in ``k``. JAX converts them to int32 unless its 64-bit types are enabled. If an
+        index would not fit in int32, they are returned as a NumPy or CuPy array instead.
 
     Raises
     ------
@@ -67,8 +67,9 @@ def top_k(
 
     Notes
     -----
-    Of keys with equal scores, the lower index comes first. A NaN score ranks above all others, so it is never lost. A
-    score of -inf hides its key. If a query sees fewer than ``count`` keys, the other places hold -inf and -1.
+    If two keys have equal scores, the lower index comes first. A NaN score ranks above all others, so it is never lost.
+    A score of -inf hides its key. If a query sees fewer than ``count`` keys, its remaining scores are -inf and its
+    remaining indices are -1.
 
     Examples
     --------

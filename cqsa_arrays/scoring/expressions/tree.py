@@ -31,7 +31,7 @@ PREDICATES = ("less", "less_equal", "equal", "and", "or", "not")
 
 
 class Table:
-    """Numbers that a score or a condition looks up: see `table`."""
+    """Numbers that a score function or a mask condition can look up, returned by `table`."""
 
     units: tuple[str, ...] = ()  # those that the numbers were given in
 

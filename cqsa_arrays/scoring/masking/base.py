@@ -58,16 +58,15 @@ class Operators(NamedTuple):
 
 
 class Mask(ABC):
-    """The keys that each row sees: the union of its ``layers``, within which a ``Condition`` selects pairs.
+    """A rule that says which keys each query sees, returned by `causal`, `window` and the other mask functions.
 
-    ``&``, ``|`` and ``~`` combine masks, also with boolean arrays.
-
-    A subclass is a frozen dataclass of integers with a ``kind``, its name in records. The built-in ones are ``Full``,
-    ``Causal``, ``Window``, ``Pieces`` and ``Layers`` in ``intervals.py``, ``HeadMasks`` in ``head_masks.py``, and
-    ``Condition`` in ``condition.py``. Only the last two differ by batch entry or head, and override ``of`` and
-    ``among``.
+    ``a & b`` shows the pairs that both masks show, and ``a | b`` the pairs that at least one of them shows. Either side
+    may be a boolean array. ``~a`` shows the pairs that ``a`` hides.
     """
 
+    # The keys that a row sees are the union of its ``layers``, within which a ``Condition`` selects pairs. A subclass
+    # is a frozen dataclass of integers with a ``kind``, its name in records. A mask that differs by batch entry or head
+    # overrides ``of`` and ``among``.
     kind: ClassVar[str]
     kinds: ClassVar[dict[str, type[Mask]]] = {}
     operators: ClassVar[Operators]

@@ -21,13 +21,14 @@ _MAX_GAP = 1 << 16
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DistanceBias:
-    """What is added to the score of key j and query i, as a function of the distance ``j - i``.
+    """A bias that depends on the position of the key relative to the query, returned by `alibi` and `relative_bias`.
 
-    Each row of ``numbers`` (heads, 2 + n) holds two slopes and a table of the biases from distance ``first`` on. Beyond
-    both ends of the table, the bias continues in a straight line: each further token adds the first slope before the
-    table, and the second after it. A single row applies to all heads.
+    Use ``+`` to add it to another such bias or to one array, and pass the sum as the ``bias`` argument.
     """
 
+    # Each row of ``numbers`` (heads, 2 + n) holds two slopes and a table of the biases from distance ``first`` on. The
+    # distance of key j from query i is j - i. Beyond both ends of the table, the bias continues in a straight line:
+    # each further token adds the first slope before the table, and the second after it. One row applies to all heads.
     numbers: Floats
     first: int = 0
     # Array libraries then leave ``array + bias`` to the bias.

@@ -94,17 +94,13 @@ class DotProduct(Score):
 
 @dataclass(frozen=True)
 class Distance(Score):
-    """A score of the squared distance of two points, whose coordinates are divided by ``bandwidth``.
+    """A score that depends on the distance between a query and a key, returned by `gaussian` and `laplacian`."""
 
-    It is minus half of it (``kind`` "gaussian"), or minus its root ("laplacian"). ``bandwidth`` is one number for each
-    coordinate, or one for all.
-
-    Distances are computed from the differences of coordinates. Products of the points, as in ``|q|^2 - 2 q . k +
-    |k|^2``, lose all digits where the bandwidth is small beside the points: errors of 0.03 to more than 1 were seen.
-    """
-
+    # With s the squared distance in units of the bandwidth, the "gaussian" score is -s / 2 and the "laplacian" is
+    # -sqrt(s). Distances are computed from the differences of coordinates. Expanding them as |q|^2 - 2 q . k + |k|^2
+    # loses all digits when the bandwidth is much smaller than the coordinates.
     kind: str = "formula"
-    bandwidth: tuple[float, ...] = (1.0,)
+    bandwidth: tuple[float, ...] = (1.0,)  # one for all coordinates, or one for each
     # The units that the bandwidth was given in. A call compares them with those of its points, and then drops them.
     units: tuple[Any, ...] = field(default=(), compare=False, repr=False, kw_only=True)
     variable: ClassVar[str] = SQUARE
