@@ -1,8 +1,10 @@
 """Store what a release offers and writes, for the tests of this folder.
 
-    PYTHONPATH=CHECKOUT python tests/releases/store_release.py COMMIT
+    PYTHONPATH=CHECKOUT:tests python tests/releases/store_release.py COMMIT
 
-``stored/COMMIT.json`` gets its public names, arguments and flags, and ``stored/COMMIT.names`` their modules.
+``stored/COMMIT.json`` gets the names and arguments that its reference lists, and the flags of its commands. A class
+that users do not construct has null for its arguments. ``stored/COMMIT.names`` gets the paths that pickles of these
+functions and classes contain. Nothing else is pinned; the fixtures of releases up to 0.4.0 also contain internal names.
 ``stored/COMMIT.tar.xz`` gets its examples, and a folder for each of ``JOBS``: the inputs, the output ``finished.h5`` of
 a whole run, and the stopped job of ``out.h5``.
 """
@@ -25,6 +27,7 @@ from unittest.mock import patch
 
 import h5py
 import numpy as np
+from support.api_reference import entries
 
 import cqsa_arrays as cqsa
 
@@ -37,21 +40,6 @@ JOBS = {
     "cqs-3": {"chunks": 7, "lanes": 3},
     "rectangular-1": {"cover": "rectangular", "lanes": 1},
     "rectangular-3": {"cover": "rectangular", "lanes": 3},
-}
-# What the documentation and the examples of releases use besides ``cqsa_arrays.__all__``.
-OTHER_NAMES = {
-    "demo": ["DemoReport", "MemoryReport", "SignalReport", "load_recording", "run_demo"],
-    "demo.plots": ["main"],
-    "distributed": ["Forecast", "attend", "forecast", "run"],
-    "errors": ["CqsaError", "DeviceMemoryError"],
-    "masks": ["Full"],
-    "plotting.cover": ["draw_cover"],
-    "plotting.lanes": ["draw_lanes"],
-    "plotting.masks": ["draw_biases", "draw_masks"],
-    "plots": ["draw_cover", "main"],
-    "reference": ["reference_rows", "sample_rows"],
-    "storage": ["InputSpec", "as_source", "describe", "make_inputs"],
-    "testing": ["check_input", "check_output"],
 }
 
 
@@ -66,44 +54,43 @@ def parameters(function):
     return []
 
 
-def public_names():
-    public = {name: getattr(cqsa, name) for name in cqsa.__all__}
-    for module, names in OTHER_NAMES.items():
-        with suppress(ModuleNotFoundError):  # of a later release
-            members = import_module(f"cqsa_arrays.{module}")
-            public |= {f"{module}.{name}": getattr(members, name) for name in names if hasattr(members, name)}
-    return public
-
-
-def interface():
-    """Map every public name to its parameters, and every command to its flags and their choices."""
-    public = public_names()
-    for name, value in list(public.items()):
-        if inspect.isclass(value):
-            members = {*dir(value), *getattr(value, "__dataclass_fields__", ())} - set(dir(OSError))
-            public |= {f"{name}.{member}": getattr(value, member, None) for member in members if member[0] != "_"}
-        elif hasattr(value, "plan"):
-            public[f"{name}.plan"] = None  # it takes the arguments of its operation
-    offered = {name: parameters(value) for name, value in public.items()}
+def command_flags():
+    """Map every command, as "cqsa NAME", to its flags and their choices."""
     parser = import_module("cqsa_arrays.cli.parser").build_parser()
     [commands] = (action.choices for action in parser._actions if isinstance(action, argparse._SubParsersAction))
+    offered = {}
     for name, command in commands.items():
         flags = command._option_string_actions
         choices = (f"{flag} {choice}" for flag, action in flags.items() for choice in action.choices or ())
         offered[f"cqsa {name}"] = sorted([*flags, *choices])
+    return offered
+
+
+def interface():
+    """Map what the reference lists to its parameters, and every command to its flags and their choices."""
+    offered = command_flags()
+    for entry in entries():
+        offered[entry.name] = parameters(entry.value) if entry.shows_arguments else None
+        for member in entry.members:
+            offered[f"{entry.name}.{member}"] = parameters(getattr(entry.value, member))
+        for attribute in entry.attributes:
+            if hasattr(entry.value, attribute) or attribute in getattr(entry.value, "__dataclass_fields__", ()):
+                offered[f"{entry.name}.{attribute}"] = []
+        if hasattr(entry.value, "request"):  # an operation
+            offered[f"{entry.name}.plan"] = []  # it takes the arguments of its operation
     return dict(sorted(offered.items()))
 
 
 def definitions():
-    """Return the "module:name" by which pickles know the public functions, classes and their subclasses."""
-    classes, pending = set(), [value for value in public_names().values() if inspect.isclass(value)]
+    """Return the "module:name" by which pickles refer to the listed functions and classes, and to their subclasses."""
+    listed = [entry.value for entry in entries()]
+    values = set(filter(inspect.isfunction, listed))
+    pending = list(filter(inspect.isclass, listed))
     while pending:
-        classes.add(one := pending.pop())
-        pending += one.__subclasses__()
-    values = [*classes, *filter(inspect.isfunction, public_names().values())]
-    names = {f"{one.__module__}:{one.__name__}" for one in values}
-    with suppress(ModuleNotFoundError):  # and the earlier modules that the release still offers
-        names |= {f"cqsa_arrays.{old}" for old in import_module("cqsa_arrays.system.moved").MOVED}
+        cls = pending.pop()
+        values.add(cls)
+        pending += cls.__subclasses__()
+    names = {f"{value.__module__}:{value.__name__}" for value in values}
     return sorted(name for name in names if name.startswith("cqsa_arrays") and ":_" not in name)
 
 

@@ -12,7 +12,8 @@ from pkgutil import resolve_name
 import h5py
 import numpy as np
 import pytest
-from store_release import INPUTS, JOBS, RELEASES, STORED, interface
+from store_release import INPUTS, JOBS, RELEASES, STORED, command_flags, definitions, interface, parameters
+from support.api_reference import resolve
 from support.command_line import environment
 
 import cqsa_arrays as cqsa
@@ -34,22 +35,49 @@ def required(parameters):
     return {name.lstrip("*") for name in parameters if not name.endswith("=")}
 
 
+def check_still_offered(released, release):
+    flags = command_flags()
+    for name, then in released.items():
+        if name.startswith("cqsa "):
+            assert set(then) <= set(flags[name]), name
+            continue
+        now = parameters(resolve(name))
+        if then is None:  # only the name is public, not the constructor
+            continue
+        assert {parameter.strip("*=") for parameter in then} <= {parameter.strip("*=") for parameter in now}, name
+        leading = positional(then)[: COMMON_POSITIONS.get((release, name))]
+        assert positional(now)[: len(leading)] == leading, name
+        assert required(now) <= required(then), name
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_names_arguments_and_flags_are_still_offered(release):
-    released, today = json.loads((STORED / f"{release}.json").read_text()), interface()
-    assert released.keys() - today.keys() == set()
-    for name, parameters in released.items():
-        assert {one.strip("*=") for one in parameters} <= {one.strip("*=") for one in today[name]}, name
-        if not name.startswith("cqsa "):
-            leading = positional(parameters)[: COMMON_POSITIONS.get((release, name))]
-            assert positional(today[name])[: len(leading)] == leading, name
-            assert required(today[name]) <= required(parameters), name
+    check_still_offered(json.loads((STORED / f"{release}.json").read_text()), release)
+
+
+@pytest.mark.parametrize(
+    "released",
+    [{"gone": []}, {"Plan.gone": []}, {"storage.gone": []}, {"resume": ["out", "*gone="]}, {"cqsa plan": ["--gone"]}],
+    ids=str,
+)
+def test_a_missing_name_would_be_noticed(released):
+    with pytest.raises((AssertionError, AttributeError, ImportError)):
+        check_still_offered(released, "next")
+
+
+def test_the_next_release_pins_only_what_the_reference_lists():
+    pinned = interface()
+    check_still_offered(pinned, "next")
+    assert {"attention", "top_k.plan", "Plan.memory_bytes", "JobStatus.left_s", "distributed.run"} <= pinned.keys()
+    assert not {"Plan.build_cover", "Mask.layers", "DiskArray.source", "storage.as_source"} & pinned.keys()
+    assert pinned["Plan"] is None
+    assert all(callable(resolve_name(path)) for path in definitions())  # no module is pinned as such
 
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_abbreviated_flags_keep_their_meaning(release):
     released, parser = json.loads((STORED / f"{release}.json").read_text()), build_parser()
-    assert parser.parse_args(["resume", "out.h5", "--ma=9"]).max_time == 9
+    assert parser.parse_args(["resume", "out.h5", "--ma=9"]) == parser.parse_args(["resume", "out.h5", "--max-time=9"])
     for name, command in parser.commands.items():
         flags = [one for one in released.get(f"cqsa {name}", ()) if one.startswith("--")]
         for prefix in {flag[:length] for flag in flags for length in range(3, len(flag))}:
