@@ -1,4 +1,4 @@
-"""The plots that lead the benchmarks page. ``readme.py`` draws them from the stored results."""
+"""The plots of the benchmarks page."""
 
 from __future__ import annotations
 
@@ -33,47 +33,34 @@ def bars(axes: Axes, values: dict[str, float], title: str, limit: float) -> None
     axes.tick_params(length=0)
 
 
-def longest_causal(stored: dict, dtype: str) -> list[dict]:
-    tokens = max(row["N"] for row in stored["rows"])
-    return [row for row in stored["rows"] if (row["N"], row["mask"], row["dtype"]) == (tokens, "causal", dtype)]
-
-
 @styled
-def draw_speed(path: Path, gpu: dict, cpu: dict) -> None:
-    """Draw the rates of long causal calls beside those of other libraries."""
-    figure = new_figure(WIDTH_IN, 3.9)
-    gpu_columns = {name: name for name in ("cqsa_arrays", "FlashAttention-3", "cuDNN", "FlashAttention-2")}
-    cpu_columns = {"cqsa_arrays": "ours GFLOP/s", "PyTorch": "torch GFLOP/s"}
-    devices = (
-        (f"TFLOP/s on an {gpu['gpu']}", longest_causal(gpu, "bfloat16"), gpu_columns),
-        (f"GFLOP/s on {cpu['machine']['cores']} CPU cores", longest_causal(cpu, "float32"), cpu_columns),
-    )
-    panels = figure.subfigures(2, height_ratios=(3, 2), hspace=0.08)
-    for panel, (title, rows, columns) in zip(panels, devices, strict=True):
-        title += f": {rows[0]['N']:,} causal tokens, {rows[0]['dtype']}"
-        panel.suptitle(title, x=0, ha="left", size=11, weight="bold")
-        limit = max(row[column] for row in rows for column in columns.values())
-        for axes, row in zip(panel.subplots(1, len(rows), sharey=True), rows, strict=True):
-            bars(axes, {name: row[column] for name, column in columns.items()}, f"D = {row['D']}", limit)
+def draw_speed(path: Path, stored: dict) -> None:
+    """Draw the rates of the longest causal calls on a GPU, beside the rates of other libraries."""
+    libraries = ("cqsa_arrays", "FlashAttention-3", "cuDNN", "FlashAttention-2")
+    tokens = max(row["N"] for row in stored["rows"])
+    rows = [row for row in stored["rows"] if row["N"] == tokens and row["mask"] == "causal"]
+    figure = new_figure(WIDTH_IN, 2.3)
+    title = f"TFLOP/s on an {stored['gpu']}: causal attention, {tokens:,} tokens, {rows[0]['dtype']}"
+    figure.suptitle(title, x=0, ha="left", size=11, weight="bold")
+    limit = max(row[library] for row in rows for library in libraries)
+    for axes, row in zip(figure.subplots(1, len(rows), sharey=True), rows, strict=True):
+        bars(axes, {library: row[library] for library in libraries}, f"dimension {row['D']}", limit)
     save(figure, path)
 
 
 @styled
-def draw_memory(path: Path, cpu: dict, gpu: dict) -> None:
-    """Draw measured peaks against their budgets, and the GPU memory that several libraries need for one job."""
-    figure = new_figure(WIDTH_IN, 5)
-    top, bottom = figure.subfigures(2, height_ratios=(2, 1), hspace=0.06)
-    top.suptitle("Peak memory of CPU jobs from file to file", x=0, ha="left", size=11, weight="bold")
-    budgets, peaks = ([row[column] for row in cpu["rows"]] for column in ("budget MiB", "peak MiB"))
-    axes, ends = top.subplots(), (min(budgets) / 1.2, max(budgets) * 1.2)
+def draw_memory(path: Path, stored: dict) -> None:
+    """Draw measured peaks of memory against their budgets."""
+    budgets = [row["budget MiB"] for row in stored["rows"]]
+    peaks = [row["peak MiB"] for row in stored["rows"]]
+    figure = new_figure(WIDTH_IN, 3.3)
+    figure.suptitle("Peak memory of CPU jobs from file to file", x=0, ha="left", size=11, weight="bold")
+    axes = figure.subplots()
+    ends = (min(budgets) / 1.2, max(budgets) * 1.2)
     axes.loglog(ends, ends, color=SECOND, label="the budget")
     axes.loglog(budgets, peaks, "o", color=ACCENT, label="measured peak")
     axes.set(xlabel="budget (MiB)", ylabel="added to the process (MiB)")
     for axis in (axes.xaxis, axes.yaxis):
         axis.set_major_formatter("{x:g}")
     axes.legend(frameon=False, loc="lower right")
-    title = f"MiB of GPU memory for {gpu['heads']} heads of {gpu['rows'][0]['N']:,} tokens in RAM"
-    bottom.suptitle(title, x=0, ha="left", size=11, weight="bold")
-    used = {row["what"].removesuffix(", adds up on the GPU"): row["device MiB"] for row in gpu["rows"]}
-    bars(bottom.subplots(), used, "", max(used.values()))
     save(figure, path)

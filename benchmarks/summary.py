@@ -1,107 +1,92 @@
-"""The summary tables of docs/benchmarks.md: one stored row for each question, which ``readme.py`` formats."""
+"""The parts that draw on several benchmarks: the set-up, the estimates of long jobs, and the README's table."""
 
-from typing import NamedTuple
+from __future__ import annotations
 
+from file_tables import finished_job
+from markup import OLDER, Row, duration, grid, table
+from stored import REFERENCE, find, hardware, is_older, load
 
-class Figure(NamedTuple):
-    """The first row of the stored ``result`` that has the values ``where``. The texts name its columns in braces."""
-
-    result: str
-    where: dict
-    what: str
-    answer: str
+DIM = 64
 
 
-SUMMARIES = {
-    "variants": [
-        Figure("masks_cpu", {"mask": "window of 1024, causal"}, "a window of 1024", "{ratio to causal}"),
-        Figure("masks_cpu", {"mask": "16 documents, causal"}, "16 packed documents", "{ratio to causal}"),
-        Figure("masks_cpu", {"mask": "BigBird, blocks of 128"}, "BigBird, blocks of 128", "{ratio to causal}"),
-        Figure("masks_cpu", {"mask": "ALiBi, causal"}, "ALiBi", "{ratio to causal}"),
-        Figure("masks_cpu", {"mask": "bias of each pair, causal"}, "a bias for each pair", "{ratio to causal}"),
-        Figure("scores_cpu", {"score": "softcap, D = 64"}, "softcap", "{ratio}"),
-        Figure("scores_cpu", {"score": "gaussian, D = 3"}, "Gaussian kernel, D = 3", "{ratio}"),
-        Figure("scores_cpu", {"score": "gaussian, D = 64"}, "Gaussian kernel", "{ratio}"),
-    ],
-    "operations": [
-        Figure(
-            "backward", {"N": 8192, "D": 64, "causal": True}, "gradients, causal, N = {N}, one head for each core",
-            "{ours, ms} ms, error {error}; PyTorch {torch, ms} ms, error {PyTorch error}",
+def setup() -> str:
+    """Return the machine, the commit and the versions that the figures share."""
+    stored = load(REFERENCE)
+    machine = stored["machine"]
+    return (
+        f"The figures were measured on {stored['date']} at commit {stored['commit']}, on {hardware(REFERENCE)} with "
+        f"{machine['memory_bytes'] / 2**30:.0f} GiB of RAM.\nThe software was Python {machine['python']}, "
+        f"NumPy {machine['numpy']}, PyTorch {stored['torch']}, {load('top_k')['peer']}."
+    )
+
+
+def causal_flops(tokens: int) -> int:
+    """Return the floating-point operations of one causal head."""
+    return 2 * tokens**2 * DIM
+
+
+def estimates() -> str:
+    """Return the times of long jobs, extrapolated from the longest measured one of each machine."""
+    host = find("gpu_host", budget="1GiB", cover="auto: cqs")
+    causal_float32 = {"dtype": "float32", "D": DIM, "N": 32768, "mask": "causal"}
+    flops_per_s = {
+        ("masks_cpu", "float32"): find("masks_cpu", mask="causal")["GFLOP/s"] * 1e9,
+        ("peers", "float32"): find("peers", **causal_float32)["ours GFLOP/s"] * 1e9,
+        ("gpu_kernels", "float32"): find("gpu_kernels", **causal_float32)["TFLOP/s"] * 1e12,
+        ("gpu_host", "float16"): load("gpu_host")["heads"] * causal_flops(host["N"]) / host["s"],
+    }
+    sizes = {"1 million tokens": 10**6, "10 million": 10**7, "100 million": 10**8, "1 billion": 10**9}
+    rows = []
+    for (result, dtype), rate in flops_per_s.items():
+        times = (duration(causal_flops(tokens) / rate, digits=2) for tokens in sizes.values())
+        rows.append(Row(result, f"{hardware(result)}, {dtype}", *times))
+    return table(("Hardware and dtype", *sizes), rows)
+
+
+def headline() -> str:
+    """Return the table of the README. Each row states its own conditions."""
+    density = find("skipping", call="density of 200,000 points, D = 2, h = 0.001")
+    large_density = finished_job("skipping_density", "out.h5")
+    window = finished_job("billion_finished", "window.h5")
+    cpu = find("large_calls_cpu", call="4096 tokens, causal, float32")
+    gpu = find("gpu_host", budget="1GiB", cover="auto: cqs")
+
+    def row(result: str, task: str, time: str, comparison: str) -> tuple[str, ...]:
+        stored = load(result)
+        device = hardware(result) if "gpu" in stored else f"{stored['machine']['cores']} CPU cores"
+        return task, device, f"{time} {OLDER}" if is_older(result) else time, comparison
+
+    rows = [
+        row(
+            "skipping",
+            "Kernel density of 200,000 points in 2-D, narrow Gaussian, float64",
+            duration(density["ours, s"]),
+            f"scikit-learn's `KernelDensity`, which uses one core: {duration(density['peer, s'])}",
         ),
-        Figure(
-            "backward_files", {"call": "the same as a durable job"},
-            "gradients as a durable job, N = {N}, in a tenth of the inputs' size", "{of ours} times the time in memory",
+        row(
+            "skipping_density",
+            "Kernel density of 100 million points in 2-D, narrow Gaussian, float32, file to file",
+            duration(large_density.seconds, 2),
+            f"{large_density.peak_mib / 1024:.1f} GiB of RAM",
         ),
-        Figure(
-            "top_k", {"score": "distance", "data": "normal", "queries": 2048},
-            "{count} exact neighbours of {queries} points among {keys}",
-            "{ms} ms; faiss {faiss ms} ms and scikit-learn {scikit-learn ms} ms, without their set-up",
+        row(
+            "billion_finished",
+            "Attention with a window of 128 over a billion tokens (dimension 8, float16, 16 GiB), killed and resumed",
+            duration(window.seconds, 2),
+            f"{window.peak_mib} MiB of RAM",
         ),
-        *(
-            Figure(
-                "top_k_wide", {"score": "distance", "queries": queries, "count": count},
-                "{count} neighbours of {queries} among {keys} points, D = {D}, one thread",
-                "{ratio} times the speed of faiss, by processor time",
-            )
-            for queries, count in ((1, 10), (1000, 100), (1000, 1000))
+        row(
+            "large_calls_cpu",
+            "Causal attention, 4 heads of 4096 tokens (dimension 64, float32)",
+            duration(cpu["ours, ms"] / 1e3),
+            f"PyTorch: {duration(cpu['peer, ms'] / 1e3)}",
         ),
-        Figure(
-            "scores_cpu", {"score": "log density of 50,000 points, 200,000 samples, float64, beside SciPy"},
-            "log density of 200,000 samples at 50,000 points, float64",
-            "{ratio} times the speed of SciPy, which uses one core",
+        row(
+            "gpu_host",
+            "Causal attention, 8 heads of a million tokens (dimension 64, float16, 3 GiB), streamed from RAM",
+            duration(gpu["s"]),
+            f"{gpu['peak MiB']:.0f} MiB of GPU memory; with all arrays on the GPU: {duration(gpu['kernel s'])}",
         ),
-        Figure(
-            "linear_attention", {"by": "cqsa_arrays"}, "causal linear attention, N = {N}, from file to file",
-            "{s} s in {added MiB} MiB; {of NumPy} times the time of NumPy in memory",
-        ),
-        Figure(
-            "layers", {"layer": "layer_norm"}, "layer norm of {N} x {D}, from file to file",
-            "{s} s; Dask {Dask s} s; a copy {copy s} s",
-        ),
-        Figure(
-            "layers", {"layer": "feed_forward"}, "feed-forward layer, likewise",
-            "{s} s; Dask {Dask s} s; NumPy in memory {NumPy s} s",
-        ),
-        Figure(
-            "model", {"program": "cqsa_arrays"}, "[SmolLM2-135M](guide/language-model.md), N = {N}, with its loading",
-            "{s} s in {peak MiB} MiB; {relative speed} of the speed of `transformers`, within {relative difference}",
-        ),
-    ],
-    "files": [
-        Figure("formats", {"format": "HDF5"}, "contiguous HDF5 from a cold disk; flat files alike", "{GB/s} GB/s"),
-        Figure("formats", {"format": "HDF5 in chunks"}, "HDF5 in chunks of 8192 tokens", "{GB/s} GB/s"),
-        Figure("formats", {"format": "Zarr in chunks"}, "Zarr in such chunks", "{GB/s} GB/s"),
-        Figure("compressed", {"shuffle": True}, "HDF5 with gzip, cached", "{MB/s} MB/s; h5py {h5py MB/s} MB/s"),
-        Figure(
-            "reads", {"default": "mapped"}, "a memory map: {job}",
-            "{mapped / positioned} times the time with positioned reads",
-        ),
-        Figure(
-            "reads", {"job": "16 queries, 2^20 keys, float16"}, "a memory map: {job}",
-            "{mapped / positioned} times, so the planner does not map",
-        ),
-        Figure("tools", {"step": "attend"}, "`attend`: 16 queries, D = 8, float16", "{wall ns} ns per pair"),
-        Figure("tools", {"step": "verify"}, "`verify` of the same", "{wall ns} ns per pair"),
-    ],
-    "jobs": [
-        Figure(
-            "durability_cpu", {}, "a causal job, N = {N}, with {commits} commits",
-            "{ratio} times the time without commits",
-        ),
-        *(
-            Figure(
-                "covers", {"mask": "causal", "budget": "10MiB", "cover": cover},
-                "the {cover} cover, causal, N = {N}, in {budget}",
-                "{seconds} s; reads {read}, moves {states moved} of states",
-            )
-            for cover in ("cqs", "rectangular")
-        ),
-        Figure("lanes_cpu", {}, "two workers of one thread", "{ratio} times the speed of one, within noise"),
-        Figure("lanes_cpu", {}, "{lanes} lanes instead of one", "{cost} more time"),
-        Figure("durable_cluster", {}, "2 to 6 workers, killed or paused {times} times", "{wrong} of {jobs} jobs wrong"),
-        Figure(
-            "durable_nfs", {}, "such faults on a simulated network file system, in {runs} runs",
-            "{wrong} of {jobs} jobs wrong, {lost} lost",
-        ),
-    ],
-}  # fmt: skip
+    ]
+    note = f"{OLDER} Measured with an earlier version of the library and its kernels."
+    return f"{grid(('Task', 'Hardware', 'Time', 'Peak memory or comparison'), rows)}\n\n{note}"

@@ -1,32 +1,72 @@
 """Benchmarks store where a figure comes from, and the documentation shows it."""
 
+import json
+import re
 import sys
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
-BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
+ROOT = Path(__file__).resolve().parents[2]
+PAGE = ROOT / "docs" / "benchmarks.md"
+MACHINE = {"cores": 2, "processor": "Intel(R) Xeon(R) Processor @ 2.10GHz, avx512f"}
+SECONDS_PER_UNIT = {"ms": 1e-3, "s": 1, "min": 60}
 
 
 @pytest.fixture
-def readme(monkeypatch):
-    monkeypatch.syspath_prepend(BENCHMARKS)
-    return import_module("readme")
+def markup(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    return import_module("markup")
 
 
-def test_numbers_are_written_for_readers(readme):
+@pytest.fixture
+def store(markup, tmp_path, monkeypatch):
+    """A function that stores a result beside a reference result of commit abc1234."""
+    stored = import_module("stored")
+    monkeypatch.setattr(stored, "RESULTS", tmp_path)
+
+    def store_result(name, **fields):
+        usual = {"date": "2026-06-01", "commit": "abc1234", "command": f"run {name}", "machine": MACHINE}
+        (tmp_path / f"{name}.json").write_text(json.dumps(usual | fields))
+
+    store_result(stored.REFERENCE)
+    return store_result
+
+
+def test_numbers_are_written_for_readers(markup):
     values = [1022.4, 81154.4, 999.7, 0.0377, 3.11e-4, 0.0, 131072, "2.24e+03 days"]
-    assert list(map(readme.cell, values)) == ["1020", "81,200", "1000", "0.0377", "3.1e-4", "0", "131,072", "2240 days"]
+    assert list(map(markup.cell, values)) == ["1020", "81,200", "1000", "0.0377", "3.1e-4", "0", "131,072", "2240 days"]
+    assert list(map(markup.duration, [0.076, 1.5, 119, 150, 90_000])) == ["76 ms", "1.5 s", "119 s", "2.5 min", "25 h"]
 
 
-def test_a_table_has_its_commit_and_command_but_no_targets_or_local_paths(readme, tmp_path, monkeypatch):
+def test_a_table_has_its_commit_and_command_but_no_targets_or_local_paths(markup, store, tmp_path, monkeypatch):
     report = import_module("report")
-    words = ["/env/python", f"{BENCHMARKS}/peers.py", "--json", "/a/b.json", "--tokens", "8", "--directory=/c"]
+    words = ["/env/python", f"{ROOT}/benchmarks/peers.py", "--json", "/a/b.json", "--tokens", "8", "--directory=/c"]
     monkeypatch.setattr(sys, "orig_argv", words)
-    monkeypatch.setattr(report, "commit", lambda: "abc1234")
-    monkeypatch.setattr(readme, "RESULTS", tmp_path)
+    monkeypatch.setattr(report, "commit", lambda: "def5678")
+    store(import_module("stored").REFERENCE, date="2000-01-01")
     report.store(tmp_path / "new.json", {"gpu": "NVIDIA A100", "rows": [{"N": 8, "ratio": 1.5, "asked": 2}]})
-    table = readme.table("new")
-    assert table.startswith("| ratio |\n| --- |\n| 1.5 |\n\n<small>N = 8. NVIDIA A100; commit abc1234, ")
-    assert table.endswith("`python benchmarks/peers.py --tokens 8`</small>")
+    assert markup.stored_table("new") == (
+        "| N | ratio |\n| ---: | ---: |\n| 8 | 1.5 |\n\n"
+        "<small>Commit def5678, on NVIDIA A100: `python benchmarks/peers.py --tokens 8`</small>"
+    )
+
+
+def test_only_older_rows_are_marked(markup, store):
+    store("old", commit="0000000", date="2026-05-31")
+    store("new")
+    assert markup.table(["Task"], [markup.Row("old", "first"), markup.Row("new", "second")]) == (
+        "| Task |\n| --- |\n| first † |\n| second |\n\n"
+        "<small>Measured with: `run new`<br>† Older version, on 2 cores of Intel Xeon (AVX-512): `run old`</small>"
+    )
+
+
+def test_every_relative_speed_is_the_second_time_over_the_first():
+    time = r"\| ([\d.]+) (ms|s|min) "
+    rows = re.findall(rf"^\|[^|]+{time}(?:\|[^|]+)?{time}\| ([\d.]+) \|$", PAGE.read_text(encoding="utf-8"), re.M)
+    assert len(rows) > 50
+    for first, first_unit, second, second_unit, relative_speed in rows:
+        ratio = float(second) * SECONDS_PER_UNIT[second_unit] / (float(first) * SECONDS_PER_UNIT[first_unit])
+        # Some relative speeds are medians of ratios, not ratios of medians.
+        assert float(relative_speed) == pytest.approx(ratio, rel=0.2)

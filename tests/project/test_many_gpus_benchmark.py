@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from importlib import import_module
@@ -41,10 +42,13 @@ def test_every_part_runs_and_the_readme_shows_the_result(benchmarks, tmp_path, m
     assert [(row["devices"], row["same bits"]) for row in scaling] == [(1, True), (2, True)] * 3
     assert [(row["devices"], row["verified"]) for row in (killed, resumed)] == [(2, True), (1, True)]
     assert 0 < killed["% committed"] < resumed["% committed"]
-    readme = import_module("readme")
-    monkeypatch.setattr(readme, "RESULTS", tmp_path)
-    assert f"| 512 | 64 | causal | cqsa lane, file | {scaling[-1]['speed-up']:.3g} |" in readme.many_gpus()
-    assert "s, two processes" in readme.many_gpus_in_detail()
+    stored = import_module("stored")
+    shutil.copy(stored.RESULTS / f"{stored.REFERENCE}.json", tmp_path)
+    monkeypatch.setattr(stored, "RESULTS", tmp_path)
+    tables = import_module("gpu_tables")
+    row = f"| 512 tokens, dimension 64, causal, cqsa lane, file | 2 | {scaling[-1]['speed-up']:.2f} |"
+    assert row in tables.many_gpus()
+    assert "s, two processes" in tables.many_gpus_in_detail()
 
 
 @needs_posix("sysconf, by which the benchmarks describe the machine")
