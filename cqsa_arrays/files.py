@@ -50,7 +50,8 @@ def open(
     dtype : {"float16", "bfloat16", "float32", "float64"} or numpy.dtype, optional
         The dtype of the array in a raw file.
     offset : int, optional
-        The number of bytes that precede the array in a raw file. The default is 0.
+        The number of bytes that precede the array in a raw file. By default the file must contain nothing but the
+        array.
 
     Returns
     -------

@@ -32,12 +32,12 @@ _DTYPES = ("float16", "bfloat16", "float32", "float64")
 def check_input(
     save: Callable[[np.ndarray], Any], *, layouts: Iterable[str] = LAYOUTS, dtypes: Iterable[str] = _DTYPES
 ) -> None:
-    """Check that `attention` reads an array type or a file format correctly, block by block and each element once.
+    """Check that attention reads an array type or a file format correctly, block by block and each element once.
 
     Parameters
     ----------
     save : callable
-        Takes a NumPy array, stores it, and returns what a user would pass to `attention`: an array of your library, or
+        Takes a NumPy array, stores it, and returns what a user would pass as an input: an array of your library, or
         the name of a file. It is called once for each combination of layout and dtype.
     layouts : iterable of {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
         The layouts to test. The default is all of them.

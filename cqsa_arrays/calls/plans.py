@@ -142,7 +142,7 @@ def _completed(plan: Plan, machine: Machine, options: Options, gpu: Gpu | None, 
 
 
 def _interval_s(options: Options) -> float | None:
-    return None if options.checkpoint_s is None else parse_seconds(options.checkpoint_s, "checkpoint_s")
+    return None if options.checkpoint is None else parse_seconds(options.checkpoint, "checkpoint")
 
 
 def smaller_plan(plan: Plan, error: DeviceMemoryError, options: Options, gpu: Gpu | None) -> Plan:

@@ -95,7 +95,7 @@ def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any
         raise ArgumentError("arguments", str(error), f"those of {function.__name__}", remedy) from None
     request = function.request(*arguments, **keywords)
     if isinstance(request.options, Options):  # anything else is refused when the request is checked
-        options = replace(request.options, durable=False, restart=False, max_time_s=None, trace=None)
+        options = replace(request.options, durable=False, restart=False, max_time=None, trace=None)
         request = replace(request, options=options)
     return request
 

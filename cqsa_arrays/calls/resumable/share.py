@@ -102,8 +102,8 @@ def supervised(request: Request, began: float, stop: Stop | None) -> Iterator[St
     """
     has_default_handler = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     signals = CTRL_C if has_default_handler else None
-    limit = request.options.max_time_s
-    limit_s = None if limit is None else parse_seconds(limit, "max_time_s")
+    limit = request.options.max_time
+    limit_s = None if limit is None else parse_seconds(limit, "max_time")
     try:
         with recorded(request.options.trace):
             yield stop or Stop(limit_s, began, signals)
