@@ -40,7 +40,7 @@ def entries():
 
 
 def resolve(name):
-    """Return what a dotted ``name`` means in the package, or None for an attribute of instances. Raises if it is gone."""
+    """Return what a dotted ``name`` means in the package, or None for an instance attribute. Raises if it is gone."""
     value = cqsa_arrays
     for part in name.split("."):
         if isinstance(value, type) and part in {*dir(value), *getattr(value, "__dataclass_fields__", ())}:
