@@ -26,6 +26,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+# This file runs as a script, so it imports the two modules beside it without the name of their package.
 from gpu_stages import FURTHER_STAGES, STAGES, Step
 from report import ROOT, commit, machine
 

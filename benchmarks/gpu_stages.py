@@ -89,7 +89,7 @@ def tiles_step(architecture: int) -> Step:
 
 
 def operations_step(section: str) -> Step:
-    command = f"benchmarks/gpu_operations.py --only {section} --results {{out}}"
+    command = f"-m benchmarks.gpu.operations --only {section} --results {{out}}"
     return Step(section, command, "--trial --seconds 0", limit_s=300)
 
 
@@ -107,30 +107,30 @@ STAGES = {
         # Again those that have failed beside others.
         pytest_step("tests-alone", "-n 1 -m 'not whole_gpu' tests/gpu", FEW_TESTS, journal="tests"),
     ],
-    "dense": [Step("dense", "benchmarks/gpu_jobs.py --only dense --results {out}", "--tokens 3072")],
+    "dense": [Step("dense", "-m benchmarks.gpu.jobs --only dense --results {out}", "--tokens 3072")],
     "operations": [operations_step(section) for section in SECTIONS],
     "sanitize": [step for tool in ("memcheck", "synccheck", "racecheck") for step in sanitizer_steps(tool)],
     "tiles": [tiles_step(architecture) for architecture in (75, 80, 86)],
-    "billion": [Step("billion", "benchmarks/gpu_jobs.py --only billion --results {out}", "--tokens 4096")],
+    "billion": [Step("billion", "-m benchmarks.gpu.jobs --only billion --results {out}", "--tokens 4096")],
 }
 # These run only if they are named.
 FURTHER_STAGES = {
     "streaming": [
-        Step("gpu", "benchmarks/gpu.py --results {out}", "--tokens 256 --repeats 1 --budgets 1GiB"),
+        Step("gpu", "-m benchmarks.gpu.attention --results {out}", "--tokens 256 --repeats 1 --budgets 1GiB"),
         Step(
-            "masks", "benchmarks/masks.py --device cuda --dtype float16 --json {out}/masks_cuda.json",
+            "masks", "-m benchmarks.cpu.masks --device cuda --dtype float16 --json {out}/masks_cuda.json",
             "--tokens 1024 --repeats 1",
         ),
-        Step("plans", "benchmarks/plans.py --device cuda --json {out}/plans_cuda.json", None),
+        Step("plans", "-m benchmarks.cpu.plans --device cuda --json {out}/plans_cuda.json", None),
         Step(
             "durability",
-            "benchmarks/durability.py --device cuda --tokens 4000000 --heads 2 --dtype float16 --results {out}",
+            "-m benchmarks.cpu.durability --device cuda --tokens 4000000 --heads 2 --dtype float16 --results {out}",
             "--tokens 1000 --repeats 1",
         ),
     ],
     "many": [
         Step(
-            "many", "benchmarks/gpu_many.py --results {out}",
+            "many", "-m benchmarks.gpu.many_gpus --results {out}",
             "--only scaling sharing --tokens 512 --dims 64 --masks causal --rounds 1 --memory 1GiB", all_gpus=True,
         )
     ],

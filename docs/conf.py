@@ -50,11 +50,11 @@ draw_biases(
     },
 )
 
-sys.path.insert(0, str(HERE.parent / "benchmarks"))
-import scaling  # noqa: E402
+sys.path.append(str(HERE.parent))
+from benchmarks.gpu import simulated_cluster  # noqa: E402
 
 RESULTS = HERE.parent / "benchmarks" / "results"
-scaling.draw(HERE / "_generated" / "scaling.svg", RESULTS / "scaling.json")
+simulated_cluster.draw(HERE / "_generated" / "scaling.svg", RESULTS / "scaling.json")
 
 extensions = [
     "myst_parser",

@@ -16,14 +16,14 @@ SECONDS_PER_UNIT = {"ms": 1e-3, "s": 1, "min": 60}
 
 @pytest.fixture
 def markup(monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "benchmarks")
-    return import_module("markup")
+    monkeypatch.syspath_prepend(ROOT)
+    return import_module("benchmarks.pages.markup")
 
 
 @pytest.fixture
 def store(markup, tmp_path, monkeypatch):
     """A function that stores a result beside a reference result of commit abc1234."""
-    stored = import_module("stored")
+    stored = import_module("benchmarks.pages.stored")
     monkeypatch.setattr(stored, "RESULTS", tmp_path)
 
     def store_result(name, **fields):
@@ -41,15 +41,15 @@ def test_numbers_are_written_for_readers(markup):
 
 
 def test_a_table_has_its_commit_and_command_but_no_targets_or_local_paths(markup, store, tmp_path, monkeypatch):
-    report = import_module("report")
-    words = ["/env/python", f"{ROOT}/benchmarks/peers.py", "--json", "/a/b.json", "--tokens", "8", "--directory=/c"]
+    report = import_module("benchmarks.report")
+    words = ["/env/python", "-m", "benchmarks.cpu.masks", "--json", "/a/b.json", "--tokens", "8", "--directory=/c"]
     monkeypatch.setattr(sys, "orig_argv", words)
     monkeypatch.setattr(report, "commit", lambda: "def5678")
-    store(import_module("stored").REFERENCE, date="2000-01-01")
+    store(import_module("benchmarks.pages.stored").REFERENCE, date="2000-01-01")
     report.store(tmp_path / "new.json", {"gpu": "NVIDIA A100", "rows": [{"N": 8, "ratio": 1.5, "asked": 2}]})
     assert markup.stored_table("new") == (
         "| N | ratio |\n| ---: | ---: |\n| 8 | 1.5 |\n\n"
-        "<small>Commit def5678, on NVIDIA A100: `python benchmarks/peers.py --tokens 8`</small>"
+        "<small>Commit def5678, on NVIDIA A100: `python -m benchmarks.cpu.masks --tokens 8`</small>"
     )
 
 

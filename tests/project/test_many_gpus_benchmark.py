@@ -1,4 +1,4 @@
-"""``benchmarks/gpu_many.py`` runs to its end on simulated GPUs, and notices what it is to check. Times mean nothing."""
+"""The benchmark of many GPUs runs to its end on simulated GPUs, and notices what it is to check. Times mean nothing."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ SMALL = "--tokens 512 --dims 64 --masks causal --rounds 1 --long-tokens 400000 -
 
 @pytest.fixture
 def benchmarks(monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    monkeypatch.syspath_prepend(ROOT)
 
 
 @pytest.mark.campaign  # the benchmark kills its long job by the clock
 def test_every_part_runs_and_the_readme_shows_the_result(benchmarks, tmp_path, monkeypatch) -> None:
     (tmp_path / "sitecustomize.py").write_text(SIMULATION)
-    environment = os.environ | {"PYTHONPATH": f"{tmp_path}:{ROOT / 'tests'}", "TMPDIR": str(tmp_path)}
-    argv = [sys.executable, ROOT / "benchmarks/gpu_many.py", *SMALL.split(), "--results", tmp_path]
+    environment = os.environ | {"PYTHONPATH": f"{tmp_path}:{ROOT}:{ROOT / 'tests'}", "TMPDIR": str(tmp_path)}
+    argv = [sys.executable, "-m", "benchmarks.gpu.many_gpus", *SMALL.split(), "--results", tmp_path]
     done = subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     scaling, (killed, resumed) = (
@@ -42,10 +42,10 @@ def test_every_part_runs_and_the_readme_shows_the_result(benchmarks, tmp_path, m
     assert [(row["devices"], row["same bits"]) for row in scaling] == [(1, True), (2, True)] * 3
     assert [(row["devices"], row["verified"]) for row in (killed, resumed)] == [(2, True), (1, True)]
     assert 0 < killed["% committed"] < resumed["% committed"]
-    stored = import_module("stored")
+    stored = import_module("benchmarks.pages.stored")
     shutil.copy(stored.RESULTS / f"{stored.REFERENCE}.json", tmp_path)
     monkeypatch.setattr(stored, "RESULTS", tmp_path)
-    tables = import_module("gpu_tables")
+    tables = import_module("benchmarks.pages.gpu_tables")
     row = f"| 512 tokens, dimension 64, causal, cqsa lane, file | 2 | {scaling[-1]['speed-up']:.2f} |"
     assert row in tables.many_gpus()
     assert "s, two processes" in tables.many_gpus_in_detail()
@@ -53,8 +53,8 @@ def test_every_part_runs_and_the_readme_shows_the_result(benchmarks, tmp_path, m
 
 @needs_posix("sysconf, by which the benchmarks describe the machine")
 def test_other_bits_and_an_exceeded_budget_are_noticed(benchmarks, tmp_path, monkeypatch) -> None:
-    many = import_module("gpu_many")
-    monkeypatch.setattr(sys, "argv", ["gpu_many.py", *SMALL.split(), "--only", "scaling", "--results", str(tmp_path)])
+    many = import_module("benchmarks.gpu.many_gpus")
+    monkeypatch.setattr(sys, "argv", ["many_gpus.py", *SMALL.split(), "--only", "scaling", "--results", str(tmp_path)])
     kept = []
 
     def faulty(way, count, lanes):

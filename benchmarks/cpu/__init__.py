@@ -1,0 +1,1 @@
+"""Measurements on the CPU. Those with ``--device`` also run on a GPU."""

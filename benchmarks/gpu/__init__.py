@@ -1,0 +1,1 @@
+"""Measurements on GPUs, and a simulation of a cluster of them."""

@@ -1,0 +1,94 @@
+"""Finish and verify the main jobs on a GPU, by the commands that a user types.
+
+    python -m benchmarks.gpu.jobs --directory DIR [--only dense billion] [--results benchmarks/results]
+
+dense: one causal head of 2^24 tokens, D = 64, float16, in 1 GiB of GPU memory. It is killed after a commit and
+resumed, then runs unbroken, and both outputs must have the same bytes. The baseline is the kernel on resident arrays.
+billion: 2^30 tokens, D = 8, float16, with q = k = v: a window of 128, and 16 queries against all keys, on the GPU and
+on all cores. DIR needs 37 GiB. Inputs are in the page cache if RAM allows it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import tempfile
+import time
+from collections.abc import Iterator
+from functools import partial
+
+import cupy
+import h5py
+
+import cqsa_arrays as cqsa
+from benchmarks.cpu.billion import has_committed, run
+from benchmarks.report import ROOT, machine, store, table
+from cqsa_arrays.system.devices import describe_gpu
+
+GPU = "--device cuda:0 --memory 1GiB"
+# A shorter job is only a trial. It needs more chunks and commits than it would get, or it could not be killed.
+MIN_TIMED_TOKENS = 1 << 22
+
+
+def resident(path: str) -> dict[str, object]:
+    with h5py.File(path) as file:
+        q, k, v = (cupy.asarray(file[name][...]) for name in "qkv")
+    out, began = cupy.empty_like(q), time.perf_counter()
+    cqsa.attention(q, k, v, causal=True, out=out)
+    cupy.cuda.Device().synchronize()
+    return {"step": "the same with all arrays on the GPU", "s": round(time.perf_counter() - began, 2), "peak MiB": None}
+
+
+def dense(tokens: int) -> Iterator[dict[str, object]]:
+    is_trial = tokens < MIN_TIMED_TOKENS
+    shape = "--heads 1 --head-dim 64 --dtype float16"
+    job = f"--causal --cover cqs {GPU}" + " --chunks 7" * is_trial
+    run(f"make tiny.h5 --tokens {min(tokens, 16384)} {shape}")
+    run(f"attend tiny.h5 -o warm.h5 {job}")  # compiles
+    run(f"make qkv.h5 --tokens {tokens} {shape}")
+    interval = "0s" if is_trial else "10s"
+    yield run(f"attend qkv.h5 -o killed.h5 {job} --checkpoint {interval}", partial(has_committed, "killed.h5"))
+    yield run("resume killed.h5")
+    yield run("verify killed.h5")
+    yield resident("qkv.h5")
+    yield run(f"attend qkv.h5 -o out.h5 {job}")
+    with h5py.File("out.h5") as unbroken, h5py.File("killed.h5") as resumed:
+        if any(unbroken[name][...].tobytes() != resumed[name][...].tobytes() for name in ("out", "lse")):
+            raise SystemExit("the resumed job has other bits than the unbroken one")
+
+
+def billion(tokens: int) -> Iterator[dict[str, object]]:
+    shape = "--head-dim 8 --dtype float16 --layout nd --shared"
+    run(f"make q.h5 --tokens 16 --seed 1 {shape}")
+    run(f"make tiny.h5 --tokens {min(tokens, 16384)} {shape}")
+    yield run(f"make x.h5 --tokens {tokens} {shape}")
+    for device in GPU, "--device cpu --memory 1GiB":
+        for out, job in ("window.h5", "--window 127,0"), ("few.h5", "--q q.h5:/q"):
+            run(f"attend tiny.h5 -o {out} {job} {device}")  # compiles
+            os.remove(out)
+            yield run(f"attend x.h5 -o {out} {job} {device}")
+            if device == GPU:
+                yield run(f"verify {out}")
+            os.remove(out)
+
+
+def main() -> None:
+    jobs = {"dense": (dense, 1 << 24), "billion": (billion, 1 << 30)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="+", choices=jobs, default=list(jobs))
+    parser.add_argument("--tokens", type=int, help="instead of the full sizes")
+    parser.add_argument("--directory", type=os.path.abspath, default=tempfile.gettempdir())
+    parser.add_argument("--results", type=os.path.abspath, default=ROOT / "benchmarks" / "results")
+    arguments = parser.parse_args()
+    for name in arguments.only:
+        rows, tokens = jobs[name][0], arguments.tokens or jobs[name][1]
+        origin = {"machine": machine(), "gpu": describe_gpu(0).model, "tokens": tokens}
+        with tempfile.TemporaryDirectory(dir=arguments.directory) as folder:
+            os.chdir(folder)
+            path = f"{arguments.results}/gpu_{name}.json"
+            table(rows(tokens), keep=lambda rows, path=path, origin=origin: store(path, origin | {"rows": rows}))
+            os.chdir(arguments.directory)
+
+
+if __name__ == "__main__":
+    main()

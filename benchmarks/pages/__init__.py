@@ -1,0 +1,1 @@
+"""The generator of the tables and plots in README.md and docs/benchmarks.md."""

@@ -1,0 +1,158 @@
+"""The tables of jobs on files: reading, checkpoints, injected faults and a billion tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from benchmarks.pages.markup import Row, cell, duration, speed, table
+from benchmarks.pages.stored import find, select
+
+BESIDE_ITSELF = ("Job", "Baseline, also cqsa_arrays", "Relative speed")
+
+
+class FinishedJob(NamedTuple):
+    seconds: float
+    peak_mib: int
+    verify_s: float
+
+
+def finished_job(result: str, output: str) -> FinishedJob:
+    """Add up the commands that write ``output``. A job that was killed and resumed has two."""
+    *runs, verify = (row for row in select(result) if output in row["step"])
+    return FinishedJob(sum(run["s"] for run in runs), max(run["peak MiB"] for run in runs), verify["s"])
+
+
+def billion() -> str:
+    linear = find("linear_attention_job")
+    linear_job = FinishedJob(linear["until the kill s"] + linear["resumed s"], linear["peak MiB"], linear["verify s"])
+
+    def row(result: str, label: str, job: FinishedJob) -> Row:
+        return Row(result, label, duration(job.seconds, 2), f"{job.peak_mib} MiB", duration(job.verify_s, 2))
+
+    def commands_row(result: str, output: str, label: str) -> Row:
+        return row(result, label, finished_job(result, output))
+
+    tokens = "2<sup>30</sup> tokens"
+    reading_time = duration(find("billion_finished", step="plain reading of x.h5")["s"], 2)
+    rows = [
+        commands_row("billion_finished", "window.h5", f"Window of 128 over {tokens}, killed and resumed"),
+        commands_row("billion_finished", "few.h5", "16 queries against 2<sup>30</sup> keys"),
+        row("linear_attention_job", f"Causal linear attention over {tokens}, killed and resumed", linear_job),
+        commands_row("skipping_alibi", "out.h5", f"Causal ALiBi (slope 1/4) over {tokens}, killed and resumed"),
+        commands_row(
+            "billion_parts",
+            "window.h5",
+            f"Window of 128 over {tokens} in 1024 files, killed and resumed, on a machine busy with other work",
+        ),
+        commands_row(
+            "skipping_density",
+            "out.h5",
+            "Gaussian density of 100,000,000 points in 2-D, float32, bandwidth 0.000113, killed and resumed",
+        ),
+        Row("billion_finished", "For comparison, only reading the file of 16 GiB", reading_time, None, None),
+    ]
+    return table(("Job", "Time", "Peak memory", "Time of `cqsa verify`"), rows)
+
+
+def rate_rows() -> Iterator[Row]:
+    formats = {
+        "HDF5": "Read contiguous HDF5 from disk",
+        "npy": "Read `.npy` from disk",
+        "HDF5 in chunks": "Read HDF5 in chunks of 8192 tokens from disk",
+        "Zarr in chunks": "Read uncompressed Zarr in chunks of 8192 tokens from disk",
+    }
+    for name, label in formats.items():
+        yield Row("formats", label, f"{cell(find('formats', format=name)['GB/s'])} GB/s")
+    gzip = find("compressed", type="float32", shuffle=True)
+    label = "Read HDF5 with gzip and shuffle from the page cache"
+    yield Row("compressed", label, f"{cell(gzip['MB/s'] / 1e3)} GB/s")
+    yield Row("compressed", f"{label}, with h5py alone", f"{cell(gzip['h5py MB/s'] / 1e3)} GB/s")
+    steps = {
+        "make": ("`cqsa make`: write random float16 numbers", "numbers"),
+        "attend": ("`cqsa attend`: 16 queries against 16,777,216 keys in 8-D, float16", "pairs"),
+        "verify": ("`cqsa verify`: recompute those 16 queries in float64", "pairs"),
+    }
+    for step, (label, unit) in steps.items():
+        yield Row(
+            "make_and_verify", label, f"{1e3 / find('make_and_verify', step=step)['wall ns']:.0f} million {unit}/s"
+        )
+
+
+def rates() -> str:
+    return table(("Task", "Rate"), rate_rows())
+
+
+def memory_maps() -> str:
+    labels = {
+        "causal, 50,000 tokens, float32": "Causal attention, 50,000 tokens, float32, memory-mapped",
+        "16 queries, 2^20 keys, float16": "16 queries against 1,048,576 keys, float16, memory-mapped",
+    }
+    rows = []
+    for job, label in labels.items():
+        found = find("reads", job=job)
+        rows.append(Row("reads", label, "ordinary reads", speed(1 / found["mapped / positioned"])))
+    return table(BESIDE_ITSELF, rows)
+
+
+def many_files() -> str:
+    labels = {
+        "a pattern": "Window of 128 over 1000 HDF5 files of 4 MiB, named by a pattern",
+        "a virtual data set": "Window of 128 over 1000 HDF5 files of 4 MiB, joined in a virtual dataset",
+        "tokens last": "Window of 128 over one HDF5 file of 4000 MiB whose last axis is the tokens",
+    }
+    rows = []
+    for name, label in labels.items():
+        found = find("parts", input=name)
+        baseline = f"one contiguous file ({duration(found['one file, s'])})"
+        rows.append(Row("parts", label, baseline, speed(1 / found["ratio"])))
+    return table(BESIDE_ITSELF, rows)
+
+
+def durable_rows() -> Iterator[Row]:
+    found = find("durability_cpu")
+    label = f"Causal attention, {found['N']:,} tokens, with {found['commits']} checkpoints"
+    yield Row("durability_cpu", label, "no checkpoints", speed(1 / found["ratio"]))
+
+    found = find("backward_files", call="the same as a durable job")
+    label = f"Gradients, 16 heads of {found['N']:,} tokens, with checkpoints, in a tenth of the inputs' size"
+    yield Row("backward_files", label, "all arrays in RAM", speed(1 / found["of ours"]))
+
+    found = find("lanes_cpu")
+    label = "Causal attention, 2 heads of 80,000 tokens, two workers with one thread each"
+    yield Row("lanes_cpu", label, "one worker", speed(found["ratio"]))
+    label = f"Causal attention for {duration(found['long job, s'], 1)}, divided into {found['lanes']} lanes, one worker"
+    yield Row("lanes_cpu", label, "one lane", speed(found["with one lane"] / found["long job, s"]))
+
+
+def durable_jobs() -> str:
+    return table(BESIDE_ITSELF, durable_rows())
+
+
+def covers() -> str:
+    rows = []
+    for cover, name in (("cqs", "CQS Divide"), ("rectangular", "rectangular cover")):
+        found = find("covers", mask="causal", budget="10MiB", cover=cover)
+        label = f"Causal attention, 4 heads of {found['N']:,} tokens, budget 10 MiB, {name}"
+        rows.append(Row("covers", label, duration(found["seconds"]), found["read"], found["states moved"]))
+    return table(("Job", "Time", "Input read", "Partial results written and read"), rows)
+
+
+def faults() -> str:
+    local = find("durable_cluster")
+    network = find("durable_nfs")
+    rows = [
+        Row(
+            "durable_cluster",
+            f"2 to 6 workers per job, killed or paused {local['times']} times in all",
+            local["jobs"],
+            local["wrong"],
+        ),
+        Row(
+            "durable_nfs",
+            "2 to 6 workers on a simulated network file system, killed, paused, disconnected or without power",
+            network["jobs"],
+            network["wrong"] + network["lost"],
+        ),
+    ]
+    return table(("Injected faults", "Jobs", "Jobs wrong or lost"), rows)

@@ -1,0 +1,57 @@
+"""The stored results of the benchmarks, and where each was measured."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+RESULTS = ROOT / "benchmarks" / "results"
+# The page states the machine and the commit of this result once, for all results that share them.
+REFERENCE = "large_calls_cpu"
+
+
+def exists(result: str) -> bool:
+    return (RESULTS / f"{result}.json").exists()
+
+
+def load(result: str) -> dict:
+    return json.loads((RESULTS / f"{result}.json").read_text(encoding="utf-8"))
+
+
+def select(result: str, **values: object) -> list[dict]:
+    """Return the rows of a result that have these values."""
+    return [row for row in load(result)["rows"] if values.items() <= row.items()]
+
+
+def find(result: str, **values: object) -> dict:
+    """Return the only row of a result that has these values."""
+    rows = select(result, **values)
+    if len(rows) != 1:
+        raise LookupError(f"{result}.json has {len(rows)} rows with {values}, not one")
+    return rows[0]
+
+
+def hardware(result: str) -> str:
+    """Return the GPU of a result, or else its processor."""
+    stored = load(result)
+    if "gpu" in stored:
+        return " ".join(stored["gpu"].split()[:2])
+    machine = stored["machine"]
+    model, _, vectors = machine["processor"].rpartition(", ")
+    model = re.sub(r"\(R\)| Processor| @.*", "", model)
+    vectors = {"avx2": "AVX2", "avx512f": "AVX-512"}.get(vectors, vectors)
+    return f"{machine['cores']} cores of {model} ({vectors})"
+
+
+def is_older(result: str) -> bool:
+    """Whether a result was measured on an earlier day than the reference, and on another commit."""
+    stored = load(result)
+    reference = load(REFERENCE)
+    return stored["commit"] != reference["commit"] and stored["date"] < reference["date"]
+
+
+def is_like_reference(result: str) -> bool:
+    """Whether a result has the commit and the hardware that the page states at its top."""
+    return load(result)["commit"] == load(REFERENCE)["commit"] and hardware(result) == hardware(REFERENCE)
