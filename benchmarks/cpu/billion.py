@@ -1,6 +1,6 @@
 """Finish and verify two jobs of 2^30 tokens on the CPU, by the commands that a user types.
 
-    python -m benchmarks.cpu.billion --directory DIR [--keep-input] [--json benchmarks/results/billion_finished.json]
+    python -m benchmarks.cpu.billion [--directory DIR] [--keep-input] [--json benchmarks/results/billion_finished.json]
 
 q = k = v is one data set of 8 float16 numbers a token. A window of 128 is killed after a commit and resumed; then 16
 queries see all keys. DIR needs 37 bytes a token. Each job begins with its input on the disk, not in the page cache.
@@ -104,7 +104,7 @@ def main() -> None:
     parser.add_argument("--tokens", type=int, default=1 << 30, help="enough for a job of some seconds")
     parser.add_argument("--memory", default="1GiB")
     parser.add_argument("--parts", type=int, help="number of files (default: one, for both jobs)")
-    parser.add_argument("--directory", type=Path, required=True)
+    parser.add_argument("--directory", type=Path, default=".", help="for the files (default: the current one)")
     parser.add_argument("--keep-input", action="store_true", help="as DIR/x.h5")
     parser.add_argument("--json", metavar="PATH", type=os.path.abspath)
     arguments = parser.parse_args()

@@ -1,6 +1,6 @@
 """Reading gzip-compressed HDF5 from the page cache, block by block as attention does, beside h5py's own reading.
 
-    python -m benchmarks.cpu.compressed [--tokens 524288] [--repeats 5] [--json results/compressed.json]
+    python -m benchmarks.cpu.compressed [--tokens 524288] [--repeats 5] [--json benchmarks/results/compressed.json]
 
 The two take turns, and read the same blocks into the same buffer. The ratio is that of the medians.
 """

@@ -1,6 +1,6 @@
 """Reading a file of each format from a cold disk, beside contiguous HDF5: all of it, block by block, as attention does.
 
-    python -m benchmarks.cpu.formats [--tokens 262144] [--repeats 21] [--json results/formats.json]
+    python -m benchmarks.cpu.formats [--tokens 262144] [--repeats 21] [--json benchmarks/results/formats.json]
 
 Formats take turns, and files are written anew for each turn, because the place on the disk matters, too. The ratio is
 that of the medians: 1 is the rate of HDF5.

@@ -1,6 +1,6 @@
 """What lanes cost, and what a second worker brings: jobs of files, by processes of one thread each.
 
-    python -m benchmarks.cpu.lanes [--tokens 80000] [--rounds 3] [--seconds 600] [--json results/lanes_cpu.json]
+    python -m benchmarks.cpu.lanes [--tokens 80000] [--rounds 3] [--seconds 600] [--json PATH]
 
 Two workers against one: medians of runs in turns, without the two seconds in which a process starts. The cost of
 lanes: a job of about ten minutes with one lane and the same with many run at the same time, so that both meet the same

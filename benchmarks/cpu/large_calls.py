@@ -1,6 +1,6 @@
 """Large calls, narrow masks and few queries on the CPU, each beside a peer in turn. Needs PyTorch.
 
-    python -m benchmarks.cpu.large_calls [--threads 2] [--only window] [--json results/large_calls_cpu.json]
+    python -m benchmarks.cpu.large_calls [--threads 2] [--only window] [--json benchmarks/results/large_calls_cpu.json]
 
 The ratio is the peer's time over ours: the median for neighbouring runs. With one thread, times are processor time,
 which other programs on the machine disturb less.

@@ -1,6 +1,6 @@
 """Masks and biases beside plain causal attention of the same shape: time for a visible pair, in turn in one process.
 
-    python -m benchmarks.cpu.masks [--tokens 16384] [--device cpu] [--repeats 7] [--json results/masks_cpu.json]
+    python -m benchmarks.cpu.masks [--tokens 16384] [--device cpu] [--repeats 7] [--json PATH]
 
 The ratio is the median of the ratios of neighbouring runs: 1 means that a mask costs nothing but its visible pairs.
 """

@@ -1,6 +1,6 @@
 """How well the planner knows a machine: expected beside real times, and tuned plans beside all others.
 
-    python -m benchmarks.cpu.plans [--device cuda] [--json results/plans_cpu.json]
+    python -m benchmarks.cpu.plans [--device cuda] [--json benchmarks/results/plans_cpu.json]
 
 Machines are not always equally fast. Calls therefore take turns, with one of a common shape for the times and with
 those of the other plans for the choices, and only ratios count. Each is the median of several.

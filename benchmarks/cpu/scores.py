@@ -1,6 +1,6 @@
 """Scores other than dot products on the CPU: their time beside plain causal attention, and densities beside SciPy's.
 
-    python -m benchmarks.cpu.scores [--repeats 5] [--json results/scores_cpu.json]
+    python -m benchmarks.cpu.scores [--repeats 5] [--json benchmarks/results/scores_cpu.json]
 
 Each score takes turns with the plain one on the same arrays. A ratio of 1 means that it costs nothing.
 """

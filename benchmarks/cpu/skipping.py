@@ -2,9 +2,9 @@
 
     python -m benchmarks.cpu.skipping calls [--json benchmarks/results/skipping.json]
     python -m benchmarks.cpu.skipping data [--json benchmarks/results/skipping_data.json]
-    python -m benchmarks.cpu.skipping traffic --directory DIR [--json benchmarks/results/skipping_traffic.json]
-    python -m benchmarks.cpu.skipping alibi --directory DIR [--tokens N] [--slope 0.00390625 --device cuda] [--json ...]
-    python -m benchmarks.cpu.skipping density --directory DIR [--tokens N] [--json ...]
+    python -m benchmarks.cpu.skipping traffic [--directory DIR] [--json benchmarks/results/skipping_traffic.json]
+    python -m benchmarks.cpu.skipping alibi [--directory DIR] [--tokens N] [--slope S --device cuda] [--json PATH]
+    python -m benchmarks.cpu.skipping density [--directory DIR] [--tokens N] [--json ...]
 
 "calls" and "data" need scikit-learn and SciPy. "data" has weights, masks, formulas and uneven clouds. "traffic" counts
 the reads and pairs of sorted jobs with wide values, and needs 7 GiB in DIR.
@@ -211,7 +211,7 @@ def main() -> None:
     parser.add_argument("--tokens", type=int, help="enough for a job of some seconds")
     parser.add_argument("--slope", type=float, default=0.25)
     parser.add_argument("--device", default="cpu")
-    parser.add_argument("--directory", type=lambda path: Path(path).resolve())
+    parser.add_argument("--directory", type=lambda path: Path(path).resolve(), default=".")
     parser.add_argument("--json", metavar="PATH", type=os.path.abspath)
     arguments = parser.parse_args()
     if arguments.what == "calls":
@@ -223,7 +223,7 @@ def main() -> None:
             results = {"rows": table(traffic())}
     else:
         tokens, token_bytes = arguments.tokens or JOBS[arguments.what][0], JOBS[arguments.what][1]
-        if arguments.directory is None or shutil.disk_usage(arguments.directory).free < token_bytes * tokens:
+        if shutil.disk_usage(arguments.directory).free < token_bytes * tokens:
             parser.error(f"--directory needs {token_bytes * tokens / 2**30:.1f} GiB")
         with tempfile.TemporaryDirectory(dir=arguments.directory) as folder:
             os.chdir(folder)

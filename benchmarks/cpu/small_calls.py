@@ -1,6 +1,6 @@
 """Loops of small calls, and few rows against many keys, on the CPU beside PyTorch.
 
-    python -m benchmarks.cpu.small_calls [--only loops] [--json results/calls_cpu.json]
+    python -m benchmarks.cpu.small_calls [--only loops] [--json benchmarks/results/calls_cpu.json]
 
 The loops of both libraries take turns. A ratio is the median of PyTorch's time over ours in neighbouring loops. For few
 rows, the rate is that of reading keys and values, and NumPy's sum over both arrays says how fast that can be.

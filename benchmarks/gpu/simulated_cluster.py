@@ -1,6 +1,6 @@
 """How jobs would scale to thousands of GPUs, simulated from measured rates: workers that differ, fail and share a disk.
 
-    python -m benchmarks.gpu.simulated_cluster [--json results/scaling.json]
+    python -m benchmarks.gpu.simulated_cluster [--json benchmarks/results/scaling.json]
 
 Each worker takes the next free lane of the plan that ``cqsa plan --workers`` makes for so many. A lane takes as long as
 its visible pairs do at the rate that one H200 was measured at (``results/gpu_kernels.json``), or as its inputs take to

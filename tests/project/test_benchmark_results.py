@@ -70,3 +70,10 @@ def test_every_relative_speed_is_the_second_time_over_the_first():
         ratio = float(second) * SECONDS_PER_UNIT[second_unit] / (float(first) * SECONDS_PER_UNIT[first_unit])
         # Some relative speeds are medians of ratios, not ratios of medians.
         assert float(relative_speed) == pytest.approx(ratio, rel=0.2)
+
+
+@pytest.mark.parametrize("file", ["docs/benchmarks.md", "benchmarks/gpu_stages.py"])
+def test_commands_name_benchmarks_that_exist(file):
+    modules = re.findall(r"-m (benchmarks\.\w+\.\w+)", (ROOT / file).read_text(encoding="utf-8"))
+    assert modules
+    assert [module for module in modules if not (ROOT / f"{module.replace('.', '/')}.py").exists()] == []
