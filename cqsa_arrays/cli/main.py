@@ -16,7 +16,7 @@ import time
 from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
 
-from ..system.errors import START_OVER, CqsaError, JobBusyError, JobStopped, one_line
+from ..system.errors import START_OVER, CqsaError, JobBusyError, JobStopped, StopReason, one_line
 from ..system.platforms import host
 from . import process
 from .options import OPERATIONS
@@ -33,11 +33,8 @@ NO_LANE = 5
 INTERRUPTED = 130
 OUTPUT_CLOSED = 141
 TERMINATED = 143
-# The exit code for each outcome of a subcommand, and for each reason that stops a job.
-EXIT_CODES = {
-    None: DONE, "passed": DONE, "failed": 1, "undetermined": 4, "no lane": NO_LANE,
-    process.INTERRUPTED_BY: INTERRUPTED, process.TERMINATED_BY: TERMINATED,
-}  # fmt: skip
+# The exit code for each outcome of a subcommand.
+EXIT_CODES = {None: DONE, "passed": DONE, "failed": 1, "undetermined": 4, "no lane": NO_LANE}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -81,11 +78,10 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
         return DONE
     except JobStopped as error:
         _print_error(arguments, f"{error}{_resume_hint(arguments)}")
-        stop_reason = str(error)
-        return EXIT_CODES.get(stop_reason, UNFINISHED)
+        return _exit_code_of(error)
     except CqsaError as error:
         message = message_for(error, parser, arguments)
-        cannot_continue = str(START_OVER) in str(error)  # the message advises starting the job over
+        cannot_continue = error.phrase.contains(START_OVER)
         hint = "" if cannot_continue else _resume_hint(arguments)
         _print_error(arguments, message.removesuffix(".") + hint if hint else message)
         return ERROR
@@ -105,6 +101,14 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
             raise
         _print_error(arguments, f"{message}{_resume_hint(arguments)}")
         return ERROR
+
+
+def _exit_code_of(stopped: JobStopped) -> int:
+    if stopped.phrase.contains(StopReason.INTERRUPTED):
+        return INTERRUPTED
+    if stopped.phrase.contains(StopReason.TERMINATED):
+        return TERMINATED
+    return UNFINISHED
 
 
 def _print_error(arguments: argparse.Namespace, message: str) -> None:

@@ -10,13 +10,14 @@ import threading
 from contextlib import suppress
 from types import FrameType
 
-from ..system.errors import JobStopped
+from ..system.errors import JobStopped, StopReason
 from ..system.platforms import host
 
-# Reasons to stop a job. They are printed, and decide the exit code. A second Ctrl-C ends a job at once.
-INTERRUPTED_BY = "interrupted"
-TERMINATED_BY = "terminated"
-REASONS: dict[int, str] = {signal.SIGINT: INTERRUPTED_BY, **dict.fromkeys(host.ENDING_SIGNALS, TERMINATED_BY)}
+# The signals that stop a job, with their reasons, which decide the exit code. A second Ctrl-C ends a job at once.
+REASONS: dict[int, StopReason] = {
+    signal.SIGINT: StopReason.INTERRUPTED,
+    **dict.fromkeys(host.ENDING_SIGNALS, StopReason.TERMINATED),
+}
 # ulimit -d counts the whole stack that a thread reserves, by default 8 MiB. Our threads use 0.1 MiB of it.
 STACK_BYTES = 1 << 20
 # Memory that Python and the libraries of a job reserve. With less, each would fail to load with its own message.

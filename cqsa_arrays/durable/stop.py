@@ -9,9 +9,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from types import FrameType
 
-from ..system.errors import JobStopped
+from ..system.errors import JobStopped, StopReason
 
-TIME_LIMIT_REACHED = "time limit reached"
 # The clock lags by up to a tick, which is 16 ms on Windows before Python 3.13. A limit rather ends that much early.
 _TICK_S = time.get_clock_info("monotonic").resolution
 
@@ -43,7 +42,7 @@ class Stop:
     def reason_within(self, ahead_s: float) -> str | None:
         """The reason to stop now if the next part takes ``ahead_s`` seconds; None to continue."""
         if self._reason is None and self._deadline is not None and self.worked:
-            return TIME_LIMIT_REACHED if time.monotonic() + ahead_s >= self._deadline else None
+            return StopReason.TIME_LIMIT if time.monotonic() + ahead_s >= self._deadline else None
         return self._reason
 
     def check(self) -> None:

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 
-from ..system.errors import DeviceMemoryError, JobStopped
+from ..system.errors import DeviceMemoryError, JobStopped, StopReason
 from ..system.waits import result_of
 from .lanes import Ended
 from .running import begin_smaller, run_durable
@@ -67,7 +67,7 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
                 if finished or not has_failure or not workers:
                     break
         except BaseException:
-            stop.ask("interrupted")  # else leaving the pool would wait until the workers have finished the job
+            stop.ask(StopReason.INTERRUPTED)  # else leaving the pool would wait for the workers to finish the job
             raise
     if stopped := [error for error in errors if isinstance(error, JobStopped)]:
         raise stopped[0]

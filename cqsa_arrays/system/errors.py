@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from enum import StrEnum
 from typing import Any
 
 from .wording import Choice, Phrase
@@ -113,6 +114,14 @@ class DeviceMemoryError(DeviceError, MemoryError):
 
 class StorageError(CqsaError, OSError):
     """A file, or an array in a file, cannot be read or written."""
+
+
+class StopReason(StrEnum):
+    """Why a job was asked to stop. The value is the message of its ``JobStopped``."""
+
+    INTERRUPTED = "interrupted"
+    TERMINATED = "terminated"
+    TIME_LIMIT = "time limit reached"
 
 
 class JobStopped(CqsaError):

@@ -75,6 +75,14 @@ class Phrase:
     def __str__(self) -> str:
         return self.spelled(str)
 
+    def contains(self, wanted: object) -> bool:
+        """Whether ``wanted`` is a part of this phrase, or of a phrase within it.
+
+        >>> Phrase.of("Or ", Phrase.of(Choice("restart"))).contains(Choice("restart"))
+        True
+        """
+        return any(part == wanted or (isinstance(part, Phrase) and part.contains(wanted)) for part in self.parts)
+
     def spelled(self, spell: Callable[[Named], str]) -> str:
         """The text, with ``spell(part)`` for each choice and call."""
         parts = (part.spelled(spell) if isinstance(part, Phrase) else part for part in self.parts)

@@ -27,6 +27,7 @@ from ...system.errors import (
     CqsaError,
     JobBusyError,
     JobStopped,
+    StopReason,
     StorageError,
 )
 from ...system.trace import recorded
@@ -46,7 +47,7 @@ JOB_OPTIONS = ("host_memory", "cover", "chunks", "threads", "lanes", "cpu_lanes"
 # A message names at most this many other processes that work on a job.
 MAX_PROCESSES_NAMED = 4
 
-CTRL_C = {int(signal.SIGINT): "interrupted"}
+CTRL_C = {int(signal.SIGINT): StopReason.INTERRUPTED}
 
 
 def require_ended(out: str, ended: Ended) -> None:
@@ -108,7 +109,7 @@ def supervised(request: Request, began: float, stop: Stop | None) -> Iterator[St
         with recorded(request.options.trace):
             yield stop or Stop(limit_s, began, signals)
     except JobStopped as error:
-        if stop is not None or str(error) != CTRL_C[signal.SIGINT]:
+        if stop is not None or not error.phrase.contains(StopReason.INTERRUPTED):
             raise
         text = f"progress is committed; to continue, repeat the call or use cqsa.resume({os.fspath(request.out)!r})"
         raise KeyboardInterrupt(text) from None
