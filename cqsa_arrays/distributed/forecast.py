@@ -71,12 +71,12 @@ class Forecast:
         each = f"{format_bytes(self.read_bytes)} of {format_bytes(self.input_bytes)} ({share_read:.0%})"
         lines = [
             f"  workers      {self.workers}, which share {counted(self.lanes, 'lane')}",
-            f"    each reads {each}, all together {together}",
+            f"    each reads {each}; together they read {together}",
         ]
         if self.merged_bytes:
             lines.append(f"    merged     {format_bytes(self.merged_bytes)} of states, once all lanes are done")
         time = f"{format_seconds(self.expected_s)}, {self.speedup:.1f} times as fast as one"
-        lines.append(f"    expected   {time}, with a disk of {self.disk_rate / 1e9:.1f} GB/s for all")
+        lines.append(f"    expected   {time}, if their shared disk reads {self.disk_rate / 1e9:.1f} GB/s")
         if self.read_s > self.compute_s:
             needed_rate = self.all_read_bytes / self.compute_s
             lines.append(

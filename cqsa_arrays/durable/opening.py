@@ -408,5 +408,5 @@ def _plan_to_resume(setup: Setup, job: JobRecord) -> Plan:
     moved = ""
     if not job.uses_device_of(plan):
         moved = f" on {plan.device}: results may differ in the last bits from here on"
-    logger.info("resuming with the plan that the job was begun with%s", moved)
+    logger.info("resuming with the job's original plan%s", moved)
     return plan

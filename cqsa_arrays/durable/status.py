@@ -143,7 +143,7 @@ class JobStatus:
         state = "running" if self.running else "not running"
         took = format_seconds(self.computed_s or 0.0)
         out = one_line(self.out)
-        lines = [f"{out}: {self.share:.2%} done, {state}, {took} computed on {self.device}"]
+        lines = [f"{out}: {self.share:.2%} done, {state}, after computing for {took} on {self.device}"]
         if self.rate is not None and self.left_s is not None:
             gflops = self.rate * self.flops / max(1, self.pairs) / 1e9
             lines.append(f"  {gflops:.1f} GFLOP/s, {format_seconds(self.left_s)} left at this rate")

@@ -158,7 +158,7 @@ class ErrorReport(Report):
             f"(tolerance {_tolerance_text(self.tolerance.row, row.inherent)})",
             f"  worst element {element.index}: off by {element.error:.3g}, got {element.got:.9g}, "
             f"expected {element.expected:.9g}",
-            f"  not finite: {self.nans} NaN, {self.infs} inf; {self.mismatches} not as in the reference",
+            f"  not finite: {self.nans} NaN, {self.infs} inf; {self.mismatches} unlike the reference",
         ]
         if self.excused:
             lines.append(f"  {excused_text(self.excused)}")
@@ -175,4 +175,4 @@ def excused_text(elements: int) -> str:
 
 def _tolerance_text(tolerance: float, inherent: float) -> str:
     """Return the tolerance as text, with what large scores add to it unless that is small."""
-    return f"{tolerance:g} + {inherent:.2g} for its scores" if inherent > tolerance / 2 else f"{tolerance:g}"
+    return f"{tolerance:g} + {inherent:.2g} for large scores" if inherent > tolerance / 2 else f"{tolerance:g}"

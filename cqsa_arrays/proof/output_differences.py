@@ -73,7 +73,7 @@ class OutputComparison(Report):
         lines = [f"{HEADINGS[self.verdict]}: {self.subject}"]
         for output in self.differences:
             place = "batch {}, head {}, token {}".format(*output.worst)
-            worst = f"; worst row {output.worst_share:.2g} of it ({place})" if output.worst_share else ""
+            worst = f"; worst row {output.worst_share:.2g} times the tolerance ({place})" if output.worst_share else ""
             beyond = output.failed + output.undetermined
             lines.append(
                 f"  /{output.name:<10} relative difference {output.frobenius:.2g}, {beyond} of"

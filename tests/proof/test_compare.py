@@ -318,7 +318,7 @@ def test_reports_read_well_and_travel_as_strict_json():
     bad = compare_rows(out, None, exact, "float32")
     assert str(bad).startswith("FAILED")
     assert "worst element (1, 0, 99, 3): off by inf, got nan" in str(bad)
-    assert "1 NaN, 0 inf; 1 not as in the reference" in str(bad)
+    assert "1 NaN, 0 inf; 1 unlike the reference" in str(bad)
     fields = json.loads(bad.to_json(), parse_constant=pytest.fail)
     assert fields["passed"] is False
     assert fields["worst_element"]["index"] == [1, 0, 99, 3]
