@@ -15,7 +15,7 @@ from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
 from .advice import conversion_advice
 from .archives import READ_ERRORS
-from .conventions import library_of, missing_marks, refuse_reversed_array
+from .conventions import library_of, missing_marks
 from .converted import with_missing
 from .disk_array import DiskArray
 from .dtypes import element_dtype
@@ -32,6 +32,7 @@ from .libraries.views import viewed_dataset
 from .libraries.wrappers import MEANINGS, mask_of, nested_arrays, unit_of
 from .named import refuse_parts
 from .source import TokenSource
+from .stored_array import refuse_reversed_array
 from .zarr.source import ZarrSource
 
 EXPECTED = (

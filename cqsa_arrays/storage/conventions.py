@@ -23,8 +23,6 @@ from .libraries.views import viewed_dataset
 if TYPE_CHECKING:
     import h5py
 
-    from .stored_array import StoredArray
-
 logger = logging.getLogger("cqsa_arrays")
 
 _VALUE_ATTRIBUTES = {
@@ -224,17 +222,11 @@ def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) ->
 
     Call this only if the caller has not given the layout of the stored axes.
     """
-    _refuse_reversed(reversing_program(dataset), dataset.shape or (), location, location, argument)
+    refuse_reversed(reversing_program(dataset), dataset.shape or (), location, location, argument)
 
 
-def refuse_reversed_array(stored: StoredArray, argument: str) -> None:
-    """Like ``refuse_reversed_axes``, for an array that was opened. A transposed one has the axes of its program."""
-    if stored.reversed_by and not stored.transposed:
-        example = next((part for part in stored.parts if part.reversed_by), stored)
-        _refuse_reversed(stored.reversed_by, example.shape, example.place, stored.reference, argument)
-
-
-def _refuse_reversed(program: str, shape: tuple[int, ...], location: str, reference: str, argument: str) -> None:
+def refuse_reversed(program: str, shape: tuple[int, ...], location: str, reference: str, argument: str) -> None:
+    """Raise ArgumentError if a ``program`` is named, because it shows the axes of ``shape`` in reverse order."""
     usual = DEFAULT_LAYOUTS.get(len(shape))
     if not program or usual is None:  # a vector has no order of axes, and ``parse_layout`` refuses other ranks
         return

@@ -14,7 +14,7 @@ from ..system.lazy import lazy_attribute
 from ..system.tables import grid_drawing, html_table
 from ..system.units import format_bytes
 from .array_reading import gather, memory_map, open_source, read_wanted
-from .conventions import decode_missing, refuse_reversed_array
+from .conventions import decode_missing
 from .inspection import Locking, input_names, inspect_array, opened
 from .layout import Layout
 from .libraries.sliced import read_slice
@@ -22,7 +22,7 @@ from .parts.joining import check_fit, parts_fit, placements_of
 from .parts.placement import Indices, Placement
 from .selection import select
 from .source import TokenSource
-from .stored_array import JOINED, StoredArray
+from .stored_array import JOINED, StoredArray, refuse_reversed_array
 from .zarr import store as zarr_store
 
 # A slice checks all files of an array of up to this many parts, and otherwise only those that it reads.

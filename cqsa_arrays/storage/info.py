@@ -16,14 +16,13 @@ from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import format_bytes
 from . import flat
-from .conventions import refuse_reversed_array
 from .inspection import Locking, inspect_array, opened, with_sources
 from .named import Opener
 from .parts.joining import check_fit, parts_fit, token_spans
 from .parts.patterns import is_pattern, matches
 from .placeholders import DIMENSION_MARK
 from .references import Reference, parse_reference, split_reference
-from .stored_array import JOINED, VIRTUAL, WHOLE_FILE, StoredArray
+from .stored_array import JOINED, VIRTUAL, WHOLE_FILE, StoredArray, refuse_reversed_array
 from .zarr import store as zarr_store
 
 SHOWN_CHARACTERS = 60

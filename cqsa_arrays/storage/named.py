@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from ..system.errors import ArgumentError, CqsaError
-from .conventions import refuse_reversed_array
 from .disk_array import DiskArray, dataset_in
 from .inspection import Locking, PartInspector
 from .layout import Layout
@@ -18,7 +17,7 @@ from .parts.outputs import is_made_from
 from .parts.patterns import is_pattern, matches
 from .references import Reference, only_name, parse_reference
 from .signatures import is_hdf5
-from .stored_array import JOINED, StoredArray
+from .stored_array import JOINED, StoredArray, refuse_reversed_array
 
 # What a call writes beside its output.
 _OUTPUT_SUFFIXES = (PART_SUFFIX, f"{PART_SUFFIX}.done", JOB_SUFFIX, PASSES_SUFFIX, ".sbatch")

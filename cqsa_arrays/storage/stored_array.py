@@ -12,6 +12,7 @@ import numpy as np
 from ..system.errors import StorageError
 from ..system.lazy import lazy_attribute
 from ..system.pickles import defaults_for_new_fields, without_stored_bytes
+from .conventions import refuse_reversed
 from .layout import Layout, Shape4
 from .parts.placement import Virtual
 from .rows import Rows
@@ -339,3 +340,10 @@ class Output:
     def rows(self, offset: int) -> Rows:
         """Return where its rows are, if it begins at that ``offset`` of a file."""
         return Rows(self.shape, self.dtype, offset, self.layout.tokens_outside_heads and self.shape[1] > 1)
+
+
+def refuse_reversed_array(stored: StoredArray, argument: str) -> None:
+    """Raise ArgumentError if the program that wrote ``stored`` reverses its axes, unless it has been transposed."""
+    if stored.reversed_by and not stored.transposed:
+        example = next((part for part in stored.parts if part.reversed_by), stored)
+        refuse_reversed(stored.reversed_by, example.shape, example.place, stored.reference, argument)
