@@ -58,13 +58,6 @@ def test_imports_point_downward() -> None:
     assert ("engine", "planner") in seen  # it looks at something
 
 
-def without_annotation_imports(source: str) -> ast.Module:
-    """A reduction and its problem name each other in annotations, which no running code follows."""
-    module = ast.parse(source)
-    module.body = [node for node in module.body if not is_for_checkers(node) or node.orelse]
-    return module
-
-
 def is_for_checkers(node: ast.stmt) -> bool:
     """With an ``else``, the statement declares lazy modules."""
     return isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
@@ -93,14 +86,54 @@ def test_no_module_of_ours_is_loaded_by_a_fixed_text() -> None:
     assert [path.name for path in ROOT.rglob("*.py") if by_text.search(path.read_text(encoding="utf-8"))] == []
 
 
-def test_no_modules_import_each_other() -> None:
+# A problem holds its reduction, whose methods take that problem. Annotations name it before it can be imported.
+FORWARD_REFERENCES = {
+    ("planner.protocols", "planner.problem"),
+    ("planner.protocols", "planner.reduction"),
+    ("planner.reduction", "planner.problem"),
+}
+
+
+def import_graph() -> dict[str, set[str]]:
+    """The modules that each module imports: at its top, in functions, lazily, or only for annotations."""
     paths = {path.relative_to(ROOT).with_suffix("").parts: path for path in ROOT.rglob("*.py")}
-    graph = {module: set() for module in paths}
+    graph = {}
     for module, path in paths.items():
-        for node in ast.walk(without_annotation_imports(path.read_text(encoding="utf-8"))):
+        imported = set()
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.ImportFrom) and node.level:
                 base = (*module[: -node.level], *(node.module.split(".") if node.module else ()))
                 for name in (alias.name for alias in node.names):
                     places = (*base, name), (*base, name, "__init__"), base, (*base, "__init__")
-                    graph[module].add(next(place for place in places if place in paths))
-    assert len(list(TopologicalSorter(graph).static_order())) == len(paths)
+                    imported.add(".".join(next(place for place in places if place in paths)))
+        graph[".".join(module)] = imported
+    return graph
+
+
+def test_no_modules_import_each_other() -> None:
+    graph = import_graph()
+    for module, imported in FORWARD_REFERENCES:
+        graph[module].remove(imported)
+    TopologicalSorter(graph).prepare()  # raises CycleError, which lists the modules of a cycle
+
+
+def test_forward_references_are_only_for_checkers() -> None:
+    for module, imported in FORWARD_REFERENCES:
+        source = ROOT.joinpath(*module.split(".")).with_suffix(".py").read_text(encoding="utf-8")
+        running = ast.Module([node for node in ast.parse(source).body if not is_for_checkers(node)], [])
+        origins = {node.module for node in ast.walk(running) if isinstance(node, ast.ImportFrom) and node.level == 1}
+        assert imported.rpartition(".")[2] not in origins, module
+
+
+def test_the_modules_of_the_layers_have_an_order() -> None:
+    """The GPU code knows no layer, and ``Layer`` knows none of its subclasses."""
+    order = [
+        "activations", "rounding", "step", "cuda", "self_test", "layer", "function", "norm", "rotation", "dense",
+        "reduction", "api", "check",
+    ]  # fmt: skip
+    prefix = "operations.layers."
+    inside = {module: imported for module, imported in import_graph().items() if module.startswith(prefix)}
+    assert inside.keys() == {prefix + name for name in ("__init__", *order)}
+    for position, name in enumerate(order):
+        later = {prefix + other for other in order[position:]}
+        assert not inside[prefix + name] & later, name
