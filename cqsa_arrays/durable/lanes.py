@@ -46,7 +46,7 @@ class Ended:
     done_pairs: int = 0
 
 
-def run_lanes(opened: OpenJob, progress: Progress) -> Ended:
+def claim_and_run_lanes(opened: OpenJob, progress: Progress) -> Ended:
     """Run the lanes of this process's share that no other one runs, one after the other, until none is left."""
     share = opened.setup.share
     device_lanes = opened.job.lanes_for(opened.plan)  # a job may divide its lanes between GPUs and processors

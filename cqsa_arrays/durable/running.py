@@ -20,7 +20,7 @@ from .ending import JobEnded, is_complete, publish_output, remove_job
 from .finished import is_result_of, refuse_other_parts
 from .folder import Listing, list_files
 from .job_record import read_job_record
-from .lanes import NO_WORK, Ended, run_lanes
+from .lanes import NO_WORK, Ended, claim_and_run_lanes
 from .merge import last_checkpoints, merge_rows
 from .open_job import HeldByOthers, OpenJob
 from .opening import open_job
@@ -126,7 +126,7 @@ def _join_job(setup: Setup, stop: Stop) -> Ended:
         progress = setup.progress(done_pairs)
         progress_scope = nullcontext() if setup.share.has_siblings else closing(progress)  # siblings share the display
         with opened.detecting_end(), progress_scope:
-            ended = replace(run_lanes(opened, progress), done_pairs=done_pairs)
+            ended = replace(claim_and_run_lanes(opened, progress), done_pairs=done_pairs)
         try:
             if setup.share.finishes and not ended.left:
                 _finish(opened)
