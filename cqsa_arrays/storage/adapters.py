@@ -220,7 +220,7 @@ def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
         remedy = f"{str(error).rstrip('.')}. Join its items into one array with their own library."
         if any(unit_of(item) is not None for item in nested_arrays(values)):
             remedy = "Pass plain numbers, each in the unit of its coordinate, or one quantity that holds them all."
-        if "inhomogeneous" in str(error):
+        if "inhomogeneous" in str(error):  # NumPy has no error class for this
             remedy = "Its items differ in length. Pad them to one length, and hide the padding with cqsa.lengths."
         raise ArgumentError(argument, type_name(values), "an array of numbers", remedy) from error
 

@@ -17,6 +17,7 @@ import numpy as np
 
 from ..system.errors import StorageError, as_storage_error
 from .rawfile import RawFile
+from .signatures import WRITE_AGAIN
 
 ZIP_SIGNATURE = b"PK\x03\x04"
 # What zipfile, decompressors and array libraries raise for damaged data.
@@ -29,7 +30,7 @@ _LOCAL_HEADER = struct.Struct("<26xHH")
 def open_archive(path: str) -> Iterator[zipfile.ZipFile]:
     """Open the archive at ``path``. Errors of zipfile are raised as StorageError."""
     subject = f"{path} is a zip archive that cannot be read"
-    with as_storage_error(subject, "Copy or write it again.", READ_ERRORS), zipfile.ZipFile(path) as archive:
+    with as_storage_error(subject, WRITE_AGAIN, READ_ERRORS), zipfile.ZipFile(path) as archive:
         yield archive
 
 

@@ -17,7 +17,7 @@ from .conventions import decode_missing
 from .dtypes import SLICE_BYTES, copy_elements, dtype_name
 from .layout import Layout
 from .libraries.device import DeviceSource
-from .source import TokenSource
+from .source import COPIED, USED_IN_PLACE, TokenSource
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -39,8 +39,8 @@ class ConvertedSource(TokenSource):
         self.held_bytes = original.held_bytes
         self.touched_bytes = original.touched_bytes
         order = "" if original.dtype.isnative else "byte-swapped "
-        how = original.description.replace("used in place", "copied block by block")
-        self.description = f"{how}, {order}{dtype_name(original.dtype)} read as {dtype_name(dtype)}"
+        self._how_read = original.description.replace(USED_IN_PLACE, COPIED)
+        self.description = f"{self._how_read}, {order}{dtype_name(original.dtype)} read as {dtype_name(dtype)}"
         self._grid = ChunkGrid(self.shape, self.cell, np.dtype(np.float64).itemsize, token_major=self.token_major)
 
     @lazy_attribute
@@ -94,7 +94,7 @@ class RepeatedHeads(ConvertedSource):
         self.layout = original.layout
         if "h" not in self.layout.name:
             self.layout = Layout("hnd" if batch == 1 else "bhnd")
-        self.description = f"{self.description.rpartition(',')[0]}, each head {times} times"
+        self.description = f"{self._how_read}, each head {times} times"
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         for index, head in enumerate(heads.split(1)):

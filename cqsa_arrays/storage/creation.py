@@ -17,6 +17,7 @@ from ..system.units import format_bytes
 from .dtypes import SLICE_BYTES
 from .flat import flat_file, npy, safetensors
 from .flat.array import FlatArray, check_end
+from .signatures import WRITE_AGAIN
 from .stored_array import Output
 
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ def contiguous_offsets(part: str, extension: str, outputs: Sequence[Output], mar
                 raise StorageError(f"{part} has no {output.name} of {output.dtype} {output.physical_shape}.")
             check_end(array, part, os.path.getsize(part))
     except CqsaError as error:
-        cause = str(error).removesuffix(" Copy or write it again.")  # only the job can write it
+        cause = str(error).removesuffix(f" {WRITE_AGAIN}")  # only the job can write it
         raise StorageError(f"{cause} It is not the file of this job. ", START_OVER) from error
     return [header.arrays[output.name].offset for output in outputs]
 

@@ -108,7 +108,7 @@ class Opener(NamedTuple):
                     empty = self._replace(layout=None)._in_file(path, name, is_part=True).stored
                     if 0 in empty.shape:
                         return empty
-            if path in error.found:
+            if path in error.found:  # do not name the part twice
                 raise
             raise ArgumentError(
                 error.argument, f"{error.found} in the part {path}", error.expected, error.remedy

@@ -24,6 +24,8 @@ _OTHER_FORMATS = {
     rb"\x80([\x02\x03][c}\]]|[\x04\x05]\x95)": f"a pickle, which can run code. If you trust it, load it {_SAVE}",
 }
 _TEXT_TABLES = (".csv", ".tsv", ".txt")
+# The advice for a damaged file.
+WRITE_AGAIN = "Copy or write it again."
 
 
 def first_bytes(path: str) -> bytes | None:

@@ -14,6 +14,10 @@ from .chunk_cache import ChunkCache
 from .dtypes import dtype_name
 from .layout import Layout, Shape4
 
+# How a description says that an array in memory is read.
+USED_IN_PLACE = "used in place"
+COPIED = "copied block by block"
+
 
 class TokenSource(ABC):
     """An input that is read block by block. ``read`` and ``prefetch`` may run in different threads at the same time.

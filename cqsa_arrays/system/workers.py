@@ -105,6 +105,7 @@ class Pool:
         try:
             return self._executor.submit(work, *arguments)
         except RuntimeError as error:
+            # Only its message tells a pool that has been shut down from other causes of RuntimeError.
             if self._closed or not str(error).startswith("cannot schedule new futures"):
                 raise
         return _run_in_new_thread(self._name, by_caller, work, *arguments)

@@ -90,6 +90,7 @@ def _raw_kernel(code: bytes, digest: str) -> cupy.RawKernel:
 
 
 def _first_error(log: str) -> str:
+    """Return the first error in the ``log`` of NVRTC, which reports its errors only as text."""
     lines = log.splitlines()
     return shorten(next((line for line in lines if "error" in line), lines[0]), 200)
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from ...system.errors import ArgumentError, StorageError
+from ..signatures import WRITE_AGAIN
 
 # The elements of new arrays begin at multiples of this many bytes.
 ALIGNMENT = 4096
@@ -62,7 +63,7 @@ class NewFile:
 
 def damaged(path: str, reason: object) -> StorageError:
     """Return the error for an invalid header."""
-    return StorageError(f"{path} is damaged: {reason}. Copy or write it again.")
+    return StorageError(f"{path} is damaged: {reason}. {WRITE_AGAIN}")
 
 
 def missing_array(path: str, name: str, names: Collection[str], argument: str) -> ArgumentError:
@@ -78,7 +79,7 @@ def check_end(array: FlatArray, path: str, size_bytes: int) -> None:
     if array.offset + array.nbytes > size_bytes:
         raise StorageError(
             f"{path} is truncated: its data end at byte {array.offset + array.nbytes}, but the file ends at byte"
-            f" {size_bytes}. Copy or write it again."
+            f" {size_bytes}. {WRITE_AGAIN}"
         )
 
 

@@ -13,6 +13,7 @@ from h5py import h5l, h5o
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.wording import Choice
 from ..conventions import refuse_group
+from ..signatures import WRITE_AGAIN
 
 MAX_LINKS = 64
 MAX_NAMES = 20
@@ -31,7 +32,7 @@ class External:
 
 def storage_errors(location: str) -> AbstractContextManager[None]:
     """Convert errors that h5py raises in this block to a StorageError that names ``location``."""
-    return as_storage_error(f"{location} is damaged", "Copy or write it again.", H5PY_ERRORS)
+    return as_storage_error(f"{location} is damaged", WRITE_AGAIN, H5PY_ERRORS)
 
 
 def encoded(name: str) -> bytes:

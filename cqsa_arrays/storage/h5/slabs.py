@@ -39,7 +39,7 @@ def open_for_reading(path: str, locking: bool | str | None) -> h5py.File:
     try:
         file = h5py.File(path, "r", rdcc_nbytes=0, locking=locking)
     except OSError as error:
-        if locking is False and "flag values don't match" in str(error):
+        if locking is False and "flag values don't match" in str(error):  # h5py gives no error code for this
             return open_for_reading(path, None)  # this process has it open with a lock, which HDF5 shares
         refuse_other_format(path)
         raise StorageError(_why_not_opened(path, str(error))) from error
@@ -51,7 +51,10 @@ def open_for_reading(path: str, locking: bool | str | None) -> h5py.File:
 
 
 def _why_not_opened(path: str, message: str) -> str | Phrase:
-    """Explain from HDF5's error ``message`` why it could not open a file, and say what to do."""
+    """Explain from HDF5's error ``message`` why it could not open a file, and say what to do.
+
+    h5py raises OSError for all these causes, so only the message tells them apart.
+    """
     if "truncated file" in message:
         return f"{path} is truncated: copy or write it again ({message})"
     if "signature not found" in message:

@@ -13,7 +13,7 @@ from ...system.lazy import lazy_attribute
 from ...system.maps import advise
 from ..dtypes import block_rows, check_widening, copy_elements
 from ..layout import Layout
-from ..source import MemorySource, PlainRuns, TokenSource
+from ..source import COPIED, USED_IN_PLACE, MemorySource, PlainRuns, TokenSource
 from ..strides import compact_slices
 from .overlap import share_elements
 
@@ -42,7 +42,7 @@ class HostSource(MemorySource):
 
     @lazy_attribute
     def description(self) -> str:
-        return f"{self._label}, in memory, {'used in place' if self.in_place else 'copied block by block'}"
+        return f"{self._label}, in memory, {USED_IN_PLACE if self.in_place else COPIED}"
 
     @lazy_attribute
     def content_key(self) -> Hashable | None:
