@@ -29,10 +29,7 @@ class Step:
 
 
 class Task(Protocol):
-    """A unit of work that needs no result of other tasks.
-
-    ``QuorumTask`` in ``cqs.py`` and ``TileTask`` in ``rectangular.py`` implement it.
-    """
+    """A unit of work that needs no result of other tasks."""
 
     @property
     def index(self) -> int:
@@ -53,7 +50,7 @@ class Cover(Protocol):
 
     Any two query ranges of a cover are the same or disjoint: a partial state belongs to one query range.
 
-    ``CqsCover`` in ``cqs.py`` and ``RectangularCover`` in ``rectangular.py`` implement it, on top of ``CoverBase``.
+    The covers of this package derive from ``CoverBase``.
     """
 
     @property

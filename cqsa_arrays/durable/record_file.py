@@ -199,7 +199,7 @@ class Fields:
     path: str
 
     def wrong(self, name: str) -> Exception:
-        """The error for an invalid value of ``name``. ``inputs._InputFields`` overrides it."""
+        """The error for an invalid value of ``name``."""
         shown = repr(self.found.get(name))
         if len(shown) > 60:
             shown = f"{shown[:60]}..."

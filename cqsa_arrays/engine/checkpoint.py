@@ -13,7 +13,7 @@ from .statefile import StateFile
 class Checkpoint(Protocol):
     """Receives the position of a run from the executor, and saves it if the job can be resumed.
 
-    The implementations are ``LaneCheckpoint`` in ``durable/checkpoint.py`` and ``NoCheckpoint`` below.
+    A run that cannot be resumed uses ``NoCheckpoint``.
     """
 
     @property

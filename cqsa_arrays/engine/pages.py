@@ -32,10 +32,7 @@ def unflattened(flat: Any, shape: tuple[int, ...], *, token_major: bool) -> Any:
 
 
 class Blocks(ABC):
-    """The resident blocks of ``source``, whose tokens lie ``along`` an axis, on the CPU or a GPU.
-
-    The implementations are ``Pages`` below and ``DevicePages`` in ``cuda/pages.py``.
-    """
+    """The resident blocks of ``source``, whose tokens lie ``along`` an axis, on the CPU or a GPU."""
 
     def __init__(self, source: TokenSource, along: str | None) -> None:
         self._source = source

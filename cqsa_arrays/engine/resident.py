@@ -15,10 +15,7 @@ from .states import StateStore
 
 
 class Resident(ABC):
-    """The memory and the kernel of a run, on the CPU or a GPU, as ``executor.run`` uses them.
-
-    The implementations are ``HostResident`` in ``host.py`` and ``DeviceResident`` in ``cuda/resident.py``.
-    """
+    """The memory and the kernel of a run, on the CPU or a GPU, as ``executor.run`` uses them."""
 
     problem: Problem
     pages: Mapping[str, Blocks]  # of each input
@@ -57,8 +54,8 @@ class Resident(ABC):
     def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
         """Compute the ``part`` that was loaded last, and merge it into the state of its rows.
 
-        ``HostResident`` in ``host.py`` calls the reduction's ``HostKernel``. ``DeviceResident`` in ``cuda/resident.py``
-        calls its ``QueuedKernel``, and also starts to copy the blocks of ``upcoming`` to the device.
+        On the CPU this calls the reduction's ``HostKernel``. On a GPU it calls its ``QueuedKernel``, and also starts to
+        copy the blocks of ``upcoming`` to the device.
         """
 
     @abstractmethod

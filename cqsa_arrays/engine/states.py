@@ -26,8 +26,6 @@ class StateStore(ABC):
     ``accumulator``, if given, is the output buffer, (B, H, Nq, Dv), which holds their first field. ``file`` is the
     job's state file, or an unnamed scratch file. With ``on_disk``, states are kept there between tasks, because they do
     not fit in memory.
-
-    The implementations are ``HostStates`` below and ``DeviceStates`` in ``cuda/states.py``.
     """
 
     def __init__(self, layout: StateLayout, accumulator: Any, file: StateFile | None, *, on_disk: bool) -> None:

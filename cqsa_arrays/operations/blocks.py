@@ -61,10 +61,7 @@ class Scratch:
 
 @dataclass(frozen=True)
 class BlockReduction(Reduction, OnGpu, Blocked, Reshaping):
-    """Computes each block of rows on its own. The plan fixes the blocks, because the bits of BLAS depend on shapes.
-
-    The implementations are ``Layer`` in layers/layer.py and ``RowFunction`` in layers/function.py.
-    """
+    """Computes each block of rows on its own. The plan fixes the blocks, because the bits of BLAS depend on shapes."""
 
     queues_parts = True
 

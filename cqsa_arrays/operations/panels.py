@@ -58,10 +58,7 @@ def launches(
 
 
 class PanelKernel(ABC):
-    """A HostKernel for at most ``chunk_rows`` queries at a time. It has one thread for each array of ``scratch``.
-
-    The implementations are ``HostAttention`` in attention/cpu.py and ``HostTopK`` in top_k/cpu.py.
-    """
+    """A HostKernel for at most ``chunk_rows`` queries at a time. It has one thread for each array of ``scratch``."""
 
     def __init__(self, scratch: Sequence[np.ndarray], chunk_rows: int) -> None:
         self.scratch = list(scratch)
@@ -71,10 +68,7 @@ class PanelKernel(ABC):
 
     @abstractmethod
     def compute(self, part: Part, state: State, addresses: np.ndarray, done: Done) -> None:
-        """Merge the ``launches`` of a part into its state, with a thread for the scratch at each of ``addresses``.
-
-        See ``HostAttention`` in ``attention/cpu.py`` and ``HostTopK`` in ``top_k/cpu.py``.
-        """
+        """Merge the ``launches`` of a part into its state, with a thread for the scratch at each of ``addresses``."""
 
     def accumulate(self, part: Part, state: State) -> None:
         rows = part.rows.tokens
@@ -88,7 +82,7 @@ class PanelKernel(ABC):
                 self.compute(*_of_rows(part, state, tokens), self.addresses, part.done)
 
     def accumulate_tiles(self, part: Part, state: State) -> None:
-        """Accumulate a part whose mask is computed. ``HostAttention`` overrides this, to divide the keys as well."""
+        """Accumulate a part whose mask is computed. A subclass may divide the keys among threads as well."""
         self.share([(part, state)], -(-len(part.rows.tokens) // len(self.scratch)))
 
     def share(self, parts: Sequence[tuple[Part, State]], max_rows: int) -> None:

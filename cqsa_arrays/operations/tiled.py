@@ -49,10 +49,7 @@ def _saves_bounds(sizes: Residency) -> bool:
 
 @dataclass(frozen=True)
 class TiledReduction(Reduction, Scored, Compiled, OnGpu):
-    """A reduction whose CUDA kernel is a ``cuda_family``. Subclasses add the CPU to ``workspace`` and ``load``.
-
-    They are ``TopK`` in top_k/reduction.py and ``WeightedSums`` in backward/reduction.py.
-    """
+    """A reduction whose CUDA kernel is a ``cuda_family``. Subclasses add the CPU to ``workspace`` and ``load``."""
 
     cuda_family: ClassVar[type[TiledVariant]]
     cpu_kernels = (VECTOR,)

@@ -87,27 +87,18 @@ class Part:
 class HostKernel(Protocol):
     """Computes a reduction on the CPU. For a GPU see ``engine.cuda.kernel.QueuedKernel``.
 
-    A reduction's ``host_kernel`` returns it. The implementations are in ``operations/``: ``HostAttention``,
-    ``HostTopK`` and ``HostSums`` in ``cpu.py`` of attention, top_k and backward, and ``HostTasks`` in ``blocks.py`` for
-    layers and linear attention. The first two inherit ``accumulate`` from ``PanelKernel`` in ``panels.py``.
+    A reduction's ``host_kernel`` returns it.
     """
 
     def accumulate(self, part: Part, state: State) -> None:
-        """Merge ``part`` into the ``state`` of its rows. The bits of a row must not depend on where parts are cut.
-
-        For attention, go on at ``PanelKernel.accumulate`` in ``operations/panels.py``; its other two kernels are
-        ``SymmetricAttention`` in ``attention/cpu.py`` and ``NumbaKernel`` in ``attention/numba_kernel.py``.
-        """
+        """Merge ``part`` into the ``state`` of its rows. The bits of a row must not depend on where parts are cut."""
 
     def close(self) -> None:
         """Stop the threads."""
 
 
 class QueueingKernel(HostKernel, Protocol):
-    """A ``HostKernel`` whose threads go from one part to the next without the caller.
-
-    ``HostTasks`` in ``operations/blocks.py`` implements it.
-    """
+    """A ``HostKernel`` whose threads go from one part to the next without the caller."""
 
     def submit(self, part: Part, state: State) -> Callable[[], None]:
         """Start what ``accumulate`` does. Return a function that waits for its end, and raises its error."""
@@ -115,10 +106,7 @@ class QueueingKernel(HostKernel, Protocol):
 
 @runtime_checkable
 class StreamingKernel(Protocol):
-    """A ``HostKernel`` that can read the columns of few rows itself.
-
-    ``HostAttention`` in ``operations/attention/cpu.py`` implements it.
-    """
+    """A ``HostKernel`` that can read the columns of few rows itself."""
 
     def accumulate_stored(self, part: Part, stored: Mapping[str, StoredBlock], state: State) -> bool:
         """Do what ``accumulate`` does, with the same bits, or change nothing and return False.

@@ -22,10 +22,7 @@ if TYPE_CHECKING:
 
 
 class Ability:
-    """An optional base class of reductions. Its defaults describe the reductions that do not inherit from it.
-
-    The reductions that override them are in ``operations/``; each ability below names its own.
-    """
+    """An optional base class of reductions. Its defaults describe the reductions that do not inherit from it."""
 
     @classmethod
     def of(cls, reduction: Reduction) -> Self:
@@ -34,10 +31,7 @@ class Ability:
 
 
 class Scored(Ability):
-    """Adapts the mask and the score of attention, which a reduction with the inputs "q" and "k" takes.
-
-    See ``reduction.py`` of attention, backward, top_k and linear_attention in ``operations/``.
-    """
+    """Adapts the mask and the score of attention, which a reduction with the inputs "q" and "k" takes."""
 
     # Whether a mask that hides all pairs is treated as a mistake.
     needs_pairs: ClassVar[bool] = True
@@ -57,10 +51,7 @@ class Scored(Ability):
 
 
 class Compiled(Ability):
-    """Has a vector kernel for the CPU, and perhaps a Numba kernel to fall back on.
-
-    See ``operations/attention/reduction.py``, and ``operations/tiled.py`` for gradients, column sums and top-k.
-    """
+    """Has a vector kernel for the CPU, and perhaps a Numba kernel to fall back on."""
 
     cpu_kernels: ClassVar[tuple[str, ...]] = ()
     uses_numba: ClassVar[bool] = False
@@ -83,21 +74,14 @@ class Compiled(Ability):
 
 
 class OnGpu(Ability):
-    """Has a kernel for a GPU.
-
-    The implementations are in ``operations/``: ``attention/reduction.py``, ``tiled.py`` for gradients, column sums and
-    top-k, ``linear_attention/reduction.py``, and ``layer.py`` and ``function.py`` in ``layers/``.
-    """
+    """Has a kernel for a GPU."""
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode | Variant:
         """Describe the kernel for ``gpu``, without importing CuPy."""
         raise NotImplementedError
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
-        """Return the ``engine.cuda.kernel.QueuedKernel`` for the current GPU.
-
-        ``SoftmaxAttention.device_kernel`` in ``operations/attention/reduction.py`` is attention's.
-        """
+        """Return the ``engine.cuda.kernel.QueuedKernel`` for the current GPU."""
         raise NotImplementedError
 
     @property
@@ -111,7 +95,7 @@ class OnGpu(Ability):
 
 
 class StateOutputs(Ability):
-    """Has outputs that are copied from the state, and need no buffers. See ``operations/attention/reduction.py``."""
+    """Has outputs that are copied from the state, and need no buffers."""
 
     # The outputs are the fields of the state as they are. Such a reduction has no output file.
     returns_state: ClassVar[bool] = False
@@ -122,7 +106,7 @@ class StateOutputs(Ability):
 class Blocked(Ability):
     """Computes fixed blocks of rows, each of which has one column at most.
 
-    These are the layers (``operations/blocks.py``) and linear attention (``operations/linear_attention/reduction.py``).
+    The layers and linear attention work this way.
     """
 
     # The blocks in a chunk, unless there are more threads.
@@ -141,7 +125,7 @@ class Blocked(Ability):
 
 
 class Reshaping(Ability):
-    """Has outputs with other axes than its first input. See the layers in ``operations/layers/``."""
+    """Has outputs with other axes than its first input, as a layer that splits heads does."""
 
     # The name of a last axis that no input has.
     new_axis: ClassVar[str] = "rank"
@@ -157,7 +141,7 @@ class Reshaping(Ability):
 
 
 class Fusing(Ability):
-    """Saves a pass by summing for the columns while it reduces the rows. See ``operations/backward/reduction.py``."""
+    """Saves a pass by summing for the columns while it reduces the rows."""
 
     @property
     def fused(self) -> Reduction | None:
@@ -177,10 +161,7 @@ class Fusing(Ability):
 
 
 class Verified(Ability):
-    """Tells ``verify`` and ``compare`` what they need besides the reference.
-
-    See ``reduction.py`` of attention, backward and linear_attention, and ``layers/rotation.py``, in ``operations/``.
-    """
+    """Tells ``verify`` and ``compare`` what they need besides the reference."""
 
     # The common name of several reductions that store the same results, each beside its own statistics.
     operation: ClassVar[str | None] = None

@@ -58,8 +58,7 @@ class Input:
 class Core(ABC):
     """What every reduction defines. With the defaults, it sums its outputs over the columns.
 
-    The subclasses are in the folders of ``operations/``, most in ``reduction.py``. Start with ``SoftmaxAttention`` in
-    ``operations/attention/reduction.py``.
+    Each operation has a subclass. ``SoftmaxAttention`` is the one to read first.
     """
 
     # Names the reduction in records. The part before a dot is the name of its folder in ``operations``.
@@ -108,11 +107,7 @@ class Core(ABC):
 
     @abstractmethod
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
-        """Return the kernel for the CPU.
-
-        ``SoftmaxAttention.host_kernel`` in ``operations/attention/reduction.py`` is attention's; ``HostKernel`` lists
-        the kernels of the others.
-        """
+        """Return the kernel for the CPU."""
 
     def merge(self, state: State, other: State) -> State:
         """Return the state of the same rows over the columns of both, on the host. It may overwrite ``state``."""

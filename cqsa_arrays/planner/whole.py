@@ -23,8 +23,7 @@ MAX_COPIED_ELEMENTS = 1 << 24
 class WholeKernel(Protocol):
     """Computes a whole problem in memory, in ``size_bytes`` besides its inputs and outputs.
 
-    ``HostStep`` in ``engine/whole.py`` and ``DeviceStep`` in ``engine/cuda/whole.py`` serve any reduction. In
-    ``operations/``, attention has ``HostWhole`` and ``DeviceWhole``, and column sums have ``WholeSums``.
+    ``HostStep`` and ``DeviceStep`` serve any reduction. A reduction may bring a faster one: see ``HasWholeKernel``.
     """
 
     size_bytes: int
@@ -34,10 +33,7 @@ class WholeKernel(Protocol):
 
 
 class HasWholeKernel:
-    """A reduction with its own ``WholeKernel``. That needs no ``Problem``; making one takes as long as a small call.
-
-    Only ``SoftmaxAttention`` in ``operations/attention/reduction.py`` implements it.
-    """
+    """A reduction with its own ``WholeKernel``. That needs no ``Problem``; making one takes as long as a small call."""
 
     def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
         """Return the number of pairs if all were visible, and ``Problem.flops_per_pair``."""

@@ -19,8 +19,7 @@ from .tolerance import Report
 class Verifier:
     """Checks the results of any reduction against its ``reference``.
 
-    An operation with bounds or reports of its own has a subclass, which ``verifiers.py`` lists. Those of attention
-    and its statistics are in ``attention_verifier.py``.
+    An operation with bounds or reports of its own has a subclass, which ``verifiers.py`` lists.
     """
 
     def compared_outputs(self, reduction: Reduction) -> tuple[str, ...]:

@@ -29,10 +29,7 @@ class Tokens(NamedTuple):
 
 
 class Cloud(Protocol):
-    """The queries or the keys of one head. ``tokens`` counts them. Any ``weights`` of keys add to their scores.
-
-    ``StoredCloud`` and ``SortedCloud``, below, implement it, as does ``_StoredCloud`` in ``first_verdicts.py``.
-    """
+    """The queries or the keys of one head. ``tokens`` counts them. Any ``weights`` of keys add to their scores."""
 
     @property
     def tokens(self) -> int: ...

@@ -92,8 +92,7 @@ class FirstPass(ABC):
     ``spread_bits`` (batch, query heads) says how much the values differ in size; see ``Relevance.score_gap``. Without
     it they may be of any size. ``sampled`` and ``with_values`` set it.
 
-    The subclasses are ``WindowPass`` in ``window.py``, for a bias by the distance of tokens, and ``PointPass`` in
-    ``points.py``, for distances of points. Only ``PointPass`` overrides ``disk_bytes`` and ``_overhead``.
+    There is a subclass for each kind of distance: that of tokens in a bias, and that of points in a score.
     """
 
     attention: Attention

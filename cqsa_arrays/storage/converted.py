@@ -25,7 +25,7 @@ logger = logging.getLogger("cqsa_arrays")
 class ConvertedSource(TokenSource):
     """A TokenSource with the elements of ``original`` as ``dtype``. Narrowing clips finite numbers to its range.
 
-    ``RepeatedHeads`` and ``MissingAsNan``, below, override ``read``.
+    A subclass overrides ``read`` to change the elements in another way.
     """
 
     def __init__(self, original: TokenSource, dtype: np.dtype) -> None:

@@ -37,7 +37,7 @@ class Sink(Protocol):
 
 
 class Writer(Protocol):
-    """Writes arrays to the file of an output: ``rawfile.RawFile``, or ``PagedFile`` of ``durable/journal.py``."""
+    """Writes arrays to the file of an output, either directly or through the journal of a job."""
 
     def write_from(self, array: np.ndarray, position: int) -> None:
         """Write C-contiguous ``array`` at ``position``; raises StorageError."""

@@ -22,16 +22,8 @@ COPIED = "copied block by block"
 class TokenSource(ABC):
     """An input that is read block by block. ``read`` and ``prefetch`` may run in different threads at the same time.
 
-    ``adapters.as_source`` chooses the subclass, which implements ``read`` and may override the other methods:
-
-    - ``contiguous.ContiguousSource``: contiguous data in a file
-    - ``h5.chunked.ChunkedSource``: other HDF5 data sets
-    - ``libraries.host.HostSource`` and ``MemmapSource``: NumPy arrays and memory maps
-    - ``libraries.device.DeviceSource``: arrays on a GPU
-    - ``libraries.sliced.SlicedSource``: Zarr, and arrays of other libraries
-    - ``parts.sources.JoinedSource`` and ``PlacedSource``: patterns of files, and virtual data sets
-
-    The classes of ``converted`` wrap another source. ``skipping/scratch.py`` has one more, ``ScratchSource``.
+    ``adapters.as_source`` chooses the subclass, which implements ``read`` and may override the other methods. Some
+    subclasses wrap another source.
     """
 
     shape: Shape4  # (batch, heads, tokens, head_dim)

@@ -20,10 +20,8 @@ class DeviceState(NamedTuple):
 class QueuedKernel:
     """Puts the work of a reduction on the current stream. Consecutive parts may be on different streams.
 
-    A reduction's ``device_kernel`` returns it. These subclasses define ``launch``: ``TiledKernel`` in ``tiled.py`` for
-    gradients, column sums and top-k, and those in ``cuda.py`` of ``operations/layers/`` and
-    ``operations/linear_attention/``. Attention needs no cleared states, so ``DeviceAttention`` in
-    ``operations/attention/cuda.py`` overrides ``accumulate`` and ``finalize`` instead.
+    A reduction's ``device_kernel`` returns it. A subclass defines ``launch``. If it needs no cleared states, as for
+    attention, it overrides ``accumulate`` and ``finalize`` instead.
     """
 
     # Whether the kernel gets a single stream: its parts share a scratch, and cuBLAS guarantees the same bits only then.
@@ -40,10 +38,7 @@ class QueuedKernel:
         raise NotImplementedError
 
     def accumulate(self, part: Part, state: DeviceState | None, out: Any, loaded: Callable[[], None]) -> object:
-        """Like ``launch``. Without a ``state``, it finishes into ``out``. ``loaded`` waits for the blocks.
-
-        Attention does not run this code: see ``DeviceAttention.accumulate`` in ``operations/attention/cuda.py``.
-        """
+        """Like ``launch``. Without a ``state``, it finishes into ``out``. ``loaded`` waits for the blocks."""
         loaded()
         if state is None:
             return self.launch(part, {self.problem.result.outputs[0].name: out})

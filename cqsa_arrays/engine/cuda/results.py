@@ -31,11 +31,7 @@ Release = Callable[[Event | None], None]
 
 
 class DeviceResults(ABC):
-    """Takes every row of every head once, when its last launch is on a stream.
-
-    The implementations follow: ``ResultArrays``, ``OutputSlices`` and ``OutputTiles``. ``OutputSlices`` serves only
-    plans with states, so it has no ``target``.
-    """
+    """Takes every row of every head once, when its last launch is on a stream."""
 
     def target(self, group: Group, chunk: Range, part: Range) -> Any:
         """Return where a launch without states writes the finished rows ``part`` of ``chunk``."""

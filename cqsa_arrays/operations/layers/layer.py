@@ -53,8 +53,7 @@ class Layer(BlockReduction):
 
     With ``tokens_first``, a result with split heads has the token axis before the head axis.
 
-    The implementations are ``Norm`` in norm.py, ``Rotary`` in rotation.py, and the subclasses of ``Dense`` in dense.py.
-    They also override the defaults below.
+    A subclass defines ``transform`` for the CPU, ``launch`` for a GPU, and ``exact`` as the reference for both.
     """
 
     accumulates_in_output = True

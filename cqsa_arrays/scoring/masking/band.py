@@ -37,7 +37,7 @@ class Line:
 class Band(IntervalMask):
     """Row r sees the keys ``low.of(r) <= j < high.of(r)``.
 
-    ``Full``, ``Causal`` and ``Window`` in ``intervals.py`` define the two lines.
+    A subclass defines the two lines.
     """
 
     @property

@@ -215,8 +215,7 @@ class Mask(ABC):
 class IntervalMask(Mask):
     """Row r sees the keys ``low(r) <= j < high(r)``, if there are any.
 
-    Override ``pairs`` if a formula can count them. ``Band`` in ``band.py`` and ``Pieces`` in ``intervals.py`` implement
-    ``bounds`` and ``runs``.
+    A subclass implements ``bounds`` and ``runs``. It overrides ``pairs`` if a formula can count them.
     """
 
     @property

@@ -22,8 +22,6 @@ class Score(ABC):
     """The expression ``node`` of ``variable``, which kernels compute from the vectors of a pair.
 
     A user's ``formula`` replaces the built-in expression. In it, the heads of the call count from ``first_head``.
-
-    The subclasses are ``DotProduct`` and ``Distance``, below.
     """
 
     formula: Node | None = None

@@ -34,11 +34,7 @@ class TiledProbe:
 
 @dataclass(frozen=True)
 class TiledVariant(Variant):
-    """A variant of block.cuh, which describes the flags. Each kernel has a subclass beside its source.
-
-    These are ``ForwardVariant`` in ``kernels/cuda/forward.py``, ``GradientsVariant`` and ``ColumnSumsVariant`` in
-    ``operations/backward/cuda.py``, and ``TopKVariant`` and ``ScreenedVariant`` in ``operations/top_k/cuda.py``.
-    """
+    """A variant of block.cuh, which describes the flags. Each kernel has a subclass beside its source."""
 
     file: ClassVar[str]  # the kernel's source file
     pair_tiles: ClassVar[int] = 1  # how many tiles of pairs it holds in registers
@@ -103,10 +99,7 @@ class TiledVariant(Variant):
         return "half.cu" if self.tensor else "fma.cuh"
 
     def refined(self, attention: Attention, pairs: str | None) -> TiledVariant:
-        """Return this kernel, whose tiles are not chosen yet, or a faster one that computes the same.
-
-        ``TopKVariant`` overrides this.
-        """
+        """Return this kernel, whose tiles are not chosen yet, or a faster one that computes the same."""
         return self
 
     @staticmethod
@@ -156,7 +149,7 @@ class TiledVariant(Variant):
     def probe(self, probe: Probe) -> TiledProbe:
         """Return the inputs of the self-test, and what the kernel must compute from them.
 
-        The subclasses in ``operations/`` implement this. Attention has its probe in ``kernels/cuda/probe.py``.
+        Every subclass implements this, except that of attention, which uses ``probe`` as it is.
         """
         raise NotImplementedError
 

@@ -42,7 +42,7 @@ class Scores(NamedTuple):
 
 
 class BlockSums(threading.local):
-    """The steps whose time grows with the number of pairs. ``NumbaSums`` in numba_sums.py overrides them with loops."""
+    """The steps whose time grows with the number of pairs. A subclass may replace them by compiled loops."""
 
     rows_at_once = 64
 
