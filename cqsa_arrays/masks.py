@@ -253,7 +253,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     check_open(blocks, "blocks")
     if type(blocks).__module__.startswith("cupyx."):  # a sparse matrix on a GPU
         blocks = blocks.get()
-    if hasattr(blocks, "toarray") and hasattr(blocks, "tocsr") and blocks.ndim == 2:  # of SciPy
+    if hasattr(blocks, "toarray") and hasattr(blocks, "tocsr") and blocks.ndim == 2:  # a sparse matrix of SciPy
         blocks = blocks.tocsr(copy=True)
         blocks.sum_duplicates()
         blocks.eliminate_zeros()

@@ -231,7 +231,7 @@ def _open_pairs(
         return masks.usable_pairs(source, name, inputs)
 
     def open_mask_array(part: GivenArray) -> TokenSource:
-        if part.is_transposed:  # not matched: its labels are those of the other axis
+        if part.is_transposed:  # do not match it by labels, which belong to the other axis
             return open_array(arguments.named_array(part.array, "mask", None, options), "mask", transposed=True)
         matched = arguments.matched_arguments(given | {"mask": part.array}, request.layout, options)
         return open_array(matched["mask"], "mask")

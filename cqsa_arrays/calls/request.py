@@ -58,7 +58,7 @@ class CallState:
 
     device_reason: str = ""  # why "auto" has become "cpu"
     has_checked_units: bool = False
-    expected_runs: int = 1  # of its plan, with other values; they share the cost of a first pass
+    expected_runs: int = 1  # how often the plan will run with new values; these runs share the cost of one first pass
     # The bytes of the host's budget that the results of earlier passes take.
     earlier_bytes: int = 0
     # The same for the GPU's budget. It includes the results of this pass, unless it is the last.

@@ -103,7 +103,7 @@ def run_demo(
         del averaged  # Windows does not remove a mapped file
         error = verify(output, rows=256, seed=seed)
         assert isinstance(error, ErrorReport)  # the report for attention
-    width = _best_width(clean, noisy)  # of a moving average, the baseline for the report
+    width = _best_width(clean, noisy)  # the width of a moving average, which is the report's baseline
     signals = Signals(clean, noisy, recording.moving_average(noisy, width), denoised)
     signal_report = _signal_report(signals, width)
     memory_report = MemoryReport(

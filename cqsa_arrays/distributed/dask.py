@@ -67,9 +67,10 @@ class _Tasks:
         self._successors: list[TaskHistory] = []  # histories for the tasks that will replace those of dead workers
         self._placeholders: list[Future[Any]] = []
         self._workers: set[str] = set()  # the addresses of all workers, when last seen
-        self._described: set[str] = set()  # those that the scheduler has described; an answer may lack some
+        self._described: set[str] = set()  # the workers that the scheduler has described; its answer may omit some
         self._threads: dict[str, int] = {}  # by address, only for the workers that have the resources
-        self._running: list[str] = []  # those of them that take tasks now: not starting, paused or closing
+        # The workers in ``_threads`` that take tasks now: not starting, paused or closing.
+        self._running: list[str] = []
         # Set when a task ends. distributed.wait would use the default client, which may be another one or none.
         self._ended = threading.Event()
 
@@ -114,7 +115,7 @@ class _Tasks:
         unassigned = our_keys.difference(*processing.values())  # submitted, but with no worker yet
         taken = busy | self._reserved_workers(unassigned)
         idle: list[str | None] = [address for address in self._running if address not in taken]
-        idle.sort(key=lambda address: len(processing.get(address, ())))  # those with the least other work first
+        idle.sort(key=lambda address: len(processing.get(address, ())))  # the least busy workers first
         if idle:
             unassigned -= self._cancel_stranded(unassigned)
         elif not self._pending:

@@ -103,7 +103,7 @@ def task_array(
     if any(record.dataset is None for record in input_records.values()):
         remedy = "Save its arrays to files that all nodes see, and begin the job with these."
         raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)
-    if "fingerprint" in stored.get("reduction", {}):  # of a function of the caller, which a record cannot hold
+    if "fingerprint" in stored.get("reduction", {}):  # only ``map_rows`` stores one, in place of the caller's function
         remedy = "Let each task run the script that calls map_rows: they share the job."
         raise ArgumentError("out", f"a job of map_rows, {out}", "a job that needs no function", remedy)
     options = stored["options"]

@@ -112,7 +112,7 @@ class CommittedOutput:
         for journal_number, journal_entries in entries_by_journal.items():
             with closing(RawFile(self._paths[journal_number], "journal")) as journal:
                 for entry in journal_entries:
-                    shift = entry.position - start  # of the entry's first vector in the window; may be negative
+                    shift = entry.position - start  # where the entry's first vector is in the window; may be negative
                     # The vectors from ``first`` up to ``last``, exclusive, overlap the window.
                     first = max(0, (-shift - entry.size_bytes) // entry.stride + 1)
                     last = min(entry.vectors, -((shift - len(window)) // entry.stride))

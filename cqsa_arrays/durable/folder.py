@@ -193,7 +193,7 @@ class JobPaths:
     checkpoint = _path_method("lane-{}.{}.{}")  # lane, attempt, number
     done = _path_method("lane-{}.done")
     merged = _path_method("merge-{}.done")  # the record of a range of rows that was merged
-    journal = _path_method("{}.rows")  # of an attempt
+    journal = _path_method("{}.rows")  # the journal of one attempt
 
     def states(self, lane: int, attempt: str) -> str:
         return os.path.join(self.scratch, f"{self.key}-{lane}-{attempt}.states")

@@ -74,7 +74,8 @@ class Ledger:
         inputs = {}
         try:
             for name, stored in self.job.inputs.items():
-                source = self.job.request["sources"].get(name)  # of an input in a file: [0] is the path, [2] the layout
+                # For an input in a file, source[0] is the path and source[2] the layout.
+                source = self.job.request["sources"].get(name)
                 layout = source[2] if source else "bhnd"[-len(stored["shape"]) :]
                 inputs[name] = {key: value for key, value in stored.items() if key != "sample"} | {"layout": layout}
                 if not source:

@@ -77,7 +77,7 @@ def last_checkpoints(opened: OpenJob, listing: Listing) -> list[LaneRecord]:
 
 def _lane_states(opened: OpenJob) -> StatesOf:
     """Return the reader of saved states for ``merge_lanes``. It raises StorageError if a checksum does not match."""
-    paths = {}  # of the state files, by lane
+    paths = {}  # the path of each lane's state file
     # A table with a row for each state: group, first row, lane, position in the lane's file, size, checksum.
     lane_tables = [np.empty((0, 6), np.int64)]
     for lane, record in enumerate(last_checkpoints(opened, opened.list_files())):

@@ -18,7 +18,7 @@ class Resident(ABC):
     """The memory and the kernel of a run, on the CPU or a GPU, as ``executor.run`` uses them."""
 
     problem: Problem
-    pages: Mapping[str, Blocks]  # of each input
+    pages: Mapping[str, Blocks]  # the resident blocks of each input
     states: StateStore | None  # None if each launch finishes its rows
     read_ahead_bytes: int | None  # beyond the next step; None if no input is read from a disk
 

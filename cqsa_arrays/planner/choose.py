@@ -166,7 +166,8 @@ def _cost(problem: Problem, lanes: int, machine: Machine, candidate: Candidate, 
     # only their time counts.
     counted_bytes = spilled_bytes if cover == "cqs" else written_bytes
     writes_too_much = counted_bytes > MAX_STATE_WRITES * candidate.traffic.output_written_bytes
-    if not machine.gpu and is_symmetric(problem, candidate.residency):  # its states are short, and it saves time
+    # Symmetric mode has small states, and saves time.
+    if not machine.gpu and is_symmetric(problem, candidate.residency):
         writes_too_much = False
     return Cost(
         missing_lanes=lanes - lanes_of(problem, candidate, lanes),

@@ -96,7 +96,8 @@ def with_short_parts(plan: Plan, machine: Machine, gpu: Gpu) -> Plan:
     """Return ``plan`` with fewer heads in a group, if even one block of rows per head would take ``gpu`` too long."""
     problem = plan.problem
     chosen = plan.chosen
-    if problem.max_block_rows is not None:  # its blocks are short already, and their bits depend on the heads
+    # The blocks are short already, and other groups of heads would change their bits.
+    if problem.max_block_rows is not None:
         return plan
     for batches, heads in _smaller_groups(problem, chosen):
         if estimated_on(gpu, problem, plan.chosen, machine).part_s <= DEVICE_PART_S:

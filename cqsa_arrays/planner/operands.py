@@ -60,7 +60,7 @@ class Result:
     on_device: bool = False
     earlier_bytes: int = 0  # results of earlier passes in host memory
     column_outputs: tuple[Field, ...] = ()
-    earlier_device_bytes: int = 0  # results on a GPU that the call does not return, up to those of this pass
+    earlier_device_bytes: int = 0  # results of this and earlier passes that are on a GPU and are not returned
 
     @property
     def row_scalars(self) -> int:

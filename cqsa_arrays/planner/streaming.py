@@ -59,7 +59,7 @@ def key_passes(problem: Problem, machine: Machine, query_parts: int, key_parts: 
     for rows in sampled_tiles(queries):
         if len(rows) == 0:
             continue
-        end = 0  # of the keys that are read for these rows so far
+        end = 0  # the end of the keys that have been read for these rows
         for run in problem.attention.mask.runs(rows):
             visible = run & Range(0, keys.tokens)
             if len(visible) == 0:

@@ -60,7 +60,7 @@ def _compare_blocks(out: Any, reference: Any, tolerance: Tolerance) -> ErrorRepo
         if tolerance is _EQUAL:  # float64 does not hold all integers
             mismatch = stored != stored_reference
 
-        errors = norms(difference)  # of each row, along the last axis
+        errors = norms(difference)  # one norm for each row, taken along the last axis
         sizes = norms(finite(expected))
         error_norm = math.hypot(error_norm, float(norms(errors.ravel())))
         reference_norm = math.hypot(reference_norm, float(norms(sizes.ravel())))

@@ -113,7 +113,8 @@ def _arrays(result: Any, request: Request) -> dict[str, Any]:
         raise ArgumentError("path", found, expected, "Pass all that the call has returned, and then its function.")
     for part in parts:
         check_open(part, "path")
-    arrays = [part.to_numpy() if hasattr(part, "to_numpy") else part for part in parts]  # of xarray or pandas
+    # xarray and pandas have ``to_numpy``.
+    arrays = [part.to_numpy() if hasattr(part, "to_numpy") else part for part in parts]
     arrays = [
         array if isinstance(array, DiskArray) or is_sliced(array) else as_array(array, "path") for array in arrays
     ]

@@ -204,7 +204,8 @@ class OutputPair:
                 is_settled = ties.settled & is_in_order
                 may_tie = ties.open & is_in_order
                 errors[is_settled] = 0.0
-            if is_integer(self.got):  # any error above 1 marks a row that differs; those that cannot tie come first
+            # Any error above 1 marks a row that differs. Rows that no tie can explain get the larger error.
+            if is_integer(self.got):
                 relative = np.select([may_tie, errors > 0], [1.5, 2.0])
             else:
                 relative = errors / (np.maximum(sizes, 1) if self.name == "lse" else row_scale(sizes))

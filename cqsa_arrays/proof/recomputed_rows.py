@@ -58,8 +58,8 @@ def compare_recomputed_rows(
     on_device = replace(computation, device=device)
     dtype = outputs[computation.reduction.returns[0]].dtype
     arithmetic = coarsest(computation.arithmetic, on_device.arithmetic)
-    differences: list[OutputErrors] = []  # of the stored rows from the recomputed ones
-    errors: list[OutputErrors] = []  # of the recomputed rows from float64
+    differences: list[OutputErrors] = []  # stored rows against recomputed rows
+    errors: list[OutputErrors] = []  # recomputed rows against float64
     for reduction in Verified.of(computation.reduction).row_owners() or [computation.reduction]:
         tokens = computation.inputs[reduction.inputs[0].name].shape[2]
         chosen = consecutive_rows(tokens, rows, seed)
@@ -100,7 +100,7 @@ def recompute(
         attention = computation.attention.shifted(rows.start)
     reduction = Verified.of(reduction).of_rows(rows) or reduction  # None if positions do not matter to it
     request = Request(reduction=reduction, attention=attention, device=device, dtype=dtype, inputs_are_matched=True)
-    results: dict[str, Any] = {}  # of the passes so far, which are inputs of the next
+    results: dict[str, Any] = {}  # the outputs of the passes so far, which later passes read
     for planned in planned_passes(request.with_arrays(given), None):
         with prepared(planned.request.with_arrays(results)) as job:
             computed, _ = compute(job)

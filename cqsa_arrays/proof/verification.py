@@ -158,7 +158,7 @@ class StoredCall:
     records: Mapping[str, Any]
     device: str  # that computed it, or "" if the file does not say
     by_numba: bool
-    dtype: np.dtype  # of the inputs
+    dtype: np.dtype  # the dtype of the inputs
     locking: Locking
     arrays: Mapping[str, DiskArray] = field(default_factory=dict)
 

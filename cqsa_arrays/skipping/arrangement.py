@@ -140,7 +140,7 @@ class Arranger:
             points = all_points(side, head, self.resources)
             sort_in_space(entries, points, to_sort, self.factors, self.resources, counts_from_lowest=False)
             arrangement.order[head] = entries
-            del entries, points  # before those of the next head are allocated
+            del entries, points  # free them before the arrays of the next head are allocated
 
 
 def _first_true(flags: np.ndarray, count: int, resources: Resources) -> np.ndarray:
@@ -212,7 +212,7 @@ def sort_in_space(
                 if len(incomplete) > CELL:
                     sort_nodes(entries[None, incomplete.slice])
 
-    sizes = _node_sizes(tokens, dim)  # of the levels that remain, the largest nodes first
+    sizes = _node_sizes(tokens, dim)  # the node size of each remaining level, largest first
     while sizes:
         # Threads share the nodes of one level. Once a node fits a slice, its thread also sorts all levels below it.
         fits_slice = sizes[0] * max(8, points[0].nbytes) <= resources.slice_bytes

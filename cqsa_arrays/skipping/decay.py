@@ -150,7 +150,7 @@ def _pieces(node: Node, head: int, top: int, rounding: Rounding) -> _Pieces:
     The pieces begin at the smallest normal number. One distant point, such as a fill value, may set ``top``, so that
     says nothing about the distances at which the formula falls.
     """
-    exponent_bias = 1023  # of float64
+    exponent_bias = 1023  # the bias of the exponent of float64
     bits = PIECE_BITS[rounding.dtype]
     shift = np.finfo(np.float64).nmant - bits  # leaves the exponent and the first bits of the mantissa
     first = (np.finfo(rounding.dtype).minexp + exponent_bias) << bits

@@ -108,7 +108,7 @@ class FirstPass(ABC):
     scratch: str | None = None
     keys_are_rows: bool = False  # if so, the plan transposes the mask
     break_even: float = 1.0
-    expected_runs: int = 1  # of the plan, all of which gain by one pass
+    expected_runs: int = 1  # how often the plan will run; every run gains from this one pass
     spread_bits: np.ndarray | None = None
 
     def check_shapes(self) -> None:

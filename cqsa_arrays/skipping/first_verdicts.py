@@ -196,7 +196,7 @@ class _FirstPoints(PointPass):
             entries = np.arange(side.tokens)
             sort_in_space(entries, points, [Range(0, side.tokens)], self._factors, self.resources)
             order[head] = entries
-            del points, entries  # before those of the next head are allocated
+            del points, entries  # free them before the arrays of the next head are allocated
         return order
 
     @lazy_attribute

@@ -76,7 +76,7 @@ class ChangeWatch:
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
         self._files: dict[str, _OpenFile] = {}
-        self._doubted: set[str] = set()  # the paths of which a warning has been logged
+        self._doubted: set[str] = set()  # the paths for which a warning has been logged
         self._samples: dict[str, str] = {}
         self._watched_parts: dict[int, object] = {}
         # Checks of files have a string as their key; checks of samples have (name, path).

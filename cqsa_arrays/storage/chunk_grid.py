@@ -26,7 +26,7 @@ class ChunkGrid:
         self.row_bytes = dim * itemsize
         batch_step, head_step, token_step, width = map(min, self.chunk, shape)
         self.cell = batch_step, head_step, token_step, width  # a chunk, cut to the shape of the array
-        token_bytes = batch_step * head_step * self.row_bytes  # of one token in a box
+        token_bytes = batch_step * head_step * self.row_bytes  # the size of one token in a box
         chunks_per_box = block_rows(token_step * token_bytes)
         box_tokens = max(1, min(tokens, token_step * chunks_per_box))
         self.box = batch_step, head_step, box_tokens, dim

@@ -67,7 +67,7 @@ def sample_blocks(shape: Shape4) -> list[Block]:
     [7, 64, 64]
     """
     batch, heads, tokens, dim = shape
-    pairs = batch * heads  # of a batch entry and a head
+    pairs = batch * heads  # the number of (batch entry, head) pairs
     max_tokens = min(BLOCK_TOKENS, max(1, BLOCK_ELEMENTS // dim))
     # Each sample is a range of tokens, and the flat index of a (batch, head) pair.
     if pairs * tokens <= BLOCKS * max_tokens:
@@ -76,7 +76,7 @@ def sample_blocks(shape: Shape4) -> list[Block]:
         length = min(tokens, max_tokens)
         ends = (Range(0, length), Range(tokens - length, tokens))
         samples = {(block_tokens, pair) for block_tokens in ends for pair in _border_pairs(batch, heads)}
-        sections = BLOCKS - len(samples)  # one for each block that the ends have left
+        sections = BLOCKS - len(samples)  # the blocks that remain after the ends are sampled, one in each section
         pair_stride = _stride(pairs)
         for section in range(sections):
             low = tokens * section // sections

@@ -163,7 +163,8 @@ def _unapplied_attributes(array: Any) -> dict[str, Any]:
     """Return the attributes that change the values of ``array``, and that its library does not apply."""
     library = library_of(array)
     attributes = _zarr_attributes(array) if library == "zarr" else getattr(array, "attrs", None)
-    if library == "xarray":  # it removes those that it has applied, and leaves valid ranges in the stored units
+    # xarray removes the attributes that it has applied, and leaves valid ranges in the stored units.
+    if library == "xarray":
         attributes = {name: array.attrs[name] for name in _CF_SCALING + _CF_MISSING if name in array.attrs}
     elif library == "netCDF4":
         unapplied: list[str] = []

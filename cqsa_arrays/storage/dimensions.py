@@ -36,7 +36,8 @@ def dimension_names(array: Any) -> tuple[Any, ...] | None:
         return dimensions(array)
     if library_of(array) == "zarr":
         return zarr_store.dimensions(array)
-    names = getattr(array, "dims", None) or getattr(array, "dimensions", None)  # of xarray, of netCDF4 and h5netcdf
+    # xarray has ``dims``; netCDF4 and h5netcdf have ``dimensions``.
+    names = getattr(array, "dims", None) or getattr(array, "dimensions", None)
     return names if isinstance(names, tuple) and len(names) == len(array.shape) else None
 
 

@@ -14,7 +14,7 @@ def is_dropped_by_and(code: CodeType, offset: int) -> bool:
     False for bytecode of an unknown form.
     """
     steps = [step for step in dis.get_instructions(code) if step.opname not in ("TO_BOOL", "EXTENDED_ARG")]
-    index = sum(step.offset < offset for step in steps)  # of the jump that tests ``a``
+    index = sum(step.offset < offset for step in steps)  # the index of the jump that tests ``a``
     match [step.opname for step in steps[index - 1 : index + 1]]:
         case [_, "JUMP_IF_FALSE_OR_POP"]:  # Python 3.11
             left_operand = steps[index - 1]

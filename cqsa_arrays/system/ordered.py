@@ -49,7 +49,7 @@ def in_order(
     this_thread = threading.local()
 
     def run(item: Item) -> tuple[Item, Result]:
-        if not hasattr(this_thread, "number"):  # its first item
+        if not hasattr(this_thread, "number"):  # this is the thread's first item
             this_thread.number = next(thread_numbers)
             host.move_to_processor(this_thread.number)  # Linux may leave new threads on one processor for seconds
         return item, compute(item)

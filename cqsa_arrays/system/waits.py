@@ -33,7 +33,8 @@ def wait_for_all(futures: Collection[Future[Any]]) -> None:
 def result_of(future: Future[T]) -> T:
     """Like ``future.result()``."""
     while not future.done():
-        with suppress(TimeoutError):  # that of the wait: an error of the work is returned here, and raised below
+        # Only the wait can time out here. An error of the work is returned, and ``result`` raises it below.
+        with suppress(TimeoutError):
             future.exception(WAKE_S)
     return future.result()
 

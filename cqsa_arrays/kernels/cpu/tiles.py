@@ -30,7 +30,7 @@ SHARING_PANELS = 4
 SQUARE_TOKENS = 48
 SYMMETRIC_TILE_TOKENS = 192
 # Limits on dividing keys into segments.
-PROBLEM_KEYS_PER_SEGMENT = 1 << 15  # a problem has at most one segment for so many of its keys
+PROBLEM_KEYS_PER_SEGMENT = 1 << 15  # a problem has at most key_tokens / PROBLEM_KEYS_PER_SEGMENT segments
 MAX_ITEMS = 64  # with this many work items, threads need no further segments
 MAX_SEGMENT_STATE_BYTES = 1 << 20  # the statistics of all segments together
 # Segments are shorter if a step has only some of the keys.

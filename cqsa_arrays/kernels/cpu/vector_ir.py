@@ -183,7 +183,7 @@ def values(
     stride = block.value_stride
     bits = block.bits
     scores, alpha, acc = (e.at(array, 0, vector) for array in (block.scores, alpha, acc))
-    columns = e.tile.keys if masked else tile_scalars(e, width)  # of one register tile
+    columns = e.tile.keys if masked else tile_scalars(e, width)  # the columns of one register tile
     ones = e.stack(e.vector, width)
     for v in range(width):
         e.store(e.splat(1), ones, 0, v)

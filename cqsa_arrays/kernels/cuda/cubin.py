@@ -25,7 +25,7 @@ from .source import flattened
 from .variant import Variant
 
 logger = logging.getLogger("cqsa_arrays")
-_REGISTERS = 1 << 16  # of a multiprocessor
+_REGISTERS = 1 << 16  # the registers of one multiprocessor
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,7 +59,8 @@ class ForwardVariant(TiledVariant):
         block_warps = 4, 8
         for resident, (rows, keys), padded, warps in product(resident_warps, tiles, self._padded(widths), block_warps):
             pair_tiles = 2 if padded.chunked else 1  # the second holds the sums of earlier chunks
-            numbers = rows * (value_dim + keys * pair_tiles) // 32  # of one of the warp's 32 threads
+            # The numbers that each of the warp's 32 threads holds.
+            numbers = rows * (value_dim + keys * pair_tiles) // 32
             registers = numbers * self.real.itemsize // 4  # a register has 4 bytes
             if not self.tensor:
                 registers += rows  # plain arithmetic also holds 16 bytes of each row

@@ -274,7 +274,7 @@ class CudaKernel:
         is_usable = entry.aligned and not (variant.uses_maps and tensor_maps(entry, variant) is None)
         if variant.needs_alignment and not is_usable:
             variant = self._unaligned_variant
-            entry.span_keys = variant.span_keys  # its tiles have another length
+            entry.span_keys = variant.span_keys  # the tiles of this variant have another length
         keys = key_count(call)
         part_keys = self._part_keys
         is_divided = part_keys is not None and keys > part_keys and is_one_run(call)

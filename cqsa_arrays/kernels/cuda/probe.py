@@ -227,7 +227,7 @@ def probe_scores(probe: Probe, rows: Range) -> tuple[np.ndarray, np.ndarray]:
     scores = base_of(score, q, k[0])  # scaled products, or squared distances
     if isinstance(score, Distance):
         if score.kind == "gaussian":
-            scores = scores / 2  # its variable includes the half
+            scores = scores / 2  # the variable of a Gaussian score is half the squared distance
         sizes = scores
     else:
         # Terms may cancel, so the error scales with the sum of their magnitudes.

@@ -59,7 +59,8 @@ class Code:
             return
         assert isinstance(score, (Distance, DotProduct))
         is_distance = isinstance(score, Distance)
-        slope = derivative(score.node, score.variable)  # of the score, by the product or squared distance
+        # The derivative of the score with respect to the product or squared distance.
+        slope = derivative(score.node, score.variable)
         if isinstance(slope, float):  # a constant slope becomes part of the scales
             constant_slope = slope
             slope_fields = 0, 0  # null pointers

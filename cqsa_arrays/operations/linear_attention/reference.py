@@ -206,7 +206,8 @@ def exact_rows(
                 if has_16_bits and feature_error:  # the features of the queries may be subnormal, too
                     query_losses = _subnormal_errors(q[:, indices], feature_error) @ absolute
                     products[-1] += query_losses / unit_roundoff(sample.arithmetic)
-                if sample.arithmetic == "float16" and decay < 1:  # and so may a value after its decay within a tile
+                # A value may become subnormal by its decay within a tile.
+                if sample.arithmetic == "float16" and decay < 1:
                     tile_factor = 1 / max(decay**_TILE_KEYS, 1 / _TILE_KEYS)
                     value_losses = np.minimum(products[1], tile_factor * _HALF_STEP * products[1, ..., -1:])
                     products[-1] += value_losses / unit_roundoff(sample.arithmetic)

@@ -32,7 +32,7 @@ class ChunkTasks:
     decays: np.ndarray
     entries: list[Segments]
     chunk: int
-    tokens: int  # of the queries or the keys, whichever are more
+    tokens: int  # the number of queries or of keys, whichever is larger
     dim: int
     width: int
     offsets: tuple[int, ...]
@@ -66,7 +66,8 @@ class ChunkTasks:
             entry = self.entries[part.group.batch.start + b]
             factor = self.decays.item(part.group.key_heads.start + h, variant) ** self.chunk  # the decay over one chunk
             targets = self._unpacked(prefixes)[b, h, :, variant]
-            first_chunk = entry.start_of(rows.start * self.chunk) // self.chunk  # of the first row's segment
+            # The first chunk of the first row's segment.
+            first_chunk = entry.start_of(rows.start * self.chunk) // self.chunk
             for block in part.columns:
                 columns = block.tokens
                 sums = self._unpacked(block["earlier_sums"])[b, h, :, variant]

@@ -59,7 +59,8 @@ def chunks_variant(
     tensor = has_products(element, capability) and not general
     real_bytes = max(4, np.dtype(element).itemsize)
     operand_bytes = 2 if tensor else real_bytes
-    owner_warps = value_dim // 16 + (1 if normalize else 0)  # each owns 16 columns of the sum, or that of the weights
+    # Each warp owns 16 columns of the sum, and one more warp owns the sum of the weights.
+    owner_warps = value_dim // 16 + (1 if normalize else 0)
     # ``struct Shared``: each token has a row of q, k, v and pairs, each with 16 bytes of padding.
     tile_bytes = TILE_TOKENS * ((2 * dim + 16 * owner_warps + TILE_TOKENS) * operand_bytes + 4 * 16)
     shared_bytes = tile_bytes + 4 * (TILE_TOKENS + 1) * real_bytes  # its four vectors of factors

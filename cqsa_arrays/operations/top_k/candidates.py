@@ -130,7 +130,7 @@ class SearchCall(Call):
     scores = Field(Strided)
     indices = Field(Strided)
     count = Field()
-    capacity = Field()  # of the list of candidates of a row
+    capacity = Field()  # how many candidates the list of a row can hold
     # The keys are visited in ``segments``, whose number is a power of 2, with an odd ``segment_step``.
     segments = Field()
     segment_step = Field()

@@ -57,7 +57,7 @@ def _exponents(inputs: Inputs, score: Score, is_masked: bool) -> np.ndarray:
     is_finite = np.isfinite(sizes)
     counts = is_finite.sum(axis=1)
     ascending = np.sort(np.where(is_finite, sizes, np.inf))
-    medians = ascending[np.arange(len(sizes)), counts // 2][counts > 0]  # of the finite sizes of each block
+    medians = ascending[np.arange(len(sizes)), counts // 2][counts > 0]  # the median of the finite sizes of each block
     return np.column_stack([medians, medians + math.log2(scale)])
 
 

@@ -265,7 +265,7 @@ def _add_block(
     the block holds the products of ``screen``. Subtracting the terms of the key and the row gives upper bounds.
     """
     rows = Rows(e, call, item, panel, lists, bits)
-    offset = block.offset  # of the first scored key within the cache block
+    offset = block.offset  # the position of the first scored key within the cache block
     scores = block.scores
     start = block.start + offset
     passing_keys = e.stack(e.words, e.tile.vectors)  # for each row, a word with a bit for each key of a part

@@ -33,7 +33,7 @@ PREDICATES = ("less", "less_equal", "equal", "and", "or", "not")
 class Table:
     """Numbers that a score function or a mask condition can look up, returned by `table`."""
 
-    units: tuple[str, ...] = ()  # those that the numbers were given in
+    units: tuple[str, ...] = ()  # the units in which the numbers were given
 
     def __init__(self, numbers: Array) -> None:
         self.is_boolean = np.asarray(numbers).dtype == bool

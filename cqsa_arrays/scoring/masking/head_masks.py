@@ -74,7 +74,7 @@ class HeadMasks(Mask):
     def shifted(self, rows: int) -> Mask:
         return head_masks([[mask.shifted(rows) for mask in row] for row in self.masks])
 
-    def __hash__(self) -> int:  # of only two masks: planners hash often, and there may be many
+    def __hash__(self) -> int:  # hash only two masks: planners hash often, and there may be many
         return hash((len(self.masks), self.masks[0][0], self.masks[-1][-1]))
 
     def __str__(self) -> str:

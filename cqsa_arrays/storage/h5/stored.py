@@ -196,7 +196,7 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     if kind == h5t.OPAQUE:
         _check_opaque(stored, dtype_attribute, dataset.name, argument)
         return BFLOAT16
-    if not is_bfloat16_bits:  # these would match uint16
+    if not is_bfloat16_bits:  # the bits of bfloat16 would match uint16
         for dtype in _NUMBERS:
             if stored == h5t.py_create(dtype):
                 return element_dtype(dtype, argument)

@@ -125,7 +125,7 @@ class PartFiles:
             if is_same_form and self._content(as_read, expected.full is not None, interrupted) == expected:
                 self._described_again[number] = now
                 return
-        interrupted()  # its error was suppressed above
+        interrupted()  # raise again if the run was interrupted: that error was suppressed above
         raise StorageError(
             f"the part {before.place} has changed while it was read. The work committed before is kept, but the job can"
             " resume only with the original file."

@@ -174,7 +174,7 @@ class HeadReference:
             largest[:, block.rows] = np.maximum(largest[:, block.rows], maxima)
 
         blocks = self._blocks(first_sweep=True)
-        in_order(islice(blocks, 1), compute, take, 1)  # the others need its hashes
+        in_order(islice(blocks, 1), compute, take, 1)  # run the first block alone, because later blocks need its hashes
         in_order(blocks, compute, take, self.threads)
         return largest, repeats
 
