@@ -24,9 +24,9 @@ def counted() -> list[int]:
     """Counts the commits from now on."""
     usual, commits = LaneCheckpoint._commit, [0]
 
-    def commit(self, sealed) -> None:
+    def commit(self, *arguments) -> None:
         commits[0] += 1
-        usual(self, sealed)
+        usual(self, *arguments)
 
     LaneCheckpoint._commit = commit
     return commits
