@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import cqsa_arrays
 
-PAGE = Path(cqsa_arrays.__file__).parents[1] / "docs/reference/api.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/api.md"
 _DIRECTIVE = re.compile(r"^\.\. (?:auto\w+|data):: (?:cqsa_arrays\.)?([\w.]+)(\(\))?(?:\n +:members: (.*))?$", re.M)
 _FIELD = re.compile(r"^ *(\w+(?:, \w+)*) : ", re.M)
 
