@@ -47,7 +47,9 @@ def dense(tokens: int) -> Iterator[dict[str, object]]:
     run(f"attend tiny.h5 -o warm.h5 {job}")  # compiles
     run(f"make qkv.h5 --tokens {tokens} {shape}")
     interval = "0s" if is_trial else "10s"
-    yield run(f"attend qkv.h5 -o killed.h5 {job} --checkpoint {interval}", partial(has_committed, "killed.h5"))
+    # The first commit counts: saving the states takes long, so the job may end before a second one.
+    has_begun = partial(has_committed, "killed.h5", share=0.01)
+    yield run(f"attend qkv.h5 -o killed.h5 {job} --checkpoint {interval}", has_begun)
     yield run("resume killed.h5")
     yield run("verify killed.h5")
     yield resident("qkv.h5")
