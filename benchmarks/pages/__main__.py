@@ -43,6 +43,7 @@ PARTS = {
     "gpu_kernels_wide_types": gpu_tables.kernels_wide_types,
     "gpu_long_sums": gpu_tables.long_sums,
     "gpu_streaming": gpu_tables.streaming,
+    "gpu_whole_calls": gpu_tables.whole_calls,
     "many_gpus": gpu_tables.many_gpus,
     "many_gpus_in_detail": gpu_tables.many_gpus_in_detail,
     "speed_caption": partial(caption, "gpu_peers"),

@@ -9,6 +9,20 @@ NOT_ON_GPUS = "The speed on several GPUs has not been measured: that code has ru
 BACKENDS = {"efficient": "PyTorch, memory-efficient backend", "math": "PyTorch, math backend, scaled from 8192 tokens"}
 
 
+def whole_calls() -> str:
+    """Return every call that was timed beside another library."""
+    groups = "forward shapes general variants distances backward neighbours layers linear_attention"
+    rows = []
+    for group in groups.split():
+        for found in select(f"gpu_{group}"):
+            if found["ratio"] is None:
+                continue
+            ours = f"{found['ms']:.3g} ms"
+            theirs = f"{found['peer ms']:.3g} ms"
+            rows.append(Row(f"gpu_{group}", found["call"], ours, found["fastest peer"], theirs, speed(found["ratio"])))
+    return table(("Call", "Time", "Fastest other library", "Its time", "Relative speed"), rows)
+
+
 def kernels_16_bit() -> str:
     rows = [
         Row(
