@@ -5,7 +5,7 @@ import pytest
 from support.cases.gpu_cases import assert_close, by_dtype, exact, qkv
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.kernels.cuda.source import HERE
+from cqsa_arrays.kernels.cuda.source import CSRC
 
 cupy = pytest.importorskip("cupy", reason="CuPy is not installed")
 pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.mock_ci]
@@ -116,4 +116,4 @@ def test_scores(gpu, source, name, dtype, rows, dim, monkeypatch) -> None:
 
 
 def test_no_kernel_is_left_out() -> None:
-    assert {source for source, *_ in SCORED} == {path.name for path in HERE.glob("*.cu")} - {"merge.cu"}
+    assert {source for source, *_ in SCORED} == {path.name for path in CSRC.glob("*.cu")} - {"merge.cu"}

@@ -13,7 +13,7 @@ from support.nvrtc import CompileError, compile_cubin
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cuda.bounds import Bounds, Diagonals
 from cqsa_arrays.kernels.cuda.call import CALL, ELEMENT_KINDS, MAX_PIECES, Finish, pack_call
-from cqsa_arrays.kernels.cuda.source import HERE, flattened
+from cqsa_arrays.kernels.cuda.source import CSRC, flattened
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 
 
@@ -48,7 +48,7 @@ def test_a_field_in_the_wrong_place_would_be_seen():
 
 
 def test_the_record_has_every_field_of_the_struct_in_order():
-    text = re.search(r"struct Call \{(.*?)\n\};", (HERE / "call.cuh").read_text(encoding="utf-8"), re.S)[1]
+    text = re.search(r"struct Call \{(.*?)\n\};", (CSRC / "call.cuh").read_text(encoding="utf-8"), re.S)[1]
     declared = re.findall(r"^ {4}(?:const )?(?:unsigned )?\w+ (.*?);", text, re.M)
     names = [re.sub(r"[\s*]|\[\w+\]", "", name) for line in declared for name in line.split(",")]
     assert names == list(CALL.names)

@@ -213,7 +213,7 @@ def compile_variant(variant, arch, *options, text=None):
 def test_the_common_cases_have_every_kernel_on_every_architecture():
     expected = {
         (path.name, arch)
-        for path in source.HERE.glob("*.cu")
+        for path in source.CSRC.glob("*.cu")
         for arch in (("sm_90",) if path.name == "hopper.cu" else ARCHITECTURES)
     } | {(name, "sm_75") for name in ("forward.cu", "few.cu", "few_plain.cu", "rows.cu", "merge.cu")}
     assert {(variant.source, arch) for variant, arch in common_cases()} == expected
@@ -253,8 +253,8 @@ def test_a_spill_is_seen():
 def test_an_error_is_reported_with_file_and_line(name, tmp_path, monkeypatch):
     """Also after an included file has ended."""
     files = tmp_path / "cuda"
-    shutil.copytree(source.HERE, files)
-    monkeypatch.setattr(source, "HERE", files)
+    shutil.copytree(source.CSRC, files)
+    monkeypatch.setattr(source, "CSRC", files)
     line = len((files / name).read_text(encoding="utf-8").splitlines()) + 1
     with (files / name).open("a") as file:
         file.write("int broken = missing;\n")

@@ -17,7 +17,7 @@ from cqsa_arrays.system.errors import ArgumentError
 
 CAPABILITIES = ((7, 5), (8, 0), (8, 6), (8, 7), (8, 9), (9, 0), (10, 0), (10, 3), (11, 0), (12, 0), (12, 1), (13, 0))
 TYPES = ("float16", "bfloat16", "float32", "float64")
-SOURCES = sorted(path.name for path in source.HERE.glob("*.cu"))
+SOURCES = sorted(path.name for path in source.CSRC.glob("*.cu"))
 
 
 @pytest.mark.parametrize("name", SOURCES)
@@ -33,8 +33,8 @@ def test_a_flattened_source_needs_no_other_file_and_has_every_header_once(name):
 def test_a_change_of_a_header_changes_the_text(name, tmp_path, monkeypatch):
     before = flattened(name)
     files = tmp_path / "cuda"
-    shutil.copytree(source.HERE, files)
-    monkeypatch.setattr(source, "HERE", files)
+    shutil.copytree(source.CSRC, files)
+    monkeypatch.setattr(source, "CSRC", files)
     assert flattened(name) == before
     with (files / "call.cuh").open("a") as file:
         file.write("// changed\n")

@@ -12,7 +12,7 @@ from cqsa_arrays.kernels.cuda.bounds import Diagonals
 from cqsa_arrays.kernels.cuda.call import Finish, pack_call
 from cqsa_arrays.kernels.cuda.few import merge_variant
 from cqsa_arrays.kernels.cuda.parts import in_parts
-from cqsa_arrays.kernels.cuda.source import HERE, flattened
+from cqsa_arrays.kernels.cuda.source import CSRC, flattened
 from cqsa_arrays.scoring.masking.base import FAR
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
@@ -58,7 +58,7 @@ class Case:
 def test_no_kernel_is_left_out() -> None:
     """``test_every_kernel`` runs ``VARIANTS``, and ``test_parts_of_the_keys_are_merged`` the kernel that merges."""
     emulated = {variant.source for variant in (*VARIANTS.values(), merge_variant("float32"))}
-    assert emulated == {path.name for path in HERE.glob("*.cu")}  # tests/gpu runs those of operations/
+    assert emulated == {path.name for path in CSRC.glob("*.cu")}  # tests/gpu runs those of operations/
 
 
 @pytest.mark.parametrize("high", [FAR, 2], ids=["all keys", "causal"])

@@ -12,7 +12,7 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments, calibration
 from cqsa_arrays.calls.plans import adopted_plan, plan_for, with_kernel
-from cqsa_arrays.kernels.cuda.source import HERE
+from cqsa_arrays.kernels.cuda.source import CSRC
 from cqsa_arrays.planner import choices_of, choose, gpu_pair_s, gpu_rates
 from cqsa_arrays.system.devices import Gpu
 from cqsa_arrays.system.gpu_models import GIB, MODELS, closest_model, model_key
@@ -41,7 +41,7 @@ def tflops(plan):
 
 def test_every_kernel_has_a_rate():
     rated = {*gpu_rates.MEASURED, *gpu_rates.UNMEASURED, "forward.cu", "merge.cu"}
-    assert rated == {"fma.cuh", *(path.name for path in HERE.glob("*.cu"))}
+    assert rated == {"fma.cuh", *(path.name for path in CSRC.glob("*.cu"))}
 
 
 def test_the_reference_has_the_rates_of_the_benchmark():

@@ -9,7 +9,7 @@ import pytest
 from support.command_line import run_command
 
 from cqsa_arrays.calls.run import plan_call
-from cqsa_arrays.kernels.cuda.source import HERE
+from cqsa_arrays.kernels.cuda.source import CSRC
 from cqsa_arrays.operations.backward.cpu import WholeSums
 from cqsa_arrays.proof import device_check
 from cqsa_arrays.proof.device_check import CASES
@@ -29,7 +29,7 @@ def test_the_cases_reach_every_kernel():
         for dtype, model in [*product(case.dtypes, ["h200"]), (case.dtypes[0], "a100")]:
             plans = plan_call(replace(device_check._request(case, dtype, None), device=f"cuda:{model}"))
             sources |= {plan.kernel.partition(",")[0] for plan in plans}
-    assert sources == {path.name for path in HERE.parents[1].rglob("*.cu")}
+    assert sources == {path.name for path in CSRC.parents[2].rglob("*.cu")}
 
 
 def test_the_table_says_that_no_gpu_was_checked(capsys, monkeypatch):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-HERE = Path(__file__).parent
+CSRC = Path(__file__).with_name("csrc")
 _INCLUDE = re.compile(r'\s*#include "([^"]+)"\s*')
 _ONCE = re.compile(r"\s*#pragma once\s*")
 
@@ -16,10 +16,10 @@ _ONCE = re.compile(r"\s*#pragma once\s*")
 def flattened(path: str | Path) -> str:
     """Return the text of a file, with each header inserted at its first ``#include``.
 
-    Files are looked for in this folder, headers first beside the file that includes them. ``#line`` directives make the
+    Files are looked for in ``CSRC``, headers first beside the file that includes them. ``#line`` directives make the
     compiler's messages refer to the original files and lines.
     """
-    return "\n".join(_lines(HERE / path, set())) + "\n"
+    return "\n".join(_lines(CSRC / path, set())) + "\n"
 
 
 def _lines(path: Path, included: set[str]) -> list[str]:
@@ -31,7 +31,7 @@ def _lines(path: Path, included: set[str]) -> list[str]:
             included.add(include[1])
             header = path.parent / include[1]
             if not header.exists():
-                header = HERE / include[1]
+                header = CSRC / include[1]
             lines += [*_lines(header, included), f'#line {number + 1} "{path.name}"']
         elif include or _ONCE.fullmatch(line):
             lines.append("")  # keeps the line numbers

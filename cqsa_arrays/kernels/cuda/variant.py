@@ -67,8 +67,8 @@ class Variant:
 
     @property
     def path(self) -> Path:
-        """The ``source`` file, which lies beside the module of its class."""
-        return Path(inspect.getfile(type(self))).with_name(self.source)
+        """The ``source`` file, in the folder ``csrc`` beside the module of its class."""
+        return Path(inspect.getfile(type(self))).with_name("csrc") / self.source
 
     @property
     def span_keys(self) -> int:

@@ -1,4 +1,4 @@
-"""Build the second argument of the kernels of this folder, ``struct Arrays`` of block.cuh."""
+"""Build the second argument of the kernels that are built on block.cuh, its ``struct Arrays``."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ class TiledProbe:
 
 @dataclass(frozen=True)
 class TiledVariant(Variant):
-    """A variant of block.cuh, which describes the flags. Each kernel has a subclass beside its source."""
+    """A variant of block.cuh, which describes the flags. Each kernel has a subclass in its operation."""
 
     file: ClassVar[str]  # the kernel's source file
     pair_tiles: ClassVar[int] = 1  # how many tiles of pairs it holds in registers
