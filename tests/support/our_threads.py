@@ -8,8 +8,6 @@ from contextlib import contextmanager
 
 from cqsa_arrays.system import workers
 
-KEPT = ("cqsa-reader", "cqsa-copy", "cqsa-output", "cqsa-kernel")
-"""Those that wait for the next run on a GPU, or for the next call of the CPU kernel."""
 _IGNORED: set[threading.Thread] = set()
 
 
@@ -31,5 +29,6 @@ def running(names: tuple[str, ...]) -> list[str]:
 
 
 def ours_alive() -> list[str]:
-    """Names of this library's threads that still run, but for those that are kept."""
-    return [name for name in running(("cqsa-",)) if not name.startswith(KEPT)]
+    """Names of this library's threads that still run, but for those that it keeps for the next call."""
+    kept = ("cqsa-kernel", *(f"cqsa-{name}" for _, name in workers._KEPT))
+    return [name for name in running(("cqsa-",)) if not name.startswith(kept)]
