@@ -266,15 +266,21 @@ def test_a_job_of_files_resumes_with_the_same_bits(monkeypatch, folder, operatio
 @by_operation
 @by_cover
 @pytest.mark.whole_gpu
-def test_a_small_budget(operation, cover):
+def test_a_small_budget(monkeypatch, operation, cover):
+    from cqsa_arrays.engine.cuda import arena
+
     arrays, case = inputs("f2", heads=(2, 1), tokens=(1500, 1500)), Case(visible=layered(*np.ogrid[:1500, :1500]))
     call = {"mask": layered, "options": cqsa.Options(cover=cover), "device": "cuda:0"}
     plans = OPERATIONS[operation].plan(*arguments(operation, arrays), **call)
     budget = max(plan.memory_bytes for plan in plans) * 2 // 3
     run(operation, inputs("f2"))  # the self-test
+    # A real driver may place such small allocations in a page that it has already, and then counts nothing.
+    sizes, allocate = [], arena.allocate_device
+    monkeypatch.setattr(arena, "allocate_device", lambda size, purpose: sizes.append(size) or allocate(size, purpose))
     with device_peak() as peak:
         results = run(operation, arrays, memory=budget, **call)
-    assert 0 < peak() <= budget + GRANULARITY
+    assert 0 < max(sizes) <= budget
+    assert peak() <= budget + GRANULARITY
     assert_right(operation, results, arrays, case)
 
 
