@@ -110,7 +110,9 @@ class RandomCall:
         mask, visible = self.draw_mask(batch, queries, keys)
         kind = self.setup.score
         if kind == "hooked":
-            kind = pick(self.kernel_rng, HOOKED_SCORES)
+            # For top_k, a mask array may select another kernel, so it has set-ups of its own.
+            own_setups = ["mask array"] if self.setup.operation == "top_k" else []
+            kind = pick(self.kernel_rng, [name for name in HOOKED_SCORES if name not in own_setups])
         self.notes["score"] = kind
         scale = dim**-0.5
         products = q @ k.mT

@@ -22,6 +22,8 @@ from support.cases.cuda_kernels import DISTANCE, DTYPES, HOOKED, PLAIN
 WIDTHS = (2, 8, 16, 32, 64, 96, 128, 160, 192, 256, 384, 512, 768, 1024, 1088)
 # The classes of scores among which the choice of a kernel distinguishes.
 SCORES = {"product": PLAIN, "negative": Attention(Full(), DotProduct(-0.1)), "hooked": HOOKED, "distance": DISTANCE}
+# top_k distinguishes one more: it screens products under a mask array, but under no other hook.
+TOP_K_SCORES = SCORES | {"mask array": Attention(HOOKED.mask, PLAIN.score)}
 FEW_ROWS = (1, 2, 4, 8, 16, 32, 64)
 # The layers whose main step is each one of step.cu.
 STEPS = {
@@ -51,7 +53,7 @@ class Setup:
     def variants(self, capability):
         """Return the main kernels of a call whose arrays are on the GPU, without their hooks."""
         dims = self.head_dim, self.value_dim
-        attention = SCORES[self.score]
+        attention = TOP_K_SCORES[self.score]
 
         def tiled(family, transposed):
             return tiled_variant(family, self.dtype, dims, capability, attention, transposed=transposed)
@@ -102,6 +104,8 @@ def _every_setup():
         for score in ("product", "hooked", "distance"):
             for operation in ["attention_backward"] if value_dim else ["column_sums", "top_k"]:
                 yield Setup(operation, *shape, score)
+        if not value_dim:
+            yield Setup("top_k", *shape, "mask array")
         if 0 < value_dim <= 256 and head_dim <= 256:
             yield Setup("linear_attention", *shape)
     for dtype, layer, width in product(DTYPES, STEPS, WIDTHS[1:8]):
