@@ -101,7 +101,7 @@ class DeviceMemoryError(DeviceError, MemoryError):
     Attributes
     ----------
     free_bytes : int
-        The memory that was free.
+        The memory that was free, without what the driver refused to hand out.
     """
 
     def __init__(self, message: str | Phrase, free_bytes: int) -> None:

@@ -7,6 +7,7 @@ import pytest
 from support import mock_cuda
 from support.cases.foreign_arrays import ByDlpack, ByInterface
 from support.cases.gpu_cases import assert_close, assert_lse_close, device_free, exact, qkv, sized
+from support.mock_cuda.devices import device_at
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.system.gpu_scope import to_host
@@ -129,7 +130,10 @@ def test_idle_memory_of_a_pool_is_used(own_pool, split):
 
 
 @pytest.mark.whole_gpu
-def test_no_room_for_a_result():
+@pytest.mark.parametrize("reserved_bytes", sized([None], [0, 3 << 20]))
+def test_no_room_for_a_result(monkeypatch, reserved_bytes):
+    if mock_cuda.enabled():
+        monkeypatch.setattr(device_at(0), "reserved_bytes", reserved_bytes)
     q, k, v = on(0, *qkv(1, 2, 71, 64, dtype="f2"))
     kept = cqsa.attention(q, k, v), cqsa.statistics(q, k, v)
     calls = (
@@ -145,6 +149,8 @@ def test_no_room_for_a_result():
             assert isinstance(caught.value, MemoryError)
         # A real driver may already refuse the first stream.
         refusal = sized("out of memory|", "") + "No smaller plan fits.*Free memory there"
+        if reserved_bytes:
+            refusal = f"takes 2 MiB in the driver's pages. The device has 3 MiB free, but.*{refusal}"
         with pytest.raises(sized(cqsa.CqsaError, cqsa.BudgetError), match=refusal):
             cqsa.attention(*ARRAYS, device="cuda:0")
     assert_close(cqsa.attention(q, k, v), exact(q, k, v)[0])

@@ -25,6 +25,8 @@ from ...system.waits import wait_until
 
 # The driver allocates, too: the code of kernels, and the local memory of their threads.
 _DRIVER_BYTES = 1 << 30
+# The driver takes memory from the device in pages of this size.
+_PAGE_BYTES = 2 << 20
 
 
 def make_room(size_bytes: int) -> None:
@@ -68,9 +70,22 @@ def allocate_device(size_bytes: int, purpose: str) -> cupy.cuda.MemoryPointer:
             cupy.cuda.get_current_stream().synchronize()  # its previous owner may still have work there
             return memory
         idle_bytes = size_bytes // 2  # the idle memory is fragmented, but a smaller plan may fit one piece
-    free_bytes = max(_free_bytes(), idle_bytes)
-    message = f"memory: {purpose} needs {format_bytes(size_bytes)}, the device has {format_bytes(free_bytes)} free."
-    raise DeviceMemoryError(message, free_bytes)
+    raise _refusal(purpose, size_bytes, idle_bytes)
+
+
+def _refusal(purpose: str, size_bytes: int, idle_bytes: int) -> DeviceMemoryError:
+    """Return the error for a refused allocation. Its ``free_bytes`` are less than ``size_bytes``, for a smaller plan."""
+    reported_bytes = _free_bytes()
+    need = f"memory: {purpose} needs {format_bytes(size_bytes)}"
+    if reported_bytes < size_bytes:
+        free_bytes = max(reported_bytes, idle_bytes)
+        return DeviceMemoryError(f"{need}, the device has {format_bytes(free_bytes)} free.", free_bytes)
+    pages = -(-size_bytes // _PAGE_BYTES)
+    message = (
+        f"{need}, which takes {format_bytes(pages * _PAGE_BYTES)} in the driver's pages. The device has"
+        f" {format_bytes(reported_bytes)} free, but the driver keeps too much of that for itself."
+    )
+    return DeviceMemoryError(message, max((pages - 1) * _PAGE_BYTES, idle_bytes))
 
 
 class Arena:

@@ -22,6 +22,7 @@ class Device:
     architecture: int
     total_bytes: int
     uuid: bytes
+    reserved_bytes: int = 0  # a real driver reports some memory as free that it never hands out
 
     @property
     def shared_bytes(self):

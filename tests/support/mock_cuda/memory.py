@@ -58,7 +58,7 @@ def _allocate(to, size, owner):
 
 
 def cudaMalloc(to, size):
-    require(size <= _free_bytes(), Status.OUT_OF_MEMORY)
+    require(size <= _free_bytes() - device_at(current.device).reserved_bytes, Status.OUT_OF_MEMORY)
     _allocate(to, size, current.device)
     peak_bytes[current.device] = max(peak_bytes[current.device], _used_bytes())
 
