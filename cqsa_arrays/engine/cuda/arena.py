@@ -74,7 +74,7 @@ def allocate_device(size_bytes: int, purpose: str) -> cupy.cuda.MemoryPointer:
 
 
 def _refusal(purpose: str, size_bytes: int, idle_bytes: int) -> DeviceMemoryError:
-    """Return the error for a refused allocation. Its ``free_bytes`` are less than ``size_bytes``, for a smaller plan."""
+    """Return the error for a refused allocation. Its ``free_bytes``, which are fewer, bound the next plan."""
     reported_bytes = _free_bytes()
     need = f"memory: {purpose} needs {format_bytes(size_bytes)}"
     if reported_bytes < size_bytes:
