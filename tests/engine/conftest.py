@@ -1,16 +1,3 @@
-"""Set-up that makes the engine's tests independent of the machine, and of the tests before them."""
+"""The fixtures that all tests of the engine use."""
 
-import pytest
-from support.our_threads import only_new_threads
-
-
-@pytest.fixture(autouse=True)
-def two_processors(monkeypatch):
-    """Plans and their least budgets depend on the number of threads."""
-    monkeypatch.setattr("cqsa_arrays.calls.arguments.processors", lambda: 2)
-
-
-@pytest.fixture(autouse=True)
-def own_threads():
-    with only_new_threads():
-        yield
+from support.engine_fixtures import own_threads, two_processors  # noqa: F401

@@ -12,10 +12,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.dense import dense, distances
+from support.cases.grouped_heads import close, least, qkv
+from support.cases.simulated_calls import PLACES
 from support.effort import examples
+from support.engine_fixtures import own_threads, two_processors  # noqa: F401
 from support.simulated_gpu.simulated_cuda import simulated_gpu
-from test_grouped_heads import close, least, qkv
-from test_simulated_gpu_random import PLACES
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import h5py
@@ -12,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.dense import dense, distances
+from support.cases.grouped_heads import close, least, qkv
 from support.effort import examples
 from support.simulated_gpu import simulated_cuda
 from support.simulated_gpu.simulated_cuda import simulated_gpu
@@ -26,8 +26,6 @@ from cqsa_arrays.storage import Layout
 
 by_cover = pytest.mark.parametrize("cover", ["cqs", "rectangular"])
 by_device = pytest.mark.parametrize("device", ["cpu", "cuda"])
-# Relative to the exact result; the simulated GPU rounds only the result.
-TOLERANCE = {"float16": 6e-4, "bfloat16": 4e-3, "float32": 1e-6, "float64": 2e-14}
 
 
 @pytest.fixture(autouse=True)
@@ -36,25 +34,8 @@ def gpu():
         yield simulator
 
 
-def qkv(query_heads: int, key_heads: int, *, batch=1, queries=500, keys=641, dtype="f4") -> list[np.ndarray]:
-    rng = np.random.default_rng(0)
-    shapes = (query_heads, queries, 8), (key_heads, keys, 8), (key_heads, keys, 5)
-    return [rng.standard_normal((batch, *shape)).astype(dtype) for shape in shapes]
-
-
 def exact(q: np.ndarray, k: np.ndarray, v: np.ndarray, offset: int | None = None) -> np.ndarray:
     return dense(q, k, v, offset is None or distances(q, k) <= offset)
-
-
-def close(found, expected: np.ndarray) -> None:
-    report = cqsa.compare(np.asarray(found), expected, tolerance=TOLERANCE[np.asarray(found).dtype.name])
-    assert report.passed, report
-
-
-def least(*operands, **call) -> int:
-    with pytest.raises(cqsa.BudgetError) as caught:
-        cqsa.plan(*operands, **{**call, "memory": 1})
-    return int(re.search(r"Pass memory=(\d+)", str(caught.value))[1])
 
 
 # ---- values

@@ -13,6 +13,7 @@ import h5py
 import numpy as np
 import pytest
 from support.cases.dense import assert_close, dense
+from support.engine_fixtures import own_threads, two_processors  # noqa: F401
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa

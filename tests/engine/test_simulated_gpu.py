@@ -13,12 +13,12 @@ import time
 import zlib
 from concurrent.futures import Future
 from dataclasses import replace
-from functools import lru_cache
 from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
+from support.cases.simulated_calls import exact
 from support.our_threads import ours_alive, running
 from support.simulated_gpu import simulated_cuda
 from support.simulated_gpu.simulated_cuda import lock, simulated_gpu
@@ -49,23 +49,6 @@ def qkv(batch=1, heads=2, queries=900, keys=None, dim=16, value_dim=None, dtype=
     rng = np.random.default_rng(0)
     shapes = ((queries, dim), (keys or queries, dim), (keys or queries, value_dim or dim))
     return [rng.standard_normal((batch, heads, *shape)).astype(dtype) for shape in shapes]
-
-
-def exact(q, k, v, offset=None):
-    """The formula in float64; many cases have the same arrays."""
-    return _exact(offset, *((x.tobytes(), x.dtype, x.shape) for x in (q, k, v)))
-
-
-@lru_cache(maxsize=8)
-def _exact(offset, *arrays):
-    q, k, v = (np.frombuffer(content, dtype).reshape(shape).astype("f8") for content, dtype, shape in arrays)
-    scores = q @ k.swapaxes(2, 3) * q.shape[3] ** -0.5
-    if offset is not None:
-        scores[..., np.arange(k.shape[2]) > np.arange(q.shape[2])[:, None] + offset] = -np.inf
-    largest = scores.max(3, keepdims=True)
-    weights = np.exp(scores - np.where(largest == -np.inf, 0, largest))
-    total = weights.sum(3, keepdims=True)
-    return weights @ v / np.where(total == 0, 1, total)
 
 
 def close(found, expected) -> None:

@@ -9,10 +9,9 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.simulated_calls import PLACES, exact
 from support.effort import examples
-from support.simulated_gpu import simulated_cuda
-from support.simulated_gpu.simulated_cuda import lock, simulated_gpu
-from test_simulated_gpu import exact
+from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -22,11 +21,6 @@ from cqsa_arrays.operations.attention.reduction import SoftmaxAttention, Statist
 
 RANDOM = examples(80)
 TOLERANCE = {"float16": 6e-4, "float32": 1e-6, "float64": 1e-13}
-PLACES = {
-    "host": lambda array: array,
-    "page-locked": lock,
-    "device": lambda array: array.view(simulated_cuda.Array),
-}
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pytest
 from support.cases.emulated_launches import HOPPER, VARIANTS, aligned, device_array, launch
+from support.cases.emulated_variants import TOLERANCE, kernels, real_type, tile_keys
 from support.cases.gpu_cases import exact_where
-from test_emulated_magnitudes import TOLERANCE, kernels, real_type, tile_keys
 
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cuda.bounds import Bounds

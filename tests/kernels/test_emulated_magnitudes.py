@@ -11,58 +11,20 @@ import ml_dtypes  # noqa: F401 - gives NumPy the name "bfloat16"
 import numpy as np
 import pytest
 from support.cases.emulated_launches import HOPPER, VARIANTS, aligned, device_array, launch
+from support.cases.emulated_variants import DIM, KERNELS, ONE_OF_EACH, TOLERANCE, kernels, real_type, tile_keys
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cuda.bounds import Diagonals
 from cqsa_arrays.kernels.cuda.call import Finish, ScoreNumbers, pack_call
-from cqsa_arrays.kernels.cuda.few import few_variant, merge_variant
-from cqsa_arrays.kernels.cuda.forward import forward_variant
+from cqsa_arrays.kernels.cuda.few import merge_variant
 from cqsa_arrays.kernels.cuda.parts import in_parts
 from cqsa_arrays.kernels.cuda.score import code_of, hook_of, layout_of, numbers_of
-from cqsa_arrays.kernels.cuda.variants import choose_variant, rows_variant, variant_for
+from cqsa_arrays.kernels.cuda.variants import variant_for
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.base import FAR
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
-
-DIM = 8
-# The shortest vectors of each kernel, which compile and run fastest.
-KERNELS = {
-    "half": choose_variant("float16", DIM, DIM, HOPPER),
-    "half, bfloat16": choose_variant("bfloat16", DIM, DIM, HOPPER),
-    "hopper": choose_variant("float16", DIM, DIM, HOPPER, aligned=True, scored=True),
-    "hopper, bfloat16": choose_variant("bfloat16", DIM, DIM, HOPPER, aligned=True),
-    "few": few_variant("float16", DIM, DIM, 32),
-    "few, bfloat16": few_variant("bfloat16", DIM, DIM, 16),
-    "few, float32": few_variant("float32", DIM, DIM, 8),
-    "few, float64": few_variant("float64", DIM, DIM, 8),
-    "split": choose_variant("float32", DIM, DIM, HOPPER),
-    "split_wide": choose_variant("float32", 192, DIM, HOPPER),
-    "double": choose_variant("float64", DIM, DIM, HOPPER),
-    "rows": rows_variant("float32", DIM, DIM),
-    "rows, float64": rows_variant("float64", DIM, DIM),
-    "forward": forward_variant("float32", DIM, DIM, HOPPER),
-    "forward, float16": forward_variant("float16", DIM, DIM, HOPPER),
-    "forward, bfloat16": forward_variant("bfloat16", DIM, DIM, HOPPER),
-    "forward, float64": forward_variant("float64", DIM, DIM, HOPPER),
-}
-ONE_OF_EACH = (*(name for name in KERNELS if "," not in name), "few, bfloat16", "few, float32")
-# The largest error of an element, where values are at most 1.
-TOLERANCE = {"float16": 6e-4, "bfloat16": 5e-3, "float32": 2e-6, "float64": 1e-14}
-
-
-def kernels(*in_ci, among=KERNELS):
-    cases = [pytest.param(name, marks=pytest.mark.slow if name in in_ci else pytest.mark.campaign) for name in among]
-    return pytest.mark.parametrize("name", cases)
-
-
-def real_type(variant):
-    return np.dtype("f8" if variant.element == "float64" else "f4")
-
-
-def tile_keys(variant):
-    return variant.block_keys * (variant.warps if variant.source.startswith("few") else 1)
 
 
 def tiles_of_keys(variant):

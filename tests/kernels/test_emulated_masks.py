@@ -5,10 +5,10 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-from emulated_gpu import emulated_gpu
 from support.cases.dense import assert_close, dense
 from support.cases.emulated_launches import aligned, device_array, launch
-from test_emulated_magnitudes import DIM, KERNELS, ONE_OF_EACH, TOLERANCE, kernels, real_type, tile_keys
+from support.cases.emulated_variants import DIM, KERNELS, ONE_OF_EACH, TOLERANCE, kernels, real_type, tile_keys
+from support.ptx.emulated_gpu import emulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.base import KeyBlock

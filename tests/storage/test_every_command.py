@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from support.cases.input_formats import INPUTS
 from support.cases.storage_files import normal
 from support.command_line import run_command
-from test_contract import INPUTS
 
 import cqsa_arrays as cqsa
 

@@ -14,27 +14,13 @@ import pytest
 import safetensors.numpy
 from hypothesis import given
 from hypothesis import strategies as st
+from support.cases.input_formats import FORMS, save_safetensors
 from support.cases.storage_files import BFLOAT16, layout_shape, normal
 from support.effort import examples
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import LAYOUTS, DiskArray, dataset, describe
 from cqsa_arrays.storage.flat.safetensors import _DTYPES as SAFETENSORS_DTYPES
-
-
-def _save_safetensors(path: Path, array: np.ndarray) -> None:
-    """``array`` between two others. The library writes the widest elements first."""
-    others = {"first": np.arange(5.0), "last": np.arange(3, dtype="u1")}
-    safetensors.numpy.save_file({"x": array, **others}, path, metadata={"by": "a test"})
-
-
-# Writes an array to a file, and how the array is named there.
-FORMS = {
-    "npy": (lambda path, array: np.save(path, array), ""),
-    "safetensors": (_save_safetensors, ":x"),
-    "raw": (lambda path, array: array.tofile(path), ":{shape}:{dtype}"),
-    "raw after a header": (lambda path, array: path.write_bytes(bytes(77) + array.tobytes()), ":{shape}:{dtype}:77"),
-}
 
 
 @pytest.fixture(params=FORMS)
@@ -208,7 +194,7 @@ def test_an_hdf5_file_is_one_whatever_the_name_says(tmp_path) -> None:
 def test_damaged_headers_end_in_an_error_or_in_an_array(form, changes, length, tmp_path_factory) -> None:
     path = tmp_path_factory.getbasetemp() / form
     array = normal((6, 4), BFLOAT16 if length % 2 else "f4")
-    (np.save if form == "x.npy" else _save_safetensors)(path, array)
+    (np.save if form == "x.npy" else save_safetensors)(path, array)
     content = bytearray(path.read_bytes())
     for at, value in changes:
         content[at % len(content)] = value

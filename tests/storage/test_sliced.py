@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import xarray
 import zarr
+from support.cases.input_formats import xarray_of
 from support.cases.storage_files import normal
 from support.command_line import run_command
 
@@ -36,19 +37,6 @@ def _netcdf(array: np.ndarray) -> Path:
     dataset = xarray.Dataset({"x": (DIMS, array)})
     dataset.to_netcdf("x.nc", encoding={"x": {"chunksizes": CHUNKS}})
     return Path("x.nc")
-
-
-def zarr_of(array: np.ndarray) -> zarr.Array:
-    """``array``, of any shape and type, as a Zarr array in chunks of odd lengths."""
-    chunks = tuple(min(length, 7) for length in array.shape[:-1])
-    made = zarr.create_array({}, shape=array.shape, chunks=(*chunks, array.shape[-1]), dtype=array.dtype)
-    made[:] = array
-    return made
-
-
-def xarray_of(array: np.ndarray) -> xarray.DataArray:
-    """``array`` as one of xarray."""
-    return xarray.DataArray(array)
 
 
 LIBRARIES = {
