@@ -1,4 +1,4 @@
-"""The "machine code" of a mock GPU is PTX. tests/kernels checks that the kernels also assemble."""
+"""The "machine code" of a mock GPU is PTX. tests/kernels/cuda checks that the kernels also assemble."""
 
 import re
 

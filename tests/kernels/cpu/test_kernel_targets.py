@@ -200,7 +200,7 @@ def children(cache, tmp_path_factory):
             "NUMBA_CPU_NAME": name,
             "NUMBA_CPU_FEATURES": features,
             "NUMBA_CACHE_DIR": str(cache),
-            "PYTHONPATH": f"{Path(cqsa_arrays.__file__).parents[1]}{os.pathsep}{HERE.parent}",
+            "PYTHONPATH": f"{Path(cqsa_arrays.__file__).parents[1]}{os.pathsep}{HERE.parents[1]}",
         }
         argv = [sys.executable, HERE / "target_child.py", folder, *FOREIGN_DTYPES[processor]]
         return folder, subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
@@ -247,7 +247,7 @@ for mask in tests.MASKS:
 tests.test_hidden_keys_have_no_effect_even_if_they_are_nan("bias", (50, 203))
 assert code.host_tile("float32").name == {family!r}
 """
-    environment = os.environ | {"PYTHONPATH": f"{Path(cqsa_arrays.__file__).parents[1]}{os.pathsep}{HERE.parent}"}
+    environment = os.environ | {"PYTHONPATH": f"{Path(cqsa_arrays.__file__).parents[1]}{os.pathsep}{HERE.parents[1]}"}
     subprocess.run([sys.executable, "-c", program], cwd=HERE, env=environment, check=True)
 
 

@@ -18,7 +18,7 @@ from cqsa_arrays.durable import checkpoint, format1
 from cqsa_arrays.storage import creation
 from cqsa_arrays.system.platforms import host, portable
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 X = np.random.default_rng(0).standard_normal((600, 8), "float32")
 CALLS = {
     "attention": partial(cqsa.attention, X, X, X),
@@ -186,7 +186,8 @@ from llvmlite import binding
 def as_on_apple_silicon():
     raise RuntimeError("failed to get host cpu features.")
 binding.get_host_cpu_features = as_on_apple_silicon
-sys.exit(pytest.main(["--collect-only", "-q", "-n", "0", "-p", "no:cacheprovider", "tests/platforms/test_host.py"]))
+options = ["--collect-only", "-q", "-n", "0", "-p", "no:cacheprovider"]
+sys.exit(pytest.main([*options, "tests/system/platforms/test_host.py"]))
 """
     variables = {name: value for name, value in environment().items() if not name.startswith("NUMBA_CPU")}
     subprocess.run([sys.executable, "-c", script], cwd=ROOT, env=variables, check=True)
