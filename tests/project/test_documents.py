@@ -42,11 +42,15 @@ def run(command: list[str], folder: Path) -> None:
 @pytest.mark.slow
 @pages_with("python", "console")
 def test_code_runs(page: Path, tmp_path: Path) -> None:
-    """First the Python of a page, then its commands, which may use the files that it has written."""
+    """First the Python of a page, then its commands, which may use the files that it has written.
+
+    The CPU stands in for ``--device cuda``, so that the commands run on any machine.
+    """
     if code := blocks(page, "python"):
         run([sys.executable, "-c", code], tmp_path)
     for line in filter(None, blocks(page, "console").splitlines()):
         words = shlex.split(line.removeprefix("$ "), comments=True)
+        words = ["cpu" if word == "cuda" else word for word in words]
         if words[0] == "cqsa":
             run([sys.executable, "-m", "cqsa_arrays", *words[1:]], tmp_path)
         else:
