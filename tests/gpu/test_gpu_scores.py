@@ -6,7 +6,17 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.cases.gpu_cases import DTYPES, TOLERANCE, assert_close, assert_lse_close, by_dtype, host, normal, sized
+from support.cases.gpu_cases import (
+    DTYPES,
+    TOLERANCE,
+    assert_close,
+    assert_lse_close,
+    by_dtype,
+    host,
+    in_eighths,
+    normal,
+    sized,
+)
 from support.effort import examples
 
 import cqsa_arrays as cqsa
@@ -72,7 +82,10 @@ def check(inputs: list[np.ndarray], **call) -> None:
 def test_scores(gpu, dtype, score) -> None:
     for number, dims in in_turn(DIMS, list(SCORES).index(score) + DTYPES.index(dtype)):
         causal = {"causal": True} if number % 2 else {"mask": cqsa.window(sized(300, 60), 20)} if number == 2 else {}
-        check(arrays(dtype, *dims, key_heads=HEADS if number % 3 else 2), **SCORES[score], **causal)
+        q, k, v = arrays(dtype, *dims, key_heads=HEADS if number % 3 else 2)
+        if score == "formula without limit":  # the logarithm of a product near 0 magnifies its rounding error
+            q, k = in_eighths(q), in_eighths(k)
+        check([q, k, v], **SCORES[score], **causal)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -95,6 +108,22 @@ def test_distances(gpu, dtype, score) -> None:
     for number, dims in in_turn(DISTANCE_DIMS, DTYPES.index(dtype), step=3):
         wide = type(score)(score.kind, (score.bandwidth[0] * dims[0] ** 0.5,))
         check(arrays(dtype, *dims, key_heads=HEADS if number % 3 else 1), score=wide, causal=number % 2 == 1)
+
+
+@pytest.mark.mock_ci
+@pytest.mark.parametrize(
+    ("rows", "dim", "score"), [(150, 3, cqsa.gaussian(1.2)), (4, 16, None)], ids=["rows.cu", "few_plain.cu"]
+)
+def test_float32_weights_keep_all_their_bits(gpu, rows, dim, score) -> None:
+    """These kernels scale their weights by 2^-36. Doing so in the exponent gives an error of 5e-7."""
+    import cupy
+
+    q, k, v = arrays(np.dtype("f4"), dim, dim)
+    inputs = q[:, :, :rows], k, v
+    out = cqsa.attention(*map(cupy.asarray, inputs), score=score)
+    expected = cqsa.attention(*[array.astype("f8") for array in inputs], score=score, device="cpu")
+    report = cqsa.compare(out, expected, tolerance=3e-7)
+    assert report.passed, report
 
 
 def test_a_bandwidth_for_each_coordinate_and_points_far_from_the_origin(gpu) -> None:

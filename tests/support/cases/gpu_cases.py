@@ -42,6 +42,11 @@ def normal(*shape: int, dtype: object = "f4", seed: int = 0) -> np.ndarray:
     return np.random.default_rng(seed).standard_normal(shape).astype(dtype)
 
 
+def in_eighths(vectors: np.ndarray) -> np.ndarray:
+    """Round to multiples of 1/8, so that dot products are exact in float32, in any order of their sums."""
+    return (np.round(vectors.astype("f8") * 8) / 8).astype(vectors.dtype)
+
+
 def qkv(batch: int, heads: int, queries: int, dim: int, *, keys=None, value_dim=None, dtype="f4", seed=0):
     keys, value_dim = keys or queries, value_dim or dim
     q, k = normal(batch, heads, queries, dim, dtype=dtype, seed=seed), (batch, heads, keys)

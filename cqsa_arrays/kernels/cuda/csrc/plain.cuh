@@ -15,6 +15,6 @@ constexpr int UNIT = 36;
 __device__ __forceinline__ float power_of(float x, float c) { return exp2_of(x * c); }
 __device__ __forceinline__ double power_of(double x, double c) { return exp(x * c); }
 
-// `power_of` times 2^-UNIT.
-__device__ __forceinline__ float weight_of(float x, float c) { return exp2_of(fmaf(x, c, -UNIT)); }
-__device__ __forceinline__ double weight_of(double x, double c) { return exp(x * c) * 0x1p-36; }
+// `power_of` times 2^-UNIT. Subtracting UNIT from the exponent instead would round five bits off the largest weights.
+__device__ __forceinline__ float weight_of(float x, float c) { return __fmul_rn(power_of(x, c), 0x1p-36f); }
+__device__ __forceinline__ double weight_of(double x, double c) { return power_of(x, c) * 0x1p-36; }
