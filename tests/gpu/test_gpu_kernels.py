@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from support.cases.gpu_cases import BFLOAT16, TOLERANCE, assert_lse_close, sized
+from support.cases.gpu_cases import BFLOAT16, TOLERANCE, assert_lse_close, in_eighths, sized
 from support.cases.kernel_launches import (
     EVERYTHING,
     FAMILIES,
@@ -134,10 +134,15 @@ def test_rows_beside_one_whose_scores_rise(family, dim):
 @pytest.mark.parametrize("step", [12, 300, -20])
 @pytest.mark.mock_ci(cases="(300-64|-20-192)-hopper")
 def test_scores_that_leap_after_many_quiet_tiles(family, dim, step):
-    """A kernel may expect that bases stay. One row's scores step up or down, by more than float32 weights can."""
-    one = case(family, dim, rows=20, heads=1, batch=1, pieces=((0, 1100),), seed=22, scale=dim**-0.5)
+    """A kernel may expect that bases stay. One row's scores step up or down, by more than float32 weights can.
+
+    The scores are exact in float32: rounding one of 300 would alone change its weight by more than the tolerance.
+    """
+    scale = 2.0 ** -round(np.log2(dim) / 2)
+    one = case(family, dim, rows=20, heads=1, batch=1, pieces=((0, 1100),), seed=22, scale=scale)
+    one.q, one.k = in_eighths(one.q), in_eighths(one.k)
     one.q[..., 0], one.k[..., 0] = 0, np.arange(1100) >= 780
-    one.q[:, :, 11, 0] = step * dim**0.5
+    one.q[:, :, 11, 0] = step / scale
     close(family, one, *everything(one), *launch(family, one))
 
 
