@@ -13,6 +13,7 @@ from functools import partial
 from typing import Literal
 
 from ..storage import DiskArray, Layout, Locking, dataset_in, describe, place_of
+from ..storage.flat import only_name
 from ..storage.named import Opener
 from ..storage.parts.patterns import is_pattern, matches
 from ..storage.references import Reference, parse_reference
@@ -67,8 +68,12 @@ class Finder:
     def _search(self, name: str, stored: KnownInput) -> DiskArray:
         """Return the array of the first candidate file that matches ``stored``; else raise the error of the first."""
         if stored.dataset is None:
-            remedy = "Compare with compare instead."
-            raise ArgumentError("path", f"{name} was an array in memory", "inputs in files", remedy)
+            found = f"{self.out}, whose input {name} was an array in memory"
+            remedy = Phrase.of(
+                "In Python, pass the result and repeat the arguments of the call, as in cqsa.verify(result, q, k, v)."
+                " Or save the input to a file, and name it: ", self._how_to_name(name, stored),
+            )  # fmt: skip
+            raise ArgumentError("path", found, "an output whose inputs are in files", remedy)
         first_error: CqsaError | None = None
         since = f"the job of {self.out} was begun" if self.command == "resume" else f"{self.out} was computed"
         for path in filter(os.path.exists, self._candidates(stored)):
@@ -148,7 +153,7 @@ class Finder:
         if stored.parts and os.path.isdir(path) and not is_store(path):
             return self._open_parts(name, path, stored)
         single = replace(stored, virtual=True) if stored.parts else stored  # a virtual data set may join the parts now
-        return self._open(name, path, dataset or stored.dataset or f"/{name}", single)
+        return self._open(name, path, dataset or stored.dataset or only_name(path) or f"/{name}", single)
 
     def _begun_without_decoding(self) -> bool:
         if self.command == "verify":

@@ -53,7 +53,7 @@ def verify(
 
     ``verify("out.h5")``
         Checks the output file of any operation. The file records its inputs and settings, so you do not repeat them.
-        You may also pass the `DiskArray` that the operation returned.
+        The inputs must have been files. You may also pass the `DiskArray` that the operation returned.
     ``verify(result, q, k, v, causal=True)``
         Checks a result of `attention` or `statistics` that is in memory. Repeat the arguments of the original call.
     ``verify(result, cqsa.top_k, q, k, 10)``

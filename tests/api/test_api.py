@@ -564,5 +564,15 @@ def test_verify_finds_what_changed(stored):
 
 def test_verify_says_that_inputs_were_in_memory(stored):
     cqsa.attention(*stored, out="out.h5")
-    with pytest.raises(cqsa.ArgumentError, match=r"q was an array in memory; expected inputs in files\. Compare"):
+    says = r"^path: found out\.h5, whose input q was an array in memory; .* cqsa\.verify\(result, q, k, v\)"
+    with pytest.raises(cqsa.ArgumentError, match=says):
         cqsa.verify("out.h5")
+
+
+def test_verify_takes_npy_files_for_inputs_that_were_in_memory(stored):
+    cqsa.attention(*stored, out="out.h5")
+    for name, array in zip("qkv", stored, strict=True):
+        np.save(f"{name}.npy", array)
+    assert cqsa.verify("out.h5", q="q.npy", k="k.npy", v="v.npy").passed
+    with pytest.raises(cqsa.StorageError, match=r"q: k\.npy is not the input"):
+        cqsa.verify("out.h5", q="k.npy", k="k.npy", v="v.npy")
