@@ -6,6 +6,7 @@ A subcommand with several outcomes returns a key of ``main.EXIT_CODES``. None me
 from __future__ import annotations
 
 import json
+import logging
 import math
 import shutil
 import sys
@@ -49,6 +50,8 @@ from .completion import script
 from .parser import build_parser
 from .process import REASONS
 from .requests import request_of
+
+logger = logging.getLogger("cqsa_arrays")
 
 WATCH_EVERY_S = 3.0
 
@@ -250,6 +253,8 @@ def compare(arguments: Namespace) -> Verdict:
         raise ArgumentError("reference", found, "a data set, or --against cpu", remedy)
     shared = {"seed": arguments.seed, "locking": arguments.locking}
     if arguments.device is not None:
+        if arguments.tolerance is not None:  # not an error, because releases have accepted both options together
+            logger.warning('--against ignores --tolerance; "cqsa verify" checks an output with a tolerance of your own')
         report: Any = compare_with_device(arguments.result, arguments.device, rows=arguments.rows, **shared)
     else:
         report = compare_files(

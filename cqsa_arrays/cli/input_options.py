@@ -66,7 +66,7 @@ OFFSET = option(
 LENGTHS = option(
     Group.MASKS, "--lengths", values.NUMBERS,
     "hide padding: queries see only the first N keys; give one number, one per batch entry such as 512,300, or an"
-    " array as FILE.h5:/PATH", "no padding", dest="keys",
+    " array as FILE.h5:/PATH; the rows of padded queries are still computed", "no padding", dest="keys",
 )  # fmt: skip
 SEGMENTS = option(
     Group.MASKS, "--segments", values.PLACE,

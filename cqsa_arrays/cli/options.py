@@ -80,9 +80,11 @@ _NEW_JOB = (
 _PLAN = (*run.resources(run.DEVICES + run.GPU_MODELS), run.CHECKPOINT, *run.WORKERS, *run.DIVISION)
 
 _UNFINISHED_JOB = (
-    _JOB, run.memory("the budget of the job"), run.device("the device of the job", values.DEVICE.words), run.MAX_TIME,
+    run.device("the device of the job", values.DEVICE.words), run.MAX_TIME,
     *run.MOVED_INPUTS, run.CHECK_INPUTS, run.LOCKING, run.QUIET, run.TRACE, run.JSON,
 )  # fmt: skip
+_RESUME_MEMORY = run.memory("the budget of the job; with --device, half of the RAM or of the GPU's memory")
+_LANE_MEMORY = run.memory("the budget of the job")
 _LANE = option(Group.OWN, "--lane", values.WHOLE, "compute lane N, counted from 0", "the first free lane")
 
 # --tasks and --time are the names of --workers and --max-time in SLURM's terms.
@@ -210,8 +212,8 @@ COMMANDS: dict[str, CommandOptions] = {
     "info": CommandOptions(_INFO),
     "convert": CommandOptions(_CONVERT),
     "status": CommandOptions(_STATUS),
-    "resume": CommandOptions(_UNFINISHED_JOB),
-    "lane": CommandOptions((_LANE, *_UNFINISHED_JOB)),
+    "resume": CommandOptions((_JOB, _RESUME_MEMORY, *_UNFINISHED_JOB)),
+    "lane": CommandOptions((_LANE, _JOB, _LANE_MEMORY, *_UNFINISHED_JOB)),
     "submit": CommandOptions(_SUBMIT),
     **{name: _operation(command) for name, command in OPERATIONS.items()},
     "demo": CommandOptions(_DEMO),

@@ -15,7 +15,7 @@ GPU_MODELS = tuple(f"cuda:{key}" for key in MODELS)
 
 def memory(default_text: str, **settings: object) -> Option:
     """Return the option --memory."""
-    text = "memory budget on the device that computes, such as 512MiB or 4G"
+    text = "limit for the buffers on the device that computes, such as 512MiB or 4G; Python itself needs more"
     return option(Group.RESOURCES, "--memory", values.SIZE, text, default_text, **settings)
 
 
@@ -31,7 +31,7 @@ def resources(devices: tuple[str, ...] = DEVICES) -> tuple[Option, ...]:
         memory("half of the RAM, or half of the GPU's memory"),
         device("auto, which uses a GPU if there is one and the job is large enough", devices, default="auto"),
         option(
-            Group.RESOURCES, "--host-memory", values.SIZE, "budget for RAM while a GPU computes, such as 8G",
+            Group.RESOURCES, "--host-memory", values.SIZE, "limit for buffers in RAM while a GPU computes, such as 8G",
             "half of the RAM",
         ),
         option(

@@ -102,7 +102,8 @@ cqsa plan qkv.h5 --json > plan.json""",
         "check an output file against a float64 reference",
         """\
 Recompute a sample of the rows of OUT.h5 in float64, and compare them with the stored rows. The output file records its
-inputs and options, so you need not repeat them. The inputs must be unchanged.
+options and the names of its input files, so you need not repeat them. The input files must still exist, unchanged. The
+output passes if every error is small enough to be rounding. Rows are named by their position (batch, head, token).
 
 The exit code is 1 if an error exceeds its tolerance. It is 4 if no error was found but some rows are undetermined:
 their scores are so large that rounding alone can change the result by more than 1 percent.""",
@@ -122,7 +123,7 @@ Compare every result in two output files of the same operation, or compare two a
 is 1 if a difference is too large.
 
 With --against, recompute some rows of A.h5 on the given device, and check both the stored and the new rows against
-float64. --tolerance does not apply to this form.""",
+float64. This form needs the input files of A.h5. It always applies the default tolerances, and ignores --tolerance.""",
         """\
 cqsa compare gpu.h5 cpu.h5
 cqsa compare gpu.h5:/out cpu.h5:/out --tolerance 1e-5
@@ -145,8 +146,8 @@ cqsa make packed.h5 --tokens 10k --chunk-tokens 256 --compression gzip""",
         "list the arrays in a file, and how they would be read",
         """\
 List the arrays in a file with their shapes, dtypes and external links, and show whether each array can be
-memory-mapped. Arrays that cannot be mapped, such as compressed arrays, are read several times more slowly; "cqsa
-convert" makes a copy that can be mapped.""",
+memory-mapped. Arrays that cannot be mapped, such as compressed arrays, are read several times more slowly than
+mapped ones; "cqsa convert" makes a copy that can be mapped.""",
         """\
 cqsa info qkv.h5
 cqsa info 'part-*.h5'
@@ -188,7 +189,7 @@ inputs must be unchanged. If they have moved, give their new locations with --q,
 files, give their directory or a pattern.
 
 --device moves the job to another device. The job then gets the default memory budget of that device, unless you also
-pass --memory.""",
+pass --memory. This holds even if you name the device that the job is already on.""",
         """\
 cqsa resume out.h5
 cqsa resume out.h5 --max-time 8h
@@ -205,7 +206,8 @@ N" creates N of them. Any number of processes may run this command at the same t
 directory. After the last lane, the processes that are still running complete the output file.
 
 --device selects another GPU of the same kind as the job's GPU, or the CPU for lanes reserved with --cpu-lanes. The exit
-code is 5 if no lane is free, because the job is finished or other processes are computing the remaining lanes.""",
+code is 5 if no lane is free, because the job is finished or other processes are computing the remaining lanes. If the
+operation makes several passes over the data, the command waits for a lane of the next pass instead.""",
         """\
 cqsa attend qkv.h5 -o shared.h5 --memory 4G --lanes 8 --prepare
 cqsa lane shared.h5
@@ -259,7 +261,8 @@ cqsa doctor --check""",
         "time several plans, and keep the fastest for later jobs",
         """\
 Run "cqsa attend" with the given options several times, each time with a different plan. Later jobs with the same
-shapes, dtypes, mask, device and memory budget use the fastest plan, which may round differently.
+shapes, dtypes, mask, device and memory budget use the fastest plan, whose result may differ from an untuned
+job's by rounding.
 
 Tuning takes several times as long as the job itself. The results are written to the directory of the output file, and
 then deleted.""",

@@ -214,6 +214,27 @@ def test_compare_tells_equal_from_different(command):
     assert command("compare out.h5:/out in.h5:/q --tolerance 9").code == 0
 
 
+def test_compare_against_a_device_says_that_it_ignores_the_tolerance(command):
+    plain = command("compare out.h5 --against cpu")
+    strict = command("compare out.h5 --against cpu --tolerance 1e-12")
+    assert (plain.code, plain.err) == (0, "")
+    assert (strict.code, strict.out) == (0, plain.out)
+    assert "--against ignores --tolerance" in strict.err
+
+
+@pytest.mark.parametrize(
+    ("options", "budget"), [("", "8MiB"), ("--device cpu", None), ("--device cpu --memory 16MiB", "16MiB")]
+)
+def test_resume_keeps_the_budget_unless_a_device_is_named(command, tmp_path, options, budget):
+    """A budget of None is the default of the device."""
+    memory = "" if budget is None else f"--memory {budget}"
+    expected = json.loads(command(f"plan in.h5 --device cpu {memory} --json").out)["budget"]
+    out = tmp_path / "job.h5"
+    assert command(f"attend in.h5 -o {out} --device cpu --memory 8MiB --prepare").code == 0
+    resumed = json.loads(command(f"resume {out} {options} --json").out)["plan"]["budget"]
+    assert resumed["memory_bytes"] == expected["memory_bytes"]
+
+
 def test_info_lists_the_data_sets(command):
     text = command("info out.h5")
     assert (text.code, text.err) == (0, "")

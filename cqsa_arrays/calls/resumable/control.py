@@ -90,7 +90,8 @@ def resume(
         A different device to continue on, such as "cpu" or "cuda". The remaining work is then rounded as on that
         device, so the last bits of the result can change.
     memory : int or str, optional
-        A different memory budget, in bytes or as text such as "4GiB".
+        A different memory budget, in bytes or as text such as "4GiB". By default the job keeps its budget. If you pass
+        ``device``, it gets the default budget of that device instead.
     max_time : float or str, optional
         A time limit, in seconds or as text such as "8h". At the limit, the job saves its progress and raises
         JobStopped. ``max_time_s`` is accepted as an alias.
