@@ -328,7 +328,8 @@ def _select(
     if ratio > max_slowdown:
         slower = f"{ratio - 1:.0%} slower" if ratio < 2 else f"{ratio:.3g} times as slow"
         return _Selection(rectangular, f"cqs is estimated to be {slower}", quotes_times=True)
-    return _Selection(cqs, f"the default; the other would save less than {100 * (max_slowdown - 1):.0f} %")
+    saving = f"less than {100 * (max_slowdown - 1):.0f} % of the time"
+    return _Selection(cqs, f"the default; the rectangular cover would save {saving}")
 
 
 def _budget_error(problem: Problem, budget: Budget, machine: Machine, cover: str, chunks: int | None) -> BudgetError:

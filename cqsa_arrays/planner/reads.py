@@ -51,7 +51,7 @@ def read_methods(problem: Problem, chosen: Candidate, asked: str, *, gpu: bool) 
         if operand.map_obstacle:
             return ReadMethod(False, operand.map_obstacle)
         if share > MAX_MAPPING_SHARE:
-            return ReadMethod(False, f"bound by reading: a map would add about {share:.0%} to the time")
+            return ReadMethod(False, f"a memory map would make the job about {share:.0%} slower")
         return ReadMethod(True, f"the default on a local disk; windows of {format_bytes(operand.window_bytes)}")
 
     return {name: method(operand) for name, operand in files.items()}

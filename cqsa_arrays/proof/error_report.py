@@ -132,16 +132,16 @@ class ErrorReport(Report):
 
     @property
     def undetermined_lines(self) -> list[str]:
-        """A line about the rows that are not determined, if there are any."""
+        """A line about the undetermined rows, if there are any."""
         if not self.undetermined:
             return []
         if self.arithmetic is None:  # indices of top_k
             return [
-                f"  not determined: {self.undetermined} of {self.rows} rows differ in near ties or in small scores;"
+                f"  undetermined: {self.undetermined} of {self.rows} rows differ in near ties or in small scores;"
                 " verify tells a near tie from a wrong index"
             ]
         return [
-            f"  not determined by {self.arithmetic}: {self.undetermined} of {self.rows} rows; their scores are so"
+            f"  undetermined in {self.arithmetic}: {self.undetermined} of {self.rows} rows; their scores are so"
             f" large that rounding them may change the result by over {100 * UNDETERMINED:g} % in any kernel,"
             " or their numbers leave the range of that type"
         ]

@@ -42,7 +42,7 @@ UNDETERMINED = 1e-2
 
 Verdict: TypeAlias = Literal["passed", "undetermined", "failed"]
 
-HEADINGS: dict[Verdict, str] = {"passed": "PASSED", "undetermined": "NOT DETERMINED", "failed": "FAILED"}
+HEADINGS: dict[Verdict, str] = {"passed": "PASSED", "undetermined": "UNDETERMINED", "failed": "FAILED"}
 
 
 def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:

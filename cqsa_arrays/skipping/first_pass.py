@@ -72,7 +72,7 @@ def require_bounds(attention: Attention) -> None:
     """Raise NoSkipping unless the scores can be bounded by the distance of points or of tokens."""
     score = attention.score
     if not falls_with_distance(attention):
-        raise NoSkipping("products without a bias by distance, such as ALiBi, can be large for any key")
+        raise NoSkipping("any key can have a large dot product, and there is no bias such as ALiBi")
     if isinstance(score, DotProduct) and score.formula is not None:
         raise NoSkipping("a function of products, or a scale for each head, has no bound")
     if isinstance(score, Distance) and attention.bias is not None:

@@ -69,7 +69,7 @@ def entry_point(function: Any, signature: Any, what: str) -> Callable[..., Any]:
     set to compile nothing.
     """
     if not is_jitted(function):
-        remedy = f"The {what} runs only as compiled code: unset the variable."
+        remedy = f"Unset the variable, because Numba must compile the {what}."
         raise ArgumentError("NUMBA_DISABLE_JIT", "1", "0 or unset", remedy)
     return in_compiler_thread(lambda: _load(function, signature, what))
 

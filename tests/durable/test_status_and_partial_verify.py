@@ -54,7 +54,7 @@ def test_a_dead_job_is_verified_as_far_as_it_is(here, case, commits) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float16", "float32"])
 def test_large_scores_and_rows_that_are_not_determined(here, monkeypatch, dtype) -> None:
-    """What verify allows for large scores, verify --partial allows; rows that are not determined are no pass here."""
+    """What verify allows for large scores, verify --partial allows; undetermined rows are no pass here."""
     case = CASES[0]
     make(replace(case, spec=replace(case.spec, dtype=dtype, scale=16.0)))
     assert run(command(case), KilledAtCommit(6)) == -signal.SIGKILL
@@ -73,7 +73,7 @@ def test_large_scores_and_rows_that_are_not_determined(here, monkeypatch, dtype)
     assert (report.verdict, report.passed) == ("undetermined", False)
     assert json.loads(report.to_json())["verdict"] == "undetermined"
     assert run(["verify", "out.h5", "--partial"]) == 4
-    assert "not determined by float32" in log()
+    assert "undetermined in float32" in log()
 
 
 def test_a_wrong_state_fails(here, monkeypatch) -> None:

@@ -267,7 +267,7 @@ def test_any_head_with_distant_points_lets_a_call_skip(monkeypatch):
 @pytest.mark.parametrize(
     ("keywords", "reason"),
     [
-        ({}, "products without a bias"),
+        ({}, "any key can have a large dot product"),
         ({"bias": cqsa.alibi([1e-6])}, "falls too slowly"),
         ({"score": lambda product: product, "bias": cqsa.alibi([1.0])}, "function of products"),
         ({"score": lambda squared_distance, key: key - squared_distance}, "index has no bound"),

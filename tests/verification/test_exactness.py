@@ -272,7 +272,7 @@ def test_the_log_sum_exp_of_cancelling_products() -> None:
     assert report.lse.index == (0, 0, 7)
 
 
-# ---- rows that are not determined
+# ---- undetermined rows
 
 
 def hopeless(rng):
@@ -293,8 +293,8 @@ def test_rows_that_are_not_determined_are_no_pass_and_no_failure() -> None:
     report = compare_rows(out, lse, exact, "float32")
     assert (report.verdict, report.passed, report.undetermined) == ("undetermined", False, ROWS // 4)
     assert report.frobenius == report.worst_row.error == report.worst_element.error == 0
-    assert str(report).startswith("NOT DETERMINED: ")
-    assert "not determined by float32: 25 of 100 rows" in str(report)
+    assert str(report).startswith("UNDETERMINED: ")
+    assert "undetermined in float32: 25 of 100 rows" in str(report)
     fields = json.loads(report.to_json())
     assert (fields["passed"], fields["verdict"], fields["undetermined"]) == (False, "undetermined", 25)
     out[0, 0, 5] *= 1.01
@@ -401,12 +401,12 @@ def test_the_commands_say_what_is_not_determined(files, capsys) -> None:
     assert main(["attend", "in.h5", "-o", "out.h5", "--device", "cpu", "--quiet", "--overwrite"]) == 0
     capsys.readouterr()
     assert main(["verify", "out.h5", "--rows", "all"]) == 4
-    assert "\n  not determined by float32: 100 of 300 rows" in capsys.readouterr().out
+    assert "\n  undetermined in float32: 100 of 300 rows" in capsys.readouterr().out
     assert main(["verify", "out.h5", "--rows", "all", "--json"]) == 4
     found = json.loads(capsys.readouterr().out)
     assert (found["passed"], found["verdict"], found["undetermined"]) == (False, "undetermined", 100)
     assert main(["compare", "out.h5", "--against", "cpu", "--rows", "150"]) == 4
-    assert "not determined by float32: 100 of 300 rows" in capsys.readouterr().out
+    assert "undetermined in float32: 100 of 300 rows" in capsys.readouterr().out
     assert not compare_with_device("out.h5", "cpu").passed
     scale_row(1, 1.01, "float32")
     assert main(["verify", "out.h5", "--rows", "all"]) == 1

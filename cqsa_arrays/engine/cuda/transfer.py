@@ -143,7 +143,7 @@ def open_transfers() -> Transfers:
     from . import native
 
     functions = [*_driver(native.DRIVER_FUNCTIONS), *host.copy_loop_functions()]
-    loops = (entry_point(loop, signature, "copies between host and GPU") for loop, signature in native.LOOPS)
+    loops = (entry_point(loop, signature, "copy loops for the GPU") for loop, signature in native.LOOPS)
     return Transfers(np.array(functions, np.int64), *loops)
 
 

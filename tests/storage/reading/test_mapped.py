@@ -151,7 +151,8 @@ def test_the_plan_says_how_inputs_are_read_and_why(monkeypatch):
     unwritten(100_000)
     assert "in.h5:/k, contiguous, memory-mapped (the default on a local disk; windows of 512 KiB)" in str(methods())
     assert json.loads(methods().to_json())["reads"]["q"]["mapped"] is True
-    assert "positioned reads (bound by reading: a map would add about" in str(methods(mask=cqsa.window(127, 0)))
+    narrow = str(methods(mask=cqsa.window(127, 0)))
+    assert "positioned reads (a memory map would make the job about" in narrow
     assert "positioned reads (asked for)" in str(methods(reads="positioned"))
     monkeypatch.setattr(host, "suits_maps", lambda descriptor: False)
     assert "positioned reads (on a network or unknown file system)" in str(methods())
