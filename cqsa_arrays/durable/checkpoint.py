@@ -29,10 +29,19 @@ class LaneCheckpoint:
 
     The computing thread waits only until the states are written to the page cache. Another thread syncs and commits
     them while the computation continues. ``close`` waits for a pending commit. ``check`` raises an error if an input
-    has changed, or the job was finished, moved or removed.
+    has changed, or the job was finished, moved or removed. Slow saves lengthen the interval, unless it is fixed.
     """
 
-    def __init__(self, plan: Plan, attempt: Attempt, output: OutputFile, check: Callable[[], None], stop: Stop) -> None:
+    def __init__(
+        self,
+        plan: Plan,
+        attempt: Attempt,
+        output: OutputFile,
+        check: Callable[[], None],
+        stop: Stop,
+        *,
+        has_fixed_interval: bool,
+    ) -> None:
         self._plan = plan
         self._attempt = attempt
         self._output = output
@@ -43,6 +52,7 @@ class LaneCheckpoint:
         self._end = Schedule.of(plan).end
         self._planned_interval_s = plan.durability.interval_s if plan.durability else 0.0
         self._interval_s = self._planned_interval_s
+        self._has_fixed_interval = has_fixed_interval
         # When this run began, last saved its states, and last left ``reached``.
         self._begun_at = self._saved_at = self._reached_at = time.perf_counter()
         self._pairs = attempt.record.last.pairs
@@ -98,7 +108,7 @@ class LaneCheckpoint:
         self._pending = self._pool.submit(self._commit, record, written, time.perf_counter() - began)
         self._saved_at = time.perf_counter()
         # On a slow disk, lengthen the interval: the computing thread waits for at most MAX_COMMIT_SHARE of the time.
-        if self._planned_interval_s:
+        if not self._has_fixed_interval:
             self._interval_s = max(self._planned_interval_s, (self._saved_at - began) / MAX_COMMIT_SHARE)
 
     def _wait(self) -> None:

@@ -154,7 +154,9 @@ def _run_attempt(opened: OpenJob, attempt: Attempt, progress: Progress) -> RunRe
         if os.path.exists(claim_path(opened.paths.directory, f"lane-{resumed_from.lane}", attempt.claim + 1)):
             raise ClaimLost
 
-    checkpoint = LaneCheckpoint(plan, attempt, opened.output, check_before_commit, opened.stop)
+    checkpoint = LaneCheckpoint(
+        plan, attempt, opened.output, check_before_commit, opened.stop, has_fixed_interval=setup.has_fixed_interval
+    )
     with closing(checkpoint), closing(opened.results(attempt.journal)) as results:
         try:
             report = run(plan, setup.inputs, results, progress, checkpoint, resumed_from.lane)

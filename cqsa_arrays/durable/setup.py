@@ -79,6 +79,8 @@ class Setup:
         The part of the job that this process computes.
     call
         The call of several passes, if the job is one of them.
+    has_fixed_interval
+        Whether the caller has chosen the interval between commits.
     """
 
     out: str
@@ -98,6 +100,7 @@ class Setup:
     lanes: int = 1
     share: Share = Share()
     call: PassesRecord | None = None
+    has_fixed_interval: bool = False
 
     @property
     def name(self) -> str:

@@ -235,7 +235,6 @@ def test_a_commit_that_nobody_knows_of_leaves_the_slots_alone(here, case) -> Non
     def reported() -> None:
         serialize_commits()
         checkpoint.time = SimpleNamespace(perf_counter=count(0.0).__next__, time=time.time)
-        checkpoint.MAX_COMMIT_SHARE = 1e9  # as often as there is time
         usual, calls = Attempt.commit, []
 
         def commit(self, record, **named):

@@ -176,6 +176,7 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
         progress=progress,
         lanes=options.lanes,
         call=call,
+        has_fixed_interval=options.checkpoint is not None,
     )
 
 

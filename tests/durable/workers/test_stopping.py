@@ -20,6 +20,7 @@ from cqsa_arrays import Options
 from cqsa_arrays.durable import Stop, checkpoint, stopped_by
 from cqsa_arrays.durable import stop as stopping
 from cqsa_arrays.engine import OutputResults
+from cqsa_arrays.engine.host import HostResident
 from cqsa_arrays.operations.attention.cpu import HostAttention
 from cqsa_arrays.storage import RawFile
 from cqsa_arrays.system.platforms import host
@@ -300,3 +301,34 @@ def test_repeated_signals_cut_neither_the_last_commit_nor_its_message_short(here
     assert "terminated; committed work is kept" in log()
     found = cqsa.status("out.h5")
     assert 0 < found.done_pairs < found.pairs
+
+
+@pytest.mark.parametrize(("interval", "is_lengthened"), [(2.0, False), (None, True)], ids=["given", "default"])
+def test_slow_saves_lengthen_only_the_default_interval(here, monkeypatch, interval, is_lengthened) -> None:
+    """Parts and saves take a second each by the clock, so an interval of 2 s gives a commit every 3 s."""
+    clock = Clock()
+    monkeypatch.setattr(checkpoint, "time", clock)
+    usual_done = checkpoint.LaneCheckpoint.done
+    usual_save = checkpoint.LaneCheckpoint._save
+    usual_save_states = HostResident.save
+    saves = []
+
+    def done(self, work) -> None:
+        usual_done(self, work)
+        clock.now += 1.0
+
+    def save_states(self) -> None:
+        usual_save_states(self)
+        clock.now += 1.0
+
+    def save(self, *arguments) -> None:
+        usual_save(self, *arguments)
+        self._wait()  # a pending commit would delay the next one
+        saves.append(clock.now)
+
+    monkeypatch.setattr(checkpoint.LaneCheckpoint, "done", done)
+    monkeypatch.setattr(checkpoint.LaneCheckpoint, "_save", save)
+    monkeypatch.setattr(HostResident, "save", save_states)
+    q = np.ones((1, 700, 8), "float32")
+    cqsa.attention(q, q, q, out="out.h5", device="cpu", options=Options(chunks=7, durable=True, checkpoint=interval))
+    assert (np.diff(saves).max() > 3) == is_lengthened
