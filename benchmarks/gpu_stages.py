@@ -71,6 +71,8 @@ def sanitizer_steps(tool: str) -> list[Step]:
         f"compute-sanitizer --tool {tool} --error-exitcode 3 --kernel-name kns=attend --report-api-errors no"
         " --print-limit 3"
     )
+    if tool == "racecheck":  # it is slow, and a race lies within one thread block
+        sanitizer = f"env FEW_THREAD_BLOCKS=1 {sanitizer}"
     return [
         Step(
             f"{tool}-{name}", f"-m pytest -n 0 -q -x -p no:cacheprovider {gpu_files(files)} -k '{cases}'",

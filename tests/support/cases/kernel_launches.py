@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 from dataclasses import dataclass
 
 import numpy as np
@@ -46,7 +47,9 @@ FAMILIES = {
 by_family = pytest.mark.parametrize("family", FAMILIES)
 # First token and number of tokens of each piece: gaps, a single key, less and more than a tile.
 PIECES = ((0, 130), (200, 1), (300, 77), (1000, 311), (1311, 64))
-BATCH, HEADS = sized((2, 3), (1, 2))
+# Set for racecheck: the same kernels, keys, and whole and partial tiles, in fewer thread blocks.
+FEW_THREAD_BLOCKS = "FEW_THREAD_BLOCKS" in os.environ
+BATCH, HEADS = (1, 2) if FEW_THREAD_BLOCKS else sized((2, 3), (1, 2))
 
 
 @dataclass
@@ -87,6 +90,8 @@ def has_small_tiles(family: str) -> bool:
 def case(
     family: str, dim=64, value_dim=None, rows=None, heads=HEADS, batch=BATCH, pieces=PIECES, seed=0, **more
 ) -> Case:
+    if rows is None and FEW_THREAD_BLOCKS:
+        rows = 85 if has_small_tiles(family) else 200
     rows = rows or sized(200, 20 if has_small_tiles(family) else 70)
     dtype = FAMILIES[family][0]
     dtype = BFLOAT16 if dtype == "bfloat16" else np.dtype(dtype)
