@@ -8,7 +8,8 @@ A step that fails does not stop the others; --retry runs it again.
 
 The folder has the log and the results of every step, and run.json has their outcomes with commit, GPU and driver. To
 publish a result, copy its file to benchmarks/results. Nothing else may use the GPUs. --directory needs 37 GiB, and up
-to 324 GiB for the stage "many".
+to 324 GiB for the stage "many". If the disk is slow, give the stages "dense" and "billion" a folder in RAM, such as
+/dev/shm; their results then say so.
 """
 
 from __future__ import annotations

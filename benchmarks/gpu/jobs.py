@@ -5,7 +5,8 @@
 dense: one causal head of 2^24 tokens, D = 64, float16, in 1 GiB of GPU memory. It is killed after a commit and
 resumed, then runs unbroken, and both outputs must have the same bytes. The baseline is the kernel on resident arrays.
 billion: 2^30 tokens, D = 8, float16, with q = k = v: a window of 128, and 16 queries against all keys, on the GPU and
-on all cores. DIR needs 37 GiB. Inputs are in the page cache if RAM allows it.
+on all cores. DIR needs 37 GiB. Inputs are in the page cache if RAM allows it. The result names the file system of DIR,
+which may be in RAM, such as /dev/shm.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ import cqsa_arrays as cqsa
 from benchmarks.cpu.billion import has_committed, run
 from benchmarks.report import ROOT, machine, store, table
 from cqsa_arrays.system.devices import describe_gpu
+from cqsa_arrays.system.platforms import host
 
 GPU = "--device cuda:0 --memory 1GiB"
 # A shorter job is only a trial. It needs more chunks and commits than it would get, or it could not be killed.
@@ -47,16 +49,16 @@ def dense(tokens: int) -> Iterator[dict[str, object]]:
     run(f"attend tiny.h5 -o warm.h5 {job}")  # compiles
     run(f"make qkv.h5 --tokens {tokens} {shape}")
     interval = "0s" if is_trial else "10s"
-    # The first commit counts: saving the states takes long, so the job may end before a second one.
+    # The first commit counts: on a slow disk, the job may end before a second one has been synced.
     has_begun = partial(has_committed, "killed.h5", share=0.01)
     yield run(f"attend qkv.h5 -o killed.h5 {job} --checkpoint {interval}", has_begun)
     yield run("resume killed.h5")
     yield run("verify killed.h5")
-    yield resident("qkv.h5")
     yield run(f"attend qkv.h5 -o out.h5 {job}")
     with h5py.File("out.h5") as unbroken, h5py.File("killed.h5") as resumed:
         if any(unbroken[name][...].tobytes() != resumed[name][...].tobytes() for name in ("out", "lse")):
             raise SystemExit("the resumed job has other bits than the unbroken one")
+    yield resident("qkv.h5")  # last, so that a run that is cut off loses no check
 
 
 def billion(tokens: int) -> Iterator[dict[str, object]]:
@@ -85,6 +87,7 @@ def main() -> None:
     for name in arguments.only:
         rows, tokens = jobs[name][0], arguments.tokens or jobs[name][1]
         origin = {"machine": machine(), "gpu": describe_gpu(0).model, "tokens": tokens}
+        origin["file_system"] = host.file_system(arguments.directory)
         with tempfile.TemporaryDirectory(dir=arguments.directory) as folder:
             os.chdir(folder)
             path = f"{arguments.results}/gpu_{name}.json"

@@ -64,7 +64,8 @@ def origin(result: str) -> str:
         return f"{OLDER} Older version, on {hardware(result)}"
     if is_like_reference(result):
         return "Measured with"
-    return f"Commit {load(result)['commit']}, on {hardware(result)}"
+    place = ", with all files in RAM" if load(result).get("file_system") == "tmpfs" else ""
+    return f"Commit {load(result)['commit']}, on {hardware(result)}{place}"
 
 
 def caption(*results: str) -> str:
