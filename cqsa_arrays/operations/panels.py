@@ -1,4 +1,4 @@
-"""Turns a part into launches of compiled code, for all kernels that are built on ``kernels/cpu/panels.py``."""
+"""Turns a part into launches of compiled code, for all kernels that are built on ``kernels/cpu/codegen/panels.py``."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from itertools import product
 import numpy as np
 
 from ..kernels.base import KeyBlock
+from ..kernels.cpu.codegen.scores import Variant, variant_of
 from ..kernels.cpu.descriptor import Descriptor
 from ..kernels.cpu.driver import Done
-from ..kernels.cpu.scores import Variant, variant_of
 from ..kernels.selection import HOST_TILE_ROWS, computed_tiles
 from ..planner import Problem
 from ..planner.kernel import Block, Part

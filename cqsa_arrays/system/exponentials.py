@@ -1,7 +1,7 @@
 """Exponentials and logarithms in float64 with the same bits on every processor and system, unlike those of C libraries.
 
 They use only sums, products and quotients, each rounded separately as IEEE 754 requires. ``exp_of_rest`` and
-``log_of_ratio`` serve both arrays and compiled code (``kernels.cpu.wide``), so these give the same bits, too.
+``log_of_ratio`` serve both arrays and compiled code (``kernels.cpu.codegen.wide``), so these give the same bits, too.
 
 Source: the reductions of fdlibm, e_exp.c and e_log.c (Sun Microsystems, 1993), with plain Taylor series.
 """

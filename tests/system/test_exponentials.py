@@ -7,9 +7,9 @@ import ctypes
 import numpy as np
 import pytest
 
-from cqsa_arrays.kernels.cpu import wide
 from cqsa_arrays.kernels.cpu.code import address_of, host_tile
-from cqsa_arrays.kernels.cpu.emitter import Emitter
+from cqsa_arrays.kernels.cpu.codegen import wide
+from cqsa_arrays.kernels.cpu.codegen.emitter import Emitter
 from cqsa_arrays.system import exponentials
 from cqsa_arrays.system.ir_builder import Value
 

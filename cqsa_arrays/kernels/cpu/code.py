@@ -14,7 +14,7 @@ from ...system.forks import once
 from ...system.ir_builder import I64, POINTER, VOID, Value
 from ...system.llvm_target import target
 from ...system.machine_code import code_file, load_function
-from .emitter import Emitter
+from .codegen.emitter import Emitter
 from .tiles import Tile, instruction_set, tile_for
 
 
@@ -38,15 +38,21 @@ def module_of(body: Callable[..., Any], tile: Tile, *constants: Hashable) -> ir.
     return e.module
 
 
+def source_folders() -> list[Path]:
+    """Return the folders on whose sources every CPU kernel depends."""
+    drivers = Path(__file__).parent
+    return [drivers, drivers / "codegen"]
+
+
 @once
 def address_of(body: Callable[..., Any], dtype: str, *constants: Hashable) -> int:
     """Compile the function that ``body`` emits, or load it from disk, and return its address.
 
-    ``constants`` are told apart by their ``repr``. The cache depends on the sources in this folder and in the folder of
+    ``constants`` are told apart by their ``repr``. The cache depends on the ``source_folders`` and on the folder of
     ``body``. Raises MemoryError or KernelError.
     """
     tile = host_tile(dtype)
-    file = code_file(body, (tile, constants), folders=[Path(__file__).parent])
+    file = code_file(body, (tile, constants), folders=source_folders())
     try:
         return load_function(lambda: module_of(body, tile, *constants), body.__name__, file)
     except MemoryError:

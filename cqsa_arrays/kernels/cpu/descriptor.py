@@ -17,9 +17,9 @@ from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
 from .addresses import NO_ARRAY, array_fields, bytes_address, strided
 from .code import address_of
-from .formula import program_of
-from .records import Keys, Layer
-from .scores import score_block, variant_of
+from .codegen.formula import program_of
+from .codegen.records import Keys, Layer
+from .codegen.scores import score_block, variant_of
 
 DTYPE_NAMES = {np.dtype(name): name for name in ("float32", "float64")}
 _PIECE = struct.Struct("5q")

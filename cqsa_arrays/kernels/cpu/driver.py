@@ -10,14 +10,14 @@ import numpy as np
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
 from .addresses import state_fields
-from .attend import attend_panels
 from .code import address_of, host_tile
+from .codegen.attend import attend_panels
+from .codegen.panels import LAYER_BYTES
+from .codegen.records import AttentionCall
+from .codegen.rows import attend_rows
 from .descriptor import Descriptor
 from .join import join
-from .panels import LAYER_BYTES
 from .reader import NO_STREAM, KeyStream
-from .records import AttentionCall
-from .rows import attend_rows
 from .thread_pool import run_items
 from .tiles import PROBLEM_KEYS_PER_SEGMENT, SHARING_PANELS, scratch_panels, segment_keys
 

@@ -8,13 +8,13 @@ from ...scoring.block_statistics import BlockStatistics
 from ...system.ir_builder import Field, Record
 from .addresses import NO_ARRAY, strided
 from .code import address_of
+from .codegen.emitter import Emitter
+from .codegen.records import Strided
+from .codegen.totals import log_sum_exp
+from .codegen.transpose_ir import gather, scatter
+from .codegen.work_queue import Work
 from .descriptor import DTYPE_NAMES
-from .emitter import Emitter
-from .records import Strided
 from .thread_pool import run_items
-from .totals import log_sum_exp
-from .transpose_ir import gather, scatter
-from .work_queue import Work
 
 ITEM_ROWS = 2048
 # Reading, dividing and writing a number takes as long as this many operations of a product.

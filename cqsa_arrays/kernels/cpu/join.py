@@ -6,17 +6,17 @@ import numpy as np
 
 from ...scoring.block_statistics import BlockStatistics
 from ...system.ir_builder import F64, Value
-from . import wide
 from .addresses import state_fields
 from .code import address_of, host_tile
+from .codegen import wide
+from .codegen.emitter import Emitter
+from .codegen.records import Item, JoinCall, Strided
+from .codegen.totals import merge_weights, merged_acc
+from .codegen.transpose_ir import gather, scatter
+from .codegen.work_queue import Work
 from .descriptor import DTYPE_NAMES
-from .emitter import Emitter
 from .finalize import ELEMENT_FLOPS
-from .records import Item, JoinCall, Strided
 from .thread_pool import run_items
-from .totals import merge_weights, merged_acc
-from .transpose_ir import gather, scatter
-from .work_queue import Work
 
 
 def load(dtype: str) -> int:

@@ -17,10 +17,10 @@ from ...system.ir_builder import I8, I64, POINTER, Builder, Field, Record, Value
 from ...system.platforms.compiled_calls import calls
 from ..base import StoredBlock
 from .code import address_of
-from .emitter import Emitter
+from .codegen.emitter import Emitter
+from .codegen.work_queue import Work
 from .thread_pool import load_queue, run_items
 from .tiles import BLOCK_KEYS
-from .work_queue import Work
 
 # Stored bytes of a work item. They fit in the memory that plans count for each thread.
 ITEM_BYTES = 128 << 10

@@ -23,10 +23,11 @@ from ...system.errors import KernelError
 from ...system.forks import once
 from ...system.machine_code import code_file
 from ..base import KeyBlock
+from .code import source_folders
+from .codegen.scores import Variant
 from .descriptor import Descriptor
 from .driver import compute
 from .processor import processor_name
-from .scores import Variant
 from .symmetric import SymmetricKernel
 from .tiles import CAPPED, DISTANCES, SEGMENT_DIM, SPAN_KEYS, SQUARES, SYMMETRIC_TILE_TOKENS, symmetric_sizes
 
@@ -60,7 +61,8 @@ def require_sound_symmetry(dtype: str, score: Distance, value_dim: int) -> None:
 @once
 def failure_of(error_of: Callable[..., float], dtype: str, *features: object) -> str:
     """Run the probe ``error_of(dtype, *features)`` unless it has passed before. Return why it fails, or ""."""
-    pass_file = replace(code_file(error_of, (dtype, features, processor_name())), variable="")
+    file = code_file(error_of, (dtype, features, processor_name()), folders=source_folders())
+    pass_file = replace(file, variable="")
     if pass_file.load() is not None:
         return ""
     try:

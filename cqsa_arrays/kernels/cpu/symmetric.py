@@ -14,10 +14,10 @@ from ...scoring.scores.score import Distance, Score
 from ..base import KeyBlock
 from .addresses import state_fields
 from .code import address_of
+from .codegen.symmetric_ir import SymmetricCall, sum_tiles, write_rows
 from .descriptor import Descriptor
 from .driver import EXP_FLOPS
 from .reader import NO_STREAM
-from .symmetric_ir import SymmetricCall, sum_tiles, write_rows
 from .thread_pool import load_queue, run_items
 from .tiles import SYMMETRIC_TILE_TOKENS
 

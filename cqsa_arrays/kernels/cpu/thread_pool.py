@@ -24,7 +24,7 @@ from ...system.maps import allocate
 from ...system.platforms import host
 from .addresses import bytes_address
 from .code import address_of
-from .work_queue import (
+from .codegen.work_queue import (
     CLOSED,
     HELP,
     LINE_BYTES,

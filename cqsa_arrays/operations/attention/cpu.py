@@ -16,11 +16,11 @@ import numpy as np
 from ...kernels.base import StoredBlock
 from ...kernels.cpu import driver, join, self_test, symmetric
 from ...kernels.cpu.code import address_of, host_tile
+from ...kernels.cpu.codegen.rows import suits
+from ...kernels.cpu.codegen.scores import score_block, variant_of
 from ...kernels.cpu.descriptor import DTYPE_NAMES, Descriptor
 from ...kernels.cpu.finalize import finalize_rows
 from ...kernels.cpu.reader import KeyStream
-from ...kernels.cpu.rows import suits
-from ...kernels.cpu.scores import score_block, variant_of
 from ...kernels.cpu.thread_pool import load_queue
 from ...kernels.cpu.tiles import GROUP_PANELS, PROBLEM_KEYS_PER_SEGMENT, group_panels, scratch_panels, segment_keys
 from ...planner import Problem

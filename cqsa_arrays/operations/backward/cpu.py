@@ -12,13 +12,13 @@ import numpy as np
 
 from ...kernels.cpu.addresses import NO_ARRAY, array_fields, bytes_address, strided
 from ...kernels.cpu.code import address_of, host_tile
+from ...kernels.cpu.codegen.formula import program_of
+from ...kernels.cpu.codegen.key_sums import KeySumsCall, sum_weights
+from ...kernels.cpu.codegen.panels import LAYER_BYTES
+from ...kernels.cpu.codegen.records import Keys
+from ...kernels.cpu.codegen.scores import score_block
 from ...kernels.cpu.descriptor import Descriptor
 from ...kernels.cpu.driver import EXP_FLOPS, Done, ItemProgress
-from ...kernels.cpu.formula import program_of
-from ...kernels.cpu.key_sums import KeySumsCall, sum_weights
-from ...kernels.cpu.panels import LAYER_BYTES
-from ...kernels.cpu.records import Keys
-from ...kernels.cpu.scores import score_block
 from ...kernels.cpu.self_test import require_sound
 from ...kernels.cpu.thread_pool import load_queue, run_items
 from ...kernels.cpu.tiles import GROUP_PANELS

@@ -20,14 +20,14 @@ from typing import NamedTuple
 import numpy as np
 from llvmlite import ir
 
-from ...kernels.cpu.emitter import Emitter
-from ...kernels.cpu.formula import Steps, formula
-from ...kernels.cpu.key_sums import KeySumsCall, OrderedItem, clear, statistics_of, weights_of
-from ...kernels.cpu.records import Block, Item, Keys, Panel, Strided
+from ...kernels.cpu.codegen.emitter import Emitter
+from ...kernels.cpu.codegen.formula import Steps, formula
+from ...kernels.cpu.codegen.key_sums import KeySumsCall, OrderedItem, clear, statistics_of, weights_of
+from ...kernels.cpu.codegen.records import Block, Item, Keys, Panel, Strided
+from ...kernels.cpu.codegen.transpose_ir import gather, scatter, to_lanes, to_rows
+from ...kernels.cpu.codegen.vector_ir import all_products, multiply_tile, tile_scalars
+from ...kernels.cpu.codegen.work_queue import Work
 from ...kernels.cpu.tiles import SEGMENT_DIM
-from ...kernels.cpu.transpose_ir import gather, scatter, to_lanes, to_rows
-from ...kernels.cpu.vector_ir import all_products, multiply_tile, tile_scalars
-from ...kernels.cpu.work_queue import Work
 from ...system.ir_builder import F64, POINTER, Field, Value, subroutine
 from .workspace import Scratch
 

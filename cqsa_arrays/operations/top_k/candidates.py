@@ -11,8 +11,8 @@ from typing import NamedTuple
 import numpy as np
 from llvmlite import ir
 
-from ...kernels.cpu.emitter import Emitter
-from ...kernels.cpu.records import Call, Item, Panel, Strided
+from ...kernels.cpu.codegen.emitter import Emitter
+from ...kernels.cpu.codegen.records import Call, Item, Panel, Strided
 from ...system.ir_builder import I64, POINTER, Field, Value, subroutine
 from .sizes import ROW_BYTES
 

@@ -10,10 +10,10 @@ import numpy as np
 
 from ...kernels.cpu.addresses import NO_ARRAY, strided
 from ...kernels.cpu.code import address_of, host_tile
+from ...kernels.cpu.codegen.panels import LAYER_BYTES
+from ...kernels.cpu.codegen.scores import score_block
 from ...kernels.cpu.descriptor import Descriptor
 from ...kernels.cpu.driver import ITEMS_PER_THREAD, Done, ItemProgress, work_items
-from ...kernels.cpu.panels import LAYER_BYTES
-from ...kernels.cpu.scores import score_block
 from ...kernels.cpu.thread_pool import load_queue, run_items
 from ...kernels.cpu.tiles import BLOCK_KEYS, GROUP_PANELS, MIN_SEGMENT_KEYS
 from ...planner import Problem

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from ...kernels.cpu.emitter import Emitter
-from ...kernels.cpu.records import Block, Item, Panel
+from ...kernels.cpu.codegen.emitter import Emitter
+from ...kernels.cpu.codegen.records import Block, Item, Panel
 from ...system.ir_builder import I32, Value
 from .candidates import SearchCall
 

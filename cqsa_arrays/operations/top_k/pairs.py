@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ...kernels.cpu.emitter import Emitter
-from ...kernels.cpu.records import Block, Item, Layer, Panel, Reach
-from ...kernels.cpu.visible import apply_mask, find_visible
+from ...kernels.cpu.codegen.emitter import Emitter
+from ...kernels.cpu.codegen.records import Block, Item, Layer, Panel, Reach
+from ...kernels.cpu.codegen.visible import apply_mask, find_visible
 from ...system.ir_builder import I32, Value
 from .candidates import SearchCall
 

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from ...kernels.cpu.emitter import Emitter
-from ...kernels.cpu.records import Block, Call, Item, Panel
+from ...kernels.cpu.codegen.emitter import Emitter
+from ...kernels.cpu.codegen.records import Block, Call, Item, Panel
+from ...kernels.cpu.codegen.transpose_ir import to_lanes
 from ...kernels.cpu.tiles import SEGMENT_DIM
-from ...kernels.cpu.transpose_ir import to_lanes
 from ...system.ir_builder import Value
 from .candidates import Rows, SearchCall
 from .pairs import LANE_SEGMENT_DIM, key_scores

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 import numpy as np
 from llvmlite import ir
 
-from ...kernels.cpu.emitter import Emitter
-from ...kernels.cpu.panels import Group, groups, scored_blocks
-from ...kernels.cpu.records import Block, Item, Keys, Panel, item_of
+from ...kernels.cpu.codegen.emitter import Emitter
+from ...kernels.cpu.codegen.panels import Group, groups, scored_blocks
+from ...kernels.cpu.codegen.records import Block, Item, Keys, Panel, item_of
+from ...kernels.cpu.codegen.visible import parts
+from ...kernels.cpu.codegen.work_queue import Work, update_atomic, wait_while
 from ...kernels.cpu.tiles import BLOCK_KEYS, PART_KEYS
-from ...kernels.cpu.visible import parts
-from ...kernels.cpu.work_queue import Work, update_atomic, wait_while
 from ...scoring.masking.base import FAR
 from ...system.ir_builder import I1, I32, I64, Value, Variable, subroutine
 from . import screen

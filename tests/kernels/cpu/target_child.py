@@ -10,9 +10,9 @@ from pathlib import Path
 import numpy as np
 from support.cases.kernel_cases import FULL, PLAIN_SCORES, blocks_of, check_exact, exact, normal, run_fast
 
-from cqsa_arrays.kernels.cpu.attend import attend_panels
 from cqsa_arrays.kernels.cpu.code import host_tile, module_of
-from cqsa_arrays.kernels.cpu.scores import score_block
+from cqsa_arrays.kernels.cpu.codegen.attend import attend_panels
+from cqsa_arrays.kernels.cpu.codegen.scores import score_block
 from cqsa_arrays.system.llvm_target import target
 from cqsa_arrays.system.machine_code import optimized, target_machine
 

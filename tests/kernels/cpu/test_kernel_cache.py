@@ -14,7 +14,7 @@ from support.cases.kernel_cases import attend
 
 import cqsa_arrays
 from cqsa_arrays.kernels.cpu import code
-from cqsa_arrays.kernels.cpu.emitter import Emitter
+from cqsa_arrays.kernels.cpu.codegen.emitter import Emitter
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.expressions.tree import Table
 from cqsa_arrays.scoring.masking.intervals import Full

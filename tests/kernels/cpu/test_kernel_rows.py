@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from support.cases.kernel_cases import FIELDS, FULL, TOLERANCE, blocks_of, exact, normal, relative_error, run_fast
 from support.effort import examples
 
-from cqsa_arrays.kernels.cpu.row_ir import STEP_KEYS
+from cqsa_arrays.kernels.cpu.codegen.row_ir import STEP_KEYS
 
 DTYPES = "float32", "float64"
 

@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 from support.cases.kernel_cases import attend
 
-from cqsa_arrays.kernels.cpu import driver, thread_pool, work_queue
+from cqsa_arrays.kernels.cpu import driver, thread_pool
+from cqsa_arrays.kernels.cpu.codegen import work_queue
 from cqsa_arrays.kernels.cpu.descriptor import Descriptor
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal

@@ -15,15 +15,15 @@ from support.assembly import functions, hot_loops, innermost_loops, library_func
 from support.systems import processor_features
 
 import cqsa_arrays
-from cqsa_arrays.kernels.cpu import vector_ir
-from cqsa_arrays.kernels.cpu.attend import attend_panels
 from cqsa_arrays.kernels.cpu.code import module_of
-from cqsa_arrays.kernels.cpu.emitter import Emitter
+from cqsa_arrays.kernels.cpu.codegen import vector_ir
+from cqsa_arrays.kernels.cpu.codegen.attend import attend_panels
+from cqsa_arrays.kernels.cpu.codegen.emitter import Emitter
+from cqsa_arrays.kernels.cpu.codegen.records import Block
+from cqsa_arrays.kernels.cpu.codegen.rows import attend_rows
+from cqsa_arrays.kernels.cpu.codegen.scores import Variant, score_block
 from cqsa_arrays.kernels.cpu.finalize import finalize_rows
 from cqsa_arrays.kernels.cpu.join import join_rows
-from cqsa_arrays.kernels.cpu.records import Block
-from cqsa_arrays.kernels.cpu.rows import attend_rows
-from cqsa_arrays.kernels.cpu.scores import Variant, score_block
 from cqsa_arrays.kernels.cpu.tiles import CAPPED, tile_for
 from cqsa_arrays.system.ir_builder import I64, POINTER
 from cqsa_arrays.system.llvm_target import Target

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from support.cases.kernel_cases import GuardedState, accumulate, attention_of, blocks_of, normal, nothing
 
-from cqsa_arrays.kernels.cpu.attend import Layout
 from cqsa_arrays.kernels.cpu.code import host_tile
+from cqsa_arrays.kernels.cpu.codegen.attend import Layout
 from cqsa_arrays.kernels.cpu.tiles import (
     ALIGNMENT,
     BLOCK_KEYS,

@@ -11,7 +11,7 @@ import numpy as np
 
 from cqsa_arrays.kernels.base import KeyBlock, in_token_order
 from cqsa_arrays.kernels.cpu.code import host_tile
-from cqsa_arrays.kernels.cpu.scores import Variant
+from cqsa_arrays.kernels.cpu.codegen.scores import Variant
 from cqsa_arrays.kernels.cpu.tiles import PRODUCTS
 from cqsa_arrays.operations.attention.cpu import HostAttention, HostWhole
 from cqsa_arrays.operations.attention.numba_kernel import NumbaKernel

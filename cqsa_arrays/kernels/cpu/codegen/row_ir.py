@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 from llvmlite import ir
 
-from ...system.ir_builder import F64, I8, POINTER, Field, Record, Value, subroutine
+from ....system.ir_builder import F64, I8, POINTER, Field, Record, Value, subroutine
 from . import wide
 from .emitter import Emitter
 from .records import Call, Item, Strided

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...system.ir_builder import F64, Value
+from ....system.ir_builder import F64, Value
 from . import wide
 from .emitter import Emitter
 from .records import AttentionCall, Item, JoinCall

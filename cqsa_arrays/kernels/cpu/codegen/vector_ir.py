@@ -23,10 +23,10 @@ from contextlib import nullcontext
 
 import numpy as np
 
-from ...system.ir_builder import I64, Value, subroutine
+from ....system.ir_builder import I64, Value, subroutine
+from ..tiles import SEGMENT_DIM
 from .emitter import Emitter
 from .records import Block, Call
-from .tiles import SEGMENT_DIM
 from .visible import parts, sees
 
 # Exponentials that are computed side by side.

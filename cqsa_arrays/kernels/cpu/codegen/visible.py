@@ -12,12 +12,12 @@ from contextlib import contextmanager
 import numpy as np
 from llvmlite import ir
 
-from ...scoring.masking.base import FAR
-from ...scoring.masking.tables import HIGH, LOW, START
-from ...system.ir_builder import I1, I8, I32, I64, Value, subroutine
+from ....scoring.masking.base import FAR
+from ....scoring.masking.tables import HIGH, LOW, START
+from ....system.ir_builder import I1, I8, I32, I64, Value, subroutine
+from ..tiles import BLOCK_KEYS, PART_KEYS
 from .emitter import Emitter
 from .records import Block, Call, Item, Layer, Panel, Reach, Strided
-from .tiles import BLOCK_KEYS, PART_KEYS
 
 
 @subroutine

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from ...system.ir_builder import F64, I64, Value, Variable, subroutine
+from ....system.ir_builder import F64, I64, Value, Variable, subroutine
+from ..tiles import ALIGNMENT, BLOCK_KEYS, MARGIN, PART_KEYS, Layout
 from . import wide
 from .emitter import Emitter
 from .panels import groups, scored_blocks
 from .records import AttentionCall, Block, Item, Panel, attention_item
-from .tiles import ALIGNMENT, BLOCK_KEYS, MARGIN, PART_KEYS, Layout
 from .totals import merge_weights, merged_acc
 from .transpose_ir import to_lanes, to_rows
 from .vector_ir import copy_values, values, weights

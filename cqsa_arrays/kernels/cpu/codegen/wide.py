@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ...system.exponentials import LN2_HIGH, LN2_LOW, LOG2E, MAX_EXPONENT, MIN_EXPONENT, exp_of_rest, log_of_ratio
-from ...system.ir_builder import F64, I32, I64, Value, subroutine
+from ....system.exponentials import LN2_HIGH, LN2_LOW, LOG2E, MAX_EXPONENT, MIN_EXPONENT, exp_of_rest, log_of_ratio
+from ....system.ir_builder import F64, I32, I64, Value, subroutine
 from .emitter import Emitter
 
 # The mantissa bits and the exponent bias of float64.

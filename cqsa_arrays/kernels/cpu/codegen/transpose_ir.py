@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...system.ir_builder import I32, Value, subroutine
+from ....system.ir_builder import I32, Value, subroutine
 from .emitter import Emitter
 
 

@@ -14,13 +14,13 @@ from functools import partial
 
 import numpy as np
 
-from ...scoring.masking.base import FAR
-from ...system.exponentials import LOG2E
-from ...system.ir_builder import F64, I64, POINTER, Field, Value, subroutine
+from ....scoring.masking.base import FAR
+from ....system.exponentials import LOG2E
+from ....system.ir_builder import F64, I64, POINTER, Field, Value, subroutine
+from ..tiles import BLOCK_KEYS
 from .emitter import Emitter
 from .panels import Around, Group, groups, scored_blocks
 from .records import Block, Call, Item, Keys, Panel, Strided
-from .tiles import BLOCK_KEYS
 from .totals import normalized
 from .transpose_ir import gather
 from .vector_ir import EXP_KEYS, weights

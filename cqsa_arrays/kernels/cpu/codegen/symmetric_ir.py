@@ -16,12 +16,12 @@ from typing import Any
 
 import numpy as np
 
-from ...system.ir_builder import F64, POINTER, Field, Value, subroutine
+from ....system.ir_builder import F64, POINTER, Field, Value, subroutine
+from ..tiles import SQUARE_TOKENS, SYMMETRIC_TILE_TOKENS
 from . import wide
 from .emitter import Emitter
 from .key_sums import clear, wait_turn
 from .records import AttentionCall, Block, Keys, Strided, item_of
-from .tiles import SQUARE_TOKENS, SYMMETRIC_TILE_TOKENS
 from .totals import merge_weights, merged_acc
 from .transpose_ir import to_lanes, to_rows
 from .vector_ir import EXP_KEYS, all_products, multiply_tile

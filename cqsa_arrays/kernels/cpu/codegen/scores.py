@@ -10,13 +10,13 @@ from typing import NamedTuple, cast
 
 import numpy as np
 
-from ...scoring.attention import Attention
-from ...scoring.scores.score import Distance, DotProduct
-from ...system.ir_builder import F64, I32, Value
+from ....scoring.attention import Attention
+from ....scoring.scores.score import Distance, DotProduct
+from ....system.ir_builder import F64, I32, Value
+from ..tiles import BLOCK_KEYS, CAPPED, DISTANCES, PRODUCTS, SEGMENT_DIM, SQUARES
 from .emitter import Emitter
 from .formula import Steps, formula, program_of
 from .records import Block, Call, Item, Layer, Panel, Reach
-from .tiles import BLOCK_KEYS, CAPPED, DISTANCES, PRODUCTS, SEGMENT_DIM, SQUARES
 from .transpose_ir import to_lanes
 from .vector_ir import all_products
 from .visible import apply_mask, find_visible

@@ -19,9 +19,9 @@ from typing import NamedTuple
 import numpy as np
 from llvmlite import ir
 
-from ...system.exponentials import LOG2E, ROOT_HALF
-from ...system.ir_builder import F32, F64, I32, I64, Builder, Value
-from .tiles import Tile
+from ....system.exponentials import LOG2E, ROOT_HALF
+from ....system.ir_builder import F32, F64, I32, I64, Builder, Value
+from ..tiles import Tile
 
 # Below this angle, tanh is computed by a polynomial of the following degree.
 SMALL_ANGLE = 0.25

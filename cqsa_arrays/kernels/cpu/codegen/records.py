@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ...system.ir_builder import F64, I64, POINTER, Builder, Field, Record, Value
+from ....system.ir_builder import F64, I64, POINTER, Builder, Field, Record, Value
+from ..reader import Stream, read_elements
 from .emitter import Emitter
-from .reader import Stream, read_elements
 from .work_queue import LINE_BYTES, Work
 
 MAX_PREFETCHED_BYTES = 1024

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from ...scoring.masking.base import FAR
-from ...system.ir_builder import F64, Field, Record, Value, subroutine
+from ....scoring.masking.base import FAR
+from ....system.ir_builder import F64, Field, Record, Value, subroutine
+from ..code import host_tile
 from . import wide
-from .code import host_tile
 from .emitter import Emitter
 from .records import AttentionCall, Block, Item, attention_item, key_blocks
 from .row_ir import STEP_KEYS, Step, add_step, read_biases, sum_bytes

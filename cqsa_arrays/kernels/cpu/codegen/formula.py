@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 
-from ...scoring.expressions.formula import PRODUCT
-from ...scoring.expressions.tree import Array, Node, of_tokens
-from ...system.ir_builder import F64, I64, POINTER, Value
+from ....scoring.expressions.formula import PRODUCT
+from ....scoring.expressions.tree import Array, Node, of_tokens
+from ....system.ir_builder import F64, I64, POINTER, Value
 from .emitter import Emitter
 
 # Tables are padded on both sides: lanes past the last query of a panel may read this many entries beyond a table.

@@ -7,11 +7,11 @@ from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
-from ...scoring.masking.base import FAR
-from ...system.ir_builder import F64, Value, subroutine
+from ....scoring.masking.base import FAR
+from ....system.ir_builder import F64, Value, subroutine
+from ..tiles import BLOCK_KEYS, GROUP_PANELS, PART_KEYS, SPAN_KEYS
 from .emitter import Emitter
 from .records import Block, Call, Item, Layer, Panel, Prefetch, Reach, key_blocks
-from .tiles import BLOCK_KEYS, GROUP_PANELS, PART_KEYS, SPAN_KEYS
 from .transpose_ir import to_lanes
 from .visible import cut_panel
 

@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...system.ir_builder import I8, I32, I64, POINTER, Builder, Field, Record, Value, subroutine
-from ...system.llvm_target import target
-from ...system.platforms.compiled_calls import calls
+from ....system.ir_builder import I8, I32, I64, POINTER, Builder, Field, Record, Value, subroutine
+from ....system.llvm_target import target
+from ....system.platforms.compiled_calls import calls
 
 MAX_PARTS = 16
 MAX_THREADS = 1024
