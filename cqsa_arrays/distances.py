@@ -13,7 +13,7 @@ import numpy as np
 from .scoring.recipes import keeps_labels
 from .scoring.scores.score import Distance
 from .storage import as_floats
-from .storage.parameters import units_of
+from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 

@@ -10,7 +10,7 @@ from .scoring.expressions.tree import Table
 from .scoring.masking.base import Mask
 from .scoring.masking.condition import Condition
 from .storage import as_floats, read_whole
-from .storage.parameters import units_of
+from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 

@@ -32,12 +32,12 @@ from ..storage import (
     match_arrays,
     unconverted,
 )
-from ..storage.adapters import check_open, is_plain
-from ..storage.advice import number_advice
-from ..storage.contiguous import mapping_of
 from ..storage.dtypes import dtype_name
 from ..storage.layout import PAIR_INPUTS
 from ..storage.libraries.tensors import refuse_unreadable
+from ..storage.opening.adapters import check_open, is_plain
+from ..storage.opening.advice import number_advice
+from ..storage.reading.contiguous import mapping_of
 from ..system.devices import Gpu
 from ..system.disks import can_name_a_file
 from ..system.errors import ArgumentError

@@ -11,8 +11,8 @@ import numpy as np
 
 from ..planner.groups import WHOLE
 from ..storage import LazyArray, as_array, is_on_gpu, like, share_elements
-from ..storage.adapters import check_open, is_plain
 from ..storage.libraries.tensors import refuse_unreadable
+from ..storage.opening.adapters import check_open, is_plain
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import scope_of, to_host
 from .masks import checked_mask, with_arrays

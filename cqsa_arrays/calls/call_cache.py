@@ -18,11 +18,11 @@ from ..planner.whole import HasWholeKernel
 from ..scoring.masking.intervals import Causal, Window
 from ..scoring.scores.score import Distance
 from ..storage import DeviceSource, HostSource, Layout, TokenSource, as_array, converted, unconverted
-from ..storage.adapters import is_plain
 from ..storage.converted import RepeatedHeads
 from ..storage.inputs import Inputs
 from ..storage.libraries.device import with_usual_strides
 from ..storage.libraries.host import base_memmap
+from ..storage.opening.adapters import is_plain
 from ..system.devices import MIN_GPU_FLOPS
 from ..system.limits import processors
 from .options import DEFAULTS

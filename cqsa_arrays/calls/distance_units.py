@@ -10,9 +10,9 @@ from ..scoring.expressions.formula import SQUARE
 from ..scoring.expressions.tracing import collected_constants, trace
 from ..scoring.expressions.tree import nodes_of, variables_of
 from ..scoring.scores.score import Distance
-from ..storage.adapters import is_plain
-from ..storage.parameters import units_of
-from ..storage.quantities import check_units, is_power, is_ratio
+from ..storage.metadata.quantities import check_units, is_power, is_ratio
+from ..storage.opening.adapters import is_plain
+from ..storage.opening.parameters import units_of
 from ..system.errors import ArgumentError
 from .advice import refuse_uncalled
 from .arguments import named_array

@@ -32,8 +32,8 @@ from ..storage import (
     as_source,
     match_parameters,
 )
-from ..storage.adapters import check_open, is_plain, memory_source
-from ..storage.matching import match_rows
+from ..storage.metadata.matching import match_rows
+from ..storage.opening.adapters import check_open, is_plain, memory_source
 from ..storage.parts.coordinates import check_part_labels
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores

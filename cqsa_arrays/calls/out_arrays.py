@@ -23,7 +23,7 @@ from ..storage import (
     share_elements,
 )
 from ..storage.dtypes import dtype_name
-from ..storage.output import copy_output
+from ..storage.writing.output import copy_output
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy, scope_of, synchronize
 from ..system.units import counted

@@ -10,10 +10,10 @@ import numpy as np
 from ..planner.groups import WHOLE
 from ..planner.reduction import Input
 from ..storage import DiskArray, dataset
-from ..storage.adapters import is_dataset, virtual_array
-from ..storage.named import Opener, refuse_parts
+from ..storage.opening.adapters import is_dataset, virtual_array
+from ..storage.opening.named import Opener, refuse_parts
+from ..storage.opening.references import split_reference
 from ..storage.parts.patterns import is_pattern, matches
-from ..storage.references import split_reference
 from ..system.errors import CqsaError
 from .request import Request
 

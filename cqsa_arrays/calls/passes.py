@@ -13,7 +13,7 @@ from ..kernels.cuda.failures import warn_of_substitute
 from ..planner.protocols import Fusing, StateOutputs
 from ..planner.reduction import Reduction
 from ..storage import is_on_gpu
-from ..storage.partfile import PASSES_SUFFIX
+from ..storage.writing.partfile import PASSES_SUFFIX
 from ..system.errors import BudgetError, CqsaError, GpuKernelError
 from ..system.gpu_scope import is_cupy
 from ..system.units import format_bytes, parse_bytes

@@ -30,10 +30,10 @@ from ..storage import (
     with_dimensions,
     zarr_output,
 )
-from ..storage.adapters import is_plain
-from ..storage.dimensions import with_row_labels
 from ..storage.dtypes import dtype_name
 from ..storage.libraries.results import empty_for
+from ..storage.metadata.dimensions import with_row_labels
+from ..storage.opening.adapters import is_plain
 from ..system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
 from .arguments import FLOATS, check_out_path, compute_dtype, named_array, resolve_dtype
 from .out_arrays import check_arrays, copy_result, dtype_of, given_arrays

@@ -13,7 +13,7 @@ from ..durable.temporary import remove_abandoned, temporary_folder
 from ..engine import OutputResults, Progress, ProgressBar, RunReport, Silent, make_ready, run_lanes
 from ..planner import Plan
 from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
-from ..storage.changes import ChangeWatch
+from ..storage.integrity.changes import ChangeWatch
 from ..system.errors import DeviceMemoryError, StorageError
 from ..system.gpu_scope import gpu_scope
 from ..system.trace import recorded

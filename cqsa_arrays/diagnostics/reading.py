@@ -15,8 +15,8 @@ from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..scoring.ranges import Range
 from ..storage import LAYOUTS, DiskArray, FileInfo, Locking, RawFile, TokenSource
-from ..storage.named import Opener
-from ..storage.references import parse_reference
+from ..storage.opening.named import Opener
+from ..storage.opening.references import parse_reference
 from ..system.errors import CqsaError, one_line
 from ..system.platforms import host
 from ..system.units import format_bytes, format_seconds

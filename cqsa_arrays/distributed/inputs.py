@@ -14,10 +14,10 @@ from ..calls.masks import with_arrays
 from ..calls.parts import takes_call_layout, with_parts_opened
 from ..calls.request import Request
 from ..storage import DiskArray, dataset, place_of
-from ..storage.adapters import check_open, is_dataset
-from ..storage.conventions import library_of
 from ..storage.flat import raw
 from ..storage.libraries.host import base_memmap
+from ..storage.metadata.conventions import library_of
+from ..storage.opening.adapters import check_open, is_dataset
 from ..system.errors import ArgumentError, CqsaError
 from .copies import Copies
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
-from ..storage.partfile import PASSES_SUFFIX
+from ..storage.writing.partfile import PASSES_SUFFIX
 from ..system.disks import sync_directory
 from ..system.errors import START_OVER, ArgumentError
 from .folder import KEY, MAX_RETRIES, JobFolder

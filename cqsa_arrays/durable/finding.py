@@ -14,9 +14,9 @@ from typing import Literal
 
 from ..storage import DiskArray, Layout, Locking, dataset_in, describe, place_of
 from ..storage.flat import only_name
-from ..storage.named import Opener
+from ..storage.opening.named import Opener
+from ..storage.opening.references import Reference, parse_reference
 from ..storage.parts.patterns import is_pattern, matches
-from ..storage.references import Reference, parse_reference
 from ..storage.zarr.store import is_store
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.wording import Call, Phrase

@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ..storage import JOB_SUFFIX, describe
-from ..storage.partfile import PASSES_SUFFIX
-from ..storage.path_limit import check_path_length
+from ..storage.writing.partfile import PASSES_SUFFIX
+from ..storage.writing.path_limit import check_path_length
 from ..storage.zarr.output import NEW_STORE, REPLACED_STORE
 from ..system.disks import remove_if_present
 from ..system.errors import ArgumentError, StorageError, as_storage_error

@@ -26,7 +26,7 @@ from ..engine.statefile import StateFile
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..storage import PART_SUFFIX, OutputFile, RawFile, TokenSource
-from ..storage.partfile import names_other_format
+from ..storage.writing.partfile import names_other_format
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, JobBusyError, StorageError
 from ..system.platforms import host

@@ -1,9 +1,9 @@
 """The recorded content and location of each input.
 
 Two inputs are the same if their layout, shape, type, file size and hashes agree; paths and times do not matter. The
-sampled hash (``storage.content``) is always recorded. It detects changes of the file size and of sampled blocks only.
-The full hash detects any change, and is recorded on request. Inode and times only tell when to compute hashes again.
-An input in parts has a size and hashes for each of them.
+sampled hash (``storage.integrity.content``) is always recorded. It detects changes of the file size and of sampled
+blocks only. The full hash detects any change, and is recorded on request. Inode and times only tell when to compute
+hashes again. An input in parts has a size and hashes for each of them.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from ..engine import Inputs
 from ..planner import INPUTS, MASKS
 from ..planner.reduction import Reduction
 from ..storage import INTEGERS, SUPPORTED, TokenSource, part_statuses, unconverted
-from ..storage.content import Check, full_hash, never_stop, sampled_hash
+from ..storage.integrity.content import Check, full_hash, never_stop, sampled_hash
+from ..storage.opening.references import parse_reference
 from ..storage.parts.files import HASH_DIGITS, PartContent, PartFiles, combined
 from ..storage.parts.patterns import fixed_folder
 from ..storage.parts.sources import PartsSource
-from ..storage.references import parse_reference
 from ..storage.stored_array import JOINED
 from ..system.disks import can_name_a_file
 from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error

@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
 
-from ..storage.partfile import PART_SUFFIX, PASSES_SUFFIX
-from ..storage.path_limit import check_path_length
+from ..storage.writing.partfile import PART_SUFFIX, PASSES_SUFFIX
+from ..storage.writing.path_limit import check_path_length
 from ..system.disks import is_in_use, mark_in_use
 from ..system.platforms import host
 from .call_record import pass_path

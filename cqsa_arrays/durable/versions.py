@@ -50,7 +50,7 @@ def _version_records(paths: JobPaths) -> list[Fields]:
 
 def _propose(paths: JobPaths, versions: list[str], attributes: Mapping[str, object]) -> None:
     """Write the record of this version, unless another process is first."""
-    from ..storage.amend import attribute_patch
+    from ..storage.writing.amend import attribute_patch
 
     path = paths.version(len(versions))
     changes = {**attributes, "creator": f"cqsa_arrays {__version__}", "versions": [*versions, __version__]}

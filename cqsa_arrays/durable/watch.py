@@ -10,8 +10,8 @@ from functools import cache
 
 from ..engine import Inputs
 from ..storage import Locking, TokenSource, dataset_in, is_cheaper_to_sample, place_of, unconverted
-from ..storage.byte_samples import own_bytes, sampled_checksum, stored_bytes
-from ..storage.content import Check, full_hash, never_stop, sampled_hash
+from ..storage.integrity.byte_samples import own_bytes, sampled_checksum, stored_bytes
+from ..storage.integrity.content import Check, full_hash, never_stop, sampled_hash
 from ..system.errors import ArgumentError, CqsaError, StorageError
 from ..system.platforms import host
 from ..system.wording import Call, Choice, Phrase

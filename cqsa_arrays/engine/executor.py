@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from ..planner import Plan
 from ..scoring.ranges import Range
-from ..storage.contiguous import mapped
 from ..storage.inputs import Inputs
+from ..storage.reading.contiguous import mapped
 from ..system.trace import span
 from .ahead import ReadAhead
 from .allocation import allocate

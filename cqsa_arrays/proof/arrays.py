@@ -12,10 +12,10 @@ import numpy as np
 from ..operations.exact import finite, norms
 from ..scoring.ranges import Range
 from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu, is_sliced, masked_slice
-from ..storage.adapters import type_name
-from ..storage.advice import conversion_advice
 from ..storage.libraries.sliced import is_frame, sliceable
 from ..storage.libraries.views import viewed_dataset
+from ..storage.opening.adapters import type_name
+from ..storage.opening.advice import conversion_advice
 from ..system.errors import ArgumentError
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .tolerance import Tolerance, row_scale, tolerance_of

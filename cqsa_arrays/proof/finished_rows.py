@@ -18,7 +18,7 @@ from ..durable import JobFolder, SavedLane, stored_request
 from ..durable.call_record import unfinished_passes
 from ..engine import Inputs
 from ..storage import dataset_in
-from ..storage.partfile import PASSES_SUFFIX
+from ..storage.writing.partfile import PASSES_SUFFIX
 from ..system.errors import ArgumentError
 from ..system.wording import Call, Phrase
 from .checks import RowFilter, check_outputs, computation_of, every_row, sampled

@@ -21,8 +21,8 @@ from ..planner.kernel import NUMBA
 from ..planner.protocols import Compiled, StateOutputs, Verified
 from ..scoring.block_statistics import BlockStatistics
 from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
-from ..storage.adapters import check_open
 from ..storage.libraries.sliced import element_type
+from ..storage.opening.adapters import check_open
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from .checks import Computation, RowChoice, computation_of

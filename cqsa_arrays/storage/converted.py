@@ -12,11 +12,11 @@ from ..scoring.ranges import Range
 from ..system.errors import ArgumentError
 from ..system.lazy import lazy_attribute
 from ..system.maps import allocate
-from .chunk_grid import ChunkGrid
-from .conventions import decode_missing
 from .dtypes import SLICE_BYTES, copy_elements, dtype_name
 from .layout import Layout
 from .libraries.device import DeviceSource
+from .metadata.conventions import decode_missing
+from .reading.chunk_grid import ChunkGrid
 from .source import COPIED, USED_IN_PLACE, TokenSource
 
 logger = logging.getLogger("cqsa_arrays")

@@ -13,14 +13,14 @@ from ..system.errors import ArgumentError, one_line
 from ..system.lazy import lazy_attribute
 from ..system.tables import grid_drawing, html_table
 from ..system.units import format_bytes
-from .array_reading import gather, memory_map, open_source, read_wanted
-from .conventions import decode_missing
-from .inspection import Locking, input_names, inspect_array, opened
 from .layout import Layout
 from .libraries.sliced import read_slice
+from .metadata.conventions import decode_missing
+from .opening.inspection import Locking, input_names, inspect_array, opened
 from .parts.joining import check_fit, parts_fit, placements_of
 from .parts.placement import Indices, Placement
-from .selection import select
+from .reading.array_reading import gather, memory_map, open_source, read_wanted
+from .reading.selection import select
 from .source import TokenSource
 from .stored_array import JOINED, StoredArray, refuse_reversed_array
 from .zarr import store as zarr_store

@@ -15,7 +15,7 @@ from ..system.disks import require_progress
 from ..system.errors import StorageError, as_storage_error
 from ..system.maps import heap_bytes
 from ..system.platforms import host
-from .flushing import Flusher
+from .writing.flushing import Flusher
 
 READ_AHEAD_BYTES = 4 << 20
 """Bytes read ahead by one call."""

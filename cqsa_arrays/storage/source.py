@@ -10,9 +10,9 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..system.lazy import lazy_attribute
-from .chunk_cache import ChunkCache
 from .dtypes import dtype_name
 from .layout import Layout, Shape4
+from .reading.chunk_cache import ChunkCache
 
 # How a description says that an array in memory is read.
 USED_IN_PLACE = "used in place"

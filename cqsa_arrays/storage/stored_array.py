@@ -12,8 +12,8 @@ import numpy as np
 from ..system.errors import StorageError
 from ..system.lazy import lazy_attribute
 from ..system.pickles import defaults_for_new_fields, without_stored_bytes
-from .conventions import refuse_reversed
 from .layout import Layout, Shape4
+from .metadata.conventions import refuse_reversed
 from .parts.placement import Virtual
 from .rows import Rows
 from .source import TokenSource

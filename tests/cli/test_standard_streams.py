@@ -124,13 +124,13 @@ def shell(redirected: str, *words: str, folder: Path) -> subprocess.CompletedPro
 NOISY = """
 import os, sys
 from cqsa_arrays import cli, storage
-create = storage.output.OutputFile.create
+create = storage.OutputFile.create
 def loud(*arguments, **options):
     made = create(*arguments, **options)
     for number in (1, 2):
         os.write(number, b"a library prints this")
     return made
-storage.output.OutputFile.create = loud
+storage.OutputFile.create = loud
 sys.exit(cli.main())
 """
 

@@ -24,7 +24,7 @@ from support.cases.durable_steps import first_and_middle, system_calls
 from support.cases.fault_cases import CASE, broken, goes_on, refused
 from support.systems import require_linux
 
-from cqsa_arrays.storage.content import BLOCKS
+from cqsa_arrays.storage.integrity.content import BLOCKS
 
 # Reads of the samples of q, k and v, before the work begins.
 SAMPLED = 3 * BLOCKS

@@ -13,8 +13,8 @@ from support.cases.durable_cases import Fault, run
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage import InputSpec, Layout, Output, describe, make_inputs
-from cqsa_arrays.storage.amend import attribute_patch
-from cqsa_arrays.storage.creation import create_contiguous
+from cqsa_arrays.storage.writing.amend import attribute_patch
+from cqsa_arrays.storage.writing.creation import create_contiguous
 
 OPTIONS = {"cover": "rectangular", "lanes": 3}
 

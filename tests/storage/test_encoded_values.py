@@ -18,7 +18,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.durable import InputWatch, describe_inputs
 from cqsa_arrays.engine import Inputs
 from cqsa_arrays.storage import as_source
-from cqsa_arrays.storage.content import sample_blocks, sampled_hash
+from cqsa_arrays.storage.integrity.content import sample_blocks, sampled_hash
 
 Q, K, V = normal((3, 24, 4))
 GAP = np.where(V[3, 0] == V, np.nan, V)

@@ -15,8 +15,8 @@ from support.command_line import run_command
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, BudgetError, Options
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import chunk_cache
 from cqsa_arrays.storage.h5.chunked import ChunkedSource
+from cqsa_arrays.storage.reading import chunk_cache
 from cqsa_arrays.storage.zarr.source import ZarrSource
 from cqsa_arrays.testing import check_input
 

@@ -18,7 +18,7 @@ from ...durable.lanes import NO_WORK
 from ...durable.status import call_status
 from ...planner.reduction import Reduction
 from ...storage import JOB_SUFFIX, PART_SUFFIX, DiskArray, Locking, describe, target_of
-from ...storage.partfile import PASSES_SUFFIX
+from ...storage.writing.partfile import PASSES_SUFFIX
 from ...system.aliases import with_aliases
 from ...system.disks import SEPARATORS
 from ...system.errors import ArgumentError, JobBusyError, StorageError

@@ -27,7 +27,7 @@ from ...durable.waiting import Wait
 from ...engine import Inputs
 from ...planner import Plan
 from ...storage import TokenSource, dataset_in
-from ...storage.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
+from ...storage.writing.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
 from ...system.errors import START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
 from ..origins import input_paths
 from ..prepare import prepared

@@ -16,7 +16,7 @@ from ...calls.request import Pass, Request
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance
 from ...storage import DeviceSource, HostSource, as_source, common_dtype, converted, like, unconverted
-from ...storage.changes import ChangeWatch
+from ...storage.integrity.changes import ChangeWatch
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import gpu_scope
 from ...system.untraced import untraced

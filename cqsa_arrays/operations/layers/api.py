@@ -12,7 +12,7 @@ from ...calls.arguments import check_layout, checked_flag, checked_integer, show
 from ...calls.options import DEFAULTS, Options
 from ...calls.request import Request
 from ...storage.libraries.tensors import refuse_unreadable
-from ...storage.parameters import read_whole
+from ...storage.opening.parameters import read_whole
 from ...system.errors import ArgumentError
 from ..entry import Array, Call, operation
 from .activations import ACTIVATIONS

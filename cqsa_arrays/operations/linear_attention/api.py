@@ -21,7 +21,7 @@ from ...calls.prepare import checked_request
 from ...calls.request import Request
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import causal_offsets
-from ...storage.parameters import read_whole
+from ...storage.opening.parameters import read_whole
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..entry import Array, Call, operation

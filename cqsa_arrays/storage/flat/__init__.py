@@ -10,10 +10,10 @@ import os
 import numpy as np
 
 from ...system.errors import ArgumentError, StorageError
-from ..archives import open_data
 from ..dtypes import element_dtype
 from ..layout import Layout, stored_layout
-from ..signatures import HDF5_SIGNATURE, first_bytes, refuse_other_format
+from ..opening.archives import open_data
+from ..opening.signatures import HDF5_SIGNATURE, first_bytes, refuse_other_format
 from ..stored_array import WHOLE_FILE, StoredArray
 from . import npy, npz, raw, safetensors
 from .array import FlatArray, FlatFile, missing_array

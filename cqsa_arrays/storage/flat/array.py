@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from ...system.errors import ArgumentError, StorageError
-from ..signatures import WRITE_AGAIN
+from ..opening.signatures import WRITE_AGAIN
 
 # The elements of new arrays begin at multiples of this many bytes.
 ALIGNMENT = 4096

@@ -12,10 +12,10 @@ from ...scoring.ranges import Range
 from ...system.errors import StorageError
 from ...system.maps import allocate
 from ...system.workers import reusable_workers
-from ..chunk_cache import Box, ChunkCache, is_tall
-from ..chunk_grid import ChunkGrid
 from ..dtypes import check_widening, copy_elements
 from ..rawfile import RawFile, coalesce
+from ..reading.chunk_cache import Box, ChunkCache, is_tall
+from ..reading.chunk_grid import ChunkGrid
 from ..source import TokenSource
 from ..stored_array import StoredArray
 from .chunkmap import ChunkMap, chunk_count, chunk_map

@@ -13,7 +13,7 @@ from h5py import h5d, h5f, h5p, h5s, h5t
 from ...system.errors import as_storage_error
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, FlatFile
-from ..placeholders import DIMENSION_MARK
+from ..metadata.placeholders import DIMENSION_MARK
 from ..stored_array import Output
 from .links import H5PY_ERRORS
 from .stored import stored_dtype

@@ -11,7 +11,7 @@ import numpy as np
 from h5py._objects import phil as h5py_lock
 
 from ...scoring.ranges import Range
-from ..strides import compact_slices, copy_rows
+from ..reading.strides import compact_slices, copy_rows
 
 # HDF5's numbers of these filters.
 _DEFLATE = 1

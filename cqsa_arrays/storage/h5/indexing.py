@@ -10,7 +10,7 @@ import h5py
 import numpy as np
 
 from ..parts.placement import Indices
-from ..selection import select
+from ..reading.selection import select
 from .slabs import read_slab
 
 

@@ -12,8 +12,8 @@ from h5py import h5l, h5o
 
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.wording import Choice
-from ..conventions import refuse_group
-from ..signatures import WRITE_AGAIN
+from ..metadata.conventions import refuse_group
+from ..opening.signatures import WRITE_AGAIN
 
 MAX_LINKS = 64
 MAX_NAMES = 20

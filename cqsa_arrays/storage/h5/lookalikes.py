@@ -17,7 +17,7 @@ import h5py
 import numpy as np
 from h5py import h5a, h5d, h5f, h5l, h5o, h5p
 
-from ..conventions import changes_meaning
+from ..metadata.conventions import changes_meaning
 from ..stored_array import StoredArray
 from .links import H5PY_ERRORS, decoded, encoded
 

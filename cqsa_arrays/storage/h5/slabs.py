@@ -12,7 +12,7 @@ from h5py import h5s
 from ...system.errors import StorageError
 from ...system.wording import Choice, Phrase
 from ..flat import raw
-from ..signatures import refuse_other_format
+from ..opening.signatures import refuse_other_format
 
 METADATA_CACHE_BYTES = 96 << 10
 """Maximum size of HDF5's cache for the structure of a file, counted as stored; the default is up to 32 MiB. In memory

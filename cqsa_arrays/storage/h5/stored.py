@@ -11,8 +11,9 @@ from h5py import h5d, h5t
 
 from ...system.errors import ArgumentError, StorageError
 from ...system.wording import Choice, Phrase
-from ..advice import dtype_advice
-from ..conventions import (
+from ..dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
+from ..layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
+from ..metadata.conventions import (
     describe_encoding,
     netcdf_fill,
     refuse_decoded_values,
@@ -20,10 +21,9 @@ from ..conventions import (
     reversing_program,
     shown,
 )
-from ..dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
-from ..layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
-from ..placeholders import refuse_placeholder
-from ..quantities import stated_unit
+from ..metadata.placeholders import refuse_placeholder
+from ..metadata.quantities import stated_unit
+from ..opening.advice import dtype_advice
 from ..stored_array import StoredArray
 from .filters import missing_filters
 from .links import H5PY_ERRORS, decoded, storage_errors

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from ..conventions import library_of
+from ..metadata.conventions import library_of
 from .views import viewed_dataset
 
 

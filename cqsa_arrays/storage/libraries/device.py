@@ -9,9 +9,9 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import is_cupy, scope_of, synchronize
-from ..chunk_grid import ChunkGrid
 from ..dtypes import copy_elements
 from ..layout import Layout
+from ..reading.chunk_grid import ChunkGrid
 from ..source import MemorySource
 from .overlap import share_elements
 

@@ -13,7 +13,7 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ...system.gpu_health import cupy_obstacle
 from ...system.gpu_scope import gpu_scope, is_cupy, to_host
-from ..conventions import library_of
+from ..metadata.conventions import library_of
 from .dlpack import CUDA_DEVICES, DLPACK_ERRORS, check_exportable, import_dlpack
 from .wrappers import without_unit
 

@@ -13,8 +13,8 @@ from ...system.lazy import lazy_attribute
 from ...system.maps import advise
 from ..dtypes import block_rows, check_widening, copy_elements
 from ..layout import Layout
+from ..reading.strides import compact_slices
 from ..source import COPIED, USED_IN_PLACE, MemorySource, PlainRuns, TokenSource
-from ..strides import compact_slices
 from .overlap import share_elements
 
 WINDOW_BYTES = 2 << 20

@@ -11,8 +11,8 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import scope_of
 from ...system.maps import allocate
-from ..adapters import as_source, type_name
 from ..dtypes import BFLOAT16
+from ..opening.adapters import as_source, type_name
 from .dlpack import BFLOAT, DLPACK_ERRORS, UINT, WithTypeCode, torch_of
 
 

@@ -18,13 +18,13 @@ import numpy.ma  # NumPy imports it only on first use
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.platforms import host
-from ..advice import column_advice, conversion_advice
-from ..archives import READ_ERRORS
-from ..chunk_grid import ChunkGrid
-from ..conventions import check_zero_fill, decode_missing, library_of, missing_marks
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
 from ..layout import Layout
-from ..placeholders import refuse_placeholder
+from ..metadata.conventions import check_zero_fill, decode_missing, library_of, missing_marks
+from ..metadata.placeholders import refuse_placeholder
+from ..opening.advice import column_advice, conversion_advice
+from ..opening.archives import READ_ERRORS
+from ..reading.chunk_grid import ChunkGrid
 from ..source import TokenSource
 from .dlpack import DLPACK_ERRORS, host_view
 from .gpu_import import as_numpy, is_on_gpu

@@ -9,8 +9,8 @@ import numpy as np
 import numpy.ma  # NumPy imports it only on first use
 
 from ...scoring.recipes import has_labels
-from ..conventions import library_of
-from ..quantities import is_unit, stated_unit
+from ..metadata.conventions import library_of
+from ..metadata.quantities import is_unit, stated_unit
 from .views import viewed_dataset
 
 # The attributes by which an array says more than its elements do.

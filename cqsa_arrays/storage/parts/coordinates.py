@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from ..coordinates import stored_coordinates
 from ..disk_array import DiskArray
-from ..inspection import Locking
-from ..labels import check_positions
+from ..metadata.coordinates import stored_coordinates
+from ..metadata.labels import check_positions
+from ..opening.inspection import Locking
 from ..stored_array import JOINED, StoredArray
 
 

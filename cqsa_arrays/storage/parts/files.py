@@ -12,8 +12,8 @@ import numpy as np
 
 from ...system.errors import CqsaError, StorageError
 from ...system.platforms import host
-from ..content import BLOCK_TOKENS, BLOCKS, Check, full_hash, never_stop, sampled_hash
-from ..inspection import Locking, inspect_array
+from ..integrity.content import BLOCK_TOKENS, BLOCKS, Check, full_hash, never_stop, sampled_hash
+from ..opening.inspection import Locking, inspect_array
 from ..rawfile import RawFile
 from ..source import TokenSource
 from ..stored_array import StoredArray

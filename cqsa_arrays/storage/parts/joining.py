@@ -13,7 +13,7 @@ from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..dtypes import common_dtype
 from ..layout import transposing_advice
-from ..quantities import check_units
+from ..metadata.quantities import check_units
 from ..stored_array import JOINED, StoredArray
 from .placement import Placement, Runs, whole
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from ...system.errors import CqsaError
 from .. import flat
-from ..inspection import Locking, opened
+from ..opening.inspection import Locking, opened
 from ..zarr import store as zarr_store
 
 FIRST_PART = "first_part"

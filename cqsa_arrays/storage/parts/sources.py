@@ -17,11 +17,11 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.errors import StorageError
 from ...system.lazy import lazy_attribute
-from ..chunk_cache import ChunkCache
-from ..chunk_grid import ChunkGrid
-from ..contiguous import mapped, mapping_of
 from ..converted import unconverted
 from ..dtypes import check_widening, copy_elements
+from ..reading.chunk_cache import ChunkCache
+from ..reading.chunk_grid import ChunkGrid
+from ..reading.contiguous import mapped, mapping_of
 from ..source import TokenSource
 from ..stored_array import StoredArray
 from .files import PartFiles

@@ -24,11 +24,11 @@ from ...system.disks import sync_directory
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Choice, Phrase
-from ..content import Check, never_stop
-from ..creation import extension_of, no_room_error
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, npy
+from ..integrity.content import Check, never_stop
 from ..rawfile import CHECKSUM_BYTES, RawFile
+from ..writing.creation import extension_of, no_room_error
 
 # Folders in the staging folder: the new store, and the one that it overwrites.
 NEW_STORE = "store"

@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 
 from ...scoring.ranges import Range
-from ..chunk_cache import PIECE_BYTES, Box, ChunkCache, is_tall
 from ..dtypes import check_widening
 from ..layout import Layout
 from ..libraries.sliced import CHUNK_COPIES, SlicedSource, read_errors
+from ..reading.chunk_cache import PIECE_BYTES, Box, ChunkCache, is_tall
 
 
 class ZarrSource(SlicedSource):

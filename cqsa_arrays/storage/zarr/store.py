@@ -17,16 +17,16 @@ from typing import IO, Any
 import numpy as np
 
 from ...system.errors import ArgumentError
-from ..archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
-from ..content import BLOCKS
-from ..conventions import describe_encoding, missing_marks
 from ..converted import with_missing
 from ..dtypes import BFLOAT16, element_dtype
 from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
+from ..integrity.content import BLOCKS
 from ..layout import Layout, stored_layout
 from ..libraries.sliced import chunks_of, element_type, read_slice
-from ..quantities import stated_unit
-from ..signatures import first_bytes
+from ..metadata.conventions import describe_encoding, missing_marks
+from ..metadata.quantities import stated_unit
+from ..opening.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
+from ..opening.signatures import first_bytes
 from ..source import TokenSource
 from ..stored_array import WHOLE_FILE, StoredArray
 from .source import ZarrSource

@@ -30,7 +30,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share, Stop
-from cqsa_arrays.storage.content import BLOCKS
+from cqsa_arrays.storage.integrity.content import BLOCKS
 
 
 @pytest.fixture

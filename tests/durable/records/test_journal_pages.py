@@ -16,7 +16,7 @@ from cqsa_arrays.durable.committed import CommittedOutput
 from cqsa_arrays.durable.journal import PAGE, Extent, Journal, PagedFile
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import RawFile, Rows
-from cqsa_arrays.storage.output import write_rows
+from cqsa_arrays.storage.writing.output import write_rows
 
 SHAPES = {
     "heads outside": Rows((2, 3, 500, 8), np.dtype("f4"), 4096, token_major=False),

@@ -22,8 +22,8 @@ from support.systems import needs_posix
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import Layout, as_source, dataset, open_file
-from cqsa_arrays.storage.contiguous import ContiguousSource
 from cqsa_arrays.storage.h5.chunked import FILTER_COPIES, LIBRARY_BYTES, ChunkedSource
+from cqsa_arrays.storage.reading.contiguous import ContiguousSource
 from cqsa_arrays.system.errors import ArgumentError, StorageError
 from cqsa_arrays.system.platforms import host
 

@@ -14,7 +14,7 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import DeviceSource, Layout, as_source, dataset, full_hash, sampled_hash
-from cqsa_arrays.storage.content import BLOCK_TOKENS, BLOCKS, sample_blocks
+from cqsa_arrays.storage.integrity.content import BLOCK_TOKENS, BLOCKS, sample_blocks
 
 SHAPES = [(1, 1, 5000, 8), (1, 16, 100_000, 64), (3, 5, 3000, 8), (2, 300, 40, 8), (1, 1, 10**9, 64), (7, 9, 17, 4)]
 

@@ -15,7 +15,7 @@ from support.wrappers import BATCHES, Forwarding, Holder, X, subclass
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.main import main
-from cqsa_arrays.storage.quantities import agreement, stated_unit
+from cqsa_arrays.storage.metadata.quantities import agreement, stated_unit
 
 SCORE = cqsa.gaussian(0.5)
 

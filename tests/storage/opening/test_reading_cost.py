@@ -15,7 +15,7 @@ from support.systems import needs_posix
 from cqsa_arrays.diagnostics import reading
 from cqsa_arrays.diagnostics.reading import ReadingCost, reading_cost
 from cqsa_arrays.storage import describe
-from cqsa_arrays.storage.contiguous import ContiguousSource
+from cqsa_arrays.storage.reading.contiguous import ContiguousSource
 
 
 @pytest.fixture(autouse=True)

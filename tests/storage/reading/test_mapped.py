@@ -17,7 +17,8 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
-from cqsa_arrays.storage import RawFile, contiguous, mapped, open_file
+from cqsa_arrays.storage import RawFile, open_file
+from cqsa_arrays.storage.reading import contiguous, mapped
 from cqsa_arrays.system.platforms import host, linux_maps
 
 pytestmark = pytest.mark.skipif(not host.can_copy_from_map(), reason="this system cannot copy from a map")

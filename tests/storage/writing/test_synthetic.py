@@ -12,7 +12,7 @@ from support.fresh_process import in_fresh_process
 
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, InputSpec, Layout, describe, make_inputs, open_file
-from cqsa_arrays.storage.synthetic import normal_block
+from cqsa_arrays.storage.writing.synthetic import normal_block
 from cqsa_arrays.system import ordered
 from cqsa_arrays.system.errors import ArgumentError
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import h5py
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage.content import sample_blocks
+from cqsa_arrays.storage.integrity.content import sample_blocks
 from support.cases.durable_cases import CASES, command, log, run
 
 CASE = CASES[0]

@@ -15,7 +15,7 @@ from support.systems import IS_WINDOWS, needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import checkpoint, format1
-from cqsa_arrays.storage import creation
+from cqsa_arrays.storage.writing import creation
 from cqsa_arrays.system.platforms import host, portable
 
 ROOT = Path(__file__).parents[3]

@@ -25,7 +25,7 @@ from ....scoring.attention import Attention
 from ....scoring.masking.base import joined
 from ....scoring.ranges import Range
 from ....storage import unconverted
-from ....storage.contiguous import ContiguousSource
+from ....storage.reading.contiguous import ContiguousSource
 from ....system.errors import ArgumentError
 from ....system.forks import LazyModule
 from ....system.limits import has_room_for_compiler

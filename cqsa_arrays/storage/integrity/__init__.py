@@ -1,0 +1,1 @@
+"""Hashes and samples of inputs, which show whether their content has changed."""

@@ -1,0 +1,182 @@
+"""Hash the elements of an input: either sampled blocks, or all of them.
+
+Both hashes cover the stored elements in logical order, so they do not depend on how a data set is read. They do not
+include the layout, the element type or the shape.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import lru_cache
+from hashlib import sha256
+
+import numpy as np
+
+from ...scoring.ranges import Range
+from ...system.maps import allocate
+from ..converted import unconverted
+from ..dtypes import block_rows
+from ..layout import Shape4
+from ..source import TokenSource
+
+BLOCKS = 64
+"""Number of sampled blocks."""
+
+BLOCK_TOKENS = 16
+"""Number of consecutive tokens in each."""
+
+BLOCK_ELEMENTS = 1 << 14
+"""Largest number of elements in a block, unless a single token has more, as in the row of a bias."""
+
+BORDER_PAIRS = 4
+BORDER_BATCHES = 3
+"""The first and last tokens are sampled in BORDER_PAIRS evenly spaced (batch, head) pairs, and in the first and last
+heads of BORDER_BATCHES batch entries."""
+
+GOLDEN_RATIO = 0.618
+"""The golden ratio less 1. Its multiples, modulo 1, are spread evenly, however many there are."""
+
+Check = Callable[[], None]
+"""Called repeatedly during a long hash. Raises an exception to stop it."""
+
+
+def never_stop() -> None:
+    """A ``Check`` that never stops a hash."""
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """Consecutive tokens of one head."""
+
+    batch: int
+    head: int
+    tokens: Range
+
+
+@lru_cache(maxsize=16)
+def sample_blocks(shape: Shape4) -> list[Block]:
+    """Choose the blocks to sample from an input of logical ``shape``, in the order of their tokens.
+
+    An input of at most 64 blocks, counting those of all heads, is sampled whole. Otherwise the first and last tokens
+    of some heads are sampled, and one block in each of several equal sections of the token axis. The position of a
+    block in its section is fixed but looks random, and the head changes from one section to the next.
+
+    >>> [len(sample_blocks((1, heads, tokens, 64))) for heads, tokens in ((1, 100), (1, 10**9), (16, 10**5))]
+    [7, 64, 64]
+    """
+    batch, heads, tokens, dim = shape
+    pairs = batch * heads  # the number of (batch entry, head) pairs
+    max_tokens = min(BLOCK_TOKENS, max(1, BLOCK_ELEMENTS // dim))
+    # Each sample is a range of tokens, and the flat index of a (batch, head) pair.
+    if pairs * tokens <= BLOCKS * max_tokens:
+        samples = {(block_tokens, pair) for block_tokens in Range(0, tokens).split(max_tokens) for pair in range(pairs)}
+    else:
+        length = min(tokens, max_tokens)
+        ends = (Range(0, length), Range(tokens - length, tokens))
+        samples = {(block_tokens, pair) for block_tokens in ends for pair in _border_pairs(batch, heads)}
+        sections = BLOCKS - len(samples)  # the blocks that remain after the ends are sampled, one in each section
+        pair_stride = _stride(pairs)
+        for section in range(sections):
+            low = tokens * section // sections
+            high = tokens * (section + 1) // sections
+            possible_starts = max(1, high - low - length + 1)
+            start = min(low + _random(section) % possible_starts, tokens - length)
+            samples.add((Range(start, start + length), section * pair_stride % pairs))
+    return [Block(*divmod(pair, heads), block_tokens) for block_tokens, pair in sorted(samples)]
+
+
+def _border_pairs(batch: int, heads: int) -> set[int]:
+    """Choose the (batch, head) pairs whose first and last tokens are sampled, as flat indices.
+
+    Some are evenly spaced; the others are the first and last heads of some batch entries.
+    """
+    pairs = np.linspace(0, batch * heads - 1, BORDER_PAIRS).astype(int).tolist()
+    firsts = [heads * b for b in np.linspace(0, batch - 1, BORDER_BATCHES).astype(int).tolist()]
+    return {*pairs, *firsts, *(first + heads - 1 for first in firsts)}
+
+
+def _stride(pairs: int) -> int:
+    """A step, modulo ``pairs``, that visits every pair before it repeats, and keeps consecutive ones far apart."""
+    step = max(1, round(GOLDEN_RATIO * pairs))
+    while math.gcd(step, pairs) > 1:
+        step += 1
+    return step
+
+
+def _random(number: int) -> int:
+    """A large number that looks random, the same on every machine and with every version of NumPy."""
+    return int.from_bytes(sha256(b"block %d" % number).digest()[:8])
+
+
+def sampled_hash(source: TokenSource, check: Check = never_stop) -> str:
+    """SHA-256 of the elements of the sampled blocks.
+
+    Blocks in the same cells of the source, such as one compressed chunk, are read together.
+    """
+    blocks = sample_blocks(source.shape)
+    digest = sha256()
+    # Blocks are read group by group, but hashed in their own order. So the bytes of a block wait for all earlier ones.
+    unhashed = blocks[::-1]  # a stack, with the next block on top
+    bytes_by_block: dict[Block, bytes] = {}
+    for group in _group_by_cells(blocks, source.cell):
+        check()
+        batch = _covering_range([block.batch for block in group])
+        heads = _covering_range([block.head for block in group])
+        tokens = Range(min(block.tokens.start for block in group), max(block.tokens.stop for block in group))
+        elements = _elements(source, batch, heads, tokens)
+        for block in group:
+            index = block.batch - batch.start, block.head - heads.start, block.tokens.within(tokens)
+            bytes_by_block[block] = elements[index].tobytes()
+        while unhashed and unhashed[-1] in bytes_by_block:
+            digest.update(bytes_by_block.pop(unhashed.pop()))
+    return digest.hexdigest()
+
+
+def _group_by_cells(blocks: list[Block], cell: Shape4) -> list[list[Block]]:
+    """Group the blocks that lie in the same cells of a source."""
+    batch_step, head_step, token_step, _ = cell
+    groups: dict[tuple[int, ...], list[Block]] = {}
+    for block in blocks:
+        first_cell = block.tokens.start // token_step
+        last_cell = (block.tokens.stop - 1) // token_step
+        key = block.batch // batch_step, block.head // head_step, first_cell, last_cell
+        groups.setdefault(key, []).append(block)
+    return list(groups.values())
+
+
+def _covering_range(numbers: list[int]) -> Range:
+    return Range(min(numbers), max(numbers) + 1)
+
+
+def full_hash(source: TokenSource, check: Check = never_stop) -> str:
+    """SHA-256 of the SHA-256 of each head's elements. Calls ``check`` about once for every MiB."""
+    batch, heads, tokens, dim = source.shape
+    batch_step, head_step, token_step, _ = source.cell
+    # Whole cells are read, so that each chunk is decoded once. All heads of a cell are therefore hashed side by side.
+    cell_bytes = batch_step * head_step * token_step * dim * source.dtype.itemsize
+    tokens_per_read = token_step * block_rows(cell_bytes)
+    digests = [b""] * (batch * heads)
+    for b in Range(0, batch).split(batch_step):
+        for h in Range(0, heads).split(head_step):
+            hashes_by_entry = [[sha256() for _ in range(len(h))] for _ in range(len(b))]
+            for t in Range(0, tokens).split(tokens_per_read):
+                check()
+                for hashes, entry_elements in zip(hashes_by_entry, _elements(source, b, h, t), strict=True):
+                    for head_hash, elements in zip(hashes, entry_elements, strict=True):
+                        head_hash.update(elements)
+            for i, hashes in enumerate(hashes_by_entry):
+                first = (b.start + i) * heads + h.start
+                digests[first : first + len(h)] = [head_hash.digest() for head_hash in hashes]
+    return sha256(b"".join(digests)).hexdigest()
+
+
+def _elements(source: TokenSource, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
+    """The bytes of a block as stored: (batch, heads, tokens, bytes of a vector), in C order."""
+    source = unconverted(source)
+    shape = len(batch), len(heads), len(tokens), source.shape[3]
+    # For a sampled block, ``allocate`` would take longer to map memory than the read takes.
+    block = np.empty(shape, source.dtype) if math.prod(shape) <= BLOCK_ELEMENTS else allocate(shape, source.dtype)
+    source.read(batch, heads, tokens, block)
+    return block.view(np.uint8)

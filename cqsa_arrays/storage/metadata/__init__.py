@@ -1,0 +1,1 @@
+"""What arrays say about themselves: names of dimensions, labels, units, and the conventions of other programs."""

@@ -1,0 +1,291 @@
+"""Attributes, written by other programs, that change the meaning of the elements or axes of an array.
+
+HDF5 and Zarr ignore these attributes. netCDF and HDF-EOS decode values and mark missing ones; MATLAB and Octave show
+the axes in reverse order. Ignoring this would silently give wrong results, so each is applied or named in an error.
+"""
+
+from __future__ import annotations
+
+import base64
+import logging
+import struct
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from ...system.errors import ArgumentError
+from ...system.wording import Choice, Phrase
+from ..layout import DEFAULT_LAYOUTS, transposing_advice
+from ..libraries.views import viewed_dataset
+
+if TYPE_CHECKING:
+    import h5py
+
+logger = logging.getLogger("cqsa_arrays")
+
+_VALUE_ATTRIBUTES = {
+    "scalefactor", "addoffset", "fillvalue", "missingvalue", "validmin", "validmax", "validrange", "unsigned",
+}  # fmt: skip
+"""Attributes of netCDF (scale_factor, _FillValue, ...) and HDF-EOS (ScaleFactor, ...), in lower case without
+underscores."""
+
+_FILLS = ("fillvalue", "missingvalue")
+_FIND_MISSING: dict[str, Callable[[np.ndarray, np.ndarray], np.ndarray]] = {
+    **dict.fromkeys(_FILLS, np.isin),
+    "validmin": lambda block, limits: block < limits[0],
+    "validmax": lambda block, limits: block > limits[-1],
+    "validrange": lambda block, limits: (block < limits[0]) | (block > limits[-1]),
+}
+"""The attributes that only mark elements as missing, each with a function that finds these elements."""
+
+_CF_SCALING = ("scale_factor", "add_offset", "_Unsigned")
+_CF_MISSING = ("_FillValue", "missing_value")
+
+# What netCDF writes for missing elements of a variable without a _FillValue. Bytes have no such value.
+_NETCDF_FILLS = {
+    "float32": 15 * 2.0**119, "float64": 15 * 2.0**119, "int16": 1 - 2**15, "int32": 1 - 2**31, "int64": 2 - 2**63,
+    "uint16": 2**16 - 1, "uint32": 2**32 - 1, "uint64": 2**64 - 2,
+}  # fmt: skip
+
+SHOWN_CHARACTERS = 40
+
+
+def refuse_decoded_values(dataset: h5py.Dataset, location: str, argument: str) -> None:
+    """Raise ArgumentError if attributes say that the stored values must be decoded, or that some are missing.
+
+    Attributes without effect are accepted: scale_factor 1, add_offset 0, a _FillValue of NaN, an infinite valid_range.
+    """
+    _refuse(_unapplied_attributes(dataset), location, argument)
+    if "MATLAB_empty" in dataset.attrs and np.any(dataset.attrs["MATLAB_empty"]):
+        found = f"{location} with the attribute MATLAB_empty: an empty MATLAB array, stored as its shape only"
+        raise ArgumentError(argument, found, "an array with elements", "Save an array that is not empty.")
+
+
+def missing_marks(array: Any, argument: str) -> dict[str, Any]:
+    """Return the attributes that mark elements of ``array`` as missing, and that its library does not apply.
+
+    Raises ArgumentError for attributes that change its other values.
+    """
+    marks = _value_attributes(array)
+    others = {name: value for name, value in marks.items() if not _is_mark(name, value)}
+    _refuse(others, "an array", argument)
+    return marks
+
+
+def describe_encoding(array: Any) -> str:
+    """Return the attributes that change or mark the stored values of ``array`` as text; "" if it has none."""
+    return _format_attributes(_value_attributes(array))
+
+
+def _value_attributes(array: Any) -> dict[str, Any]:
+    """Return ``_unapplied_attributes``, with netCDF's default fill value if an HDF5 data set has it."""
+    dataset = viewed_dataset(array)
+    if dataset is not None:
+        array = dataset
+    attributes = _unapplied_attributes(array)
+    if library_of(array) == "h5py" and hasattr(array, "attrs"):
+        fill = netcdf_fill(array)
+        if fill is not None:
+            attributes["_FillValue"] = fill
+    return attributes
+
+
+def _format_attributes(attributes: Mapping[str, Any]) -> str:
+    return " and ".join(f"{name} = {shown(value)}" for name, value in attributes.items())
+
+
+def netcdf_fill(dataset: h5py.Dataset) -> float | None:
+    """Return netCDF's default fill value if ``dataset`` has it. No attribute names it."""
+    fill = _NETCDF_FILLS.get(dataset.dtype.name) if "DIMENSION_LIST" in dataset.attrs else None
+    return fill if fill is not None and dataset.fillvalue == fill else None
+
+
+def decode_missing(block: np.ndarray, stored: np.dtype, marks: Mapping[str, Any], argument: str) -> None:
+    """Replace fill values by NaN in ``block``, whose elements were read from the type ``stored``.
+
+    Raises ArgumentError for missing integers, and for numbers outside a valid range, which is often in other units.
+    """
+    is_integer = stored.kind in "iu"
+    # If floats are stored, a float64 attribute stands for the nearest number of their type.
+    compared_dtype = np.float64 if is_integer else stored
+    # Fill values come first: they lie outside the valid range, and must be NaN before that is checked.
+    fills = [name for name in marks if _normalize(name) in _FILLS]
+    ranges = [name for name in marks if name not in fills]
+    for name in fills + ranges:
+        with np.errstate(over="ignore", invalid="ignore"):
+            numbers = np.asarray(marks[name], np.float64).astype(compared_dtype).reshape(-1)
+            missing = _FIND_MISSING[_normalize(name)](block, numbers)
+        if missing.any():
+            if is_integer or name in ranges:
+                _refuse({name: marks[name]}, "an array", argument)
+            block[missing] = np.nan
+
+
+def _is_mark(name: str, value: Any) -> bool:
+    """Whether this attribute only marks elements as missing, and holds numbers."""
+    try:
+        return _normalize(name) in _FIND_MISSING and np.asarray(value, np.float64).size > 0
+    except (TypeError, ValueError):
+        return False
+
+
+def check_zero_fill(array: Any, argument: str) -> None:
+    """Report a Zarr 2 array whose zeros xarray takes for missing, though 0 is also Zarr's default fill value.
+
+    Raises ArgumentError for integers, where 0 often means "no data". Floats only get a warning: releases accepted them.
+    """
+    if library_of(array) != "zarr" or "_ARRAY_DIMENSIONS" not in array.attrs or array.fill_value != 0:
+        return
+    found = "a Zarr array with fill_value = 0, which xarray reads as _FillValue"
+    remedy = "Pass the variable that xarray opens if zeros are missing, and that variable.fillna(0) if they are data."
+    if array.dtype.kind in "iu":
+        raise ArgumentError(argument, found, "zeros with one meaning", remedy)
+    logger.warning("%s is %s; its zeros are used as data. %s", argument, found, remedy)
+
+
+def _refuse(attributes: Mapping[str, Any], location: str, argument: str) -> None:
+    """Raise ArgumentError if there are any ``attributes``."""
+    if attributes:
+        remedy = (
+            "Pass the variable that xarray or netCDF4 opens: these decode the values. If no value is missing, or they"
+            " are decoded already, delete the attribute."
+        )
+        has_default_fill = shown(attributes.get("_FillValue")) in map(repr, _NETCDF_FILLS.values())
+        if has_default_fill or any(_normalize(name).startswith("valid") for name in attributes):
+            remedy += " xarray ignores valid ranges and netCDF's default fill values: apply them with .where()."
+        found = f"{location} with the attribute {_format_attributes(attributes)}, which is not applied here"
+        raise ArgumentError(argument, found, "plain stored values, none of them missing", remedy)
+
+
+def _unapplied_attributes(array: Any) -> dict[str, Any]:
+    """Return the attributes that change the values of ``array``, and that its library does not apply."""
+    library = library_of(array)
+    attributes = _zarr_attributes(array) if library == "zarr" else getattr(array, "attrs", None)
+    # xarray removes the attributes that it has applied, and leaves valid ranges in the stored units.
+    if library == "xarray":
+        attributes = {name: array.attrs[name] for name in _CF_SCALING + _CF_MISSING if name in array.attrs}
+    elif library == "netCDF4":
+        unapplied: list[str] = []
+        if not array.scale:
+            unapplied += _CF_SCALING
+        if not array.mask:
+            unapplied += _CF_MISSING
+        attributes = {name: getattr(array, name) for name in unapplied if hasattr(array, name)}
+    if not isinstance(attributes, Mapping):
+        return {}
+    return {
+        name: attributes[name]
+        for name in attributes
+        if _normalize(name) in _VALUE_ATTRIBUTES and not _has_no_effect(_normalize(name), attributes[name], array)
+    }
+
+
+def _zarr_attributes(array: Any) -> dict[str, Any]:
+    """Return the attributes of a Zarr array, with the _FillValue that xarray would find."""
+    attributes = dict(array.attrs)
+    encoded = attributes.get("_FillValue")
+    if isinstance(encoded, str):  # version 3: the bytes of a float64
+        with suppress(ValueError, struct.error):
+            [attributes["_FillValue"]] = struct.unpack("<d", base64.b64decode(encoded))
+    if "_ARRAY_DIMENSIONS" in attributes and array.fill_value:  # version 2; 0 is only Zarr's default
+        attributes.setdefault("_FillValue", array.fill_value)
+    return attributes
+
+
+def library_of(array: object) -> str:
+    """The package that defines the type of ``array``, such as "xarray"."""
+    return type(array).__module__.partition(".")[0]
+
+
+def changes_meaning(attribute: str) -> bool:
+    """Whether an attribute of this name may decide how the elements or axes of an HDF5 data set are read."""
+    name = _normalize(attribute)
+    return name in _VALUE_ATTRIBUTES or name in ("layout", "dtype", "units") or name.startswith("matlab")
+
+
+def _normalize(name: object) -> str:
+    return str(name).lower().replace("_", "")
+
+
+def reversing_program(dataset: h5py.Dataset) -> str:
+    """Return the program that wrote ``dataset``, if it shows the axes in reverse order; else ""."""
+    if "MATLAB_class" in dataset.attrs:
+        return "MATLAB"
+    if dataset.name is not None and "OCTAVE_NEW_FORMAT" in dataset.parent.attrs:
+        return "Octave"
+    return ""
+
+
+def refuse_reversed_axes(dataset: h5py.Dataset, location: str, argument: str) -> None:
+    """Raise ArgumentError if the program that wrote ``dataset`` shows its axes in reverse order.
+
+    Call this only if the caller has not given the layout of the stored axes.
+    """
+    refuse_reversed(reversing_program(dataset), dataset.shape or (), location, location, argument)
+
+
+def refuse_reversed(program: str, shape: tuple[int, ...], location: str, reference: str, argument: str) -> None:
+    """Raise ArgumentError if a ``program`` is named, because it shows the axes of ``shape`` in reverse order."""
+    usual = DEFAULT_LAYOUTS.get(len(shape))
+    if not program or usual is None:  # a vector has no order of axes, and ``parse_layout`` refuses other ranks
+        return
+    stored = " x ".join(map(str, shape))
+    seen = " x ".join(map(str, shape[::-1]))
+    attribute = "MATLAB_class" if program == "MATLAB" else "OCTAVE_NEW_FORMAT"
+    found = f"{location} with the attribute {attribute}: stored as {stored}, shown by {program} as {seen}"
+    remedy = Phrase.of(
+        f"If {seen} are {usual.axes}, {transposing_advice(reference)}. If {stored} are, pass ",
+        Choice("layout", usual.name), ".",
+    )  # fmt: skip
+    raise ArgumentError(argument, found, "a known order of its axes", remedy)
+
+
+def refuse_group(group: h5py.Group, location: str, argument: str) -> None:
+    """Raise ArgumentError for a group that represents a sparse matrix of MATLAB or AnnData, or an Octave variable."""
+    if "MATLAB_sparse" in group.attrs:
+        found = f"{location}, a sparse MATLAB matrix (attribute MATLAB_sparse)"
+        raise ArgumentError(argument, found, "a full array", "Save full(x) instead.")
+    if shown(group.attrs.get("encoding-type")) in ("'csr_matrix'", "'csc_matrix'"):
+        remedy = "Open the group with h5py, and pass anndata.io.sparse_dataset(group), which is read block by block."
+        raise ArgumentError(argument, f"{location}, a sparse matrix of AnnData", "a data set", remedy)
+    if "OCTAVE_NEW_FORMAT" in group.attrs:
+        found = f"{location}, a group that holds an Octave variable (attribute OCTAVE_NEW_FORMAT)"
+        raise ArgumentError(argument, found, "a data set", f"Name the data set with its values: {location}/value.")
+
+
+def shown(value: Any) -> str:
+    """Format the value of an attribute for a message, shortened if necessary."""
+    if isinstance(value, bytes):
+        value = value.decode("utf-8", "backslashreplace")
+    if isinstance(value, np.ndarray) and value.size == 1:
+        return shown(value.reshape(())[()])
+    if isinstance(value, (np.generic, np.ndarray)):
+        value = value.tolist()
+    text = repr(value)
+    return text if len(text) <= SHOWN_CHARACTERS else f"{text[:SHOWN_CHARACTERS]}..."
+
+
+def _has_no_effect(name: str, value: Any, dataset: h5py.Dataset) -> bool:
+    """Whether the attribute ``name``, spelled as in _VALUE_ATTRIBUTES, leaves all values unchanged."""
+    if name == "unsigned":  # _Unsigned = "true" would make signed integers stand for unsigned ones
+        return shown(value).strip("'").lower() == "false"
+    try:
+        numbers = np.atleast_1d(np.asarray(value)).astype(np.float64)
+    except (TypeError, ValueError):  # not numeric
+        return False
+    if name in ("scalefactor", "addoffset"):
+        return bool((numbers == (1 if name == "scalefactor" else 0)).all())
+    if name in _FILLS:  # NaN is read as missing anyway, and booleans are taken as they are
+        return dataset.dtype == np.bool_ or bool(np.isnan(numbers).all())
+    # A valid range has no effect if it includes every finite number of the type.
+    low, high = -np.inf, np.inf
+    if name == "validrange" and numbers.size:
+        low, high = numbers[0], numbers[-1]
+    elif name == "validmin":
+        low = numbers.max(initial=-np.inf)
+    elif name == "validmax":
+        high = numbers.min(initial=np.inf)
+    largest = float(np.finfo(dataset.dtype).max) if dataset.dtype.kind == "f" else np.inf
+    return not (low > -largest or high < largest)

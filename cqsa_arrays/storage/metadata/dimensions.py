@@ -1,0 +1,104 @@
+"""Names of dimensions, such as "time", which xarray, netCDF, Zarr and HDF5 have. Results keep those of the queries."""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import Any
+
+from ..disk_array import DiskArray
+from ..layout import Layout
+from ..libraries.sliced import is_frame
+from ..libraries.views import viewed_dataset
+from ..opening.adapters import is_dataset
+from ..source import TokenSource
+from ..zarr import store as zarr_store
+from .conventions import library_of
+
+# Names of data sets: no slashes, which separate groups, no surrogates, and not "." and "..".
+_NAME = re.compile(r"(?!\.+$)[^/\x00-\x1f\ud800-\udfff]+")
+# Names that a dimension cannot have: the data sets of an output, and the inputs that are looked up in every file.
+_RESERVED_NAMES = ("out", "lse", "q", "k", "v")
+
+
+def dimension_names(array: Any) -> tuple[Any, ...] | None:
+    """Return the names of the dimensions of ``array``; None unless it has one for each."""
+    if isinstance(array, DiskArray):
+        return array.stored.dimensions
+    if is_frame(array) or not hasattr(array, "shape"):
+        return None
+    dataset = viewed_dataset(array)
+    if dataset is not None and not array.dtype.shape:
+        array = dataset
+    if is_dataset(array):
+        from ..h5.stored import dimensions
+
+        return dimensions(array)
+    if library_of(array) == "zarr":
+        return zarr_store.dimensions(array)
+    # xarray has ``dims``; netCDF4 and h5netcdf have ``dimensions``.
+    names = getattr(array, "dims", None) or getattr(array, "dimensions", None)
+    return names if isinstance(names, tuple) and len(names) == len(array.shape) else None
+
+
+def file_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> tuple[str, ...]:
+    """Return the names of dimensions that an HDF5 file stores for a result: those of ``result_dimensions``.
+
+    HDF5 stores each name as a data set beside /out and /lse. If any name is unfit for that, no names are returned.
+    """
+    names = result_dimensions(q, v, q_source, v_source) or ()
+    usable = all(isinstance(name, str) and _NAME.fullmatch(name) and name not in _RESERVED_NAMES for name in names)
+    return names if usable and len(set(names)) == len(names) else ()
+
+
+def result_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> tuple[Any, ...] | None:
+    """Return the names of the dimensions of a result of ``q`` and ``v``; None if ``q`` has no names.
+
+    The last axis takes its name from ``v``, and the others from ``q``.
+    """
+    q_names = _name_by_axis(q, q_source)
+    if not q_names:
+        return None
+    outer = [q_names.get(axis, f"axis_{axis}") for axis in q_source.layout.of_result.name[:-1]]
+    last = _name_by_axis(v, v_source).get("d")
+    if last is None or last in outer:
+        last = q_names.get("d") if q_source.shape[3] == v_source.shape[3] else None
+    return (*outer, "value_dim" if last is None else last)
+
+
+def with_dimensions(array: Any, q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> Any:
+    """Return ``array``, a result of ``q`` and ``v``, as an xarray.DataArray if ``q`` is one; otherwise unchanged.
+
+    It has the dimensions and coordinates of ``q``, and those of ``v`` along the last axis.
+    """
+    xarray = sys.modules.get("xarray")
+    if xarray is None or not isinstance(q, xarray.DataArray):
+        return array
+    names = result_dimensions(q, v, q_source, v_source)
+    assert names is not None
+    coords = {key: coord for key, coord in q.coords.items() if set(coord.dims) <= set(names[:-1])}
+    last_axis_owner = v if _name_by_axis(v, v_source).get("d") == names[-1] else q
+    if isinstance(last_axis_owner, xarray.DataArray):
+        coords |= {key: coord for key, coord in last_axis_owner.coords.items() if coord.dims == names[-1:]}
+    return xarray.DataArray(array, coords=coords, dims=names)
+
+
+def with_row_labels(array: Any, layout: Layout, q: Any, q_source: TokenSource, new_axes: dict[str, str]) -> Any:
+    """Like ``with_dimensions``, for a result in ``layout`` whose ``new_axes`` have these names, and no coordinates."""
+    xarray = sys.modules.get("xarray")
+    if xarray is None or not isinstance(q, xarray.DataArray):
+        return array
+    kept = {axis: name for axis, name in _name_by_axis(q, q_source).items() if axis not in new_axes}
+    names = {axis: name for axis, name in new_axes.items() if name not in kept.values()} | kept
+    # Coordinates are kept only along axes of unchanged length: heads may have been repeated.
+    lengths = dict(zip(layout.name, array.shape, strict=True))
+    unchanged = {name for axis, name in kept.items() if q.sizes[name] == lengths[axis]}
+    coords = {key: coord for key, coord in q.coords.items() if set(coord.dims) <= unchanged}
+    dims = [names.get(axis, f"axis_{axis}") for axis in layout.name]
+    # Drop scalar coordinates that have the name of a dimension.
+    coords = {key: coord for key, coord in coords.items() if coord.dims or key not in dims}
+    return xarray.DataArray(array, coords, dims)
+
+
+def _name_by_axis(array: Any, source: TokenSource) -> dict[str, Any]:
+    return dict(zip(source.layout.name, dimension_names(array) or (), strict=False))

@@ -1,0 +1,329 @@
+"""Match the axes of the inputs by the names of their dimensions, and positions on these axes by their labels.
+
+Nothing is copied: names choose the layout in which an input is read, and labels the indices of each slice.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from ...scoring.recipes import has_labels, recipe_of
+from ...system.errors import ArgumentError
+from ...system.wording import Choice, Phrase
+from ..disk_array import DiskArray
+from ..layout import PAIR_INPUTS, Layout
+from ..libraries.sliced import is_frame
+from ..opening.adapters import MatchedArray, as_source, check_open
+from ..opening.parameters import read_whole
+from .conventions import library_of
+from .coordinates import stored_coordinates
+from .dimensions import dimension_names
+from .labels import (
+    are_equal,
+    check_levels,
+    check_positions,
+    first_difference,
+    has_same_labels,
+    permutation,
+    warn_of_moved_labels,
+)
+
+# Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
+_GENERATED = re.compile(r"(phony_)?dim_\d+")
+_HEADS = re.compile(r"heads?", re.IGNORECASE)
+_TOKENS = re.compile(r"(time|token|sample|point)s?|seq(uence)?", re.IGNORECASE)
+
+# For each axis of an input, its partner: the axis whose order of labels it must have. A partner is written as the name
+# of an input and the letter of an axis, so "kn" is the token axis of k.
+_PARTNERS = {
+    "q": {},
+    "k": {"b": "qb", "h": "qh", "d": "qd"},
+    "v": {"b": "kb", "h": "kh", "n": "kn"},
+    **{name: {"b": "qb", "h": "qh", "n": "qn", "d": "kn"} for name in PAIR_INPUTS},
+}
+# The partners of all other inputs, which have the axes of the result.
+_LIKE_RESULT = {"b": "qb", "h": "qh", "n": "qn", "d": "vd"}
+
+
+@dataclass(slots=True)
+class _Axes:
+    """The axes of one input in their stored order: letters as in a layout, and any names and labels."""
+
+    letters: str = ""
+    names: tuple[Any, ...] = ()
+    labels: list[Any] = field(default_factory=list)
+
+    @property
+    def letter_by_name(self) -> dict[Any, str]:
+        """The letter of each dimension whose name identifies it: the name is unique, and was not generated."""
+        pairs = zip(self.names, self.letters, strict=False)
+        return {name: axis for name, axis in pairs if self.names.count(name) == 1 and not _GENERATED.match(str(name))}
+
+    def name_of(self, letter: str) -> Any:
+        return next((name for name, axis in self.letter_by_name.items() if axis == letter), None)
+
+    def labels_of(self, letter: str) -> Any:
+        return dict(zip(self.letters, self.labels, strict=False)).get(letter)
+
+    def letters_for(self, letter_by_name: Mapping[Any, str]) -> str:
+        """Return the letters that this input has if the names in ``letter_by_name`` get the letters given there.
+
+        The other dimensions take the last of the remaining letters, in order. Without names, the letters do not change.
+        """
+        fixed = {name: letter_by_name[name] for name in self.letter_by_name if name in letter_by_name}
+        free = [letter for letter in self.letters if letter not in fixed.values()]
+        backwards = [fixed[name] if name in fixed else free.pop() for name in reversed(self.names)]
+        return "".join(reversed(backwards)) or self.letters
+
+
+def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any]:
+    """Return q, k, v, mask and bias by name; those with named dimensions or labels as a ``MatchedArray``.
+
+    Any further arrays have the axes of the result. Raises ArgumentError if the names do not determine the token axis,
+    or if labels contradict each other.
+    """
+    layouts = dict.fromkeys(arrays.keys() - PAIR_INPUTS, layout)
+    with ExitStack() as stack:
+        axes = {name: _axes_of(array, name, layouts.get(name), stack) for name, array in arrays.items()}
+        return _matched(arrays, axes, layout)
+
+
+def _matched(arrays: Mapping[str, Any], axes: Mapping[str, _Axes], layout: str | None) -> dict[str, Any]:
+    """Do the work of ``match_arrays`` while the files with the labels are open. Updates ``axes``."""
+    matched = dict(arrays)
+    named = [name for name in axes if axes[name].letters]
+    if named:
+        if layout is None:
+            _choose_query_axes(axes["q"], axes["k"])
+        _match_names(axes)
+    for name in named:
+        matched[name] = MatchedArray(arrays[name], Layout(axes[name].letters), _match_labels(axes, name))
+    if "k" in named and arrays["v"] is not None:
+        # If the heads or batch entries of k were reordered, those of v must have followed.
+        reordered = matched["k"].positions.keys() & set("bh")
+        if any(not are_equal(axes["v"].labels_of(letter), axes["k"].labels_of(letter)) for letter in reordered):
+            found = "heads or batch entries without the labels of k, which are in another order than those of q"
+            raise ArgumentError("v", found, "labels that say which order it has", "Give it the coordinates of k.")
+    return matched
+
+
+def match_rows(
+    arrays: Mapping[str, Any], layouts: Mapping[str, str | Layout | None], labelled: Mapping[str, str],
+    features: Mapping[str, tuple[str, ...]],
+) -> dict[str, Any]:  # fmt: skip
+    """Return a ``MatchedArray`` for each of the ``arrays`` that has names or labels.
+
+    ``labelled`` has, for each array, the letters of the axes that must match those of the first array. ``features``
+    names what the last one or two axes of each array hold. If such an axis has the same labels as an earlier axis of
+    the same feature, it is reordered to match that axis. Letters are those of layouts: "d" is the last axis of the
+    features, and "n" the one before it.
+    """
+    with ExitStack() as stack:
+        axes_by_name = {name: _axes_of(array, name, layouts[name], stack) for name, array in arrays.items()}
+        first_name, first_axes = next(iter(axes_by_name.items()))
+        if layouts[first_name] is None:  # choose its axes by their names; there are no keys to compare with
+            _choose_query_axes(first_axes, first_axes)
+        matched = {}
+        earlier_axes: dict[str, list[tuple[str, Any]]] = defaultdict(list)  # (array name, labels), by feature
+        for name, axes in axes_by_name.items():
+            letters = labelled.get(name, "")
+            # A dimension that has the same name in the first array gets the same letter.
+            shared = {dimension: letter for dimension, letter in first_axes.letter_by_name.items() if letter in letters}
+            axes.letters = axes.letters_for(shared)
+            # By letter: the indices that put an axis into the order of the first array, or None to leave it.
+            orders = {
+                letter: _reordering(axes.labels_of(letter), first_axes.labels_of(letter), name, first_name + letter)
+                for letter in letters
+            }
+            for letter, feature in zip("dn", reversed(features[name]), strict=False):
+                labels = axes.labels_of(letter)
+                if labels is not None and orders.get(letter) is None:
+                    orders[letter] = _feature_order(labels, name, earlier_axes[feature])
+                    earlier_axes[feature].append((name, labels))
+            if axes.letters:  # an array without names or labels has none
+                positions = {letter: order for letter, order in orders.items() if order is not None}
+                matched[name] = MatchedArray(arrays[name], Layout(axes.letters), positions)
+        return matched
+
+
+def _feature_order(labels: Any, argument: str, earlier: list[tuple[str, Any]]) -> np.ndarray | None:
+    """Return the indices that give ``labels`` the order of the first ``earlier`` axis with the same labels.
+
+    Returns None to pair them by position. Axes with other labels may hold other quantities, so they are no error.
+    """
+    same_length = [(name, wanted) for name, wanted in earlier if len(wanted) == len(labels)]
+    for name, wanted in same_length:
+        if has_same_labels(labels, wanted):
+            return _reordering(labels, wanted, argument, f"{name}d")
+    for name, wanted in same_length:
+        warn_of_moved_labels(labels, wanted, argument, name)
+    return None
+
+
+def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None) -> Any:
+    """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of q and k."""
+    with ExitStack() as stack:
+        axes = {"q": _axes_of(q, "q", layout, stack), "k": _axes_of(k, "k", layout, stack)}
+        if layout is None:
+            _choose_query_axes(axes["q"], axes["k"])
+        axes["k"].letters = axes["k"].letters_for(axes["q"].letter_by_name)
+        return _rebuild(mask_or_score, axes)
+
+
+def _rebuild(value: Any, axes: Mapping[str, _Axes]) -> Any:
+    """Rebuild a mask or score, and those nested in it, from aligned arguments. Other values are returned unchanged."""
+    recipe = recipe_of(value)
+    if recipe is None:
+        return value
+    arguments = {name: _rebuild(argument, axes) for name, argument in recipe.arguments.items()}
+    if "key_ids" in recipe.partners and arguments.get("key_ids") is None:
+        # The query ids also serve the keys, which may have another order. Pass them twice, to align each separately.
+        ids = arguments["query_ids"]
+        key_labels = axes["k"].labels_of("n")
+        if any(permutation(labels, key_labels) is not None for labels in _indexes(ids)):
+            arguments["key_ids"] = ids
+    for name, partners in recipe.partners.items():
+        array: Any = arguments.get(name)
+        if has_labels(array) and array.ndim:
+            arguments[name] = _aligned(array, name, partners[-array.ndim :], axes)
+    return recipe.function(**arguments)
+
+
+def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
+    """Return the values of a small labelled array, with each axis in the order of its partner in ``partners``."""
+    if dimension_names(array) == tuple(axes[partner[0]].name_of(partner[1]) for partner in reversed(partners)):
+        array = array.T
+    values = read_whole(array, argument)
+    for axis, (labels, partner) in enumerate(zip(_indexes(array), partners, strict=True)):
+        name = partner[0]
+        letter = partner[1]
+        if letter != "n" and axes[name].labels_of(letter) is None:
+            name = "k"  # q and k share all axes but the tokens
+        # If the partner is from xarray or a file, the default index of pandas gives positions, not labels.
+        if is_frame(array) and axes[name].names and np.array_equal(labels, range(len(labels))):
+            continue
+        indices = _reordering(labels, axes[name].labels_of(letter), argument, name + letter)
+        if indices is not None:
+            values = values.take(indices, axis)
+    return values
+
+
+def _indexes(array: Any) -> list[Any]:
+    """Return the labels of each axis of an xarray or pandas array; an empty list for other arrays."""
+    if library_of(array) == "xarray" and hasattr(array, "indexes"):
+        return [array.indexes.get(name) for name in dimension_names(array) or ()]
+    return list(array.axes) if is_frame(array) else []
+
+
+def _axes_of(array: Any, argument: str, layout: str | Layout | None, stack: ExitStack) -> _Axes:
+    """Return the axes of an input; empty ones if it has no names or labels. ``stack`` closes files with labels."""
+    check_open(array, argument)
+    names = dimension_names(array) or ()
+    labels = _indexes(array)
+    if not (names or labels):
+        return _Axes()
+    if isinstance(array, DiskArray):  # its parts can be joined only when the names have chosen the token axis
+        array = array.first_part()
+    with closing(as_source(array, argument, layout)) as source:
+        return _Axes(source.layout.name, names, labels or stored_coordinates(array, names, stack))
+
+
+def _choose_query_axes(q: _Axes, k: _Axes) -> None:
+    """Choose the letters of q in a call without a layout. Updates the letters of ``q`` and ``k``.
+
+    A dimension named like "head" becomes the head axis. If q and k then disagree, the one whose token axis has a usual
+    name, such as "time", is right. Raises ArgumentError if that holds for both or for neither.
+    """
+    agreed_before = _names_agree(q, k)
+    for axes in (q, k):
+        head = next((name for name in axes.letter_by_name if _HEADS.fullmatch(str(name))), None)
+        if not head or "h" not in axes.letters:
+            continue
+        if axes.name_of("b") == head:  # no need to move it: batch entries and heads are computed alike
+            continue
+        if agreed_before and _has_usual_token_name(axes):  # a plausible order: "head" may mean the head dimension
+            continue
+        axes.letters = axes.letters_for({head: "h"})
+    if _names_agree(q, k):
+        return
+    q_fits = _has_usual_token_name(q)
+    k_fits = _has_usual_token_name(k)
+    # If only q fits, it keeps its letters, and the caller matches k to them.
+    if k_fits and not q_fits:
+        q.letters = q.letters_for(k.letter_by_name)
+    elif q_fits == k_fits:
+        remedy = Phrase.of("Name the axes of q with ", Choice("layout"), ": the other arrays are matched to it.")
+        raise ArgumentError("k", f"the dimensions {k.names}", f"the order of those of q, {q.names}", remedy)
+
+
+def _names_agree(q: _Axes, k: _Axes) -> bool:
+    """Whether each name that q and k share has the same letter in both. Batch and heads may be swapped."""
+    pairs = ({letter, k.letter_by_name.get(name, letter)} for name, letter in q.letter_by_name.items())
+    return all(len(letters) == 1 or letters == {"b", "h"} for letters in pairs)
+
+
+def _has_usual_token_name(axes: _Axes) -> bool:
+    return bool(_TOKENS.fullmatch(str(axes.name_of("n"))))
+
+
+def _match_names(axes: Mapping[str, _Axes]) -> None:
+    """Update the letters of all inputs, so that dimensions with equal names are the same axis as in q or k."""
+    q, k, v = (axes[name] for name in "qkv")
+    k.letters = k.letters_for(q.letter_by_name)
+    v.letters = v.letters_for(k.letter_by_name or q.letter_by_name)
+    for name in axes.keys() - _PARTNERS.keys():
+        axes[name].letters = axes[name].letters_for(q.letter_by_name)
+    # A mask or bias has its queries on the axis "n", and its keys on the axis "d".
+    pair_letters = {q.name_of(letter): letter for letter in "bh"}
+    queries = q.name_of("n")
+    keys = k.name_of("n") or v.name_of("n")
+    if queries != keys and None not in (queries, keys):  # else the name may stand for either
+        pair_letters |= {queries: "n", keys: "d"}
+    for name in PAIR_INPUTS:
+        axes[name].letters = axes[name].letters_for(pair_letters)
+        pairs = axes[name]
+        if not pairs.names and _has_token_labels(pairs, k, q) and not _has_token_labels(pairs, q, k):
+            pairs.letters = "dn"  # a DataFrame with a row for each key
+
+
+def _has_token_labels(pairs: _Axes, rows: _Axes, columns: _Axes) -> bool:
+    """Whether a bias or mask has the token labels of these two inputs, in any order."""
+    sides = zip("nd", (rows, columns), strict=True)
+    return all(permutation(pairs.labels_of(letter), side.labels_of("n")) is not None for letter, side in sides)
+
+
+def _match_labels(axes: Mapping[str, _Axes], argument: str) -> dict[str, np.ndarray]:
+    """Return, by letter, the indices that give the axes of ``argument`` the order of their partners.
+
+    Updates its labels to the new order, because later inputs are matched to them.
+    """
+    input_axes = axes[argument]
+    positions = {}
+    for letter, partner in _PARTNERS.get(argument, _LIKE_RESULT).items():
+        labels = input_axes.labels_of(letter)
+        wanted = axes[partner[0]].labels_of(partner[1])
+        indices = _reordering(labels, wanted, argument, partner)
+        if indices is not None:
+            positions[letter] = indices
+            input_axes.labels[input_axes.letters.index(letter)] = wanted
+    return positions
+
+
+def _reordering(labels: Any, wanted: Any, argument: str, partner: str) -> np.ndarray | None:
+    """Return the index of each ``wanted`` label in ``labels``; None to pair them by position."""
+    if labels is None or wanted is None or len(labels) != len(wanted):
+        return None
+    check_levels(labels, wanted, argument, partner[:-1])
+    if first_difference(labels, wanted) is None:
+        return None
+    indices = permutation(labels, wanted)
+    if indices is None:
+        check_positions(labels, wanted, argument, partner[:-1], of_features=partner[-1] == "d")
+    return indices

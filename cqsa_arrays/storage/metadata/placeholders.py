@@ -1,0 +1,27 @@
+"""netCDF-4 stores a dimension without a coordinate variable as a data set that has a shape, but no data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ...system.errors import ArgumentError
+
+DIMENSION_MARK = "This is a netCDF dimension but not a netCDF variable."
+
+
+def is_placeholder(dataset: Any) -> bool:
+    """Whether the h5py ``dataset`` only stands for a dimension. HDF5 reads its elements as zeros."""
+    name = dataset.attrs.get("NAME")
+    text = name.decode(errors="replace") if isinstance(name, bytes) else name
+    return isinstance(text, str) and text.startswith(DIMENSION_MARK)
+
+
+def refuse_placeholder(dataset: Any, argument: str) -> None:
+    """Raise ArgumentError if the h5py ``dataset`` only stands for a dimension, and nobody has written data to it."""
+    if is_placeholder(dataset) and not dataset.id.get_storage_size():
+        found = f"{dataset.file.filename}:{dataset.name}, a netCDF dimension that has no variable"
+        remedy = (
+            f"For the positions 0, 1, 2, ..., which xarray shows, pass np.arange({dataset.size}), or save that to an"
+            " .npy file."
+        )
+        raise ArgumentError(argument, found, "an array with data", remedy)

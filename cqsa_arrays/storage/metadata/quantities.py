@@ -1,0 +1,177 @@
+"""Find and compare the units of arrays. No library of units is imported, and no value is converted.
+
+A unit is a text, as in the attribute ``units`` of a file, or an object of a library such as astropy or pint.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from enum import Enum
+from typing import Any
+
+import numpy as np
+
+from ...system.errors import ArgumentError
+from .unit_names import CALENDAR, Measure, measure_of
+
+logger = logging.getLogger("cqsa_arrays")
+
+# What programs write for numbers without a unit.
+_NO_UNIT = frozenset(("", "-", "none", "unknown", "no_unit", "unitless"))
+# A ratio suits any unit, as plain numbers do, but not a fraction of itself.
+_RATIOS = ("", "1", "dimensionless")
+_FRACTIONS = ("%", "percent", "permille", "ppm", "ppb")
+# What libraries raise for units of different dimensions.
+_CONVERSION_ERRORS = ("UnitConversionError", "DimensionalityError")
+_USUAL_CALENDARS = ("standard", "gregorian", "proleptic_gregorian")
+
+
+class Agreement(Enum):
+    """What is known about two units."""
+
+    SAME = "same"
+    DIFFERENT = "different"
+    UNKNOWN = "unknown"
+
+
+def stated_unit(attributes: Any) -> str | None:
+    """Return the attribute ``units`` among the ``attributes`` of HDF5, netCDF, Zarr or xarray; None if there is none.
+
+    >>> stated_unit({"units": b"km"}), stated_unit({"units": "none"})
+    ('km', None)
+    """
+    if "units" not in attributes:
+        return None
+    value = attributes["units"]
+    if isinstance(value, (list, tuple, np.ndarray)):  # one text, or one for each coordinate
+        texts = [_text(item) for item in np.ravel(np.array(value, object))]
+        value = texts[0] if len(set(texts)) == 1 else ", ".join(texts)
+    if not is_unit(value):
+        return None
+    text = _text(value)
+    calendar = attributes["calendar"] if " since " in text and "calendar" in attributes else None
+    if calendar is not None and _text(calendar).lower() not in _USUAL_CALENDARS:
+        return f"{text}{CALENDAR}{_text(calendar)}"
+    return text
+
+
+def is_unit(value: object) -> bool:
+    """Whether ``value``, which an array gives as its unit, says more than that it holds plain numbers."""
+    if isinstance(value, (str, bytes)):
+        return _text(value).lower() not in _NO_UNIT
+    return value is not None and str(value).lower() not in _NO_UNIT - {""}  # astropy writes "" for a ratio
+
+
+def is_ratio(unit: object) -> bool:
+    """Whether ``unit`` is that of dimensionless numbers."""
+    return _text(unit).lower() in _RATIOS
+
+
+def _text(unit: object) -> str:
+    text = unit.decode(errors="replace") if isinstance(unit, bytes) else str(unit)
+    return " ".join(text.split())
+
+
+def _shown(unit: object) -> str:
+    return repr(_text(unit) or "dimensionless")
+
+
+def check_units(unit: Any, wanted: Any, argument: str, partner: str, remedy: str, *, is_length: bool = False) -> None:
+    """Raise ArgumentError if the ``unit`` of ``argument`` is known to differ from the ``wanted`` one of ``partner``.
+
+    Warn if that cannot be told. None stands for plain numbers, which suit any unit. ``agreement`` has the rule.
+    """
+    verdict = agreement(unit, wanted, is_length=is_length)
+    if verdict is Agreement.DIFFERENT:
+        raise ArgumentError(argument, f"the unit {_shown(unit)}", f"{_shown(wanted)}, as {partner} has", remedy)
+    if verdict is Agreement.UNKNOWN:
+        text = "%s has the unit %r, and %s has %r: they are taken for the same, and nothing is converted"
+        logger.warning(text, argument, _text(unit), partner, _text(wanted))
+
+
+def agreement(unit: Any, other: Any, *, is_length: bool = False) -> Agreement:
+    """Return whether equal numbers mean the same in both units.
+
+    If one of them measures a difference (``is_length``), origins do not count: "days" suits "days since 2024-01-01".
+
+    >>> [agreement("m", other).value for other in ("m", "km", "meters")]
+    ['same', 'different', 'unknown']
+    """
+    if is_length:  # differences of a logarithmic unit of astropy, such as mag(AB), are in mag
+        unit = getattr(unit, "function_unit", unit)
+        other = getattr(other, "function_unit", other)
+    if unit is None or other is None or _text(unit) == _text(other):
+        return Agreement.SAME
+    if is_ratio(unit) or is_ratio(other):
+        return _beside_ratio(other if is_ratio(unit) else unit)
+    items = _text(unit).split(", ")
+    other_items = _text(other).split(", ")
+    if len(items) == len(other_items) > 1 and CALENDAR not in _text(unit) + _text(other):  # one for each coordinate
+        verdicts = {agreement(*pair, is_length=is_length) for pair in zip(items, other_items, strict=True)}
+        return next(worst for worst in (Agreement.DIFFERENT, Agreement.UNKNOWN, Agreement.SAME) if worst in verdicts)
+    measure = measure_of(_text(unit))
+    other_measure = measure_of(_text(other))
+    if measure is None or other_measure is None:
+        return _by_conversion(unit, other)
+    if measure.powers != other_measure.powers:
+        may_be_phrase = measure.may_be_phrase or other_measure.may_be_phrase
+        return _by_conversion(unit, other) if may_be_phrase else Agreement.DIFFERENT
+    if not math.isclose(measure.size, other_measure.size):
+        return Agreement.DIFFERENT
+    if measure.origin is None and other_measure.origin is None:
+        # A library defines its symbols. In free text, another spelling may have been chosen for a reason.
+        is_text = isinstance(unit, str) or isinstance(other, str)
+        return Agreement.UNKNOWN if is_text else Agreement.SAME
+    return Agreement.SAME if is_length else _by_origin(measure, other_measure)
+
+
+def _beside_ratio(unit: Any) -> Agreement:
+    """Compare ``unit`` with that of dimensionless numbers. Only a multiple of that, such as percent, differs."""
+    measure = measure_of(_text(unit))
+    if is_ratio(unit) or (measure is not None and measure.powers):
+        return Agreement.SAME
+    is_scaled = measure is not None and not math.isclose(measure.size, 1)
+    if is_scaled or _text(unit).lower() in _FRACTIONS or _by_conversion(unit, "") is Agreement.DIFFERENT:
+        return Agreement.DIFFERENT
+    return Agreement.SAME
+
+
+def is_power(unit: Any, base: Any) -> bool:
+    """Whether ``unit`` is known to be ``base``, its square, or the inverse of either, as in a formula of a distance."""
+    if agreement(unit, base, is_length=True) is Agreement.SAME:
+        return True
+    measure = measure_of(_text(unit))
+    base_measure = measure_of(_text(base))
+    if measure is None or base_measure is None:
+        return False
+    return any(
+        measure.powers == {(name, own * power) for name, own in base_measure.powers}
+        and math.isclose(measure.size, base_measure.size**power)
+        for power in (2, -1, -2)
+    )
+
+
+def _by_origin(measure: Measure, other: Measure) -> Agreement:
+    if type(measure.origin) is not type(other.origin):
+        return Agreement.UNKNOWN
+    if measure.origin == other.origin:  # calendars drift apart, but may not have yet
+        return Agreement.SAME if measure.calendar == other.calendar else Agreement.UNKNOWN
+    is_unread_date = isinstance(measure.origin, str) and ("s", 1) in measure.powers
+    return Agreement.UNKNOWN if is_unread_date else Agreement.DIFFERENT
+
+
+def _by_conversion(unit: Any, other: Any) -> Agreement:
+    """Let the library of one unit convert it to the other."""
+    if isinstance(unit, str):
+        unit, other = other, unit
+    if isinstance(unit, str) or not hasattr(unit, "__rmul__"):
+        return Agreement.UNKNOWN
+    is_one_library = type(unit).__module__.partition(".")[0] == type(other).__module__.partition(".")[0]
+    try:
+        converted = (1 * unit).to(other if is_one_library else _text(other))
+        factor = float(converted.magnitude if hasattr(converted, "magnitude") else converted.value)
+    except Exception as error:  # noqa: BLE001 - each library has its own errors for a text that it cannot read
+        has_other_dimension = is_one_library and type(error).__name__ in _CONVERSION_ERRORS
+        return Agreement.DIFFERENT if has_other_dimension else Agreement.UNKNOWN
+    return Agreement.SAME if math.isclose(factor, 1) else Agreement.DIFFERENT

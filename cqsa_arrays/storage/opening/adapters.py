@@ -1,0 +1,281 @@
+"""Create token sources from user arrays: NumPy, memory maps, h5py data sets, DLPack and the array interface."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+import numpy.ma  # NumPy imports it only on first use
+
+from ...system.errors import ArgumentError
+from ...system.gpu_scope import is_cupy
+from ..converted import with_missing
+from ..disk_array import DiskArray
+from ..dtypes import element_dtype
+from ..layout import PAIR_INPUTS, Layout, parse_layout
+from ..libraries.backing import backing_datasets
+from ..libraries.device import DeviceSource
+from ..libraries.dlpack import DLPACK_ERRORS, host_view, import_tensor
+from ..libraries.gpu_import import as_cupy, as_numpy, is_on_gpu
+from ..libraries.host import HostSource, MemmapSource, base_memmap
+from ..libraries.sliced import SlicedSource, as_block, element_type, is_sliced, is_sparse, sliceable
+from ..libraries.tensors import refuse_unreadable
+from ..libraries.views import viewed_dataset
+from ..libraries.wrappers import MEANINGS, mask_of, nested_arrays, unit_of
+from ..metadata.conventions import library_of, missing_marks
+from ..source import TokenSource
+from ..stored_array import refuse_reversed_array
+from ..zarr.source import ZarrSource
+from .advice import conversion_advice
+from .archives import READ_ERRORS
+from .inspection import require_sources, with_sources
+from .named import refuse_parts
+
+EXPECTED = (
+    "a NumPy or CuPy array, np.memmap, h5py dataset, an array from cqsa_arrays.open(), or one with DLPack or slices"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class MatchedArray:
+    """An array whose axes were matched to those of other inputs.
+
+    ``layout`` follows from the names of its dimensions. ``positions`` has the indices to read along each axis that its
+    labels reorder, by the letter of the axis.
+    """
+
+    array: Any
+    layout: Layout
+    positions: Mapping[str, np.ndarray]
+
+
+def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> TokenSource:
+    """Return a token source for ``array``. ``layout`` defaults to the array's own, or to the usual one for its rank.
+
+    Only lists are copied. Raises ArgumentError, naming ``argument``, for scalars, GPU arrays if CuPy is not installed,
+    elements that are not real numbers, and layouts that do not fit.
+
+    >>> as_source(np.zeros((2, 100, 64), "float32"), "q").shape
+    (1, 2, 100, 64)
+    """
+    positions = None
+    if isinstance(array, MatchedArray):
+        layout = array.layout
+        positions = array.positions
+        array = array.array
+    if is_plain(array):
+        return memory_source(as_array(array, argument), argument, layout)
+    check_open(array, argument)
+    if isinstance(array, DiskArray):
+        element_dtype(array.dtype, argument)
+        if layout is not None or array.ndim <= 1:  # the axis of a vector depends on the argument
+            if not isinstance(layout, str):  # only the user's own layout settles the order of MATLAB's axes
+                refuse_reversed_array(array.stored, argument)
+            array = array.in_layout(parse_layout(layout, array.ndim, argument))
+        if argument in PAIR_INPUTS:
+            refuse_parts(array.stored, argument)
+        array.check_axes(argument)
+        return array.source()
+    if is_dataset(array):
+        return _dataset_source(array, argument, layout)
+    if is_sliced(array):
+        return _sliced_source(array, argument, layout, positions)
+    return memory_source(as_array(array, argument), argument, layout)
+
+
+def _sliced_source(
+    array: Any, argument: str, layout: str | Layout | None, positions: Mapping[str, np.ndarray] | None
+) -> TokenSource:
+    rank = len(array.shape if is_sparse(array) else sliceable(array, argument).shape)
+    dataset = viewed_dataset(array)
+    if dataset is not None:  # the attributes of a data set also apply to its views
+        from ..h5.stored import view_layout
+
+        layout = view_layout(dataset, rank, argument, layout)
+    for backing in backing_datasets(array):
+        require_sources(backing)
+    dtype = element_dtype(element_type(array, argument), argument)
+    axes = parse_layout(layout, rank, argument)
+    if library_of(array) == "zarr":  # its tall chunks are decoded once
+        source: TokenSource = ZarrSource(array, dtype, axes, argument)
+    else:
+        source = SlicedSource(array, dtype, axes, argument, positions=positions)
+    return with_missing(source, missing_marks(array, argument), argument)
+
+
+def memory_source(array: Any, argument: str, layout: str | Layout | None) -> TokenSource:
+    """Return ``as_source`` of a NumPy or CuPy array. It needs no closing."""
+    element_dtype(array.dtype, argument)
+    parsed = parse_layout(layout, array.ndim, argument)
+    if type(array) is not np.ndarray:
+        return DeviceSource(array, parsed, argument)
+    owner = None if array.base is None else base_memmap(array)
+    return HostSource(array, parsed, argument) if owner is None else MemmapSource(array, parsed, argument, owner)
+
+
+def is_plain(array: Any) -> bool:
+    """Whether ``array`` is a plain array in memory: it has no file, dimension names, labels, mask or unit."""
+    if type(array) is np.ndarray:
+        return True
+    return _is_plain_class(array.__class__) and MEANINGS.isdisjoint(getattr(array, "__dict__", ()))
+
+
+@lru_cache
+def _is_plain_class(kind: Any) -> bool:
+    if issubclass(kind, np.ndarray):
+        return False
+    says_more = any(hasattr(kind, name) for name in ("dims", "dimensions", "axes", "__getattr__", *MEANINGS))
+    return hasattr(kind, "__dlpack__") and not says_more
+
+
+def is_dataset(array: object) -> bool:
+    """Whether ``array`` is an h5py data set. Does not import h5py."""
+    h5py = sys.modules.get("h5py")
+    return h5py is not None and isinstance(array, h5py.Dataset)
+
+
+def check_open(array: object, argument: str) -> None:
+    """Raise ArgumentError for an array whose shape and type are unavailable, as in a file that is closed."""
+    if type(array) is np.ndarray:
+        return
+    refuse_unreadable(array, argument)
+    remedy = 'Use it while its file is open, or pass "file.h5:/name".'
+    dataset = array if is_dataset(array) else viewed_dataset(array)
+    if dataset is not None and not dataset:
+        raise ArgumentError(argument, "a data set of a closed file", "an open one", remedy)
+    if library_of(array) == "dask" and type(array).__name__.startswith("Delayed"):  # it claims every attribute
+        remedy = f"Pass dask.array.from_delayed({argument}, shape, dtype)."
+        raise ArgumentError(argument, "a delayed value of dask", "an array with a shape", remedy)
+    if library_of(array) == "tables" and not getattr(array, "_v_isopen", True):
+        raise ArgumentError(argument, "an array of a closed file", "an open one", remedy)
+    if library_of(array) in ("netCDF4", "h5netcdf"):
+        try:
+            if hasattr(type(array), "shape"):
+                len(array.shape)  # type: ignore[attr-defined]
+        except (*READ_ERRORS, AttributeError, KeyError) as error:
+            raise ArgumentError(argument, "an array of a closed file", "an open one", remedy) from error
+
+
+def check_comparable(array: object, argument: str) -> None:
+    """Raise ArgumentError, naming ``argument``, if the values of ``array`` are not simply its stored elements.
+
+    This is so for masked arrays, and for h5py data sets whose attributes change the meaning of the elements. Raises
+    StorageError for a data set that cannot be read here.
+    """
+    refuse_mask(array, argument)
+    dataset = array if is_dataset(array) else viewed_dataset(array)
+    if dataset is not None:
+        from ..h5.stored import check_meaning
+
+        check_meaning(dataset, argument)
+        require_sources(dataset)
+    if isinstance(array, DiskArray):
+        array.check_axes(argument)
+
+
+def as_array(array: object, argument: str) -> Any:
+    """Return ``array``, of any library, as a NumPy or CuPy array over the same memory. Raises as ``as_source`` does."""
+    if type(array) is np.ndarray or is_cupy(array):
+        return array
+    tensor = import_tensor(array)
+    if tensor is not None:
+        return tensor
+    if not is_plain(array):
+        refuse_mask(array, argument)
+    return as_cupy(array, argument) if is_on_gpu(array) else _host_array(array, argument)
+
+
+def _host_array(array: object, argument: str) -> np.ndarray:
+    """Return ``array`` as a NumPy array, sharing its memory if possible."""
+    if isinstance(array, np.ndarray):  # np.matrix does not support four axes, and a subclass may override ``view``
+        return np.ndarray.view(array, np.ndarray)
+    refuse_unreadable(array, argument)
+    if isinstance(array, (list, tuple, range)):
+        return _list_array(array, argument)
+    if hasattr(array, "__dlpack__") and hasattr(array, "__dlpack_device__"):
+        return host_view(array, argument, EXPECTED)
+    # NumPy's scalars have the array interface, too, but are refused like other numbers.
+    if not isinstance(array, np.generic) and hasattr(array, "__array_interface__"):
+        return np.asarray(array)
+    raise ArgumentError(argument, type_name(array), EXPECTED, conversion_advice(array, argument))
+
+
+def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
+    for item in nested_arrays(values):
+        refuse_unreadable(item, argument)
+        if not is_plain(item) and hasattr(item, "shape") and np.ma.is_masked(as_block(item, argument)):
+            remedy = f"Pass np.ma.stack({argument})."
+            if not isinstance(item, np.ma.MaskedArray):
+                remedy = "Put NaN for the masked elements, or join the items with a function of their own library."
+            elif not any(item is row for row in values):
+                remedy = "Join the items of each list with np.ma.stack, the innermost first."
+            raise ArgumentError(argument, "a list with masked elements", "one array", remedy)
+    try:
+        return np.asarray(values)
+    except DLPACK_ERRORS as error:  # lists of different lengths, of quantities, or of GPU arrays
+        remedy = f"{str(error).rstrip('.')}. Join its items into one array with their own library."
+        if any(unit_of(item) is not None for item in nested_arrays(values)):
+            remedy = "Pass plain numbers, each in the unit of its coordinate, or one quantity that holds them all."
+        if "inhomogeneous" in str(error):  # NumPy has no error class for this
+            remedy = "Its items differ in length. Pad them to one length, and hide the padding with cqsa.lengths."
+        raise ArgumentError(argument, type_name(values), "an array of numbers", remedy) from error
+
+
+def refuse_mask(array: object, argument: str) -> None:
+    """Raise ArgumentError if ``array`` is a NumPy masked array, or another with masked elements."""
+    if isinstance(array, np.ma.MaskedArray) or _has_masked_elements(array, argument):
+        filled = f"np.where({argument}.mask, np.nan, np.asarray({argument}))"
+        if hasattr(array, "filled"):
+            filled = f"{argument}.filled(np.nan)"
+        remedy = f"Pass a plain array, such as {filled}."
+        raise ArgumentError(argument, "a masked array, whose mask would be ignored", EXPECTED, remedy)
+
+
+def _has_masked_elements(array: object, argument: str) -> bool:
+    mask = mask_of(array)
+    return mask is not None and bool(np.count_nonzero(as_numpy(mask, argument)))
+
+
+def _dataset_source(dataset: object, argument: str, layout: str | Layout | None) -> TokenSource:
+    """Return a token source for an open h5py data set.
+
+    Contiguous data in a file that is open read-only are read by position. All others are read through h5py, which may
+    hold changes that are not in the file yet.
+    """
+    from ..h5.chunked import ChunkedSource
+    from ..h5.stored import inspect
+
+    virtual = virtual_array(dataset, argument, layout)
+    if virtual is not None:
+        virtual.check_axes(argument)
+        return virtual.source()
+    stored = inspect(dataset, argument, layout)
+    refuse_reversed_array(stored, argument)
+    if stored.offset is not None:
+        return DiskArray(stored).source()
+    stored.check_readable()
+    return with_missing(ChunkedSource(dataset, stored, owns_file=False), stored.missing_marks, argument)
+
+
+def virtual_array(
+    dataset: Any, argument: str, layout: str | Layout | None = None, *, follow_links: bool = False
+) -> DiskArray | None:
+    """Return an open h5py data set as the array of its sources; None unless it is virtual. Raises as ``dataset``."""
+    if not (dataset and dataset.is_virtual):
+        return None
+    from ..h5.stored import inspect
+
+    is_writable = dataset.file.mode != "r"
+    if is_writable:
+        dataset.file.flush()  # it may hold sources too, which are opened by name
+    stored = with_sources(inspect(dataset, argument, layout), dataset, argument, follow_links=follow_links)
+    return DiskArray(replace(stored, file_mtime_ns=0) if is_writable else stored)
+
+
+def type_name(array: object) -> str:
+    """The type name of ``array`` with its module, for error messages."""
+    return f"{type(array).__module__}.{type(array).__qualname__}"

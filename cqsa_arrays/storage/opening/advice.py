@@ -1,0 +1,108 @@
+"""What to pass instead of an input that is refused. ``tests/api/test_advice.py`` follows each piece of advice."""
+
+from __future__ import annotations
+
+import array
+import io
+from collections import deque
+from collections.abc import Iterator, MappingView
+from collections.abc import Set as AbstractSet
+from numbers import Number, Real
+from typing import Any
+
+import numpy as np
+
+from ..libraries.tensors import refuse_unreadable
+from ..metadata.conventions import library_of
+
+TIMES = "Choose an origin and a unit: (times - origin) / np.timedelta64(1, 's')."
+DURATIONS = "Choose a unit: durations / np.timedelta64(1, 's')."
+
+
+def conversion_advice(value: Any, argument: str) -> str:
+    """Return advice on how to convert ``value``, which is not an array, to one."""
+    kind = type(value)
+    if value is None:
+        return "For the sums of the weights alone, call log_sum_exp." if argument == "v" else "Pass an array."
+    if isinstance(value, bytes):
+        return f"If it names a file, pass os.fsdecode({argument})."
+    if isinstance(value, io.IOBase):
+        return f"Pass the name of the file: {argument}.name."
+    if isinstance(value, (Number, np.generic)) or getattr(value, "shape", None) == ():
+        return f"Convert it with np.atleast_1d({argument})."
+    if library_of(value) == "anndata":
+        return f"Pass its matrix, {argument}.X, or an embedding such as {argument}.obsm['X_pca']."
+    if hasattr(kind, "to_dask_array"):  # a data frame of Dask
+        return f"Pass {argument}.to_dask_array(lengths=True)."
+    if _holds_arrays(value):
+        return f"Pass one of its arrays: {argument}[name]."
+    if hasattr(kind, "__array__") or isinstance(value, (array.array, deque, memoryview)):
+        return f"Convert it with np.asarray({argument})."
+    if isinstance(value, (Iterator, AbstractSet, MappingView)):
+        return f"Convert it with np.array(list({argument}))."
+    if hasattr(kind, "shape") and hasattr(kind, "__getitem__"):
+        return f"Pass its elements: {argument}[:]."
+    return "Pass the array of numbers that it holds or computes."
+
+
+def _holds_arrays(value: Any) -> bool:
+    """Whether ``value`` is an open file, a group, an archive, an xarray.Dataset or a dict."""
+    kind = type(value)
+    if hasattr(kind, "to_numpy") or library_of(value) == "pandas":  # a data frame is one array
+        return False
+    return hasattr(kind, "__getitem__") and any(hasattr(kind, name) for name in ("keys", "variables", "_f_get_child"))
+
+
+def dtype_advice(dtype: np.dtype, argument: str) -> str:
+    """Return advice on how to convert an array of ``dtype`` to real numbers."""
+    if dtype.names:  # a structured type
+        numeric = [name for name in dtype.names if dtype[name].base.kind in "biuf"]  # bool, int, uint, float
+        return (
+            "Join the fields that you need:"
+            f" numpy.lib.recfunctions.structured_to_unstructured({argument}[:][{numeric}], float)."
+        )
+    labels = f"number labels with np.unique({argument}, return_inverse=True)[1]"
+    if dtype.kind == "O":  # Python objects
+        return f"If it holds numbers or vectors, pass np.array(list({argument}), float). Otherwise {labels}."
+    if dtype.kind in "SUT":  # bytes and strings
+        return f"If the text spells numbers, pass np.asarray({argument}).astype(float). Otherwise {labels}."
+    if dtype.kind == "c":  # complex
+        if argument in ("q", "k", "v"):
+            return "Pass the real and imaginary parts as separate coordinates."
+        return f"Pass its real part, np.real({argument})."
+    if dtype.kind == "M":
+        return TIMES
+    if dtype.kind == "m":
+        return DURATIONS
+    return f"Convert it explicitly, for example {argument}.astype('float64')."
+
+
+def column_advice(dtype: Any, column: str) -> str:
+    """Return advice on how to convert a pandas column to numbers. ``column`` is the expression that selects it."""
+    if str(dtype) == "category":
+        return f"Use {column}.cat.codes for labels, or {column}.astype(float) if its categories are numbers."
+    if dtype.kind == "M":
+        return TIMES
+    if dtype.kind == "m":
+        return DURATIONS
+    if dtype.kind == "c":
+        return "Pass the real and imaginary parts as separate columns."
+    return (
+        f"Convert numbers with {column}.astype(float), vectors with np.stack({column}), and labels with"
+        f" pandas.factorize({column})[0]."
+    )
+
+
+def number_advice(value: Any, argument: str, kind: type[int] | type[float]) -> str:
+    """Return advice on how to convert ``value`` to ``kind``, if it holds such a number in another type; else "".
+
+    Raises ArgumentError for a traced value, which cannot be converted.
+    """
+    refuse_unreadable(value, argument)
+    if isinstance(value, (bool, np.bool_, np.timedelta64)) or type(value) is kind:
+        return ""
+    if isinstance(value, Real):
+        is_convertible = kind is int and not isinstance(value, (int, np.integer)) and value % 1 == 0
+    else:
+        is_convertible = getattr(value, "shape", None) == () and hasattr(value, f"__{kind.__name__}__")
+    return f"Pass {kind.__name__}({argument})." if is_convertible else ""

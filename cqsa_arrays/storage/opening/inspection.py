@@ -1,0 +1,237 @@
+"""Find an array in a file of any format, through links and virtual data sets, and describe it. No data is read."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ...system.errors import ArgumentError, StorageError, as_storage_error
+from ...system.forks import preload
+from .. import flat
+from ..layout import Layout
+from ..parts.joining import common_units, unreadable_part
+from ..parts.placement import Placement, Virtual
+from ..stored_array import VIRTUAL, StoredArray
+from ..zarr import store as zarr_store
+from .signatures import is_hdf5
+
+if TYPE_CHECKING:
+    import h5py
+
+Locking = bool | str | None
+"""h5py's ``locking``: True, False, "best-effort", or None for HDF5's default. Locks hang on some network disks."""
+
+SPELLINGS = (("Q", "K", "V"), ("query", "key", "value"), ("queries", "keys", "values"))
+"""Other names of q, k and v. They count only as a whole set, in a file that has none of q, k and v."""
+
+
+def inspect_array(
+    path: str,
+    name: str,
+    *,
+    layout: str | Layout | None = None,
+    locking: Locking = None,
+    argument: str = "array",
+    follow_links: bool = False,
+    undecoded: bool = False,
+    is_part: bool = False,
+    visited: Sequence[str] = (),
+) -> StoredArray:
+    """Return the properties of the array ``name`` of the file ``path``. Raises ArgumentError or StorageError.
+
+    ``undecoded`` ignores scales, offsets and fill values. A part may be empty. ``visited`` are the files that have led
+    to ``path``.
+    """
+    earlier = len(visited)
+    visited = list(visited)
+    shard = flat.shard_of(path, name, argument)
+    if shard != path:
+        visited.append(os.path.abspath(path))
+        path = shard
+    stored = None
+    if not is_hdf5(path):  # try the flat formats (.npy, safetensors, ...), then Zarr. Each returns None for others
+        stored = flat.stored(path, name, argument, layout, may_be_empty=is_part)
+        stored = stored or zarr_store.stored(path, name, argument, layout, undecoded)
+    while stored is None:  # HDF5: each iteration opens one file
+        with opened(path, locking) as file:
+            from ..h5.links import External, find, follow
+            from ..h5.stored import inspect
+
+            target = find(file, name, argument)
+            if isinstance(target, External):
+                visited.append(os.path.abspath(path))
+                path = follow(target, path, visited, anywhere=follow_links)
+                name = target.name
+            else:
+                stored = inspect(target, argument, layout, undecoded)
+                stored = with_sources(stored, target, argument, locking, follow_links=follow_links, visited=visited)
+    return replace(stored, linked_from=tuple(visited[earlier:])) if visited[earlier:] else stored
+
+
+class PartInspector:
+    """Inspects the parts of one array, which are mostly HDF5 data sets of one form; see ``h5.lookalikes``."""
+
+    def __init__(self, inspect: Callable[[str, str], StoredArray], locking: Locking) -> None:
+        self._inspect = inspect
+        self._locking = locking
+        self._models: dict[Hashable, StoredArray] = {}
+
+    def __call__(self, path: str, name: str) -> StoredArray:
+        """Return what ``inspect`` does for the array ``name`` of the file ``path``."""
+        if not is_hdf5(path):
+            return self._inspect(path, name)
+        check_locking(self._locking)
+        _preload_hdf5()
+        from ..h5.lookalikes import outline
+
+        seen = outline(path, name, self._locking)
+        if seen is None:
+            return self._inspect(path, name)
+        model = self._models.get(seen.form)
+        stored = model and seen.described_like(model, path)
+        if stored is None:
+            stored = self._inspect(path, name)
+            if stored.offset == seen.offset and stored.unreadable is None:
+                self._models[seen.form] = stored
+        return stored
+
+
+def with_sources(
+    stored: StoredArray,
+    dataset: h5py.Dataset,
+    argument: str,
+    locking: Locking = None,
+    *,
+    follow_links: bool = False,
+    visited: Sequence[str] = (),
+) -> StoredArray:
+    """Return ``stored``, which describes ``dataset``, with its sources as parts if it is virtual.
+
+    Raises StorageError, naming the source, if one is missing, may not be followed, or lacks the mapped elements.
+    """
+    if stored.kind != VIRTUAL:
+        return stored
+    from ..h5.links import External, follow, storage_errors
+    from ..h5.virtual import fill_of, mappings, placements
+
+    with storage_errors(stored.place):
+        all_mappings = list(mappings(dataset, stored.place))
+        fill = fill_of(dataset, stored.dtype)
+    visited = [*visited, stored.path]
+    inspect_source = partial(
+        inspect_array, locking=locking, argument=argument, follow_links=follow_links, is_part=True, visited=visited
+    )
+    inspect_part = PartInspector(inspect_source, locking)
+    numbers: dict[External, int] = {}
+    parts: list[StoredArray] = []
+    placed: list[Placement] = []
+    for mapping in all_mappings:
+        source = mapping.source
+        if source not in numbers:
+            path = follow(source, stored.path, visited, anywhere=follow_links, is_source=True)
+            numbers[source] = len(parts)
+            part = inspect_part(path, source.name)
+            parts.append(replace(part, reversed_by="") if part.reversed_by else part)  # the mapping orders its axes
+        placed += placements(mapping, numbers[source], parts[numbers[source]].shape, stored.place)
+    units = common_units([stored, *parts], argument)
+    return replace(
+        stored, parts=tuple(parts), virtual=Virtual(tuple(placed), fill), units=stored.units or units,
+        unreadable=unreadable_part(parts),
+    )  # fmt: skip
+
+
+def require_sources(dataset: h5py.Dataset, visited: Sequence[str] = ()) -> None:
+    """Raise StorageError if h5py is to read a virtual ``dataset`` itself, and would fill in for a missing source."""
+    if not dataset.is_virtual:
+        return
+    from ..h5.links import External, find, follow, storage_errors
+    from ..h5.virtual import mappings, placements
+
+    path = os.path.abspath(dataset.file.filename)
+    with storage_errors(path):
+        all_mappings = list(mappings(dataset, path))
+    visited = [*visited, path]
+    for mapping in all_mappings:
+        source_path = follow(mapping.source, path, visited, anywhere=True, is_source=True)
+        with nullcontext(dataset.file) if source_path == path else opened(source_path, None) as file:
+            target = find(file, mapping.source.name, "source")
+            if isinstance(target, External):
+                follow(target, source_path, visited, anywhere=True)
+            else:
+                placements(mapping, 0, target.shape or (), path)  # raises if the source is too short
+                require_sources(target, visited)
+
+
+def has_array(path: str, name: str, locking: Locking) -> bool:
+    """Whether the file ``path`` has something of this name."""
+    names = array_names(path)
+    if names is not None:
+        return name.strip("/") in names
+    if not is_hdf5(path) and flat.raw.described(name.removesuffix(".T")) is not None:
+        return False
+    with opened(path, locking) as file:
+        from ..h5.links import has_link
+
+        return has_link(file, name)
+
+
+def array_names(path: str) -> list[str] | None:
+    """Return the names of all arrays of a file; None if it may be an HDF5 file."""
+    shards = flat.read_index(path)
+    if shards is not None:
+        return list(shards)
+    header = flat.flat_file(path)
+    if header is not None:
+        return list(header.arrays)
+    return zarr_store.names(path)
+
+
+def input_names(path: str, locking: Locking) -> dict[str, str]:
+    """Map each of "q", "k" and "v" that a file has in its root to its name there. See ``SPELLINGS``."""
+    candidates = set("qkv").union(*SPELLINGS)
+    if zarr_store.is_group(path):  # its arrays may be symbolic links, which are not listed
+        names = [name for name in candidates if zarr_store.metadata_file(path, name) is not None]
+    elif (listed := array_names(path)) is not None:
+        names = listed
+    else:
+        with opened(path, locking) as file:
+            root = file["/"]
+            names = [name for name in candidates if root.id.links.exists(name.encode())]
+    usual = {name: name for name in "qkv" if name in names}
+    complete = [spelling for spelling in SPELLINGS if set(spelling) <= set(names)]
+    if not usual and len(complete) == 1:
+        return dict(zip("qkv", complete[0], strict=True))
+    return usual
+
+
+def check_locking(locking: object, argument: str = "locking") -> None:
+    """Raise ArgumentError if h5py does not accept ``locking``."""
+    if not (locking is None or isinstance(locking, bool) or locking == "best-effort"):
+        remedy = "Pass False for files on disks without locks."
+        raise ArgumentError(argument, repr(locking), "True, False, 'best-effort' or None", remedy)
+
+
+def _preload_hdf5() -> None:
+    for name in ("links", "slabs", "stored", "chunked", "virtual", "lookalikes"):
+        preload(f"cqsa_arrays.storage.h5.{name}")
+
+
+@contextmanager
+def opened(path: str, locking: Locking) -> Iterator[h5py.File]:
+    """Open the file at ``path`` for reading in h5py. Errors of h5py are raised as StorageError."""
+    _preload_hdf5()
+    from ..h5.slabs import open_for_reading
+
+    check_locking(locking)
+    with as_storage_error(path, "Check the path.", (OSError, ValueError)):  # a null character or a lone surrogate
+        mode = os.stat(path).st_mode
+    if not stat.S_ISREG(mode):
+        what = "a directory" if stat.S_ISDIR(mode) else "not a regular file"
+        raise StorageError(f"{path} is {what}; expected an HDF5 file. Name the file itself.")
+    with as_storage_error(f"{path} is damaged", kinds=(OSError, RuntimeError)), open_for_reading(path, locking) as file:
+        yield file

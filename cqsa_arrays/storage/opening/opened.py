@@ -1,0 +1,168 @@
+"""The result of ``cqsa.open``: the arrays of a file, by name."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Iterator, Mapping, Sequence, Set
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+
+from ...system.errors import ArgumentError, MissingArrayError, one_line
+from ...system.tables import html_table
+from ...system.units import format_bytes
+from .. import flat
+from ..disk_array import DiskArray
+from ..parts.patterns import is_pattern
+from ..stored_array import WHOLE_FILE, StoredArray
+from ..zarr import store as zarr_store
+from .inspection import Locking, input_names
+from .named import Opener
+from .references import Reference, parse_reference
+
+
+class OpenedFile:
+    """The arrays in a file or in several files, returned by `open`. No file stays open.
+
+    Get a `DiskArray` as an attribute, such as ``file.q``, or by its path, such as ``file["/group/name"]``. An unknown
+    name raises an AttributeError that lists the arrays in the file.
+    """
+
+    # The files of a list, or the one file or pattern. Pickles of earlier releases have only the path.
+    _files: Sequence[Reference] = ()
+
+    def __init__(
+        self, path: str, arrays: Mapping[str, DiskArray], layout: str | None, locking: Locking, follow_links: bool,
+        files: Sequence[Reference] = (),
+    ) -> None:  # fmt: skip
+        self.path = path
+        self._files = files
+        self._arrays = dict(arrays)
+        self._layout = layout
+        self._locking = locking
+        self._follow_links = follow_links
+
+    def __getattr__(self, name: str) -> DiskArray:
+        if name.startswith("_"):  # Python and notebooks look for such names
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        return self[name]
+
+    def __getitem__(self, name: str) -> DiskArray:
+        name = name.lstrip("/")
+        if name not in self._arrays:
+            try:
+                opener = Opener(self._layout, self._locking, name, self._follow_links)
+                self._arrays[name] = _open(opener, self._files or [Reference(self.path, None, False)], f"/{name}")
+            except ArgumentError as error:
+                raise MissingArrayError(error.argument, error.found, error.expected, error.remedy) from error
+        return self._arrays[name]
+
+    def __iter__(self) -> Iterator[str]:
+        """Yield those of "q", "k" and "v" that the file has, and the names of other arrays that were accessed."""
+        return iter(self._arrays)
+
+    def __dir__(self) -> list[str]:
+        return sorted(["path", *self._arrays])
+
+    def _described(self) -> dict[str, StoredArray]:
+        return {name: array.stored for name, array in self._arrays.items()}
+
+    def _repr_html_(self) -> str:
+        rows = [
+            (name, array.layout, " x ".join(map(str, array.shape)), array.dtype.name, format_bytes(array.nbytes))
+            for name, array in self._described().items()
+        ]
+        return html_table(self.path, rows, ("name", "layout", "shape", "type", "size"))
+
+    def __repr__(self) -> str:
+        shown = [f"{name} {array.layout}{array.shape} {array.dtype.name}" for name, array in self._described().items()]
+        return f"<OpenedFile {one_line(self.path)}: {', '.join(shown) or 'no q, k or v in its root'}>"
+
+
+Paths = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
+"""A file, a pattern, or a list of these."""
+
+
+def open_file(
+    path: Paths, *, layout: str | None = None, locking: Locking = None, follow_links: bool = False,
+    output: str | None = None,
+) -> OpenedFile | DiskArray:  # fmt: skip
+    """Open the arrays of a file, or a single one: that of an .npy file, or the one that ``path`` names.
+
+    A pattern or a list names the parts of these arrays. No pattern matches the file ``output``.
+
+    No elements are read, and the file does not stay open.
+
+    External links are followed to files in the same folder or below it; with ``follow_links``, to any file. Raises
+    ArgumentError if /q, /k or /v exists but cannot be an input of attention, and StorageError for a file that cannot be
+    read. Warns about filters that are not installed: arrays that need them cannot be read.
+    """
+    files = [parse_reference(text, locking) for text in _texts(path)]
+    opener = Opener(layout, locking, "path", follow_links, output)
+    first = files[0].path
+    if files[0].name is None and is_pattern(first):
+        first = opener.first_input(first)
+    if any(file.name is not None for file in files) or _is_one_array(first):
+        return _open(opener, files, None)
+    arrays = {
+        name: _open(opener._replace(argument=name), files, f"/{spelled}")
+        for name, spelled in input_names(first, locking).items()
+    }
+    # Warn once for each reason, and name the first array that has it.
+    label_by_reason = {array.stored.unreadable: array.stored.label for array in reversed(arrays.values())}
+    for reason, label in label_by_reason.items():
+        if reason is not None:
+            warnings.warn(one_line(f"{label} cannot be read: {reason}."), stacklevel=4)
+    return OpenedFile(files[0].path, arrays, layout, locking, follow_links, files)
+
+
+def _texts(path: Paths) -> list[str]:
+    """Return the items of a list of paths, or the only one. Raises ArgumentError for other lists."""
+    if isinstance(path, (Iterator, Set)):  # such as ``Path.glob``, whose order depends on the disk
+        remedy = 'Pass a list, or a pattern such as "run/part-*.h5".'
+        raise ArgumentError("path", f"a {type(path).__name__}", "the names of the parts in their order", remedy)
+    if not isinstance(path, (list, tuple)):
+        return [os.fspath(path)]  # type: ignore[arg-type]
+    others = [item for item in path if not isinstance(item, (str, os.PathLike))]
+    if others or not path:
+        found = f"a list with an item of type {type(others[0]).__name__}" if others else "an empty list"
+        raise ArgumentError("path", found, "the names of the parts", 'Pass a list such as ["a.h5:/x", "b.h5:/x"].')
+    return list(map(os.fspath, path))
+
+
+def _is_one_array(path: str) -> bool:
+    return flat.only_name(path) is not None or (
+        not zarr_store.is_group(path) and zarr_store.names(path) == [WHOLE_FILE]
+    )
+
+
+def _open(opener: Opener, files: Sequence[Reference], name: str | None) -> DiskArray:
+    """Open the array of these files. ``name`` is that in the files whose reference has none."""
+    references = [file._replace(name=name) if file.name is None else file for file in files]
+    return opener.array(references[0]) if len(references) == 1 else opener.listed(references)
+
+
+def open_raw(
+    path: Paths,
+    shape: int | Sequence[int] | None,
+    dtype: Any,
+    *,
+    offset: int | None = None,
+    layout: str | None = None,
+) -> DiskArray:
+    """Open a file of plain elements, in C order from byte ``offset`` on.
+
+    Raises ArgumentError unless they are an array of that ``shape`` and ``dtype``, and StorageError if the file is
+    shorter.
+    """
+    lengths = (shape,) if isinstance(shape, int) else tuple(shape or ())
+    with suppress(TypeError):
+        dtype = np.dtype(dtype or "V").name
+    name = flat.raw.name_of(lengths, str(dtype), offset or 0)
+    if flat.raw.described(name) is None:
+        found = f"shape {shape}, dtype {dtype!r}, offset {offset!r}"
+        expected = "lengths, the name of a type such as 'float16', and bytes to skip"
+        raise ArgumentError("shape", found, expected, "They say what a raw file holds. Leave them out for others.")
+    return _open(Opener(layout, argument="path"), [Reference(text, None, False) for text in _texts(path)], name)

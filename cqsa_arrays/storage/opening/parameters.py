@@ -1,0 +1,188 @@
+"""Read the numbers that describe a mask or a bias: single ones, and arrays of any library or from a file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from decimal import Decimal
+from numbers import Integral, Real
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ...scoring.ranges import Range
+from ...system.errors import ArgumentError
+from .. import flat
+from ..disk_array import DiskArray
+from ..layout import Layout
+from ..libraries.gpu_import import is_on_gpu
+from ..libraries.sliced import NETCDF_LOCK, is_sliced, read_slice, read_values
+from ..libraries.views import viewed_dataset
+from ..libraries.wrappers import mask_of, nested_arrays, unit_of
+from ..parts.patterns import is_pattern
+from ..stored_array import JOINED
+from ..zarr import store as zarr_store
+from .adapters import as_array, check_open, is_dataset
+from .advice import dtype_advice, number_advice
+from .inspection import array_names, opened, require_sources
+from .named import dataset as named_dataset
+from .named import refuse_parts
+from .references import parse_reference, resolve_reference
+
+
+def as_whole(value: Any, argument: str, allowed: Range, remedy: str) -> int:
+    """Return ``value`` as an int. Raises ArgumentError unless it is a whole number in ``allowed``."""
+    is_integer = isinstance(value, Integral) and not isinstance(value, (bool, np.timedelta64))
+    if is_integer and allowed.start <= int(value) < allowed.stop:
+        return int(value)
+    power = f"2**{(allowed.stop - 1).bit_length() - 1}"
+    least = f"-{power}" if allowed.start < 0 else str(allowed.start)
+    remedy = f"{number_advice(value, argument, int)} {remedy}".lstrip()
+    raise ArgumentError(argument, repr(value), f"a whole number from {least} to {power}", remedy)
+
+
+def as_integers(values: Any, argument: str, remedy: str) -> NDArray[np.int64]:
+    """Return ``values`` as int64: a list, an array of any library, an h5py data set, or one named "file.h5:/ids".
+
+    Raises ArgumentError, naming ``argument`` and the ``remedy``, unless they are integers; StorageError if the file
+    cannot be read.
+
+    >>> as_integers([0, 0, 1], "query_ids", "")
+    array([0, 0, 1])
+    """
+    array = read_whole(values, argument)
+    if array.dtype.kind not in "iu":
+        raise ArgumentError(argument, f"{array.dtype} of shape {array.shape}", "integers", remedy)
+    if array.dtype.kind == "u" and array.size and int(array.max()) > np.iinfo(np.int64).max:
+        raise ArgumentError(argument, f"integers up to {array.max()}", "integers that int64 can hold", remedy)
+    return array.astype(np.int64)
+
+
+def as_floats(values: Any, argument: str, largest: float) -> NDArray[np.float64]:
+    """Return ``values``, given as for `as_integers`, as float64.
+
+    Raises ArgumentError unless they are real numbers from ``-largest`` to ``largest``.
+
+    >>> as_floats([1, 0.5], "slopes", 10.0)
+    array([1. , 0.5])
+    """
+    array = _real_number(values) if isinstance(values, (Real, Decimal)) else read_whole(values, argument)
+    if array.dtype.kind not in "iuf" and array.dtype.name != "bfloat16":
+        remedy = dtype_advice(array.dtype, argument) if array.dtype != bool else "Pass numbers."
+        raise ArgumentError(argument, f"{array.dtype} of shape {array.shape}", "real numbers", remedy)
+    floats = array.astype(np.float64)
+    if not (np.abs(floats) <= largest).all():  # NaN, too
+        worst = floats[~(np.abs(floats) <= largest)][0]
+        if np.isnan(worst):
+            remedy = "It may come from missing data: compute it with np.nanmean, np.nanstd or their relatives."
+            raise ArgumentError(argument, worst, "numbers", remedy)
+        remedy = "To hide keys use a mask." if worst == -np.inf else "Pass smaller numbers."
+        raise ArgumentError(argument, worst, f"numbers from -{largest:g} to {largest:g}", remedy)
+    return floats
+
+
+def _real_number(value: Any) -> np.ndarray:
+    """Return a number as an array. NumPy would keep fractions and large integers as objects."""
+    number = np.asarray(value)
+    if number.dtype != object:
+        return number
+    try:
+        return np.asarray(float(value))
+    except OverflowError:
+        return np.asarray(np.inf if value > 0 else -np.inf)
+
+
+def read_whole(values: Any, argument: str) -> np.ndarray:
+    """Return all values of a small array of any library or file. Raises ArgumentError or StorageError."""
+    if isinstance(values, (str, os.PathLike)):
+        joined = _indirect_array(os.fspath(values), argument)
+        if joined is not None:
+            return joined[...]
+        path, name = resolve_reference(os.fspath(values), argument)
+        for read_elements in (flat.elements, zarr_store.elements):  # each returns None for a file of another format
+            array = read_elements(path, name, argument)
+            if array is not None:
+                return array
+        with _hdf5_dataset(path, name, argument) as dataset:
+            return read_slice(dataset, (), argument)
+    check_open(values, argument)
+    if isinstance(values, DiskArray) and values.stored.kind == JOINED:
+        return _joined_along_tokens(values, argument)[...]
+    dataset_of_values = values if is_dataset(values) else viewed_dataset(values)
+    if dataset_of_values is not None:
+        require_sources(dataset_of_values)
+    if getattr(values, "shape", None) == () and mask_of(values) is not None and values.mask:
+        raise ArgumentError(argument, "a masked number", "a value", "Pass the number that it stands for.")
+    if is_dataset(values) or is_sliced(values):
+        return read_slice(values, (slice(None),) * len(values.shape or ()), argument)
+    # These are copied to a NumPy array. ``as_array`` would leave the first on its GPU, and may refuse the second.
+    if is_on_gpu(values) or (hasattr(values, "__array__") and not hasattr(values, "__dlpack__")):
+        return read_values(values, argument)
+    return as_array(values, argument)
+
+
+@contextmanager
+def _hdf5_dataset(path: str, name: str, argument: str) -> Iterator[Any]:
+    with opened(path, None) as file:  # with its default locking
+        from ..h5.links import find
+
+        yield find(file, name, argument)
+
+
+def units_of(values: Any, argument: str) -> list[Any]:
+    """Return the units of ``values``, given as for ``read_whole``: none or one, but a list may have several."""
+    if type(values) is np.ndarray or isinstance(values, Real):
+        return []
+    if isinstance(values, (list, tuple)):
+        units = [unit_of(item) for item in nested_arrays(values)]
+    elif isinstance(values, DiskArray):
+        units = [values.stored.units]
+    elif isinstance(values, (str, os.PathLike)):
+        units = [_stored_unit(os.fspath(values), argument)]
+    else:
+        with NETCDF_LOCK:
+            units = [unit_of(values)]
+    return list({str(unit): unit for unit in units if unit is not None}.values())
+
+
+def _stored_unit(reference: str, argument: str) -> Any:
+    indirect = _indirect_array(reference, argument)
+    if indirect is not None:
+        return indirect.stored.units
+    path, name = resolve_reference(reference, argument)
+    if array_names(path) is None:
+        with _hdf5_dataset(path, name, argument) as dataset:
+            return unit_of(dataset)
+    place = zarr_store._locate(path, name, argument)  # None for the other formats, which have no attributes
+    return None if place is None else unit_of(zarr_store.open_array(*place, argument))
+
+
+def _indirect_array(reference: str, argument: str) -> DiskArray | None:
+    """Open a pattern, a name with ".T", an external link or a virtual data set. Return None for other names."""
+    path, name, transposed = parse_reference(reference)
+    is_virtual = False
+    if not (transposed or is_pattern(path)):
+        if name is None or array_names(path) is not None or flat.raw.described(name) is not None:
+            return None
+        with opened(path, None) as file:
+            from ..h5.links import External, find
+
+            target = find(file, name, argument)
+            is_virtual = not isinstance(target, External) and target.is_virtual
+            if not (is_virtual or isinstance(target, External)):
+                return None
+    # The functions that take such names have no argument follow_links, and have always read any virtual data set.
+    array = named_dataset(reference, argument=argument, follow_links=is_virtual)
+    return _joined_along_tokens(array, argument)
+
+
+def _joined_along_tokens(array: DiskArray, argument: str) -> DiskArray:
+    """Return ``array`` with any parts joined along its tokens, which segment ids have last. Raises ArgumentError."""
+    if array.ndim == 2 and argument in ("query_ids", "key_ids") and array.stored.kind == JOINED:
+        array = array.in_layout(Layout("bn"))
+        array.check_axes(argument)
+    elif array.ndim > 1:
+        refuse_parts(array.stored, argument)
+    return array

@@ -1,0 +1,93 @@
+"""Take apart the texts by which users name arrays: "file.h5:/x", "part-*.h5:/x", "file.mat:/x.T"."""
+
+from __future__ import annotations
+
+import os
+from typing import NamedTuple
+
+from ...system.errors import ArgumentError
+from .. import flat
+from ..parts.patterns import is_pattern, matches
+from ..zarr import store as zarr_store
+from .inspection import Locking, array_names, has_array
+from .signatures import refuse_other_format
+
+TRANSPOSE = ".T"
+
+
+class Reference(NamedTuple):
+    """A file or a pattern of files, the ``name`` of an array if one is given, and whether its axes are reversed."""
+
+    path: str
+    name: str | None
+    transposed: bool
+
+
+def parse_reference(reference: str, locking: Locking = None) -> Reference:
+    """Return what ``reference`` names. ".T" may follow the file or the array, unless that really has such a name.
+
+    >>> parse_reference("missing.h5:/x.T")
+    Reference(path='missing.h5', name='/x', transposed=True)
+    """
+    path, name = split_reference(reference)
+    transposed = path.endswith(TRANSPOSE) and not _names_files(path)
+    if transposed:
+        path = path.removesuffix(TRANSPOSE)
+    if name is not None and name.endswith(TRANSPOSE):
+        first_files = matches(path).files[:1] if is_pattern(path) else [path]
+        if not any(_is_store(file) and has_array(file, name, locking) for file in first_files):
+            return Reference(path, name.removesuffix(TRANSPOSE), not transposed)
+    return Reference(path, name, transposed)
+
+
+def split_reference(reference: str) -> tuple[str, str | None]:
+    """Split "file.h5:/path" into file and data set. The data set is None if the text is itself the name of a file.
+
+    Either part may contain colons: the longest text before a colon that names a file is used.
+
+    >>> split_reference("missing.h5:/q")
+    ('missing.h5', '/q')
+    """
+    if _is_store(reference):
+        return reference, None
+    colons = [i for i, letter in enumerate(reference) if letter == ":"]
+    for i in reversed(colons):
+        if _is_store(reference[:i]):
+            # On Windows, a Path turns the slashes of the data set's name into backslashes.
+            return reference[:i], reference[i + 1 :].replace(os.sep, "/")
+    for i in (len(reference), *reversed(colons)):  # the same for a pattern, and for a file with ".T"
+        path = reference[:i]
+        if _names_files(path) or (path.endswith(TRANSPOSE) and _names_files(path.removesuffix(TRANSPOSE))):
+            return path, reference[i + 1 :].replace(os.sep, "/") if i < len(reference) else None
+    drive, rest = os.path.splitdrive(reference)  # on Windows, the colon of "C:" names no data set
+    path, colon, name = rest.rpartition(":")
+    return (drive + path, name) if colon else (reference, None)
+
+
+def _is_store(path: str) -> bool:
+    return os.path.isfile(path) or zarr_store.is_store(path)
+
+
+def _names_files(path: str) -> bool:
+    return _is_store(path) or (is_pattern(path) and bool(matches(path).files))
+
+
+def resolve_reference(reference: str, argument: str) -> tuple[str, str]:
+    """Return the file and the name of an array. Except in HDF5, the only array of a file needs no name."""
+    path, name = split_reference(reference)
+    return path, only_name(path, argument) if name is None else name
+
+
+def only_name(path: str, argument: str) -> str:
+    """Return the name of the array that the file ``path`` stands for. Raises ArgumentError or StorageError."""
+    if not os.path.exists(path):
+        remedy = "Check the path, and name a data set after its file, such as file.h5:/q."
+        raise ArgumentError(argument, f"{path!r}, which does not exist", "an existing file", remedy)
+    names = array_names(path)
+    if names is not None:
+        if len(names) == 1:
+            return names[0]
+        return flat.only_name(path) or ""  # opening "" raises an error that lists the names
+    refuse_other_format(path)
+    remedy = f"Name the data set after the file, such as file.h5:/q, or say what a raw file holds: {flat.raw.EXAMPLE}."
+    raise ArgumentError(argument, repr(path), "an existing file and a data set in it", remedy)

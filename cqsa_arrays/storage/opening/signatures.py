@@ -1,0 +1,52 @@
+"""Recognize files by their first bytes, and name the formats that cannot be read."""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+
+from ...system.errors import StorageError
+
+HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
+_START_BYTES = 64
+_SAVE = "and pass its arrays, or save them with numpy.save"
+# The first pattern that matches counts.
+_OTHER_FORMATS = {
+    rb"version https://git-lfs": "a Git LFS pointer, not the data. Fetch them: git lfs pull",
+    rb"CDF[\x01\x02\x05]": "a classic netCDF file. Pass the variables that xarray opens, or convert it: nccopy -k nc4",
+    rb"MATLAB 5": f"a MATLAB file older than version 7.3. Load it with scipy.io.loadmat {_SAVE}",
+    rb"PAR1": f"a Parquet file. Load it with pandas.read_parquet {_SAVE}",
+    rb"ARROW1": f"an Arrow file. Load it with pandas.read_feather {_SAVE}",
+    rb"PK\x03\x04.*data\.pkl": f"a PyTorch checkpoint. Load it with torch.load {_SAVE}",
+    rb"PK\x03\x04": "a zip archive without .npy files or Zarr arrays. Unpack it",
+    rb"\x1f\x8b\x08": "compressed with gzip. Unpack it",
+    rb"\x80([\x02\x03][c}\]]|[\x04\x05]\x95)": f"a pickle, which can run code. If you trust it, load it {_SAVE}",
+}
+_TEXT_TABLES = (".csv", ".tsv", ".txt")
+# The advice for a damaged file.
+WRITE_AGAIN = "Copy or write it again."
+
+
+def first_bytes(path: str) -> bytes | None:
+    """The first bytes of a file; None if ``path`` is not a file that can be read."""
+    if os.path.isfile(path):
+        with suppress(OSError), open(path, "rb") as file:
+            return file.read(_START_BYTES)
+    return None
+
+
+def is_hdf5(path: str) -> bool:
+    """Whether the file begins as HDF5 files do, unless they have a user block, and its name claims no other format."""
+    has_flat_name = path.lower().endswith((".npy", ".npz", ".safetensors"))
+    return not has_flat_name and (first_bytes(path) or b"").startswith(HDF5_SIGNATURE)
+
+
+def refuse_other_format(path: str) -> None:
+    """Raise StorageError, with what to do, if a file that could not be read has a well-known format."""
+    start = first_bytes(path) or b""
+    for signature, advice in _OTHER_FORMATS.items():
+        if re.match(signature, start, re.DOTALL):
+            raise StorageError(f"{path} is {advice}.")
+    if start and path.lower().endswith(_TEXT_TABLES):
+        raise StorageError(f"{path} is a text file. Load it with pandas.read_csv or numpy.loadtxt {_SAVE}.")

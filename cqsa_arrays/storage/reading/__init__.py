@@ -1,0 +1,1 @@
+"""Read blocks and selections of an open array, contiguous or in chunks."""

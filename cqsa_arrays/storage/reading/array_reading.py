@@ -1,0 +1,123 @@
+"""Read an array that is described by a ``StoredArray``: as a token source, or by indices."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Literal
+
+import numpy as np
+
+from ...system.errors import as_storage_error
+from ..converted import with_missing
+from ..libraries.sliced import read_errors
+from ..metadata.conventions import decode_missing, missing_marks
+from ..opening.archives import open_data
+from ..opening.inspection import Locking, opened
+from ..parts.files import PartFiles
+from ..parts.joining import placements_of
+from ..parts.placement import Indices, Placement, as_key
+from ..parts.sources import JoinedSource, PlacedSource
+from ..source import TokenSource
+from ..stored_array import HDF5_KINDS, StoredArray
+from ..zarr import store as zarr_store
+from .contiguous import ContiguousSource, TransposedSource
+
+
+def open_source(stored: StoredArray, locking: Locking) -> TokenSource:
+    """Open a token source, which the caller closes. The file must be as it was described."""
+    return with_missing(_open_stored_elements(stored, locking), stored.missing_marks, stored.label)
+
+
+def _open_stored_elements(stored: StoredArray, locking: Locking) -> TokenSource:
+    if stored.has_parts:
+        open_part = partial(open_source, locking=locking)
+        files = PartFiles(stored, locking, open_part)
+        if files.spans is not None:
+            return JoinedSource(files, open_part)
+        return PlacedSource(files, partial(gather, stored, placements_of(stored), files.unchanged_part, locking))
+    if stored.offset is not None:
+        has_rows = stored.layout.has_rows and not stored.fortran
+        return ContiguousSource(stored) if has_rows else TransposedSource(stored)
+    if stored.kind in zarr_store.KINDS:
+        return zarr_store.source(stored)
+    from ..h5.chunked import open_chunked
+
+    return open_chunked(stored, locking)
+
+
+def memory_map(stored: StoredArray) -> np.memmap:
+    """Map the whole of an array that has an offset."""
+    assert stored.offset is not None
+    order: Literal["C", "F"] = "F" if stored.fortran else "C"
+    with (
+        as_storage_error(f"{stored.label}: cannot be mapped"),
+        open_data(stored.path, stored.compressed_member) as file,
+    ):
+        return np.memmap(file, stored.dtype, "r", stored.offset, stored.shape, order)
+
+
+def read_wanted(stored: StoredArray, locking: Locking, wanted: Sequence[Indices]) -> np.ndarray:
+    """Return a copy of the elements at the ``wanted`` indices of every axis, in which missing ones are NaN."""
+    if stored.has_parts:
+        elements = gather(stored, placements_of(stored), stored.parts.__getitem__, locking, wanted)
+    elif stored.transposed:
+        return read_wanted(stored.as_stored, locking, wanted[::-1]).T
+    elif stored.kind in HDF5_KINDS:  # not through a map, in which a truncated file would end the process
+        from ..h5.indexing import read_indices
+        from ..h5.links import encoded
+
+        with opened(stored.path, locking) as file:
+            elements = read_indices(file[encoded(stored.name)], wanted, stored.dtype)
+    elif stored.kind in zarr_store.KINDS:
+        return _read_zarr(stored, wanted)
+    else:
+        box = memory_map(stored).view(np.ndarray)[tuple(slice(axis[0], axis[-1] + 1) for axis in wanted)]
+        elements = box[np.ix_(*(np.subtract(axis, axis[0]) for axis in wanted))]
+    decode_missing(elements, stored.dtype, stored.missing_marks, stored.label)
+    return elements
+
+
+def _read_zarr(stored: StoredArray, wanted: Sequence[Indices]) -> np.ndarray:
+    array = zarr_store.open_array(stored.path, stored.name, stored.label)
+    key = tuple(map(as_key, wanted))
+    with read_errors(stored.label, key):
+        elements = np.array(array.get_orthogonal_selection(key))
+    if elements.dtype.kind != stored.dtype.kind:  # the bits of bfloat16
+        elements = elements.view(stored.dtype)
+    decode_missing(elements, stored.dtype, missing_marks(array, stored.label), stored.label)
+    return elements
+
+
+def gather(
+    array: StoredArray,
+    placements: Sequence[Placement],
+    part_of: Callable[[int], StoredArray],
+    locking: Locking,
+    wanted: Sequence[Indices],
+) -> np.ndarray:
+    """Return the ``wanted`` elements of an array in parts. Where placements overlap, the last one counts."""
+    if array.transposed:
+        wanted = wanted[::-1]
+    elements = np.empty([len(axis) for axis in wanted], array.dtype)
+    if array.virtual is not None:
+        elements[...] = np.frombuffer(array.virtual.fill, array.dtype)
+
+    def read_part(number: int, indices: Sequence[Indices]) -> np.ndarray:
+        return _as_type(read_wanted(part_of(number), locking, indices), array.dtype)
+
+    for placement in placements:
+        if placement.touches(wanted):
+            placement.copy(wanted, elements, partial(read_part, placement.part))
+    return elements.T if array.transposed else elements
+
+
+def _as_type(elements: np.ndarray, dtype: np.dtype) -> np.ndarray:
+    """Convert the elements of a source as HDF5 does: numbers beyond the range of integers are clipped."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        converted = elements.astype(dtype, copy=False)
+        if dtype.kind in "iu" and not np.can_cast(elements.dtype, dtype):
+            limits = np.iinfo(dtype)
+            converted[elements <= limits.min] = limits.min
+            converted[elements >= limits.max] = limits.max
+    return converted

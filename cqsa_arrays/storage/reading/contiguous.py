@@ -1,0 +1,224 @@
+"""Read contiguous data in a file through a memory map or by position, without HDF5 or a lock."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterable, Iterator
+from copy import copy
+
+import numpy as np
+
+from ...scoring.ranges import Range
+from ...system.maps import heap_bytes
+from ...system.platforms import host
+from ..converted import ConvertedSource, unconverted
+from ..dtypes import SLICE_BYTES, check_widening, copy_elements
+from ..opening.archives import UnpackedFile
+from ..rawfile import RawFile, coalesce
+from ..rows import Rows, Run
+from ..source import PlainRuns, TokenSource
+from ..stored_array import StoredArray
+from .mapped import read_mapped
+from .strides import compact_slices
+
+# Reading this many unwanted bytes takes about as long as another call.
+MAX_GAP_BYTES = 32 << 10
+# A transposed read fills the vectors of this many tokens at a time, column by column, so that they stay in the cache.
+TRANSPOSED_TOKENS = 8192
+# If the tokens are last, a tile has as many columns as can each be read in pieces of this size.
+MIN_COLUMN_BYTES = 4 << 10
+# Size of the buffer through which rows are converted.
+STAGE_BYTES = SLICE_BYTES // 2
+# The smallest window of a map. It fits in the memory that plans count for each thread.
+MIN_WINDOW_BYTES = 128 << 10
+
+
+class ContiguousSource(TokenSource):
+    """A TokenSource over a ``stored`` array that has an offset.
+
+    A block is read directly into memory if its element type and memory order are those of the file. Otherwise it is
+    read through a buffer of at most 1 MiB, or one row if that is longer. If only some heads of a token-major row are
+    wanted, the whole row is read and the rest discarded: this is faster than one call per token.
+
+    Reads are positioned, except in the copy that ``mapped`` returns. Several threads may read at the same time, each
+    with its own buffer.
+    """
+
+    def __init__(self, stored: StoredArray) -> None:
+        assert stored.offset is not None
+        member = stored.compressed_member
+        self._file = UnpackedFile(stored.path, member, stored.label) if member else RawFile(stored.path, stored.label)
+        self._window_bytes = 0  # how much of the file is mapped at a time; 0 for positioned reads
+        self.shape = stored.logical_shape
+        self.dtype = stored.dtype
+        self.layout = stored.layout
+        self._rows = Rows(self.shape, self.dtype, stored.offset, self.token_major)
+        self.cell = 1, self._rows.row_shape[0], 1, self.shape[3]
+        self.identity = stored.identity
+        self.content_key = stored.content_key
+        form = "unpacked to a temporary file" if member else "contiguous"
+        self.description = f"{stored.description}, {form}"
+
+    @property
+    def bytes_read(self) -> int:  # type: ignore[override]
+        return self._file.bytes_read
+
+    @property
+    def place(self) -> Range | None:
+        """The byte range of the elements in their file; None for a compressed member of an archive."""
+        return None if isinstance(self._file, UnpackedFile) else self._rows.place
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        """A buffer, which any compute type may need: a block's memory order may differ from the file's.
+
+        Mapped reads use the bytes that the buffer leaves for their window.
+        """
+        return self._rows.slice_tokens * self._rows.row_bytes
+
+    def mapping(self) -> tuple[int, str]:
+        """Return the window size for mapped reads in bytes, and a reason not to map the file.
+
+        The size is 0 if the file cannot be mapped. The reason is "" if there is none.
+        """
+        if type(self._file) is not RawFile:
+            return 0, "unpacked while it is read"
+        if not host.can_copy_from_map():
+            return 0, "this system cannot copy from a map without the risk of SIGBUS"
+        stage_bytes = max(STAGE_BYTES, self._rows.row_bytes)
+        window_bytes = max(MIN_WINDOW_BYTES, self.staging_bytes(self.dtype) - stage_bytes)
+        obstacle = "" if host.suits_maps(self._file.descriptor) else "on a network or unknown file system"
+        return window_bytes, obstacle
+
+    def with_map(self) -> TokenSource:
+        clone = copy(self)
+        clone._window_bytes, _ = self.mapping()
+        return clone
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, self._file.label)
+        stage: np.ndarray | None = None
+        for run in self._rows.runs(batch, heads, tokens):
+            target = run.of(out)
+            if self.dtype == out.dtype and self._rows.is_whole_row(run) and target.flags.c_contiguous:
+                self._read_into(target, run.position)
+                continue
+            if stage is None:
+                stage = self._stage(len(tokens))
+            self._read_through(run, stage, target)
+
+    def plain_runs(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> PlainRuns | None:
+        """See ``PlainRuns``."""
+        runs = list(self._rows.runs(batch, heads, tokens))
+        is_plain = type(self) is ContiguousSource and type(self._file) is RawFile and not self._window_bytes
+        if not (is_plain and self._rows.is_whole_row(runs[0])):
+            return None
+        return PlainRuns(self._file.descriptor, [(run.position, run.of(out)) for run in runs], self._file.count_read)
+
+    def _read_into(self, array: np.ndarray, position: int) -> None:
+        if self._window_bytes:
+            read_mapped(self._file, array, position, self._window_bytes)
+        else:
+            self._file.read_into(array, position)
+
+    def _stage(self, tokens: int) -> np.ndarray:
+        """Return a buffer for at most ``tokens`` rows. It has at most STAGE_BYTES, but at least one row."""
+        tokens = max(1, min(tokens, STAGE_BYTES // max(1, self._rows.row_bytes)))
+        return np.ndarray((tokens, *self._rows.row_shape), self.dtype, heap_bytes(tokens * self._rows.row_bytes))
+
+    def _read_through(self, run: Run, stage: np.ndarray, target: np.ndarray) -> None:
+        """Read whole rows of ``run`` into the buffer ``stage``, and copy the wanted heads to ``target``."""
+        for tokens in Range(0, len(target)).split(len(stage)):
+            rows = stage[: len(tokens)]
+            self._read_into(rows, run.position + tokens.start * self._rows.row_bytes)
+            copy_elements(target[tokens.slice], rows[:, run.pick])
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        return self._file.read_ahead(coalesce(self._rows.spans(batch, heads, tokens)))
+
+    def close(self) -> None:
+        self._file.close()
+
+
+class TransposedSource(ContiguousSource):
+    """A ContiguousSource for axes in any order, such as Fortran's, in which vectors are not contiguous."""
+
+    def __init__(self, stored: StoredArray) -> None:
+        super().__init__(stored)
+        shape = stored.shape
+        strides = []
+        for axis in range(len(shape)):
+            faster_axes = shape[:axis] if stored.fortran else shape[axis + 1 :]
+            strides.append(math.prod(faster_axes) * self.dtype.itemsize)
+        self._strides = self.layout.logical_shape(tuple(strides))
+        self._has_long_columns = self._strides[2] == self.dtype.itemsize and self._strides[3] > MAX_GAP_BYTES
+        self.description += ", transposed block by block"
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        """One buffer."""
+        return min(SLICE_BYTES, len(self._rows.place))
+
+    def mapping(self) -> tuple[int, str]:
+        return 0, "transposed from many short reads"
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, self._file.label)
+        stage = heap_bytes(self.staging_bytes(out.dtype))
+        if self._has_long_columns:
+            for entry, head in itertools.product(range(len(batch)), range(len(heads))):
+                self._read_columns((batch.start + entry, heads.start + head), tokens, out[entry, head], stage)
+            return
+        for part in tokens.split(TRANSPOSED_TOKENS):
+            block = out[:, :, part.within(tokens)]
+            for where, (start, stop) in self._spans(batch, heads, part):
+                self._file.read_into(stage[: stop - start], start)
+                copy_elements(block[where], np.ndarray(block[where].shape, self.dtype, stage, strides=self._strides))
+
+    def _read_columns(self, head: tuple[int, int], tokens: Range, out: np.ndarray, stage: np.ndarray) -> None:
+        """Read the ``tokens`` of one head, whose columns are contiguous, in tiles that are transposed in the cache."""
+        itemsize = self.dtype.itemsize
+        tile_bytes = len(stage) // 2
+        width = min(self.shape[3], max(1, tile_bytes // MIN_COLUMN_BYTES))
+        column_stride = self._strides[3]
+        for piece in tokens.split(tile_bytes // (width * itemsize)):
+            for columns in Range(0, self.shape[3]).split(width):
+                tile = np.ndarray((len(columns), len(piece)), self.dtype, stage)
+                first = self._rows.offset + self._byte_offset((*head, piece.start, columns.start))
+                self._file.read_pieces(tile, range(first, first + len(columns) * column_stride, column_stride))
+                rows = tile.T
+                if itemsize == 2 and out.dtype != self.dtype:  # the fast conversion of 16-bit floats needs whole rows
+                    rows = np.ndarray(rows.shape, self.dtype, stage, tile_bytes // 8 * 8)
+                    np.copyto(rows.view(np.uint16), tile.T.view(np.uint16))
+                copy_elements(out[piece.within(tokens), columns.slice], rows)
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        return self._file.read_ahead(span for _, span in self._spans(batch, heads, tokens))
+
+    def _spans(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[tuple[slice, ...], tuple[int, int]]]:
+        """Yield the slices of a block that are read at once, each with its first and past-the-last byte."""
+        shape = len(batch), len(heads), len(tokens), self.shape[3]
+        origin = self._rows.offset + self._byte_offset((batch.start, heads.start, tokens.start, 0))
+        for where in compact_slices(shape, self._strides, self.dtype.itemsize, MAX_GAP_BYTES):
+            first = self._byte_offset(axis.start for axis in where)
+            last = self._byte_offset(axis.stop - 1 for axis in where)
+            yield where, (origin + first, origin + last + self.dtype.itemsize)
+
+    def _byte_offset(self, index: Iterable[int]) -> int:
+        return sum(i * stride for i, stride in zip(index, self._strides, strict=True))
+
+
+def mapping_of(source: TokenSource) -> tuple[int, str]:
+    """Return ``TokenSource.mapping`` of the stored elements."""
+    return unconverted(source).mapping()
+
+
+def mapped(source: TokenSource) -> TokenSource:
+    """Return a copy of ``source`` that reads the same open files through a map, if it can."""
+    window_bytes, _ = mapping_of(source)
+    if not window_bytes:
+        return source
+    if not isinstance(source, ConvertedSource):
+        return source.with_map()
+    clone = copy(source)
+    clone.original = mapped(source.original)
+    return clone

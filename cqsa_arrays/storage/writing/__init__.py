@@ -1,0 +1,1 @@
+"""Create output files, write results in place, and give finished files their names."""

@@ -1,0 +1,137 @@
+"""Create files with all disk space allocated, so that a full disk is detected before the work and not during it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ...system.disks import SEPARATORS, sync_directory, write_all
+from ...system.errors import START_OVER, CqsaError, StorageError
+from ...system.forks import LazyModule
+from ...system.platforms import host
+from ...system.units import format_bytes
+from ..dtypes import SLICE_BYTES
+from ..flat import flat_file, npy, safetensors
+from ..flat.array import FlatArray, check_end
+from ..opening.signatures import WRITE_AGAIN
+from ..stored_array import Output
+
+if TYPE_CHECKING:
+    from ..h5 import create as hdf5
+else:
+    hdf5 = LazyModule("..h5.create", __package__)
+
+# The format of the unfinished file, by the extension of an output. All others are HDF5.
+FLAT_FORMATS = {".npy": npy, ".safetensors": safetensors, ".zarr": npy}
+
+
+def extension_of(path: str) -> str:
+    """Return the extension of a file or folder in lower case."""
+    return os.path.splitext(path.rstrip(SEPARATORS))[1].lower()
+
+
+def create_contiguous(
+    part: str, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str],
+    *, sync: bool,
+) -> list[int]:  # fmt: skip
+    """Create the file ``part`` in the format of ``extension``, and return the byte offsets of its ``outputs``.
+
+    ``links`` are further names of data sets in HDF5. On return, the structure, the attributes and the allocation are on
+    disk if ``sync``, and the elements are undefined. If the disk is full, raises StorageError with the size needed.
+    After an error or an interrupt, no file is left.
+    """
+    try:
+        with ExitStack() as undo:
+            descriptor = host.open_file(part, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o666)
+            undo.callback(host.remove, part)  # O_EXCL ensures that the file is ours
+            with open(descriptor, "wb", buffering=0):  # only to close the descriptor
+                if extension in FLAT_FORMATS:
+                    offsets = _write_flat_file(descriptor, extension, outputs, attributes)
+                else:
+                    offsets = hdf5.write_structure(part, outputs, attributes, links, partial(_allocate, descriptor))
+                if sync:
+                    host.sync_file(descriptor)
+                    sync_directory(os.path.dirname(part))
+            undo.pop_all()
+    except (OSError, RuntimeError) as error:  # h5py reports a full disk on closing as a RuntimeError
+        raise no_room_error(part, sum(output.size_bytes for output in outputs), error) from error
+    return offsets
+
+
+def _allocate(descriptor: int, output: Output, offset: int) -> None:
+    """Reserve the space of ``output``. Call this before anything is written behind it.
+
+    A write beyond the end makes NTFS and exFAT fill the gap with zeros, in one call that cannot be interrupted.
+    """
+    try:
+        reserve(descriptor, offset, offset + output.size_bytes)
+    except OSError:
+        with suppress(OSError):
+            os.ftruncate(descriptor, offset)  # HDF5 needs some space to close the file
+        raise
+
+
+def _write_flat_file(
+    descriptor: int, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object]
+) -> list[int]:
+    """Allocate the arrays of a flat file, write all else, and return their byte offsets."""
+    arrays = {
+        output.name: FlatArray(output.physical_shape, output.dtype, 0, layout=output.layout_name) for output in outputs
+    }
+    content = FLAT_FORMATS[extension].new_file(arrays, attributes)
+    for output, offset in zip(outputs, content.offsets, strict=True):
+        _allocate(descriptor, output, offset)
+    for position, piece in content.pieces:
+        os.lseek(descriptor, position, os.SEEK_SET)
+        write_all(descriptor, piece)
+    return content.offsets
+
+
+def contiguous_offsets(part: str, extension: str, outputs: Sequence[Output], marks: Mapping[str, object]) -> list[int]:
+    """Return the byte offsets of ``outputs`` in a file that ``create_contiguous`` made for them.
+
+    Raises StorageError if the file is missing, has other arrays, or lacks an attribute in ``marks``.
+    """
+    try:
+        header = flat_file(part) if extension in FLAT_FORMATS else hdf5.read_structure(part, outputs, marks)
+        if header is None:
+            raise StorageError(f"{part} is missing, or has another format.")
+        for name, value in marks.items():
+            if header.attributes.get(name) != value:
+                raise StorageError(f"{part}: found {name} = {header.attributes.get(name)}, expected {value}.")
+        for output in outputs:
+            array = header.arrays.get(output.name)
+            if array is None or (array.shape, array.dtype) != (output.physical_shape, output.dtype):
+                raise StorageError(f"{part} has no {output.name} of {output.dtype} {output.physical_shape}.")
+            check_end(array, part, os.path.getsize(part))
+    except CqsaError as error:
+        cause = str(error).removesuffix(f" {WRITE_AGAIN}")  # only the job can write it
+        raise StorageError(f"{cause} It is not the file of this job. ", START_OVER) from error
+    return [header.arrays[output.name].offset for output in outputs]
+
+
+def no_room_error(path: str, needed_bytes: int, error: Exception) -> StorageError:
+    """The error for a file of ``needed_bytes`` that cannot be allocated."""
+    folder = os.path.dirname(path) or "."
+    free = shutil.disk_usage(folder).free
+    return StorageError(
+        f"{path}: cannot be allocated: {error}. It needs {format_bytes(needed_bytes)}; {format_bytes(free)} are free"
+        f" on the disk of {os.path.abspath(folder)}. Free some space, or write to another disk."
+    )
+
+
+def reserve(descriptor: int, start: int, stop: int) -> None:
+    """Allocate disk space for the bytes from ``start`` to ``stop`` of an open file. Raises OSError if the disk is full.
+
+    Writes zeros if the system cannot reserve space.
+    """
+    if stop > start and host.reserve_space(descriptor, start, stop):
+        return
+    zeros = bytes(SLICE_BYTES)
+    os.lseek(descriptor, start, os.SEEK_SET)
+    for position in range(start, stop, SLICE_BYTES):
+        write_all(descriptor, zeros[: stop - position])

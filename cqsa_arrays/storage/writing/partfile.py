@@ -1,0 +1,160 @@
+"""The names of an output and of its unfinished files, and the checks before an output is created."""
+
+from __future__ import annotations
+
+import glob
+import os
+import shutil
+import stat
+from collections.abc import Sequence
+
+from ...system.disks import SEPARATORS, can_name_a_file, is_in_use
+from ...system.errors import ArgumentError
+from ...system.platforms import host
+from ...system.wording import Call, Choice, Phrase
+from ..zarr import output as zarr_output
+from ..zarr.output import is_zarr_name
+from ..zarr.store import enclosing_store
+from .creation import FLAT_FORMATS, extension_of
+from .path_limit import check_path_length
+
+PART_SUFFIX = ".part"
+# Suffix of the folder, beside an output, that holds what is needed to resume its job.
+JOB_SUFFIX = ".job"
+# Likewise for the earlier passes of a call that has several.
+PASSES_SUFFIX = ".passes"
+# What the longest path in an unfinished Zarr store adds to that of the output.
+_STORE_CHARACTERS = len(".part.new-01234567/store/column_sums/c.100.100.0")
+
+_OTHER_FORMATS = {
+    ".npz": "NumPy", ".bin": "raw", ".raw": "raw", ".n5": "N5", ".pt": "PyTorch", ".pth": "PyTorch",
+    ".gguf": "GGUF", ".onnx": "ONNX", ".nc": "netCDF", ".nc4": "netCDF",
+    ".cdf": "netCDF", ".mat": "MATLAB", ".h5ad": "AnnData", ".csv": "text", ".tsv": "text", ".txt": "text",
+    ".json": "JSON", ".jsonl": "JSON", ".yaml": "YAML", ".yml": "YAML", ".xml": "XML", ".parquet": "Parquet",
+    ".feather": "Feather", ".arrow": "Arrow", ".ipc": "Arrow", ".orc": "ORC", ".avro": "Avro", ".xlsx": "Excel",
+    ".xls": "Excel", ".db": "SQLite", ".sqlite": "SQLite", ".pkl": "pickle", ".pickle": "pickle",
+    ".joblib": "joblib", ".msgpack": "MessagePack", ".tif": "TIFF", ".tiff": "TIFF", ".png": "PNG", ".jpg": "JPEG",
+    ".jpeg": "JPEG", ".gif": "GIF", ".svg": "SVG", ".pdf": "PDF", ".fits": "FITS", ".root": "ROOT", ".gz": "gzip",
+    ".bz2": "bzip2", ".xz": "xz", ".zst": "Zstandard", ".lz4": "LZ4", ".zip": "ZIP", ".7z": "7-Zip", ".tar": "tar",
+    ".tgz": "tar",
+}  # fmt: skip
+"""File name extensions of formats in which outputs cannot be written."""
+_HDF5_EXTENSIONS = (".h5", ".hdf5", ".hdf", ".he5")
+
+
+def names_other_format(path: str) -> bool:
+    """Whether the extension of ``path`` is that of a format other than HDF5."""
+    return extension_of(path) in (*FLAT_FORMATS, *_OTHER_FORMATS)
+
+
+def target_of(path: str) -> str:
+    """The file that is created or replaced by writing to ``path``: the target of ``path`` if it is a symbolic link.
+
+    Raises ArgumentError if links form a cycle.
+    """
+    path = path.rstrip(SEPARATORS) if is_zarr_name(path) else path
+    if not os.path.islink(path):
+        return path
+    target = os.path.realpath(path)
+    if os.path.islink(target):
+        raise ArgumentError("out", f"{path}, a link in a cycle of links", "a new file", "Choose another name.")
+    return target
+
+
+def check_name(path: str) -> None:
+    """Raise ArgumentError if ``path`` cannot name an output: it names another format, or a data set in a file."""
+    expected = "the name of a new HDF5, .npy or safetensors file, or Zarr store"
+    if not can_name_a_file(path):
+        raise ArgumentError("out", ascii(path), expected, "No file can have that name: choose another one.")
+    extension = extension_of(path)
+    if extension in (PART_SUFFIX, JOB_SUFFIX):
+        found = f"{path}, which has the extension of unfinished outputs"
+        raise ArgumentError("out", found, expected, "Choose another extension.")
+    if extension in _OTHER_FORMATS:
+        remedy = f"Write {os.path.splitext(path)[0]}.h5, and convert it afterwards."
+        found = f"{path}, which has the extension of {_OTHER_FORMATS[extension]} files"
+        raise ArgumentError("out", found, expected, remedy)
+    # "out.h5:/result" names a data set, as for an input. "a.h5:b.h5" is only a file with a colon in its name.
+    file, colon, rest = path.rpartition(":")
+    if colon and file.lower().endswith(_HDF5_EXTENSIONS) and not rest.lower().endswith(_HDF5_EXTENSIONS):
+        instead = file
+        if os.path.lexists(file):
+            instead = f"a new name, such as {os.path.splitext(file)[0]}-out.h5"
+        remedy = f"An output is a separate file, with fixed names for its data sets: pass {instead}."
+        raise ArgumentError("out", f"{path}, a data set in a file", expected, remedy)
+    fault = host.name_fault(os.path.basename(path.rstrip(SEPARATORS)))
+    if fault is not None:
+        raise ArgumentError("out", path, expected, f"{fault}: choose another one.")
+
+
+def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: bool = False) -> None:
+    """Raise ArgumentError unless a new file can be created at ``path``. It must not be one of ``inputs``.
+
+    An unfinished job at ``path`` is an error, unless ``of_job`` says that the new file belongs to a job.
+    """
+    check_name(path)
+    if path.endswith(tuple(SEPARATORS)):
+        raise ArgumentError("out", f"{path}, a directory", "the name of a file", "Name a file in it.")
+    _check_folder(path)
+    if not of_job:  # a job checks the paths of its own files
+        check_path_length("out", path, _STORE_CHARACTERS if is_zarr_name(path) else len(PART_SUFFIX))
+    if _has_unfinished_job(path) and not of_job:
+        restart = Choice("restart", True, rare=True)
+        remedy = Phrase.of("Finish it with ", Call("resume", path), ", or discard it with ", restart, ".")
+        raise ArgumentError("out", f"{path}, which has an unfinished job", "a new file", remedy)
+    if is_zarr_name(path):
+        zarr_output.check_replaceable(path, inputs)
+    else:
+        _check_replaceable_file(path, inputs)
+    _check_replaceable_file(path + PART_SUFFIX, inputs)
+    if os.path.lexists(path) and not overwrite:
+        remedy = Phrase.of("Choose another name, or replace it: ", Choice("overwrite", True, rare=True), ".")
+        raise ArgumentError("out", f"{path}, which exists", "a new file", remedy)
+
+
+def _check_folder(path: str) -> None:
+    """Raise ArgumentError unless the folder of ``path`` exists, is writable, and is outside any Zarr store."""
+    folder = os.path.dirname(os.path.abspath(path))
+    if not os.path.isdir(folder):
+        found = "not a directory" if os.path.exists(folder) else "missing"
+        raise ArgumentError("out", f"{path}, whose folder is {found}", "an existing folder", f"Create {folder} first.")
+    if not os.access(folder, os.W_OK | os.X_OK):
+        raise ArgumentError("out", f"{path}, whose folder is not writable", "a writable folder", "Choose another one.")
+    store = enclosing_store(folder)
+    if store is not None:
+        found = f"{path}, a file in the Zarr store {store}"
+        raise ArgumentError("out", found, "a place outside of it", "Choose another folder.")
+
+
+def _has_unfinished_job(path: str) -> bool:
+    records = (
+        os.path.join(path + JOB_SUFFIX, "job"),
+        os.path.join(path + JOB_SUFFIX, "ledger.sqlite"),
+        os.path.join(path + PASSES_SUFFIX, "call"),
+    )
+    return any(map(os.path.exists, records))
+
+
+def _check_replaceable_file(path: str, inputs: Sequence[str]) -> None:
+    """Raise ArgumentError if something is at ``path`` that must not be replaced, even with ``overwrite``."""
+    if os.path.isdir(path):
+        raise ArgumentError("out", f"{path}, a directory", "the name of a file", "Name a file in it.")
+    if os.path.exists(path) and any(os.path.exists(file) and os.path.samefile(path, file) for file in inputs):
+        raise ArgumentError("out", f"{path}, which is an input", "another file", "Inputs are never overwritten.")
+    if os.path.exists(path) and not os.path.isfile(path):  # --overwrite would put a file in place of /dev/null
+        raise ArgumentError("out", f"{path}, which is not a regular file", "a new file", "Choose another name.")
+
+
+def remove_leftover(part: str) -> None:
+    """Remove the unfinished file that an earlier run left at ``part``, and any Zarr store begun from it."""
+    if os.path.lexists(part):
+        if not stat.S_ISREG(os.lstat(part).st_mode):
+            remedy = "Remove it, or choose another name."
+            found = f"{part}, which is not a regular file"
+            raise ArgumentError("out", found, "nothing or an unfinished output", remedy)
+        if is_in_use(part):
+            found = f"{part}, which another call is writing"
+            raise ArgumentError("out", found, "a new file", "Wait for that call, or choose another name.")
+        host.remove(part)
+        for staging in glob.glob(f"{glob.escape(part)}.new-{'[0-9a-f]' * 8}"):
+            shutil.rmtree(staging, ignore_errors=True)
