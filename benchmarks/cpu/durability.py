@@ -17,7 +17,7 @@ import numpy as np
 
 import cqsa_arrays as cqsa
 from benchmarks.report import machine, store, table
-from cqsa_arrays.durable.checkpoint import LaneCheckpoint
+from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
 
 
 def counted() -> list[int]:

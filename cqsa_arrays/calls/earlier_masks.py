@@ -6,7 +6,7 @@ from itertools import product
 
 import numpy as np
 
-from ..durable.job_record import JobRecord
+from ..durable.records.job_record import JobRecord
 from ..engine import Inputs
 from ..scoring.expressions.integers import values
 from ..scoring.masking.base import Mask

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from ..durable.inputs import part_files
+from ..durable.provenance.inputs import part_files
 from ..engine import Inputs
 from ..planner import MASKS
 from ..planner.groups import ROWS

@@ -7,7 +7,7 @@ from functools import lru_cache
 from math import prod
 from typing import Any, NamedTuple
 
-from ..durable.call_record import unfinished_passes
+from ..durable.records.call_record import unfinished_passes
 from ..planner.protocols import OnGpu
 from ..planner.whole import HasWholeKernel
 from ..storage import is_on_gpu

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from ..durable.findings import begins_afresh
-from ..durable.folder import JobFolder
-from ..durable.job_record import JobRecord
+from ..durable.records.folder import JobFolder
+from ..durable.records.job_record import JobRecord
+from ..durable.records.near_key_files import begins_afresh
 from ..planner import Budget, Plan
 from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Scored

@@ -32,7 +32,6 @@ from ..diagnostics.tuning import try_plans
 from ..distributed import forecast
 from ..distributed.slurm import submit_script, task_array, write_script
 from ..durable import Ended, Share, Stop
-from ..durable.conversion import convert as copy_arrays
 from ..durable.setup import BEGIN
 from ..engine import ProgressBar, RunReport
 from ..planner import INPUTS, Plan
@@ -47,6 +46,7 @@ from ..storage import DiskArray, InputSpec, dataset, describe, make_inputs, open
 from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.units import counted, format_bytes, format_seconds
 from .completion import script
+from .conversion import convert as copy_arrays
 from .parser import build_parser
 from .process import REASONS
 from .requests import request_of

@@ -121,7 +121,7 @@ def _resume_hint(arguments: argparse.Namespace) -> str:
     """Return how to resume the job that the command has left unfinished; "" if there is none."""
     if arguments.command in RUNS_JOBS:
         with suppress(MemoryError):  # possibly the error that is being reported
-            from ..durable.call_record import is_unfinished  # slow to import, as the commands are
+            from ..durable.records.call_record import is_unfinished  # slow to import, as the commands are
 
             if is_unfinished(os.path.realpath(arguments.out)):
                 return f"; committed work is kept, continue with: cqsa resume {one_line(host.quote(arguments.out))}"

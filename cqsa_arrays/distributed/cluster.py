@@ -18,7 +18,7 @@ from ..calls.results import stored_results
 from ..calls.resumable.control import finished, output_path, status, take_lane
 from ..calls.run import plan_call, work_on
 from ..durable import Share, Stop
-from ..durable.call_record import is_unfinished
+from ..durable.records.call_record import is_unfinished
 from ..durable.setup import BEGIN
 from ..storage import DiskArray, check_target
 from ..storage.inputs import PAIRS

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from ..calls.request import Request
-from ..durable.call_record import is_unfinished
+from ..durable.records.call_record import is_unfinished
 from ..storage import check_target, read_whole
 from ..storage.dtypes import BFLOAT16
 from ..storage.metadata.conventions import library_of, missing_marks

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ..calls.resumable.control import status
 from ..durable import stored_request
-from ..durable.call_record import unfinished_passes
+from ..durable.records.call_record import unfinished_passes
 from ..storage import target_of
 from ..system.codefiles import write_atomically
 from ..system.errors import ArgumentError, StorageError, as_storage_error, one_line

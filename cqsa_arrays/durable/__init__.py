@@ -4,17 +4,17 @@ Start reading at ``running.run_durable``; ``docs/design/durability.md`` lists wh
 """
 
 from .ending import remove_remains
-from .finding import Depth, Finder
-from .finished import read_call
-from .folder import JobFolder, Listing
-from .inputs import KnownInput, describe_inputs, named_inputs, read_inputs
-from .job_record import JobRecord
-from .lanes import Ended
 from .opening import require_job, stored_request
+from .provenance.finder import Depth, Finder
+from .provenance.finished import read_call
+from .provenance.inputs import KnownInput, describe_inputs, named_inputs, read_inputs
+from .provenance.watch import InputWatch
+from .records.folder import JobFolder, Listing
+from .records.job_record import JobRecord
 from .running import run_durable
 from .saved import Place, SavedJob, SavedLane
 from .setup import OutputSpec, Setup, Share
 from .status import JobStatus, finished_status, require_finished, status
-from .stop import Stop, stopped_by
-from .together import run_together
-from .watch import InputWatch
+from .workers.free_lanes import Ended
+from .workers.stop import Stop, stopped_by
+from .workers.together import run_together

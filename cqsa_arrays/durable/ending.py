@@ -18,14 +18,14 @@ from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
 from ..system.platforms import host
 from . import format1
-from .call_record import read_passes, record_path
-from .claims import BEAT_S, STALE_S, Observer
-from .folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, NAME, WORKER, JobFolder, JobPaths, remove_files
-from .job_record import JobRecord, read_job_record
-from .record_file import GONE, exists_now, link_once, read_record
-from .state_files import remove_states
-from .stop import Stop
-from .waiting import FOR_WORKER, NameWait, Wait
+from .records.call_record import read_passes, record_path
+from .records.folder import JOB_FILE, KEY, LEDGER, LEFTOVER_FILE, NAME, WORKER, JobFolder, JobPaths, remove_files
+from .records.job_record import JobRecord, read_job_record
+from .records.record_file import GONE, exists_now, link_once, read_record
+from .records.state_files import remove_states
+from .workers.claims import BEAT_S, STALE_S, Observer
+from .workers.stop import Stop
+from .workers.waiting import FOR_WORKER, NameWait, Wait
 
 logger = logging.getLogger("cqsa_arrays")
 

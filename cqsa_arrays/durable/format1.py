@@ -30,19 +30,19 @@ from ..storage.writing.partfile import names_other_format
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, JobBusyError, StorageError
 from ..system.platforms import host
-from .attempt import validated
-from .claims import ProcessInfo, claim_path
-from .folder import JOB_FILE, OLD_FILE, JobFolder, JobPaths, Listing, remove_files
-from .inputs import KnownInput, read_inputs
-from .job_record import JobRecord, parse_job
-from .journal import Journal, PagedFile
-from .lane_record import LaneRecord, parse_lane_record
-from .record_file import Fields, damaged, exists_now, link_once, write_record
+from .provenance.inputs import KnownInput, read_inputs
+from .provenance.watch import other_input_error
+from .records.folder import JOB_FILE, OLD_FILE, JobFolder, JobPaths, Listing, remove_files
+from .records.job_record import JobRecord, parse_job
+from .records.journal import Journal, PagedFile
+from .records.lane_record import LaneRecord, parse_lane_record
+from .records.record_file import Fields, damaged, exists_now, link_once, write_record
+from .records.state_files import make_states, open_states, remove_states
 from .setup import Setup
-from .state_files import make_states, open_states, remove_states
-from .stop import Stop
-from .waiting import Wait
-from .watch import other_input_error
+from .workers.attempt import validated
+from .workers.claims import ProcessInfo, claim_path
+from .workers.stop import Stop
+from .workers.waiting import Wait
 
 logger = logging.getLogger("cqsa_arrays")
 # Later releases with other kernels have the same version number.

@@ -10,17 +10,17 @@ from ..engine import OutputResults
 from ..planner import Plan
 from ..storage import OutputFile, RawFile
 from ..system.errors import StorageError
-from .claims import Worker, read_claim
-from .committed import CommittedOutput
 from .ending import require_active
-from .folder import JobPaths, Listing, list_files
-from .job_record import JobRecord
-from .journal import Journal, PagedFile
-from .lane_record import LaneRecord
-from .record_file import refresh_names
+from .records.committed import CommittedOutput
+from .records.folder import JobPaths, Listing, list_files
+from .records.job_record import JobRecord
+from .records.journal import Journal, PagedFile
+from .records.lane_record import LaneRecord
+from .records.record_file import refresh_names
 from .setup import Setup
-from .stop import Stop
-from .waiting import FOR_WORKER, Wait
+from .workers.claims import Worker, read_claim
+from .workers.stop import Stop
+from .workers.waiting import FOR_WORKER, Wait
 
 _ITEM_TEXTS = {"lane": "lane {}", "merge": "part {} of the final step", "finish": "the final step"}
 

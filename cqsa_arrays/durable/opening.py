@@ -22,22 +22,22 @@ from ..system.units import format_bytes
 from ..system.wording import Call, Choice, Phrase
 from ..version import __version__
 from . import ending, format1
-from .call_record import unfinished_passes
-from .claims import Worker
-from .earlier_records import is_unbound
 from .ending import JobEnded, remove_other_jobs, was_finished
-from .findings import begins_afresh, require_findings, store_findings
-from .folder import MAX_RETRIES, JobFolder, JobPaths, list_files
-from .inputs import KnownInput, read_known_inputs
-from .job_record import JobRecord, choice, read_job_record
 from .open_job import OpenJob
-from .record_file import damaged, exists_now, link_once, write_record, write_record_once
-from .retries import Retries
+from .provenance.inputs import KnownInput, read_known_inputs
+from .records.call_record import unfinished_passes
+from .records.earlier_records import is_unbound
+from .records.folder import MAX_RETRIES, JobFolder, JobPaths, list_files
+from .records.job_record import JobRecord, choice, read_job_record
+from .records.near_key_files import begins_afresh, require_findings, store_findings
+from .records.record_file import damaged, exists_now, link_once, write_record, write_record_once
+from .records.state_files import require_space
+from .records.versions import record_version
 from .setup import Setup
-from .state_files import require_space
-from .stop import Stop
-from .versions import record_version
-from .waiting import FOR_WORKER, NameWait, Wait
+from .workers.claims import Worker
+from .workers.retries import Retries
+from .workers.stop import Stop
+from .workers.waiting import FOR_WORKER, NameWait, Wait
 
 logger = logging.getLogger("cqsa_arrays")
 # How often a process tries to begin a job. Each attempt allocates the whole output.

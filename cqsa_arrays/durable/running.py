@@ -13,20 +13,20 @@ from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, CqsaError, DeviceMemoryError
 from . import ending
-from .attempt import newest_checkpoint_now, read_checkpoint
-from .call_record import other_job_error, unfinished_passes
-from .claims import Observer, Worker
 from .ending import JobEnded, is_complete, publish_output, remove_job
-from .finished import is_result_of, refuse_other_parts
-from .folder import Listing, list_files
-from .job_record import read_job_record
-from .lanes import NO_WORK, Ended, claim_and_run_lanes
-from .merge import last_checkpoints, merge_rows
 from .open_job import HeldByOthers, OpenJob
 from .opening import open_job
-from .record_file import GONE, damaged, exists_now, failed, link_once
+from .provenance.finished import is_result_of, refuse_other_parts
+from .records.call_record import other_job_error, unfinished_passes
+from .records.folder import Listing, list_files
+from .records.job_record import read_job_record
+from .records.record_file import GONE, damaged, exists_now, failed, link_once
 from .setup import Setup, Share
-from .stop import Stop
+from .workers.attempt import newest_checkpoint_now, read_checkpoint
+from .workers.claims import Observer, Worker
+from .workers.free_lanes import NO_WORK, Ended, claim_and_run_lanes
+from .workers.merge import last_checkpoints, merge_rows
+from .workers.stop import Stop
 
 
 def run_durable(setup: Setup, stop: Stop) -> Ended:

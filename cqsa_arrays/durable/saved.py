@@ -23,16 +23,16 @@ from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
 from ..storage import OutputFile, Rows, copy_elements
 from . import format1
-from .attempt import newest_checkpoint
-from .claims import Observer
-from .committed import CommittedOutput
 from .ending import was_finished
-from .folder import JobFolder, JobPaths, Listing, list_files
-from .job_record import JobRecord
-from .lane_record import LaneRecord
 from .opening import require_job
+from .records.committed import CommittedOutput
+from .records.folder import JobFolder, JobPaths, Listing, list_files
+from .records.job_record import JobRecord
+from .records.lane_record import LaneRecord
+from .records.state_files import open_states
 from .setup import OutputSpec
-from .state_files import open_states
+from .workers.attempt import newest_checkpoint
+from .workers.claims import Observer
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,10 +10,10 @@ from ..planner import Plan
 from ..storage import Layout, Output, OutputFile, check_target
 from ..storage.dtypes import dtype_name
 from ..system.errors import DeviceMemoryError
-from .call_record import PassesRecord
-from .folder import JobFolder
-from .job_record import JobRecord
-from .watch import InputWatch
+from .provenance.watch import InputWatch
+from .records.call_record import PassesRecord
+from .records.folder import JobFolder
+from .records.job_record import JobRecord
 
 
 @dataclass(frozen=True, slots=True)

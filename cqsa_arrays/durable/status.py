@@ -16,14 +16,14 @@ from ..system.tables import html_table
 from ..system.units import format_seconds
 from ..system.wording import Call, Choice, Phrase
 from . import format1
-from .attempt import newest_checkpoint_now
-from .call_record import PassesRecord, unfinished_passes
-from .claims import BEAT_S, Observer, WorkerFile, read_claim
 from .ending import was_finished
-from .folder import MAX_RETRIES, JobFolder, JobPaths, Listing, list_files
-from .lane_record import LaneRecord
 from .opening import require_job
-from .retries import POLL_S, Retries
+from .records.call_record import PassesRecord, unfinished_passes
+from .records.folder import MAX_RETRIES, JobFolder, JobPaths, Listing, list_files
+from .records.lane_record import LaneRecord
+from .workers.attempt import newest_checkpoint_now
+from .workers.claims import BEAT_S, Observer, WorkerFile, read_claim
+from .workers.retries import POLL_S, Retries
 
 # If a job has more lanes, its printed status has lines only for those that are running or were left.
 MAX_LINES = 16

@@ -20,9 +20,9 @@ from ..storage.writing.partfile import PART_SUFFIX, PASSES_SUFFIX
 from ..storage.writing.path_limit import check_path_length
 from ..system.disks import is_in_use, mark_in_use
 from ..system.platforms import host
-from .call_record import pass_path
-from .claims import ProcessInfo, this_process
-from .folder import KEY, MAX_RETRIES
+from .records.call_record import pass_path
+from .records.folder import KEY, MAX_RETRIES
+from .workers.claims import ProcessInfo, this_process
 
 OWNER_SUFFIX = ".owner"
 _USER = host.user_id()

@@ -15,7 +15,7 @@ from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..calls.skipping import skipping
 from ..durable import JobFolder, SavedLane, stored_request
-from ..durable.call_record import unfinished_passes
+from ..durable.records.call_record import unfinished_passes
 from ..engine import Inputs
 from ..storage import dataset_in
 from ..storage.writing.partfile import PASSES_SUFFIX

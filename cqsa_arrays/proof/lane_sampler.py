@@ -14,7 +14,7 @@ import numpy as np
 from ..calls.prepare import Job
 from ..calls.resumable.share import output_spec, plan_of
 from ..durable import JobFolder, Listing, Place, SavedJob, SavedLane, require_job
-from ..durable.findings import require_findings
+from ..durable.records.near_key_files import require_findings
 from ..system.errors import StorageError
 from .checks import rows_of
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from ..calls.arguments import check_depth, checked_integer, promoted
 from ..durable import Depth, Finder, KnownInput, named_inputs, read_call, read_inputs, require_finished
-from ..durable.job_record import stored_locking
+from ..durable.records.job_record import stored_locking
 from ..engine import Inputs
 from ..planner.kernel import NUMBA
 from ..planner.reduction import Reduction

@@ -14,7 +14,7 @@ from support.systems import needs_posix, require_linux, require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run as job
-from cqsa_arrays.durable import lanes
+from cqsa_arrays.durable.workers import free_lanes
 from cqsa_arrays.system.platforms import host
 
 Q, OLD, NEW = np.random.default_rng(0).standard_normal((3, 2, 2100, 64), "float32")
@@ -136,8 +136,8 @@ def test_a_job_notices_a_write_that_the_times_do_not_show(check_inputs, written,
         np.load("k.npy", mmap_mode="r+")[written] = 0
         return original(*arguments)
 
-    original = lanes.run
-    monkeypatch.setattr(lanes, "run", run)
+    original = free_lanes.run
+    monkeypatch.setattr(free_lanes, "run", run)
     with pytest.raises(cqsa.StorageError, match="has changed while it was read"):
         SINGLE["attention"]("k.npy", out="out.h5", options=cqsa.Options(durable=True, check_inputs=check_inputs))
 

@@ -20,7 +20,7 @@ from cqsa_arrays import ArgumentError, JobStopped, Options, StorageError
 from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share, Stop
-from cqsa_arrays.durable.claims import Worker
+from cqsa_arrays.durable.workers.claims import Worker
 from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.storage.libraries import overlap
 

@@ -389,7 +389,7 @@ RESUME_HINT = "; committed work is kept, continue with: cqsa resume out.h5\n"
 SIGNALLED = """
 import signal, sys
 from cqsa_arrays.cli import main
-from cqsa_arrays.durable.checkpoint import LaneCheckpoint
+from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
 
 done, number, parts = LaneCheckpoint.done, int(sys.argv.pop(1)), []
 

@@ -18,7 +18,8 @@ from support.systems import IS_LINUX
 
 from cqsa_arrays.cli import main, trial
 from cqsa_arrays.cli.parser import build_parser
-from cqsa_arrays.durable import claims, running
+from cqsa_arrays.durable import running
+from cqsa_arrays.durable.workers import claims
 from cqsa_arrays.engine import executor
 
 _shared_parser = cache(build_parser)

@@ -33,9 +33,9 @@ from support.cases.fault_cases import CASE, RECORD, TILES, goes_on, in_job, kill
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options, StorageError
-from cqsa_arrays.durable import checkpoint
-from cqsa_arrays.durable.attempt import Attempt
-from cqsa_arrays.durable.record_file import read_record, write_record
+from cqsa_arrays.durable.records.record_file import read_record, write_record
+from cqsa_arrays.durable.workers import checkpoint
+from cqsa_arrays.durable.workers.attempt import Attempt
 
 # ---- the record and the states
 

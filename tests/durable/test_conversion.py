@@ -13,8 +13,8 @@ from support.command_line import run_command
 from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable import conversion
-from cqsa_arrays.durable.conversion import convert
+from cqsa_arrays.cli import conversion
+from cqsa_arrays.cli.conversion import convert
 from cqsa_arrays.storage import dataset
 
 SHAPE = (500, 3, 16)  # nhd

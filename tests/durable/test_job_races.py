@@ -19,10 +19,10 @@ from support.cases.durable_steps import expire_claims
 from support.systems import needs_posix
 
 from cqsa_arrays.calls.resumable import share as resumable
-from cqsa_arrays.durable import attempt, claims
-from cqsa_arrays.durable.claims import ProcessInfo, this_process
-from cqsa_arrays.durable.folder import JobFolder
-from cqsa_arrays.durable.job_record import read_job_record
+from cqsa_arrays.durable.records.folder import JobFolder
+from cqsa_arrays.durable.records.job_record import read_job_record
+from cqsa_arrays.durable.workers import attempt, claims
+from cqsa_arrays.durable.workers.claims import ProcessInfo, this_process
 
 CASE = CASES[0]
 
@@ -64,7 +64,7 @@ def test_a_lane_is_done_by_the_record_that_was_looked_at(here, case) -> None:
 
     def third() -> None:
         of_machine("a third")
-        lanes = import_module("cqsa_arrays.durable.lanes")
+        lanes = import_module("cqsa_arrays.durable.workers.free_lanes")
         usual, left = lanes.newest_checkpoint, [1]
 
         def newest(paths, plan, lane, picture):

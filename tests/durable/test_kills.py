@@ -27,8 +27,8 @@ from support.cases.fault_cases import goes_on, killed_after
 from support.cases.operation_calls import CALLS
 
 from cqsa_arrays.durable import status
-from cqsa_arrays.durable.attempt import Attempt
-from cqsa_arrays.durable.checkpoint import LaneCheckpoint
+from cqsa_arrays.durable.workers.attempt import Attempt
+from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
 
 by_case = pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 

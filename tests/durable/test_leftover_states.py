@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from support.cases.durable_cases import CASES, KilledAtCommit, command, digest, log, make, run, unbroken
 
-from cqsa_arrays.durable import attempt, claims
-from cqsa_arrays.durable.folder import JobPaths
-from cqsa_arrays.durable.state_files import successors_of
+from cqsa_arrays.durable.records.folder import JobPaths
+from cqsa_arrays.durable.records.state_files import successors_of
+from cqsa_arrays.durable.workers import attempt, claims
 from cqsa_arrays.engine.statefile import StateFile
 
 

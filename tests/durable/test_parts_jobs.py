@@ -16,7 +16,7 @@ from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options, StorageError
-from cqsa_arrays.durable.inputs import read_inputs
+from cqsa_arrays.durable.provenance.inputs import read_inputs
 
 X = np.random.default_rng(0).standard_normal((2000, 16), "f4")
 LENGTHS = [20, 20, 20, 20, 1500, 420]

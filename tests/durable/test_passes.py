@@ -18,7 +18,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.resumable import work as durable_passes
 from cqsa_arrays.cli import main
 from cqsa_arrays.durable import running
-from cqsa_arrays.durable.record_file import read_record, write_record
+from cqsa_arrays.durable.records.record_file import read_record, write_record
 from cqsa_arrays.storage import InputSpec, make_inputs
 
 COMMAND = "backward qkv.h5 --grad-output grad.npy -o out.h5 --causal --threads 1 --device cpu --quiet"
@@ -96,7 +96,7 @@ def test_killed_where_passes_begin_and_end(cli):
     os.remove("out.h5")
     calls = system_calls(BACKWARD, ("mkdir", "link", "rename", "replace", "rmdir"))
     of_ends = [one for one in calls if "ending" in one.site and (one.name == "link" or "resumable/work" in one.site)]
-    steps = [one for one in calls if "durable/call_record" in one.site or one in of_ends]
+    steps = [one for one in calls if "durable/records/call_record" in one.site or one in of_ends]
     assert len(steps) >= 9
     for step in steps:
         assert run(BACKWARD, step.replaced_by(killed_after)) == -signal.SIGKILL, step

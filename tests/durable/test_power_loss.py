@@ -21,8 +21,8 @@ from support.disks.power_loss import Recorder, Recording, ToFile, lay_out
 from support.systems import needs_posix
 
 from cqsa_arrays.cli import main
-from cqsa_arrays.durable import attempt
-from cqsa_arrays.durable.journal import Journal
+from cqsa_arrays.durable.records.journal import Journal
+from cqsa_arrays.durable.workers import attempt
 from cqsa_arrays.engine.statefile import StateFile
 from cqsa_arrays.storage import RawFile
 from cqsa_arrays.system.disks import sync_directory
@@ -165,7 +165,7 @@ def test_a_missing_sync_of_what_was_seen_would_be_seen(here, monkeypatch) -> Non
     serialize_commits(monkeypatch.setattr)
     before = killed(case, 2)
     with monkeypatch.context() as patched:
-        patched.setattr(sys.modules["cqsa_arrays.durable.lanes"], "sync_directory", lambda path: None)
+        patched.setattr(sys.modules["cqsa_arrays.durable.workers.free_lanes"], "sync_directory", lambda path: None)
         recording = record(case, monkeypatch, before)
     rng = random.Random(0)
     cuts = [len(before.events) + rng.randint(0, 20) for _ in range(60)]

@@ -32,9 +32,10 @@ from support.cases.fault_cases import CASE, broken, goes_on
 from support.disks.nfs_like import Habits, mounted, why_not
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable import claims, lanes, running, setup
+from cqsa_arrays.durable import running, setup
 from cqsa_arrays.durable.ending import remove_other_jobs
-from cqsa_arrays.durable.folder import JobFolder
+from cqsa_arrays.durable.records.folder import JobFolder
+from cqsa_arrays.durable.workers import claims, free_lanes
 from cqsa_arrays.engine.statefile import StateFile
 from cqsa_arrays.storage import OutputFile
 
@@ -208,7 +209,9 @@ def test_a_worker_that_came_too_early_finds_the_job_the_next_time(server) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("module", "name"), [(running, "_done_pairs"), (lanes, "ended_attempts")], ids=["job", "lane"])
+@pytest.mark.parametrize(
+    ("module", "name"), [(running, "_done_pairs"), (free_lanes, "ended_attempts")], ids=["job", "lane"]
+)
 def test_a_listing_may_show_checkpoints_that_are_gone(server, module, name) -> None:
     assert elsewhere(server, command(CASE, *NO_LOCKS), KilledAtCommit(3)) == -signal.SIGKILL
 

@@ -18,7 +18,8 @@ from support.cases.durable_steps import expire_claims, held
 from support.disks.power_loss import ToFile, lay_out
 
 from cqsa_arrays.cli import main
-from cqsa_arrays.durable import claims, running
+from cqsa_arrays.durable import running
+from cqsa_arrays.durable.workers import claims
 from cqsa_arrays.storage import InputSpec
 from cqsa_arrays.storage.zarr import output as zarr_output
 

@@ -14,7 +14,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.prepare import prepared
 from cqsa_arrays.calls.request import Request
 from cqsa_arrays.calls.run import compute
-from cqsa_arrays.durable import checkpoint
+from cqsa_arrays.durable.workers import checkpoint
 from cqsa_arrays.engine import host, pages, results
 from cqsa_arrays.engine.pace import Pace
 from cqsa_arrays.engine.reads import read_compiled

@@ -10,7 +10,7 @@ from test_gpu_tiled import CASES, Case, assert_right, by_operation, inputs, same
 from test_gpu_tiled import run as run_operation
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable.job_record import JobRecord
+from cqsa_arrays.durable.records.job_record import JobRecord
 from cqsa_arrays.kernels.base import KeyBlock
 from cqsa_arrays.kernels.cuda.forward import forward_variant
 from cqsa_arrays.operations.backward.cuda import GradientsVariant

@@ -10,7 +10,8 @@ from store_cpu_modes import JOBS, run
 from support.cases.skipping_cases import verdicts  # noqa: F401
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable import JobFolder, findings, require_job
+from cqsa_arrays.durable import JobFolder, require_job
+from cqsa_arrays.durable.records import near_key_files
 from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.skipping import search
 from cqsa_arrays.skipping.verdict import VERSION
@@ -68,10 +69,10 @@ def test_a_checkpoint_without_pairs_is_no_committed_work(unpack, monkeypatch):
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(*job.arguments, **job.keywords, out="out.h5", options=options)
     path, _ = lose_findings(with_commits=False)
-    monkeypatch.setattr(findings, "VERSION", VERSION + 1)
+    monkeypatch.setattr(near_key_files, "VERSION", VERSION + 1)
     folder = JobFolder("out.h5")
-    assert not findings.begins_afresh(folder, require_job(folder))
+    assert not near_key_files.begins_afresh(folder, require_job(folder))
     for file in path.parent.glob("lane-0.*"):  # only the first lane has computed before the stop
         file.unlink()
     assert list(path.parent.glob("lane-1.*.1"))
-    assert findings.begins_afresh(folder, require_job(folder))
+    assert near_key_files.begins_afresh(folder, require_job(folder))

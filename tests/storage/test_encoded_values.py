@@ -160,7 +160,7 @@ def test_commits_do_not_list_a_million_chunks(monkeypatch):
     array = zarr.create_array("x.zarr", shape=(10**8, 1), chunks=(100, 1), dtype="f4")
     inputs = Inputs(**dict.fromkeys("qkv", cqsa.open("x.zarr").source()))
     watch = InputWatch(inputs, describe_inputs(inputs, "out.h5", given={}), locking=None)
-    monkeypatch.setattr("cqsa_arrays.durable.inputs.part_statuses", pytest.fail)
+    monkeypatch.setattr("cqsa_arrays.durable.provenance.inputs.part_statuses", pytest.fail)
     watch.check()
     array[0] = 1
     with pytest.raises(cqsa.StorageError, match="has changed"):

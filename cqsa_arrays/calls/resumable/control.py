@@ -12,10 +12,10 @@ from contextlib import suppress
 from typing import Any
 
 from ...durable import Ended, JobFolder, JobStatus, Share, Stop
-from ...durable.call_record import is_unfinished
 from ...durable.ending import remove_ended_passes, remove_remains
-from ...durable.lanes import NO_WORK
+from ...durable.records.call_record import is_unfinished
 from ...durable.status import call_status
+from ...durable.workers.free_lanes import NO_WORK
 from ...planner.reduction import Reduction
 from ...storage import JOB_SUFFIX, PART_SUFFIX, DiskArray, Locking, describe, target_of
 from ...storage.writing.partfile import PASSES_SUFFIX

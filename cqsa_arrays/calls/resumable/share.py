@@ -12,8 +12,8 @@ from typing import Any
 
 from ... import durable
 from ...durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
-from ...durable.call_record import PassesRecord
-from ...durable.inputs import read_known_inputs
+from ...durable.provenance.inputs import read_known_inputs
+from ...durable.records.call_record import PassesRecord
 from ...durable.temporary import remove_abandoned
 from ...engine import Progress, ProgressBar, RunReport, Silent, make_ready
 from ...planner import Plan

@@ -14,16 +14,23 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from ...durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
-from ...durable.call_record import PassesRecord, PassSize, other_job_error, pass_path, record_path, unfinished_passes
 from ...durable.ending import drop_call, remove_ended_passes, remove_remains
-from ...durable.finished import is_result_of, refuse_other_parts
-from ...durable.inputs import read_known_inputs
-from ...durable.job_record import read_job_record
-from ...durable.lanes import NO_WORK
 from ...durable.opening import check_same_problem, other_device_error
-from ...durable.record_file import damaged, exists_now, failed
+from ...durable.provenance.finished import is_result_of, refuse_other_parts
+from ...durable.provenance.inputs import read_known_inputs
+from ...durable.records.call_record import (
+    PassesRecord,
+    PassSize,
+    other_job_error,
+    pass_path,
+    record_path,
+    unfinished_passes,
+)
+from ...durable.records.job_record import read_job_record
+from ...durable.records.record_file import damaged, exists_now, failed
 from ...durable.setup import BEGIN
-from ...durable.waiting import Wait
+from ...durable.workers.free_lanes import NO_WORK
+from ...durable.workers.waiting import Wait
 from ...engine import Inputs
 from ...planner import Plan
 from ...storage import TokenSource, dataset_in

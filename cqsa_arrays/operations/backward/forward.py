@@ -17,7 +17,7 @@ from ...calls.open_inputs import open_inputs
 from ...calls.prepare import checked_request
 from ...calls.request import Request
 from ...durable import describe_inputs, read_call, read_inputs, require_finished
-from ...durable.inputs import differences
+from ...durable.provenance.inputs import differences
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range

@@ -27,8 +27,9 @@ from support.cases.durable_cases import (
 from support.systems import require_posix
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable import opening, waiting
+from cqsa_arrays.durable import opening
 from cqsa_arrays.durable.ending import was_finished
+from cqsa_arrays.durable.workers import waiting
 from cqsa_arrays.storage import dataset_in, sampled_hash
 
 CASE = CASES[0]

@@ -143,7 +143,7 @@ def test_what_an_output_says_is_checked(here) -> None:
 @pytest.mark.parametrize("field", ["inode", "ctime_ns", "mtime_ns"])
 @pytest.mark.parametrize("value", [None, "5", 1.0, True, 2**80, [1]], ids=str)
 def test_what_a_record_says_is_checked(field, value) -> None:
-    from cqsa_arrays.durable.inputs import read_known_inputs
+    from cqsa_arrays.durable.provenance.inputs import read_known_inputs
 
     one = {"layout": "nd", "shape": [4, 2], "dtype": "float32", "size": 99, "sample": "0" * 64, "relative": "x.h5",
            "dataset": "/q", "inode": 1, "ctime_ns": 2, "mtime_ns": 3}  # fmt: skip

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from cqsa_arrays import StorageError
-from cqsa_arrays.durable.committed import CommittedOutput
-from cqsa_arrays.durable.journal import PAGE, Extent, Journal, PagedFile
+from cqsa_arrays.durable.records.committed import CommittedOutput
+from cqsa_arrays.durable.records.journal import PAGE, Extent, Journal, PagedFile
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import RawFile, Rows
 from cqsa_arrays.storage.writing.output import write_rows
@@ -73,7 +73,7 @@ def written(rows: Rows, file: RawFile, folder: str, seed: int) -> tuple[np.ndarr
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("rows", SHAPES.values(), ids=SHAPES)
 def test_composed_it_is_what_was_written(rows, seed, output, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("cqsa_arrays.durable.committed.WINDOW_BYTES", (PAGE, 3 * PAGE, 1 << 20, 1 << 20)[seed])
+    monkeypatch.setattr("cqsa_arrays.durable.records.committed.WINDOW_BYTES", (PAGE, 3 * PAGE, 1 << 20, 1 << 20)[seed])
     with closing(output(rows)) as file:
         values, extents = written(rows, file, str(tmp_path), seed)
         pages = CommittedOutput(extents, lambda name: str(tmp_path / name), rows.place)

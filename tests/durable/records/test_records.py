@@ -18,8 +18,9 @@ import pytest
 from support.cases.durable_cases import CASES, KilledAtCommit, command, make, run
 
 from cqsa_arrays.cli import main
-from cqsa_arrays.durable import attempt, claims, record_file
-from cqsa_arrays.durable.folder import JobFolder
+from cqsa_arrays.durable.records import record_file
+from cqsa_arrays.durable.records.folder import JobFolder
+from cqsa_arrays.durable.workers import attempt, claims
 
 ABSOLUTE = "stands for the absolute path of a file that is not the job's"
 ODD = [

@@ -27,7 +27,7 @@ from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.resumable import control as lanes_module
-from cqsa_arrays.durable import lanes as running_lanes
+from cqsa_arrays.durable.workers import free_lanes as running_lanes
 from cqsa_arrays.system.errors import DeviceMemoryError
 
 NO_LANE = 5
@@ -153,7 +153,7 @@ def test_a_job_that_ends_while_a_worker_begins(here, monkeypatch) -> None:
 
 @pytest.mark.parametrize(("there", "same"), [("cuda:3", True), ("cpu", False)])
 def test_equal_gpus_may_share_a_job(there, same) -> None:
-    from cqsa_arrays.durable.job_record import JobRecord
+    from cqsa_arrays.durable.records.job_record import JobRecord
 
     job = JobRecord(*[""] * 4, "cuda:0", "sm_90 hopper.cu", 7, {}, {}, {}, {}, "", False, 0, 0, 0.0)
     plan = SimpleNamespace(device=there, arithmetic="sm_90 hopper.cu")
@@ -168,7 +168,7 @@ def test_equal_gpus_may_share_a_job(there, same) -> None:
     [("0.2.0", "sm_90 half.cu", True), ("0.2.0", "sm_80 half.cu", False), (cqsa.__version__, "sm_90 half.cu", False)],
 )
 def test_a_gpu_job_of_another_release_may_have_had_another_kernel(package, arithmetic, continues) -> None:
-    from cqsa_arrays.durable.job_record import JobRecord
+    from cqsa_arrays.durable.records.job_record import JobRecord
 
     job = JobRecord(*[""] * 4, "cuda:0", arithmetic, 7, {}, {}, {}, {}, "", False, 0, 0, 0.0)
     plan = SimpleNamespace(device="cuda:0", arithmetic="sm_90 hopper.cu")

@@ -21,7 +21,7 @@ def lanes_done(here) -> str:
     expected = unbroken(CASE)
 
     def killed_before_merging() -> None:
-        merge = import_module("cqsa_arrays.durable.merge")
+        merge = import_module("cqsa_arrays.durable.workers.merge")
         merge._merge_part = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
 
     assert run(command(CASE), killed_before_merging) == -signal.SIGKILL
@@ -32,7 +32,7 @@ def noted(hold=lambda: None, killed: bool = False):
     """Return what makes a worker note each part that it merges, and call ``hold``. ``killed``: it dies with it."""
 
     def patch() -> None:
-        merge = import_module("cqsa_arrays.durable.merge")
+        merge = import_module("cqsa_arrays.durable.workers.merge")
         usual = merge._merge_part
 
         def merge_part(opened, part, *rest) -> None:

@@ -11,7 +11,9 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.request import Request
 from cqsa_arrays.distributed import cluster
-from cqsa_arrays.durable import ending, folder, opening, retries, status, versions, waiting
+from cqsa_arrays.durable import ending, opening, status
+from cqsa_arrays.durable.records import folder, versions
+from cqsa_arrays.durable.workers import retries, waiting
 from cqsa_arrays.system.platforms import host
 
 X = np.ones((64, 8), "float32")

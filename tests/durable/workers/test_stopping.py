@@ -17,8 +17,9 @@ from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.durable import Stop, checkpoint, stopped_by
-from cqsa_arrays.durable import stop as stopping
+from cqsa_arrays.durable import Stop, stopped_by
+from cqsa_arrays.durable.workers import checkpoint
+from cqsa_arrays.durable.workers import stop as stopping
 from cqsa_arrays.engine import OutputResults
 from cqsa_arrays.engine.host import HostResident
 from cqsa_arrays.operations.attention.cpu import HostAttention

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable import waiting
+from cqsa_arrays.durable.workers import waiting
 
 X = np.random.default_rng(0).standard_normal((2, 1500, 8), "float32")
 

@@ -37,11 +37,12 @@ from support.cases.durable_steps import at_commit, expire_claims, held
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
-from cqsa_arrays.durable import claims, ending, opening, running, waiting
-from cqsa_arrays.durable.claims import STALE_S, Observer, Worker, this_process
+from cqsa_arrays.durable import ending, opening, running
 from cqsa_arrays.durable.ending import require_idle
-from cqsa_arrays.durable.folder import JobFolder, list_files
-from cqsa_arrays.durable.stop import Stop
+from cqsa_arrays.durable.records.folder import JobFolder, list_files
+from cqsa_arrays.durable.workers import claims, waiting
+from cqsa_arrays.durable.workers.claims import STALE_S, Observer, Worker, this_process
+from cqsa_arrays.durable.workers.stop import Stop
 
 LANES = CASES[4:]
 DURABLE = cqsa.Options(durable=True)

@@ -20,7 +20,8 @@ from cqsa_arrays import Options
 from cqsa_arrays.calls import prepare as jobs
 from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.calls.run import compute
-from cqsa_arrays.durable import Share, claims, lanes, together
+from cqsa_arrays.durable import Share
+from cqsa_arrays.durable.workers import claims, free_lanes, together
 from cqsa_arrays.engine import lanes as in_memory
 from cqsa_arrays.planner import lanes_read_bytes
 
@@ -42,7 +43,7 @@ def start_together(monkeypatch, count: int, then: Callable[[str], None] = lambda
 
     Each worker calls ``then`` with its device before it computes that lane.
     """
-    barrier, started, usual = threading.Barrier(count), set(), lanes.run
+    barrier, started, usual = threading.Barrier(count), set(), free_lanes.run
 
     def run(plan, *arguments):
         if plan.device not in started:
@@ -51,7 +52,7 @@ def start_together(monkeypatch, count: int, then: Callable[[str], None] = lambda
             then(plan.device)
         return usual(plan, *arguments)
 
-    monkeypatch.setattr(lanes, "run", run)
+    monkeypatch.setattr(free_lanes, "run", run)
 
 
 class WorkerWatch:

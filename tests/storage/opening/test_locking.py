@@ -21,8 +21,8 @@ from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.resumable.share import resumed, run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.durable.ending import was_finished
-from cqsa_arrays.durable.folder import JobFolder
-from cqsa_arrays.durable.job_record import read_job_record
+from cqsa_arrays.durable.records.folder import JobFolder
+from cqsa_arrays.durable.records.job_record import read_job_record
 from cqsa_arrays.proof.partial import verify_partial
 
 X = normal((2, 300, 8))

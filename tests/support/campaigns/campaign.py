@@ -21,7 +21,7 @@ from itertools import count, cycle
 from pathlib import Path
 
 from cqsa_arrays.cli import main as cqsa
-from cqsa_arrays.durable import claims
+from cqsa_arrays.durable.workers import claims
 from support.campaigns.state_writers import log_writes, two_writers
 from support.cases.durable_cases import (
     CASES,

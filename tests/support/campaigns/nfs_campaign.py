@@ -30,7 +30,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cqsa_arrays.durable import claims
+from cqsa_arrays.durable.workers import claims
 from support.campaigns.campaign import LANES, store_rows, warm
 from support.campaigns.state_writers import log_writes, two_writers, writers
 from support.cases.durable_cases import CASES, Case, command, digest, folder, make, start

@@ -211,7 +211,7 @@ class Killed:
 
     def __call__(self) -> None:
         """Put it in place."""
-        from cqsa_arrays.durable.claims import Worker
+        from cqsa_arrays.durable.workers.claims import Worker
 
         self.process = os.getpid()
         for name in self.NAMES:
@@ -262,7 +262,7 @@ class AtCommit:
         self._at, self._action = at, action
 
     def __call__(self) -> None:
-        from cqsa_arrays.durable.attempt import Attempt
+        from cqsa_arrays.durable.workers.attempt import Attempt
 
         usual, numbers = Attempt.commit, count(1)
 

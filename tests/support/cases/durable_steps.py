@@ -19,8 +19,9 @@ from pathlib import Path
 from tempfile import TemporaryFile
 
 import cqsa_arrays
-from cqsa_arrays.durable import claims, running
-from cqsa_arrays.durable.checkpoint import LaneCheckpoint
+from cqsa_arrays.durable import running
+from cqsa_arrays.durable.workers import claims
+from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
 from support.cases.durable_cases import AtCommit, is_heartbeat, log, run, start, wait
 
 Action = Callable[[], None]

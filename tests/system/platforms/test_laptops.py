@@ -14,7 +14,8 @@ from support.command_line import environment
 from support.systems import IS_WINDOWS, needs_posix
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable import checkpoint, format1
+from cqsa_arrays.durable import format1
+from cqsa_arrays.durable.workers import checkpoint
 from cqsa_arrays.storage.writing import creation
 from cqsa_arrays.system.platforms import host, portable
 

@@ -10,7 +10,7 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run
-from cqsa_arrays.durable import lanes
+from cqsa_arrays.durable.workers import free_lanes
 from cqsa_arrays.system.platforms import host
 
 X = np.random.default_rng(0).standard_normal((96, 8), "float32")
@@ -27,7 +27,7 @@ class LimitedSystem:
         for name in ("rename", "replace", "link"):
             monkeypatch.setattr(os, name, partial(self._limited, getattr(os, name), 2, 259))
         monkeypatch.setattr(os, "mkdir", partial(self._limited, os.mkdir, 1, 247))
-        monkeypatch.setattr(lanes, "run", partial(self._counted, lanes.run))
+        monkeypatch.setattr(free_lanes, "run", partial(self._counted, free_lanes.run))
         monkeypatch.setattr(run, "run_lanes", partial(self._counted, run.run_lanes))
 
     def _limited(self, usual, path_count, max_length, *arguments, **keywords):
@@ -90,7 +90,7 @@ def test_a_long_scratch_directory_is_refused(call, durable, folder_of_length, tm
 def test_a_job_that_has_begun_goes_on_if_its_names_fit(folder_of_length, monkeypatch):
     out = os.path.join(folder_of_length(190), "out.npy")
     with monkeypatch.context() as patch:
-        patch.setattr("cqsa_arrays.durable.folder.check_path_length", lambda *arguments: None)
+        patch.setattr("cqsa_arrays.durable.records.folder.check_path_length", lambda *arguments: None)
         with pytest.raises(cqsa.JobStopped):
             CALLS["one pass"](out=out, options=options(durable=True, max_time_s=0))
     LimitedSystem(monkeypatch)

@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from ..storage import JOB_SUFFIX, describe
-from ..storage.writing.partfile import PASSES_SUFFIX
-from ..storage.writing.path_limit import check_path_length
-from ..storage.zarr.output import NEW_STORE, REPLACED_STORE
-from ..system.disks import remove_if_present
-from ..system.errors import ArgumentError, StorageError, as_storage_error
-from ..system.wording import Call, Phrase
+from ...storage import JOB_SUFFIX, describe
+from ...storage.writing.partfile import PASSES_SUFFIX
+from ...storage.writing.path_limit import check_path_length
+from ...storage.zarr.output import NEW_STORE, REPLACED_STORE
+from ...system.disks import remove_if_present
+from ...system.errors import ArgumentError, StorageError, as_storage_error
+from ...system.wording import Call, Phrase
 from .record_file import refresh_names
 
 # How often files are read again if another process changes them meanwhile.

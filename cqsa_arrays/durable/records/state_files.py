@@ -9,15 +9,15 @@ import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 
-from ..engine.schedule import Schedule
-from ..engine.statefile import StateFile, by_rows
-from ..planner import Plan, state_rows
-from ..storage import RawFile, reserve
-from ..system.disks import remove_if_present
-from ..system.errors import START_OVER, StorageError
-from ..system.units import format_bytes
-from ..system.wording import Choice
-from .claims import read_claim
+from ...engine.schedule import Schedule
+from ...engine.statefile import StateFile, by_rows
+from ...planner import Plan, state_rows
+from ...storage import RawFile, reserve
+from ...system.disks import remove_if_present
+from ...system.errors import START_OVER, StorageError
+from ...system.units import format_bytes
+from ...system.wording import Choice
+from ..workers.claims import read_claim
 from .folder import ATTEMPT, STATES, JobPaths
 from .record_file import create_unique
 

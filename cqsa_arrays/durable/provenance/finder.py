@@ -12,18 +12,18 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Literal
 
-from ..storage import DiskArray, Layout, Locking, dataset_in, describe, place_of
-from ..storage.flat import only_name
-from ..storage.opening.named import Opener
-from ..storage.opening.references import Reference, parse_reference
-from ..storage.parts.patterns import is_pattern, matches
-from ..storage.zarr.store import is_store
-from ..system.errors import ArgumentError, CqsaError, StorageError
-from ..system.wording import Call, Phrase
-from .earlier_records import ignored_encodings
-from .folder import JobFolder
+from ...storage import DiskArray, Layout, Locking, dataset_in, describe, place_of
+from ...storage.flat import only_name
+from ...storage.opening.named import Opener
+from ...storage.opening.references import Reference, parse_reference
+from ...storage.parts.patterns import is_pattern, matches
+from ...storage.zarr.store import is_store
+from ...system.errors import ArgumentError, CqsaError, StorageError
+from ...system.wording import Call, Phrase
+from ..opening import read_job
+from ..records.earlier_records import ignored_encodings
+from ..records.folder import JobFolder
 from .inputs import KnownInput, describe_input, differences, naming_argument
-from .opening import read_job
 from .watch import other_input_error, samples_only_error
 
 logger = logging.getLogger("cqsa_arrays")

@@ -12,10 +12,10 @@ from contextlib import closing
 
 import numpy as np
 
-from ..scoring.ranges import Range
-from ..storage import RawFile
-from ..system.errors import START_OVER, StorageError
-from ..system.workers import Workers
+from ...scoring.ranges import Range
+from ...storage import RawFile
+from ...system.errors import START_OVER, StorageError
+from ...system.workers import Workers
 from .journal import PAGE, Entry, Extent, read_entries
 from .record_file import damaged
 

@@ -7,20 +7,20 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
 
-from ..engine.resident import Resident
-from ..engine.schedule import Position, Schedule, Work
-from ..engine.statefile import Version
-from ..planner import Plan, Rates
-from ..planner.durability import MAX_COMMIT_SHARE
-from ..scoring.ranges import Range
-from ..storage import OutputFile
-from ..system.errors import JobStopped
-from ..system.trace import span
-from ..system.waits import result_of
-from ..system.workers import Pool
+from ...engine.resident import Resident
+from ...engine.schedule import Position, Schedule, Work
+from ...engine.statefile import Version
+from ...planner import Plan, Rates
+from ...planner.durability import MAX_COMMIT_SHARE
+from ...scoring.ranges import Range
+from ...storage import OutputFile
+from ...system.errors import JobStopped
+from ...system.trace import span
+from ...system.waits import result_of
+from ...system.workers import Pool
+from ..records.lane_record import RECENT, LaneRecord, Moment
 from .attempt import Attempt
 from .claims import this_process
-from .lane_record import RECENT, LaneRecord, Moment
 from .stop import Stop
 
 

@@ -16,10 +16,10 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import NamedTuple, Self
 
-from ..system.errors import StorageError
-from ..system.platforms import host
-from .folder import NAME, WORKER, JobFolder, Listing
-from .record_file import GONE, Fields, failed, link_once, read_file
+from ...system.errors import StorageError
+from ...system.platforms import host
+from ..records.folder import NAME, WORKER, JobFolder, Listing
+from ..records.record_file import GONE, Fields, failed, link_once, read_file
 from .retries import Retries
 
 # A worker increments its counter every BEAT_S seconds. It is considered gone if an observer sees no change for STALE_S.

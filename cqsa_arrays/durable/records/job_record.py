@@ -8,11 +8,11 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from ..planner import DISK, HOST, MAX_LANES, MEMORY, Plan
-from ..planner.assignment import BALANCED, CYCLIC
-from ..storage import Locking
-from ..system.errors import START_OVER, StorageError
-from ..version import __version__
+from ...planner import DISK, HOST, MAX_LANES, MEMORY, Plan
+from ...planner.assignment import BALANCED, CYCLIC
+from ...storage import Locking
+from ...system.errors import START_OVER, StorageError
+from ...version import __version__
 from .earlier_records import implied_fields, is_unbound, successor_of, upgraded
 from .folder import KEY, JobFolder, JobPaths
 from .record_file import Fields, read_record

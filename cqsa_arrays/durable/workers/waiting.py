@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 
-from ..system.disks import is_local
+from ...system.disks import is_local
 from .claims import BEAT_S, STALE_S
 from .retries import NAME_CACHE_S, POLL_S
 

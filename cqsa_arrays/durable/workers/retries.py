@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 
-from ..system.disks import is_local
-from ..system.errors import StorageError
-from .folder import MAX_RETRIES
+from ...system.disks import is_local
+from ...system.errors import StorageError
+from ..records.folder import MAX_RETRIES
 
 # A client of a network file system may cache for this long that a name does not exist.
 NAME_CACHE_S = 60.0

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from types import FrameType
 
-from ..system.errors import JobStopped, StopReason
+from ...system.errors import JobStopped, StopReason
 
 # The clock lags by up to a tick, which is 16 ms on Windows before Python 3.13. A limit rather ends that much early.
 _TICK_S = time.get_clock_info("monotonic").resolution

@@ -17,6 +17,8 @@ from itertools import product
 
 import numpy as np
 
+from ..durable.provenance.inputs import describe_input, part_files
+from ..durable.records.record_file import read_record, write_record
 from ..scoring.ranges import Range
 from ..storage import (
     PART_SUFFIX,
@@ -37,8 +39,6 @@ from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, StorageError
 from ..system.maps import allocate
 from ..system.platforms import host
-from .inputs import describe_input, part_files
-from .record_file import read_record, write_record
 
 BLOCK_BYTES = 8 << 20
 COMMIT_S = 2.0

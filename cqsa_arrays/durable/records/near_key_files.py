@@ -6,13 +6,13 @@ import secrets
 from contextlib import suppress
 from functools import partial
 
-from ..planner import Plan
-from ..skipping.findings import file_checksum
-from ..skipping.verdict import VERSION, WINDOW
-from ..system.disks import remove_if_present
-from ..system.errors import START_OVER, StorageError
-from ..system.platforms import host
-from .attempt import newest_checkpoint_now
+from ...planner import Plan
+from ...skipping.findings import file_checksum
+from ...skipping.verdict import VERSION, WINDOW
+from ...system.disks import remove_if_present
+from ...system.errors import START_OVER, StorageError
+from ...system.platforms import host
+from ..workers.attempt import newest_checkpoint_now
 from .folder import JobFolder, JobPaths, list_files
 from .job_record import JobRecord
 from .record_file import create_unique

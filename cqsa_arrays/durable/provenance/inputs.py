@@ -16,22 +16,22 @@ from hashlib import sha256
 from string import digits
 from typing import Any, NamedTuple
 
-from ..engine import Inputs
-from ..planner import INPUTS, MASKS
-from ..planner.reduction import Reduction
-from ..storage import INTEGERS, SUPPORTED, TokenSource, part_statuses, unconverted
-from ..storage.integrity.content import Check, full_hash, never_stop, sampled_hash
-from ..storage.opening.references import parse_reference
-from ..storage.parts.files import HASH_DIGITS, PartContent, PartFiles, combined
-from ..storage.parts.patterns import fixed_folder
-from ..storage.parts.sources import PartsSource
-from ..storage.stored_array import JOINED
-from ..system.disks import can_name_a_file
-from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
-from ..system.platforms import host
-from ..system.wording import Choice
-from .earlier_records import upgraded
-from .record_file import Fields
+from ...engine import Inputs
+from ...planner import INPUTS, MASKS
+from ...planner.reduction import Reduction
+from ...storage import INTEGERS, SUPPORTED, TokenSource, part_statuses, unconverted
+from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash
+from ...storage.opening.references import parse_reference
+from ...storage.parts.files import HASH_DIGITS, PartContent, PartFiles, combined
+from ...storage.parts.patterns import fixed_folder
+from ...storage.parts.sources import PartsSource
+from ...storage.stored_array import JOINED
+from ...system.disks import can_name_a_file
+from ...system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
+from ...system.platforms import host
+from ...system.wording import Choice
+from ..records.earlier_records import upgraded
+from ..records.record_file import Fields
 
 # Limit for sizes in HDF5, and for inodes and times of file systems.
 LARGEST = 2**64

@@ -7,14 +7,14 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from ..scoring.attention import Attention
-from ..storage import describe
-from ..storage.zarr import output as zarr_output
-from ..system.errors import ArgumentError
-from ..system.wording import Choice, Phrase
-from .earlier_records import upgraded
+from ...scoring.attention import Attention
+from ...storage import describe
+from ...storage.zarr import output as zarr_output
+from ...system.errors import ArgumentError
+from ...system.wording import Choice, Phrase
+from ..records.earlier_records import upgraded
+from ..setup import Setup
 from .inputs import KnownInput, differences, read_inputs
-from .setup import Setup
 
 
 def read_call(attributes: Mapping[str, object]) -> tuple[Any, dict[str, Any]]:

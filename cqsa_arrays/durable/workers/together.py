@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 
-from ..system.errors import DeviceMemoryError, JobStopped, StopReason
-from ..system.waits import result_of
-from .lanes import Ended
-from .running import begin_smaller, run_durable
-from .setup import BEGIN, Setup, Share
+from ...system.errors import DeviceMemoryError, JobStopped, StopReason
+from ...system.waits import result_of
+from ..running import begin_smaller, run_durable
+from ..setup import BEGIN, Setup, Share
+from .free_lanes import Ended
 from .stop import Stop
 
 logger = logging.getLogger("cqsa_arrays")

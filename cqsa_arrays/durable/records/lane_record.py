@@ -6,9 +6,9 @@ import re
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
-from ..engine.schedule import BEGIN, Position
-from ..engine.statefile import Version, Versions
-from .claims import ProcessInfo
+from ...engine.schedule import BEGIN, Position
+from ...engine.statefile import Version, Versions
+from ..workers.claims import ProcessInfo
 from .folder import ATTEMPT
 from .journal import Extent
 from .record_file import Fields

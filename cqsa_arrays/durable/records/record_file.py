@@ -18,9 +18,9 @@ from typing import Any
 
 import numpy as np
 
-from ..system.disks import can_name_a_file, write_all
-from ..system.errors import START_OVER, StorageError
-from ..system.platforms import host
+from ...system.disks import can_name_a_file, write_all
+from ...system.errors import START_OVER, StorageError
+from ...system.platforms import host
 
 FORMAT = 5
 # A record has this format if it names an input that is transposed or in parts, which 0.4.0 would misread.

@@ -6,9 +6,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from ..planner.assignment import CYCLIC
-from ..planner.kernel import NUMBA
-from ..storage.inputs import MASKS
+from ...planner.assignment import CYCLIC
+from ...planner.kernel import NUMBA
+from ...storage.inputs import MASKS
 
 
 def ignored_encodings(version: str) -> bool:

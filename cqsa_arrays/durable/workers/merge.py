@@ -11,21 +11,21 @@ from contextlib import closing
 
 import numpy as np
 
-from ..engine.lanes import StatesOf, merge_lanes
-from ..engine.schedule import Schedule
-from ..planner import Group
-from ..scoring.ranges import Range
-from ..storage import RawFile
-from ..system.disks import sync_directory
-from ..system.errors import START_OVER, StorageError
+from ...engine.lanes import StatesOf, merge_lanes
+from ...engine.schedule import Schedule
+from ...planner import Group
+from ...scoring.ranges import Range
+from ...storage import RawFile
+from ...system.disks import sync_directory
+from ...system.errors import START_OVER, StorageError
+from ..open_job import OpenJob
+from ..records.folder import Listing
+from ..records.journal import Journal
+from ..records.lane_record import LaneRecord
+from ..records.record_file import damaged, exists_now, write_record_once
+from ..records.state_files import open_states
 from .attempt import new_attempt_name, newest_checkpoint
 from .claims import this_process
-from .folder import Listing
-from .journal import Journal
-from .lane_record import LaneRecord
-from .open_job import OpenJob
-from .record_file import damaged, exists_now, write_record_once
-from .state_files import open_states
 
 
 def merge_rows(opened: OpenJob) -> None:

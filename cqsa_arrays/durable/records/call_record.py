@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
-from ..storage.writing.partfile import PASSES_SUFFIX
-from ..system.disks import sync_directory
-from ..system.errors import START_OVER, ArgumentError
+from ...storage.writing.partfile import PASSES_SUFFIX
+from ...system.disks import sync_directory
+from ...system.errors import START_OVER, ArgumentError
 from .folder import KEY, MAX_RETRIES, JobFolder
 from .record_file import exists_now, read_record, write_record, write_record_once
 

@@ -17,9 +17,9 @@ from typing import NamedTuple
 import numpy as np
 from deflate import crc32
 
-from ..storage import RawFile
-from ..system.errors import START_OVER, StorageError, as_storage_error
-from ..system.platforms import host
+from ...storage import RawFile
+from ...system.errors import START_OVER, StorageError, as_storage_error
+from ...system.platforms import host
 from .record_file import create_unique, damaged
 
 PAGE = 4096

@@ -8,13 +8,13 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cache
 
-from ..engine import Inputs
-from ..storage import Locking, TokenSource, dataset_in, is_cheaper_to_sample, place_of, unconverted
-from ..storage.integrity.byte_samples import own_bytes, sampled_checksum, stored_bytes
-from ..storage.integrity.content import Check, full_hash, never_stop, sampled_hash
-from ..system.errors import ArgumentError, CqsaError, StorageError
-from ..system.platforms import host
-from ..system.wording import Call, Choice, Phrase
+from ...engine import Inputs
+from ...storage import Locking, TokenSource, dataset_in, is_cheaper_to_sample, place_of, unconverted
+from ...storage.integrity.byte_samples import own_bytes, sampled_checksum, stored_bytes
+from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash
+from ...system.errors import ArgumentError, CqsaError, StorageError
+from ...system.platforms import host
+from ...system.wording import Call, Choice, Phrase
 from .inputs import Hints, KnownInput, describe_input, differences, naming_argument, part_differences, part_files
 
 

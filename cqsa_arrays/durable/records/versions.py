@@ -11,12 +11,12 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 
-from ..system.disks import require_progress, sync_directory
-from ..system.platforms import host
-from ..version import __version__
+from ...system.disks import require_progress, sync_directory
+from ...system.platforms import host
+from ...version import __version__
+from ..workers.retries import Retries
 from .folder import JobPaths
 from .record_file import Fields, damaged, exists_now, read_record, write_record_once
-from .retries import Retries
 
 logger = logging.getLogger("cqsa_arrays")
 VERSION = r"[\w.+!-]{1,64}"
@@ -50,7 +50,7 @@ def _version_records(paths: JobPaths) -> list[Fields]:
 
 def _propose(paths: JobPaths, versions: list[str], attributes: Mapping[str, object]) -> None:
     """Write the record of this version, unless another process is first."""
-    from ..storage.writing.amend import attribute_patch
+    from ...storage.writing.amend import attribute_patch
 
     path = paths.version(len(versions))
     changes = {**attributes, "creator": f"cqsa_arrays {__version__}", "versions": [*versions, __version__]}

@@ -6,20 +6,20 @@ import os
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 
-from ..engine import Progress, RunReport, run
-from ..engine.schedule import Schedule
-from ..planner import Plan
-from ..system.disks import sync_directory
-from ..system.errors import ArgumentError
-from ..system.units import counted
+from ...engine import Progress, RunReport, run
+from ...engine.schedule import Schedule
+from ...planner import Plan
+from ...system.disks import sync_directory
+from ...system.errors import ArgumentError
+from ...system.units import counted
+from ..ending import JobEnded, require_active
+from ..open_job import HeldByOthers, OpenJob
+from ..records.folder import MAX_RETRIES, Listing
+from ..records.record_file import exists_now, link_once
+from ..records.state_files import attempts_with_states, ended_attempts, successors_of
 from .attempt import Attempt, newest_checkpoint, newest_checkpoint_now, remove_attempts, remove_unneeded_states
 from .checkpoint import LaneCheckpoint
 from .claims import claim_path
-from .ending import JobEnded, require_active
-from .folder import MAX_RETRIES, Listing
-from .open_job import HeldByOthers, OpenJob
-from .record_file import exists_now, link_once
-from .state_files import attempts_with_states, ended_attempts, successors_of
 
 NO_WORK = RunReport(0.0, 0, 0, 0)
 

@@ -8,16 +8,16 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack, closing, suppress
 from typing import Self
 
-from ..engine.schedule import Schedule
-from ..engine.statefile import StateFile
-from ..planner import Plan
-from ..system.disks import remove_if_present, sync_directory
-from ..system.platforms import host
-from .folder import MAX_RETRIES, JobPaths, Listing, list_files
-from .journal import Extent, Journal
-from .lane_record import LaneRecord, parse_lane_record
-from .record_file import NO_LINKS, damaged, link_once, read_record, write_record
-from .state_files import attempts_with_states, make_states, open_states, remove_states_of, successors_of
+from ...engine.schedule import Schedule
+from ...engine.statefile import StateFile
+from ...planner import Plan
+from ...system.disks import remove_if_present, sync_directory
+from ...system.platforms import host
+from ..records.folder import MAX_RETRIES, JobPaths, Listing, list_files
+from ..records.journal import Extent, Journal
+from ..records.lane_record import LaneRecord, parse_lane_record
+from ..records.record_file import NO_LINKS, damaged, link_once, read_record, write_record
+from ..records.state_files import attempts_with_states, make_states, open_states, remove_states_of, successors_of
 
 MAX_STATE_BYTES = 1 << 60
 

@@ -1,0 +1,1 @@
+"""The files in the folder of a job: their names and formats, and how they are read and written."""

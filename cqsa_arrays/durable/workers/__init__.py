@@ -1,0 +1,1 @@
+"""How workers share a job: they claim lanes, run them, commit their progress, and merge their states."""
