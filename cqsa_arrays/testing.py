@@ -20,10 +20,10 @@ from .api import attention
 from .calls.arguments import compute_dtype, named_array, resolve_dtype
 from .calls.options import Options
 from .calls.resumable.control import resume
-from .proof.verification import verify
 from .scoring.ranges import Range
 from .storage import LAYOUTS, Layout, TokenSource, as_source, sampled_hash
 from .system.errors import JobStopped
+from .verification.api import verify
 
 _AXES = {"b": 2, "h": 3, "n": 150, "d": 8}
 _DTYPES = ("float16", "bfloat16", "float32", "float64")

@@ -36,15 +36,15 @@ from ..durable.setup import BEGIN
 from ..engine import ProgressBar, RunReport
 from ..planner import INPUTS, Plan
 from ..plotting.figures import use_agg_backend
-from ..proof.device_check import check_devices
-from ..proof.partial import verify_partial
-from ..proof.recomputation import compare_with_device
-from ..proof.tolerance import Verdict
-from ..proof.two_outputs import compare_files
-from ..proof.verification import verify as verify_file
 from ..storage import DiskArray, InputSpec, dataset, describe, make_inputs, open_file
 from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.units import counted, format_bytes, format_seconds
+from ..verification.api import verify as verify_file
+from ..verification.device_check import check_devices
+from ..verification.partial import verify_partial
+from ..verification.recomputation import compare_with_device
+from ..verification.tolerance import Verdict
+from ..verification.two_outputs import compare_files
 from .completion import script
 from .conversion import convert as copy_arrays
 from .parser import build_parser

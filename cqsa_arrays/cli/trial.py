@@ -11,10 +11,10 @@ from collections.abc import Callable
 from functools import partial
 
 from ..planner import INPUTS
-from ..proof.verification import opened_inputs
 from ..storage import dataset, describe, split_reference
 from ..system.errors import StorageError
 from ..system.platforms import host
+from ..verification.api import opened_inputs
 from .parser import input_references
 
 CPU_SECONDS = 60

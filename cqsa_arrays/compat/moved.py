@@ -21,7 +21,7 @@ MOVED = {
     "calls.jobs": "calls.resumable.control",
     "calls.reading": "diagnostics.reading",
     "calls.tuning": "diagnostics.tuning",
-    "comparison": "proof.comparison",
+    "comparison": "verification.comparison",
     "compat.deprecation": "system.deprecation",
     "compat.earlier_masks": "calls.earlier_masks",
     "compat.format1": "durable.format1",
@@ -45,7 +45,20 @@ MOVED = {
     "operations.column_sums.reduction": "operations.backward.column_sums",
     "options": "calls.options",
     "plots": "plotting.cover",
+    "proof": "verification",
+    "proof.attention_partial": "verification.attention_partial",
+    "proof.attention_recomputation": "verification.attention_recomputation",
+    "proof.comparison": "verification.comparison",
+    "proof.error_report": "verification.error_report",
+    "proof.output_differences": "verification.output_differences",
+    "proof.outputs_report": "verification.outputs_report",
+    "proof.partial": "verification.partial",
+    "proof.recomputation": "verification.recomputation",
     "proof.reference": "operations.attention.reference.rows",
+    "proof.tolerance": "verification.tolerance",
+    "proof.tuples": "verification.tuples",
+    "proof.two_outputs": "verification.two_outputs",
+    "proof.verification": "verification.api",
     "ranges": "scoring.ranges",
     "reference": "compat.reference",
     "scoring.band": "scoring.masking.band",
@@ -81,7 +94,6 @@ MOVED = {
     "storage.synthetic": "storage.writing.synthetic",
     "storage.zarr_store": "storage.zarr.store",
     "system.moved": "compat.moved",
-    "verification": "proof.verification",
 }
 # Names that a module exported and no longer imports: the module that has them, and the attribute if it is another.
 NAMES = {
@@ -116,16 +128,17 @@ NAMES = {
         **dict.fromkeys(("Reshaping", "Scored", "StateOutputs", "Verified"), "planner.protocols"),
     },
     "plotting.cover": {"FAINT": "plotting.figures", "SECOND": "plotting.figures", "plot_demo": "demo.picture"},
-    "proof.comparison": {
-        "compare_rows": "proof.attention_rows",
-        **dict.fromkeys(("ElementError", "RowError"), "proof.error_report"),
-        **dict.fromkeys(("HEADINGS", "TOLERANCES", "Verdict", "worst_verdict"), "proof.tolerance"),
-    },
-    "proof.partial": dict.fromkeys(("PartialReport", "PlaceReport"), "proof.attention_partial"),
-    "proof.recomputation": {"PathComparison": "proof.attention_recomputation"},
     "storage": {
         **dict.fromkeys(("ComputedPairs", "NewDataset", "PartFile", "output_staging_bytes"), "compat.retired"),
     },
+    "verification": {"verify": ".api"},
+    "verification.comparison": {
+        "compare_rows": "verification.attention_rows",
+        **dict.fromkeys(("ElementError", "RowError"), "verification.error_report"),
+        **dict.fromkeys(("HEADINGS", "TOLERANCES", "Verdict", "worst_verdict"), "verification.tolerance"),
+    },
+    "verification.partial": dict.fromkeys(("PartialReport", "PlaceReport"), "verification.attention_partial"),
+    "verification.recomputation": {"PathComparison": "verification.attention_recomputation"},
 }
 # These warn, and name what to use instead.
 DEPRECATED = {

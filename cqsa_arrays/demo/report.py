@@ -7,12 +7,12 @@ from dataclasses import asdict, dataclass
 
 import numpy as np
 
-from ..proof.error_report import ErrorReport
-from ..proof.tolerance import HEADINGS, Verdict
 from ..system.errors import one_line
 from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import counted, format_bytes, format_seconds
+from ..verification.error_report import ErrorReport
+from ..verification.tolerance import HEADINGS, Verdict
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,11 +17,11 @@ from ..calls.options import Options
 from ..engine import make_ready
 from ..planner import Plan
 from ..plotting.figures import PlotError
-from ..proof.error_report import ErrorReport
-from ..proof.verification import verify
 from ..storage import DiskArray
 from ..system.errors import ArgumentError, BudgetError
 from ..system.units import parse_bytes
+from ..verification.api import verify
+from ..verification.error_report import ErrorReport
 from . import recording
 from .nonlocal_means import WINDOW, bandwidth, overlap_average, write_windows
 from .peak import PeakMemory

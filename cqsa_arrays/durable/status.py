@@ -226,7 +226,9 @@ def require_finished(out: str) -> None:
     if passes:
         remedy = Phrase.of("Finish it with ", Call("resume", out), ".")
     else:
-        partial = Call("verify", out, (Choice("partial", True),), function="cqsa_arrays.proof.partial.verify_partial")
+        partial = Call(
+            "verify", out, (Choice("partial", True),), function="cqsa_arrays.verification.partial.verify_partial"
+        )
         remedy = Phrase.of("Check what is done with ", partial, ", or finish it with ", Call("resume", out), ".")
     found = f"{out}, whose job is unfinished: {call_status(out).share:.2%} done"
     raise ArgumentError("path", found, "a finished output", remedy)

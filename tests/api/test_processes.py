@@ -28,12 +28,12 @@ from cqsa_arrays.demo.report import DemoReport, MemoryReport, SignalReport
 from cqsa_arrays.durable.status import JobStatus, LaneStatus
 from cqsa_arrays.engine import RunReport
 from cqsa_arrays.plotting.figures import PlotError
-from cqsa_arrays.proof.partial import PartialReport, PlaceReport
-from cqsa_arrays.proof.recomputation import PathComparison
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.storage import DiskArray, InputSpec, Layout, OpenedFile, dataset, describe
 from cqsa_arrays.system import errors
+from cqsa_arrays.verification.partial import PartialReport, PlaceReport
+from cqsa_arrays.verification.recomputation import PathComparison
 
 WAIT_S = 120.0
 PROTOCOLS = range(2, pickle.HIGHEST_PROTOCOL + 1)

@@ -23,7 +23,7 @@ from support.systems import needs_linux
 from cqsa_arrays import Options, alibi, attention, causal, lengths, relative_bias, segments, window
 from cqsa_arrays.durable import status
 from cqsa_arrays.engine import RunReport
-from cqsa_arrays.proof.verification import verify
+from cqsa_arrays.verification.api import verify
 
 COMMAND = [sys.executable, "-c", "import sys; from cqsa_arrays.cli import main; sys.exit(main())"]
 

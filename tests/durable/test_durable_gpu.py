@@ -19,10 +19,10 @@ from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.resumable.share import resumed, run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.planner.candidates import rectangular_candidate
-from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.scoring.masking.head_masks import head_masks
 from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.system.errors import DeviceMemoryError
+from cqsa_arrays.verification.partial import verify_partial
 
 PLANS = {
     "cqs": Options(cover="cqs", chunks=7),

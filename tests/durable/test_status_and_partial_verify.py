@@ -26,8 +26,8 @@ from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import saved, status
-from cqsa_arrays.proof import attention_partial, lane_sampler
-from cqsa_arrays.proof.partial import verify_partial
+from cqsa_arrays.verification import attention_partial, lane_sampler
+from cqsa_arrays.verification.partial import verify_partial
 
 # Every kind of job with several commits; a single commit for both covers; a job that died halfway.
 DEAD = [*((case, 5) for case in CASES), (CASES[0], 1), (CASES[2], 1), (CASES[3], 3)]

@@ -14,7 +14,7 @@ import pytest
 from support.cases.durable_cases import CASES, KilledAtCommit, command, digest, make, run, unbroken
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.proof.partial import verify_partial
+from cqsa_arrays.verification.partial import verify_partial
 
 CASE = CASES[0]
 

@@ -20,9 +20,9 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.run import compute
-from cqsa_arrays.proof.partial import verify_partial
-from cqsa_arrays.proof.recomputation import compare_with_device
 from cqsa_arrays.storage import Layout
+from cqsa_arrays.verification.partial import verify_partial
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 by_cover = pytest.mark.parametrize("cover", ["cqs", "rectangular"])
 by_device = pytest.mark.parametrize("device", ["cpu", "cuda"])

@@ -15,7 +15,7 @@ from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.resumable.share import resumed, run_share
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.planner.candidates import rectangular_candidate
-from cqsa_arrays.proof.partial import verify_partial
+from cqsa_arrays.verification.partial import verify_partial
 
 pytestmark = pytest.mark.usefixtures("gpu", "no_thread_is_left")
 

@@ -17,7 +17,7 @@ from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda import failures
-from cqsa_arrays.proof import device_check
+from cqsa_arrays.verification import device_check
 
 cupy = pytest.importorskip("cupy")
 

@@ -8,7 +8,7 @@ from support.cases.gpu_cases import host, normal
 from support.cases.layer_cases import LAYERS, WIDTH, W, assert_close, in_files, rows, split, turned
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.proof import device_check
+from cqsa_arrays.verification import device_check
 
 pytestmark = pytest.mark.usefixtures("gpu", "folder")
 X = rows(2, 300, WIDTH)

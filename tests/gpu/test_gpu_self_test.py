@@ -15,8 +15,8 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.run import run_call
 from cqsa_arrays.kernels.cuda import failures
 from cqsa_arrays.kernels.cuda.few import merge_variant
-from cqsa_arrays.proof import device_check
 from cqsa_arrays.system.codefiles import CodeFile
+from cqsa_arrays.verification import device_check
 
 cupy = pytest.importorskip("cupy")
 from support.sabotage import as_in_a_new_process  # noqa: E402 - these import CuPy

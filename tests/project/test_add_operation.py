@@ -13,7 +13,7 @@ import cqsa_arrays
 
 PAGE = (Path(__file__).parents[2] / "docs/design/add-operation.md").read_text(encoding="utf-8")
 DEVICE_CHECK = """
-from cqsa_arrays.proof import device_check
+from cqsa_arrays.verification import device_check
 device_check.CASES = [case for case in device_check.CASES if case.name == "potential"]
 assert [one.failures for one in device_check.check_devices(measure=False).results] == [[], []]
 assert cqsa.__file__.startswith(__import__("os").getcwd())

@@ -25,7 +25,7 @@ LAYERS = (
     ("diagnostics", "plotting"),
     ("operations",),
     ("api", "biases", "distances", "distributed", "files", "formulas", "masks", "errors"),
-    ("proof",),
+    ("verification",),
     ("testing", "compat"),
     ("demo",),
     ("cli",),

@@ -12,9 +12,9 @@ from support.cases.skipping_cases import verdicts  # noqa: F401
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import JobFolder, require_job
 from cqsa_arrays.durable.records import near_key_files
-from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.skipping import search
 from cqsa_arrays.skipping.verdict import VERSION
+from cqsa_arrays.verification.partial import verify_partial
 
 pytestmark = pytest.mark.usefixtures("verdicts")
 

@@ -23,8 +23,8 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls import placement
 from cqsa_arrays.durable import JobFolder, format1, require_job
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
-from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.system.platforms import host
+from cqsa_arrays.verification.partial import verify_partial
 
 FORMAT_1 = "dc534db"
 # Releases whose attention has today's bits on the CPU. A change of bits removes them here, and needs a new version.

@@ -10,7 +10,7 @@ from support.cases.dense import assert_close, dense
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
-from cqsa_arrays.proof.partial import verify_partial
+from cqsa_arrays.verification.partial import verify_partial
 
 
 def assert_finished():

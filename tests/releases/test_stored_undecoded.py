@@ -6,7 +6,7 @@ import zarr
 from store_undecoded import JOBS, X, zarr_array
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.proof.partial import verify_partial
+from cqsa_arrays.verification.partial import verify_partial
 
 
 @pytest.mark.parametrize(("release", "name"), [(release, name) for release in JOBS for name in JOBS[release]])

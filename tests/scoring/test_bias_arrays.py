@@ -20,8 +20,8 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.proof.partial import verify_partial
-from cqsa_arrays.proof.recomputation import compare_with_device
+from cqsa_arrays.verification.partial import verify_partial
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 
 def exact(q: np.ndarray, k: np.ndarray, v: np.ndarray, added: np.ndarray, *, causal: bool = False) -> np.ndarray:

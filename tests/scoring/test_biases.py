@@ -19,9 +19,9 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.proof.partial import verify_partial
-from cqsa_arrays.proof.recomputation import compare_with_device
 from cqsa_arrays.scoring.scores.bias import DistanceBias
+from cqsa_arrays.verification.partial import verify_partial
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 by_device = pytest.mark.parametrize("device", ["cpu", "cuda"])
 

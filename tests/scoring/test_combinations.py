@@ -19,12 +19,12 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.run import compute
 from cqsa_arrays.kernels import selection
-from cqsa_arrays.proof.partial import verify_partial
-from cqsa_arrays.proof.recomputation import compare_with_device
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking import tables
 from cqsa_arrays.scoring.masking.condition import Condition, as_mask
 from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.verification.partial import verify_partial
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 Q, K, V = np.random.default_rng(0).standard_normal((3, 300, 8), "f4")
 ROW, KEY = np.ogrid[:300, :300]

@@ -20,10 +20,10 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.compat.cover_check import check_cover
 from cqsa_arrays.cover import CqsCover, RectangularCover
-from cqsa_arrays.proof.partial import verify_partial
-from cqsa_arrays.proof.recomputation import compare_with_device
 from cqsa_arrays.scoring.masking.base import IntervalMask, Mask
 from cqsa_arrays.scoring.ranges import Cut, Range
+from cqsa_arrays.verification.partial import verify_partial
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 
 @dataclass(frozen=True)

@@ -7,8 +7,8 @@ from support.cases.skipping_cases import FORMULAS, cloud, log_weights, skipped
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
-from cqsa_arrays.proof.partial import verify_partial
 from cqsa_arrays.skipping import hidden_windows, sortable_mask
+from cqsa_arrays.verification.partial import verify_partial
 
 SCORE = cqsa.laplacian(1)
 THEILER = ~cqsa.window(50, 50)

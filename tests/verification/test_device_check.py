@@ -11,9 +11,9 @@ from support.command_line import run_command
 from cqsa_arrays.calls.run import plan_call
 from cqsa_arrays.kernels.cuda.source import CSRC
 from cqsa_arrays.operations.backward.cpu import WholeSums
-from cqsa_arrays.proof import device_check
-from cqsa_arrays.proof.device_check import CASES
 from cqsa_arrays.system.gpu_health import NO_CUPY, Obstacle
+from cqsa_arrays.verification import device_check
+from cqsa_arrays.verification.device_check import CASES
 
 
 @pytest.fixture(autouse=True)

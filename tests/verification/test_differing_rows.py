@@ -11,8 +11,8 @@ import pytest
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli import main
-from cqsa_arrays.proof import two_outputs
-from cqsa_arrays.proof.ties import find_ties
+from cqsa_arrays.verification import two_outputs
+from cqsa_arrays.verification.ties import find_ties
 
 
 @pytest.fixture(autouse=True)

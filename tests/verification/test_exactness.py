@@ -13,13 +13,13 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.cli import main
 from cqsa_arrays.operations.attention.reference.rounding import SCORE_ERROR
 from cqsa_arrays.operations.attention.reference.rows import reference_rows
-from cqsa_arrays.proof.checks import tolerance_dtype
-from cqsa_arrays.proof.comparison import TOLERANCES, compare_rows, worst_verdict
-from cqsa_arrays.proof.recomputation import compare_with_device
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import as_source
+from cqsa_arrays.verification.checks import tolerance_dtype
+from cqsa_arrays.verification.comparison import TOLERANCES, compare_rows, worst_verdict
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 ROWS, KEYS = 100, 1500
 DTYPES = {"float16": np.float16, "bfloat16": ml_dtypes.bfloat16, "float32": np.float32, "float64": np.float64}

@@ -10,13 +10,13 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.operations.attention.cpu import HostAttention
 from cqsa_arrays.operations.attention.reference.rows import reference_rows
-from cqsa_arrays.proof.comparison import compare_rows
-from cqsa_arrays.proof.partial import verify_partial
-from cqsa_arrays.proof.recomputation import compare_with_device
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import as_source
+from cqsa_arrays.verification.comparison import compare_rows
+from cqsa_arrays.verification.partial import verify_partial
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 NOT_FINITE = (np.nan, np.inf, -np.inf)
 # The function of each operation, its arrays, and its further arguments.

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from cqsa_arrays import ArgumentError, Options, StorageError, attention, causal
-from cqsa_arrays.proof.recomputation import compare_with_device
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 MASKS = {"full": None, "causal": causal(), "offset": causal(offset=-7)}
 

@@ -9,11 +9,11 @@ from support.cases.uneven import OPERATIONS
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.operations.attention.reference.rows import reference_rows
-from cqsa_arrays.proof.attention_rows import compare_rows
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import as_source
+from cqsa_arrays.verification.attention_rows import compare_rows
 
 KERNELS = pytest.mark.parametrize("kernel", ["vector", "numba"])
 

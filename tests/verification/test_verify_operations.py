@@ -15,8 +15,8 @@ from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.cli import main
 from cqsa_arrays.durable import Share
 from cqsa_arrays.durable.saved import SavedRows
-from cqsa_arrays.proof.partial import verify_partial
-from cqsa_arrays.proof.recomputation import compare_with_device
+from cqsa_arrays.verification.partial import verify_partial
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 MASKED = {"mask": cqsa.window(150, 20) & "in.h5:/mask", "bias": "in.h5:/bias"}
 CALLS = {name: call for name, call in operation_calls.CALLS.items() if name not in ("map_rows", "formula", "rms_norm")}

@@ -11,7 +11,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls import cpu_kernel
 from cqsa_arrays.engine.pace import Pace
 from cqsa_arrays.kernels.cpu import self_test, symmetric
-from cqsa_arrays.proof.partial import verify_partial
+from cqsa_arrays.verification.partial import verify_partial
 
 TOKENS = 6211
 GAUSSIAN = cqsa.gaussian([0.3, 0.2, 0.4])

@@ -23,7 +23,7 @@ from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.durable.ending import was_finished
 from cqsa_arrays.durable.records.folder import JobFolder
 from cqsa_arrays.durable.records.job_record import read_job_record
-from cqsa_arrays.proof.partial import verify_partial
+from cqsa_arrays.verification.partial import verify_partial
 
 X = normal((2, 300, 8))
 UNLOCKED = Options(locking=False)

@@ -6,7 +6,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.resumable.share import run_share
 from cqsa_arrays.durable import Share
-from cqsa_arrays.proof.recomputation import compare_with_device
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 
 def dense(q, k, v, seen=True, bias=0.0):

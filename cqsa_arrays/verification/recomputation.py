@@ -7,8 +7,8 @@ from contextlib import ExitStack
 
 from ..calls.arguments import checked_integer
 from ..storage import Locking
+from .api import opened_inputs
 from .tolerance import Report
-from .verification import opened_inputs
 from .verifiers import verifier_for
 
 

@@ -22,6 +22,7 @@ from ..planner.protocols import Verified
 from ..scoring.ranges import Range
 from ..storage import Layout, LazyArray, Locking, TokenSource, as_source, dataset, split_reference
 from ..system.errors import ArgumentError, StorageError
+from .api import StoredCall, opened_inputs, stored_call
 from .checks import coarsest, tolerance_dtype
 from .error_report import ErrorReport
 from .output_differences import Differences, OutputComparison, OutputPair
@@ -29,7 +30,6 @@ from .outputs_report import OutputsReport
 from .sources import read_exactly
 from .tolerance import Tolerance
 from .tuples import compare_results, has_several_arrays
-from .verification import StoredCall, opened_inputs, stored_call
 from .verifiers import verifier_for
 
 # The reference judges this many random rows, besides those that differ.
