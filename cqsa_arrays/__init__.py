@@ -15,7 +15,7 @@ from pathlib import Path as _Path
 from typing import Any
 
 from .compat import moved as _moved
-from .system.forks import preload as _preload
+from .system.lazy_loading import preload as _preload
 
 _STUB = _Path(__file__).with_name("__init__.pyi").read_text(encoding="utf-8")
 _MODULE_OF = {name: module for module, name in _re.findall(r"^from \.(\S+) import (\w+)", _STUB, _re.MULTILINE)}

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..engine.whole import HostStep
+from ..engine.whole_step import HostStep
 from ..planner.protocols import Scored
 from ..planner.reduction import Reduction
-from ..planner.whole import HasWholeKernel
+from ..planner.whole_plan import HasWholeKernel
 from ..scoring.masking.intervals import Causal, Window
 from ..scoring.scores.score import Distance
 from ..storage import DeviceSource, HostSource, Layout, TokenSource, as_array, converted, unconverted
@@ -27,7 +27,7 @@ from ..system.devices import MIN_GPU_FLOPS
 from ..system.limits import processors
 from .options import DEFAULTS
 from .request import Pass, Request
-from .whole import InputKey, WholeCall, allows_whole
+from .whole_call import InputKey, WholeCall, allows_whole
 
 MAX_CALLS = 256
 # With twice as many keys, a call of this size still has the same device and plan.

@@ -9,16 +9,16 @@ from typing import Any, NamedTuple
 
 from ..durable.records.call_record import unfinished_passes
 from ..planner.protocols import OnGpu
-from ..planner.whole import HasWholeKernel
+from ..planner.whole_plan import HasWholeKernel
 from ..storage import is_on_gpu
 from ..system import devices
 from ..system.errors import ArgumentError, DeviceError
 from ..system.gpu_health import cublas_obstacle, has_cupy
 from ..system.gpu_scope import USE_THE_CPU
 from . import arguments
+from .destinations import describe_result
 from .out_arrays import given_arrays
 from .request import Pass, Request, unfinished_job
-from .results import describe_result
 
 
 class Placement(NamedTuple):

@@ -10,7 +10,7 @@ from typing import Any
 
 from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
-from ..kernels.plain.processor import numba_target
+from ..kernels.numba.processor import numba_target
 from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
 from ..planner.kernel import GENERAL, NUMBA
 from ..planner.launches import with_short_launches, with_short_parts

@@ -20,6 +20,7 @@ from ..system.gpu_scope import gpu_scope
 from . import arguments
 from .chunk_advice import with_chunk_advice
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
+from .destinations import checked_outputs, describe_result
 from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
 from .open_inputs import open_inputs
@@ -29,7 +30,6 @@ from .placement import Placement, place
 from .plans import adopted_plan, plan_for
 from .request import Job as Job
 from .request import Pass, Request, earlier_job, is_begun
-from .results import checked_outputs, describe_result
 
 logger = logging.getLogger("cqsa_arrays")
 # No model has this many heads.

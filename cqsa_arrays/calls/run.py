@@ -20,17 +20,17 @@ from ..system.trace import recorded
 from .batches import merged_batches
 from .calibration import learn
 from .call_cache import CallDescription, describe_call, remember, run_cached
+from .destinations import file_outputs, result_arrays, result_for_caller, stored_results, upload_result
 from .origins import input_paths, known_inputs, output_attributes
 from .out_arrays import copy_result, given_arrays
 from .passes import check_call, plan_passes
 from .plans import smaller_plan
 from .prepare import checked_request, prepared, wait_for_inputs
 from .request import Job, Pass, Request
-from .results import file_outputs, result_arrays, result_for_caller, stored_results, upload_result
 from .resumable.share import require_ended, run_share
 from .resumable.work import run_durable_passes
 from .skipping import plan_with_skipping_note, possible_first_pass, seems_to_skip, skipping
-from .whole import plan_whole
+from .whole_call import plan_whole
 
 
 def run_call(request: Request) -> dict[str, Any]:

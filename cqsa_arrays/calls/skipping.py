@@ -28,13 +28,13 @@ from ..skipping.verdict import SORTED, Verdict
 from ..skipping.visibility import Visibility
 from ..skipping.window import WindowPass
 from ..storage.inputs import PAIRS
+from ..system.caches import clear_plan_caches
 from ..system.errors import ArgumentError, BudgetError, StorageError
 from ..system.gpu_scope import USE_THE_CPU
-from ..system.lazy import clear_plan_caches
 from . import arguments
+from .destinations import gpu_of_results
 from .prepare import plan_problem, wait_for_inputs
 from .request import Job, Pass, unfinished_job
-from .results import gpu_of_results
 
 logger = logging.getLogger("cqsa_arrays")
 # Symmetric mode computes all pairs in the time that a sparse mask takes for this share of them.

@@ -19,9 +19,9 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import resolve_dtype
+from ..calls.destinations import stored_results
 from ..calls.options import Options
 from ..calls.request import Request
-from ..calls.results import stored_results
 from ..calls.resumable.control import finished, lane_of, take_lane
 from ..calls.resumable.control import status as job_status
 from ..calls.resumable.share import processes, require_ended, resumed

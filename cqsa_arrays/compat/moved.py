@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from ..system.deprecation import warn_deprecated
-from ..system.forks import preload
+from ..system.lazy_loading import preload
 
 _PREFIX = "cqsa_arrays."
 MOVED = {
@@ -44,6 +44,7 @@ MOVED = {
     "operations.column_sums.api": "operations.backward.api",
     "operations.column_sums.reduction": "operations.backward.column_sums",
     "options": "calls.options",
+    "planner.whole": "planner.whole_plan",
     "plots": "plotting.cover",
     "proof": "verification",
     "proof.attention_partial": "verification.attention_partial",
@@ -74,7 +75,7 @@ MOVED = {
     "scoring.tables": "scoring.masking.tables",
     "scoring.visible": "scoring.masking.visible",
     "storage.adapters": "storage.opening.adapters",
-    "storage.array_library": "storage.libraries.results",
+    "storage.array_library": "storage.libraries.result_arrays",
     "storage.arrays": "storage.libraries.host",
     "storage.chunked": "storage.h5.chunked",
     "storage.chunkmap": "storage.h5.chunkmap",
@@ -121,7 +122,7 @@ NAMES = {
         "take_over": ".choose:adopt_plan",
     },
     "planner.problem": {"INPUTS": "planner.operands"},
-    "planner.whole": {"Stateless": "planner.whole:HasWholeKernel"},
+    "planner.whole_plan": {"Stateless": "planner.whole_plan:HasWholeKernel"},
     "planner.reduction": {
         **dict.fromkeys(("Problem", "visible_pairs"), "planner.problem"),
         **dict.fromkeys(("Blocked", "Compiled", "Fusing", "OnGpu"), "planner.protocols"),

@@ -19,9 +19,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..scoring.ranges import Cut, Range
+from ..system.caches import lazy_attribute
 from ..system.deprecation import deprecated_property
 from ..system.errors import ArgumentError
-from ..system.lazy import lazy_attribute
 from .base import CoverBase, Step
 from .difference import difference_set
 

@@ -12,9 +12,9 @@ from dataclasses import replace
 from string import digits
 from typing import Any, NamedTuple
 
+from ..calls.destinations import stored_results
 from ..calls.options import Options
 from ..calls.request import Request
-from ..calls.results import stored_results
 from ..calls.resumable.control import finished, output_path, status, take_lane
 from ..calls.run import plan_call, work_on
 from ..durable import Share, Stop

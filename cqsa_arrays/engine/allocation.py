@@ -12,8 +12,8 @@ from ..planner import Plan
 from ..storage.halves import load_conversions
 from ..storage.inputs import Inputs
 from ..system import maps
-from ..system.forks import LazyModule
 from ..system.gpu_scope import gpu_scope
+from ..system.lazy_loading import LazyModule
 from ..system.trace import span
 from ..system.workers import stack_bytes
 from .host import HostResident

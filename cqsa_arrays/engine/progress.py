@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ..system.forks import LazyModule
+from ..system.lazy_loading import LazyModule
 from ..system.platforms import host
 from ..system.units import format_seconds
 

@@ -15,7 +15,7 @@ from ..storage import TokenSource
 from ..storage.halves import load_conversions
 from ..storage.source import PlainRuns
 from ..system.errors import KernelError
-from ..system.forks import LazyModule, once
+from ..system.lazy_loading import LazyModule, once
 from ..system.platforms import host
 
 if TYPE_CHECKING:

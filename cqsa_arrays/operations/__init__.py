@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from ..system.forks import preload
+from ..system.lazy_loading import preload
 
 
 @dataclass(frozen=True, slots=True)

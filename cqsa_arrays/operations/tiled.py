@@ -20,9 +20,9 @@ from ..planner.reduction import Reduction
 from ..planner.sizes import MEMORY, Buffer, Residency, aligned
 from ..scoring.attention import Attention
 from ..scoring.masking.condition import is_computed
+from ..system.caches import plan_cache
 from ..system.devices import Gpu, describe_gpu
-from ..system.forks import LazyModule
-from ..system.lazy import plan_cache
+from ..system.lazy_loading import LazyModule
 
 if TYPE_CHECKING:
     import cupy

@@ -6,7 +6,7 @@ from .cost import Traffic
 from .durability import Durability, durability, state_rows
 from .gpu_rates import estimated_on, gpu_pair_s, kernel_of, rate_source
 from .groups import Group
-from .lanes import LANES_OF_WORKER, MAX_LANES, lanes_of, lanes_read_bytes, longest_lane, shared_rows
+from .lane_division import LANES_OF_WORKER, MAX_LANES, lanes_of, lanes_read_bytes, longest_lane, shared_rows
 from .machine import Machine, Rates
 from .memory_table import MemoryTerm, output_block_rows
 from .operands import INPUTS, MASKS, Operand, Result

@@ -9,14 +9,14 @@ from itertools import product
 from typing import Any, NamedTuple
 
 from ..scoring.masking.condition import is_computed
+from ..system.caches import plan_cache
 from ..system.errors import ArgumentError, BudgetError
-from ..system.lazy import plan_cache
 from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice, Phrase
 from .candidates import Candidate, cqs_candidate, rectangular_candidate
 from .durability import min_interval_s
 from .enumeration import MAX_CHUNKS, chunk_counts, cqs_candidates, head_groups, rectangular_candidates
-from .lanes import lanes_of, shared_rows, shared_s
+from .lane_division import lanes_of, shared_rows, shared_s
 from .machine import DEVICE_TILE_TOKENS, Machine
 from .memory_table import for_devices, total_bytes
 from .plan import Budget, Plan
@@ -24,7 +24,7 @@ from .problem import Problem
 from .protocols import Blocked
 from .sizes import DISK, HOST, MEMORY
 from .symmetry import is_symmetric
-from .whole import whole_candidate
+from .whole_plan import whole_candidate
 
 COVERS = ("auto", "cqs", "rectangular")
 # The fields that distinguish the candidates of a problem.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from ..system.units import format_bytes, format_seconds
 from .candidates import Candidate
-from .lanes import shared_rows
+from .lane_division import shared_rows
 from .machine import Rates
 from .problem import Problem
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from ..cover import perfect_sizes, set_size
 from ..scoring.masking.condition import is_computed
 from .candidates import Candidate, cqs_candidate, cqs_residency, rectangular_candidate, rectangular_residency
-from .lanes import group_count
+from .lane_division import group_count
 from .machine import Machine
 from .memory_table import needed_bytes
 from .problem import Problem

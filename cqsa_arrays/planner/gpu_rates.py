@@ -10,9 +10,9 @@ from dataclasses import replace
 
 from ..kernels.cuda.tiled.variants import TiledVariant
 from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, Variant
+from ..system.caches import plan_cache
 from ..system.devices import Gpu
 from ..system.gpu_models import MODELS, GpuModel, model_key
-from ..system.lazy import plan_cache
 from .buffers import keys_at_once, keys_of_block, scores_of_launch
 from .candidates import DEVICE_PART_S, Candidate, mean_visible_keys
 from .choose import expected_s

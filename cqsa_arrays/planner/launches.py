@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from ..scoring.ranges import Range
+from ..system.caches import plan_cache
 from ..system.devices import Gpu
 from ..system.gpu_models import MIN_MULTIPROCESSORS, slowest_attributes
-from ..system.lazy import plan_cache
 from .buffers import keys_of_block
 from .candidates import DEVICE_PART_ROWS, DEVICE_PART_S, Candidate, cqs_candidate
 from .choose import candidate_like, choices_of, fits_budget

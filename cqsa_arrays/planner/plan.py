@@ -19,7 +19,7 @@ from .assignment import BALANCED, CYCLIC
 from .candidates import Candidate
 from .durability import Durability
 from .groups import Groups
-from .lanes import group_count, lanes_read_bytes, longest_lane, shared_rows
+from .lane_division import group_count, lanes_read_bytes, longest_lane, shared_rows
 from .memory_table import MemoryTerm, for_devices, total_bytes
 from .problem import Problem
 from .protocols import Reshaping

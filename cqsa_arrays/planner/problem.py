@@ -18,8 +18,8 @@ from ..scoring.state_layout import StateLayout
 from ..skipping.order import Order
 from ..skipping.verdict import Verdict
 from ..storage.inputs import MASKS, PAIRS
+from ..system.caches import lazy_attribute, plan_cache
 from ..system.deprecation import deprecated_property
-from ..system.lazy import lazy_attribute, plan_cache
 from .groups import COLUMNS, WHOLE
 from .operands import Operand, Result
 from .protocols import Fusing, Reshaping, Scored

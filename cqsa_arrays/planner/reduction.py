@@ -13,7 +13,7 @@ import numpy as np
 
 from ..scoring.state_layout import Field, State
 from ..storage.inputs import Inputs
-from ..system.forks import preload
+from ..system.lazy_loading import preload
 from .kernel import HostKernel, Slots
 from .protocols import Ability
 from .sample import Expected, Sample

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Cut, Range
-from ..system.lazy import plan_cache
+from ..system.caches import plan_cache
 from .groups import COLUMNS, ROWS
 from .machine import Machine
 from .problem import Problem

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import cache
 
 from ..system.errors import BudgetError
-from .lanes import lanes_of
+from .lane_division import lanes_of
 from .machine import Machine
 from .memory_table import needed_bytes
 from .plan import Plan

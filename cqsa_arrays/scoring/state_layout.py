@@ -9,7 +9,7 @@ from typing import Any
 import ml_dtypes  # noqa: F401 - registers the name "bfloat16" with NumPy
 import numpy as np
 
-from ..system.lazy import lazy_attribute
+from ..system.caches import lazy_attribute
 
 Array = Any  # numpy.ndarray or cupy.ndarray
 # Arrays by the names of their fields: (batch, heads, rows), with a fourth axis for a field that has a width.

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..system.lazy import lazy_attribute
+from ..system.caches import lazy_attribute
 from ..system.maps import allocate
 from .clouds import ORDINARY, SPECIAL, Cloud
 from .reading import Resources

@@ -15,7 +15,7 @@ from ..scoring.expressions.tree import variables_of
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition, intervals_of
 from ..scoring.scores.score import Distance, DotProduct, Score
-from ..system.lazy import lazy_attribute
+from ..system.caches import lazy_attribute
 from ..system.units import format_bytes
 from .boxes import MAX_NODES
 from .errors import NoSkipping

@@ -22,7 +22,7 @@ from ..scoring.masking.head_masks import head_masks
 from ..scoring.masking.intervals import Full, PiecewiseMask, Window, layered, piecewise
 from ..scoring.ranges import Range
 from ..scoring.scores.bias import DistanceBias
-from ..system.lazy import lazy_attribute
+from ..system.caches import lazy_attribute
 from ..system.maps import allocate
 from .arrangement import sort_in_space
 from .boxes import Level, Tree, boxes_of

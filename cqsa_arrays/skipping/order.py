@@ -12,8 +12,8 @@ from ..scoring.ranges import Range
 from ..storage import ArraySink, OutputFile, RawFile, Sink
 from ..storage import rows as stored
 from ..storage.inputs import Inputs
-from ..system.forks import LazyModule
 from ..system.gpu_scope import is_cupy, scope_of, to_host
+from ..system.lazy_loading import LazyModule
 from .permutation import Rows, permuted
 from .reading import Resources, each_block
 from .scratch import ScratchFile

@@ -13,7 +13,7 @@ import numpy as np
 
 from ..scoring.masking.condition import FIRST_ARRAY, Condition
 from ..scoring.scores.score import Distance
-from ..system.lazy import lazy_attribute
+from ..system.caches import lazy_attribute
 from ..system.units import format_bytes
 from .arrangement import Arrangement, Arranger
 from .boxes import MAX_NODES, Tree

@@ -15,8 +15,8 @@ from ..storage import Layout, RawFile, TokenSource, copy_elements
 from ..storage.dtypes import check_widening, dtype_name
 from ..storage.layout import Shape4
 from ..storage.rows import Rows
+from ..system.caches import lazy_attribute
 from ..system.errors import StorageError
-from ..system.lazy import lazy_attribute
 from ..system.platforms import host
 
 # Rows that are converted, or whose target has gaps, pass through a buffer of this size, or of one row.

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..system.lazy import lazy_attribute
+from ..system.caches import lazy_attribute
 from .boxes import MAX_NODES, IsFar, Level, Tree, boxes_of
 from .clouds import HIDDEN, ORDINARY, SPECIAL, Cloud
 from .decay import Rounding

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ..scoring.masking.base import Mask
-from ..system.lazy import lazy_attribute
+from ..system.caches import lazy_attribute
 from .hidden_windows import NO_WINDOW, HiddenWindow, hidden_window
 from .reading import Head
 from .visibility import Visibility

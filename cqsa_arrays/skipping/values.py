@@ -11,7 +11,7 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import TokenSource
-from ..system.lazy import lazy_attribute
+from ..system.caches import lazy_attribute
 from .reading import Resources, read_heads, stored_together
 from .visibility import Shown, Visibility
 

@@ -21,7 +21,7 @@ from ..scoring.masking.intervals import PiecewiseMask, layered, piecewise
 from ..scoring.ranges import Range
 from ..scoring.scores.bias import DistanceBias
 from ..scoring.scores.score import DotProduct
-from ..system.lazy import lazy_attribute
+from ..system.caches import lazy_attribute
 from .errors import NoSkipping
 from .first_pass import MAX_LIVE_SHARE, SAMPLE_POINTS, FirstPass
 from .padding import KEY_BYTES, Unpadded, unpadded

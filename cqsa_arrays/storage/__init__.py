@@ -12,7 +12,7 @@ from .libraries.device import DeviceSource
 from .libraries.gpu_import import as_numpy, is_on_gpu
 from .libraries.host import HostSource
 from .libraries.overlap import overlaps_itself, share_elements
-from .libraries.results import check_like, dlpack_importer, like
+from .libraries.result_arrays import check_like, dlpack_importer, like
 from .libraries.sliced import LazyArray, is_sliced, masked_slice
 from .metadata.dimensions import file_dimensions, with_dimensions
 from .metadata.matching import match_arrays, match_parameters

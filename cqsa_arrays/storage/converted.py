@@ -9,8 +9,8 @@ from typing import Any, cast
 import numpy as np
 
 from ..scoring.ranges import Range
+from ..system.caches import lazy_attribute
 from ..system.errors import ArgumentError
-from ..system.lazy import lazy_attribute
 from ..system.maps import allocate
 from .dtypes import SLICE_BYTES, copy_elements, dtype_name
 from .layout import Layout

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from ..system.caches import lazy_attribute
 from ..system.errors import ArgumentError, one_line
-from ..system.lazy import lazy_attribute
 from ..system.tables import grid_drawing, html_table
 from ..system.units import format_bytes
 from .layout import Layout

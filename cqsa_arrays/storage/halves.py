@@ -8,7 +8,7 @@ from itertools import product
 
 import numpy as np
 
-from ..system.forks import once
+from ..system.lazy_loading import once
 from ..system.limits import has_room_for_compiler
 
 MIN_ELEMENTS = 1 << 13

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..system.lazy import lazy_attribute
+from ..system.caches import lazy_attribute
 from .dtypes import dtype_name
 from .layout import Layout, Shape4
 from .reading.chunk_cache import ChunkCache

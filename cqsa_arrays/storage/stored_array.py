@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
+from ..system.caches import lazy_attribute
 from ..system.errors import StorageError
-from ..system.lazy import lazy_attribute
 from ..system.pickles import defaults_for_new_fields, without_stored_bytes
 from .layout import Layout, Shape4
 from .metadata.conventions import refuse_reversed

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from .forks import LazyModule, once, preload
+from .lazy_loading import LazyModule, once, preload
 from .platforms import host
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from numba.extending import is_jitted
 
 from .codefiles import CodeFile
 from .errors import ArgumentError
-from .forks import once
+from .lazy_loading import once
 from .machine_code import COMPILING_BYTES, code_file, in_compiler_thread
 from .maps import allocate
 

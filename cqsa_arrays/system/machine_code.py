@@ -38,7 +38,7 @@ _PACKAGE = Path(__file__).parents[1]
 # Modules whose functions or constants are part of compiled code.
 _SHARED_SOURCES = (
     "system/compiled.py", "system/exponentials.py", "system/ir_builder.py",
-    "system/machine_code.py", "scoring/masking/base.py", "scoring/masking/tables.py", "kernels/plain/loops.py",
+    "system/machine_code.py", "scoring/masking/base.py", "scoring/masking/tables.py", "kernels/numba/loops.py",
     "system/platforms/compiled_calls.py",
 )  # fmt: skip
 # A file time further in the future than this indicates a wrong clock, not a change.
@@ -48,7 +48,7 @@ MAX_CLOCK_SKEW_NS = 60 * 10**9
 def load_function(build: Callable[[], ir.Module], name: str, file: CodeFile) -> int:
     """Return the address of the function ``name``. The module is built only if ``file`` does not have its code.
 
-    Call this under ``forks.once``: the code is never freed, because threads may run it while the interpreter ends.
+    Call this under ``lazy_loading.once``. The code is never freed: threads may run it while the interpreter ends.
     """
 
     def load() -> int:

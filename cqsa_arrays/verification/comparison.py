@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any, overload
 
-from ..system.forks import LazyModule
+from ..system.lazy_loading import LazyModule
 from ..system.untraced import untraced
 from .error_report import ErrorReport
 from .tolerance import Report, Tolerance

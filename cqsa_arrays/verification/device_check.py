@@ -13,9 +13,9 @@ from dataclasses import asdict, dataclass, replace
 
 import numpy as np
 
+from ..calls.destinations import stored_results
 from ..calls.options import Options
 from ..calls.request import Request
-from ..calls.results import stored_results
 from ..calls.resumable.share import resumed
 from ..calls.run import plan_call, run_call, work_on
 from ..diagnostics.doctor import MachineReport, examine

@@ -13,7 +13,7 @@ from support import tiny_library
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run as job
-from cqsa_arrays.calls.whole import WholeCall
+from cqsa_arrays.calls.whole_call import WholeCall
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 DTYPES = [np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8")]

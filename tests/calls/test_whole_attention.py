@@ -28,12 +28,12 @@ from support.whole_calls import (
 )
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import arguments, whole
+from cqsa_arrays.calls import arguments, whole_call
 
 
 @pytest.fixture(autouse=True)
 def two_processors(monkeypatch):
-    for module in (arguments, whole):
+    for module in (arguments, whole_call):
         monkeypatch.setattr(module, "processors", lambda: 2)  # one thread helps the caller, on any machine
 
 
@@ -224,6 +224,6 @@ def test_a_negated_view_is_refused(argument, library) -> None:
 
 
 def test_refused_memory_is_left_to_the_executor(monkeypatch) -> None:
-    monkeypatch.setattr(whole, "result_arrays", Mock(side_effect=MemoryError))
+    monkeypatch.setattr(whole_call, "result_arrays", Mock(side_effect=MemoryError))
     np.testing.assert_allclose(cqsa.attention(X, X, X, device="cpu"), X, rtol=1e-6)
-    whole.result_arrays.assert_called()
+    whole_call.result_arrays.assert_called()

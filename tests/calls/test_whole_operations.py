@@ -18,7 +18,7 @@ from support.whole_calls import (
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import call_cache, run
-from cqsa_arrays.engine import whole
+from cqsa_arrays.engine import whole_step
 from cqsa_arrays.system.maps import heap_bytes
 
 
@@ -30,7 +30,7 @@ def used_scratch(monkeypatch):
         (memory := heap_bytes(count)).fill(255)
         return memory
 
-    monkeypatch.setattr(whole, "heap_bytes", filled)
+    monkeypatch.setattr(whole_step, "heap_bytes", filled)
 
 
 @pytest.mark.parametrize("dtype", ["f4", "f2"])

@@ -59,7 +59,7 @@ def test_a_job_moves_to_another_instruction_set_only_when_asked(here, monkeypatc
 
 
 def use_another_instruction_set(patch) -> None:
-    patch.setattr("cqsa_arrays.kernels.plain.processor.this_instruction_set", lambda: "other")
+    patch.setattr("cqsa_arrays.kernels.numba.processor.this_instruction_set", lambda: "other")
 
 
 def use_another_model(patch) -> None:

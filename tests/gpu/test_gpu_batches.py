@@ -7,7 +7,7 @@ from support import mock_cuda
 from support.cases.gpu_cases import assert_close, assert_lse_close, exact, qkv
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import call_cache, whole
+from cqsa_arrays.calls import call_cache, whole_call
 from cqsa_arrays.planner import launches
 
 cupy = pytest.importorskip("cupy")
@@ -65,11 +65,11 @@ def test_entries_and_heads_are_copied_together(place, layout, chunks):
 def test_keys_that_are_cut_for_short_launches(monkeypatch, name, queries):
     monkeypatch.setattr(launches, "_keys_of_wave", lambda *_: 1536 if queries == 3 else 128)
     monkeypatch.setattr(call_cache, "_CALLS", {})
-    monkeypatch.setattr(whole, "_SHORT_CALLS", {})
-    for cached in (launches.with_short_launches, whole._step):
+    monkeypatch.setattr(whole_call, "_SHORT_CALLS", {})
+    for cached in (launches.with_short_launches, whole_call._step):
         monkeypatch.setattr(f"{cached.__module__}.{cached.__name__}", cached.__wrapped__)
     monkeypatch.setattr("cqsa_arrays.calls.plans.with_short_launches", launches.with_short_launches)
-    monkeypatch.setattr(whole, "with_short_launches", launches.with_short_launches)
+    monkeypatch.setattr(whole_call, "with_short_launches", launches.with_short_launches)
     q, k, v = map(cupy.asarray, qkv(1, 2, queries, 16, keys=4000 if queries == 3 else 400, dtype="f2"))
     arguments = {"attention": (q, k, v), "attention_backward": (q, k, v, q), "column_sums": (q, k), "top_k": (q, k, 5)}
     operation = getattr(cqsa, name)

@@ -12,7 +12,7 @@ from support.command_line import run_command
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import JobFolder, require_job
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
-from cqsa_arrays.kernels.plain.processor import numba_target
+from cqsa_arrays.kernels.numba.processor import numba_target
 
 UNRECORDED_PROCESSOR = "e334379"  # whose jobs of the Numba kernel do not name theirs
 

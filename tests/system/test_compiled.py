@@ -20,7 +20,7 @@ from cqsa_arrays.engine.cuda import native
 from cqsa_arrays.system import codefiles, compiled, llvm_target
 from cqsa_arrays.system.compiled import entry_point
 from cqsa_arrays.system.errors import ArgumentError
-from cqsa_arrays.system.forks import once
+from cqsa_arrays.system.lazy_loading import once
 from cqsa_arrays.system.units import parse_bytes
 
 TINY = """

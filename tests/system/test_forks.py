@@ -222,7 +222,7 @@ def test_a_file_that_another_thread_reads_is_read_by_the_child(tmp_path) -> None
 
 IMPORTING = """
 import pathlib
-from cqsa_arrays.system.forks import preload
+from cqsa_arrays.system.lazy_loading import preload
 pathlib.Path("tqdm.py").write_text("def half_way(): return 7\\nvalue = half_way()")
 sys.path.insert(0, os.getcwd())
 sys.setswitchinterval(1000)  # the other thread goes on only if the fork waits
@@ -271,11 +271,11 @@ def test_a_process_may_fork_while_the_first_call_loads_its_kernel(tmp_path) -> N
 
 
 LOADING = """
-from cqsa_arrays.system import forks
+from cqsa_arrays.system import lazy_loading
 begun, loaded, pause = threading.Event(), [], until_a_fork()
 sys.setswitchinterval(1000)  # the other thread goes on only if the fork waits
 
-@forks.once
+@lazy_loading.once
 def load(name):
     begun.set()
     pause()

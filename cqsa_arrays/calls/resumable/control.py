@@ -25,8 +25,8 @@ from ...system.errors import ArgumentError, JobBusyError, StorageError
 from ...system.units import parse_seconds
 from ...system.untraced import untraced
 from ..arguments import check_depth
+from ..destinations import stored_results
 from ..options import Options
-from ..results import stored_results
 from ..run import run_call, work_on
 from .share import processes, resumed
 

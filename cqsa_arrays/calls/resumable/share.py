@@ -33,12 +33,12 @@ from ...system.errors import (
 from ...system.trace import recorded
 from ...system.units import parse_seconds
 from ..calibration import learn
+from ..destinations import file_outputs
 from ..options import Options
 from ..origins import input_paths, known_inputs, output_attributes
 from ..plans import adopted_plan, smaller_plan
 from ..prepare import wait_for_inputs
 from ..request import Job, Request
-from ..results import file_outputs
 from ..skipping import skipping
 
 # Options that a job keeps when it is resumed. It also keeps the absolute path of the scratch directory.

@@ -15,10 +15,10 @@ import numpy as np
 from ...planner import Buffer
 from ...planner.buffers import OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
+from ...system.caches import lazy_attribute
 from ...system.cupy_internals import is_out_of_memory, pool_error, runtime_error
 from ...system.devices import describe_gpu
 from ...system.errors import DeviceMemoryError
-from ...system.lazy import lazy_attribute
 from ...system.limits import available_bytes
 from ...system.units import format_bytes
 from ...system.waits import wait_until

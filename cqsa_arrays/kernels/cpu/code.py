@@ -10,8 +10,8 @@ from typing import Any
 from llvmlite import ir
 
 from ...system.errors import KernelError
-from ...system.forks import once
 from ...system.ir_builder import I64, POINTER, VOID, Value
+from ...system.lazy_loading import once
 from ...system.llvm_target import target
 from ...system.machine_code import code_file, load_function
 from .codegen.emitter import Emitter

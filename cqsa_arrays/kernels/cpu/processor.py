@@ -6,7 +6,7 @@ import os
 import platform
 from typing import TYPE_CHECKING
 
-from ...system.forks import LazyModule
+from ...system.lazy_loading import LazyModule
 from ...system.platforms import host
 from .tiles import instruction_set
 

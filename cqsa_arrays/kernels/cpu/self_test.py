@@ -20,7 +20,7 @@ from ...scoring.ranges import Range
 from ...scoring.scores.bias import DistanceBias
 from ...scoring.scores.score import Distance, DotProduct, Score
 from ...system.errors import KernelError
-from ...system.forks import once
+from ...system.lazy_loading import once
 from ...system.machine_code import code_file
 from ..base import KeyBlock
 from .code import source_folders

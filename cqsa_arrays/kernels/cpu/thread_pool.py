@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from ...system import trace
-from ...system.forks import once
+from ...system.lazy_loading import once
 from ...system.maps import allocate
 from ...system.platforms import host
 from .addresses import bytes_address

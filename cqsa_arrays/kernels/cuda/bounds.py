@@ -13,7 +13,7 @@ from ...scoring.masking.base import FAR, IntervalMask, Mask
 from ...scoring.masking.condition import intervals_of
 from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.ranges import Range
-from ...system.lazy import plan_cache
+from ...system.caches import plan_cache
 from ..base import KeyBlock, live_layers
 
 # Bounds with at most this many rows, summed over all masks, are cached: every layer of a model uses the same bounds.

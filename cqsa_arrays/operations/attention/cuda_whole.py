@@ -9,7 +9,7 @@ from typing import Any
 import cupy
 
 from ...engine.cuda.self_test import ProbeSpec, require_sound
-from ...engine.cuda.whole import keep_until_copied
+from ...engine.cuda.whole_step import keep_until_copied
 from ...kernels.base import KeyBlock
 from ...kernels.cuda.bounds import BOUND_SLOTS, bounded_layers, slot_shape
 from ...kernels.cuda.call import Finish

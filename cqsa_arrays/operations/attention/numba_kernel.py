@@ -10,8 +10,8 @@ from itertools import product
 
 import numpy as np
 
-from ...kernels.plain import loops
-from ...kernels.plain.tiles import tile_shape
+from ...kernels.numba import loops
+from ...kernels.numba.tiles import tile_shape
 from ...kernels.selection import live_tiles, part_of
 from ...planner.kernel import Part
 from ...scoring.attention import Attention

@@ -10,7 +10,7 @@ import numpy as np
 from ...kernels.cpu.tiles import largest_scratch_bytes, symmetric_sizes
 from ...kernels.cuda.variant import Variant
 from ...kernels.cuda.variants import variant_for
-from ...kernels.plain.tiles import thread_bytes
+from ...kernels.numba.tiles import thread_bytes
 from ...planner import Problem
 from ...planner.groups import COLUMNS, ROWS
 from ...planner.kernel import NUMBA, VECTOR, HostKernel, Slots
@@ -20,7 +20,7 @@ from ...planner.reduction import Input, Reduction
 from ...planner.sample import Expected, Sample
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
 from ...planner.symmetry import SYMMETRIC, gains_by_symmetry, is_symmetric, q_is_k
-from ...planner.whole import HasWholeKernel, WholeKernel, overhead_bytes
+from ...planner.whole_plan import HasWholeKernel, WholeKernel, overhead_bytes
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.base import Mask
@@ -31,18 +31,18 @@ from ...scoring.state_layout import Field, State
 from ...skipping.verdict import NORMALIZER, WEIGHTED_SUMS, Relevance
 from ...storage.inputs import Inputs
 from ...system.devices import Gpu
-from ...system.forks import LazyModule
+from ...system.lazy_loading import LazyModule
 from ..exact import exact_lse
 from . import workspace
 
 if TYPE_CHECKING:
     from ...kernels.cpu import finalize as cpu_finalize
-    from ...kernels.plain import loops as numba_loops
+    from ...kernels.numba import loops as numba_loops
     from . import cpu, cuda, cuda_whole, numba_kernel
     from .reference import rows as exact_rows
 else:
     cpu_finalize = LazyModule("...kernels.cpu.finalize", __package__)
-    numba_loops = LazyModule("...kernels.plain.loops", __package__)
+    numba_loops = LazyModule("...kernels.numba.loops", __package__)
     cpu = LazyModule(".cpu", __package__)
     cuda = LazyModule(".cuda", __package__)
     cuda_whole = LazyModule(".cuda_whole", __package__)

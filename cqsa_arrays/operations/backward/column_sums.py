@@ -15,7 +15,7 @@ from ...scoring.masking.condition import is_computed
 from ...scoring.state_layout import Field
 from ...storage.converted import RepeatedHeads
 from ...storage.inputs import Inputs
-from ...system.forks import LazyModule
+from ...system.lazy_loading import LazyModule
 from ..attention.reduction import MAX_DIM, statistics_fields
 from .cuda import ColumnSumsVariant
 from .reduction import SavedStatistics, WeightedSums

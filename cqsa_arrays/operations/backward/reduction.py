@@ -27,9 +27,9 @@ from ...scoring.masking.head_masks import HeadMasks, head_masks
 from ...scoring.state_layout import Field, State
 from ...skipping.verdict import WEIGHTS
 from ...storage.inputs import Inputs
+from ...system.caches import plan_cache
 from ...system.errors import ArgumentError
-from ...system.forks import LazyModule
-from ...system.lazy import plan_cache
+from ...system.lazy_loading import LazyModule
 from ..attention.reduction import Statistics
 from ..tiled import TiledReduction
 from .cuda import GradientsVariant

@@ -15,8 +15,8 @@ from ...engine import make_ready
 from ...scoring.ranges import Range
 from ...storage import ArraySink, Layout, Output, TokenSource, copy_elements
 from ...storage.dtypes import block_rows
+from ...system.caches import clear_plan_caches
 from ...system.errors import BudgetError
-from ...system.lazy import clear_plan_caches
 from ...system.trace import recorded
 from .reduction import KernelProduct
 

@@ -13,7 +13,7 @@ from ...planner.sizes import Residency
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.state_layout import State
 from ...skipping.verdict import NORMALIZER
-from ...system.forks import LazyModule
+from ...system.lazy_loading import LazyModule
 from ..attention.reduction import SoftmaxAttention
 
 if TYPE_CHECKING:

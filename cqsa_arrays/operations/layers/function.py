@@ -33,8 +33,8 @@ from ...storage.libraries.wrappers import mask_of
 from ...system.blas import single_threaded_blas, single_threaded_blas_here
 from ...system.devices import Gpu, resolve_devices
 from ...system.errors import ArgumentError
-from ...system.forks import LazyModule, preload
 from ...system.gpu_scope import gpu_scope, to_host
+from ...system.lazy_loading import LazyModule, preload
 from ...system.wording import Choice, Phrase
 from ..blocks import ALIGNMENT, BlockReduction, Scratch
 from ..exact import read_tokens, unit_roundoff

@@ -21,7 +21,7 @@ from ...storage import Layout, TokenSource
 from ...storage.inputs import Inputs
 from ...system.devices import Gpu
 from ...system.errors import ArgumentError
-from ...system.forks import LazyModule
+from ...system.lazy_loading import LazyModule
 from ..blocks import ALIGNMENT, BlockReduction, Scratch
 from ..exact import read_tokens
 from .rounding import Rounding

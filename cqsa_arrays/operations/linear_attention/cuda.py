@@ -17,7 +17,7 @@ from ...planner import Problem
 from ...planner.kernel import Part
 from ...scoring.ranges import Range
 from ...scoring.state_layout import State
-from ...system.lazy import plan_cache
+from ...system.caches import plan_cache
 from .segments import Segments
 from .variants import MAX_RUNS, RUN, ChunksVariant, prefixes_variant
 

@@ -24,7 +24,7 @@ from ...scoring.state_layout import Field
 from ...storage.inputs import Inputs
 from ...system.blas import BLAS_THREAD_BYTES
 from ...system.devices import Gpu, describe_gpu
-from ...system.forks import LazyModule
+from ...system.lazy_loading import LazyModule
 from ..blocks import HostTasks
 from .products import block_tokens, scratch_elements
 from .reference import exact_rows

@@ -13,8 +13,8 @@ from ...scoring.masking.base import Mask
 from ...scoring.masking.head_masks import HeadMasks, head_masks
 from ...scoring.masking.intervals import PiecewiseMask, piecewise
 from ...scoring.ranges import Range
+from ...system.caches import plan_cache
 from ...system.errors import ArgumentError
-from ...system.lazy import plan_cache
 
 
 class Run(NamedTuple):

@@ -18,7 +18,7 @@ from ...scoring.scores.score import Score
 from ...scoring.state_layout import Field, State
 from ...skipping.verdict import Relevance
 from ...storage.inputs import Inputs
-from ...system.forks import LazyModule
+from ...system.lazy_loading import LazyModule
 from ..tiled import TiledReduction
 from .cuda import TopKVariant
 from .magnitudes import needs_float64

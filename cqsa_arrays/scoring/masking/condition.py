@@ -12,8 +12,8 @@ from typing import Any, ClassVar, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from ...system.caches import lazy_attribute
 from ...system.errors import ArgumentError
-from ...system.lazy import lazy_attribute
 from ..expressions import tree as expression
 from ..expressions.integers import OPERATIONS, VARIABLES, values
 from ..expressions.tracing import trace_condition

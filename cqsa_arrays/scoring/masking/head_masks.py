@@ -9,7 +9,7 @@ from itertools import zip_longest
 from operator import and_
 from typing import Any, ClassVar, Self
 
-from ...system.lazy import lazy_attribute, plan_cache
+from ...system.caches import lazy_attribute, plan_cache
 from ..ranges import Range
 from . import tables
 from .base import ANY, IntervalMask, Mask, Sizes

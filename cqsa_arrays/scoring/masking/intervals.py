@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Self, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from ...system.lazy import lazy_attribute
+from ...system.caches import lazy_attribute
 from ..ranges import Range
 from . import tables
 from .band import Band, Line

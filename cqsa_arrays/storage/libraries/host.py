@@ -9,7 +9,7 @@ from collections.abc import Hashable, Iterator
 import numpy as np
 
 from ...scoring.ranges import Range
-from ...system.lazy import lazy_attribute
+from ...system.caches import lazy_attribute
 from ...system.maps import advise
 from ..dtypes import block_rows, check_widening, copy_elements
 from ..layout import Layout

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ...system.errors import ArgumentError, StorageError, as_storage_error
-from ...system.forks import preload
+from ...system.lazy_loading import preload
 from .. import flat
 from ..layout import Layout
 from ..parts.joining import common_units, unreadable_part

@@ -15,8 +15,8 @@ from typing import NamedTuple
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.caches import lazy_attribute
 from ...system.errors import StorageError
-from ...system.lazy import lazy_attribute
 from ..converted import unconverted
 from ..dtypes import check_widening, copy_elements
 from ..reading.chunk_cache import ChunkCache

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from ...system.disks import SEPARATORS, sync_directory, write_all
 from ...system.errors import START_OVER, CqsaError, StorageError
-from ...system.forks import LazyModule
+from ...system.lazy_loading import LazyModule
 from ...system.platforms import host
 from ...system.units import format_bytes
 from ..dtypes import SLICE_BYTES

@@ -6,7 +6,7 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 from support.whole_calls import PlannedError, as_whole, assert_same_both_ways, assert_whole_plan_fits, drawn_call
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import call_cache, whole
+from cqsa_arrays.calls import call_cache, whole_call
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_host_arrays_and_long_calls_are_left_to_the_engine(arrays, monkeypatch) 
     with as_whole(), pytest.raises(PlannedError):
         cqsa.attention(*(array.get() for array in arrays))  # "auto" is the GPU
     monkeypatch.setattr(call_cache, "_CALLS", {})
-    monkeypatch.setattr(whole, "_SHORT_CALLS", {})
+    monkeypatch.setattr(whole_call, "_SHORT_CALLS", {})
     monkeypatch.setattr("cqsa_arrays.planner.launches.DEVICE_PART_S", 1e-12)
     with as_whole(), pytest.raises(PlannedError):
         cqsa.attention(*arrays)

@@ -15,7 +15,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls import cpu_kernel
 from cqsa_arrays.cli import main
 from cqsa_arrays.kernels.cpu import code, descriptor, self_test
-from cqsa_arrays.kernels.plain import loops
+from cqsa_arrays.kernels.numba import loops
 from cqsa_arrays.system.errors import KernelError
 
 NUMBA = cqsa.Options(kernel="numba")

@@ -8,8 +8,8 @@ import sys
 import numpy as np
 from numba import njit
 
-from ....kernels.plain import loops
-from ....kernels.plain.loops import FUSED, REORDERED, SPAN, transposed
+from ....kernels.numba import loops
+from ....kernels.numba.loops import FUSED, REORDERED, SPAN, transposed
 from ....scoring.definitions import bandwidths
 from ....scoring.scores.score import DotProduct, Score
 from ....system.compiled import cached_on_disk, compile_by_calling

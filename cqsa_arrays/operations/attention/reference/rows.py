@@ -27,7 +27,7 @@ from ....scoring.ranges import Range
 from ....storage import unconverted
 from ....storage.reading.contiguous import ContiguousSource
 from ....system.errors import ArgumentError
-from ....system.forks import LazyModule
+from ....system.lazy_loading import LazyModule
 from ....system.limits import has_room_for_compiler
 from ....system.ordered import threads_for
 from ...exact import VisibleKeys, read_rows

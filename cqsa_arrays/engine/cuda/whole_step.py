@@ -10,7 +10,7 @@ from typing import Any
 import cupy
 
 from ...planner.protocols import OnGpu
-from ..whole import HostStep
+from ..whole_step import HostStep
 from .kernel import DeviceState, QueuedKernel
 
 # Host arrays that are still to be copied to a device, with an event that follows the copies.

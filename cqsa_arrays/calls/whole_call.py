@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import numpy as np
 
 from ..engine.allocation import HEAP_BYTES
-from ..engine.whole import HostStep
+from ..engine.whole_step import HostStep
 from ..planner import Budget, Machine, Plan, Problem, Rates
 from ..planner.kernel import NUMBA
 from ..planner.launches import launch_load, with_short_launches
 from ..planner.protocols import Blocked, Compiled
-from ..planner.whole import MAX_COPIED_ELEMENTS, HasWholeKernel, WholeKernel, whole_candidate
+from ..planner.whole_plan import MAX_COPIED_ELEMENTS, HasWholeKernel, WholeKernel, whole_candidate
 from ..scoring.masking.condition import is_computed
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
@@ -31,20 +31,20 @@ from ..storage.source import MemorySource
 from ..system.cupy_internals import is_out_of_memory
 from ..system.devices import Gpu
 from ..system.errors import DeviceError, DeviceMemoryError, KernelError
-from ..system.forks import LazyModule
 from ..system.gpu_scope import gpu_scope, is_cupy, synchronize
+from ..system.lazy_loading import LazyModule
 from ..system.limits import processors, room_bytes
 from ..system.workers import stack_bytes
 from .arguments import DEFAULT_SHARE, compute_dtype, resolve_budget
+from .destinations import gpu_of_results, result_arrays
 from .out_arrays import given_arrays
 from .prepare import problem_of
 from .request import Pass, Pending, Request
-from .results import gpu_of_results, result_arrays
 
 if TYPE_CHECKING:
-    from ..engine.cuda import whole as device_steps
+    from ..engine.cuda import whole_step as device_steps
 else:
-    device_steps = LazyModule("..engine.cuda.whole", __package__)
+    device_steps = LazyModule("..engine.cuda.whole_step", __package__)
 
 # The C heap and CuPy's pool keep the workspace after the call. The executor returns a larger one to the system.
 MAX_WORKSPACE_BYTES = 64 << 20

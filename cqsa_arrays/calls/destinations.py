@@ -31,7 +31,7 @@ from ..storage import (
     zarr_output,
 )
 from ..storage.dtypes import dtype_name
-from ..storage.libraries.results import empty_for
+from ..storage.libraries.result_arrays import empty_for
 from ..storage.metadata.dimensions import with_row_labels
 from ..storage.opening.adapters import is_plain
 from ..system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
