@@ -181,7 +181,11 @@ class _AliasImporter:
             if spec is not None and isinstance(spec.loader, SourceFileLoader):
                 spec.loader = _NamesLoader(name, spec.loader.path)
                 return spec
-        return ModuleSpec(name, self) if inner in MOVED else None  # type: ignore[arg-type]
+        if inner in MOVED:
+            return ModuleSpec(name, self)  # type: ignore[arg-type]
+        if inner.rpartition(".")[0] in MOVED:  # Python would load a second copy, with classes of its own
+            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
+        return None
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None

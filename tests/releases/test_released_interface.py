@@ -220,6 +220,11 @@ def test_a_moved_module_is_one_object_under_both_names():
         import_module("cqsa_arrays.scoring.nothing")
 
 
+def test_a_moved_package_does_not_load_its_modules_a_second_time():
+    with pytest.raises(ModuleNotFoundError, match=r"cqsa_arrays\.proof\.ties"):
+        import_module("cqsa_arrays.proof.ties")
+
+
 @pytest.mark.parametrize("name", ["plots", "demo.plots", "reference"])
 def test_a_deprecated_module_warns_whoever_imports_it(name, monkeypatch):
     monkeypatch.delitem(sys.modules, f"cqsa_arrays.{name}", raising=False)
