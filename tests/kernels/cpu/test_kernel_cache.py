@@ -90,7 +90,8 @@ def test_a_kernel_runs_while_another_is_compiled_and_not_by_the_main_thread(tmp_
     assert threading.main_thread() not in compiled_by
 
 
-def test_code_of_another_folder_depends_on_the_sources_of_the_kernel(tmp_path, monkeypatch):
+@pytest.mark.parametrize("source", ["tiles.py", "codegen/panels.py"])
+def test_code_of_another_folder_depends_on_the_sources_of_the_kernel(tmp_path, monkeypatch, source):
     builds = []
 
     def empty(e: Emitter) -> None:
@@ -98,8 +99,9 @@ def test_code_of_another_folder_depends_on_the_sources_of_the_kernel(tmp_path, m
 
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setattr(code, "__file__", str(tmp_path / "code.py"))
+    (tmp_path / "codegen").mkdir()
     for text in ("old", "old", "new"):
-        (tmp_path / "tiles.py").write_text(text)
+        (tmp_path / source).write_text(text)
         code.address_of.__wrapped__(empty, "float32")
     assert builds == ["old", "new"]
 
