@@ -137,3 +137,32 @@ def test_the_modules_of_the_layers_have_an_order() -> None:
     for position, name in enumerate(order):
         later = {prefix + other for other in order[position:]}
         assert not inside[prefix + name] & later, name
+
+
+DESIGN = Path(__file__).parents[2] / "docs" / "design"
+
+
+def mapped_folders() -> list[tuple[str, ...]]:
+    """The folders in the map of the design page, from the top. Two spaces of indentation are one level."""
+    section = (DESIGN / "index.md").read_text(encoding="utf-8").partition("## Folders")[2]
+    folders: list[tuple[str, ...]] = []
+    for indentation, name in re.findall(r"^( *)(\w+)/ ", section.split("```")[1], re.MULTILINE):
+        parents = folders[-1][: len(indentation) // 2] if indentation else ()
+        folders.append((*parents, name))
+    return folders
+
+
+def test_the_map_lists_every_folder_in_the_order_of_imports() -> None:
+    folders = mapped_folders()
+    packages = {path.parent.relative_to(ROOT).parts for path in ROOT.glob("*/**/__init__.py")}
+    assert set(folders) == packages - {("data",)}
+    heights = [HEIGHT[folder[0]] for folder in folders]
+    assert heights == sorted(heights, reverse=True)
+
+
+def test_the_source_files_that_design_pages_name_exist() -> None:
+    source_file = re.compile(rf"(?<![\w/])(?:{'|'.join(HEIGHT)})/[\w/]+\.(?:py|cuh?)\b")
+    named = {name for page in DESIGN.glob("*.md") for name in source_file.findall(page.read_text(encoding="utf-8"))}
+    assert "calls/run.py" in named
+    named = {name for name in named if not name.startswith("operations/potential/")}  # the example of add-operation.md
+    assert sorted(name for name in named if not (ROOT / name).exists()) == []
