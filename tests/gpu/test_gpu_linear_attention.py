@@ -120,6 +120,22 @@ def test_verify_allows_for_16_bits_but_finds_a_wrong_row(dtype, feature_map):
     assert not check(out, cqsa.linear_attention, *arrays).passed
 
 
+@pytest.mark.mock_ci(cases="bfloat16-elu-1.0")
+@pytest.mark.parametrize("decay", [1.0, 0.9999])
+@pytest.mark.parametrize("feature_map", ["elu", "relu", "identity"])
+@pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
+def test_verify_accepts_a_tile_that_cancels_the_earlier_keys(dtype, feature_map, decay):
+    """Equal keys and a square wave of values: the roundings of a tile all have one sign, and the result is near 0."""
+    rng = np.random.default_rng(0)
+    wave = np.where(np.arange(128) // 32 % 2, -1, 1)[:, None]
+    call = {"causal": True, "feature_map": feature_map, "normalize": False, "decay": decay}
+    for _ in range(4):
+        q, k = np.ones((2, 128, 1)) * rng.uniform(1, 2, (2, 1, 2))
+        arrays = [cupy.asarray(array.astype(dtype)) for array in (q, k, wave * rng.uniform(1, 2, 8))]
+        report = cqsa.verify(cqsa.linear_attention(*arrays, **call), cqsa.linear_attention, *arrays, **call, rows=None)
+        assert report.passed, report
+
+
 def test_a_kernel_that_fails_its_self_test_is_not_used(sabotage, monkeypatch):
     monkeypatch.setattr("cqsa_arrays.operations.linear_attention.cuda.Launcher.prefix_sums", lambda *_, adds: None)
     with pytest.raises(cqsa.DeviceError, match="linear attention fails its self-test"):

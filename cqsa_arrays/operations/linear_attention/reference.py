@@ -24,8 +24,8 @@ SPAN_ELEMENTS = 1 << 17
 MAX_THREADS = 8
 # The allowed error of a sum is ``ROUNDINGS + D / 4`` unit roundoffs of the sum of its absolute terms.
 ROUNDINGS = 32
-# Tensor cores round both features and the sum to 16 bits. That adds this many unit roundoffs of the sum itself,
-SUM_ROUNDINGS = 3
+# Tensor cores take features and decayed values in 16 bits. Rounding them adds this many unit roundoffs of a sum,
+SUM_ROUNDINGS = 2
 # and this many of the norm of its terms, whose errors add up like a random walk.
 TERM_ROUNDINGS = 2
 # The place of the magnitudes among the sums.
@@ -33,8 +33,9 @@ _MAGNITUDES = 2
 # The smallest normal float16, and the error of rounding a smaller number.
 _MIN_NORMAL_HALF = 2.0**-14
 _HALF_STEP = 2.0**-25
-# Tensor cores take this many keys at once.
+# Tensor cores take this many keys at once, and this many of their coordinates.
 _TILE_KEYS = 32
+_SLICE_DIM = 128
 FEATURE_MAPS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "elu": lambda x: np.exp(np.minimum(x, 0)) + np.maximum(x, 0),
     "relu": lambda x: np.maximum(x, 0),
@@ -92,6 +93,24 @@ class _KeyHead:
 
         threads = min(MAX_THREADS, processors()) if self._k.shape[2] > self._span else 1
         in_order(self._spans(bounds), compute, add, threads)
+
+    def last_tile_errors(self, q: np.ndarray, keys: Range) -> np.ndarray:
+        """Bound, in unit roundoffs, what the last tile of ``keys`` adds to the errors of rows with the features ``q``.
+
+        A kernel rounds the weights of that tile to 16 bits, and the sum before that tile. Both can be much larger than
+        the result, if the tile cancels the earlier keys. ``q`` is (heads, rows, D); the result (heads, rows, Dv + 1).
+        """
+        tile = Range(max(keys.start, keys.stop - _TILE_KEYS), keys.stop)
+        k = np.empty((len(tile), self._k.shape[3]))
+        values = np.ones((len(tile), self._v.shape[3] + 1))
+        with self._lock:
+            self._k.read(self._batch, self._head, tile, k[None, None])
+            self._v.read(self._batch, self._head, tile, values[None, None, :, :-1])
+        features = FEATURE_MAPS[self._feature_map](k) * self._decay ** np.arange(len(tile) - 1.0, -1, -1)[:, None]
+        weights = np.abs(q) @ np.abs(features).T  # bounds how far the sum before the tile is from the whole sum
+        for part in Range(0, k.shape[1]).split(_SLICE_DIM):
+            weights += np.abs(q[..., part.slice] @ features[:, part.slice].T)
+        return weights @ np.abs(values)
 
     def _spans(self, bounds: list[Range]) -> Iterator[tuple[int, Range]]:
         """Yield each key of the ``bounds`` once, in spans. Each span follows the first key of its segment."""
@@ -190,6 +209,7 @@ def exact_rows(
         q = FEATURE_MAPS[feature_map](q)
         # The features of the queries for each of the ``sums``: signed for the first, and absolute for the bounds.
         features = np.array([q, np.abs(q), 1 + np.abs(finite(q)), np.abs(q)][: len(sums)])
+        key_head = _KeyHead(sample, b, group // decays.shape[1], feature_map, decay)
 
         def take(keys: Range, total: np.ndarray) -> None:
             """Multiply the rows that see exactly these ``keys``, if there are any, by the ``total`` of the keys."""
@@ -197,12 +217,16 @@ def exact_rows(
             if indices:
                 if has_16_bits:
                     signed, absolute, magnitudes, squares, losses = total
-                    tensor_errors = SUM_ROUNDINGS * abs(signed) + TERM_ROUNDINGS * squares**0.5
+                    tensor_errors = abs(signed)  # the sum is rounded before the queries multiply it
+                    if feature_map == "elu" or decay < 1:  # otherwise 16 bits hold all other factors exactly
+                        tensor_errors += SUM_ROUNDINGS * abs(signed) + TERM_ROUNDINGS * squares**0.5
                     tensor_errors += losses / unit_roundoff(sample.arithmetic)
                     total = np.array([signed, absolute, magnitudes, tensor_errors])
                 # The decay from the last key to the query cancels if rows are normalized.
                 gaps = 0 if normalize else rows[indices, None] + offsets[b % len(offsets)] + 1 - keys.stop
                 products = features[:, :, indices] @ total[:, None]
+                if has_16_bits:
+                    products[-1] += key_head.last_tile_errors(q[:, indices], keys)
                 if has_16_bits and feature_error:  # the features of the queries may be subnormal, too
                     query_losses = _subnormal_errors(q[:, indices], feature_error) @ absolute
                     products[-1] += query_losses / unit_roundoff(sample.arithmetic)
@@ -215,7 +239,7 @@ def exact_rows(
                 sums[:, b][:, query_heads.slice, indices] = products
             sample.progress((b * decays.size + group + keys.stop / tokens) / (batch * decays.size))
 
-        _KeyHead(sample, b, group // decays.shape[1], feature_map, decay).sums(sorted(rows_by_keys), take)
+        key_head.sums(sorted(rows_by_keys), take)
 
     with single_threaded_blas():
         for b, group in np.ndindex(batch, decays.size):
