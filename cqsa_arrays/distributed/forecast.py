@@ -8,6 +8,7 @@ from ..engine.schedule import Schedule
 from ..planner import Plan, Problem, Rates, lanes_read_bytes, longest_lane, shared_rows
 from ..planner.groups import COLUMNS, ROWS
 from ..scoring.ranges import Range
+from ..system.arithmetic import ceil_div
 from ..system.errors import ArgumentError
 from ..system.limits import machine_bytes
 from ..system.units import counted, format_bytes, format_seconds, parse_bytes
@@ -127,7 +128,7 @@ def forecast(plan: Plan, workers: int, *, disk_rate: float | str = Rates().disk_
     problem = plan.problem
     active = min(workers, plan.lanes)
     lane_s = plan.expected_s / plan.lanes  # the time of an average lane
-    rounds = -(-plan.lanes // active)  # the most lanes that one worker computes
+    rounds = ceil_div(plan.lanes, active)  # the most lanes that one worker computes
     longest_lane_s = longest_lane(problem, plan.chosen, plan.lanes) * lane_s
     compute_s = max(rounds * lane_s, longest_lane_s)
     read_bytes = _read_bytes(plan, workers)

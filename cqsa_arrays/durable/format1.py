@@ -27,6 +27,7 @@ from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..storage import PART_SUFFIX, OutputFile, RawFile, TokenSource
 from ..storage.writing.partfile import names_other_format
+from ..system.arithmetic import ceil_div
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, JobBusyError, StorageError
 from ..system.platforms import host
@@ -93,8 +94,8 @@ class Ledger:
         # The problem stores q as [shape, dtype]. ``Fields.rows`` validates the shape.
         query_fields = Fields({"q": self.job.problem.get("q", [])[:1]}, self.entries.path)
         [[batch, heads, _, _]] = query_fields.rows("q", 4)
-        batch_groups = -(-batch // self.job.chosen["batches"])
-        head_groups = -(-heads // self.job.chosen["heads"])
+        batch_groups = ceil_div(batch, self.job.chosen["batches"])
+        head_groups = ceil_div(heads, self.job.chosen["heads"])
         groups = batch_groups * head_groups
         lanes = [lane for lane in range(self.job.lanes) if f"lane/{lane}" in self.entries.found]
         done = frozenset(lane for lane in lanes if self.checkpoint(lane).position.group == groups)

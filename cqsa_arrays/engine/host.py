@@ -19,6 +19,7 @@ from ..planner.symmetry import is_symmetric
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, part_of_state, rows_of_state
 from ..storage.inputs import Inputs
+from ..system.arithmetic import round_up
 from ..system.maps import allocate
 from ..system.workers import Pool
 from .column_states import ColumnStates
@@ -198,7 +199,7 @@ class HostResident(Resident):
         if problem.axes[name] == COLUMNS and not problem.keys_in_place and not self._is_symmetric:
             visible = work.visible(problem.attention, tokens)
             tile = Blocked.of(problem.reduction).tile_rows or 1
-            tokens &= Range(visible.start // tile * tile, -(-visible.stop // tile) * tile)
+            tokens &= Range(visible.start // tile * tile, round_up(visible.stop, tile))
         return super()._needed(work, name, tokens)
 
 

@@ -21,6 +21,7 @@ from ..planner.reduction import Reduction
 from ..planner.sizes import MEMORY, Residency, aligned
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
+from ..system.arithmetic import ceil_div, round_up
 from ..system.blas import BLAS_THREAD_BYTES, single_threaded_blas, single_threaded_blas_here
 from ..system.workers import Batch, Workers
 
@@ -45,7 +46,7 @@ class Scratch:
     def empty(self, *shape: int, dtype: str | None = None) -> Any:
         """Return an uninitialised array."""
         element = np.dtype(dtype or self.dtype)
-        start = -(-self.used_bytes // ALIGNMENT) * ALIGNMENT
+        start = round_up(self.used_bytes, ALIGNMENT)
         self.used_bytes = start + math.prod(shape) * element.itemsize
         assert self.used_bytes <= len(self.memory), "the plan has not counted this array"
         return self.memory[start : self.used_bytes].view(element).reshape(shape)
@@ -86,7 +87,7 @@ class BlockReduction(Reduction, OnGpu, Blocked, Reshaping):
 
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
         block_rows = self.block_rows(problem, gpu=gpu)
-        threads = 1 if gpu else min(sizes.threads, -(-sizes.query_chunk // sizes.block_tokens(block_rows)))
+        threads = 1 if gpu else min(sizes.threads, ceil_div(sizes.query_chunk, sizes.block_tokens(block_rows)))
         padding = ALIGNMENT * MAX_ARRAYS
         size_bytes = self.scratch_bytes(problem, sizes.query_heads, sizes.max_block_tokens(block_rows)) + padding
         scratch = Buffer("scratch", "scratch of the blocks", MEMORY, (threads, aligned(size_bytes)), "uint8")

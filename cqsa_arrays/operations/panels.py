@@ -23,6 +23,7 @@ from ..scoring.masking.condition import Condition, is_computed
 from ..scoring.masking.intervals import PiecewiseMask
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
+from ..system.arithmetic import ceil_div
 from ..system.workers import Workers
 
 # Rows that are computed at once under a mask without a table: their bounds take 40 bytes each.
@@ -83,7 +84,7 @@ class PanelKernel(ABC):
 
     def accumulate_tiles(self, part: Part, state: State) -> None:
         """Accumulate a part whose mask is computed. A subclass may divide the keys among threads as well."""
-        self.share([(part, state)], -(-len(part.rows.tokens) // len(self.scratch)))
+        self.share([(part, state)], ceil_div(len(part.rows.tokens), len(self.scratch)))
 
     def share(self, parts: Sequence[tuple[Part, State]], max_rows: int) -> None:
         """Compute parts that have the same rows. They run on Python threads, because NumPy computes their masks."""

@@ -9,6 +9,8 @@ from typing import TypeVar, overload
 
 import numpy as np
 
+from ..system.arithmetic import ceil_div
+
 Numbers = TypeVar("Numbers", int, np.ndarray)
 # The values of ``Plan.deal``. Jobs of formats 1 and 3 keep the cyclic one: task t of group g goes to lane t + g.
 BALANCED = "balanced"
@@ -96,7 +98,7 @@ class Assignment:
         if self.cyclic:
             return shift
         until_skipped_lane = self.cycle - group % self.cycle
-        return min(-(-shift // self.tasks), until_skipped_lane)
+        return min(ceil_div(shift, self.tasks), until_skipped_lane)
 
     def work_of_lanes(self, task_work: np.ndarray, group_heads: np.ndarray) -> np.ndarray:
         """Return the work of each lane, from that of each task for one head and the number of heads in each group.

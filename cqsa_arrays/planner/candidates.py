@@ -13,6 +13,7 @@ from typing import NamedTuple
 from ..cover import Cover, CqsCover, RectangularCover, set_size
 from ..scoring.ranges import Cut, Range
 from ..scoring.state_layout import StateLayout
+from ..system.arithmetic import ceil_div, round_up
 from ..system.pickles import defaults_for_new_fields
 from .buffers import all_buffers
 from .cost import AccessPattern, Traffic, estimate_device_s, estimate_s, traffic
@@ -116,7 +117,7 @@ class Candidate:
 def _key_heads(problem: Problem, group: tuple[int, int]) -> int:
     """Return the number of key heads that the query heads of a group use."""
     batches, heads = group
-    return batches * -(-heads // problem.heads_per_key) * problem.heads_per_row
+    return batches * ceil_div(heads, problem.heads_per_key) * problem.heads_per_row
 
 
 def _query_heads(group: tuple[int, int]) -> int:
@@ -238,7 +239,7 @@ def rectangular_residency(
 
     ``key_block`` is the length of a key block in tokens. With ``keys_stay``, all key blocks of a group are resident.
     """
-    key_parts = -(-problem.key_tokens // key_block)
+    key_parts = ceil_div(problem.key_tokens, key_block)
     queries = Cut(problem.query_tokens, query_parts, machine.tile_tokens)
     keys = Cut(problem.key_tokens, key_parts, machine.tile_tokens)
     group_heads = _query_heads(group)
@@ -292,7 +293,7 @@ def rectangular_candidate(
 
     With ``keys_stay`` the key blocks of a group stay resident, and a tile uses all of them in one step.
     """
-    key_parts = -(-problem.key_tokens // key_block)
+    key_parts = ceil_div(problem.key_tokens, key_block)
     residency = rectangular_residency(problem, machine, group, key_block, query_parts, keys_stay=keys_stay)
     groups = problem.batch * problem.query_heads / residency.query_heads
     key_loads = 1.0  # how often each key is read
@@ -301,7 +302,7 @@ def rectangular_candidate(
     if keys_stay:  # the first step needs the keys that the first tile sees, rounded up to whole blocks
         runs = problem.attention.mask.runs(Range(0, residency.query_chunk))
         visible_keys = sum(len(run & Range(0, problem.key_tokens)) for run in runs)
-        first_keys = -(-max(visible_keys, 1) // residency.key_chunk) * residency.key_chunk
+        first_keys = round_up(max(visible_keys, 1), residency.key_chunk)
     elif key_parts > 1:
         steps_per_tile = max(1.0, _visible_blocks(problem, machine, query_parts, key_parts))
         if machine.gpu:  # each step copies a whole block
@@ -424,12 +425,12 @@ def _part_unit(problem: Problem, machine: Machine, residency: Residency) -> int:
     """Return the rows of the smallest part that keeps the device busy. Parts are multiples of it."""
     blocked = Blocked.of(problem.reduction)
     if blocked.tile_rows:
-        tiles = DEVICE_PART_TILES if machine.gpu else -(-machine.threads // residency.key_heads)
+        tiles = DEVICE_PART_TILES if machine.gpu else ceil_div(machine.threads, residency.key_heads)
         return tiles * blocked.tile_rows
     block_rows = blocked.block_rows(problem, gpu=machine.gpu)
     if block_rows:
         blocks = 1 if machine.gpu else machine.threads
         return blocks * residency.block_tokens(block_rows)
     if machine.gpu:
-        return -(-machine.rates.device_wave_rows // (residency.query_heads * DEVICE_PART_ROWS)) * DEVICE_PART_ROWS
-    return -(-machine.threads // residency.query_heads) * HOST_PART_ROWS
+        return ceil_div(machine.rates.device_wave_rows, residency.query_heads * DEVICE_PART_ROWS) * DEVICE_PART_ROWS
+    return ceil_div(machine.threads, residency.query_heads) * HOST_PART_ROWS

@@ -9,6 +9,7 @@ from itertools import product
 from typing import Any, NamedTuple
 
 from ..scoring.masking.condition import is_computed
+from ..system.arithmetic import ceil_div
 from ..system.caches import plan_cache
 from ..system.errors import ArgumentError, BudgetError
 from ..system.units import counted, format_bytes, format_seconds
@@ -242,7 +243,7 @@ def candidate_like(problem: Problem, machine: Machine, stored: Mapping[str, Any]
         if states == HOST and not machine.gpu:
             states = MEMORY
         return cqs_candidate(problem, machine, group, states, stored["query_parts"])
-    key_block = -(-problem.key_tokens // stored["key_parts"])
+    key_block = ceil_div(problem.key_tokens, stored["key_parts"])
     keys_stay = stored.get("keys_stay", False)  # older jobs lack this field
     return rectangular_candidate(problem, machine, group, key_block, stored["query_parts"], keys_stay=keys_stay)
 
@@ -364,9 +365,9 @@ def _smallest(problem: Problem, machine: Machine, cover: str, chunks: int | None
         if problem.keys_in_place:
             block_tiles = {key_tiles}
         elif machine.gpu:
-            block_tiles = {1, -(-key_tiles // 2), key_tiles}
+            block_tiles = {1, ceil_div(key_tiles, 2), key_tiles}
         else:
             block_tiles = {1}
-        for group, tiles, query_parts in product(groups, block_tiles, {1, -(-query_tiles // 2), query_tiles}):
+        for group, tiles, query_parts in product(groups, block_tiles, {1, ceil_div(query_tiles, 2), query_tiles}):
             candidates.append(rectangular_candidate(problem, machine, group, tiles * machine.tile_tokens, query_parts))
     return candidates

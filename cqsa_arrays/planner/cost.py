@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from ..kernels.cpu.tiles import MAX_ITEMS, PROBLEM_KEYS_PER_SEGMENT, SYMMETRIC_TILE_TOKENS
 from ..scoring.ranges import Range
 from ..storage.inputs import PAIRS
+from ..system.arithmetic import ceil_div
 from .groups import COLUMNS, ROWS, WHOLE
 from .machine import Machine, Rates
 from .problem import Problem
@@ -125,14 +126,14 @@ def _state_file_s(moved: Traffic, rates: Rates) -> float:
 def _host_compute_s(problem: Problem, residency: Residency, access: AccessPattern, rates: Rates) -> float:
     """Return the seconds in the CPU kernel, including those in which threads wait for the last work item of a step."""
     if is_symmetric(problem, residency):
-        items = residency.query_heads * -(-access.rows_per_step // SYMMETRIC_TILE_TOKENS)
+        items = residency.query_heads * ceil_div(access.rows_per_step, SYMMETRIC_TILE_TOKENS)
         time_share = TIME_SHARE
     else:
-        items = residency.query_heads * max(1, -(-access.rows_per_step // Compiled.of(problem.reduction).item_rows))
+        items = residency.query_heads * max(1, ceil_div(access.rows_per_step, Compiled.of(problem.reduction).item_rows))
         segments = min(problem.key_tokens // PROBLEM_KEYS_PER_SEGMENT, MAX_ITEMS // items)  # few rows divide the keys
         items *= max(1, segments)
         time_share = 1.0
-    rounds = -(-items // residency.threads)
+    rounds = ceil_div(items, residency.threads)
     imbalance = rounds * residency.threads / items
 
     rows_of_steps = access.steps * residency.query_heads * min(access.rows_per_step, problem.query_tokens)
@@ -184,7 +185,7 @@ def estimate_device_s(
     compute_s += access.steps * launch_rows * rates.row_launch_s
 
     groups = problem.batch * problem.key_heads / residency.key_heads
-    tiles = groups * -(-problem.query_tokens // residency.query_chunk)
+    tiles = groups * ceil_div(problem.query_tokens, residency.query_chunk)
     host_s = access.steps * rates.launch_s + tiles * rates.tile_s  # in Python and the driver
 
     # The first group waits for the disk.

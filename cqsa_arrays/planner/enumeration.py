@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from ..cover import perfect_sizes, set_size
 from ..scoring.masking.condition import is_computed
+from ..system.arithmetic import ceil_div, round_up
 from .candidates import Candidate, cqs_candidate, cqs_residency, rectangular_candidate, rectangular_residency
 from .lane_division import group_count
 from .machine import Machine
@@ -71,10 +72,10 @@ def _whole_key_heads(problem: Problem, batches: int) -> list[tuple[int, int]]:
     heads = min(problem.query_heads, problem.key_heads)
     groups = [(batches, heads)]
     while batches > 1:
-        batches = -(-batches // 2)
+        batches = ceil_div(batches, 2)
         groups.append((batches, heads))
     while heads > 1 and not (problem.token_major or Reshaping.of(problem.reduction).mixed_heads):
-        heads = -(-heads // 2)
+        heads = ceil_div(heads, 2)
         groups.append((1, heads))
     return [(batches, key_heads * problem.heads_per_key) for batches, key_heads in groups]
 
@@ -143,16 +144,16 @@ def _parts_of_lanes(problem: Problem, machine: Machine, group: tuple[int, int], 
     groups = group_count(problem, *group)
     min_task_tiles = DEVICE_TASK_TILES if machine.gpu else TASK_TILES
     maximum = max(1, machine.tiles(problem.query_tokens) // min_task_tiles)
-    tasks_per_lane = max(1, -(-minimum * groups // lanes))
+    tasks_per_lane = max(1, ceil_div(minimum * groups, lanes))
     counts = [
-        -(-lanes * tasks_per_lane // groups),
+        ceil_div(lanes * tasks_per_lane, groups),
         lanes * tasks_per_lane // groups,
         lanes * (tasks_per_lane + 1) // groups,
     ]
     # Multiples of the first unit give each lane equally many tasks. Multiples of the second give it as many early as
     # late tiles, whose work differs under a causal mask.
     for unit in (lanes // gcd(lanes, groups), 2 * lanes):
-        counts.append(-(-minimum // unit) * unit)
+        counts.append(round_up(minimum, unit))
     capped = {min(maximum, count) for count in counts}
     return sorted(count for count in capped if count >= minimum)
 
@@ -162,7 +163,7 @@ def _chunks_of_lanes(
 ) -> list[int]:
     """Return the numbers of chunks that suit ``lanes``: balanced ones, and those of ``counts`` that are near them."""
     balanced = _parts_of_lanes(problem, machine, group, lanes, minimum) if len(counts) > 1 else []
-    low = -(-lanes // group_count(problem, *group))  # gives each lane a task
+    low = ceil_div(lanes, group_count(problem, *group))  # gives each lane a task
     high = 2 * max(balanced, default=0)
     if balanced:
         # Under a causal mask, half of an even number of tasks are larger. With four tasks per lane, each lane gets two
@@ -206,7 +207,7 @@ def rectangular_candidates(
             key_block = block_tiles * machine.tile_tokens
             fits_parts = partial(fits, group, key_block)
             fewest_parts = _first_fitting(range(min_parts(problem, machine, group), query_tiles + 1), fits_parts)
-            square_parts = -(-query_tiles // block_tiles)  # makes query tiles as long as the key block
+            square_parts = ceil_div(query_tiles, block_tiles)  # makes query tiles as long as the key block
             if fewest_parts is not None:
                 for_lanes = filter(fits_parts, _parts_of_lanes(problem, machine, group, lanes, fewest_parts))
                 streamed_keys += [_Tiling(key_block, count) for count in dict.fromkeys((fewest_parts, *for_lanes))]
@@ -214,7 +215,7 @@ def rectangular_candidates(
                     break  # a CPU takes the longest key block that fits
                 if square_parts > fewest_parts:
                     streamed_keys.append(_Tiling(key_block, square_parts))
-            key_parts = -(-problem.key_tokens // key_block)
+            key_parts = ceil_div(problem.key_tokens, key_block)
             # Streamed blocks must fit too, because the smallest possible budget is computed for those.
             if keys_may_stay and 1 < key_parts <= MAX_RESIDENT_BLOCKS and fits_parts(square_parts):
                 counts = sorted({square_parts, *_parts_of_lanes(problem, machine, group, lanes, square_parts)})
@@ -234,11 +235,11 @@ def min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> int
     batches, heads = group
     blocks = _chunk_blocks(problem, machine)
     if blocked.tile_rows:  # a block is a tile of one key head
-        chunk_tiles = -(-blocks * problem.heads_per_key // (batches * heads))
+        chunk_tiles = ceil_div(blocks * problem.heads_per_key, batches * heads)
     else:
         block_tokens = block_rows // (batches * heads)
         chunk_tiles = max(1, blocks * block_tokens // machine.tile_tokens)
-    return -(-machine.tiles(problem.query_tokens) // chunk_tiles)
+    return ceil_div(machine.tiles(problem.query_tokens), chunk_tiles)
 
 
 def _chunk_blocks(problem: Problem, machine: Machine) -> int:
@@ -260,7 +261,7 @@ def _short_tile_candidate(
     if query_parts is None or (lanes > 1 and query_parts < MIN_SHORT_TILES_PER_LANE * lanes):
         return None
     key_parts = 1 if problem.keys_in_place or has_few_keys(problem, query_parts) else query_parts
-    key_block = -(-problem.key_tokens // key_parts)
+    key_block = ceil_div(problem.key_tokens, key_parts)
     candidate = rectangular_candidate(problem, machine, group, key_block, query_parts)
     return candidate if candidate.memory_bytes <= budget_bytes else None
 
@@ -268,10 +269,12 @@ def _short_tile_candidate(
 def _equal_blocks(problem: Problem, machine: Machine, budget_bytes: int, group: tuple[int, int]) -> Candidate | None:
     """Return a candidate whose query tiles and key blocks have one length. Unequal ones would leave threads idle."""
     tiles = machine.tiles(problem.query_tokens)
-    longest = -(-tiles // min_parts(problem, machine, group))
+    longest = ceil_div(tiles, min_parts(problem, machine, group))
     for halvings in range(longest.bit_length()):
         length = longest >> halvings
-        candidate = rectangular_candidate(problem, machine, group, length * machine.tile_tokens, -(-tiles // length))
+        candidate = rectangular_candidate(
+            problem, machine, group, length * machine.tile_tokens, ceil_div(tiles, length)
+        )
         if candidate.memory_bytes <= budget_bytes:
             return candidate
     return None
@@ -304,7 +307,7 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
     # With one or two key blocks a GPU needs fewer slots, and with one perhaps no states: for few keys that takes the
     # least memory.
     if machine.gpu and tiles * machine.tile_tokens <= KEY_BLOCK_TOKENS:
-        lengths = [tiles, -(-tiles // 2), *lengths]
+        lengths = [tiles, ceil_div(tiles, 2), *lengths]
     return [length for length in dict.fromkeys(lengths) if length <= max_step_tiles]
 
 

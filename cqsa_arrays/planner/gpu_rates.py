@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from ..kernels.cuda.tiled.variants import TiledVariant
 from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, Variant
+from ..system.arithmetic import ceil_div, round_up
 from ..system.caches import plan_cache
 from ..system.devices import Gpu
 from ..system.gpu_models import MODELS, GpuModel, model_key
@@ -88,13 +89,13 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
         return max(kernel.work * problem.flops_per_pair / rate, kernel.pair_bytes / bandwidth)
 
     # Kernels compute their padding too, and all scores again for each slice of long values.
-    head_dim = -(-problem.head_dim // kernel.head_dim) * kernel.head_dim
+    head_dim = round_up(problem.head_dim, kernel.head_dim)
     value_dim = kernel.value_dim
-    slices = -(-problem.value_dim // value_dim) if problem.value_dim else 1
+    slices = ceil_div(problem.value_dim, value_dim) if problem.value_dim else 1
     if scores_of_launch(problem, candidate.residency):  # the first slice computes the scores for all slices
         head_dim //= slices
     rows = max(1, candidate.residency.rows_per_key_head)
-    row_padding = -(-rows // kernel.block_rows) * kernel.block_rows / rows  # computed rows for each real one
+    row_padding = round_up(rows, kernel.block_rows) / rows  # computed rows for each real one
 
     plain_rate = _peak_flops(model, "plain", dtype)
     # What a score adds to the dot product runs on the plain units, even if tensor cores multiply.
@@ -115,7 +116,7 @@ def key_parts_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> int:
     if isinstance(kernel, GpuCode):
         return kernel.key_parts
     part_keys = keys_of_block(problem, candidate.residency)
-    return -(-keys_at_once(problem, candidate.residency) // part_keys) if part_keys else 1
+    return ceil_div(keys_at_once(problem, candidate.residency), part_keys) if part_keys else 1
 
 
 @plan_cache(maxsize=64)

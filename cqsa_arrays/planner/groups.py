@@ -9,6 +9,7 @@ from typing import Any, overload
 from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
 from ..scoring.ranges import Range
+from ..system.arithmetic import ceil_div
 
 # The axes along which inputs are cut into blocks. In attention, and in most names here, rows are queries and columns
 # are keys. An input that is WHOLE is not cut.
@@ -64,7 +65,7 @@ class Group:
         for batch in self.batch.split(1 if mask.by_batch else len(self.batch)):
             for heads in queries.split(1 if mask.by_head else len(queries)):
                 first = (heads.start - queries.start) * len(keys) // len(queries)
-                stop = -(-(heads.stop - queries.start) * len(keys) // len(queries))
+                stop = ceil_div((heads.stop - queries.start) * len(keys), len(queries))
                 yield replace(
                     self, batch=batch, query_heads=heads, key_heads=Range(keys.start + first, keys.start + stop)
                 )
@@ -95,11 +96,11 @@ class Groups(Sequence[Group]):
     all_heads: bool = False
 
     def __len__(self) -> int:
-        return -(-self.batch // self.batches) * self._groups_per_batch
+        return ceil_div(self.batch, self.batches) * self._groups_per_batch
 
     @property
     def _groups_per_batch(self) -> int:
-        return -(-self.heads // self.together)
+        return ceil_div(self.heads, self.together)
 
     @overload
     def __getitem__(self, index: int) -> Group: ...
@@ -115,6 +116,6 @@ class Groups(Sequence[Group]):
         batch = Range(first_entry, min(first_entry + self.batches, self.batch))
         first_head = head_index * self.together
         queries = Range(first_head, min(first_head + self.together, self.heads))
-        start, stop = queries.start // self.heads_per_key, -(-queries.stop // self.heads_per_key)
+        start, stop = queries.start // self.heads_per_key, ceil_div(queries.stop, self.heads_per_key)
         keys = Range(start * self.heads_per_row, stop * self.heads_per_row)
         return Group(batch=batch, query_heads=queries, key_heads=keys, index=index, all_heads=self.all_heads)

@@ -7,6 +7,7 @@ import math
 import numpy as np
 
 from ..cover import difference_set, set_size
+from ..system.arithmetic import ceil_div
 from .assignment import Assignment
 from .candidates import Candidate
 from .cost import evenness
@@ -25,7 +26,7 @@ MAX_ADDITIONS = 1 << 18
 
 def group_count(problem: Problem, batches: int, heads: int) -> int:
     """Return the number of groups of at most ``batches`` x ``heads`` query heads."""
-    return -(-problem.batch // batches) * -(-problem.query_heads // heads)
+    return ceil_div(problem.batch, batches) * ceil_div(problem.query_heads, heads)
 
 
 def lanes_of(problem: Problem, chosen: Candidate, asked: int) -> int:
@@ -37,7 +38,7 @@ def shared_rows(problem: Problem, chosen: Candidate, lanes: int) -> int:
     """Return how many rows' states ``lanes`` leave to be merged, over all groups; 0 if they share no rows."""
     if lanes == 1 or chosen.cover != "cqs" or chosen.query_parts == 1:
         return 0
-    tasks_per_lane = -(-chosen.query_parts // lanes)
+    tasks_per_lane = ceil_div(chosen.query_parts, lanes)
     chunks_per_lane = min(chosen.query_parts, tasks_per_lane * set_size(chosen.query_parts))
     rows_per_lane = min(problem.query_tokens, chunks_per_lane * chosen.residency.query_chunk)
     return lanes * group_count(problem, chosen.batches, chosen.heads) * rows_per_lane
@@ -49,7 +50,7 @@ def longest_lane(problem: Problem, chosen: Candidate, lanes: int) -> float:
     groups = group_count(problem, chosen.batches, chosen.heads)
     additions = max(tasks, groups, min(tasks, groups, lanes) * lanes)
     if lanes == 1 or additions > MAX_ADDITIONS:
-        return lanes * -(-tasks * groups // lanes) / (tasks * groups)
+        return lanes * ceil_div(tasks * groups, lanes) / (tasks * groups)
     # The last group of a batch entry may have fewer heads.
     heads = np.minimum(chosen.heads, np.arange(problem.query_heads, 0, -chosen.heads))
     group_heads = np.tile(heads, groups // len(heads))

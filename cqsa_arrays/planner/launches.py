@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from ..scoring.ranges import Range
+from ..system.arithmetic import ceil_div
 from ..system.caches import plan_cache
 from ..system.devices import Gpu
 from ..system.gpu_models import MIN_MULTIPROCESSORS, slowest_attributes
@@ -64,7 +65,7 @@ def _keys_of_wave(problem: Problem, gpu: Gpu) -> int:
     sizes = step.residency
     block_rows = min(kernel_of(problem, step, gpu).block_rows, sizes.rows_per_key_head)
     # If the blocks do not even fill the smallest GPU, several may share the keys of a row.
-    blocks = -(-sizes.query_heads * sizes.query_chunk // block_rows)
+    blocks = ceil_div(sizes.query_heads * sizes.query_chunk, block_rows)
     sharing = min(key_parts_of(problem, step, gpu), max(1, MIN_MULTIPROCESSORS // blocks))
     pair_s = gpu_pair_s(problem, step, _slowest(gpu))
     key_s = MIN_MULTIPROCESSORS * block_rows * pair_s / sharing
@@ -77,7 +78,7 @@ def _most_visible_keys(problem: Problem) -> int:
     keys = Range(0, problem.key_tokens)
     rows = Range(0, problem.query_tokens)
     while len(rows) > DEVICE_PART_ROWS:
-        halves = rows.split(-(-len(rows) // 2))
+        halves = rows.split(ceil_div(len(rows), 2))
         rows = max(halves, key=lambda half: mask.work(half, keys) / len(half))
     return sum(len(run & keys) for run in mask.runs(rows))
 
@@ -112,10 +113,10 @@ def with_short_parts(plan: Plan, machine: Machine, gpu: Gpu) -> Plan:
 def _smaller_groups(problem: Problem, chosen: Candidate) -> Iterator[tuple[int, int]]:
     """Yield ever smaller groups, (batch entries, query heads). Query heads that use one key head stay together."""
     batches = chosen.batches
-    key_heads = -(-chosen.heads // problem.heads_per_key)
+    key_heads = ceil_div(chosen.heads, problem.heads_per_key)
     while batches * key_heads > 1:
         if batches > 1:
-            batches = -(-batches // 2)
+            batches = ceil_div(batches, 2)
         else:
-            key_heads = -(-key_heads // 2)
+            key_heads = ceil_div(key_heads, 2)
         yield batches, key_heads * problem.heads_per_key

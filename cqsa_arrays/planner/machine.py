@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from ..kernels.cpu.tiles import BLOCK_KEYS
+from ..system.arithmetic import ceil_div
 
 # On a CPU, chunk borders are multiples of this many tokens, so that chunks are whole query panels and key blocks of
 # every kernel.
@@ -100,4 +101,4 @@ class Machine:
         return self.tile or (DEVICE_TILE_TOKENS if self.gpu else TILE_TOKENS)
 
     def tiles(self, tokens: int) -> int:
-        return -(-tokens // self.tile_tokens)
+        return ceil_div(tokens, self.tile_tokens)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from ..kernels.cuda.bounds import BOUND_SLOTS
 from ..kernels.selection import HOST_TILE_ROWS, LEAN_TILE_BYTES, temporary_bytes
+from ..system.arithmetic import ceil_div
 from .buffers import OUTPUT_SLOTS, cpu_buffers, device_buffers, mask_tile_bytes
 from .problem import Problem
 from .sizes import HOST, MEMORY, Buffer, Residency, aligned
@@ -41,7 +42,7 @@ def finishes_in_place(problem: Problem, residency: Residency) -> bool:
 def output_block_rows(problem: Problem, residency: Residency) -> int:
     """Return how many rows, of one batch entry and all heads of a group, are finished at once."""
     if finishes_in_place(problem, residency):  # half of the threads keep up with the kernel
-        return -(-residency.query_chunk // max(1, residency.threads // 2))
+        return ceil_div(residency.query_chunk, max(1, residency.threads // 2))
     heads = min(residency.query_heads, problem.query_heads)
     piece_bytes = STREAMED_PIECE_BYTES if residency.writes_behind else OUTPUT_PIECE_BYTES
     return max(1, piece_bytes // (heads * max(field.row_bytes for field in problem.state.fields)))

@@ -13,6 +13,7 @@ import numpy as np
 
 from ..scoring.state_layout import Field, State
 from ..storage.inputs import Inputs
+from ..system.arithmetic import ceil_div
 from ..system.lazy_loading import preload
 from .kernel import HostKernel, Slots
 from .protocols import Ability
@@ -164,7 +165,7 @@ class Reduction(Core):
 
     def row_count(self, tokens: int) -> int:
         """Return the number of rows, if the first input has this many ``tokens``."""
-        return -(-tokens // self.inputs[0].tokens_per_row)
+        return ceil_div(tokens, self.inputs[0].tokens_per_row)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the entry that names the reduction in plans, records and outputs. Attention has no such entry."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from ..scoring.state_layout import StateLayout
+from ..system.arithmetic import ceil_div, round_up
 from ..system.pickles import defaults_for_new_fields
 
 # Arrays on the device begin at multiples of this many bytes.
@@ -84,9 +85,9 @@ class Residency:
 
     def block_tokens(self, block_rows: int) -> int:
         """Return the tokens of a block. A chunk has a power of two of equal blocks, which threads can share evenly."""
-        min_blocks = -(-self.query_chunk // self.max_block_tokens(block_rows))
+        min_blocks = ceil_div(self.query_chunk, self.max_block_tokens(block_rows))
         blocks = 1 << (min_blocks - 1).bit_length()
-        return -(-self.query_chunk // blocks)
+        return ceil_div(self.query_chunk, blocks)
 
     @property
     def state_row_bytes(self) -> int:
@@ -96,4 +97,4 @@ class Residency:
 
 def aligned(size_bytes: int) -> int:
     """Return ``size_bytes`` rounded up, so that the next array on the device is aligned."""
-    return -(-size_bytes // DEVICE_ALIGNMENT) * DEVICE_ALIGNMENT
+    return round_up(size_bytes, DEVICE_ALIGNMENT)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from fractions import Fraction
@@ -9,6 +10,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
+
+from ..system.arithmetic import ceil_div
 
 AnyInteger = TypeVar("AnyInteger", int, NDArray[np.int64])
 
@@ -34,7 +37,7 @@ class Range:
 
     def scaled(self, factor: int | Fraction) -> Range:
         """Return the range that holds these tokens in a sequence that is ``factor`` times as long."""
-        return self if factor == 1 else Range(self.start * factor // 1, -(-self.stop * factor // 1))
+        return self if factor == 1 else Range(math.floor(self.start * factor), math.ceil(self.stop * factor))
 
     @property
     def slice(self) -> slice:
@@ -64,7 +67,7 @@ class Cut:
     def __getitem__(self, index: int) -> Range:
         if not 0 <= index < self.parts:
             raise IndexError(index)
-        tiles = -(-self.tokens // self.tile)
+        tiles = ceil_div(self.tokens, self.tile)
         start, stop = (tiles * i // self.parts * self.tile for i in (index, index + 1))
         return Range(min(start, self.tokens), min(stop, self.tokens))
 
@@ -77,13 +80,13 @@ class Cut:
         >>> Cut(tokens=10, parts=3, tile=2).borders(np.arange(3)).tolist()
         [[0, 2, 6], [2, 6, 10]]
         """
-        tiles = -(-self.tokens // self.tile)
+        tiles = ceil_div(self.tokens, self.tile)
         border_tiles = tiles * np.stack([indices, indices + 1]).astype(np.int64) // self.parts
         return np.minimum(border_tiles * self.tile, self.tokens)
 
     def index_of(self, token: AnyInteger) -> AnyInteger:
         """Return the index of the chunk that holds ``token``, which may be an array."""
-        tiles = max(1, -(-self.tokens // self.tile))
+        tiles = max(1, ceil_div(self.tokens, self.tile))
         # Chunk i begins at tile tiles * i // parts; of the chunks that begin at one tile, only the last is not empty.
         return ((token // self.tile + 1) * self.parts - 1) // tiles
 
@@ -104,5 +107,5 @@ class Cut:
     @property
     def longest(self) -> int:
         """Upper bound on the tokens of any chunk, exact if the tokens are whole tiles."""
-        tiles = -(-self.tokens // self.tile)
-        return min(self.tokens, -(-tiles // self.parts) * self.tile)
+        tiles = ceil_div(self.tokens, self.tile)
+        return min(self.tokens, ceil_div(tiles, self.parts) * self.tile)

@@ -9,6 +9,7 @@ from typing import Any
 import ml_dtypes  # noqa: F401 - registers the name "bfloat16" with NumPy
 import numpy as np
 
+from ..system.arithmetic import round_up
 from ..system.caches import lazy_attribute
 
 Array = Any  # numpy.ndarray or cupy.ndarray
@@ -69,7 +70,7 @@ class StateLayout:
     def row_bytes(self) -> int:
         """Bytes of one row, padded so that a state is aligned at whichever row it begins."""
         unit = max(field.itemsize for field in self.fields)
-        return -(-sum(field.row_bytes for field in self.fields) // unit) * unit
+        return round_up(sum(field.row_bytes for field in self.fields), unit)
 
     @property
     def row_elements(self) -> int:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..scoring.ranges import Range
+from ..system.arithmetic import ceil_div, round_up
 from ..system.maps import allocate
 from .clouds import HIDDEN, KINDS, ORDINARY, SPECIAL, UNDEFINED, kinds_of
 from .reading import HAS_NAN_POINT, Head, Resources, Side, read_block
@@ -187,7 +188,7 @@ def sort_in_space(
 
     def sort_nodes(nodes: np.ndarray) -> None:
         """Sort each row of ``nodes`` (n, size) along the axis in which a sample of its points is widest."""
-        stride = -(-nodes.shape[1] // SAMPLE_POINTS)
+        stride = ceil_div(nodes.shape[1], SAMPLE_POINTS)
         sample = points.take(nodes[:, ::stride].T & token_mask, axis=0)
         low = sample.min(axis=0)
         high = sample.max(axis=0)
@@ -204,7 +205,7 @@ def sort_in_space(
     def sort_levels(sizes: list[int], places: Range) -> None:
         """Sort the nodes of each of the ``sizes`` within ``places``, and the incomplete nodes at both ends."""
         for size in sizes:
-            aligned_start = min(-(-places.start // size) * size, places.stop)
+            aligned_start = min(round_up(places.start, size), places.stop)
             aligned_stop = max(places.stop // size * size, aligned_start)
             if aligned_stop > aligned_start:
                 sort_nodes(entries[aligned_start:aligned_stop].reshape(-1, size))

@@ -16,6 +16,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..scoring.ranges import Range
+from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
 from .clouds import ORDINARY, SPECIAL, Cloud
@@ -68,12 +69,12 @@ class Tree:
         self._dim = len(factors)
         self._factors = np.tile(factors, 2)[:, None]  # for both halves of a box
         self._has_weights = keys.weights is not None
-        leaves = self._empty_level(-(-self.tokens // cell))
+        leaves = self._empty_level(ceil_div(self.tokens, cell))
 
         def fill_leaves(tokens: Range) -> None:
             points, kinds = keys.read(tokens)
             starts = np.arange(0, len(tokens), cell)
-            nodes = slice(tokens.start // cell, -(-tokens.stop // cell))
+            nodes = slice(tokens.start // cell, ceil_div(tokens.stop, cell))
             is_ordinary = kinds == ORDINARY
             leaves.boxes[:, nodes] = boxes_of(points, is_ordinary, starts)
             leaves.special[nodes] = np.logical_or.reduceat(kinds == SPECIAL, starts)

@@ -14,6 +14,7 @@ from ..scoring.expressions.formula import SQUARE, evaluate
 from ..scoring.expressions.tree import Node, variables_of
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
+from ..system.arithmetic import round_up
 
 # A formula is bounded on 2**PIECE_BITS pieces for each power of 2 of the squared distance. float64 has eight times as
 # many powers, so it gets fewer pieces for each.
@@ -102,7 +103,7 @@ class FormulaDecay(Decay):
     def __init__(self, node: Node, head: int, limit: float, rounding: Rounding) -> None:
         limit = min(max(limit, rounding.absolute), float(np.finfo(rounding.dtype).max))
         _, exponent = math.frexp(limit)
-        top = -(-exponent // SHARED_OCTAVES) * SHARED_OCTAVES
+        top = round_up(exponent, SHARED_OCTAVES)
         pieces = _pieces(node, head if "head" in variables_of(node) else 0, top, rounding)
         count = int(pieces.starts.searchsorted(limit, "right"))
         self._first = pieces.first

@@ -22,6 +22,7 @@ from ..scoring.masking.head_masks import head_masks
 from ..scoring.masking.intervals import Full, PiecewiseMask, Window, layered, piecewise
 from ..scoring.ranges import Range
 from ..scoring.scores.bias import DistanceBias
+from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from ..system.maps import allocate
 from .arrangement import sort_in_space
@@ -335,7 +336,7 @@ class _FirstPoints(PointPass):
         for layer in layers:
             low, high = (0, tree.tokens) if layer is None else layer.bounds(rows).clip(0, tree.tokens)
             # The first and the last node that lie entirely within the interval of each row.
-            first = -(-low // node_keys)
+            first = ceil_div(low, node_keys)
             last = high // node_keys - 1
             for home, step in product(homes, (-1, 0, 1)):
                 nodes = (home + step).clip(first, last).clip(0, last_node)

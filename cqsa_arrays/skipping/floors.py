@@ -11,6 +11,7 @@ import numpy as np
 from ..scoring.expressions.enclosure import ROUNDINGS
 from ..scoring.masking.base import IntervalMask
 from ..scoring.ranges import Range
+from ..system.arithmetic import ceil_div
 from .boxes import Tree
 from .decay import Decay
 from .hidden_windows import HiddenKeys
@@ -122,7 +123,7 @@ class Floors:
         for layer in self.layers:
             low, high = layer.bounds(Range(int(rows[0]), int(rows[-1]) + 1))[:, rows - rows[0]].clip(0, tokens)
             # The first and the last node that lie entirely within the interval of each row.
-            first = -(-low // size)
+            first = ceil_div(low, size)
             last = np.where(high == tokens, last_node, high // size - 1)
             for column in nodes.T:
                 bounds = self._by_corner(points, level, column.clip(first, last).clip(0, last_node))

@@ -12,6 +12,7 @@ import numpy as np
 
 from ..scoring.ranges import Range
 from ..storage import TokenSource
+from ..system.arithmetic import ceil_div
 from ..system.workers import reusable_workers
 
 T = TypeVar("T")
@@ -63,7 +64,7 @@ class Resources:
         _, _, tokens, dim = source.shape
         token_bytes = len(heads) * max(8, dim * np.dtype(dtype).itemsize)
         block_tokens = self.block_tokens(source, token_bytes, spare_bytes // self.threads)
-        blocks_per_thread = -(-tokens // (block_tokens * self.threads))
+        blocks_per_thread = ceil_div(tokens, block_tokens * self.threads)
         return [each_block(share, block_tokens) for share in Range(0, tokens).split(blocks_per_thread * block_tokens)]
 
     def map(self, work: Callable[[T], R], items: Iterable[T]) -> list[R]:

@@ -10,6 +10,7 @@ import numpy as np
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 from ..storage import HostSource
+from ..system.arithmetic import ceil_div
 from .arrangement import CELL
 from .decay import Rounding, decay_of
 from .first_pass import SAMPLE_POINTS
@@ -103,7 +104,7 @@ class Sample:
         """Return some of the sampled queries, and their squared distances (queries, keys) from the sampled keys."""
         key_head = key_head_of(head, self.queries.points, self.keys.points)
         key_places, query_places = self._places(head)
-        step = -(-len(query_places) // SCANNED_QUERIES)
+        step = ceil_div(len(query_places), SCANNED_QUERIES)
         queries = _points_at(self.queries, head, query_places[::step])
         return queries, self._squares(queries, _points_at(self.keys, key_head, key_places))
 

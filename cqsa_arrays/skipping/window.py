@@ -21,6 +21,7 @@ from ..scoring.masking.intervals import PiecewiseMask, layered, piecewise
 from ..scoring.ranges import Range
 from ..scoring.scores.bias import DistanceBias
 from ..scoring.scores.score import DotProduct
+from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from .errors import NoSkipping
 from .first_pass import MAX_LIVE_SHARE, SAMPLE_POINTS, FirstPass
@@ -43,7 +44,7 @@ MAX_BLOCKS = 256
 
 def blocks_of(tokens: int) -> list[Range]:
     """Return the ranges of tokens whose norms are bounded together."""
-    return Range(0, tokens).split(max(MIN_BLOCK_TOKENS, -(-tokens // MAX_BLOCKS)))
+    return Range(0, tokens).split(max(MIN_BLOCK_TOKENS, ceil_div(tokens, MAX_BLOCKS)))
 
 
 class _Keys(NamedTuple):
@@ -194,7 +195,7 @@ class WindowPass(FirstPass):
                 for run in runs:
                     keys = run & all_keys
                     if len(keys):
-                        norms = key_norms[head][keys.start // block_keys : -(-keys.stop // block_keys)]
+                        norms = key_norms[head][keys.start // block_keys : ceil_div(keys.stop, block_keys)]
                         seen[head][number] = max(seen[head][number], norms.max())
         return seen
 

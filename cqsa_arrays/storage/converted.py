@@ -9,6 +9,7 @@ from typing import Any, cast
 import numpy as np
 
 from ..scoring.ranges import Range
+from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from ..system.errors import ArgumentError
 from ..system.maps import allocate
@@ -118,7 +119,7 @@ class RepeatedHeads(ConvertedSource):
         return self.original.prefetch(batch, self._original_heads(heads), tokens)
 
     def _original_heads(self, heads: Range) -> Range:
-        return Range(heads.start // self._times, -(-heads.stop // self._times))
+        return Range(heads.start // self._times, ceil_div(heads.stop, self._times))
 
 
 class MissingAsNan(ConvertedSource):

@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable, Sequence
 from html import escape
 
+from .arithmetic import ceil_div
+
 # Separates cells in a table for the terminal.
 _GAP = re.compile(r" {2,}")
 
@@ -49,7 +51,7 @@ def grid_drawing(shape: Sequence[int], chunks: Sequence[int]) -> str:
     axes = sorted(zip((1, *shape)[-2:], (1, *chunks)[-2:], strict=True))
     longest, _ = axes[1]
     height, width = (max(_MIN_SIDE_PIXELS, _MAX_SIDE_PIXELS * length // max(1, longest)) for length, _ in axes)
-    chunk_counts = (-(-length // max(1, chunk_length)) for length, chunk_length in axes)
+    chunk_counts = (ceil_div(length, max(1, chunk_length)) for length, chunk_length in axes)
     rows, columns = (max(1, min(_MAX_DRAWN_CHUNKS, count)) for count in chunk_counts)
     across = "".join(f"M0 {height * i // rows}H{width}" for i in range(rows + 1))
     down = "".join(f"M{width * i // columns} 0V{height}" for i in range(columns + 1))

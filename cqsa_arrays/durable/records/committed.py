@@ -14,6 +14,7 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...storage import RawFile
+from ...system.arithmetic import ceil_div, round_up
 from ...system.errors import START_OVER, StorageError
 from ...system.workers import Workers
 from .journal import PAGE, Entry, Extent, read_entries
@@ -100,7 +101,7 @@ class CommittedOutput:
 
         Returns a flag for each page of the window: whether an entry reaches into it.
         """
-        touched = np.zeros(-(-len(window) // PAGE), bool)
+        touched = np.zeros(ceil_div(len(window), PAGE), bool)
         entries = self._entries_within(start, start + len(window))
         # Vectors are copied whole, so the window needs a margin for those that cross one of its ends.
         margin = max((entry.size_bytes for entry, _ in entries), default=0)
@@ -139,7 +140,7 @@ class CommittedOutput:
         """Yield ranges of whole pages, of at most ``WINDOW_BYTES``, that hold all bytes of the journals."""
         # The bounds of all entries, rounded outward to pages. Starts and stops are each sorted.
         starts = self._vector_entries[:, _POSITION] // PAGE * PAGE
-        stops = -(-np.sort(self._vector_entries[:, _STOP]) // PAGE) * PAGE
+        stops = round_up(np.sort(self._vector_entries[:, _STOP]), PAGE)
         # Entries are joined into runs, which end only at large gaps.
         gaps = np.flatnonzero(starts[1:] - stops[:-1] > _MAX_GAP_BYTES)
         run_starts = np.r_[starts[:1], starts[gaps + 1]]

@@ -18,6 +18,7 @@ import numpy as np
 from deflate import crc32
 
 from ...storage import RawFile
+from ...system.arithmetic import round_up
 from ...system.errors import START_OVER, StorageError, as_storage_error
 from ...system.platforms import host
 from .record_file import create_unique, damaged
@@ -121,7 +122,7 @@ class PagedFile:
         """Write ``array`` at ``position``, like ``RawFile.write_from``."""
         source = array.reshape(-1).view(np.uint8)
         # The bytes of the file from ``pages_start`` to ``pages_stop`` are whole pages.
-        pages_start = -(-position // PAGE) * PAGE
+        pages_start = round_up(position, PAGE)
         pages_stop = (position + len(source)) // PAGE * PAGE
         if pages_start >= pages_stop:
             self._journal.add_bytes(position, source[None])

@@ -15,6 +15,7 @@ import numpy as np
 from ...planner import Buffer
 from ...planner.buffers import OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
+from ...system.arithmetic import ceil_div
 from ...system.caches import lazy_attribute
 from ...system.cupy_internals import is_out_of_memory, pool_error, runtime_error
 from ...system.devices import describe_gpu
@@ -80,7 +81,7 @@ def _refusal(purpose: str, size_bytes: int, idle_bytes: int) -> DeviceMemoryErro
     if reported_bytes < size_bytes:
         free_bytes = max(reported_bytes, idle_bytes)
         return DeviceMemoryError(f"{need}, the device has {format_bytes(free_bytes)} free.", free_bytes)
-    pages = -(-size_bytes // _PAGE_BYTES)
+    pages = ceil_div(size_bytes, _PAGE_BYTES)
     message = (
         f"{need}, which takes {format_bytes(pages * _PAGE_BYTES)} in the driver's pages. The device has"
         f" {format_bytes(reported_bytes)} free, but the driver keeps too much of that for itself."

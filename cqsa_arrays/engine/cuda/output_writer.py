@@ -13,6 +13,7 @@ from cupy.cuda import Event, runtime
 from ...planner.buffers import OUTPUT_SLOTS
 from ...scoring.ranges import Range
 from ...storage import ArraySink, Sink
+from ...system.arithmetic import ceil_div, round_up
 from ...system.waits import wait_for_all
 from ...system.workers import Workers
 from ..pages import Place, unflattened
@@ -68,7 +69,7 @@ class OutputWriter:
             on_host[name] = unflattened(
                 unused[: out.nbytes].view(out.dtype), out.shape, token_major=_is_token_major(out)
             )
-            unused = unused[-(-out.nbytes // 8) * 8 :]  # each output starts at a multiple of 8 bytes
+            unused = unused[round_up(out.nbytes, 8) :]  # each output starts at a multiple of 8 bytes
         buffer.stream.synchronize()
         for name, rows in on_host.items():
             self.sink.write(name, *place, rows)
@@ -101,8 +102,8 @@ class OutputWriter:
 
 def slices_of(rows: Range, row_bytes: int, max_rows: int) -> list[Range]:
     """Cut ``rows`` into slices of at most ``max_rows``: equally many for each thread, unless that makes them small."""
-    min_count = -(-len(rows) // max_rows)
-    balanced_count = -(-min_count // OUTPUT_SLOTS) * OUTPUT_SLOTS
+    min_count = ceil_div(len(rows), max_rows)
+    balanced_count = round_up(min_count, OUTPUT_SLOTS)
     large_slices = len(rows) * row_bytes // MIN_SLICE_BYTES
     count = max(min_count, min(balanced_count, large_slices))
     count = min(count, len(rows))

@@ -20,6 +20,7 @@ from ...planner.protocols import StateOutputs
 from ...scoring.ranges import Range
 from ...scoring.state_layout import part_of_state
 from ...storage import ArraySink
+from ...system.arithmetic import round_up
 from ...system.waits import next_of
 from ..pages import Place, unflattened
 from .kernel import DeviceState, QueuedKernel
@@ -132,7 +133,7 @@ class OutputSlices(_WrittenResults):
         for output in self._outputs:
             stop = start + math.prod(shape) * output.row_bytes
             arrays[output.name] = slot[start:stop].view(np.dtype(output.dtype)).reshape(*shape, *output.shape)
-            start = -(-stop // 8) * 8
+            start = round_up(stop, 8)
         return arrays
 
 

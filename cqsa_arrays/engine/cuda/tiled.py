@@ -29,6 +29,7 @@ from ...scoring.attention import Attention
 from ...scoring.masking.condition import Condition, is_computed
 from ...scoring.ranges import Range
 from ...scoring.state_layout import State
+from ...system.arithmetic import ceil_div, round_up
 from . import self_test
 from .kernel import QueuedKernel
 
@@ -145,7 +146,7 @@ class Launcher:
             _set_steps(call, bias, mask, blocks[0].tokens)
         arrays = pack_arrays(state, row_vectors.values, rows.arrays.get("acc"), queries, column_heads)
 
-        grid = batches * heads * -(-row_count // variant.block_rows)  # a thread block for each block of rows
+        grid = batches * heads * ceil_div(row_count, variant.block_rows)  # a thread block for each block of rows
         slices = variant.slices(dim, row_vectors.values.shape[3])  # long vectors are computed slice by slice
         if self._room is not None and slices > 1:
             self._share_weights(call, arrays, grid, slices)
@@ -154,7 +155,7 @@ class Launcher:
         if parts > 1:  # thread blocks share the columns; a second launch merges their states, with a warp for each row
             self._queue(grid * parts, call, arrays)
             call["merged"] = parts
-            self._queue(batches * heads * -(-row_count // variant.warps), call, arrays)
+            self._queue(batches * heads * ceil_div(row_count, variant.warps), call, arrays)
         else:
             self._queue(grid * slices, call, arrays)
 
@@ -201,8 +202,8 @@ class Launcher:
         )
         if wanted_parts < 2:
             return 1
-        part_keys = -(-len(columns) // wanted_parts // tile) * tile  # rounded up to whole tiles
-        parts = -(-len(columns) // part_keys)
+        part_keys = round_up(ceil_div(len(columns), wanted_parts), tile)
+        parts = ceil_div(len(columns), part_keys)
         call["part_keys"] = part_keys
         call["parts"] = parts
         call["partial"] = self._room.data.ptr
@@ -306,7 +307,7 @@ class TiledKernel(QueuedKernel):
         heads_per_row = self.problem.heads_per_row  # query heads for each key head
         for batch, launched_heads in product(group.batch.split(batch_step), heads.split(head_step)):
             column_heads = launched_heads.within(heads)
-            row_heads = slice(column_heads.start // heads_per_row, -(-column_heads.stop // heads_per_row))
+            row_heads = slice(column_heads.start // heads_per_row, ceil_div(column_heads.stop, heads_per_row))
             yield batch.within(group.batch), row_heads, column_heads, self._attention.among(batch, launched_heads)
 
 

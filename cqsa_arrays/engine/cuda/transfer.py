@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from cupy.cuda import Event
 
+from ...system.arithmetic import ceil_div
 from ...system.cupy_internals import driver_error
 from ...system.platforms import host
 from .arena import StagingBuffer
@@ -69,7 +70,7 @@ class CopyRequest:
         """The copies wait for the events ``after``; the events ``arrived`` are recorded after the last copy."""
         self._events = (after, arrived)  # keeps them alive
         self._blocks = np.array([block.descriptor() for block in blocks], np.int64)
-        slices = -(-self._blocks[:, _BYTES] // slice_bytes)
+        slices = ceil_div(self._blocks[:, _BYTES], slice_bytes)
         self._blocks[:, _FIRST_SLICE] = np.cumsum(slices) - slices
         self._after = np.array([event.ptr for event in after], np.int64)
         self._arrived = np.array([event.ptr for event in arrived], np.int64)

@@ -9,6 +9,7 @@ import numpy as np
 
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
+from ...system.arithmetic import ceil_div
 from .addresses import state_fields
 from .code import address_of, host_tile
 from .codegen.attend import attend_panels
@@ -51,16 +52,16 @@ def work_items(dtype: str, shape: tuple[int, ...], threads: int, max_panels: int
     batches, heads, rows, *dims = shape
     tile = host_tile(dtype)
     all_heads = batches * heads
-    panels = -(-rows // tile.rows)
+    panels = ceil_div(rows, tile.rows)
     max_panels = max_panels or scratch_panels(tile, rows, *dims)
     # The rows of each head are divided into groups, one for each work item.
-    groups_for_balance = -(-ITEMS_PER_THREAD * threads // all_heads)
-    groups_for_scratch = -(-panels // max_panels)
-    groups_for_threads = -(-threads // all_heads)
+    groups_for_balance = ceil_div(ITEMS_PER_THREAD * threads, all_heads)
+    groups_for_scratch = ceil_div(panels, max_panels)
+    groups_for_threads = ceil_div(threads, all_heads)
     groups = max(min(groups_for_balance, panels // SHARING_PANELS), groups_for_scratch, groups_for_threads)
     if all_heads < threads:
         groups += -groups % (threads // all_heads)  # round up to a multiple of the threads of a head
-    item_rows = -(-panels // groups) * tile.rows
+    item_rows = ceil_div(panels, groups) * tile.rows
     return item_rows, max_panels, tile.panel_bytes(max_panels, *dims)
 
 
@@ -88,7 +89,7 @@ def compute(
     segments = 1
     if problem_keys >= PROBLEM_KEYS_PER_SEGMENT:
         keys = segment_keys(host_tile(inputs.dtype), batches * heads, step_rows, value_dim, problem_keys, keys)
-        segments = -(-inputs.key_tokens // keys) or 1
+        segments = ceil_div(inputs.key_tokens, keys) or 1
     if segments > 1:  # each segment gets its own state, as if it were another batch entry
         segment_states = BlockStatistics.empty((segments, batches, heads, rows), value_dim, inputs.dtype)
         shape = segments * batches, *shape[1:]
@@ -96,7 +97,7 @@ def compute(
         acc, m, normalizer = (x.reshape(shape[0], *x.shape[2:]) for x in arrays)
     item_rows, max_panels, scratch_bytes = work_items(inputs.dtype, shape, threads, max_panels)
     all_heads = segments * batches * heads
-    items = all_heads * -(-rows // item_rows)
+    items = all_heads * ceil_div(rows, item_rows)
     layer_bytes = LAYER_BYTES * inputs.layer_count
     call = AttentionCall.layout.pack(
         item_rows, max_panels, keys, *inputs.fields, *state_fields(acc, m, normalizer),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from ...scoring.block_statistics import BlockStatistics
+from ...system.arithmetic import ceil_div
 from ...system.ir_builder import Field, Record
 from .addresses import NO_ARRAY, strided
 from .code import address_of
@@ -39,7 +40,7 @@ def finalize(
     They have the dtype and shape of ``state.acc`` (at most four axes) and ``state.m``, and may be these arrays.
     """
     batches, heads, rows, value_dim = (1, 1, *state.acc.shape)[-4:]
-    groups = -(-rows // ITEM_ROWS)
+    groups = ceil_div(rows, ITEM_ROWS)
     state_fields = *strided(state.acc), *strided(state.m[..., None]), *strided(state.l[..., None])
     out_fields = NO_ARRAY if out is None else strided(out)
     lse_fields = NO_ARRAY if lse is None else strided(lse[..., None])

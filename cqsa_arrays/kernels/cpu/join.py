@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from ...scoring.block_statistics import BlockStatistics
+from ...system.arithmetic import ceil_div
 from ...system.ir_builder import F64, Value
 from .addresses import state_fields
 from .code import address_of, host_tile
@@ -31,7 +32,7 @@ def join(
     segments, batches, heads, rows = parts.m.shape
     dtype = DTYPE_NAMES[acc.dtype]
     lanes = host_tile(dtype).lanes
-    groups = -(-rows // lanes)
+    groups = ceil_div(rows, lanes)
     as_batches = [array.reshape(segments * batches, *array.shape[2:]) for array in (parts.acc, parts.m, parts.l)]
     call = JoinCall.layout.pack(groups, *parts.acc.shape, *state_fields(*as_batches), *state_fields(acc, m, normalizer))
     items = batches * heads * groups

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from ...system.arithmetic import ceil_div
 from ...system.ir_builder import I8, I64, POINTER, Builder, Field, Record, Value, subroutine
 from ...system.platforms.compiled_calls import calls
 from ..base import StoredBlock
@@ -105,7 +106,7 @@ def read_runs(stored: StoredBlock, targets: Sequence[np.ndarray], threads: int) 
     """Fill a contiguous array for each run, all of one size. Returns False if a conversion or a read failed."""
     table = np.array([target.ctypes.data for target in targets], np.int64)
     out = targets[0]
-    pieces = -(-(out.size - MIN_ELEMENTS) * stored.itemsize // ITEM_BYTES)
+    pieces = ceil_div((out.size - MIN_ELEMENTS) * stored.itemsize, ITEM_BYTES)
     failed = np.zeros(1, np.int64)
     call = ReadCall.layout.pack(
         len(targets) * pieces, pieces, out.size, out.itemsize, table.ctypes.data, failed.ctypes.data, *stored.fields

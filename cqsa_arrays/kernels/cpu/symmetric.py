@@ -11,6 +11,7 @@ from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, Score
+from ...system.arithmetic import ceil_div
 from ..base import KeyBlock
 from .addresses import state_fields
 from .code import address_of
@@ -88,7 +89,7 @@ class SymmetricKernel:
         batches, heads_per_batch, tokens, head_dim = row_chunk.keys.shape
         value_dim = row_chunk.values.shape[3]
         heads = batches * heads_per_batch
-        tiles = -(-tokens // SYMMETRIC_TILE_TOKENS)
+        tiles = ceil_div(tokens, SYMMETRIC_TILE_TOKENS)
         if offset == 0 and is_first_step:
             self._begin_task(mirrors=heads * tiles * len(seen) >= MIN_TILES_PER_THREAD * threads)
         # The first chunk only supplies the points of the rows, so their own chunk may appear again among the keys.
@@ -97,10 +98,10 @@ class SymmetricKernel:
 
         # The tiles that cover the rows and were not computed for an earlier part.
         first_tile = max(self._next_tile, offset // SYMMETRIC_TILE_TOKENS) if offset else 0
-        stop_tile = -(-(offset + len(rows)) // SYMMETRIC_TILE_TOKENS)
+        stop_tile = ceil_div(offset + len(rows), SYMMETRIC_TILE_TOKENS)
         tile_count = max(0, stop_tile - first_tile)
         # Threads that would be idle compute further tiles.
-        threads_per_head = -(-threads // heads)
+        threads_per_head = ceil_div(threads, heads)
         tile_count = min(tile_count + -tile_count % threads_per_head, tiles - first_tile)
         items = tile_count * heads
         passed = np.zeros(items, np.int64)  # the progress of each item, for which the next tile waits
@@ -138,7 +139,7 @@ class SymmetricKernel:
         if pairs:
             flops = pairs * (2 * (head_dim + value_dim) + EXP_FLOPS)
             run_items(summing, call, items, threads, flops, 0, self._addresses, in_parts=False, report=progress)
-        writing_items = heads * -(-len(rows) // WRITTEN_ROWS)
+        writing_items = heads * ceil_div(len(rows), WRITTEN_ROWS)
         run_items(writing, call, writing_items, threads, state.acc.size, 0, self._addresses)
         self._next_tile = first_tile + tile_count
         if self._mirrors and rows.stop == row_chunk.tokens.stop:

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
+from ...system.arithmetic import ceil_div, round_up
+
 # Keys in a cache block, a multiple of every ``keys`` below. With head dimension 64, 96 keys or values stay in a 48 KiB
 # first-level cache beside one panel of queries.
 BLOCK_KEYS = 96
@@ -130,12 +132,12 @@ def tile_for(instruction_set: str, dtype: str) -> Tile:
 
 def group_panels(tile: Tile, rows: int, head_dim: int, value_dim: int) -> int:
     """Number of panels per work item. It depends on the shapes alone, not on the number of threads."""
-    return max(1, min(max_cached_panels(tile, head_dim, value_dim), -(-rows // (12 * tile.rows))))
+    return max(1, min(max_cached_panels(tile, head_dim, value_dim), ceil_div(rows, 12 * tile.rows)))
 
 
 def scratch_panels(tile: Tile, rows: int, head_dim: int, value_dim: int) -> int:
     """Number of panels that the scratch has room for: those of a work item, or more that share a pass over the keys."""
-    sharing = min(SHARING_PANELS, max_cached_panels(tile, head_dim, value_dim), -(-rows // tile.rows))
+    sharing = min(SHARING_PANELS, max_cached_panels(tile, head_dim, value_dim), ceil_div(rows, tile.rows))
     return max(sharing, group_panels(tile, rows, head_dim, value_dim))
 
 
@@ -160,13 +162,13 @@ def segment_keys(tile: Tile, heads: int, rows: int, value_dim: int, key_tokens: 
     >>> [segment_keys(tile, heads, 1, 64, 10**7, keys) for heads, keys in ((1, 10**7), (1, 10**5), (64, 10**5))]
     [156672, 4608, 100000]
     """
-    items = heads * -(-rows // tile.rows)
+    items = heads * ceil_div(rows, tile.rows)
     state_bytes = heads * rows * (value_dim + 2) * tile.itemsize
     segments = min(key_tokens // PROBLEM_KEYS_PER_SEGMENT, step_keys // MIN_SEGMENT_KEYS)
     segments = min(segments, MAX_ITEMS // items, MAX_SEGMENT_STATE_BYTES // state_bytes)
     if segments <= 1:
         return max(step_keys, 1)
-    return -(-step_keys // segments // 512) * 512  # rounded up to a multiple of 512
+    return round_up(ceil_div(step_keys, segments), 512)
 
 
 def symmetric_sizes(

@@ -22,6 +22,7 @@ from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.condition import Condition, is_computed
 from ...scoring.ranges import Range
 from ...scoring.scores.score import DotProduct
+from ...system.arithmetic import ceil_div
 from ...system.devices import describe_gpu
 from ...system.errors import GpuKernelError
 from ..base import KeyBlock, in_token_order
@@ -62,7 +63,7 @@ class Launch:
     def of(cls, variant: Variant, device_index: int, call: np.ndarray) -> Launch:
         """Return the launch of ``variant`` on the current device, whose number is ``device_index``."""
         entry = fields_of(call)
-        row_blocks = -(-entry.query_tokens // variant.block_rows)
+        row_blocks = ceil_div(entry.query_tokens, variant.block_rows)
         blocks = row_blocks * entry.heads * entry.batches * max(1, entry.parts)
         function = load(variant, device_index).function
         maps = tensor_maps(entry, variant) if variant.uses_maps else None

@@ -14,6 +14,7 @@ from itertools import pairwise
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.arithmetic import ceil_div, round_up
 from .call import PART_UNIT, copy_call, fields_of
 from .capabilities import MAX_MULTIPROCESSORS
 
@@ -34,11 +35,11 @@ def part_keys(heads: int, rows: int, keys: int) -> int | None:
     >>> part_keys(heads=8, rows=1, keys=1 << 20), part_keys(heads=8, rows=4096, keys=4096)
     (16128, None)
     """
-    blocks = heads * -(-rows // _BLOCK_ROWS)
+    blocks = heads * ceil_div(rows, _BLOCK_ROWS)
     parts = min(ENOUGH_BLOCKS // blocks, keys // PART_UNIT) if blocks <= FEW_BLOCKS else 1
     if parts < 2:
         return None
-    return -(-keys // parts // PART_UNIT) * PART_UNIT  # rounded up
+    return round_up(ceil_div(keys, parts), PART_UNIT)
 
 
 def value_slice(dtype: str, head_dim: int) -> int:
@@ -57,7 +58,7 @@ def kept_scores(dtype: str, head_dim: int, value_dim: int, heads: int, rows: int
 
 def resident_pairs(heads: int, rows: int, keys: int) -> int:
     """Return the number of pairs in the rows that a GPU computes at once, rounded up to whole tiles."""
-    row_blocks, key_blocks = (-(-count // _BLOCK_ROWS) for count in (rows, keys))
+    row_blocks, key_blocks = (ceil_div(count, _BLOCK_ROWS) for count in (rows, keys))
     return min(heads * row_blocks, MAX_MULTIPROCESSORS) * key_blocks * _BLOCK_ROWS**2
 
 
@@ -74,7 +75,7 @@ def in_waves(
     wave = min(wave, blocks)
     lengths = [entry.part_keys] if entry.parts > 1 else [piece.tokens for piece in entry.pieces[: entry.piece_count]]
     # The tiles that one block stores: all of them, if a wave of blocks then fits.
-    tiles = min(heads * sum(-(-length // tile_keys) for length in lengths), room_tiles // wave)
+    tiles = min(heads * sum(ceil_div(length, tile_keys) for length in lengths), room_tiles // wave)
     blocks_at_once = room_tiles // tiles // wave * wave if tiles else blocks
     for block_range in Range(0, blocks).split(blocks_at_once):
         entry.kept_scores = room
@@ -115,7 +116,7 @@ def in_parts(call: np.ndarray, part: int, room: int, itemsize: int) -> tuple[np.
     computing_call = copy_call(call)
     computing = fields_of(computing_call)
     merging = fields_of(call)
-    parts = -(-key_count(call) // part)
+    parts = ceil_div(key_count(call), part)
     batches = computing.batches
     heads = computing.heads
     rows = computing.query_tokens

@@ -12,6 +12,7 @@ from functools import lru_cache
 
 from ...scoring.attention import Attention
 from ...scoring.scores.score import Distance, DotProduct
+from ...system.arithmetic import round_up
 from ...system.errors import ArgumentError
 from ...system.gpu_health import MIN_CAPABILITY
 from .capabilities import AMPERE, HOPPER, has_products, shared_limit_bytes
@@ -66,7 +67,7 @@ def _half_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
 
 def _hopper_bytes(tile: BlockShape, head_dim: int, value_dim: int) -> int:
     """Shared memory for queries, a ring of key and value tiles, and the barriers of the ring."""
-    head, value = (-(-dim // 64) * 64 for dim in (head_dim, value_dim))
+    head, value = (round_up(dim, 64) for dim in (head_dim, value_dim))
     return 2 * (tile.rows * head + tile.stages * tile.keys * (head + value)) + 48 * tile.stages + 32
 
 
@@ -194,7 +195,7 @@ def rows_variant(dtype: str, head_dim: int, value_dim: int, capability: tuple[in
     itemsize = 8 if dtype == "float64" else 4
     numbers = head_dim + value_dim
     # Shared memory holds two tiles, in which each vector is padded to 16 bytes.
-    key_bytes = 2 * sum(-(-dim * itemsize // 16) * 16 for dim in (head_dim, value_dim))
+    key_bytes = 2 * sum(round_up(dim * itemsize, 16) for dim in (head_dim, value_dim))
     # A thread copies up to 16 numbers of a tile.
     key_counts = (keys for keys in (256, 128, 64) if keys * numbers <= 16 * 32 * _ROWS_WARPS)
     keys = next(keys for keys in key_counts if _fits(keys * key_bytes, _ROWS_WARPS, capability))

@@ -6,6 +6,7 @@ from ...scoring.attention import Attention
 from ...scoring.expressions.integers import pair_bytes
 from ...scoring.expressions.tree import depth_of
 from ...scoring.masking.condition import Condition
+from ...system.arithmetic import ceil_div
 
 # Each side of a tile has at most this many elements, unless that leaves too few tokens to be worth merging.
 MAX_TILE_ELEMENTS = 1 << 17
@@ -38,6 +39,6 @@ def thread_bytes(attention: Attention, rows: int, head_dim: int, value_dim: int)
     # Keys and then values, each also transposed.
     key_elements = 2 * keys * max(head_dim, value_dim)
     # Queries; means and their temporaries, and the sums of the spans.
-    spans = -(-keys // 256)
+    spans = ceil_div(keys, 256)
     row_elements = rows * (2 * head_dim + (6 + spans) * value_dim)
     return rows * keys * per_pair + 8 * (key_elements + row_elements) + 64 * rows * len(mask.layers)

@@ -32,6 +32,7 @@ from ...scoring.masking.condition import Condition, is_computed
 from ...scoring.ranges import Range
 from ...scoring.state_layout import State
 from ...storage import copy_elements
+from ...system.arithmetic import ceil_div
 from ..panels import PanelKernel, launches, score_variant
 
 # An interrupt waits for the work items that have begun. An item of this many multiply-adds takes about half a second.
@@ -120,7 +121,7 @@ class HostAttention(PanelKernel):
         tile = self._tile
         step_keys = sum(len(block.tokens) for block in part.columns)
         keys = segment_keys(tile, batches * heads, self.chunk_rows, value_dim, self._key_tokens, step_keys)
-        panels_per_thread = -(-rows // (tile.rows * len(self.scratch)))
+        panels_per_thread = ceil_div(rows, tile.rows * len(self.scratch))
         max_rows = tile.rows * min(self._max_panels, panels_per_thread)
         if keys >= step_keys:
             self.share([(part, state)], max_rows)
@@ -152,7 +153,7 @@ def _segments(blocks: Sequence[Block], keys: int) -> list[list[Block]]:
     segments: dict[int, list[Block]] = {}
     keys_before = 0
     for block in blocks:
-        for number in range(keys_before // keys, -(-(keys_before + len(block.tokens)) // keys)):
+        for number in range(keys_before // keys, ceil_div(keys_before + len(block.tokens), keys)):
             start = block.tokens.start + number * keys - keys_before
             segments.setdefault(number, []).append(block.part(block.tokens & Range(start, start + keys)))
         keys_before += len(block.tokens)

@@ -21,6 +21,7 @@ from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...storage.dtypes import dtype_name
 from ...storage.inputs import Inputs
+from ...system.arithmetic import ceil_div
 
 
 class DeviceWhole:
@@ -51,7 +52,7 @@ class DeviceWhole:
         state_size = batch * heads * rows * (self.value_dim + 2)  # acc, m and l of each row
         # Launches write partial states, which are merged later, if the keys are split or long values are sliced.
         is_merged = self._part_keys or (self._keeps_state and self.value_dim > value_slice(dtype, self.head_dim))
-        parts = -(-keys // (self._part_keys or keys)) if is_merged else 0
+        parts = ceil_div(keys, self._part_keys or keys) if is_merged else 0
         self._partial_size = parts * state_size
         self._scores_size = kept_scores(dtype, self.head_dim, self.value_dim, batch * heads, rows, keys)
 

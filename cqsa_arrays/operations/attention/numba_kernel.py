@@ -23,6 +23,7 @@ from ...scoring.masking.condition import Condition
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
 from ...scoring.state_layout import State, part_of_state
+from ...system.arithmetic import ceil_div
 from ...system.workers import Workers
 
 
@@ -125,7 +126,7 @@ class _Totals:
 
 
 def _weighted_sum(weights: np.ndarray, visible: np.ndarray, values: np.ndarray) -> np.ndarray:
-    acc = np.empty((-(-len(values) // loops.SPAN), len(weights), values.shape[1]))
+    acc = np.empty((ceil_div(len(values), loops.SPAN), len(weights), values.shape[1]))
     loops.weighted_sums(weights, visible, values, acc)
     return acc.sum(axis=0)
 

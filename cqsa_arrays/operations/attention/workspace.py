@@ -9,6 +9,7 @@ from ...kernels.selection import DEVICE_TILE_ROWS
 from ...planner import Problem
 from ...planner.buffers import keys_at_once, keys_of_block, mask_tile_bytes, scores_of_launch
 from ...planner.sizes import MEMORY, Buffer, Residency, aligned
+from ...system.arithmetic import ceil_div
 
 
 def device_workspace(problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
@@ -36,7 +37,7 @@ def partial_buffer(problem: Problem, sizes: Residency) -> Buffer:
     is_sliced = sizes.state is not None and problem.value_dim > value_slice(problem.q.dtype, problem.head_dim)
     size = 0
     if part_keys is not None or is_sliced:
-        parts = -(-keys_at_once(problem, sizes) // (part_keys or problem.key_tokens))
+        parts = ceil_div(keys_at_once(problem, sizes), part_keys or problem.key_tokens)
         rows = sizes.query_heads * sizes.query_chunk
         size = parts * rows * (problem.value_dim + 2)
     return Buffer("partial states", "states of parts", MEMORY, (2 if size else 0, size), problem.compute_dtype)

@@ -15,6 +15,7 @@ from ...scoring.masking.condition import is_computed
 from ...scoring.state_layout import Field
 from ...storage.converted import RepeatedHeads
 from ...storage.inputs import Inputs
+from ...system.arithmetic import ceil_div
 from ...system.lazy_loading import LazyModule
 from ..attention.reduction import MAX_DIM, statistics_fields
 from .cuda import ColumnSumsVariant
@@ -83,6 +84,6 @@ class ColumnSums(WeightedSums, Verified):
         keys = problem.query_tokens  # keys own the rows
         if mask.by_batch or mask.by_head or is_computed(mask) or keys > SPAN_KEYS or problem.head_dim > MAX_DIM:
             return None
-        blocks = -(-keys // BLOCK_KEYS) * len(mask.layers)
+        blocks = ceil_div(keys, BLOCK_KEYS) * len(mask.layers)
         kept_bytes = blocks * (1 + PADDED_KEYS) * item_rows(problem, sizes) * problem.compute_itemsize
         return cpu.WholeSums(problem, sizes, plan_bytes, kept_bytes) if kept_bytes <= MAX_KEPT_BYTES else None

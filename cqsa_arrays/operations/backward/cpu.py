@@ -33,6 +33,7 @@ from ...scoring.masking.condition import is_computed
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
 from ...scoring.state_layout import State, StateLayout
+from ...system.arithmetic import ceil_div
 from ..panels import has_tables, launches, score_variant
 from .vector_ir import GradientCall, apply_slopes, gradient_panels
 from .workspace import ITEM_ROWS, host_workspace, item_rows, slice_keys
@@ -134,7 +135,7 @@ class HostSums:
             batch_slice = batch.within(group.batch)
             head_slice = heads.within(group.key_heads)
             heads_per_key = problem.heads_per_row
-            key_head_slice = slice(head_slice.start // heads_per_key, -(-head_slice.stop // heads_per_key))
+            key_head_slice = slice(head_slice.start // heads_per_key, ceil_div(head_slice.stop, heads_per_key))
             yield (
                 block.part(tokens).of_heads(batch_slice, head_slice),
                 keys.of_heads(batch_slice, key_head_slice),
@@ -167,7 +168,7 @@ class HostSums:
             return strided(queries[name]) if name in queries.arrays else NO_ARRAY
 
         batches, heads, rows, head_dim, value_dim = inputs.shape
-        items_per_head = -(-len(queries.tokens) // self._item_rows)
+        items_per_head = ceil_div(len(queries.tokens), self._item_rows)
         # A ``Keys`` record has room for two arrays, so column sums name theirs twice. A pass for dq alone has none.
         first, second = ("dk", "dv") if value_dim else ("sums", "sums")
         sum_records = b"".join(

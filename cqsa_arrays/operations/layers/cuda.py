@@ -19,6 +19,7 @@ from ...planner import Problem
 from ...planner.kernel import Part, Slots
 from ...planner.sizes import Residency
 from ...scoring.state_layout import State, rows_of_state
+from ...system.arithmetic import round_up
 from ...system.cupy_internals import Matrices, multiply_transposed, without_tf32
 from ..blocks import ALIGNMENT, BlockReduction, Scratch
 from .step import ITEMSIZES, Rotation, Rows, Shape, pack_step, step_variant
@@ -133,7 +134,7 @@ class Launcher:
         _, middle, inner = self._shape
         start = self._used_bytes
         size_bytes = math.prod(self._shape) * width * ITEMSIZES[dtype]
-        self._used_bytes += -(-size_bytes // ALIGNMENT) * ALIGNMENT
+        self._used_bytes += round_up(size_bytes, ALIGNMENT)
         assert self._used_bytes <= self._scratch.nbytes, "the plan has not counted this array"
         strides = middle * inner * width, inner * width, width
         return Rows(self._scratch.data.ptr + start, strides, 0, width, width, dtype)

@@ -10,6 +10,7 @@ import numpy as np
 
 from ...planner import Problem
 from ...scoring.ranges import Range
+from ...system.arithmetic import ceil_div
 from ..blocks import Scratch
 from .activations import ACTIVATIONS, TEMPORARIES
 from .layer import BLOCK_ELEMENTS, Layer, Shaped
@@ -198,7 +199,7 @@ class FeedForward(Dense):
     def scratch_width(self, named: Shaped) -> int:
         hidden = named["up"].shape[2]
         # The temporaries of the activation and the second product of a gated layer use the same memory in turn.
-        temporaries = TEMPORARIES * -(-hidden // SLICES)
+        temporaries = TEMPORARIES * ceil_div(hidden, SLICES)
         second_product = hidden if "gate" in self.given else 0
         return super().scratch_width(named) + hidden + max(temporaries, second_product)
 
@@ -216,7 +217,7 @@ class FeedForward(Dense):
     def _activate(self, hidden: Any, scratch: Scratch) -> None:
         """Apply the activation in place to the flat array ``hidden``, and give its temporaries back to the scratch."""
         used_bytes = scratch.used_bytes
-        slice_size = -(-hidden.size // SLICES)
+        slice_size = ceil_div(hidden.size, SLICES)
         temporaries = scratch.empty(TEMPORARIES, slice_size)
         for part in Range(0, hidden.size).split(slice_size):
             ACTIVATIONS[self.activation].apply(hidden[part.slice], *temporaries[:, : len(part)])

@@ -11,6 +11,7 @@ import numpy as np
 
 from ...planner import Problem
 from ...scoring.ranges import Range
+from ...system.arithmetic import ceil_div
 from ..blocks import Scratch
 from .layer import Layer, Shaped
 from .rounding import Rounding
@@ -47,7 +48,7 @@ class Norm(Layer):
         x = self.as_matrix(x)
         out = self.as_matrix(out)
         averaging = weights["averaging"]  # a column of 1 / width: a product with it gives the mean of each row
-        half = -(-len(x) // 2)
+        half = ceil_div(len(x), 2)
         column = scratch.empty(2 * half, 1)  # one number for each row, rounded up to two equal halves
         mean = column[: len(x)]
         work = scratch.empty(*x.shape) if self.centered else out

@@ -11,6 +11,7 @@ import numpy as np
 
 from ...kernels.cuda.call import ELEMENT_KINDS
 from ...kernels.cuda.variant import Variant
+from ...system.arithmetic import ceil_div
 
 # ``THREADS`` and ``KEPT`` of step.cu: the threads of a block, and the packs that each keeps in registers.
 THREADS = 256
@@ -105,12 +106,12 @@ def pack_step(
         centered, *rotation, HEADS_TOGETHER,
     )  # fmt: skip
     threads = shape[0] * shape[1] * shape[2] * row_threads
-    return -(-threads // THREADS), np.frombuffer(packed, _RECORD)
+    return ceil_div(threads, THREADS), np.frombuffer(packed, _RECORD)
 
 
 def _rotary_threads(rotation: Rotation, width: int, pack: int) -> int:
     """Return the threads of a row. Each takes two packs in each of ``HEADS_TOGETHER`` heads."""
-    turning_threads = -(-rotation.pairs // pack)
-    copying_threads = -(-(rotation.head_dim - 2 * rotation.pairs) // (2 * pack))
-    head_groups = -(-width // (HEADS_TOGETHER * rotation.head_dim))
+    turning_threads = ceil_div(rotation.pairs, pack)
+    copying_threads = ceil_div(rotation.head_dim - 2 * rotation.pairs, 2 * pack)
+    head_groups = ceil_div(width, HEADS_TOGETHER * rotation.head_dim)
     return (turning_threads + copying_threads) * head_groups

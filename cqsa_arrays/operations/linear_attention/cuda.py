@@ -17,6 +17,7 @@ from ...planner import Problem
 from ...planner.kernel import Part
 from ...scoring.ranges import Range
 from ...scoring.state_layout import State
+from ...system.arithmetic import ceil_div
 from ...system.caches import plan_cache
 from .segments import Segments
 from .variants import MAX_RUNS, RUN, ChunksVariant, prefixes_variant
@@ -72,7 +73,7 @@ class Launcher:
                 factors_address, len(columns), rows.start - columns.start, rows.stop - columns.start, len(part), heads,
                 decays.shape[1], width // decays.shape[1], adds,
             )  # fmt: skip
-            _start(variant, -(-len(part) * heads * width // variant.threads), packed)
+            _start(variant, ceil_div(len(part) * heads * width, variant.threads), packed)
 
     def outputs(
         self, runs: Sequence[np.ndarray], decays: np.ndarray, q: Any, k: Any, v: Any, prefixes: Any, out: Any
@@ -95,7 +96,7 @@ class Launcher:
         all_runs = np.concatenate(runs)
         all_runs["batch"] = np.repeat(np.arange(len(runs)), list(map(len, runs)))
         runs_at_once = min(MAX_RUNS, (self.table.nbytes - decays.nbytes) // RUN.itemsize)
-        slices = -(-value_dim // variant.value_dim)  # each slice of the values has its own thread blocks
+        slices = ceil_div(value_dim, variant.value_dim)  # each slice of the values has its own thread blocks
         rows = 0 if out is None else out.shape[2]
         out_kind = 0 if out is None else _KINDS[out.dtype]
         weights_address = 0 if self.weights is None else self.weights.data.ptr

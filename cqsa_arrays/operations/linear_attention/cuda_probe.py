@@ -9,6 +9,7 @@ from ...engine.cuda.self_test import require_cupy_passed, upload
 from ...kernels.cuda.cubin import load
 from ...scoring.masking.intervals import Causal
 from ...scoring.ranges import Range
+from ...system.arithmetic import ceil_div
 from ..exact import unit_roundoff
 from .cuda import Launcher, runs_of
 from .reference import FEATURE_MAPS
@@ -56,7 +57,7 @@ def _mismatch(variant: ChunksVariant, real: str, dim: int, value_dim: int) -> st
 def _on_gpu(variant: ChunksVariant, real: str, q: np.ndarray, k: np.ndarray, v: np.ndarray) -> np.ndarray:
     """Run the three passes under a causal mask. Their results begin as NaN, so that a missing write shows."""
     dim, value_dim = q.shape[3], v.shape[3]
-    chunks = Range(0, -(-KEYS // CHUNK))
+    chunks = Range(0, ceil_div(KEYS, CHUNK))
     sum_width = value_dim + 1 if variant.normalize else value_dim
     blank_sums = np.full((1, 1, len(chunks), 2 * dim * sum_width), np.nan, real)
     blank_out = np.full((1, 2, QUERIES, value_dim), np.nan, real)

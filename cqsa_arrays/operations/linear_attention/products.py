@@ -16,6 +16,7 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
 from ...scoring.state_layout import Array
+from ...system.arithmetic import round_up
 
 # BLAS adds one key after the other, so the error of a product grows with its keys.
 SUMMED_KEYS = 128
@@ -212,7 +213,7 @@ class Products:
     def _empty(self, *shape: int) -> Array:
         size = math.prod(shape)
         array = self.scratch[:size]
-        self.scratch = self.scratch[-(-size // ALIGNMENT) * ALIGNMENT :]
+        self.scratch = self.scratch[round_up(size, ALIGNMENT) :]
         return array.reshape(shape)
 
 

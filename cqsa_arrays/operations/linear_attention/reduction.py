@@ -22,6 +22,7 @@ from ...scoring.masking.intervals import Causal, Full
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field
 from ...storage.inputs import Inputs
+from ...system.arithmetic import ceil_div
 from ...system.blas import BLAS_THREAD_BYTES
 from ...system.devices import Gpu, describe_gpu
 from ...system.lazy_loading import LazyModule
@@ -76,7 +77,7 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
         if gpu:
             return self._device_workspace(problem, sizes)
-        threads = min(sizes.threads, sizes.key_heads * -(-sizes.query_chunk // self.tile_rows))
+        threads = min(sizes.threads, sizes.key_heads * ceil_div(sizes.query_chunk, self.tile_rows))
         scratch, temporaries = self._elements()
         size_bytes = aligned(temporaries * problem.compute_itemsize + BLAS_THREAD_BYTES)
         return (
@@ -97,12 +98,12 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
         if problem.definition.mask.by_batch and not sizes.lean_scratch:
             batches = max(1, sizes.query_heads // problem.query_heads)
         runs = min(MAX_RUNS, batches * sizes.query_chunk)
-        entries_bytes = max(RUN.itemsize * runs, batches * -(-keys // self.chunk))
+        entries_bytes = max(RUN.itemsize * runs, batches * ceil_div(keys, self.chunk))
         table_bytes = self._decays(problem.key_heads).nbytes + entries_bytes
         weights = 0
         if self.normalize and self._keeps_partial_rows(problem):
             _, slice_value_dim = slice_dims(problem.rows.dtype, dim, value_dim)
-            slices = -(-value_dim // slice_value_dim)
+            slices = ceil_div(value_dim, slice_value_dim)
             weights = sizes.query_heads * sizes.query_chunk * slices
         return (
             Buffer("table", "table of runs", MEMORY, (1, table_bytes), "uint8"),
@@ -224,7 +225,7 @@ class PrefixSums(_Pass):
         return replace(problem.definition, mask=Causal(-1))
 
     def flops_per_pair(self, problem: Problem) -> int:
-        return -(-4 * problem.head_dim // problem.query_tokens)  # a scan does not visit each pair
+        return ceil_div(4 * problem.head_dim, problem.query_tokens)  # a scan does not visit each pair
 
     def block_rows(self, problem: Problem, *, gpu: bool) -> None:
         """Each tile of rows scans the columns again, so tiles should be long."""

@@ -9,6 +9,7 @@ import numpy as np
 
 from ...kernels.cuda.capabilities import has_products
 from ...kernels.cuda.variant import Variant
+from ...system.arithmetic import ceil_div
 
 TILE_TOKENS = 32
 # A launch has at most this many runs.
@@ -39,8 +40,8 @@ def slice_dims(element: str, dim: int, value_dim: int) -> tuple[int, int]:
     """Return the dimensions of keys and values in a slice, whose sums a thread block keeps in registers."""
     max_dim, max_value_dim = {"float64": (32, 32), "float32": (128, 64)}.get(element, (128, 128))
     slice_dim = min(max_dim, max(16, 1 << (dim - 1).bit_length()))
-    value_slices = -(-value_dim // max_value_dim)
-    return slice_dim, 16 * -(-value_dim // (16 * value_slices))
+    value_slices = ceil_div(value_dim, max_value_dim)
+    return slice_dim, 16 * ceil_div(value_dim, 16 * value_slices)
 
 
 @lru_cache(maxsize=64)

@@ -24,6 +24,7 @@ from ...scoring.masking.condition import Condition
 from ...scoring.masking.intervals import Layers
 from ...scoring.scores.score import Distance, DotProduct
 from ...scoring.state_layout import State
+from ...system.arithmetic import ceil_div
 from ..panels import PanelKernel, launches, score_variant
 from .candidates import SearchCall
 from .pairs import score_rows
@@ -128,14 +129,14 @@ class HostTopK(PanelKernel):
         _, _, _, head_dim, _ = inputs.shape
         keys = inputs.key_tokens
         threads = len(addresses)
-        panels = min(GROUP_PANELS, -(-self._scratch.rows // self._tile.rows))
+        panels = min(GROUP_PANELS, ceil_div(self._scratch.rows, self._tile.rows))
         wanted_rows, _, _ = work_items(inputs.dtype, inputs.shape, threads, panels)  # the rows that balance the threads
         item_rows = min(self._scratch.rows, wanted_rows)
-        items = batches * heads * -(-rows // item_rows)
+        items = batches * heads * ceil_div(rows, item_rows)
 
         is_sorted = self._order is not None  # then most segments would be empty
         segments = 1 if is_sorted else _power_of_2(min(MAX_SEGMENTS, keys // BLOCK_KEYS))
-        segment_keys = -(-keys // (segments * BLOCK_KEYS)) * BLOCK_KEYS  # in whole cache blocks
+        segment_keys = ceil_div(keys, segments * BLOCK_KEYS) * BLOCK_KEYS  # in whole cache blocks
         segment_step = int(segments * SEGMENT_STEP) | 1  # an odd step visits each of 2**n segments once
         # If there are few rows, several items have the same rows, and each takes a share of the segments.
         max_shares = min(segments, keys // max(MIN_SEGMENT_KEYS, MIN_KEYS_PER_PLACE * count))

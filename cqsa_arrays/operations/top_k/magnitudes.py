@@ -13,6 +13,7 @@ from ...scoring.scores.score import Distance, DotProduct, Score
 from ...storage import HostSource, Shape4
 from ...storage.inputs import Inputs
 from ...storage.integrity.content import BLOCK_TOKENS, sample_blocks
+from ...system.arithmetic import ceil_div
 from ...system.errors import ArgumentError
 
 # Limits of the sample of each input. Its memory is freed before the job takes its own.
@@ -91,7 +92,7 @@ def _places(q_shape: Shape4, k_shape: Shape4) -> np.ndarray:
     _, key_heads, keys, _ = k_shape
     blocks = sample_blocks(q_shape)
     max_blocks = min(MAX_BLOCKS, max(1, MAX_ELEMENTS // (BLOCK_TOKENS * dim)))
-    blocks = blocks[:: -(-len(blocks) // max_blocks)]
+    blocks = blocks[:: ceil_div(len(blocks), max_blocks)]
     table = np.array([(block.batch, block.head, block.tokens.start, len(block.tokens)) for block in blocks])
     batch, head, start, length = table.T[..., None]
     key_start = np.array([[max(0, min(block.tokens.start * keys // queries, keys - BLOCK_TOKENS))] for block in blocks])

@@ -7,6 +7,7 @@ from functools import partial, reduce
 
 import numpy as np
 
+from ...system.arithmetic import ceil_div
 from ...system.errors import ArgumentError
 from ..expressions.integers import MIN_OPERANDS, is_of_difference, magnitude, possible, values
 from ..expressions.tracing import check_tables
@@ -172,7 +173,7 @@ def _true_runs(node: Node, domain: Range) -> Integers | None:
         if always:
             runs.append(np.array([[keys.start, keys.stop]]))
         elif sometimes and len(keys) > _SHORT:
-            waiting += keys.split((len(keys) + 1) // 2)[::-1]
+            waiting += keys.split(ceil_div(len(keys), 2))[::-1]
         elif sometimes:
             runs.append(true_runs(values(node, _ZERO, keys), keys))
             evaluated_tokens += len(keys)

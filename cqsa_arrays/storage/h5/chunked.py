@@ -9,6 +9,7 @@ import h5py
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.arithmetic import ceil_div
 from ...system.errors import StorageError
 from ...system.maps import allocate
 from ...system.workers import reusable_workers
@@ -195,7 +196,7 @@ class ChunkedSource(TokenSource):
     def _chunk_indices(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[int, ...]]:
         """Yield the indices, on the axes of the data set, of the chunks that hold these tokens."""
         b, h, n, d = (
-            range(r.start // size, -(-r.stop // size))
+            range(r.start // size, ceil_div(r.stop, size))
             for r, size in zip((batch, heads, tokens, Range(0, self.shape[3])), self._grid.chunk, strict=True)
         )
         return map(self._stored.layout.order, itertools.product(b, h, n, d))

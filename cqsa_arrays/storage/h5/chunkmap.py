@@ -12,6 +12,8 @@ from collections.abc import Iterable
 import h5py
 import numpy as np
 
+from ...system.arithmetic import ceil_div
+
 MAX_CHUNKS = 1 << 18
 """Data sets with more chunks are not read ahead: locating them would hold h5py's lock for a second."""
 
@@ -33,9 +35,9 @@ class ChunkMap:
     def __init__(self, dataset: h5py.Dataset) -> None:
         self._chunks = dataset.chunks
         # The number of chunks along each axis. Chunks are numbered in C order; all divisions round up.
-        self._grid = tuple(-(-n // size) for n, size in zip(dataset.shape, self._chunks, strict=True))
-        self._chunks_per_extent = -(-math.prod(self._grid) // MAX_EXTENTS)
-        extent_count = -(-math.prod(self._grid) // self._chunks_per_extent)
+        self._grid = tuple(ceil_div(n, size) for n, size in zip(dataset.shape, self._chunks, strict=True))
+        self._chunks_per_extent = ceil_div(math.prod(self._grid), MAX_EXTENTS)
+        extent_count = ceil_div(math.prod(self._grid), self._chunks_per_extent)
         # For each extent: its first and past-the-last byte, and the bytes of its chunks, which may have gaps between.
         start = np.full(extent_count, np.iinfo(np.int64).max)
         stop = np.zeros(extent_count, np.int64)
@@ -71,7 +73,7 @@ class ChunkMap:
 
 def chunk_count(dataset: h5py.Dataset) -> int:
     """Number of chunks in the shape of ``dataset``, written or not."""
-    return math.prod(-(-n // size) for n, size in zip(dataset.shape, dataset.chunks, strict=True))
+    return math.prod(ceil_div(n, size) for n, size in zip(dataset.shape, dataset.chunks, strict=True))
 
 
 def chunk_map(dataset: h5py.Dataset) -> ChunkMap | None:

@@ -9,6 +9,7 @@ from collections.abc import Hashable, Iterator
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.arithmetic import round_up
 from ...system.caches import lazy_attribute
 from ...system.maps import advise
 from ..dtypes import block_rows, check_widening, copy_elements
@@ -133,7 +134,7 @@ class MemmapSource(TokenSource):
         """The bytes of the map that hold ``array``, with addresses rounded outward to multiples of ``unit``."""
         low, high = np.lib.array_utils.byte_bounds(array)
         first = low // unit * unit
-        past = -(-high // unit) * unit
+        past = round_up(high, unit)
         return Range(first - self._address, past - self._address) & Range(0, len(self._map))
 
 

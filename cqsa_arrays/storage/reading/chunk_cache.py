@@ -18,6 +18,7 @@ from contextlib import suppress
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.arithmetic import ceil_div
 from ...system.errors import StorageError
 from ...system.workers import reusable_workers
 from ..dtypes import SLICE_BYTES
@@ -156,7 +157,7 @@ class ChunkCache:
     def _create_file(self) -> int:
         """Create the file, and return for how many slabs it has room."""
         batch_slabs, head_slabs, token_slabs = (
-            -(-n // step) for n, step in zip(self._shape[:3], self._chunk, strict=False)
+            ceil_div(n, step) for n, step in zip(self._shape[:3], self._chunk, strict=False)
         )
         slots = batch_slabs * head_slabs * min(token_slabs, KEPT_POSITIONS)
         with suppress(OSError), tempfile.TemporaryFile(dir=self.folder) as file:

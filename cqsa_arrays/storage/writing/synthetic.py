@@ -17,6 +17,7 @@ import ml_dtypes
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.arithmetic import ceil_div
 from ...system.errors import ArgumentError, as_storage_error
 from ...system.ordered import in_order, threads_for
 from ...system.units import format_bytes
@@ -178,7 +179,7 @@ def normal_block(spec: InputSpec, name: str, batch: int, heads: Range, tokens: R
     _, all_heads, _, dim = spec.shapes[name]
     wide = np.dtype("f8") if spec.dtype == "float64" else np.dtype("f4")
     first_block = tokens.start // BLOCK_TOKENS
-    stop_block = -(-tokens.stop // BLOCK_TOKENS)
+    stop_block = ceil_div(tokens.stop, BLOCK_TOKENS)
     block = np.empty((len(heads), stop_block - first_block, BLOCK_TOKENS * dim), wide)
     for head, head_blocks in enumerate(block, heads.start):
         _fill(head_blocks, spec.seed, (first_block, batch * all_heads + head, "qkv".index(name)))
@@ -237,7 +238,7 @@ def _write_chunks(dataset: Any, array: Output, spec: InputSpec, report: _Report)
     def encode(where: _Where) -> tuple[np.ndarray, list[bytes]]:
         """Generate a block. Return it and its gzip chunks; there are none if HDF5 is to encode it."""
         batch, heads, tokens = where
-        chunk_count = -(-len(tokens) // chunk_tokens)
+        chunk_count = ceil_div(len(tokens), chunk_tokens)
         # HDF5 stores whole chunks, so the last one is padded with zeros.
         padded = np.zeros((1, chunk_heads, chunk_count * chunk_tokens, dim), array.dtype)
         block = padded[:, :, : len(tokens)]

@@ -16,6 +16,7 @@ from typing import IO, Any
 
 import numpy as np
 
+from ...system.arithmetic import ceil_div
 from ...system.errors import ArgumentError
 from ..converted import with_missing
 from ..dtypes import BFLOAT16, element_dtype
@@ -144,7 +145,7 @@ def is_cheaper_to_sample(source: TokenSource) -> bool:
     """Whether ``source`` is a Zarr array of so many chunks that its sampled hash costs less than ``part_statuses``."""
     if os.path.basename(str(source.identity.get("path"))) not in _METADATA or source.has_cache:
         return False
-    chunks = math.prod(-(-length // step) for length, step in zip(source.shape, source.cell, strict=True))
+    chunks = math.prod(ceil_div(length, step) for length, step in zip(source.shape, source.cell, strict=True))
     sample_bytes = math.prod(source.cell[:3]) * source.shape[3] * source.dtype.itemsize
     return chunks > BLOCKS * (_STATS_PER_READ + sample_bytes // _BYTES_PER_STAT)
 

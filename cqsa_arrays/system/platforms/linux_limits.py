@@ -11,6 +11,8 @@ from functools import lru_cache
 from itertools import product
 from pathlib import Path, PurePosixPath
 
+from ..arithmetic import ceil_div
+
 PROCESS = Path("/proc/self")
 MOUNTS = Path("/sys/fs/cgroup")
 
@@ -62,7 +64,7 @@ def _quota(process: Path, mounts: Path) -> int | None:
         numbers = [int(word) for word in text.split() if word.isdigit()]
         if len(numbers) == 2 and numbers[1]:
             quota, period = numbers
-            quotas.append(-(-quota // period))
+            quotas.append(ceil_div(quota, period))
     return max(1, min(quotas)) if quotas else None
 
 

@@ -11,6 +11,7 @@ from typing import ClassVar
 import numpy as np
 
 from ....scoring.attention import Attention
+from ....system.arithmetic import ceil_div, round_up
 from ..capabilities import HOPPER, has_products, shared_limit_bytes
 from ..probe import Expected, Probe
 from ..score import hook_of
@@ -84,7 +85,7 @@ class TiledVariant(Variant):
 
     def slices(self, *dims: int) -> int:
         """Return how many thread blocks share the rows, for these head and value dimensions."""
-        return max((-(-dim // width) for dim, width in zip(dims, self.slice_dims, strict=False)), default=1)
+        return max((ceil_div(dim, width) for dim, width in zip(dims, self.slice_dims, strict=False)), default=1)
 
     @property
     def options(self) -> tuple[str, ...]:
@@ -111,7 +112,7 @@ class TiledVariant(Variant):
         """Return the size of block.cuh's ``Vectors<dim>``."""
         vectors = self.block_rows + (1 if self.chunked else 2) * self.block_keys
         if self.warp_groups:
-            return vectors * -(-dim // 64) * 128
+            return vectors * ceil_div(dim, 64) * 128
         return vectors * (dim * np.dtype(self.element).itemsize + 16)
 
     def struct_bytes(self) -> int:
@@ -183,14 +184,14 @@ def _for_warp_groups(kind: TiledVariant) -> TiledVariant:
     """Return ``kind`` for groups.cuh. Wider tiles read the rows from shared memory less often."""
     variant = replace(next(_padded(kind)), block_rows=128, warps=8, warp_groups=True)
     variant = replace(variant, block_keys=128 if sum(variant.slice_dims) <= 128 and not kind.hook else 64)
-    return replace(variant, shared_bytes=-(-variant.struct_bytes() // 1024) * 1024)  # the alignment of atoms
+    return replace(variant, shared_bytes=round_up(variant.struct_bytes(), 1024))  # the alignment of atoms
 
 
 @lru_cache(maxsize=64)
 def with_tiles(kind: TiledVariant, limit_bytes: int) -> TiledVariant:
     """Return the first of the ``candidates`` of ``kind`` that fits shared memory."""
     for variant, resident in kind.candidates():
-        resident_blocks = -(-resident // variant.warps)
+        resident_blocks = ceil_div(resident, variant.warps)
         if resident_blocks * (variant.struct_bytes() + _STATIC_BYTES) <= limit_bytes:
             return replace(variant, shared_bytes=variant.struct_bytes())
     raise AssertionError("the shortest chunks fit every GPU")

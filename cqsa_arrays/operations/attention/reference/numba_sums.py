@@ -12,6 +12,7 @@ from ....kernels.numba import loops
 from ....kernels.numba.loops import FUSED, REORDERED, SPAN, transposed
 from ....scoring.definitions import bandwidths
 from ....scoring.scores.score import DotProduct, Score
+from ....system.arithmetic import ceil_div
 from ....system.compiled import cached_on_disk, compile_by_calling
 from .block_sums import HASH_MULTIPLIER, MEASURE_TOKENS, REPEAT_TOKENS, BlockSums, Scores, hash_factors
 from .rounding import GROUPS, PARTIAL_SUMS, ROUNDING, ScoreRounding
@@ -59,7 +60,7 @@ class NumbaSums(BlockSums):
         visible = np.ones(pairs.scores.shape, bool)
         if pairs.visible is not None:
             visible[...] = pairs.visible
-        spans = -(-len(values) // SPAN)
+        spans = ceil_div(len(values), SPAN)
         weight_sum = np.zeros(shift.shape)
         acc = np.empty((spans, shift.size, values.shape[1]))
         loops.exponentials(_matrix(pairs.scores), shift.flatten(), weights, weight_sum.ravel())
