@@ -1,4 +1,4 @@
-"""Large scores by the public functions. tests/kernels/test_emulated_magnitudes.py sweeps each kernel."""
+"""Large scores by the public functions. tests/kernels/cuda/test_emulated_magnitudes.py sweeps each kernel."""
 
 import numpy as np
 import pytest
