@@ -136,6 +136,16 @@ def test_verify_accepts_a_tile_that_cancels_the_earlier_keys(dtype, feature_map,
         assert report.passed, report
 
 
+def test_verify_allows_for_small_sums_beside_a_large_one_in_float16():
+    q, k = np.zeros((2, 128, 16))
+    q[:, 1], k[:, 0], k[:, 1] = 1000, 3e4, 1e-6
+    v = np.random.default_rng(0).uniform(1, 2, (128, 16))
+    arrays = [cupy.asarray(array.astype("f2")) for array in (q, k, v)]
+    call = {"causal": True, "feature_map": "relu", "normalize": False}
+    report = cqsa.verify(cqsa.linear_attention(*arrays, **call), cqsa.linear_attention, *arrays, **call, rows=None)
+    assert report.verdict != "failed", report
+
+
 def test_a_kernel_that_fails_its_self_test_is_not_used(sabotage, monkeypatch):
     monkeypatch.setattr("cqsa_arrays.operations.linear_attention.cuda.Launcher.prefix_sums", lambda *_, adds: None)
     with pytest.raises(cqsa.DeviceError, match="linear attention fails its self-test"):

@@ -33,6 +33,8 @@ _MAGNITUDES = 2
 # The smallest normal float16, and the error of rounding a smaller number.
 _MIN_NORMAL_HALF = 2.0**-14
 _HALF_STEP = 2.0**-25
+# A row of sums or weights is scaled so that its largest element is at least this, before it is rounded to float16.
+_SCALED_HALF = 2.0**14
 # Tensor cores take this many keys at once, and this many of their coordinates.
 _TILE_KEYS = 32
 _SLICE_DIM = 128
@@ -71,6 +73,7 @@ class _KeyHead:
         self._buffers = local()
         self._span = min(self._k.shape[2], SPAN_ELEMENTS // max(self._k.shape[3], self._v.shape[3]))
         self._powers = decay ** np.arange(self._span - 1.0, -1, -1)
+        self._arithmetic = sample.arithmetic
         self._has_squares = _has_16_bits(sample)
         self._feature_error = _feature_error(sample, feature_map)
         # Squared terms decay twice as fast.
@@ -107,10 +110,11 @@ class _KeyHead:
             self._k.read(self._batch, self._head, tile, k[None, None])
             self._v.read(self._batch, self._head, tile, values[None, None, :, :-1])
         features = FEATURE_MAPS[self._feature_map](k) * self._decay ** np.arange(len(tile) - 1.0, -1, -1)[:, None]
-        weights = np.abs(q) @ np.abs(features).T  # bounds how far the sum before the tile is from the whole sum
+        errors = np.abs(q) @ np.abs(features).T  # bounds how far the sum before the tile is from the whole sum
         for part in Range(0, k.shape[1]).split(_SLICE_DIM):
-            weights += np.abs(q[..., part.slice] @ features[:, part.slice].T)
-        return weights @ np.abs(values)
+            weights = np.abs(q[..., part.slice] @ features[:, part.slice].T)
+            errors += weights + _scaling_errors(weights, self._arithmetic, axis=-1)
+        return errors @ np.abs(values)
 
     def _spans(self, bounds: list[Range]) -> Iterator[tuple[int, Range]]:
         """Yield each key of the ``bounds`` once, in spans. Each span follows the first key of its segment."""
@@ -184,6 +188,14 @@ def _subnormal_errors(features: np.ndarray, error: float) -> np.ndarray:
     return np.where(features < _MIN_NORMAL_HALF, np.minimum(np.abs(features), error), 0.0)
 
 
+def _scaling_errors(magnitudes: np.ndarray, arithmetic: str, *, axis: int) -> np.ndarray:
+    """Return, in unit roundoffs, what small ``magnitudes`` lose if those along ``axis`` share a scale in float16."""
+    if arithmetic != "float16":
+        return np.zeros_like(magnitudes)
+    step = magnitudes.max(axis=axis, keepdims=True) * _HALF_STEP / _SCALED_HALF
+    return np.minimum(magnitudes, step) / unit_roundoff(arithmetic)
+
+
 def _has_16_bits(sample: Sample) -> bool:
     return sample.arithmetic in ("float16", "bfloat16")
 
@@ -218,6 +230,7 @@ def exact_rows(
                 if has_16_bits:
                     signed, absolute, magnitudes, squares, losses = total
                     tensor_errors = abs(signed)  # the sum is rounded before the queries multiply it
+                    tensor_errors += _scaling_errors(absolute, sample.arithmetic, axis=0)
                     if feature_map == "elu" or decay < 1:  # otherwise 16 bits hold all other factors exactly
                         tensor_errors += SUM_ROUNDINGS * abs(signed) + TERM_ROUNDINGS * squares**0.5
                     tensor_errors += losses / unit_roundoff(sample.arithmetic)
