@@ -32,8 +32,8 @@ from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.storage import DiskArray, InputSpec, Layout, OpenedFile, dataset, describe
 from cqsa_arrays.system import errors
-from cqsa_arrays.verification.partial import PartialReport, PlaceReport
-from cqsa_arrays.verification.recomputation import PathComparison
+from cqsa_arrays.verification.attention_partial import PartialReport, PlaceReport
+from cqsa_arrays.verification.attention_recomputation import PathComparison
 
 WAIT_S = 120.0
 PROTOCOLS = range(2, pickle.HIGHEST_PROTOCOL + 1)

@@ -16,8 +16,10 @@ import cqsa_arrays as cqsa
 import cqsa_arrays.verification.arrays as compare_module
 from cqsa_arrays.operations.attention.reference.rows import ReferenceRows
 from cqsa_arrays.system.errors import ArgumentError
-from cqsa_arrays.verification.comparison import TOLERANCES, Tolerance, compare, compare_rows
+from cqsa_arrays.verification.attention_rows import compare_rows
+from cqsa_arrays.verification.comparison import compare
 from cqsa_arrays.verification.error_report import RowError
+from cqsa_arrays.verification.tolerance import TOLERANCES, Tolerance
 
 INF, NAN = np.inf, np.nan
 DTYPES = {"float16": np.float16, "bfloat16": ml_dtypes.bfloat16, "float32": np.float32, "float64": np.float64}

@@ -17,9 +17,10 @@ from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import as_source
+from cqsa_arrays.verification.attention_rows import compare_rows
 from cqsa_arrays.verification.checks import tolerance_dtype
-from cqsa_arrays.verification.comparison import TOLERANCES, compare_rows, worst_verdict
 from cqsa_arrays.verification.recomputation import compare_with_device
+from cqsa_arrays.verification.tolerance import TOLERANCES, worst_verdict
 
 ROWS, KEYS = 100, 1500
 DTYPES = {"float16": np.float16, "bfloat16": ml_dtypes.bfloat16, "float32": np.float32, "float64": np.float64}

@@ -14,7 +14,7 @@ from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import as_source
-from cqsa_arrays.verification.comparison import compare_rows
+from cqsa_arrays.verification.attention_rows import compare_rows
 from cqsa_arrays.verification.partial import verify_partial
 from cqsa_arrays.verification.recomputation import compare_with_device
 
