@@ -143,13 +143,15 @@ def test_a_gpu_that_is_too_full_for_cublas_bans_no_layer(sabotage, caplog, statu
 
     # Idle memory of CuPy's pool makes room for the handle.
     create = FUNCTIONS["cublasCreate_v2"]
+    cupy.get_default_memory_pool().free_all_blocks()
+    with cupy.cuda.Stream():  # arrays of other streams cannot take a piece of this block, and so pin it
+        cupy.empty(64 << 20, "u1")
 
     def create_if_room(*arguments):
-        if cupy.get_default_memory_pool().free_bytes() > 1 << 20:
+        if cupy.get_default_memory_pool().free_bytes() >= 64 << 20:
             raise CudaError(status)
         return create(*arguments)
 
-    cupy.empty(8 << 20, "u1")
     with patch.dict(FUNCTIONS, cublasCreate_v2=create_if_room):
         assert (linear(cupy.array(x)) == 8).all()
 
