@@ -116,6 +116,7 @@ class Groups(Sequence[Group]):
         batch = Range(first_entry, min(first_entry + self.batches, self.batch))
         first_head = head_index * self.together
         queries = Range(first_head, min(first_head + self.together, self.heads))
-        start, stop = queries.start // self.heads_per_key, ceil_div(queries.stop, self.heads_per_key)
+        start = queries.start // self.heads_per_key
+        stop = ceil_div(queries.stop, self.heads_per_key)
         keys = Range(start * self.heads_per_row, stop * self.heads_per_row)
         return Group(batch=batch, query_heads=queries, key_heads=keys, index=index, all_heads=self.all_heads)

@@ -29,7 +29,8 @@ def few_variant(dtype: str, head_dim: int, value_dim: int, rows: int | None) -> 
 def _half(dtype: str, head_dim: int, value_dim: int, rows: int) -> Variant | None:
     """Return the kernel on tensor cores, whose products have 16 rows."""
     block_rows = 16 if rows <= 16 else 32
-    padded_head, padded_value = round_up(head_dim, 32), max(1, ceil_div(value_dim, 64)) * 64
+    padded_head = round_up(head_dim, 32)
+    padded_value = max(1, ceil_div(value_dim, 64)) * 64
     if max(padded_head, padded_value) > LONGEST_HALF[block_rows]:
         return None
     shared_bytes = max(2 * block_rows * (padded_head + 32), _WARPS * block_rows * (2 * padded_value + 16))
