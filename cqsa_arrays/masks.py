@@ -12,8 +12,9 @@ from numpy.typing import NDArray
 from .scoring.expressions.tree import Node, Table
 from .scoring.masking import intervals as masks
 from .scoring.masking.algebra import per_head
-from .scoring.masking.base import FAR, Mask, building_mask
+from .scoring.masking.base import ANY, FAR, Mask, building_mask
 from .scoring.masking.condition import Condition
+from .scoring.masking.entry_bands import MAX_LIMIT, EntryBands, EntryCall, Limits, limits_of
 from .scoring.masking.head_masks import head_masks
 from .scoring.masking.intervals import MAX_REACH, Causal, Window
 from .scoring.masking.patterns import common_segments, first_tokens, visible_blocks
@@ -62,8 +63,7 @@ def causal(offset: Any = 0) -> Mask:
            [3.]])
     """
     remedy = "0 is top-left, Nk - Nq is bottom-right."
-    offsets = Range(-FAR, FAR + 1)
-    return _per_batch_entry(lambda shift: Causal(as_whole(shift, "offset", offsets, remedy)), offset=offset)
+    return _moved_band(Causal, (), _whole_numbers(Range(-FAR, FAR + 1), remedy, offset=offset)["offset"])
 
 
 @untraced
@@ -107,9 +107,7 @@ def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
     after = None if right is None else as_whole(right, "right", _COUNTS, remedy)
     offsets = Range(-MAX_REACH, MAX_REACH + 1)
     offset_remedy = "Nk - Nq aligns the last query with the last key."
-    return _per_batch_entry(
-        lambda shift: Window(before, after, as_whole(shift, "offset", offsets, offset_remedy)), offset=offset
-    )
+    return _moved_band(Window, (before, after), _whole_numbers(offsets, offset_remedy, offset=offset)["offset"])
 
 
 @untraced
@@ -147,13 +145,17 @@ def lengths(keys: Any, queries: Any = None) -> Mask:
     array([[3., 3., 3.],
            [7., 7., 7.]])
     """
-    remedy = "Pass the number of tokens before the padding."
-
-    def mask_of_entry(entry_keys: Any, entry_queries: Any) -> Mask:
-        query_count = None if entry_queries is None else as_whole(entry_queries, "queries", _COUNTS, remedy)
-        return first_tokens(as_whole(entry_keys, "keys", _COUNTS, remedy), query_count)
-
-    return _per_batch_entry(mask_of_entry, keys=keys, queries=queries)
+    given = {"keys": keys} if queries is None else {"keys": keys, "queries": queries}
+    counts = _whole_numbers(_COUNTS, "Pass the number of tokens before the padding.", **given)
+    key_counts = counts["keys"]
+    query_counts = counts.get("queries")
+    if isinstance(key_counts, int):
+        return first_tokens(key_counts, query_counts)
+    call = EntryCall(first_tokens, (_as_tuple(key_counts), _as_tuple(query_counts)))
+    most_keys = int(key_counts.max())
+    most_queries = 0 if query_counts is None else int(query_counts.max())
+    limits = Limits(keys=key_counts, queries=query_counts) if max(most_keys, most_queries) < MAX_LIMIT else None
+    return _per_batch_entry(call, len(key_counts), limits, (Range(most_queries, ANY.stop), Range(most_keys, ANY.stop)))
 
 
 @untraced
@@ -306,38 +308,63 @@ def global_tokens(count: int, *, offset: Any = 0) -> Mask:
     """
     global_keys = as_whole(count, "count", _COUNTS, "Pass the number of global tokens.")
 
-    def mask_of_entry(shift: Any) -> Mask:
-        first_query = as_whole(shift, "offset", _COUNTS, "Pass Nk - Nq, as to the window.")
+    def mask_of_entry(first_query: int) -> Mask:
         global_queries = max(global_keys - first_query, 0)
         global_rows = masks.piecewise(first_tokens(None, global_queries).table)
         global_columns = masks.piecewise(first_tokens(global_keys, None).table)
         return global_rows | global_columns
 
-    return _per_batch_entry(mask_of_entry, offset=offset)
+    offsets = _whole_numbers(_COUNTS, "Pass Nk - Nq, as to the window.", offset=offset)["offset"]
+    return head_masks([[mask_of_entry(first_query)] for first_query in np.atleast_1d(offsets).tolist()])
 
 
-def _per_batch_entry(build: Callable[..., Mask], **values: Any) -> Mask:
-    """Return ``build(*values)``. If some values are arrays, call it for each batch entry and join the masks.
+def _moved_band(kind: Callable[..., Mask], widths: tuple[int | None, ...], offsets: Any) -> Mask:
+    """Return ``kind(*widths, offset)``, for one offset or for one of each batch entry."""
+    if isinstance(offsets, int):
+        return kind(*widths, offsets)
+    limits = limits_of(kind(*widths, 0)) if abs(offsets).max() < MAX_LIMIT else None
+    call = EntryCall(kind, (*widths, _as_tuple(offsets)))
+    return _per_batch_entry(call, len(offsets), limits and limits.moved(offsets), (ANY, ANY))
 
-    The names of ``values`` are those of the caller's arguments, for error messages.
+
+def _per_batch_entry(call: EntryCall, batch: int, limits: Limits | None, tokens: tuple[Range, Range]) -> Mask:
+    """Return the masks that ``call`` makes, for these numbers of queries and keys. Huge numbers have no ``limits``."""
+    if limits is None:
+        return head_masks([[call.function(*call.arguments_of(entry))] for entry in range(batch)])
+    return EntryBands(limits, (Range(batch, batch + 1), ANY, *tokens), call)
+
+
+def _as_tuple(numbers: NDArray[np.int64] | None) -> tuple[int, ...] | None:
+    return None if numbers is None else tuple(numbers.tolist())
+
+
+def _whole_numbers(allowed: Range, remedy: str, **values: Any) -> dict[str, Any]:
+    """Return the checked ``values``: all as integers, or all as arrays with a number for each of several entries.
+
+    The names of ``values`` are those of the caller's arguments. Raises ArgumentError.
     """
-    if set(map(type, values.values())) <= {int, type(None)}:
-        return build(*values.values())
+    arrays = {}
     for name, value in values.items():
+        if type(value) is int:
+            continue
         check_open(value, name)
-    arrays = {name: as_integers(value, name, _COUNTS_ADVICE) for name, value in values.items() if _is_array(value)}
+        if _is_array(value):
+            arrays[name] = as_integers(value, name, _COUNTS_ADVICE)
     for name, array in arrays.items():
         if array.ndim != 1 or not len(array):
             expected = "a whole number, or one for each batch entry"
             raise ArgumentError(name, f"an array of shape {array.shape}", expected, _COUNTS_ADVICE)
     batch = _batch_size(**arrays) if arrays else 1
-    # An array with one element stands for all batch entries.
-    lists = {name: array.tolist() * (batch // len(array)) for name, array in arrays.items()}
-    entries = []
-    for b in range(batch):
-        arguments = [lists[name][b] if name in lists else value for name, value in values.items()]
-        entries.append([build(*arguments)])
-    return head_masks(entries)
+
+    checked: dict[str, Any] = {}
+    for name, value in values.items():
+        if name in arrays:
+            array = arrays[name]
+            is_refused = (array < allowed.start) | (array >= allowed.stop)
+            value = array.item(is_refused.argmax())  # the first that is refused, or else the first
+        number = as_whole(value, name, allowed, remedy)
+        checked[name] = number if batch == 1 else np.broadcast_to(arrays.get(name, np.int64(number)), batch)
+    return checked
 
 
 def _is_array(value: object) -> bool:

@@ -13,6 +13,7 @@ import numpy as np
 from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import intervals_of
+from ..scoring.masking.entry_bands import EntryBands
 from ..scoring.ranges import Range
 from ..scoring.state_layout import StateLayout
 from ..skipping.order import Order
@@ -281,10 +282,13 @@ class Problem:
 @plan_cache(maxsize=64)  # needed by every estimate of a problem
 def visible_pairs(mask: Mask, batch: int, heads: int, queries: int, keys: int) -> int:
     """Return the number of pairs in the intervals of ``mask``, of all heads."""
+    intervals = intervals_of(mask)
+    if isinstance(intervals, EntryBands):
+        return heads * intervals.total_work(Range(0, queries), Range(0, keys))
     mask_batch = batch if mask.by_batch else 1
     mask_heads = heads if mask.by_head else 1
     positions = product(range(mask_batch), range(mask_heads))
-    distinct = Counter(intervals_of(mask).of(entry, head) for entry, head in positions)
+    distinct = Counter(intervals.of(entry, head) for entry, head in positions)
     pairs = sum(count * head_mask.work(Range(0, queries), Range(0, keys)) for head_mask, count in distinct.items())
     heads_per_mask = batch * heads // (mask_batch * mask_heads)
     return heads_per_mask * pairs

@@ -11,6 +11,7 @@ import numpy as np
 from ...scoring.attention import Attention
 from ...scoring.masking.band import Band
 from ...scoring.masking.base import IntervalMask, Mask
+from ...scoring.masking.entry_bands import EntryBands
 from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Full, PiecewiseMask
 from ...scoring.ranges import Range
@@ -101,6 +102,8 @@ class Descriptor:
 
         Masks of heads are padded with empty layers, so that all have the same number.
         """
+        if type(mask) is EntryBands:
+            return self._layers_of_entries(mask), 1, 1, 0
         if type(mask) is not HeadMasks:
             records = [self._layer(layer, start, rows) for layer in mask.layers]
             return self._keep(b"".join(records)), len(records), 0, 0
@@ -111,6 +114,17 @@ class Descriptor:
         batch_stride = len(mask.masks[0]) * count if mask.by_batch else 0
         head_stride = count if mask.by_head else 0
         return self._keep(padded), count, batch_stride, head_stride
+
+    def _layers_of_entries(self, mask: EntryBands) -> int:
+        """Return the address of a ``Layer`` for each batch entry."""
+        pieces, counts = mask.joined_tables
+        field_stride, piece_stride = pieces.strides
+        records = np.empty((len(counts), 4), np.int64)
+        records[:, 0] = array_fields(pieces)[0] + piece_stride * (counts.cumsum() - counts)
+        records[:, 1] = counts
+        records[:, 2:] = field_stride, piece_stride
+        self._owners.append(pieces)
+        return self._keep(records.tobytes())
 
     def _layer(self, layer: IntervalMask, start: int, rows: int) -> bytes:
         """Return the packed ``Layer`` for ``rows`` queries from token ``start`` on."""

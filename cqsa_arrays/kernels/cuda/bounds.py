@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -11,6 +12,7 @@ from numpy.typing import NDArray
 from ...scoring.masking.band import Band, Line
 from ...scoring.masking.base import FAR, IntervalMask, Mask
 from ...scoring.masking.condition import intervals_of
+from ...scoring.masking.entry_bands import EntryBands
 from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.ranges import Range
 from ...system.caches import plan_cache
@@ -51,7 +53,7 @@ def live_bounds(mask: Mask, rows: Range, blocks: Sequence[KeyBlock]) -> list[Dia
         return [
             diagonals_of(layer) or Bounds(np.ascontiguousarray(layer.bounds(rows))[:, None, None]) for layer in live
         ]
-    is_small = len(mask.masks) * len(mask.masks[0]) * len(rows) <= _MAX_CACHED_ROWS
+    is_small = math.prod(mask.shape) * len(rows) <= _MAX_CACHED_ROWS
     bounds_of = _cached_head_bounds if is_small else _head_bounds
     return [bounds_of(mask, number, rows) for number, layer in enumerate(mask.layers) if layer in live]
 
@@ -59,7 +61,9 @@ def live_bounds(mask: Mask, rows: Range, blocks: Sequence[KeyBlock]) -> list[Dia
 def _head_bounds(mask: HeadMasks, number: int, rows: Range) -> Bounds:
     """Return layer ``number`` of each mask. Rows see nothing in a layer that their mask lacks."""
     are_diagonals = _has_only_diagonals(mask)
-    array = np.empty((2, len(mask.masks), len(mask.masks[0]), 1 if are_diagonals else len(rows)), np.int64)
+    if isinstance(mask, EntryBands):
+        return Bounds(mask.bounds(Range(0, 1) if are_diagonals else rows)[:, :, None], are_diagonals)
+    array = np.empty((2, *mask.shape, 1 if are_diagonals else len(rows)), np.int64)
     bounds_by_mask: dict[Mask, NDArray[np.int64]] = {}  # many batch entries have the same mask
     for batch, head in np.ndindex(array.shape[1:3]):
         head_mask = mask.masks[batch][head]
@@ -79,6 +83,8 @@ _cached_head_bounds = plan_cache(maxsize=2)(_head_bounds)
 
 @plan_cache(maxsize=4)  # the planner calls this for each candidate plan
 def _has_only_diagonals(mask: HeadMasks) -> bool:
+    if isinstance(mask, EntryBands):
+        return mask.has_only_diagonals
     return all(diagonals_of(layer) for row in mask.masks for head_mask in row for layer in head_mask.layers)
 
 

@@ -18,6 +18,7 @@ import numpy as np
 from ..ranges import Range
 from . import tables
 from .base import ANY, Mask, common_sizes
+from .entry_bands import EntryBands, EntryCall, limits_of
 from .head_masks import HeadMasks, head_masks
 from .intervals import Full, PiecewiseMask, layered, piecewise
 from .patterns import FEW_LAYERS, MAX_LAYERS, Outline, everything, of_rectangles
@@ -42,6 +43,12 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
     for full, rest in ((one, other), (other, one)):
         if isinstance(full, Full) and (operation == "and" or rest.sizes == full.sizes):
             return Outline(rest if operation == "and" else full, True)
+
+    if operation == "and" and batch != ANY:
+        first_limits, second_limits = limits_of(one), limits_of(other)
+        if first_limits and second_limits:
+            call = EntryCall(_common_entry, (one, other))
+            return Outline(EntryBands(first_limits & second_limits, (batch, heads, queries, keys), call), True)
 
     if (batch, heads) != (ANY, ANY) and is_listed(one) and is_listed(other):  # head by head, each distinct pair once
         combine = cache(lambda a, b: combined(operation, layered(a.layers), layered(b.layers)))
@@ -90,6 +97,10 @@ def inverted(mask: Mask) -> Outline:
 def transposed(mask: Mask) -> Outline:
     """Return the mask in which key j sees the queries that see it."""
     batch, heads, queries, keys = mask.sizes
+    # The transposed tables of a padded window have another envelope than its limits, and stored jobs rely on theirs.
+    if isinstance(mask, EntryBands) and mask.limits.low is None:
+        call = EntryCall(_transposed_entry, (mask,))
+        return Outline(EntryBands(mask.limits.transposed(), (batch, heads, keys, queries), call), True)
     if (batch, heads) != (ANY, ANY) and is_listed(mask):
         return per_head(lambda b, h: transposed(mask.of(b, h)), batch.start or 1, heads.start or 1)
     layers = _layers(mask)
@@ -98,6 +109,14 @@ def transposed(mask: Mask) -> Outline:
     with suppress(ValueError):  # raised if a bound of a layer falls from one row to the next
         return Outline(layered(piecewise(tables.transposed(layer.table), (keys, queries)) for layer in layers), True)
     return _transposed_by_pieces([layer.table for layer in layers], (keys, queries))
+
+
+def _common_entry(one: Mask, other: Mask) -> Mask:
+    return combined("and", one, other).intervals
+
+
+def _transposed_entry(mask: Mask) -> Mask:
+    return transposed(mask).intervals
 
 
 def is_listed(mask: Mask) -> bool:

@@ -21,6 +21,7 @@ from ..expressions.tree import MAX_OPERATIONS, TRANSPOSED, Node, from_json, node
 from ..ranges import Range
 from . import algebra
 from .base import IntervalMask, Mask, Operators, Sizes, joined
+from .entry_bands import EntryBands
 from .head_masks import HeadMasks
 from .intervals import Causal, Full
 
@@ -242,6 +243,11 @@ def causal_offsets(mask: Mask) -> tuple[int, ...]:
     There is one offset, or one for each batch entry. An offset gives the position of the queries, even if its diagonal
     hides no key. The record of a mask stores only its pairs, not these offsets.
     """
+    if isinstance(mask, EntryBands):  # answer without making the mask of each entry
+        if mask.call.function is Causal:
+            return tuple(mask.call.arguments[0])
+        if "_causal_offsets" in vars(mask) or not mask.may_be_causal:
+            return tuple(vars(mask).get("_causal_offsets", ()))
     masks = [row[0] for row in mask.masks] if isinstance(mask, HeadMasks) and not mask.by_head else [mask]
     offsets = tuple(entry.offset for entry in masks if isinstance(entry, Causal))
     return offsets if len(offsets) == len(masks) else vars(mask).get("_causal_offsets", ())

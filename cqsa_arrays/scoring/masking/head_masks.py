@@ -25,16 +25,21 @@ class HeadMasks(Mask):
     shares_launches: ClassVar[bool] = True
 
     @property
+    def shape(self) -> tuple[int, int]:
+        """The numbers of batch entries and of heads that have their own masks."""
+        return len(self.masks), len(self.masks[0])
+
+    @property
     def by_batch(self) -> bool:  # type: ignore[override]
-        return len(self.masks) > 1
+        return self.shape[0] > 1
 
     @property
     def by_head(self) -> bool:  # type: ignore[override]
-        return len(self.masks[0]) > 1
+        return self.shape[1] > 1
 
     @lazy_attribute
     def sizes(self) -> Sizes:
-        entries, heads = len(self.masks), len(self.masks[0])
+        entries, heads = self.shape
         batch_sizes = Range(entries, entries + 1) if self.by_batch else ANY
         head_sizes = Range(heads, heads + 1) if self.by_head else ANY
         _, _, query_sizes, key_sizes = zip(*{mask.sizes for row in self.masks for mask in row}, strict=True)
@@ -75,11 +80,11 @@ class HeadMasks(Mask):
         return head_masks([[mask.shifted(rows) for mask in row] for row in self.masks])
 
     def __hash__(self) -> int:  # hash only two masks: planners hash often, and there may be many
-        return hash((len(self.masks), self.masks[0][0], self.masks[-1][-1]))
+        return hash((self.shape[0], self.of(0, 0), self.of(-1, -1)))
 
     def __str__(self) -> str:
         axes = [("batch entry", self.by_batch), ("head", self.by_head)]
-        return f"masks of each {' and '.join(name for name, differs in axes if differs)}, the first: {self.masks[0][0]}"
+        return f"masks of each {' and '.join(name for name, differs in axes if differs)}, the first: {self.of(0, 0)}"
 
     def to_dict(self) -> dict[str, Any]:
         return {"kind": self.kind, "masks": [[mask.to_dict() for mask in row] for row in self.masks]}
@@ -97,7 +102,7 @@ class HeadMasks(Mask):
 
 @plan_cache(maxsize=4)  # each step of a group calls this, and a new mask would compute its layers again
 def _among(mask: HeadMasks, batch: Range, heads: Range) -> Mask:
-    if (len(batch), len(heads)) == (len(mask.masks), len(mask.masks[0])):
+    if (len(batch), len(heads)) == mask.shape:
         return mask
     return head_masks([row[heads.slice] for row in mask.masks[batch.slice]])
 

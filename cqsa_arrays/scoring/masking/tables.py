@@ -65,8 +65,11 @@ def rectangles(layers: Sequence[Table], rows: Range) -> tuple[Table, Table, Tabl
 
     The results are the rows (start, stop), the keys (start, stop) and the slopes (low, high), each (2, pieces).
     """
-    pieces, ends = _pieces_within(layers, rows)
-    start, end = _rows_with_keys(pieces, ends, rows.start)
+    return _rectangles(*_pieces_within(layers, rows), rows)
+
+
+def _rectangles(pieces: Table, ends: Table, rows: Range) -> tuple[Table, Table, Table]:
+    start, end = _rows_with_keys(pieces, np.minimum(ends, rows.stop), rows.start)
     _, low, low_slope, high, high_slope = pieces
     columns = np.array([start, end, low + low_slope * start, high + high_slope * (end - 1), low_slope, high_slope])
     columns = columns[:, start < end]
@@ -111,14 +114,14 @@ def bridged(runs: NDArray[np.int64], gap: int) -> NDArray[np.int64]:
 
 def pairs(layers: Sequence[Table], queries: Range, keys: Range) -> int:
     """Return the number of (row, key) pairs of the rectangle that the layers show."""
-    return sum(_pairs(layers, some, keys) for some in slices(layers, queries))
+    return sum(pairs_of_pieces(*_pieces_within(layers, some), some, keys) for some in slices(layers, queries))
 
 
-def _pairs(layers: Sequence[Table], queries: Range, keys: Range) -> int:
-    pieces, ends = _pieces_within(layers, queries)
+def pairs_of_pieces(pieces: Table, ends: Table, queries: Range, keys: Range) -> int:
+    """Return ``pairs`` for pieces of any tables, which end at the rows ``ends``."""
     if len(queries) * len(keys) >= 1 << 62:  # the count may overflow int64
         pieces = pieces.astype(object)
-    start, end = _rows_with_keys(pieces, ends, queries.start)
+    start, end = _rows_with_keys(pieces, np.minimum(ends, queries.stop), queries.start)
     high, low = (_keys_below(pieces[at], pieces[slope], start, end, keys) for at, slope in (HIGH, LOW))
     return int((high - low).sum())
 
@@ -134,7 +137,12 @@ def shifted(table: Table, rows: int) -> Table:
 
 def envelope(layers: Sequence[Table], rows: Range) -> Table:
     """Return the narrowest band, cut to a range of keys, that holds all pairs that the layers show to ``rows``."""
-    (start, end), (low, high), (low_slope, high_slope) = rectangles(layers, rows)
+    return envelope_of_pieces(*_pieces_within(layers, rows), rows)
+
+
+def envelope_of_pieces(pieces: Table, ends: Table, rows: Range) -> Table:
+    """Return ``envelope`` for pieces of any tables, which end at the rows ``ends``."""
+    (start, end), (low, high), (low_slope, high_slope) = _rectangles(pieces, ends, rows)
     # The extremes of key - row. A constant lower bound reaches its own at the last row, an upper one at the first.
     lowest = (low - np.where(low_slope, start, end - 1)).min(initial=END)
     highest = (high - np.where(high_slope, end - 1, start)).max(initial=-END)

@@ -1,0 +1,224 @@
+"""Padding, causal masks and windows that differ between batch entries, as arrays.
+
+A decoder makes such a mask in every step. A call reads only the arrays, so it runs no Python for each entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ...system.caches import lazy_attribute
+from ..ranges import Range
+from . import tables
+from .base import ANY, IntervalMask, Mask, Sizes
+from .head_masks import HeadMasks
+from .intervals import PiecewiseMask, piecewise
+from .tables import END, MAX_TOKENS, NOTHING, Table
+
+# The finite numbers of ``Limits`` are smaller than this, so that no sum of them comes near ``END``.
+MAX_LIMIT = 1 << 56
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Limits:
+    """Row r sees key j if ``low <= j - r < high``, ``j < keys`` and ``r < queries``.
+
+    Each field has a number for each batch entry, or is None if it limits nothing. An array of length 1 is broadcast.
+    """
+
+    low: NDArray[np.int64] | None = None
+    high: NDArray[np.int64] | None = None
+    keys: NDArray[np.int64] | None = None
+    queries: NDArray[np.int64] | None = None
+
+    def __and__(self, other: Limits) -> Limits:
+        return Limits(
+            _tighter(np.maximum, self.low, other.low),
+            _tighter(np.minimum, self.high, other.high),
+            _tighter(np.minimum, self.keys, other.keys),
+            _tighter(np.minimum, self.queries, other.queries),
+        )
+
+    def moved(self, offsets: NDArray[np.int64]) -> Limits:
+        """Return these limits with both diagonals moved by ``offsets`` keys."""
+        low, high = (None if diagonal is None else diagonal + offsets for diagonal in (self.low, self.high))
+        return Limits(low, high, self.keys, self.queries)
+
+    def transposed(self) -> Limits:
+        """Return the limits by which key j sees the rows that see it."""
+        low, high = (None if diagonal is None else 1 - diagonal for diagonal in (self.high, self.low))
+        return Limits(low, high, self.queries, self.keys)
+
+
+def _tighter(choose: np.ufunc, one: NDArray[np.int64] | None, other: NDArray[np.int64] | None) -> Any:
+    if one is None:
+        return other
+    return one if other is None else choose(one, other)
+
+
+def limits_of(mask: Mask) -> Limits | None:
+    """Return the limits of a mask, or None if it has another form or huge numbers."""
+    if isinstance(mask, EntryBands):
+        return mask.limits
+    if not isinstance(mask, PiecewiseMask) or mask.table.shape[1] > 2:
+        return None
+    (_, low, low_slope, high, high_slope), *later = mask.table.T.tolist()
+    if not (low_slope or low == -END) or any(tuple(piece[1:]) != NOTHING for piece in later):
+        return None
+    numbers = (
+        low if low_slope else None,
+        high if high_slope else None,
+        None if high_slope or high == END else high,
+        later[0][tables.START] if later else None,
+    )
+    if any(number is not None and abs(number) >= MAX_LIMIT for number in numbers):
+        return None
+    return Limits(*(None if number is None else np.array([number]) for number in numbers))
+
+
+@dataclass(frozen=True, slots=True)
+class EntryCall:
+    """The call that makes the mask of a batch entry. A tuple or a mask among the ``arguments`` differs by entry."""
+
+    function: Callable[..., Mask]
+    arguments: tuple[Any, ...]
+
+    def arguments_of(self, entry: int) -> tuple[Any, ...]:
+        return tuple(_of_entry(argument, entry) for argument in self.arguments)
+
+
+def _of_entry(argument: Any, entry: int) -> Any:
+    if isinstance(argument, Mask):
+        return argument.of(entry, 0)
+    return argument[entry] if isinstance(argument, tuple) else argument
+
+
+class EntryBands(HeadMasks):
+    """The masks of several batch entries, given by their ``limits``.
+
+    ``call`` makes the mask of an entry when it is needed, for example for a record. This object equals the
+    ``HeadMasks`` of all of them, and is pickled as that.
+    """
+
+    def __init__(self, limits: Limits, sizes: Sizes, call: EntryCall) -> None:
+        self.limits = limits
+        self.call = call
+        vars(self)["sizes"] = sizes
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        return self.sizes[0].start, 1
+
+    @lazy_attribute
+    def masks(self) -> tuple[tuple[Mask, ...], ...]:  # type: ignore[override]
+        arguments = list(map(self.call.arguments_of, range(self.shape[0])))
+        distinct = {each: self.call.function(*each) for each in set(arguments)}
+        return tuple((distinct[each],) for each in arguments)
+
+    def of(self, batch: int, head: int) -> Mask:
+        if "masks" in vars(self):
+            return self.masks[batch][0]
+        return self.call.function(*self.call.arguments_of(batch))
+
+    @lazy_attribute
+    def layers(self) -> tuple[IntervalMask, ...]:
+        _, _, queries, keys = self.sizes
+        return (piecewise(tables.envelope_of_pieces(*self._pieces, Range(0, queries.stop)), (queries, keys)),)
+
+    def total_work(self, queries: Range, keys: Range) -> int:
+        pieces, ends = self._pieces
+        if self.shape[0] * len(queries) * len(keys) >= 1 << 62:  # the sum may overflow int64
+            pieces = pieces.astype(object)
+        return tables.pairs_of_pieces(pieces, ends, queries, keys)
+
+    @property
+    def may_be_causal(self) -> bool:
+        """Whether only upper diagonals limit the entries."""
+        limits = self.limits
+        return limits.low is None and limits.keys is None and limits.queries is None
+
+    @property
+    def has_only_diagonals(self) -> bool:
+        """Whether each entry is a causal mask or a window."""
+        low, high, _, _ = self._numbers
+        is_padded = self.limits.keys is not None or self.limits.queries is not None
+        return not is_padded and self.sizes[2:] == (ANY, ANY) and bool((low < high).all())
+
+    def bounds(self, rows: Range) -> NDArray[np.int64]:
+        """Return the first key of each row, and the one after its last: (2, entries, rows)."""
+        low, high, keys, queries = self._numbers[:, :, None]
+        tokens = np.arange(rows.start, rows.stop)
+        sees_nothing = (tokens >= queries) | (low >= high)
+        first = low if self.limits.low is None else low + tokens
+        stop = np.minimum(high + tokens, keys)
+        return np.stack([np.where(sees_nothing, END, first), np.where(sees_nothing, -END, stop)])
+
+    @lazy_attribute
+    def joined_tables(self) -> tuple[Table, NDArray[np.int64]]:
+        """The tables of all entries side by side, and the number of pieces of each."""
+        low, high, keys, queries = self._numbers
+        queries = np.where(low < high, np.minimum(queries, MAX_TOKENS), -END)
+        # The row from which on the padding ends the keys, and not the diagonal.
+        crossing = np.full_like(queries, -END) if self.limits.high is None else np.minimum(keys - high, queries)
+        # An entry has up to three pieces: up to the diagonal, up to the padding, and without keys.
+        low_slope = self.limits.low is not None
+        pieces = np.empty((5, len(low), 3), np.int64)
+        for number, piece in enumerate(
+            [(-END, low, low_slope, high, 1), (crossing, low, low_slope, keys, 0), (queries, *NOTHING)]
+        ):
+            for field, values in enumerate(piece):
+                pieces[field, :, number] = values
+        has_rows = np.stack([crossing > -END, queries > crossing, queries < MAX_TOKENS], axis=1)
+        return pieces[:, has_rows], has_rows.sum(axis=1)
+
+    @lazy_attribute
+    def _pieces(self) -> tuple[Table, Table]:
+        """The pieces of all entries, and the row at which each ends."""
+        pieces, _ = self.joined_tables
+        next_starts = np.append(pieces[tables.START, 1:], -END)
+        return pieces, np.where(next_starts == -END, MAX_TOKENS, next_starts)  # each table begins at -END
+
+    @lazy_attribute
+    def _numbers(self) -> NDArray[np.int64]:
+        """The fields of ``limits`` as (4, entries), with ``END`` or ``-END`` for those that limit nothing."""
+        limits = self.limits
+        numbers = np.empty((4, self.shape[0]), np.int64)
+        numbers[0] = -END if limits.low is None else limits.low
+        for row, stops in enumerate((limits.high, limits.keys, limits.queries), 1):
+            numbers[row] = END if stops is None else stops
+        return numbers
+
+    @lazy_attribute
+    def _hash(self) -> int:
+        return super().__hash__()
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, HeadMasks) or self.shape != other.shape:
+            return False
+        if isinstance(other, EntryBands):  # caches compare the masks of different steps
+            if self.call == other.call:
+                return True
+            if self._visible_in_first_row() != other._visible_in_first_row():
+                return False
+        return self.masks == other.masks
+
+    def _visible_in_first_row(self) -> bytes:
+        first, stop = self.bounds(Range(0, 1)).clip(0, MAX_TOKENS)
+        return np.maximum(stop - first, 0).tobytes()
+
+    def __copy__(self) -> EntryBands:
+        twin = object.__new__(EntryBands)
+        vars(twin).update(vars(self))
+        return twin
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        attached = {name: vars(self)[name] for name in ("_causal_offsets", "_label_recipe") if name in vars(self)}
+        return HeadMasks, (self.masks,), attached
