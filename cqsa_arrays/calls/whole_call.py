@@ -26,7 +26,6 @@ from ..planner.whole_plan import (
     WholeKernel,
     whole_candidate,
 )
-from ..scoring.masking.condition import is_computed
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
 from ..storage import SUPPORTED, HostSource, Output, TokenSource, like, unconverted
@@ -290,8 +289,7 @@ def _has_foreign_array(last: Pass) -> bool:
 def _input_keys(checked: Pass) -> dict[str, InputKey] | None:
     """Return the ``InputKey`` of each input that the kernel reads; None if the pass needs the executor."""
     device_index = checked.gpus[0].index if checked.gpus else None
-    # Only the executor copies results from the GPU, and sends it masks that the host computes tile by tile.
-    if checked.gpus and (gpu_of_results(checked) != device_index or is_computed(checked.attention.mask)):
+    if checked.gpus and gpu_of_results(checked) != device_index:  # only the executor copies results from the GPU
         return None
     dtype = _compute_dtype(checked)
     keys: dict[str, InputKey] = {}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import groupby
 from operator import itemgetter
 from typing import Any
@@ -14,10 +14,9 @@ from ..scoring.masking.condition import Condition
 from ..scoring.ranges import Range
 from .base import KeyBlock
 
-# A computed tile is a whole number of spans of keys, and of panels or thread blocks of rows.
+# A computed tile is a whole number of spans of keys, and of panels of rows.
 TILE_KEYS = 3072
 HOST_TILE_ROWS = 192
-DEVICE_TILE_ROWS = 1536
 # Plans with the smallest query chunks have tiles of at most this area, so that a mask does not raise the least budget.
 _LEAN_ROWS, _LEAN_KEYS = 96, 384
 LEAN_TILE_BYTES = _LEAN_ROWS * _LEAN_KEYS
@@ -47,15 +46,13 @@ def computed_tiles(
     rows: Range,
     blocks: Sequence[KeyBlock],
     arrays: Sequence[Any],
-    to_host: Callable[[Any], np.ndarray] = np.asarray,
-    chunk_rows: int = DEVICE_TILE_ROWS,
-    first_key: int = 0,
+    chunk_rows: int,
 ) -> Iterator[tuple[KeyBlock, np.ndarray]]:
     """Yield the keys and the booleans (rows, keys) of each tile with a visible pair. The next tile overwrites them.
 
-    ``arrays`` are the boolean arrays that the mask refers to, (rows, keys from ``first_key`` on). Tiles begin at fixed
-    keys of a block, so the sums of a row do not depend on the rows computed with it. ``chunk_rows`` is the length of
-    the plan's query chunks.
+    ``arrays`` are the boolean arrays that the mask refers to, (rows, keys). Tiles begin at fixed keys of a block, so
+    the sums of a row do not depend on the rows computed with it. ``chunk_rows`` is the length of the plan's query
+    chunks.
     """
     width = tile_keys(chunk_rows)
     memory = np.empty(len(rows) * min(width, max(len(block.tokens) for block in blocks)), bool)
@@ -65,13 +62,12 @@ def computed_tiles(
     for block in blocks:
         for keys, live in live_tiles(block.tokens, runs, width):
             shown = memory[: len(rows) * len(keys)].reshape(len(rows), len(keys))
-            columns = slice(live.start - first_key, live.stop - first_key)
-            on_host = [to_host(part_of(array, slice(None), columns)) for array in arrays]
             shown[:] = False
             # Evaluate the condition on the ``live`` keys, in strips of rows whose temporary arrays fit.
             for strip in rows.split(max(1, pairs_at_once // len(live))):
                 index = strip.within(rows)
-                shown[index, live.within(keys)] = values(mask.node, strip, live, [part_of(a, index) for a in on_host])
+                parts = [part_of(array, index, live.slice) for array in arrays]
+                shown[index, live.within(keys)] = values(mask.node, strip, live, parts)
             if shown.any():
                 yield block.part(keys), shown
 

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from ..kernels.cuda.bounds import bounded_layers, slot_shape
 from ..kernels.cuda.capabilities import MAX_MULTIPROCESSORS
+from ..kernels.cuda.mask_tiling import MaskTiling, kernel_attention
 from ..kernels.cuda.parts import resident_pairs
 from ..kernels.cuda.score import layout_of
 from ..kernels.cuda.tiled.call import max_parts
 from ..kernels.cuda.tiled.variants import TiledVariant, tiled_variant
-from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS
 from ..planner import Problem
+from ..planner.buffers import device_tiling, mask_buffers
 from ..planner.groups import COLUMNS
 from ..planner.kernel import VECTOR, GpuCode, Slots
 from ..planner.protocols import Compiled, OnGpu, Scored
 from ..planner.reduction import Reduction
 from ..planner.sizes import MEMORY, Buffer, Residency, aligned
 from ..scoring.attention import Attention
-from ..scoring.masking.condition import is_computed
 from ..system.caches import plan_cache
 from ..system.devices import Gpu, describe_gpu
 from ..system.lazy_loading import LazyModule
@@ -34,6 +34,7 @@ else:
     tiled_launches = LazyModule("..engine.cuda.tiled", __package__)
     self_test = LazyModule("..kernels.cpu.self_test", __package__)
 
+_STREAMS = 2  # each compute stream has its own slot of a buffer
 _transposed = plan_cache(maxsize=4)(Attention.transposed)  # the planner asks for each candidate
 
 
@@ -45,6 +46,19 @@ def _attention(problem: Problem) -> Attention:
 def _saves_bounds(sizes: Residency) -> bool:
     """Whether the query heads of a single key head get a launch for each of their masks, to save memory."""
     return sizes.lean_scratch and sizes.query_heads == 1
+
+
+def _bounds(problem: Problem, sizes: Residency) -> Buffer:
+    """Return the slots for each row's interval of columns, for all heads whose masks share a launch."""
+    mask = _attention(problem).mask
+    heads = max(sizes.query_heads, sizes.key_heads)  # if keys own the rows, the plan swaps these names
+    launch_heads = heads if mask.shares_launches and not _saves_bounds(sizes) else 1
+    shape = slot_shape(mask, launch_heads, max(problem.query_heads, problem.key_heads), sizes.query_chunk)
+    return Buffer("bounds", "bounds of the rows", MEMORY, (_STREAMS if bounded_layers(mask) else 0, *shape), "int64")
+
+
+def _tiling(problem: Problem, sizes: Residency) -> MaskTiling | None:
+    return device_tiling(problem, sizes, _attention(problem).mask, _bounds(problem, sizes).size_bytes)
 
 
 @dataclass(frozen=True)
@@ -61,19 +75,10 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
     def workspace(self, problem: Problem, sizes: Residency, *, gpu: bool) -> tuple[Buffer, ...]:
         """Return the buffers on a GPU, whatever ``gpu`` is. A buffer that the problem does not need has no slots."""
         attention = _attention(problem)
-        mask = attention.mask
         rows = sizes.query_chunk
         heads = max(sizes.query_heads, sizes.key_heads)  # if keys own the rows, the plan swaps these names
-        streams = 2  # each compute stream has its own slot
-
-        # The bounds are each row's interval of columns, for all heads whose masks share a launch.
-        launch_heads = heads if mask.shares_launches and not _saves_bounds(sizes) else 1
-        bounds = slot_shape(mask, launch_heads, max(problem.query_heads, problem.key_heads), rows)
-        bound_slots = streams if bounded_layers(mask) else 0
         numbers = layout_of(attention, heads, problem.head_dim).ends[-1]  # the parameters of the score and the bias
-        number_slots = streams if numbers else 0
-        tile_pairs = min(rows, DEVICE_TILE_ROWS) * min(sizes.key_chunk, TILE_KEYS)
-        tile_slots = 1 if is_computed(mask) else 0
+        number_slots = _STREAMS if numbers else 0
 
         # One buffer holds either the weights that slices of long gradients share, or top-k's states of divided keys.
         kept_bytes = self._kept_bytes(problem, sizes)
@@ -84,10 +89,9 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
             room_term = "states of parts"
             room_bytes = aligned(self._parts(problem, sizes) * sizes.query_heads * rows * problem.state.row_bytes)
         return (
-            Buffer("bounds", "bounds of the rows", MEMORY, (bound_slots, *bounds), "int64"),
+            *mask_buffers(_bounds(problem, sizes), _tiling(problem, sizes)),
             Buffer("numbers", "numbers of the scores", MEMORY, (number_slots, 1, numbers), problem.compute_dtype),
-            Buffer("mask tiles", "mask tiles", MEMORY, (tile_slots, 1, tile_pairs), "bool"),
-            Buffer("room", room_term, MEMORY, (streams if room_bytes else 0, room_bytes), "uint8"),
+            Buffer("room", room_term, MEMORY, (_STREAMS if room_bytes else 0, room_bytes), "uint8"),
         )
 
     def _kept_bytes(self, problem: Problem, sizes: Residency) -> int:
@@ -117,10 +121,10 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         return parts if parts > 1 else 0
 
     def load(self, problem: Problem, sizes: Residency, *, gpu: bool) -> None:
-        tiled_launches.require_sound(problem, self._variant(problem), _attention(problem))
+        tiled_launches.require_sound(problem, self._variant(problem, sizes), _attention(problem))
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode:
-        variant = self._variant(problem, gpu)
+        variant = self._variant(problem, sizes, gpu)
         dims = problem.head_dim, problem.value_dim
         # Without kept weights, each further slice computes all scores again.
         repeats = 0 if self._kept_bytes(problem, sizes) else variant.slices(*dims) - 1
@@ -130,15 +134,17 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         return tiled_launches.TiledKernel(
-            problem, self._variant(problem), _attention(problem), slots_of, saves_bounds=_saves_bounds(sizes)
-        )
+            problem, self._variant(problem, sizes), _attention(problem), slots_of, saves_bounds=_saves_bounds(sizes),
+            tiling=_tiling(problem, sizes),
+        )  # fmt: skip
 
-    def _variant(self, problem: Problem, gpu: Gpu | None = None) -> TiledVariant:
+    def _variant(self, problem: Problem, sizes: Residency, gpu: Gpu | None = None) -> TiledVariant:
         """Return the kernel for ``gpu``, by default the current one."""
         if gpu is None:
             gpu = describe_gpu(cupy.cuda.runtime.getDevice())
+        attention = kernel_attention(_attention(problem), lean=sizes.lean_scratch)
         return tiled_variant(
             self.cuda_family, problem.q.dtype, (problem.head_dim, problem.value_dim), gpu.capability,
-            _attention(problem), problem.bias_dtype, transposed=problem.axes["q"] == COLUMNS,
+            attention, problem.bias_dtype, transposed=problem.axes["q"] == COLUMNS,
             general=problem.general_kernel,
         )  # fmt: skip

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 import numpy as np
 
+from ..kernels.cuda.bounds import BOUND_SLOTS, bounded_layers, slot_shape
+from ..kernels.cuda.mask_tiling import Extent, MaskTiling, can_tile, lean_tiling, mask_grid, mask_tiling
 from ..kernels.cuda.parts import kept_scores, part_keys
-from ..kernels.selection import DEVICE_TILE_ROWS, TILE_KEYS, tile_keys
+from ..kernels.selection import HOST_TILE_ROWS, tile_keys
+from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import is_computed
 from .groups import COLUMNS, ROWS, WHOLE
 from .operands import MASKS
@@ -135,12 +139,58 @@ def _state_rows(name: str, term: str, place: str, sizes: Residency, rows: int) -
         yield Buffer(name, term, place, (rows, sizes.query_heads * sizes.state.row_elements), sizes.state.dtype)
 
 
-def mask_tile_bytes(problem: Problem, sizes: Residency, rows: int) -> int:
-    """Return the size of a computed tile of at most ``rows`` rows; 0 if the mask is not computed."""
+def mask_tile_bytes(problem: Problem, sizes: Residency) -> int:
+    """Return the size of a computed tile on the CPU; 0 if the mask is not computed."""
     if not is_computed(problem.attention.mask):
         return 0
-    keys = TILE_KEYS if rows == DEVICE_TILE_ROWS else tile_keys(sizes.query_chunk)
-    return min(sizes.query_chunk, rows) * min(sizes.key_chunk, keys)
+    return min(sizes.query_chunk, HOST_TILE_ROWS) * min(sizes.key_chunk, tile_keys(sizes.query_chunk))
+
+
+def device_tiling(problem: Problem, sizes: Residency, mask: Mask, bounds_bytes: int) -> MaskTiling | None:
+    """Return the tiles into which a GPU fills the ``mask`` of rows over columns; None if its kernel reads it directly.
+
+    Tiles bring their own bounds, so a lean scratch also gets the ``bounds_bytes`` that the mask's layers would take.
+    """
+    if sizes.lean_scratch:
+        lean_launch = Extent(1, 1, sizes.query_chunk, sizes.key_chunk)
+        return lean_tiling(mask, lean_launch, bounds_bytes) if is_computed(mask) else None
+    if not can_tile(mask):
+        return None
+    # If keys own the rows, the plan swaps the names of the heads, and the arrays are transposed.
+    entry_heads = max(problem.query_heads, problem.key_heads)
+    heads = max(sizes.query_heads, sizes.key_heads)
+    arrays = [Extent(*operand.shape) for operand in problem.masks]
+    if problem.axes["q"] == COLUMNS:
+        arrays = [array._replace(rows=array.keys, keys=array.rows) for array in arrays]
+    if is_computed(mask) and mask_grid(mask, arrays, problem.batch, entry_heads) != (1, 1):
+        heads = 1  # a launch has only one such mask
+    # The blocks of a step may lie far apart.
+    keys = sizes.key_chunk if sizes.key_slots == 1 else problem.key_tokens
+    launch = Extent(max(1, heads // entry_heads), min(heads, entry_heads), sizes.query_chunk, keys)
+    whole = Extent(problem.batch, entry_heads, problem.query_tokens, problem.key_tokens)
+    return mask_tiling(mask, arrays, whole, launch)
+
+
+def attention_bounds(problem: Problem, sizes: Residency) -> Buffer:
+    """Return the slots for the bounds of each layer of the mask, for the CUDA kernels of attention."""
+    mask = problem.attention.mask
+    row_bytes = 2 * 8  # a lower and an upper bound
+    padded_rows = aligned(sizes.query_chunk * row_bytes) // row_bytes
+    shape = BOUND_SLOTS * bounded_layers(mask), *slot_shape(mask, sizes.query_heads, problem.query_heads, padded_rows)
+    return Buffer("bounds", "bounds of the rows", MEMORY, shape, "int64")
+
+
+def attention_tiling(problem: Problem, sizes: Residency) -> MaskTiling | None:
+    """Return the ``device_tiling`` of attention."""
+    return device_tiling(problem, sizes, problem.attention.mask, attention_bounds(problem, sizes).size_bytes)
+
+
+def mask_buffers(bounds: Buffer, tiling: MaskTiling | None) -> tuple[Buffer, Buffer]:
+    """Return the buffers "bounds" and "mask tiles". A mask needs only one of them, and the other has no slots."""
+    if tiling is None:
+        return bounds, Buffer("mask tiles", "mask tiles", MEMORY, (0, 0), "bool")
+    no_bounds = replace(bounds, shape=(0, 1, 0))
+    return no_bounds, Buffer("mask tiles", "mask tiles", MEMORY, (1, tiling.size_bytes), "bool")
 
 
 def keys_at_once(problem: Problem, sizes: Residency) -> int:

@@ -240,6 +240,8 @@ def adopt_plan(
 def candidate_like(problem: Problem, machine: Machine, stored: Mapping[str, Any]) -> Candidate:
     """Return the candidate with the choices of ``stored``, as ``machine`` computes it."""
     machine = replace(machine, tile=stored["tile_tokens"])
+    if machine.gpu and "lean_scratch" in stored:  # a job records it only if it changes the bits
+        machine = replace(machine, lean_scratch=stored["lean_scratch"])
     group = (stored["batches"], stored["heads"])
     if stored["cover"] == "cqs":
         states = stored["states"]

@@ -10,6 +10,11 @@ from dataclasses import replace
 
 from ..kernels.cuda.tiled.variants import TiledVariant
 from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, Variant
+from ..scoring.masking.base import Mask, joined
+from ..scoring.masking.condition import Condition, intervals_of, is_computed
+from ..scoring.masking.edges import is_scattered
+from ..scoring.masking.patterns import TILE
+from ..scoring.ranges import Range
 from ..system.arithmetic import ceil_div, round_up
 from ..system.caches import plan_cache
 from ..system.devices import Gpu
@@ -43,6 +48,14 @@ BANDWIDTH_SHARE = 0.8
 MMA_SHARE = {9: 0.62, 10: 0.31}
 # An exponential in float64 is a polynomial, which takes about this many operations.
 FLOAT64_EXP_FLOPS = 40
+# The seconds that a pair adds on the reference GPU if its tile is masked, and if a condition is evaluated for it. They
+# are not measured: they follow from the number of instructions, compared with those of hopper.cu.
+MASKED_PAIR_S = 1.0e-12
+FILLED_PAIR_S = 1.0e-12
+# The time that the host takes to fill and launch one tile of a mask.
+TILE_LAUNCH_S = 4e-4
+# The tiles of a mask of scattered blocks are counted in about this many thread blocks.
+SAMPLED_BLOCKS = 16
 # Kernels rescale this many rows together, so a part is a multiple of it.
 ROW_GROUP = 32
 # Kernels count the rows of a launch in 32 bits.
@@ -110,6 +123,56 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     return max(compute_s, read_bytes / bandwidth)
 
 
+def _visible_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
+    """Return the seconds for each of ``problem.pairs``, including what a mask that selects pairs adds to them."""
+    pair_s = gpu_pair_s(problem, candidate, gpu)
+    mask = problem.attention.mask
+    selects = isinstance(problem.definition.mask, Condition)
+    if not selects and not is_scattered(mask):
+        return pair_s
+    slowdown = _peak_flops(REFERENCE, "loads") / _peak_flops(gpu.rates, "loads")
+    share, masked_share = 1.0, 1.0  # of the computed pairs, and of those in masked tiles, to the visible ones
+    if is_scattered(intervals_of(mask)):
+        block_rows = kernel_of(problem, candidate, gpu).block_rows
+        by_layers = candidate.residency.lean_scratch and not is_computed(problem.definition.mask)
+        tokens = problem.query_tokens, problem.key_tokens
+        share, masked_share = _tile_shares(intervals_of(mask).of(0, 0), *tokens, block_rows, by_layers)
+    if selects:  # it may hide a pair in any tile
+        masked_share = share
+    seconds = share * pair_s + masked_share * MASKED_PAIR_S * slowdown
+    if not is_computed(problem.definition.mask):
+        return seconds
+    # The heads of a group share each tile, which has a byte for each pair. With small tiles, the host is the limit.
+    heads = candidate.residency.query_heads
+    host_s = TILE_LAUNCH_S / (heads * candidate.buffer("mask tiles").size_bytes)
+    return max(seconds + FILLED_PAIR_S * slowdown / heads, host_s)
+
+
+@plan_cache(maxsize=16)
+def _tile_shares(mask: Mask, queries: int, keys: int, block_rows: int, by_layers: bool) -> tuple[float, float]:
+    """Return the pairs in the tiles that a kernel computes, and in those that it masks, for each visible pair.
+
+    They are counted in some thread blocks. ``by_layers``, a block computes all keys between those that its rows see.
+    """
+    all_keys = Range(0, keys)
+    blocks = ceil_div(queries, block_rows)
+    visible = 0
+    computed = 0
+    for block in range(0, blocks, ceil_div(blocks, SAMPLED_BLOCKS)):
+        rows = Range(block * block_rows, min((block + 1) * block_rows, queries))
+        visible += mask.pairs(rows, all_keys)
+        for part in mask.layers if by_layers else [mask]:
+            runs = [run & all_keys for run in part.runs(rows) if run & all_keys]
+            if by_layers and runs:
+                runs = [Range(runs[0].start, runs[-1].stop)]
+            tiles = joined(Range(run.start // TILE, ceil_div(run.stop, TILE)) for run in runs)
+            computed += len(rows) * TILE * sum(map(len, tiles))
+    if not visible:
+        return 1.0, 1.0
+    masked = min(computed, 2 * (computed - visible))  # about half of such a tile is hidden
+    return computed / visible, masked / visible
+
+
 def key_parts_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> int:
     """Return how many thread blocks share the keys of a row in a step."""
     kernel = kernel_of(problem, candidate, gpu)
@@ -125,7 +188,7 @@ def estimated_on(gpu: Gpu, problem: Problem, candidate: Candidate, machine: Mach
 
     The parts of its steps are sized for that GPU, which changes no bit of the result.
     """
-    pair_s = gpu_pair_s(problem, candidate, gpu)
+    pair_s = _visible_pair_s(problem, candidate, gpu)
     block_rows = kernel_of(problem, candidate, gpu).block_rows
     wave_rows = gpu.rates.multiprocessors * min(block_rows, candidate.residency.rows_per_key_head)
     wave_rows = max(1, wave_rows // key_parts_of(problem, candidate, gpu))

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from ..kernels.cuda.bounds import BOUND_SLOTS
-from ..kernels.selection import HOST_TILE_ROWS, LEAN_TILE_BYTES, temporary_bytes
+from ..kernels.selection import LEAN_TILE_BYTES, temporary_bytes
 from ..system.arithmetic import ceil_div
 from .buffers import OUTPUT_SLOTS, cpu_buffers, device_buffers, mask_tile_bytes
 from .problem import Problem
@@ -57,7 +57,7 @@ def terms_of(problem: Problem, sizes: Residency, buffers: Iterable[Buffer], *, g
         return _table(*terms, MemoryTerm("earlier passes", problem.result.earlier_device_bytes))
     piece_rows = min(sizes.query_heads, problem.query_heads) * min(output_block_rows(problem, sizes), sizes.query_chunk)
     copied_fields = problem.state.without_first if finishes_in_place(problem, sizes) else problem.state
-    tile_bytes = sizes.threads * _tile_bytes(mask_tile_bytes(problem, sizes, HOST_TILE_ROWS), copies=0)
+    tile_bytes = sizes.threads * _tile_bytes(mask_tile_bytes(problem, sizes))
     return _table(
         *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in resident),
         MemoryTerm("output pieces", sizes.threads * piece_rows * copied_fields.row_bytes),
@@ -67,13 +67,11 @@ def terms_of(problem: Problem, sizes: Residency, buffers: Iterable[Buffer], *, g
 
 def host_terms(problem: Problem, sizes: Residency, buffers: Sequence[Buffer]) -> tuple[MemoryTerm, ...]:
     """Return the memory table of the host, for a run on a GPU."""
-    device_tile_bytes = sum(buffer.size_bytes for buffer in buffers if buffer.name == "mask tiles")
-    tile_bytes = _tile_bytes(device_tile_bytes, copies=2 * len(problem.masks))
     threads = READER_THREADS + OUTPUT_SLOTS + 1
     return _table(
         *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in buffers if buffer.place == HOST),
         MemoryTerm("bounds of the rows", _bounds_bytes(problem, buffers)),
-        *_process_terms(problem, sizes, tile_bytes, readers=READER_THREADS, writers=OUTPUT_SLOTS, threads=threads),
+        *_process_terms(problem, sizes, tile_bytes=0, readers=READER_THREADS, writers=OUTPUT_SLOTS, threads=threads),
     )
 
 
@@ -120,10 +118,10 @@ def _table(*terms: MemoryTerm) -> tuple[MemoryTerm, ...]:
     return tuple(term for term in terms if term.size_bytes)
 
 
-def _tile_bytes(size: int, copies: int) -> int:
-    """Return the memory of a thread that computes mask tiles of ``size`` bytes, and holds ``copies`` more of them."""
+def _tile_bytes(size: int) -> int:
+    """Return the memory of a thread that computes mask tiles of ``size`` bytes."""
     in_thread_bytes = LEAN_TILE_BYTES + temporary_bytes(LEAN_TILE_BYTES)  # THREAD_BYTES has room for a lean tile
-    return max(0, (1 + copies) * size + temporary_bytes(size) - in_thread_bytes)
+    return max(0, size + temporary_bytes(size) - in_thread_bytes)
 
 
 def total_bytes(terms: Iterable[MemoryTerm]) -> int:

@@ -7,6 +7,7 @@ import json
 from dataclasses import asdict, dataclass, field, replace
 
 from ..cover import Cover, RectangularCover, set_size
+from ..kernels.cuda.mask_tiling import can_tile
 from ..scoring.ranges import Cut
 from ..system.deprecation import deprecated_property
 from ..system.errors import one_line
@@ -221,6 +222,12 @@ class Plan:
         first = RectangularCover(queries, keys, problem.attention.mask, at_once=True)
         last = replace(first, keys=Cut(problem.key_tokens, 1, tile_tokens), descending=True)
         return first, last
+
+    @property
+    def bits_depend_on_scratch(self) -> bool:
+        """Whether a GPU fills the mask into tiles, which a lean scratch cuts differently or does without."""
+        masks = self.problem.definition.mask, self.problem.attention.mask  # the second may be transposed
+        return self.device.startswith("cuda") and any(map(can_tile, masks))
 
     @property
     def identity(self) -> str:

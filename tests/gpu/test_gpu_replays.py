@@ -62,12 +62,14 @@ def all_calls():
         ),
         "alibi": (cqsa.statistics, (q, short, short), {"bias": cqsa.alibi([0.5, 0.25])}),
         "host mask": (cqsa.attention, (q, short, short), {"mask": np.arange(40) % 3 > 0}),
+        "labels": (cqsa.attention, (x, x, x), {"mask": cqsa.segments(np.arange(200) % 3)}),
+        "blocks": (cqsa.attention_backward, (x, x, x, x), {"mask": cqsa.block_sparse(np.eye(10)[::-1] > 0, 20)}),
     }
 
 
-@pytest.mark.mock_ci(cases="backward, out|top_k|feed_forward|tensor maps|divided keys|host mask")
+@pytest.mark.mock_ci(cases="backward, out|top_k|feed_forward|tensor maps|divided keys|host mask|labels|blocks")
 @pytest.mark.parametrize(
-    "name", [*operation_calls(), "tensor maps", "divided keys", "two layers", "alibi", "host mask"]
+    "name", [*operation_calls(), "tensor maps", "divided keys", "two layers", "alibi", "host mask", "labels", "blocks"]
 )
 def test_a_replay_on_other_arrays_has_the_bits_of_the_executor(name, replays) -> None:
     function, arguments, keywords = all_calls()[name]

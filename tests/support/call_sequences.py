@@ -17,7 +17,10 @@ OPERATIONS = (
     "attention", "statistics", "log_sum_exp", "gradients", "gradients with forward", "column_sums", "top_k",
     "linear_attention", "rotary", "linear", "rms_norm",
 )  # fmt: skip
-MASKS = "none", "causal", "window", "lengths", "segments", "two layers", "array", "lengths and array", "host array"
+MASKS = (
+    "none", "causal", "window", "lengths", "segments", "two layers", "array", "lengths and array", "host array",
+    "condition", "window or array",
+)  # fmt: skip
 CHANGES = (
     "nothing", "contents", "address", "alignment", "strides", "dtype", "length", "offset", "thread", "budget", "mask",
     "array of the mask", "new mask", "bias", "out", "sharing", "values", "scale",
@@ -103,6 +106,7 @@ class Loop:
             "array": lambda: self.shown,
             "host array": lambda: self.shown,
             "lengths and array": lambda: cqsa.lengths(self.lengths) & self.shown,
+            "window or array": lambda: cqsa.window(1, 0, offset=self.offset) | self.shown,
             "condition": lambda: cqsa.visible(lambda query, key: (query + key + self.offset) % 3 > 0),
         }[self.mask_kind]()
 

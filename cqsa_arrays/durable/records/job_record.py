@@ -120,7 +120,10 @@ def stored_locking(fields: object) -> Locking:
 
 def choice(plan: Plan) -> dict[str, Any]:
     """The choices of ``plan`` that a resumed run must adopt."""
-    return {name: getattr(plan.chosen, name) for name in ("cover", "states", "keys_stay", *_COUNTS)}
+    choices = {name: getattr(plan.chosen, name) for name in ("cover", "states", "keys_stay", *_COUNTS)}
+    if plan.bits_depend_on_scratch:
+        choices["lean_scratch"] = plan.chosen.residency.lean_scratch
+    return choices
 
 
 def read_job_record(folder: JobFolder) -> JobRecord | None:
@@ -171,6 +174,8 @@ def _device_fields(fields: Fields) -> dict[str, Any]:
     chosen.text("cover", "cqs|rectangular")
     chosen.text("states", f"{MEMORY}|{HOST}|{DISK}")
     chosen.flag("keys_stay")
+    if "lean_scratch" in chosen.found:
+        chosen.flag("lean_scratch")
     for name in _COUNTS:
         chosen.integer(name, 1, _MAX_PARTS)
     return {

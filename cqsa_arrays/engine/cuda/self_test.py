@@ -22,12 +22,14 @@ from ...kernels.cuda.cubin import load
 from ...kernels.cuda.failures import cuda_failure, describe_machine, record_failure, require_no_failure
 from ...kernels.cuda.few import merge_variant
 from ...kernels.cuda.kernel import CudaKernel
+from ...kernels.cuda.mask_filler import MaskScratch
+from ...kernels.cuda.mask_tiling import kernel_attention
 from ...kernels.cuda.parts import kept_scores
 from ...kernels.cuda.probe import HEADS, SPAN_TILES, Probe, make_probe
 from ...kernels.cuda.score import layout_of
 from ...kernels.cuda.variant import Variant
 from ...planner import Problem
-from ...planner.buffers import keys_of_block
+from ...planner.buffers import attention_tiling, keys_of_block
 from ...planner.sizes import Residency, aligned
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
@@ -60,18 +62,20 @@ def checked_kernel(problem: Problem, size: Residency, slots_of: Callable[[str], 
 
     ``slots_of`` returns the device arrays for a buffer of the plan, by its name.
     """
+    tiling = attention_tiling(problem, size)
+    tiles = slots_of("mask tiles")
     return CudaKernel(
         problem.q.dtype,
         head_dim=problem.head_dim,
         value_dim=problem.value_dim,
-        attention=problem.attention,
+        attention=kernel_attention(problem.attention, lean=size.lean_scratch),
         pairs=problem.bias_dtype,
         bounds=slots_of("bounds"),
         numbers=slots_of("numbers"),
         rows=size.rows_per_key_head,
         part_keys=keys_of_block(problem, size),
         partial=slots_of("partial states"),
-        tiles=slots_of("mask tiles"),
+        mask_scratch=MaskScratch(tiles[0], tiling) if tiling and tiles else None,
         scores=slots_of("kept scores"),
         check=partial(require_sound, ProbeSpec.of(problem)),
         general=problem.general_kernel,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from itertools import product
+from itertools import chain, product
 from typing import Any
 
 import cupy
@@ -16,18 +16,20 @@ from ...kernels.cuda import recording
 from ...kernels.cuda.bounds import live_bounds
 from ...kernels.cuda.call import PIECE_TOKENS, is_aligned, pack_call
 from ...kernels.cuda.cubin import load
-from ...kernels.cuda.kernel import copy_to_next, download, on_device, resident_blocks, score_numbers
+from ...kernels.cuda.kernel import on_device, resident_blocks, score_numbers
+from ...kernels.cuda.mask_filler import FilledTile, MaskFiller, MaskScratch
+from ...kernels.cuda.mask_tiling import MaskTiling
 from ...kernels.cuda.parts import in_waves, resident_pairs
 from ...kernels.cuda.probe import HEADS, make_probe
 from ...kernels.cuda.score import layout_of
 from ...kernels.cuda.tiled.call import TILED_PIECES, max_parts, pack_arrays
 from ...kernels.cuda.tiled.variants import TiledVariant
-from ...kernels.selection import DEVICE_TILE_ROWS, computed_tiles, part_of
+from ...kernels.selection import part_of
 from ...planner import Problem
 from ...planner.groups import COLUMNS
 from ...planner.kernel import Block, Part, Slots
 from ...scoring.attention import Attention
-from ...scoring.masking.condition import Condition, is_computed
+from ...scoring.masking.condition import is_computed
 from ...scoring.ranges import Range
 from ...scoring.state_layout import State
 from ...system.arithmetic import ceil_div, round_up
@@ -39,17 +41,19 @@ class Launcher:
     """Puts launches of ``variant`` on one stream, whose order lets them share one slot of each buffer.
 
     ``room`` is device memory or None. It holds the partial states if the columns are divided into parts, or the
-    weights that the first slice of long values keeps for the others.
+    weights that the first slice of long values keeps for the others. With ``mask_scratch``, masks are filled into
+    tiles.
     """
 
     def __init__(
-        self, variant: TiledVariant, bounds: Iterable[Any], numbers: Iterable[Any], tiles: Iterable[Any], room: Any
-    ) -> None:
+        self, variant: TiledVariant, bounds: Iterable[Any], numbers: Iterable[Any], room: Any,
+        mask_scratch: MaskScratch | None = None,
+    ) -> None:  # fmt: skip
         self._variant = variant
         self._function = load(variant, cupy.cuda.runtime.getDevice()).function
         self._bounds = deque(bounds)
         self._numbers = deque(numbers)
-        self._tiles = deque(tiles)
+        self._mask_scratch = mask_scratch
         self._room = room
         self.span_keys = variant.span_keys
 
@@ -58,55 +62,54 @@ class Launcher:
         pieces = [block.part(tokens) for block in columns for tokens in block.tokens.split(PIECE_TOKENS)]
         if self._variant.divides_columns:  # parts count from the first piece
             pieces.sort(key=lambda piece: piece.tokens.start)
-        mask = attention.mask
-        if isinstance(mask, Condition) and is_computed(mask):
-            for tile_rows in rows.tokens.split(DEVICE_TILE_ROWS):
-                fields = [field[:, :, tile_rows.within(rows.tokens)] for field in state]
-                self._by_tiles(rows.part(tile_rows), pieces, fields, attention, mask)
-            return None
         # A launch takes only one mask array and one bias array.
         has_pair_arrays = pieces[0].masks or "bias" in pieces[0].arrays
         pieces_per_launch = 1 if has_pair_arrays else TILED_PIECES
+        launch = self._launch if self._mask_scratch is None else self._launch_tiles
         return [
-            self._launch(rows, pieces[indices.slice], state, attention)
+            launch(rows, pieces[indices.slice], state, attention)
             for indices in Range(0, len(pieces)).split(pieces_per_launch)
         ]
 
-    def _by_tiles(
-        self, rows: Block, pieces: Sequence[Block], state: Sequence[Any], attention: Attention, mask: Condition
-    ) -> None:
-        """Launch each tile of a computed mask. The host computes the next one meanwhile."""
-        stream = cupy.cuda.get_current_stream()
-        held: list[object] = []  # keeps the host arrays of the latest launch alive
-        for piece in pieces:
-            arrays = [self._oriented(array, rows)[0, 0] for array in (*rows.masks, *piece.masks)]
-            # Mask arrays that come with the columns are transposed, and begin at the first token of the piece.
-            first_key = piece.tokens.start if piece.masks else 0
-            to_host = _download_transposed if piece.masks else download
-            tiles = computed_tiles(mask, rows.tokens, [self._vectors(piece)], arrays, to_host, first_key=first_key)
-            for block, shown in tiles:
-                slot = copy_to_next(self._tiles, shown.reshape(1, -1))[0, : shown.size].reshape(shown.shape)
-                stream.synchronize()  # the next tile overwrites this one on the host
-                held[:] = [self._launch(rows, [piece.part(block.tokens)], state, attention, slot)]
-        stream.synchronize()  # the other stream may fill the slot next
+    def _launch_tiles(
+        self, rows: Block, columns: Sequence[Block], state: Sequence[Any], attention: Attention
+    ) -> object:
+        """Fill each tile of the mask, and launch it."""
+        assert self._mask_scratch is not None
+        first = columns[0]
+        arrays = [self._oriented(array, rows) for array in (*rows.masks, *first.masks)]
+        # Mask arrays that come with the columns are transposed, and begin at the first token of their block.
+        origin = rows.tokens.start, first.tokens.start if first.masks else 0
+        batch, heads = max(self._vectors(block).keys.shape[:2] for block in (rows, first))
+        filler = MaskFiller(self._mask_scratch, attention.mask, batch, heads, arrays, origin)
+        held = []
+        for tile in chain.from_iterable(filler.strips(rows.tokens, [block.tokens for block in columns])):
+            blocks = [block.part(block.tokens & tile.keys) for block in columns if block.tokens & tile.keys]
+            fields = [field[:, :, tile.rows.within(rows.tokens)] for field in state]
+            held.append(self._launch(rows.part(tile.rows), blocks, fields, attention, filler.fill(tile)))
+        return held
 
     def _launch(
-        self, rows: Block, columns: Sequence[Block], state: Sequence[Any], attention: Attention, tile: Any = None
-    ) -> object:
-        """Launch each layer of the mask. A ``tile``, if given, replaces the mask's array."""
+        self, rows: Block, columns: Sequence[Block], state: Sequence[Any], attention: Attention,
+        tile: FilledTile | None = None,
+    ) -> object:  # fmt: skip
+        """Launch each layer of the mask. A ``tile``, if given, replaces the layers and the mask's array."""
         shapes = [self._vectors(block).keys.shape for block in (rows, columns[0])]
         shape_with_most_heads = max(shapes, key=lambda shape: shape[1])
         numbers, copied = score_numbers(self._variant, attention, shape_with_most_heads, self._numbers)
+        scoring = {"scale": getattr(attention.score, "scale", 1.0), "numbers": numbers}
+        if tile is not None:
+            self._start(rows, columns, state, tile, scoring | {"seen": tile.seen, "mask_rows": tile.mask_rows})
+            return tile, copied
         layers = live_bounds(attention.mask, rows.tokens, [self._vectors(block) for block in columns])
         for layer in layers:
-            seen = on_device(layer, self._bounds)
-            scoring = {"seen": seen, "scale": getattr(attention.score, "scale", 1.0), "numbers": numbers}
-            self._start(rows, columns, state, tile, scoring)
+            self._start(rows, columns, state, None, scoring | {"seen": on_device(layer, self._bounds)})
         return layers, copied
 
     def _start(
-        self, rows: Block, columns: Sequence[Block], state: Sequence[Any], tile: Any, scoring: dict[str, Any]
-    ) -> None:
+        self, rows: Block, columns: Sequence[Block], state: Sequence[Any], tile: FilledTile | None,
+        scoring: dict[str, Any],
+    ) -> None:  # fmt: skip
         """Pack the arguments of the kernel for one layer of the mask, and queue its launches.
 
         ``tile`` is a computed mask, or None. ``scoring`` has the arguments of ``pack_call`` for the layer and score.
@@ -121,12 +124,14 @@ class Launcher:
         query_blocks = columns if variant.transposed else [rows]
         queries = [block.arrays for block in query_blocks]
         bias = self._oriented(queries[0].get("bias"), rows)
-        mask = self._oriented(queries[0].get("mask1"), rows)
-        if tile is not None:
-            mask = tile
         leading_shape = batches, max(heads, column_heads), row_count
         bias = _broadcast(bias, leading_shape)
-        mask = _broadcast(mask, leading_shape)
+        if tile is None:
+            mask = _broadcast(self._oriented(queries[0].get("mask1"), rows), leading_shape)
+            mask_start = blocks[0].start if variant.transposed else 0
+        else:
+            mask = tile.shown
+            mask_start = tile.first_key
 
         call = pack_call(
             row_vectors.keys,
@@ -140,7 +145,7 @@ class Launcher:
             may_fold=False,
             pairs=bias,
             mask=mask,
-            mask_start=blocks[0].start if variant.transposed or tile is not None else 0,
+            mask_start=mask_start,
         )
         call["aligned"] &= is_aligned(row_vectors.values)
         if variant.transposed:  # the bias and the mask are transposed views, whose columns are not contiguous
@@ -222,10 +227,6 @@ class Launcher:
         return KeyBlock(block.tokens.start, block[first], block.arrays.get(second, block[first][..., :0]))
 
 
-def _download_transposed(tile: Any) -> np.ndarray:
-    return download(tile.T).T
-
-
 def _broadcast(array: Any, leading_shape: tuple[int, ...]) -> Any:
     """Broadcast all axes of ``array`` but the last; None stays None."""
     return None if array is None else cupy.broadcast_to(array, (*leading_shape, array.shape[-1]))
@@ -245,20 +246,23 @@ def _set_steps(call: np.ndarray, bias: Any, mask: Any, columns: Range) -> None:
 class TiledKernel(QueuedKernel):
     """The kernel of a ``variant``. ``attention`` is that of rows over columns, by query head.
 
-    With ``saves_bounds``, its slots have room for the bounds of only one mask.
+    With ``saves_bounds``, its slots have room for the bounds of only one mask. With ``tiling``, it fills the mask into
+    tiles.
     """
 
     can_be_recorded = True
 
     def __init__(
-        self, problem: Problem, variant: TiledVariant, attention: Attention, slots_of: Slots, *, saves_bounds: bool
-    ) -> None:
+        self, problem: Problem, variant: TiledVariant, attention: Attention, slots_of: Slots, *, saves_bounds: bool,
+        tiling: MaskTiling | None,
+    ) -> None:  # fmt: skip
         super().__init__(problem)
         require_sound(problem, variant, attention)
         self._variant = variant
         self._attention = attention
         self._saves_bounds = saves_bounds
-        self._slots = [list(slots_of(name)) for name in ("bounds", "numbers", "mask tiles", "room")]
+        self._slots = [list(slots_of(name)) for name in ("bounds", "numbers", "room")]
+        self._mask_scratch = MaskScratch(*slots_of("mask tiles"), tiling=tiling) if tiling else None
         self._launchers: dict[int, Launcher] = {}  # by stream
 
     def launch(self, part: Part, state: State) -> object:
@@ -277,11 +281,11 @@ class TiledKernel(QueuedKernel):
         """Return the launcher of the current stream. Each has its own slot of every buffer but the mask tiles."""
         stream = cupy.cuda.get_current_stream().ptr
         if stream not in self._launchers:
-            bounds, numbers, tiles, rooms = self._slots
+            bounds, numbers, rooms = self._slots
             index = len(self._launchers)
             slot = slice(index, index + 1)  # empty for a buffer without slots
             room = rooms[index] if index < len(rooms) else None
-            self._launchers[stream] = Launcher(self._variant, bounds[slot], numbers[slot], tiles, room)
+            self._launchers[stream] = Launcher(self._variant, bounds[slot], numbers[slot], room, self._mask_scratch)
         return self._launchers[stream]
 
     def _launch_shares(self, part: Part) -> Iterator[tuple[slice, slice, slice, Attention]]:
@@ -338,7 +342,7 @@ def _trial(problem: Problem, variant: TiledVariant, attention: Attention) -> tup
         *case.keys.values(),
         *case.state,
     )
-    launcher = Launcher(variant, bounds, numbers, tiles=(), room=room)
+    launcher = Launcher(variant, bounds, numbers, room)
     launcher.span_keys = 2 * variant.block_keys  # short, so that the probe has several spans
 
     copies = iter(arrays)  # in the order of the upload

@@ -47,7 +47,7 @@ CALL = np.dtype(
     + [("numbers", "u8"), ("factors", "u8"), ("tables", "u8"), ("number_strides", _STRIDES)]
     + [(name, "i8") for name in ("table_length", "bias_first", "bias_last")]
     + [("pairs", "u8"), ("pair_strides", _STRIDES), ("pair_keys", "i8")]
-    + [("mask", "u8"), ("mask_strides", _STRIDES), ("mask_start", "i8"), ("mask_keys", "i8")]
+    + [("mask", "u8"), ("mask_rows", "u8"), ("mask_strides", _STRIDES), ("mask_start", "i8"), ("mask_keys", "i8")]
     + [("constants", "f8", CONSTANTS), ("pair_step", "i8"), ("mask_step", "i8")]
     + [("kept_scores", "u8"), *((name, "i4") for name in ("first_block", "kept_blocks", "kept_tiles", "loads_scores"))]
 )
@@ -117,6 +117,7 @@ def pack_call(
     pairs: Any | None = None,
     mask: Any | None = None,
     mask_start: int = 0,
+    mask_rows: int = 0,
     may_fold: bool = True,
 ) -> np.ndarray:
     """Return the argument, an array of one ``CALL``, for at most ``MAX_PIECES`` blocks of equal strides.
@@ -125,6 +126,8 @@ def pack_call(
     ``pairs`` (batch, heads, rows, all keys) is added to the scores. The booleans ``mask`` have the same axes, from key
     ``mask_start`` on. ``scale`` multiplies the products; it is 1 if score.cuh scales them with ``numbers``. The kernel
     sums each ``span_keys`` keys from zero. With ``fresh``, no row has seen a key yet, so ``state`` is not read.
+
+    If rows share their booleans, ``mask_rows`` is the address of each row's index in ``mask``, as int32.
 
     Arrays have the axes (batch, heads, tokens, dim) and contiguous vectors, and are on one device. Without ``queries``
     and ``blocks``, the launch only finishes the rows of ``state``. With ``may_fold``, the few rows of query heads that
@@ -176,6 +179,7 @@ def pack_call(
     if mask is not None:
         entry.mask = mask.data.ptr
         entry.mask_start = mask_start
+        entry.mask_rows = mask_rows
         entry.mask_keys = mask.shape[3]
         arrays["mask"] = mask
     rows = arrays.get("query", arrays.get("acc"))
@@ -233,6 +237,8 @@ def _fold_heads(entry: Any, arrays: Mapping[str, Any]) -> None:
     heads = entry.heads_per_key
     tokens = entry.query_tokens
     if heads * tokens > MAX_FOLDED_ROWS or entry.bound_steps.head:  # only heads with the same bounds can share a tile
+        return
+    if entry.mask_rows:  # it has an entry for each row of one head
         return
     steps = [getattr(entry, f"{name}_strides") for name in _BY_ROW if name in arrays]
     is_evenly_spaced = tokens == 1 or all(step.head == tokens * step.token for step in steps)

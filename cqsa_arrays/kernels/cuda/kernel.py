@@ -11,7 +11,7 @@ import functools
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain, pairwise, product
+from itertools import pairwise, product
 from typing import Any
 
 import cupy
@@ -19,14 +19,13 @@ import numpy as np
 
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
-from ...scoring.masking.condition import Condition, is_computed
 from ...scoring.ranges import Range
 from ...scoring.scores.score import DotProduct
 from ...system.arithmetic import ceil_div
 from ...system.devices import describe_gpu
 from ...system.errors import GpuKernelError
 from ..base import KeyBlock, in_token_order
-from ..selection import DEVICE_TILE_ROWS, computed_tiles, part_of
+from ..selection import part_of
 from . import recording
 from .bounds import Bounds, Diagonals, live_bounds
 from .call import ELEMENT_KINDS, MAX_PIECES, PIECE_TOKENS, Finish, ScoreNumbers, fields_of, pack_call
@@ -34,8 +33,9 @@ from .capabilities import RESIDENT_WARPS
 from .cubin import load
 from .failures import warn_of_substitute
 from .few import merge_variant
+from .mask_filler import FilledTile, MaskFiller, MaskScratch
 from .parts import in_parts, in_waves, is_one_run, key_count, sliced
-from .score import code_of, layout_of, numbers_of
+from .score import code_of, is_scored, layout_of, numbers_of
 from .tensor_maps import tensor_maps
 from .variant import FORWARD, Variant
 from .variants import variant_for
@@ -86,7 +86,7 @@ class CudaKernel:
 
     - ``bounds``: int64 arrays of ``slot_shape``; ``BOUND_SLOTS`` for each of the ``bounded_layers``.
     - ``numbers``: as many arrays for the result of ``score.numbers_of``, in the dtype of the states.
-    - ``tiles``: one array for the computed tiles of a mask.
+    - ``mask_scratch``: memory for the tiles of the mask, if the mask of ``attention`` is computed.
     - ``partial``: for each stream, an array for the states of all parts, if keys are divided.
     - ``scores``: for each stream, an array for ``parts.kept_scores``.
 
@@ -110,7 +110,7 @@ class CudaKernel:
         pairs: str | None = None,
         bounds: Sequence[Any] = (),
         numbers: Sequence[Any] = (),
-        tiles: Sequence[Any] = (),
+        mask_scratch: MaskScratch | None = None,
         rows: int | None = None,
         part_keys: int | None = None,
         partial: Sequence[Any] = (),
@@ -129,7 +129,7 @@ class CudaKernel:
         # ``copy_to_next`` takes these slots in turn.
         self._bounds = deque(bounds)
         self._numbers = deque(numbers)
-        self._tiles = deque(tiles)
+        self._mask_scratch = mask_scratch
         self._part_keys = part_keys
         # Each stream takes its own array on first use, because launches on different streams may run at the same time.
         self._partial: dict[int, Any] = defaultdict(list(partial).pop)
@@ -153,13 +153,10 @@ class CudaKernel:
 
         With ``fresh``, the state is not initialised yet. With ``finish``, the blocks hold all keys of the rows, and the
         finished rows are written there. A state is then needed only if there are several launches; each layer of the
-        mask takes at least one. ``loaded`` is called before the first launch, and makes the stream wait for the blocks.
-        ``masks`` are the boolean arrays to which the mask of ``attention`` refers.
+        mask, or each of its tiles, takes at least one. ``loaded`` is called before the first launch, and makes the
+        stream wait for the blocks. ``masks`` are the boolean arrays to which the mask of ``attention`` refers.
         """
-        rows = Range(query_start, query_start + queries.shape[2])
-        mask = attention.mask
-        # The kernel itself reads intervals, and a mask that is a single array.
-        if not (isinstance(mask, Condition) and is_computed(mask)):
+        if self._mask_scratch is None:  # the kernel itself reads intervals, and a mask that is a single array
             calls, copied = self.calls(
                 queries, query_start, blocks, state, attention=attention, bias=bias, fresh=fresh, finish=finish,
                 mask=masks[0] if masks else None,
@@ -167,33 +164,31 @@ class CudaKernel:
             loaded()
             self._start(calls)
             return copied
-        assert state is not None, "each computed tile is a launch"
+
         loaded()
-        # The mask is computed on the host, tile by tile.
-        for strip in rows.split(DEVICE_TILE_ROWS):
+        batch, heads, row_count, _ = queries.shape
+        rows = Range(query_start, query_start + row_count)
+        filler = MaskFiller(self._mask_scratch, attention.mask, batch, heads, masks, origin=(query_start, 0))
+        held = []
+        for tiles in filler.strips(rows, [block.tokens for block in blocks]):
+            assert state is not None or len(tiles) == 1, "each tile is a launch"
+            strip = tiles[0].rows
             index = strip.within(rows)
-            strip_state = BlockStatistics(state.acc[:, :, index], state.m[:, :, index], state.l[:, :, index])
-            arrays = [part_of(array[0, 0], index) for array in masks]
-            tiles = computed_tiles(mask, strip, in_token_order(blocks), arrays, download)
-            # Rows that see no key need a state too, so without any tile a single hidden key is launched.
-            hidden_tile = blocks[0].part(Range(blocks[0].start, blocks[0].start + 1)), np.zeros((1, 1), bool)
-            for number, (block, shown) in enumerate(chain([next(tiles, hidden_tile)], tiles)):
-                slot = copy_to_next(self._tiles, shown.reshape(1, -1))[0, : shown.size]
-                cupy.cuda.get_current_stream().synchronize()  # the next tile overwrites this one on the host
-                calls, copied = self.calls(  # ``copied`` lives until the next wait
+            for tile in tiles:
+                calls, copied = self.calls(
                     queries[:, :, index],
                     strip.start,
-                    [block],
-                    strip_state,
+                    [block.part(block.tokens & tile.keys) for block in blocks if block.tokens & tile.keys],
+                    None if state is None else _rows_of_state(state, index),
                     attention=attention,
-                    fresh=fresh and number == 0,
                     bias=None if bias is None else part_of(bias, index),
-                    mask=slot.reshape(shown.shape),
-                    mask_start=block.start,
+                    tile=filler.fill(tile),
+                    fresh=fresh and tile is tiles[0],
+                    finish=_rows_of_finish(finish, index) if finish and tile is tiles[-1] else None,
                 )
                 self._start(calls)
-        cupy.cuda.get_current_stream().synchronize()  # the next call may fill the slot from another stream
-        return None
+                held.append(copied)
+        return held
 
     def _start(self, calls: list[np.ndarray]) -> None:
         for call in calls:
@@ -210,14 +205,14 @@ class CudaKernel:
         attention: Attention,
         bias: Any | None = None,
         mask: Any | None = None,
-        mask_start: int = 0,
+        tile: FilledTile | None = None,
         fresh: bool = False,
         finish: Finish | None = None,
     ) -> tuple[list[np.ndarray], object]:
         """Return the arguments of the launches for ``accumulate``, and the host arrays that are being copied for them.
 
         There is a call for each layer of the mask and each ``MAX_PIECES`` pieces of keys. Only the first call is
-        ``fresh``, and only the last one finishes the rows.
+        ``fresh``, and only the last one finishes the rows. A ``tile`` replaces the layers and the array ``mask``.
         """
         pieces = blocks
         # Pieces are the blocks in token order, cut so that kernels can count their tokens in 32 bits.
@@ -226,8 +221,12 @@ class CudaKernel:
         rows = Range(query_start, query_start + queries.shape[2])
         numbers, copied = score_numbers(self.variant, attention, queries.shape, self._numbers)
         bias, mask = (a if a is None else cupy.broadcast_to(a, (*queries.shape[:3], a.shape[-1])) for a in (bias, mask))
-        # For each layer of the mask: which keys each row sees.
-        seen = [on_device(layer, self._bounds) for layer in live_bounds(attention.mask, rows, blocks)]
+        seen: list[Diagonals | Bounds]  # for each layer of the mask: which keys each row sees
+        if tile is None:
+            seen = [on_device(layer, self._bounds) for layer in live_bounds(attention.mask, rows, blocks)]
+        else:
+            seen = [tile.seen]
+            mask = tile.shown
         scale = 1.0  # with numbers, the kernel's hook scales the products
         if numbers is None and isinstance(attention.score, DotProduct):
             scale = attention.score.scale
@@ -246,11 +245,12 @@ class CudaKernel:
                 numbers=numbers,
                 pairs=bias,
                 mask=mask,
-                mask_start=mask_start,
+                mask_start=tile.first_key if tile else 0,
+                mask_rows=tile.mask_rows if tile else 0,
             )
             for number, (layer, first_piece) in enumerate(launches, 1)
         ]
-        return calls, (seen, copied)
+        return calls, (seen, copied, tile)
 
     def finish(self, state: BlockStatistics, to: Finish, *, fresh: bool) -> None:
         """Write ``acc / l`` and the log-sum-exp of ``state``. With ``fresh``, the state was never written.
@@ -327,6 +327,14 @@ class CudaKernel:
         return launches
 
 
+def _rows_of_state(state: BlockStatistics, rows: slice) -> BlockStatistics:
+    return BlockStatistics(state.acc[:, :, rows], state.m[:, :, rows], state.l[:, :, rows])
+
+
+def _rows_of_finish(finish: Finish, rows: slice) -> Finish:
+    return Finish(finish.out[:, :, rows], None if finish.lse is None else finish.lse[:, :, rows])
+
+
 def resident_blocks(variant: Variant) -> int:
     """Return how many thread blocks of a tiled kernel fill the current device."""
     runtime = cupy.cuda.runtime
@@ -347,8 +355,7 @@ def score_numbers(
 
     ``shape`` is that of the queries, (batch, heads, rows, D).
     """
-    # A kernel without the macros of score.cuh only scales its products.
-    if not variant.hook:
+    if not is_scored(variant.hook):
         return None, None
     code = code_of(attention.score)
     bias = attention.bias
@@ -377,20 +384,3 @@ def copy_to_next(slots: deque[Any], source: np.ndarray) -> Any:
     slots.rotate(-1)
     recording.upload(slot.data.ptr, source)
     return slot
-
-
-def download(tile: Any) -> np.ndarray:
-    """Copy the booleans ``tile`` (rows, keys) to the host. CuPy's ``get`` would first make a copy on the device."""
-    recording.give_up()
-    host = np.empty(tile.shape, bool)
-    runtime = cupy.cuda.runtime
-    stream = cupy.cuda.get_current_stream()
-    rows, keys = tile.shape
-    pitch = tile.strides[0]
-    for part in Range(0, rows).split(rows if pitch >= keys else 1):  # a pitch cannot be less than a row
-        runtime.memcpy2DAsync(
-            host[part.slice].ctypes.data, keys, tile.data.ptr + part.start * pitch, max(pitch, keys), keys, len(part),
-            runtime.memcpyDeviceToHost, stream.ptr,
-        )  # fmt: skip
-    stream.synchronize()
-    return host

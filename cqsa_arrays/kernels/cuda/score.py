@@ -99,16 +99,16 @@ def _text(node: Node, code: ScoreCode) -> str:
 def hook_of(attention: Attention, pairs: str | None) -> tuple[str, ...]:
     """Return the macros of score.cuh for ``attention`` and a bias array of dtype ``pairs``, or None if there is none.
 
-    Plain scaled products need no macros, because the kernels compute them without a hook.
+    Plain scaled products need no SCORE, because the kernels compute them without a hook.
     """
     score = attention.score
     bias = attention.bias
     selects = isinstance(attention.mask, Condition)
-    if score.is_product and bias is None and pairs is None and not selects:
-        return ()
+    if score.is_product and bias is None and pairs is None:
+        return ("SELECTS",) if selects else ()
     code = code_of(score)
     has_huge_constant = any(abs(constant) > _LARGEST for constant in code.constants)
-    hides = selects or pairs is not None or has_huge_constant or any(name in code.text for name in _HIDING)
+    hides = pairs is not None or has_huge_constant or any(name in code.text for name in _HIDING)
     macros = {
         f"SCORE={code.text}": True,
         "SQUARES": isinstance(score, Distance),
@@ -119,6 +119,11 @@ def hook_of(attention: Attention, pairs: str | None) -> tuple[str, ...]:
         "HIDES": hides,
     }
     return tuple(macro for macro, wanted in macros.items() if wanted)
+
+
+def is_scored(hook: tuple[str, ...]) -> bool:
+    """Whether these macros compute the scores. Otherwise the kernel only scales its products."""
+    return any(macro.startswith("SCORE=") for macro in hook)
 
 
 @dataclass(frozen=True, slots=True)

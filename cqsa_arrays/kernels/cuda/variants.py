@@ -19,7 +19,7 @@ from .capabilities import AMPERE, HOPPER, has_products, shared_limit_bytes
 from .few import few_variant
 from .forward import forward_variant, has_one_factor
 from .parts import VALUE_SLICE
-from .score import hook_of
+from .score import hook_of, is_scored
 from .variant import ONE_FACTOR, PADDED, ROWS, Variant
 
 # Queries and keys may also be padded to these lengths. Longer values are sliced, with a launch for each slice.
@@ -33,7 +33,7 @@ FEW_DISTANCE_ROWS = 8192
 MIN_SCALE = 2.0**-120
 # The most static shared memory that a kernel uses: for the block, including its map of a mask, and for each warp.
 # The alignment in hopper.cu rounds it up to whole KiB; all its tiles leave room for that.
-_STATIC_BYTES = 352
+_STATIC_BYTES = 608
 _WARP_BYTES = 40
 _ROWS_WARPS = 8
 
@@ -181,7 +181,7 @@ def variant_for(
         variant = forward_variant(dtype, head_dim, value_dim, capability, distances=True)
         if has_one_factor(score):  # one bandwidth for all coordinates
             hook += (ONE_FACTOR,)
-    elif general or (not hook and isinstance(score, DotProduct) and score.scale < MIN_SCALE):
+    elif general or (not is_scored(hook) and isinstance(score, DotProduct) and score.scale < MIN_SCALE):
         variant = forward_variant(dtype, head_dim, value_dim, capability)
     else:
         few = few_variant(dtype, head_dim, value_dim, rows) if aligned and can_multiply else None

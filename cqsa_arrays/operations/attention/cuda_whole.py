@@ -13,13 +13,16 @@ from ...kernels.cuda import recording
 from ...kernels.cuda.bounds import BOUND_SLOTS, bounded_layers, slot_shape
 from ...kernels.cuda.call import Finish
 from ...kernels.cuda.kernel import CudaKernel
+from ...kernels.cuda.mask_filler import MaskScratch
+from ...kernels.cuda.mask_tiling import Extent, can_tile, kernel_attention, mask_tiling
 from ...kernels.cuda.parts import VALUE_SLICE, kept_scores, part_keys
 from ...kernels.cuda.score import layout_of
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
+from ...scoring.masking.condition import is_computed
 from ...storage.dtypes import dtype_name
-from ...storage.inputs import Inputs
+from ...storage.inputs import MASKS, Inputs
 from ...system.arithmetic import ceil_div
 
 
@@ -38,11 +41,18 @@ class DeviceWhole:
         self._dtype = dtype
         self._real = "f8" if dtype == "float64" else "f4"
         self._rows_per_key_head = rows * heads // key_heads
-        self._keeps_state = keeps_state or len(mask.layers) > 1  # each layer is a launch that adds to the state
+        # Each layer, and each tile of a condition, is a launch that adds to the state.
+        self._keeps_state = keeps_state or len(mask.layers) > 1 or is_computed(mask)
+        self._mask_names = [name for name in MASKS if name in inputs.named]
+        self._tiling = None
+        if can_tile(mask):
+            extent = Extent(batch, heads, rows, keys)
+            arrays = [Extent(*inputs[name].shape) for name in self._mask_names]
+            self._tiling = mask_tiling(mask, arrays, extent, extent)
         self._part_keys = part_keys(batch * key_heads, self._rows_per_key_head, keys)  # None: keys are not split
 
         # The sizes of the workspace, in elements.
-        self._bounded_layers = bounded_layers(mask)
+        self._bounded_layers = 0 if self._tiling else bounded_layers(mask)
         self._bounds_shape = slot_shape(mask, batch * heads, heads, rows)
         # The numbers are the parameters of a score or a bias. A plain product has none.
         is_plain = attention.bias is None and attention.score.is_product
@@ -57,15 +67,16 @@ class DeviceWhole:
         itemsize = 8 if dtype == "float64" else 4
         masks, bounds = self._bounds_shape
         bounds_bytes = self._bounded_layers * masks * aligned(8 * bounds)  # int64
+        tile_bytes = aligned(self._tiling.size_bytes) if self._tiling else 0
         slot_reals = self._partial_size + self._scores_size
         # ``run`` allocates one slot of each kind, and a state unless the outputs are the state.
         own_state_size = state_size if self._keeps_state and not returns_state else 0
-        self.allocated_bytes = (slot_reals + self._numbers_size + own_state_size) * itemsize + bounds_bytes
+        self.allocated_bytes = (slot_reals + self._numbers_size + own_state_size) * itemsize + bounds_bytes + tile_bytes
         # The budget counts as many slots as a plan has.
         reals = 2 * slot_reals + BOUND_SLOTS * self._numbers_size
         if self._keeps_state:
             reals += 3 * state_size
-        self.size_bytes = reals * itemsize + BOUND_SLOTS * bounds_bytes + 5 * DEVICE_ALIGNMENT
+        self.size_bytes = reals * itemsize + BOUND_SLOTS * bounds_bytes + tile_bytes + 5 * DEVICE_ALIGNMENT
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         q, k = inputs["q"], inputs["k"]
@@ -86,10 +97,10 @@ class DeviceWhole:
         state = BlockStatistics(*fields) if fields else None
         copied = kernel.accumulate(
             q, 0, [KeyBlock(0, k, v)], state, attention=self.attention, bias=inputs.get("bias"),
-            masks=[inputs["mask1"]] if "mask1" in inputs else [], fresh=True,
+            masks=[inputs[name] for name in self._mask_names], fresh=True,
             finish=None if fields else Finish(out, None),
         )  # fmt: skip
-        if self._bounded_layers or self._numbers_size:  # the stream has yet to copy these from the host
+        if self._bounded_layers or self._numbers_size or self._tiling:  # the stream has yet to copy these from the host
             keep_until_copied([copied])
         if state is not None and out is not None:
             kernel.finish(state, Finish(out, lse), fresh=False)
@@ -98,8 +109,11 @@ class DeviceWhole:
         """Allocate one slot of each kind, which is enough because the launches of a stream follow each other."""
         spec = ProbeSpec(self.head_dim, self.value_dim, self.attention, self.bias_dtype)
         bounds_shape = self._bounded_layers, *self._bounds_shape
+        tiling = self._tiling
         return CudaKernel(
-            self._dtype, head_dim=self.head_dim, value_dim=self.value_dim, attention=self.attention,
+            self._dtype, head_dim=self.head_dim, value_dim=self.value_dim,
+            attention=kernel_attention(self.attention, lean=False),
+            mask_scratch=MaskScratch(recording.empty(tiling.size_bytes, bool), tiling) if tiling else None,
             pairs=self.bias_dtype, rows=self._rows_per_key_head, part_keys=self._part_keys,
             check=partial(require_sound, spec),
             bounds=list(recording.empty(bounds_shape, "i8")) if self._bounded_layers else (),

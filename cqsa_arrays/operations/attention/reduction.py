@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 
 from ...kernels.cpu.tiles import largest_scratch_bytes, symmetric_sizes
+from ...kernels.cuda.mask_tiling import kernel_attention
 from ...kernels.cuda.variant import Variant
 from ...kernels.cuda.variants import variant_for
 from ...kernels.numba.tiles import thread_bytes
@@ -143,7 +144,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
     def whole_kernel(self, inputs: Inputs, attention: Attention, threads: int, *, gpu: bool) -> WholeKernel | None:
         q = inputs.q
         mask = attention.mask
-        if is_computed(mask) or type(intervals_of(mask)) not in TABULATED_MASKS:
+        if (is_computed(mask) and not gpu) or type(intervals_of(mask)) not in TABULATED_MASKS:
             return None
         if self.needs_pairs and not _shows_pairs(mask, q.shape, inputs.k.shape[2]):
             return None
@@ -159,8 +160,9 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
 
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> Variant:
         shape = problem.q.dtype, problem.head_dim, problem.value_dim
+        attention = kernel_attention(problem.attention, lean=sizes.lean_scratch)
         return variant_for(
-            *shape, gpu.capability, problem.attention, pairs=problem.bias_dtype, rows=sizes.rows_per_key_head,
+            *shape, gpu.capability, attention, pairs=problem.bias_dtype, rows=sizes.rows_per_key_head,
             general=problem.general_kernel,
         )  # fmt: skip
 

@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
-from ...kernels.cuda.bounds import BOUND_SLOTS, bounded_layers, slot_shape
+from ...kernels.cuda.bounds import BOUND_SLOTS
 from ...kernels.cuda.parts import VALUE_SLICE
 from ...kernels.cuda.score import layout_of
-from ...kernels.selection import DEVICE_TILE_ROWS
 from ...planner import Problem
-from ...planner.buffers import keys_at_once, keys_of_block, mask_tile_bytes, scores_of_launch
-from ...planner.sizes import MEMORY, Buffer, Residency, aligned
+from ...planner.buffers import (
+    attention_bounds,
+    attention_tiling,
+    keys_at_once,
+    keys_of_block,
+    mask_buffers,
+    scores_of_launch,
+)
+from ...planner.sizes import MEMORY, Buffer, Residency
 from ...system.arithmetic import ceil_div
 
 
 def device_workspace(problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
     """Return all buffers. Those with two slots have one for each compute stream."""
-    mask = problem.attention.mask
     dtype = problem.compute_dtype
-    row_bytes = 2 * 8  # a lower and an upper bound
-    padded_rows = aligned(sizes.query_chunk * row_bytes) // row_bytes
-    bounds = BOUND_SLOTS * bounded_layers(mask), *slot_shape(mask, sizes.query_heads, problem.query_heads, padded_rows)
-    tile = mask_tile_bytes(problem, sizes, DEVICE_TILE_ROWS)  # one slot is enough: a kernel waits for its last launch
     numbers = layout_of(problem.attention, sizes.query_heads, problem.head_dim).ends[-1]  # such as slopes and tables
     scores = scores_of_launch(problem, sizes)  # the slices of long values share them
     return (
-        Buffer("bounds", "bounds of the rows", MEMORY, bounds, "int64"),
-        Buffer("mask tiles", "mask tiles", MEMORY, (1 if tile else 0, 1, tile), "bool"),
+        *mask_buffers(attention_bounds(problem, sizes), attention_tiling(problem, sizes)),
         Buffer("numbers", "numbers of the scores", MEMORY, (BOUND_SLOTS if numbers else 0, 1, numbers), dtype),
         partial_buffer(problem, sizes),
         Buffer("kept scores", "kept scores", MEMORY, (2 if scores else 0, scores), dtype),

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ...kernels.cuda.probe import MAX_UNCERTAINTY, TOLERANCES, Expected, Probe, probe_scores
-from ...kernels.cuda.score import hook_of, slope_of
+from ...kernels.cuda.score import hook_of, is_scored, slope_of
 from ...kernels.cuda.tiled.variants import TiledProbe, TiledVariant
 from ...scoring.attention import Attention
 from ...scoring.expressions.derivative import derivative
@@ -60,7 +60,7 @@ class GradientsVariant(TiledVariant):
     @staticmethod
     def hook_for(attention: Attention, pairs: str | None) -> tuple[str, ...]:
         hook = hook_of(attention, pairs)
-        return (*hook, f"SLOPE={slope_of(attention.score)}") if hook else ()
+        return (*hook, f"SLOPE={slope_of(attention.score)}") if is_scored(hook) else hook
 
     def struct_bytes(self) -> int:
         keys = self.block_keys

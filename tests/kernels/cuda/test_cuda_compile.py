@@ -12,6 +12,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda import source
 from cqsa_arrays.kernels.cuda.few import few_variant, merge_variant
 from cqsa_arrays.kernels.cuda.forward import forward_variant
+from cqsa_arrays.kernels.cuda.mask_code import FILL_MASK, mask_code, tree_within_intervals
 from cqsa_arrays.kernels.cuda.source import flattened
 from cqsa_arrays.kernels.cuda.tiled.variants import tiled_variant
 from cqsa_arrays.kernels.cuda.variants import (
@@ -214,6 +215,7 @@ def test_the_common_cases_have_every_kernel_on_every_architecture():
     expected = {
         (path.name, arch)
         for path in source.CSRC.glob("*.cu")
+        if path.name != FILL_MASK  # it has a test of its own
         for arch in (("sm_90",) if path.name == "hopper.cu" else ARCHITECTURES)
     } | {(name, "sm_75") for name in ("forward.cu", "few.cu", "few_plain.cu", "rows.cu", "merge.cu")}
     assert {(variant.source, arch) for variant, arch in common_cases()} == expected
@@ -238,6 +240,17 @@ def test_a_kernel_compiles_and_keeps_to_registers(case):
     # What is touched once a span may be in memory, as the totals are; loops that spill take more than this.
     assert report.spill_bytes <= (640 if variant.hook else 320), report
     assert report.shared_bytes + variant.shared_bytes <= shared_limit_bytes(capability(arch))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("arch", ["sm_75", *ARCHITECTURES])
+def test_the_kernel_of_a_condition_compiles(arch):
+    labels = cqsa.table([3, 1, 2])
+    rule = cqsa.visible(lambda head, query, key: (query - key) // (head + 1) % 3 < labels[key] ** 2)
+    variant = mask_code(tree_within_intervals(rule | cqsa.window(5, 5) & cqsa.lengths(7))).variant
+    result = compile_cubin(flattened(variant.path), arch, variant.options)
+    assert "warning" not in result.log, result.log
+    assert [report.spill_bytes for report in kernel_reports(result.log) if report.name == "attend"] == [0]
 
 
 def test_a_spill_is_seen():

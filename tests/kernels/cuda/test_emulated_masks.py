@@ -19,8 +19,7 @@ from cqsa_arrays.scoring.masking.base import FAR
 
 def attend(variant, shown, borders=(), readable=None, first_key=0):
     """Check a launch that may read only the ``readable`` slices of keys and values. Return its instructions."""
-    hook = f"SCORE=multiply_by(x,REAL({DIM**-0.5}))", "SELECTS", "HIDES"
-    variant, rng = replace(variant, hook=hook), np.random.default_rng(0)
+    variant, rng = replace(variant, hook=("SELECTS",)), np.random.default_rng(0)
     rows, keys = shown.shape
     q, k, v = (aligned(rng.uniform(-1, 1, (1, 1, n, DIM)).astype(variant.element)) for n in (rows, keys, keys))
     out, mask = aligned(np.full(q.shape, np.nan, real_type(variant))), aligned(shown[None, None])
@@ -28,7 +27,7 @@ def attend(variant, shown, borders=(), readable=None, first_key=0):
     blocks = [KeyBlock(a, device_array(k[:, :, a:b]), device_array(v[:, :, a:b])) for a, b in pieces]
     call = pack_call(
         device_array(q), 0, blocks, None, Finish(device_array(out), None), seen=Diagonals(first_key, FAR), fresh=True,
-        scale=1.0, span_keys=3 * variant.block_keys, mask=device_array(mask),
+        scale=DIM**-0.5, span_keys=3 * variant.block_keys, mask=device_array(mask),
     )  # fmt: skip
     parts = [array[0, 0, part] for array in (k, v) for part in readable or [slice(None)]]
     instructions = launch(variant, call, [q, out, mask, *parts])
@@ -51,6 +50,19 @@ def test_empty_tiles_are_neither_read_nor_computed(name, last_tile):
     shown[:, live[0]] = shown[::2, live[1]] = True
     shown[10, 5 * tile - 1] = shown[0, 9 * tile] = shown[7, 18 * tile + 9] = shown[8, -1] = True
     assert attend(variant, shown, [16 * tile], live) - none < 0.4 * (every - none)  # 6 tiles of 25
+
+
+@kernels("half", "hopper", "split", among=ONE_OF_EACH)
+@pytest.mark.parametrize("padding", [0, 4, 5], ids=["words of 16 bytes", "words of 4 bytes", "single bytes"])
+def test_only_tiles_with_a_hidden_pair_are_masked(name, padding):
+    variant, tile = KERNELS[name], tile_keys(KERNELS[name])
+    shown = np.ones((11, 12 * tile + padding), bool)
+    whole = attend(variant, shown)
+    shown[10, 2 * tile - 1] = shown[0, 5 * tile] = False
+    two_tiles = attend(variant, shown)
+    shown[9, tile // 2 :: tile] = False
+    every_tile = attend(variant, shown)
+    assert 0 < two_tiles - whole < 0.4 * (every_tile - whole)
 
 
 @kernels("half", "split", among=("half", "hopper", "split"))

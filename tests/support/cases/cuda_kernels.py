@@ -100,7 +100,7 @@ def static_bytes_bound(variant):
         return 1024
     if variant.source == "few_plain.cu":  # it also has the log-sum-exp of its rows there
         return 1024
-    declared_bytes = 352 + 40 * variant.warps
+    declared_bytes = 608 + 40 * variant.warps
     if variant.source == "hopper.cu":  # its dynamic memory begins at a multiple of 1024, and the gap counts as static
         return -(-declared_bytes // 1024) * 1024
     return declared_bytes

@@ -71,6 +71,8 @@ LANEWISE(xor_int, (u64), a ^ b)
 LANEWISE(not_int, (u64), ~a)
 LANEWISE(shl_int, (u64), shift_left(a, b))
 LANEWISE(bfi_int, (u64), (b & ~field(c, d)) | (shift_left(a, (u8)c) & field(c, d)))
+LANEWISE(shf_l_wrap_u32, (u32), (a | (u64)b << 32) << (c & 31) >> 32)
+LANEWISE(shf_r_wrap_u32, (u32), (a | (u64)b << 32) >> (c & 31))
 LANEWISE(prmt_int, (u32), permute(a | (u64)b << 32, c))
 
 // ---- by type. The assembler makes all comparisons from these three; d negates one.

@@ -21,6 +21,8 @@ MAX_WORK = 4e7
 # The first two styles keep all arrays on the GPU, and so launch the kernel of their set-up.
 STYLES = ("many keys", "resident", "anywhere", "smallest budget")
 HOOKED_SCORES = ("softcap", "alibi", "bias array", "mask array", "formula")
+# The masks that a GPU fills into tiles. Their kernel is that of a mask array.
+FILLED_MASKS = ("blocks", "causal blocks", "blocks or window", "blocks and keys", "rule", "labels", "arrays")
 
 
 @dataclass
@@ -103,6 +105,45 @@ class RandomCall:
             return window, in_window
         return window | cqsa.global_tokens(3), in_window | (i < 3) | (j < 3)
 
+    def draw_filled_mask(self, batch, heads, queries, keys):
+        """Return one of the ``FILLED_MASKS`` and the visible pairs. At least the first pair is visible."""
+        rng = self.rng
+        i = np.arange(queries)[:, None]
+        j = np.arange(keys)
+        kind = self.notes["mask"] = pick(rng, FILLED_MASKS)
+        padding = rng.random((batch, 1, 1, keys)) < 0.8
+        padding[..., 0] = True
+        if kind == "rule":
+            period = int(rng.integers(2, 6))
+
+            def rule(head, query, key):
+                return ((query - key) % period == 0) | ((key - 3 * query) // 7 % 4 == head)
+
+            return cqsa.visible(rule), rule(np.arange(heads)[:, None, None], i, j)
+        if kind == "labels":
+            query_ids, key_ids = (rng.integers(0, 4, (batch, count)) for count in (queries, keys))
+            query_ids[:, 0] = key_ids[:, 0]
+            return cqsa.segments(query_ids, key_ids), query_ids[:, None, :, None] == key_ids[:, None, None]
+        if kind == "arrays":
+            pairs = rng.random(pick(rng, [(queries, keys), (heads, queries, 1)])) < 0.3
+            mask = (cqsa.window(20, 5) | self.put("mask", pairs)) & self.put("padding", padding)
+            return mask, ((j >= i - 20) & (j <= i + 5) | pairs) & padding
+
+        height, width = (int(pick(rng, [7, 16, 32, 48, 64])) for _ in range(2))
+        grid = pick(rng, [(), (heads,), (batch, 1)])
+        blocks = rng.random((*grid, -(-queries // height), -(-keys // width))) < pick(rng, [0.15, 0.5, 0.85])
+        blocks[..., 0, 0] = True
+        mask = cqsa.block_sparse(blocks, (height, width))
+        visible = blocks[..., i // height, j // width]
+        if kind == "causal blocks":
+            offset = int(rng.integers(keys))
+            return mask & cqsa.causal(offset), visible & (j <= i + offset)
+        if kind == "blocks or window":
+            return mask | cqsa.window(9, 9), visible | (abs(i - j) <= 9)
+        if kind == "blocks and keys":
+            return mask & self.put("padding", padding), visible & padding
+        return mask, visible
+
     def draw_scores(self, q, k):
         """Return the scores of float64 ``q`` and ``k`` with equal heads, with -inf for what the mask hides."""
         batch, heads, queries, dim = q.shape
@@ -112,7 +153,8 @@ class RandomCall:
         if kind == "hooked":
             # For top_k, a mask array may select another kernel, so it has set-ups of its own.
             own_setups = ["mask array"] if self.setup.operation == "top_k" else []
-            kind = pick(self.kernel_rng, [name for name in HOOKED_SCORES if name not in own_setups])
+            choices = [*HOOKED_SCORES, *["mask array"] * 3]  # it stands for all masks that select pairs
+            kind = pick(self.kernel_rng, [name for name in choices if name not in own_setups])
         self.notes["score"] = kind
         scale = dim**-0.5
         products = q @ k.mT
@@ -137,6 +179,8 @@ class RandomCall:
             bias = self.normal(*pick(self.rng, [(keys,), (queries, keys), (batch, 1, 1, keys)]))
             scores.keywords["bias"] = self.put("bias", bias)
             scores.values += bias.astype("f8")
+        elif kind == "mask array" and self.style != "many keys" and self.rng.random() < 0.75:
+            mask, visible = self.draw_filled_mask(batch, heads, queries, keys)
         elif kind == "mask array":
             visible = self.rng.random(pick(self.rng, [(keys,), (queries, keys), (batch, heads, 1, keys)])) < 0.7
             visible[..., 0] = True

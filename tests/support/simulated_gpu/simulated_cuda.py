@@ -27,6 +27,7 @@ import numpy as np
 from cqsa_arrays.kernels.cuda.call import CALL, ELEMENT_KINDS
 from cqsa_arrays.system import devices, gpu_health
 from support.ptx import tensor_map
+from support.simulated_gpu.simulated_masks import Fill
 from support.simulated_gpu.simulated_scores import Pairs
 from support.simulated_gpu.simulated_scores import scores as scores_of
 from support.simulated_gpu.simulated_streams import (
@@ -254,11 +255,16 @@ class Function:
 
     def __call__(self, grid, block, arguments, shared_mem=0) -> None:
         require_same_device(self._device, current_device())
-        call = arguments[0].copy().view(CALL)
+        argument = arguments[0].copy()
         simulator().launches += 1
         if simulator().fail_at is not None and simulator().launches >= simulator().fail_at:
             raise CudaError("an illegal memory access was encountered")
-        get_current_stream().put(lambda: self._compute(call[0]))
+        if "CONDITION" in self._macros:
+            from cqsa_arrays.kernels.cuda.mask_filler import FILL  # it imports CuPy, which is simulated by now
+
+            get_current_stream().put(lambda: Fill(argument.view(FILL)[0], array_at).run(self._macros["CONDITION"]))
+        else:
+            get_current_stream().put(lambda: self._compute(argument.view(CALL)[0]))
 
     def _compute(self, call) -> None:
         for part in range(max(1, int(call["parts"]))):
@@ -336,7 +342,12 @@ class Function:
             products *= float(call["scale"])
         scores = scores_of(products, self._macros, at) + self._bias_of_pairs(call, rows, key)
         if "SELECTS" in self._macros:
-            seen = seen & self._columns(call, call["mask"], "mask", np.dtype(bool), rows, key - call["mask_start"])
+            mask_rows = np.arange(count)
+            if call["mask_rows"]:
+                mask_rows = array_at(call["mask_rows"], (count,), (1,), np.dtype("i4"))
+            mask_shape = batch, heads, int(mask_rows[-1]) + 1
+            shown = self._columns(call, call["mask"], "mask", np.dtype(bool), mask_shape, key - call["mask_start"])
+            seen = seen & shown[:, :, mask_rows]
         np.copyto(scores, -np.inf, where=~seen)
         m, normalizer, acc = before
         new = np.maximum(m, scores.max(3))

@@ -97,8 +97,10 @@ struct Call {
     Strides pair_strides;
     int64 pair_keys;
     // With SELECTS, a row sees only those keys of its interval whose byte is not 0. Each row has `mask_keys` bytes,
-    // from token `mask_start` on. The last byte also applies to all later keys.
+    // from token `mask_start` on. The last byte also applies to all later keys. Rows may share their bytes: then
+    // `mask_rows` has the row of `mask` for each row of the launch. These never fall, and skip no row of `mask`.
     const unsigned char *mask;
+    const int *mask_rows;
     Strides mask_strides;
     int64 mask_start;
     int64 mask_keys;
@@ -197,42 +199,74 @@ __device__ __forceinline__ int64 key_element_of(const Strides& strides, const Pl
 }
 
 #ifdef SELECTS
-// Keys are grouped into cells. The key map has a bit for each cell: whether the mask shows any of its keys to any row
-// of the block. It is written before the first walk and only read afterwards, so all threads skip the same tiles
-// without a barrier.
+// The row of `call.mask` for a row of the launch, which must exist.
+__device__ __forceinline__ int64 mask_row_of(const Call& call, int64 row) {
+    return call.mask_rows ? call.mask_rows[row] : row;
+}
+
+// Keys are grouped into cells. The key map has two bits for each cell: whether the mask shows any of its keys to any
+// row of the block, and whether it shows all of them to all rows. It is written before the first walk and only read
+// afterwards, so all threads skip and mask the same tiles without a barrier.
 //
 // Cell c of a piece begins at the piece's key  c << shift, and uses bit  c % piece_bits  of the piece's bits.
 // `shift` is raised until the cells in the block's view fit.
 constexpr int MAP_CELLS = 2048;
 constexpr int MIN_CELL_SHIFT = 4;
 struct KeyMap {
-    uint32 words[MAP_CELLS / 32];
+    uint32 any_shown[MAP_CELLS / 32];
+    uint32 all_shown[MAP_CELLS / 32];
     int shift;       // log2 of the keys in a cell
     int piece_bits;  // bits for each piece, a power of 2
 };
 __shared__ KeyMap key_map;
 
-// Whether any of `rows` x `columns` bytes is not 0. Loads eight rows at once; a dense mask needs only these loads.
+// The bits that are set in any byte of a part of the mask, and those set in all of them, by position in a 32-bit word.
+struct ByteSummary {
+    uint32 any = 0, all = ~0u;
+
+    __device__ __forceinline__ void add(uint32 word) {
+        any |= word;
+        all &= word;
+    }
+    __device__ __forceinline__ void add(unsigned char byte) { add(byte * 0x01010101u); }
+    __device__ __forceinline__ void add(const uint4 words) {
+        any |= words.x | words.y | words.z | words.w;
+        all &= words.x & words.y & words.z & words.w;
+    }
+
+    // Whether all bytes are true. It is certain only for the usual 1; tiles with other values may get masked in vain.
+    __device__ __forceinline__ bool is_all_true() const { return (all & 0x01010101) == 0x01010101; }
+};
+
+// Summarise `rows` x `columns` bytes, eight rows at a time. The scan ends as soon as it has met both true and false.
 template <typename Word>
-__device__ __forceinline__ bool any_shown(const unsigned char* bytes, int64 stride, int rows, int columns) {
-    Word shown = 0;
+__device__ __forceinline__ ByteSummary scan_bytes(const unsigned char* bytes, int64 stride, int rows, int columns) {
+    ByteSummary summary;
+    auto is_mixed = [&] { return summary.any && !summary.is_all_true(); };
+    auto add_word = [&](const unsigned char* address) { summary.add(*reinterpret_cast<const Word*>(address)); };
 #pragma unroll 1
-    for (int row = 0; row < rows && !shown; row += 8)
+    for (int column = 0; column < columns && !is_mixed(); column += sizeof(Word)) {
+        const unsigned char* next = bytes + column;
+        int remaining = rows;
 #pragma unroll 1
-        for (int column = 0; column < columns && !shown; column += sizeof(Word))
+        for (; remaining >= 8 && !is_mixed(); remaining -= 8)
 #pragma unroll
-            for (int i = 0; i < 8; ++i)
-                shown |= *reinterpret_cast<const Word*>(bytes + min(row + i, rows - 1) * stride + column);
-    return shown;
+            for (int i = 0; i < 8; ++i, next += stride) add_word(next);
+#pragma unroll 1
+        for (; remaining > 0 && !is_mixed(); --remaining, next += stride) add_word(next);
+    }
+    return summary;
 }
 
-// Fill `key_map` for the keys `seen`: set the bit of each cell of keys in which `call.mask` shows a key to any of the
-// block's `rows` rows. A thread scans one cell at a time. All THREADS threads must call. Ends with a barrier.
+// Fill `key_map` for the keys `seen` and the block's `rows` rows. A thread scans one cell at a time.
+// All THREADS threads must call. Ends with a barrier.
 template <int THREADS>
 __device__ __forceinline__ void map_keys(const Call& call, const Place& block, int rows, const Interval seen) {
-    const unsigned char* mask = call.mask + element_of(call.mask_strides, block, block.row);
+    const int64 first_row = mask_row_of(call, block.row);
+    const int64 last_row = mask_row_of(call, min64(block.row + rows, call.query_tokens) - 1);
+    const unsigned char* mask = call.mask + element_of(call.mask_strides, block, first_row);
     const int64 stride = call.mask_strides.token;
-    rows = stride ? int(min64(rows, call.query_tokens - block.row)) : 1;  // with stride 0, all rows share a mask
+    rows = stride ? int(last_row - first_row) + 1 : 1;  // with stride 0, all rows share a mask
     // A token as an offset in a piece, clamped to the piece.
     auto in_piece = [&](int piece, int64 token) {
         return max64(0, min64(token - call.pieces[piece].start, call.pieces[piece].tokens));
@@ -256,23 +290,28 @@ __device__ __forceinline__ void map_keys(const Call& call, const Place& block, i
         const int64 cell = first_cell + ((bit - first_cell) & (piece_bits - 1));
         const int64 begin = max64(cell << shift, low);
         const int64 end = min64((cell + 1) << shift, in_piece(piece, seen.high));
-        bool shown = false;
+        ByteSummary summary;
         if (begin < end) {
             // Keys past the end of the mask use its last byte.
             const int64 column = min64(call.pieces[piece].start + begin - call.mask_start, call.mask_keys - 1);
             const int columns = int(min64(end - begin, call.mask_keys - column));
             const unsigned char* bytes = mask + offset_of_key(column, call.mask_step);
-            // Scan along the contiguous axis, 8 bytes at a time if the alignment allows it.
+            // Scan along the contiguous axis, in the widest words that the alignment allows.
             const bool transposed = TRANSPOSED && call.mask_step != 1;
             const int64 pitch = transposed ? call.mask_step : stride;
             const int vectors = transposed ? columns : rows;
             const int length = transposed ? rows : columns;
-            const bool aligned = ((reinterpret_cast<int64>(bytes) | pitch | length) & 7) == 0;
-            shown = aligned ? any_shown<int64>(bytes, pitch, vectors, length)
-                            : any_shown<unsigned char>(bytes, pitch, vectors, length);
+            const int64 alignment = reinterpret_cast<int64>(bytes) | pitch | length;
+            if (alignment % 16 == 0) summary = scan_bytes<uint4>(bytes, pitch, vectors, length);
+            else if (alignment % 4 == 0) summary = scan_bytes<uint32>(bytes, pitch, vectors, length);
+            else summary = scan_bytes<unsigned char>(bytes, pitch, vectors, length);
         }
-        const uint32 word = __ballot_sync(~0u, shown);
-        if (bit % 32 == 0) key_map.words[bit / 32] = word;
+        const uint32 any_shown = __ballot_sync(~0u, summary.any);
+        const uint32 all_shown = __ballot_sync(~0u, summary.is_all_true());
+        if (bit % 32 == 0) {
+            key_map.any_shown[bit / 32] = any_shown;
+            key_map.all_shown[bit / 32] = all_shown;
+        }
     }
     if (threadIdx.x == 0) {
         key_map.shift = shift;
@@ -292,7 +331,7 @@ __device__ __forceinline__ int next_shown_tile(int piece, int offset, int end) {
 #pragma unroll 1
     for (int cell = offset >> shift; cell <= (end - 1) >> shift;) {
         // The bits of this cell and of the later cells in its word. If all are 0, go on to the next word.
-        const uint32 ahead = key_map.words[(piece * piece_bits + (cell & (piece_bits - 1))) >> 5] >> (cell & 31);
+        const uint32 ahead = key_map.any_shown[(piece * piece_bits + (cell & (piece_bits - 1))) >> 5] >> (cell & 31);
         if (ahead & 1) return max(offset, (cell << shift) / TILE * TILE);
         cell += ahead ? 1 : 32 - (cell & 31);
     }
@@ -300,6 +339,22 @@ __device__ __forceinline__ int next_shown_tile(int piece, int offset, int end) {
 #else
     return offset;
 #endif
+}
+
+// Whether the mask array shows the whole tile at `offset` of a piece to all rows. The tile must be in the block's view.
+template <int TILE>
+__device__ __forceinline__ bool is_shown_whole(int piece, int offset) {
+#ifdef SELECTS
+    const int shift = key_map.shift;
+    const int piece_bits = key_map.piece_bits;
+    const int last_cell = (offset + TILE - 1) >> shift;
+#pragma unroll 1
+    for (int cell = offset >> shift; cell <= last_cell; cell = (cell | 31) + 1) {  // one word at a time
+        const uint32 hidden = ~key_map.all_shown[(piece * piece_bits + (cell & (piece_bits - 1))) >> 5] >> (cell & 31);
+        if (hidden << (31 - min(last_cell - cell, 31))) return false;  // the shift drops the cells after the tile
+    }
+#endif
+    return true;
 }
 
 // Compute the view of a block of `rows` rows: the keys that all of them see (`inner`), and a range that holds the keys
@@ -391,15 +446,20 @@ struct Walk {
     // Whether the tile has TILE keys, and every row sees all of them.
     __device__ bool full(const Call& call, const BlockView& view) const {
         int64 first = token(call);
-        return first >= view.inner.low && first + TILE <= view.inner.high && count(call) == TILE;
+        return first >= view.inner.low && first + TILE <= view.inner.high && count(call) == TILE &&
+               is_shown_whole<TILE>(piece, offset);
     }
 
     // From a full tile, go to the last of the consecutive full tiles in its piece.
-    // Return their number, including the first.
+    // Return their number, including the first. A mask array may hide any of them, so with one the walk stays.
     __device__ int skip_full(const Call& call, const BlockView& view) {
+#ifdef SELECTS
+        return 1;
+#else
         const int tiles = max(int(min64(view.inner.high - call.pieces[piece].start, end) - offset) / TILE, 1);
         offset += (tiles - 1) * TILE;
         return tiles;
+#endif
     }
 };
 

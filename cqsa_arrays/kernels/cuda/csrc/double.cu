@@ -189,7 +189,13 @@ __device__ __forceinline__ void apply_hook(Scores& scores, const Call& call, con
 
 // Set the scores of keys that a row does not see to -inf. The step starts at `first_token`, and `count` keys exist.
 __device__ __forceinline__ void apply_mask(
-    Scores& scores, const Call& call, int64 block_row, int64 first_token, int count) {
+    Scores& scores, const Call& call, const Place& block, int64 first_token, int count) {
+    const int64 block_row = block.row;
+    select_pairs<double, ROWS, 2 * SCORE_TILES>(
+        call, block, first_token + threadIdx.x % 4 * 2,
+        [](int i) { return not_hoisted(warp_first_row() + 8 * i + threadIdx.x % 32 / 4); },
+        [](int n) { return n / 2 * 8 + n % 2; },
+        [&](int i, int n) -> double& { return scores[n / 2][2 * i + n % 2]; });
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         int64 row = block_row + not_hoisted(warp_first_row() + 8 * i + threadIdx.x % 32 / 4);
@@ -491,7 +497,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
             if (SCORED) apply_hook(scores, call, block, shared.tiles[stage].token(call) + begin);
             if (!full) {
                 tile = shared.tiles[stage];
-                apply_mask(scores, call, block.row, tile.token(call) + begin, tile.count(call) - begin);
+                apply_mask(scores, call, block, tile.token(call) + begin, tile.count(call) - begin);
             }
             update_softmax(scores, rows, c, shared.powers);
             add_values(rows, scores, shared.values[stage] + value_offset + begin * VALUE_PITCH);

@@ -232,7 +232,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, BLOCKS) attend(const __gri
         if (SCORED) score(scores, call, block, token);  // the score hook (score.cuh)
         if (!full) {
             values.clear_irregular(view, token);  // a weight of 0 would not hide an infinity or NaN
-            apply_mask(scores, call, block.row, token, count);
+            apply_mask(scores, call, block, token, count);
         }
         update_softmax(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });
         pack(weights, scores);

@@ -213,6 +213,10 @@ __device__ __forceinline__ void apply_hook_and_mask(
         score_pairs<REAL, 1, 1>(
             call, block, first_token + key, 1, REAL(1), [&](int) { return lane_row(); }, [](int) { return 0; },
             [&](int, int) -> REAL& { return scores[i]; });
+        if (!full)
+            select_pairs<REAL, 1, 1>(
+                call, block, first_token + key, [&](int) { return lane_row(); }, [](int) { return 0; },
+                [&](int, int) -> REAL& { return scores[i]; });
         if (!full && (key >= count || first_token + key < seen.low || first_token + key >= seen.high))
             scores[i] = negative_infinity(REAL(0));
     }

@@ -138,13 +138,12 @@ __device__ __forceinline__ void attend_stretch(
         if (SCORED) score(scores, call, progress.block, token_of(call, progress.stretch, remaining));
         // Mask a tile unless every row sees every key. Clear its infinite and NaN values too, which a weight of 0 would
         // not hide (irregular.cuh). `value_slot / 2` converts bytes to elements.
-        if (__builtin_expect(
-                remaining < progress.stretch.unmasked_low || remaining >= progress.stretch.unmasked_high, 0)) {
+        if (__builtin_expect(needs_mask(progress.stretch, remaining), 0)) {
             clear_tile<BLOCK_KEYS, VALUE_DIM, VALUE_PITCH, THREADS>(
                 shared.values[0] + value_slot / 2, view, token_of(call, progress.stretch, remaining), thread_now());
             __syncthreads();
             apply_mask(
-                scores, call, progress.block.row, token_of(call, progress.stretch, remaining),
+                scores, call, progress.block, token_of(call, progress.stretch, remaining),
                 progress.stretch.tile_keys);
         }
         update_softmax(scores, rows, totals, origins, c, [&](const float(&alpha)[ROWS]) { rescale(rows, alpha); });

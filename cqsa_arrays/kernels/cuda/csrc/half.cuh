@@ -116,13 +116,19 @@ struct Stretch {
     int offset;  // of the first tile in the piece
     int tiles;
     int tile_keys;  // BLOCK_KEYS, unless the tile is incomplete
-    // Tiles with  unmasked_low <= remaining < unmasked_high  need no mask.
+    // Tiles with  unmasked_low <= remaining < unmasked_high  lie in the interval of every row.
     int unmasked_low, unmasked_high;
 };
 
 // The first token of the tile that has `remaining` tiles after it.
 __device__ __forceinline__ int64 token_of(const Call& call, const Stretch& stretch, int remaining) {
     return call.pieces[stretch.piece].start + stretch.offset + (stretch.tiles - 1 - remaining) * BLOCK_KEYS;
+}
+
+// Whether some row does not see every key of the tile that has `remaining` tiles after it.
+__device__ __forceinline__ bool needs_mask(const Stretch& stretch, int remaining) {
+    return remaining < stretch.unmasked_low || remaining >= stretch.unmasked_high ||
+           !is_shown_whole<BLOCK_KEYS>(stretch.piece, stretch.offset + (stretch.tiles - 1 - remaining) * BLOCK_KEYS);
 }
 
 // How far a block has come through its keys. It is kept in shared memory, because few tiles need it.

@@ -23,8 +23,14 @@
 #include "hopper.cuh"
 
 // Registers per thread after setmaxnreg. All threads together must fit in the registers of one multiprocessor.
-constexpr int COPYING_REGISTERS = GROUPS == 2 ? 24 : 32;
-constexpr int COMPUTING_REGISTERS = GROUPS == 2   ? 240
+// With SELECTS, the copying group also reads the key map, for which 24 registers are too few.
+#ifdef SELECTS
+constexpr int TRADED_REGISTERS = 8;
+#else
+constexpr int TRADED_REGISTERS = 0;
+#endif
+constexpr int COPYING_REGISTERS = GROUPS == 2 ? 24 + 2 * TRADED_REGISTERS : 32;
+constexpr int COMPUTING_REGISTERS = GROUPS == 2   ? 240 - TRADED_REGISTERS
                                     : GROUPS == 3 ? 160
                                                   : 112;
 static_assert(
@@ -94,7 +100,7 @@ __device__ __forceinline__ void compute_weights(
             __syncwarp();
         }
         if (flags & PARTIAL)
-            apply_mask(scores, call, shared.block.row, first, min(int(piece.tokens) - offset, BLOCK_KEYS));
+            apply_mask(scores, call, shared.block, first, min(int(piece.tokens) - offset, BLOCK_KEYS));
     }
     release(shared.key_empty, position);
     update_softmax(scores, softmax.rows, softmax.totals, softmax.origins, softmax.c, rescale_by);

@@ -129,8 +129,8 @@ __device__ __forceinline__ bool arrays_show(const Call& call, const Place& block
     for (int64 row = block.row; row < block.row + (rows_differ ? rows : 1); ++row) {
         bool shown = true;
 #ifdef SELECTS
-        shown = call.mask[
-            element_of(call.mask_strides, block, row) + min64(token - call.mask_start, call.mask_keys - 1)];
+        const int64 column = min64(token - call.mask_start, call.mask_keys - 1);
+        shown = call.mask[element_of(call.mask_strides, block, mask_row_of(call, row)) + column];
 #endif
         if constexpr (PAIRS >= 0) {
             const int64 index = element_of(call.pair_strides, block, row) + min64(token, call.pair_keys - 1);

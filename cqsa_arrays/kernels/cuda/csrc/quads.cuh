@@ -86,11 +86,21 @@ __device__ __forceinline__ void score(
 }
 
 // Set the scores of keys that a row does not see to -inf. The tile has `count` keys, from token `first` on.
-__device__ __forceinline__ void apply_mask(Scores& scores, const Call& call, int64 block_row, int64 first, int count) {
+__device__ __forceinline__ void apply_mask(
+    Scores& scores, const Call& call, const Place& block, int64 first, int count) {
+    const int64 block_row = block.row;
     int thread = thread_now();
+    select_pairs<float, ROWS, 2 * SCORE_TILES>(
+        call, block, first + thread % 4 * 2,
+        [&](int i) { return row_of(thread, i); },
+        [](int n) { return n / 2 * 8 + n % 2; },
+        [&](int i, int n) -> float& { return scores(i, n); });
 #pragma unroll
     for (int i = 0; i < ROWS; ++i) {
         const auto [low, high] = seen_in_tile(call, block_row + row_of(thread, i), first, count, BLOCK_KEYS);
+#ifdef SELECTS  // often only the array hides keys of this tile
+        if (low == 0 && high == BLOCK_KEYS) continue;
+#endif
         // The test  low <= key < high  has two forms, to save registers. With one row tile it is a single unsigned
         // comparison, in which keys before `low` wrap around.
         uint32 width = max(high - low, 0);

@@ -102,6 +102,10 @@ __device__ __forceinline__ void attend_keys(
         score_keys(scores, rows, call, block, shared.keys[stage] + begin, token + begin);
 
         // Mask the scores, and raise the base of each row that has a new largest score.
+        if (MASKED)
+            select_pairs<REAL, ROWS, STEP_KEYS>(
+                call, block, token + begin, [](int i) { return row_of(i); }, [](int j) { return j; },
+                [&](int i, int j) -> REAL& { return scores[i][j]; });
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
             REAL best = LOWEST;

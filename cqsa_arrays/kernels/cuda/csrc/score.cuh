@@ -7,10 +7,11 @@
 //   CAP      replace the score s by  cap * tanh(s), where the cap is constant number CAP
 //   NEAR     add a bias by distance, whose numbers begin at index NEAR among those of the head
 //   PAIRS    add an array of this ElementKind with a number for each pair; -inf there also hides a NaN score
-//   SELECTS  set the score to -inf for the pairs that `call.mask` hides, whatever it was before
 //
 // The operations of SCORE are functions that round once. The compiler cannot fuse them, so the CPU gets the same
 // numbers.
+//
+// SELECTS, which needs no SCORE, turns on `select_pairs`: the step that applies a boolean array.
 #pragma once
 #include "state.cuh"
 
@@ -236,18 +237,41 @@ __device__ __forceinline__ void score_pairs(
                     score(n) = bias == negative_infinity(REAL(0)) ? bias : score(n) + bias;
                 }
             }
-#ifdef SELECTS
-            const int64 column = min64(key - call.mask_start, call.mask_keys - 1);
-            const unsigned char* shown = call.mask + element_of(call.mask_strides, block, first_pair.row) +
-                                         offset_of_key(column, call.mask_step);
-            const int end = int(min64(call.mask_keys - 1 - column, width));  // later keys use the row's last byte
-#pragma unroll
-            for (int n = 0; n < KEYS; ++n) {
-                // Unsigned, because a signed index needs a second register for its sign.
-                const auto index = offset_of_key(uint32(min(step(n), end)), call.mask_step);
-                score(n) = shown[index] ? score(n) : negative_infinity(REAL(0));
-            }
-#endif
         }
     }
+}
+
+// With SELECTS, set the scores of the pairs that `call.mask` hides to -inf, whatever they were before. Kernels call
+// this for the tiles that are not full. The arguments are those of `score_pairs`, and `step(n)` rises with n.
+template <typename REAL, int ROWS, int KEYS, typename Row, typename Step, typename ScoreAt>
+__device__ __forceinline__ void select_pairs(
+    const Call& call, const Place& block, int64 key, Row row, Step step, ScoreAt scores) {
+#ifdef SELECTS
+    const int64 column = min64(key - call.mask_start, call.mask_keys - 1);
+    // Later keys use the row's last byte.
+    const int last_step = int(min64(call.mask_keys - 1 - column, step(KEYS - 1)));
+    // In most kernels, a thread's keys 2 n and 2 n + 1 are neighbours. One load then brings the bytes of both.
+    bool has_neighbours = KEYS % 2 == 0 && last_step == step(KEYS - 1) && (!TRANSPOSED || call.mask_step == 1);
+#pragma unroll
+    for (int n = 0; n + 1 < KEYS; n += 2) has_neighbours &= step(n) % 2 == 0 && step(n + 1) == step(n) + 1;
+#pragma unroll
+    for (int i = 0; i < ROWS; ++i) {
+        const int64 mask_row = mask_row_of(call, min64(block.row + row(i), call.query_tokens - 1));
+        const unsigned char* shown =
+            call.mask + element_of(call.mask_strides, block, mask_row) + offset_of_key(column, call.mask_step);
+        auto select = [&](int n, bool sees) { scores(i, n) = sees ? scores(i, n) : negative_infinity(REAL(0)); };
+        if (has_neighbours && reinterpret_cast<int64>(shown) % 2 == 0) {
+#pragma unroll
+            for (int n = 0; n + 1 < KEYS; n += 2) {
+                const uint32 both = *reinterpret_cast<const unsigned short*>(shown + step(n));
+                select(n, both & 0xff);
+                select(n + 1, both > 0xff);
+            }
+        } else {
+#pragma unroll
+            for (int n = 0; n < KEYS; ++n)  // unsigned, because a signed index needs a second register for its sign
+                select(n, shown[offset_of_key(uint32(min(step(n), last_step)), call.mask_step)]);
+        }
+    }
+#endif
 }

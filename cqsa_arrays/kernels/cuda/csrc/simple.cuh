@@ -41,6 +41,9 @@ __device__ __forceinline__ REAL visible_score(
     score_pairs<REAL, 1, 1>(
         call, place, token, 1, REAL(1), [&](int) { return row - place.row; }, [](int) { return 0; },
         [to = &score](int, int) -> REAL& { return *to; });
+    select_pairs<REAL, 1, 1>(
+        call, place, token, [&](int) { return row - place.row; }, [](int) { return 0; },
+        [to = &score](int, int) -> REAL& { return *to; });
     return score;
 }
 

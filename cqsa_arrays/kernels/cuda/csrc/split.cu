@@ -322,7 +322,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
             score(scores, call, block, token, unit);  // the score hook (score.cuh), which returns true scores
             unit = 1;
         }
-        if (!full) apply_mask(scores, call, block.row, token, count);
+        if (!full) apply_mask(scores, call, block, token, count);
         float best[ROWS];
         raise_bases(scores, best, rows, totals, origins, c, unit);
         attend_tile(rows, scores, best, values, exponent_factor(c, unit), value_exponent, will_repeat);

@@ -258,7 +258,7 @@ extern "C" __global__ void __launch_bounds__(THREADS, 1) attend(const __grid_con
                 score_tile</*KEEP_INFINITIES=*/true>(scores, call.head_dim, queries, keys);
             if (SCORED) score(scores, call, block, current.token(call));
             if (!current.full(call, view))
-                apply_mask(scores, call, block.row, current.token(call), current.count(call));
+                apply_mask(scores, call, block, current.token(call), current.count(call));
             float best[ROWS];
             // The online softmax: rescale the rows that have a new largest score, and turn the scores into weights.
             raise_bases(scores, best, rows, totals, origins, c, /*unit=*/1);

@@ -200,9 +200,17 @@ struct Block {
             [](int n) { return key_step(n); },
             [&](int i, int n) -> REAL& { return x[i][n]; });
         if (tile.full(call, view)) return;
+        select_pairs<REAL, ROWS, KEYS>(
+            call, score_place, token,
+            [](int i) { return row_of(i); },
+            [](int n) { return key_step(n); },
+            [&](int i, int n) -> REAL& { return x[i][n]; });
 #pragma unroll
         for (int i = 0; i < ROWS; ++i) {
             const auto [low, high] = seen_in_tile(call, row(i), token, tile.count(call) - first_key(), BLOCK_KEYS);
+#ifdef SELECTS  // often only the array hides keys of this tile
+            if (low == 0 && high > key_step(KEYS - 1)) continue;
+#endif
 #pragma unroll
             for (int n = 0; n < KEYS; ++n)
                 if (key_step(n) < low || key_step(n) >= high) x[i][n] = negative_infinity(REAL(0));
