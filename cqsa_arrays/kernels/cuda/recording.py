@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -39,7 +39,10 @@ class _Place(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Recording:
-    """The work of a function of some arrays. It refers to no device memory, and any thread may ``replay`` it."""
+    """The work of a function of some arrays. Any thread may ``replay`` it.
+
+    It refers to no device memory, unless it is the result of ``with_uploads_in``.
+    """
 
     layouts: list[tuple[object, ...]]
     # An address within overlapping arrays may belong to any of them, so they must keep these distances.
@@ -64,6 +67,19 @@ class Recording:
         addresses = np.array([array.data.ptr for array in all_arrays], np.int64)
         for work in self.work:
             work(all_arrays, addresses)
+
+    def with_uploads_in(self, store: cupy.cuda.MemoryPointer) -> Recording:
+        """Copy the uploaded tables to ``store``, which has ``size_bytes``. Return a recording that reads them there."""
+        all_work: list[_Work] = []
+        for work in self.work:
+            if isinstance(work, _Upload):
+                _copy_from_host(work.source, store.ptr)
+                all_work.append(_StoredUpload(store, work.source.nbytes, work.target))
+                store = store + work.source.nbytes  # ``+=`` would move the pointer that was just kept
+            else:
+                all_work.append(work)
+        cupy.cuda.get_current_stream().synchronize()  # so that the tables can be freed, and other streams can replay
+        return replace(self, work=all_work, has_uploads=False)
 
 
 class _Recorder:
@@ -205,11 +221,30 @@ def _submit_again(
 
 def upload(address: int, source: np.ndarray) -> None:
     """Start copying a contiguous host array to ``address``. It must live until that is done, and never change."""
-    submit(partial(_copy_from_host, source), address)
+    _copy_from_host(source, address)
     recorder = _RECORDER.get()
     if recorder is not None:
+        recorder.recording.work.append(_Upload(source, recorder.place_of(address)))
         recorder.recording.has_uploads = True
         recorder.recording.size_bytes += source.nbytes
+
+
+class _Upload(NamedTuple):
+    source: np.ndarray
+    target: _Place
+
+    def __call__(self, arrays: Sequence[Any], addresses: np.ndarray) -> None:
+        _copy_from_host(self.source, arrays[self.target.number].data.ptr + self.target.offset)
+
+
+class _StoredUpload(NamedTuple):
+    source: cupy.cuda.MemoryPointer
+    size_bytes: int
+    target: _Place
+
+    def __call__(self, arrays: Sequence[Any], addresses: np.ndarray) -> None:
+        target = arrays[self.target.number].data + self.target.offset
+        target.copy_from_device_async(self.source, self.size_bytes)
 
 
 def _copy_from_host(source: np.ndarray, address: int) -> None:

@@ -19,6 +19,7 @@ from ...scoring.scores.score import Distance
 from ...storage.integrity.changes import ChangeWatch
 from ...storage.metadata.pairing import Axis
 from ...system.errors import ArgumentError
+from ...system.gpu_scope import scope_of
 from ...system.untraced import untraced
 from ..attention.reduction import LogSumExp
 from ..entry import Array
@@ -162,7 +163,8 @@ class KernelMatrix(Operator):
         rows, length = self.shape
         vectors.check_labels(axis, self._columns)
         stack = vectors.array.swapaxes(0, axis)
-        columns = stack.reshape(length, math.prod(stack.shape[1:]))
+        with scope_of(stack):
+            columns = stack.reshape(length, math.prod(stack.shape[1:]))
         product = self._products.multiply(columns, vectors.dtype, transposed=self._is_transposed)
         return vectors.for_caller(product.reshape(rows, *stack.shape[1:]).swapaxes(0, axis))
 
@@ -196,7 +198,8 @@ def kernel_matrix(
         for `attention`.
     memory : int or str, optional
         The memory budget, as for `attention`. The matrix and its transpose share it. It does not include the vectors
-        that you multiply or their products, which are held in host memory.
+        that you multiply or their products. With vectors on a GPU, the points and their neighbours stay there if they
+        fit.
     device, options : optional
         As for `attention`, except that durable jobs are not supported.
 

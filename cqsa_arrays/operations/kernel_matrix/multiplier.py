@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from ...calls.arguments import resolve_budget
 from ...calls.prepare import plan_pass
 from ...calls.request import Job, Pass
 from ...calls.run import execute
@@ -16,9 +17,16 @@ from ...scoring.ranges import Range
 from ...storage import ArraySink, Layout, Output, TokenSource, copy_elements
 from ...storage.dtypes import block_rows
 from ...system.caches import clear_plan_caches
+from ...system.devices import Gpu
 from ...system.errors import BudgetError
+from ...system.lazy_loading import LazyModule
 from ...system.trace import recorded
 from .reduction import KernelProduct
+
+if TYPE_CHECKING:
+    from . import device_multiplier
+else:
+    device_multiplier = LazyModule(".device_multiplier", __package__)
 
 # The search is made if it pays within this many products. Iterative solvers need dozens or hundreds.
 EXPECTED_PRODUCTS = 30
@@ -72,6 +80,7 @@ class Multiplier:
         self._checked = replace(checked, request=request.with_state(expected_runs=EXPECTED_PRODUCTS))
         self._planned: dict[int, _Planned] = {}
         self._max_columns = MAX_COLUMNS
+        self._on_gpus: dict[int | None, device_multiplier.DeviceMultiplier] = {}
 
         # The search reads values, but its result does not depend on them.
         job, columns = self._plan_all_pairs(1)
@@ -80,6 +89,7 @@ class Multiplier:
             self._verdict = decided.plan.problem.skipping
         self._planned[1] = self._plan(1)
         self._verdict = self._planned[1].job.plan.problem.skipping  # without a sorted copy of those values
+        self.gpus = self._planned[1].job.gpus
 
     def multiply(self, v: np.ndarray) -> np.ndarray:
         """Return the product (N, C) with the columns ``v`` (M, C)."""
@@ -97,6 +107,43 @@ class Multiplier:
                     columns.array = None
                 start = some.stop
         return product
+
+    def multiply_on_gpu(self, v: Any, gpu: Gpu, budget_share: float) -> Any | None:
+        """Like ``multiply``, for an array on the current ``gpu``; None if that needs the executor. Raises DeviceError.
+
+        What stays on the GPU may take a ``budget_share`` of its budget.
+        """
+        import cupy
+
+        if gpu.index not in self._on_gpus:
+            self._on_gpus[gpu.index] = self._device_multiplier(gpu, budget_share)
+        multiplier = self._on_gpus[gpu.index]
+        if multiplier.max_columns < 1:
+            return None
+        product = cupy.empty((self._checked.rows.shape[2], v.shape[1]), v.dtype)
+        for some in Range(0, v.shape[1]).split(min(multiplier.max_columns, MAX_COLUMNS)):
+            if not multiplier.multiply(v[:, some.slice], product[:, some.slice]):
+                return None
+        return product
+
+    def leave_gpus(self) -> None:
+        """Free what ``multiply_on_gpu`` keeps on a GPU."""
+        self._on_gpus.clear()
+
+    def _device_multiplier(self, gpu: Gpu, budget_share: float) -> device_multiplier.DeviceMultiplier:
+        checked = self._checked
+        request = checked.request
+        verdict = self._verdict
+        order = None if verdict is None else verdict.order
+        if verdict is not None:
+            checked = replace(checked, attention=replace(checked.attention, mask=verdict.live))
+        if order is not None:
+            checked = replace(checked, inputs=order.inputs)
+        budget = resolve_budget(request.memory, request.options, None, (gpu,))
+        device_bytes = int(budget.memory_bytes * budget_share)
+        held_bytes = request.state.earlier_bytes + (0 if verdict is None else verdict.held_bytes)
+        host_bytes = (budget.host_bytes or budget.memory_bytes) - held_bytes
+        return device_multiplier.DeviceMultiplier(checked, order, gpu, device_bytes=device_bytes, host_bytes=host_bytes)
 
     def _widest_plan(self, count: int) -> _Planned:
         """Return the plan of ``count`` columns, or of fewer if these do not fit the budget. One column does."""

@@ -25,12 +25,11 @@ def copy_of(points: TokenSource, dtype: str, name: str, room_bytes: int, scratch
     point_bytes = dim * np.dtype(dtype).itemsize
     if count * point_bytes <= room_bytes:
         array = allocate((count, dim), dtype)
-        for some in _blocks(points):
-            array[some.slice] = read_block(points, _ONLY_HEAD, some, dtype)
+        for some, block in blocks_of(points, dtype):
+            array[some.slice] = block
         return HostSource(array, Layout("nd"), name)
     file = ScratchFile(scratch)
-    for some in _blocks(points):
-        block = read_block(points, _ONLY_HEAD, some, dtype)
+    for some, block in blocks_of(points, dtype):
         file.write(np.ascontiguousarray(block), some.start * point_bytes)
     copy = ScratchSource(file, points.shape, np.dtype(dtype), name)
     copy.content_key = file  # by which a plan sees that q is k
@@ -43,14 +42,15 @@ def are_equal(x: TokenSource, y: TokenSource, dtype: str) -> bool:
         return False
     if x.content_key is not None and x.content_key == y.content_key:
         return True
-    for some in _blocks(x):
-        of_x = read_block(x, _ONLY_HEAD, some, dtype)
+    for some, of_x in blocks_of(x, dtype):
         of_y = read_block(y, _ONLY_HEAD, some, dtype)
         if not np.array_equal(of_x, of_y, equal_nan=True):
             return False
     return True
 
 
-def _blocks(points: TokenSource) -> Iterator[Range]:
+def blocks_of(points: TokenSource, dtype: str | np.dtype) -> Iterator[tuple[Range, np.ndarray]]:
+    """Yield the rows and the coordinates of each block of ``points``."""
     _, _, count, dim = points.shape
-    return each_block(Range(0, count), block_rows(8 * dim))
+    for some in each_block(Range(0, count), block_rows(8 * dim)):
+        yield some, read_block(points, _ONLY_HEAD, some, dtype)

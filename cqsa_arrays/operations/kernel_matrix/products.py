@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import threading
+from contextlib import suppress
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -13,10 +14,14 @@ from ...calls.arguments import compute_dtype, resolve_budget
 from ...calls.placement import may_leave_gpu
 from ...calls.prepare import wait_for_inputs
 from ...calls.request import Pass
+from ...calls.whole_call import allows_whole
 from ...kernels.cuda.failures import warn_of_substitute
 from ...storage import converted
 from ...storage.inputs import Inputs
-from ...system.errors import BudgetError, GpuKernelError
+from ...system.cupy_internals import is_out_of_memory
+from ...system.devices import Gpu, resolve_device
+from ...system.errors import BudgetError, DeviceError, DeviceMemoryError, GpuKernelError, KernelError
+from ...system.gpu_scope import gpu_scope, is_cupy, to_host
 from ...system.wording import Choice
 from .multiplier import Multiplier
 from .points import are_equal, copy_of
@@ -64,10 +69,47 @@ class Products:
         self._lock = threading.Lock()
         self._multiplier(_Variant(False, self.dtype))
 
-    def multiply(self, v: np.ndarray, dtype: np.dtype, *, transposed: bool) -> np.ndarray:
-        """Return the product of the matrix, or of its transpose, with the columns ``v``, computed in ``dtype``."""
+    def multiply(self, v: Any, dtype: np.dtype, *, transposed: bool) -> Any:
+        """Return the product of the matrix, or of its transpose, with the columns ``v``, computed in ``dtype``.
+
+        ``v`` is a NumPy array, or a CuPy array of that ``dtype``. The product is on the host, unless the GPU of
+        ``v`` has computed it without the executor.
+        """
         with self._lock:
-            return self._multiplier(_Variant(transposed and not self.is_symmetric, dtype)).multiply(v)
+            multiplier = self._multiplier(_Variant(transposed and not self.is_symmetric, dtype))
+            product = self._product_on_gpu(multiplier, v) if is_cupy(v) else None
+            if product is not None:
+                return product
+            if self._checked.gpus:  # the executor may take the whole budget
+                for each in self._multipliers.values():
+                    each.leave_gpus()
+            return multiplier.multiply(to_host(v))
+
+    def _product_on_gpu(self, multiplier: Multiplier, v: Any) -> Any | None:
+        """Return None if the product needs the executor, which also works around a lack of memory or of a kernel."""
+        gpu = self._gpu_for(v.data.device_id, multiplier)
+        if gpu is None:
+            return None
+        try:
+            with gpu_scope(gpu.index):
+                return multiplier.multiply_on_gpu(v, gpu, 1 / self._max_multipliers)
+        except DeviceError as error:
+            if not (isinstance(error, (KernelError, DeviceMemoryError)) or is_out_of_memory(error.__cause__)):
+                raise
+        multiplier.leave_gpus()
+        return None
+
+    def _gpu_for(self, index: int, multiplier: Multiplier) -> Gpu | None:
+        """Return GPU ``index``, which has the vectors, if the caller's device and options let it compute alone."""
+        request = self._checked.request
+        if not allows_whole(request):
+            return None
+        if request.device == "auto":  # as in other calls, an array on a GPU chooses it
+            with suppress(DeviceError):
+                return resolve_device("auto", index)
+            return None
+        gpus = multiplier.gpus
+        return gpus[0] if [gpu.index for gpu in gpus] == [index] else None
 
     def _multiplier(self, variant: _Variant) -> Multiplier:
         multiplier = self._multipliers.pop(variant, None)

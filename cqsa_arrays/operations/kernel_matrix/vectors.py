@@ -11,21 +11,22 @@ import numpy as np
 from ...calls.arguments import compute_dtype
 from ...scoring.ranges import Range
 from ...storage import DeviceSource, HostSource, as_source, common_dtype, converted, like, unconverted
+from ...storage.dtypes import BFLOAT16
 from ...storage.metadata.file_coordinates import StoredLabels
 from ...storage.metadata.pairing import Axis, axes_of, warn_of_other_labels
 from ...system.errors import ArgumentError
-from ...system.gpu_scope import gpu_scope
+from ...system.gpu_scope import gpu_scope, is_cupy, scope_of
 
 
 class Vectors(NamedTuple):
-    """What the caller has ``given`` as the argument ``name``: its ``array`` on the host, and the ``gpu`` it came from.
+    """What the caller has ``given`` as the argument ``name``, as an ``array`` of NumPy, or of CuPy on its ``gpu``.
 
-    ``dtype`` is that of its product.
+    ``dtype`` is that of its product. An array on a GPU has been converted to it.
     """
 
     given: Any
     name: str
-    array: np.ndarray
+    array: Any
     dtype: np.dtype
     gpu: int | None
 
@@ -38,27 +39,30 @@ class Vectors(NamedTuple):
             if axes:
                 warn_of_other_labels(axes[axis], points, self.name, "the kernel matrix")
 
-    def for_caller(self, product: np.ndarray) -> Any:
+    def for_caller(self, product: Any) -> Any:
         """Return the ``product`` as an array of the caller's library, on the device of the vectors."""
         if self.gpu is None:
             return like(product, self.given)
         import cupy
 
         with gpu_scope(self.gpu):
+            if not is_cupy(self.given):  # another library may reuse the memory of its array on another stream
+                cupy.cuda.get_current_stream().synchronize()
             return like(cupy.asarray(product), self.given)
 
 
 def read_vectors(given: Any, name: str, matrix_dtype: np.dtype) -> Vectors:
-    """Read a vector, a matrix or a stack of matrices. It is copied unless it is on the host. Raises ArgumentError."""
+    """Read a vector, a matrix or a stack of matrices. It is copied unless it is in memory. Raises ArgumentError."""
     if getattr(getattr(given, "dtype", None), "kind", "") == "c":
         remedy = f"Multiply {name}.real and {name}.imag separately."
         raise ArgumentError(name, f"dtype {given.dtype}", "real numbers", remedy)
     if getattr(given, "ndim", 0) > 2 and hasattr(given, "reshape"):
         shape = tuple(given.shape)
-        rows = read_vectors(given.reshape(math.prod(shape[:-1]), shape[-1]), name, matrix_dtype)
+        with scope_of(given):
+            rows = read_vectors(given.reshape(math.prod(shape[:-1]), shape[-1]), name, matrix_dtype)
         return rows._replace(given=given, array=rows.array.reshape(shape))
     try:
-        source = as_source(given, "v")
+        source = as_source(_with_contiguous_rows(given), "v")
     except ArgumentError as error:
         raise error.renamed(name) from None
     with closing(source):
@@ -68,14 +72,30 @@ def read_vectors(given: Any, name: str, matrix_dtype: np.dtype) -> Vectors:
         dtype = np.dtype(compute_dtype(common_dtype({matrix_dtype, source.dtype})))
         if isinstance(source, HostSource):
             block = source.array
+        elif isinstance(source, DeviceSource):
+            block = _as_dtype(source.array, dtype)
         else:
-            if isinstance(source, DeviceSource):
-                source.synchronize()
             block = np.empty(source.shape, dtype)
             reader = converted(source, dtype, name) if source.dtype.kind in "iu" else source
             reader.read(Range(0, 1), Range(0, 1), Range(0, source.shape[2]), block)
     array = block[0, 0] if source.layout.name == "nd" else block[0, 0, :, 0]
     return Vectors(given, name, array, dtype, unconverted(source).device_index)
+
+
+def _with_contiguous_rows(given: Any) -> Any:
+    """Copy a CuPy matrix that is stored by columns, as solvers store their bases. Return anything else as it is."""
+    if not (is_cupy(given) and given.ndim == 2 and given.strides[1] != given.itemsize):
+        return given
+    with scope_of(given):
+        return given.view(f"u{given.itemsize}").copy(order="C").view(given.dtype)  # CuPy cannot copy every type
+
+
+def _as_dtype(array: Any, dtype: np.dtype) -> Any:
+    """Return a CuPy ``array`` as ``dtype``."""
+    with scope_of(array):
+        if array.dtype == BFLOAT16:  # CuPy cannot convert it with every version of CUDA
+            array = (array.view("u2").astype("u4") << 16).view("f4")
+        return array.astype(dtype, copy=False)
 
 
 def axis_of_points(points: Any) -> Axis:
