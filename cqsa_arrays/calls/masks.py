@@ -17,6 +17,7 @@ from ..scoring.masking.head_masks import HeadMasks
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.masking.visible import resolved
 from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
+from ..storage.converted import DecodedSource
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from .advice import broadcast_advice, float_mask_advice, refuse_other_bias, refuse_other_mask
@@ -144,7 +145,8 @@ def usable_pairs(source: TokenSource, argument: str, inputs: Inputs) -> TokenSou
         compute = np.dtype(compute_dtype(inputs.q.dtype))
         usable = dtype.kind not in "iu" and dtype.isnative and np.can_cast(dtype, compute, "safe")
         return source if usable else converted(source, compute, argument)
-    if dtype.kind not in "biu":
+    holds_integers = isinstance(source, DecodedSource) and source.encoding.holds_integers
+    if dtype.kind not in "biu" and not holds_integers:
         remedy = float_mask_advice(source)
         raise ArgumentError(argument, f"{dtype} elements", "booleans, True where a key is seen", remedy)
     return converted(source, np.dtype(bool), argument)

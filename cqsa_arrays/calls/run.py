@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..durable import Ended, Share, Stop
+from ..durable.records.call_record import is_unfinished
 from ..durable.temporary import remove_abandoned, temporary_folder
 from ..engine import OutputResults, Progress, ProgressBar, RunReport, Silent, make_ready, run_lanes
 from ..planner import Plan
@@ -22,6 +23,7 @@ from .calibration import learn
 from .call_cache import detached, remember, run_cached
 from .call_key import CallDescription, describe_call
 from .destinations import file_outputs, result_arrays, result_for_caller, stored_results, upload_result
+from .missing_values import explain_nan, filled_inputs
 from .origins import input_paths, known_inputs, output_attributes
 from .out_arrays import copy_result, given_arrays
 from .passes import check_call, plan_passes
@@ -62,7 +64,9 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
             ended, _ = _run_durable(jobs, opened, Share(), None)
             require_ended(request.out, ended)
             return stored_results(request.out, request.reduction, request.locking)
+        filled = filled_inputs(jobs)
         results = _run_jobs(jobs, opened)
+        explain_nan({name: results[name] for name in request.reduction.returns}, filled)
         if not given_arrays(request.out) and jobs[0].request.state.earlier_place == "host":
             return _with_earlier_on_gpu(request, jobs, results)
         return _with_given_arrays(request, passes, results)
@@ -124,6 +128,15 @@ def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[E
 
 
 def _run_durable(jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None) -> tuple[Ended, Plan]:
+    filled = filled_inputs(jobs)
+    ended, plan = _run_durable_share(jobs, opened, share, stop)
+    request = jobs[-1].request
+    if filled and not is_unfinished(request.out):
+        explain_nan(stored_results(request.out, request.reduction, request.locking), filled)
+    return ended, plan
+
+
+def _run_durable_share(jobs: list[Job], opened: ExitStack, share: Share, stop: Stop | None) -> tuple[Ended, Plan]:
     if len(jobs) > 1:  # several passes need a record of the call, besides the record of each job
         opened.close()
         return run_durable_passes(jobs, share, stop)

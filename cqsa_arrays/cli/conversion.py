@@ -98,7 +98,7 @@ def convert(
             source = sources[output.name]
             shape = (*map(len, block), source.shape[3])
             if index >= done_blocks:  # earlier blocks were copied by an interrupted run
-                elements = allocate(shape, source.dtype)
+                elements = allocate(shape, _block_dtype(source))
                 source.read(*block, elements)
                 file.write(output.name, *block, elements)
                 del elements  # free it before the next block is allocated
@@ -113,6 +113,12 @@ def convert(
     finally:
         file.keep()  # close it; an unfinished file stays for the next run
     remove_if_present(record)
+
+
+def _block_dtype(source: TokenSource) -> np.dtype:
+    """Return the type in which ``source`` is read: its own, unless it has integers that may be missing."""
+    needs_nan = source.has_fill_values and source.dtype.kind in "iu"
+    return np.promote_types(source.dtype, np.float32) if needs_nan else source.dtype
 
 
 def _output_for(name: str, source: TokenSource, dtype: np.dtype, unit: str | None) -> Output:

@@ -1,9 +1,10 @@
-"""Inputs that are converted block by block: to another type, to more heads, or from fill values to NaN."""
+"""Inputs that are converted block by block: to another type, to more heads, or from stored numbers to values."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Hashable, Iterator, Mapping
+import math
+from collections.abc import Hashable, Iterator
 from typing import Any, cast
 
 import numpy as np
@@ -13,14 +14,16 @@ from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from ..system.errors import ArgumentError
 from ..system.maps import allocate
-from .dtypes import SLICE_BYTES, copy_elements, dtype_name
+from .dtypes import SLICE_BYTES, check_widening, copy_elements, dtype_name
 from .layout import Layout
 from .libraries.device import DeviceSource
-from .metadata.conventions import decode_missing
+from .metadata.encoding import Encoding
 from .reading.chunk_grid import ChunkGrid
 from .source import COPIED, USED_IN_PLACE, TokenSource
 
 logger = logging.getLogger("cqsa_arrays")
+# Arrays of booleans that ``Encoding.decode`` holds at a time.
+DECODING_FLAGS = 3
 
 
 class ConvertedSource(TokenSource):
@@ -37,6 +40,7 @@ class ConvertedSource(TokenSource):
         self.cell = original.cell
         self.token_major = original.token_major
         self.identity = original.identity
+        self.has_fill_values = original.has_fill_values
         self.held_bytes = original.held_bytes
         self.touched_bytes = original.touched_bytes
         order = "" if original.dtype.isnative else "byte-swapped "
@@ -122,28 +126,57 @@ class RepeatedHeads(ConvertedSource):
         return Range(heads.start // self._times, ceil_div(heads.stop, self._times))
 
 
-class MissingAsNan(ConvertedSource):
-    """A TokenSource that applies ``decode_missing`` to the blocks of ``original``."""
+class DecodedSource(ConvertedSource):
+    """A TokenSource with the values that the elements of ``original`` stand for. Errors name ``label``.
 
-    def __init__(self, original: TokenSource, marks: Mapping[str, Any], label: str) -> None:
-        super().__init__(original, original.dtype)
-        self._marks = marks
+    Missing integers are NaN in a block of floats, even if ``dtype`` is an integer type.
+    """
+
+    def __init__(self, original: TokenSource, encoding: Encoding, label: str) -> None:
+        super().__init__(original, encoding.dtype)
+        self.encoding = encoding
         self._label = label
-        self.description = original.description
+        self.has_cache = original.has_cache
+        self.has_fill_values |= bool(encoding.fills)
+        self.description = ", ".join(filter(None, (self._how_read, str(encoding))))
+        # Blocks are decoded in boxes that the processor's cache holds, whatever the size of the chunks.
+        self._small_grid = ChunkGrid(self.shape, None, np.dtype(np.float64).itemsize, token_major=self.token_major)
+
+    @lazy_attribute
+    def content_key(self) -> Hashable | None:
+        key = self.original.content_key
+        return None if key is None else (key, self.encoding)
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
-        """That of the original: the flags of a box are smaller, and are made after its buffer is freed."""
-        return self.original.staging_bytes(compute_dtype)
+        """That of the original, or the flags of a box, which are made after its buffer is freed.
+
+        Elements that a block cannot hold are read into a box, and decoded from there.
+        """
+        original_bytes = self.original.staging_bytes(compute_dtype)
+        if self.encoding.decodes_in_place:
+            return max(original_bytes, DECODING_FLAGS * math.prod(self._small_grid.box))
+        elements = math.prod(self._grid.box)
+        decoding_bytes = elements * (self.dtype.itemsize + DECODING_FLAGS)
+        return elements * self.original.dtype.itemsize + max(original_bytes, decoding_bytes)
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-        self.original.read(batch, heads, tokens, out)
-        for _, target in self._grid.targets(batch, heads, tokens, out):
-            decode_missing(target, self.dtype, self._marks, self._label)
+        check_widening(self.dtype, out.dtype, self._label)
+        if self.encoding.decodes_in_place:
+            self.original.read(batch, heads, tokens, out)
+            for _, target in self._small_grid.targets(batch, heads, tokens, out):
+                self.encoding.decode(target, target, self._label)
+            return
+        encoding = self.encoding if out.dtype.kind in "iu" else self.encoding.as_floats()
+        for box, target in self._grid.targets(batch, heads, tokens, out):
+            stored = np.empty(target.shape, self.original.dtype)
+            self.original.read(*box, stored)
+            copy_elements(target, encoding.decoded(stored, self._label))
+            del stored  # before the next box is allocated: the plan counts one
 
 
-def with_missing(source: TokenSource, marks: Mapping[str, Any], label: str) -> TokenSource:
-    """Return ``source`` with the attributes ``marks``, from ``missing_marks``, applied."""
-    return MissingAsNan(source, marks, label) if marks else source
+def decoded(source: TokenSource, encoding: Encoding | None, label: str) -> TokenSource:
+    """Return ``source`` with its ``encoding`` applied."""
+    return source if encoding is None else DecodedSource(source, encoding, label)
 
 
 def _narrow(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:
@@ -151,6 +184,9 @@ def _narrow(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:
     if dtype != np.bool_:
         return np.clip(wide, np.finfo(dtype).min, np.finfo(dtype).max, out=wide, where=np.isfinite(wide))
     least = wide.min()
+    if np.isnan(least):
+        remedy = "Say whether they hide their keys: open it with xarray, and pass variable.fillna(0) != 0."
+        raise ArgumentError("mask", "missing elements", "0 or 1 for each pair", remedy)
     if least < 0 or wide.max() > 1:
         remedy = (
             "Pass booleans, such as mask != 0. Numbers to add to the scores are a bias; ids need cqsa.segments, and"
@@ -168,6 +204,12 @@ def converted(source: TokenSource, dtype: np.dtype, argument: str) -> TokenSourc
         logger.warning("%s is converted through the host; it is faster to pass %s on the GPU", argument, dtype.name)
         source.synchronize()
     return ConvertedSource(source, dtype)
+
+
+def as_given(source: TokenSource) -> TokenSource:
+    """Return the source of the values in their own type: decoded, but not converted for a call."""
+    is_converted = isinstance(source, ConvertedSource) and not isinstance(source, DecodedSource)
+    return as_given(cast("ConvertedSource", source).original) if is_converted else source
 
 
 def unconverted(source: TokenSource) -> TokenSource:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -15,12 +15,11 @@ from ..system.errors import ArgumentError, CqsaError, one_line
 from ..system.tables import grid_drawing, html_table
 from ..system.units import format_bytes
 from .layout import Layout
-from .libraries.sliced import read_slice
-from .metadata.conventions import decode_missing
+from .metadata.encoding import Encoding, MissingIntegersError
 from .metadata.file_coordinates import StoredLabels, coordinates_in_file
 from .opening.inspection import Locking, input_names, inspect_array, opened
 from .parts.agreement import PartLabels
-from .parts.joining import check_fit, parts_fit, placements_of
+from .parts.joining import check_fit, parts_fit, placements_of, with_encodings
 from .parts.placement import Indices, Placement
 from .reading.array_reading import gather, memory_map, open_source, read_wanted
 from .reading.selection import select
@@ -41,6 +40,9 @@ class DiskArray:
     Indexing works as in NumPy, except that an array in a Zarr store accepts the same indices as the zarr package. If
     the data is contiguous in one file, a slice is a read-only view of a memory map. Otherwise it is a copy. Pickling
     stores only the location of the data, so the array can be sent to any process that can read the same files.
+
+    Packed values are unpacked, and missing ones are NaN. A slice of integers with missing elements is therefore an
+    array of floats.
 
     Reading raises StorageError if a file was removed or changed after the array was opened. For a Zarr array, only
     changes to its metadata are detected. A view that you took earlier is not protected: it shows the current contents
@@ -83,8 +85,8 @@ class DiskArray:
 
     @property
     def dtype(self) -> np.dtype:
-        """The dtype of the elements. For bfloat16 it is ``ml_dtypes.bfloat16``, however the file stores them."""
-        return self.stored.dtype
+        """The dtype of the values, after unpacking. For bfloat16 it is ``ml_dtypes.bfloat16``, however it is stored."""
+        return self.stored.value_dtype
 
     @property
     def ndim(self) -> int:
@@ -98,13 +100,26 @@ class DiskArray:
 
     @property
     def nbytes(self) -> int:
-        """The total size of the elements in bytes."""
-        return self.stored.nbytes
+        """The total size of the values in bytes."""
+        return self.stored.nbytes // self.stored.dtype.itemsize * self.dtype.itemsize
 
     def __len__(self) -> int:
         return self.shape[0]
 
     def __getitem__(self, key: Any) -> np.ndarray:
+        try:
+            return self._values(key)
+        except MissingIntegersError:
+            return self._with_encodings(Encoding.as_floats)._values(key)
+
+    def read_parameter(self) -> np.ndarray:
+        """Return all values. Integers keep their type, even if they have a fill value: none of them may be missing."""
+        return self._with_encodings(Encoding.as_integers)._values(...)
+
+    def _with_encodings(self, change: Callable[[Encoding], Encoding]) -> DiskArray:
+        return self._viewed_as(with_encodings(self.stored, change))
+
+    def _values(self, key: Any) -> np.ndarray:
         self.stored.check_readable()
         if len(self.stored.parts) <= MAX_PARTS_CHECKED:
             self.stored.check_unchanged(inodes=not self._is_from_pickle)
@@ -113,19 +128,30 @@ class DiskArray:
             self._part_labels.check(self.stored, "array")
             return select(shape, self.dtype, key, self._read_parts)
         if self.stored.offset is not None:
-            if self._map is None:
-                self._map = memory_map(self.stored)
-            return self._map.view(np.ndarray)[key]
+            return self._mapped_values(key)
         if self.stored.transposed:
             return select(self.shape, self.dtype, key, partial(read_wanted, self.stored, self.locking))
         if self.stored.kind in zarr_store.KINDS:
-            array = zarr_store.open_array(self.stored.path, self.stored.name, self.stored.label)
-            return read_slice(array, key, self.stored.label)
+            return zarr_store.read_values(self.stored, key)
         from .h5.indexing import read_selection
         from .h5.links import encoded
 
         with opened(self.stored.path, self.locking) as file:
-            return read_selection(file[encoded(self.stored.name)], key, self.dtype)
+            elements = read_selection(file[encoded(self.stored.name)], key, self.stored.dtype)
+        return self._decoded(elements)
+
+    def _mapped_values(self, key: Any) -> np.ndarray:
+        if self._map is None:
+            self._map = memory_map(self.stored)
+        elements = self._map.view(np.ndarray)[key]
+        encoding = self.stored.encoding
+        if encoding is not None and encoding.only_marks and not encoding.has_missing(elements):
+            return elements  # a view, which may be larger than memory
+        return self._decoded(elements)
+
+    def _decoded(self, elements: np.ndarray) -> np.ndarray:
+        values = self.stored.decoded(elements)
+        return values[()] if isinstance(elements, np.generic) else values
 
     def _read_parts(self, wanted: list[Indices]) -> np.ndarray:
         def unchanged_part(number: int) -> StoredArray:
@@ -134,8 +160,7 @@ class DiskArray:
             return part
 
         elements = gather(self.stored, self._placements, unchanged_part, self.locking, wanted)
-        decode_missing(elements, self.dtype, self.stored.missing_marks, self.stored.label)
-        return elements
+        return self.stored.decoded(elements)
 
     @lazy_attribute
     def _placements(self) -> Sequence[Placement]:

@@ -41,6 +41,7 @@ class TokenSource(ABC):
     held_bytes = 0  # memory that stays in use between reads, such as HDF5's cache of chunks
     touched_bytes = 0  # memory that HDF5 allocates during a read for the chunks that it touches
     has_cache = False  # whether it keeps open parts or decoded chunks, which inputs of the same elements should share
+    has_fill_values = False  # whether some stored numbers would be read as NaN
     chunk_cache: ChunkCache | None = None  # its decoded chunks, if they are much longer than a block
     chunks_note = ""  # the shape of its chunks, for the error about a budget that is too small
 

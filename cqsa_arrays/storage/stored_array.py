@@ -6,14 +6,16 @@ import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import numpy as np
 
 from ..system.caches import lazy_attribute
 from ..system.errors import StorageError
-from ..system.pickles import defaults_for_new_fields, without_stored_bytes
+from ..system.pickles import Class, defaults_for_new_fields, without_stored_bytes
 from .layout import Layout, Shape4
 from .metadata.conventions import refuse_reversed
+from .metadata.encoding import Encoding
 from .parts.placement import Virtual
 from .rows import Rows
 from .source import TokenSource
@@ -36,6 +38,20 @@ def place_of(path: str, name: str) -> str:
     return path if name == WHOLE_FILE else f"{path}:{name}"
 
 
+def _with_default_fill_as_encoding(cls: Class) -> Class:
+    """Decorate ``StoredArray``, so that it reads pickles that have netCDF's default fill value as their encoding."""
+    set_state = cls.__setstate__  # type: ignore[attr-defined]
+
+    def set_any_state(self: Any, state: list[Any]) -> None:
+        set_state(self, state)
+        if isinstance(self.encoding, (int, float)):
+            object.__setattr__(self, "encoding", Encoding.of_default_fill(self.dtype, self.encoding))
+
+    cls.__setstate__ = set_any_state  # type: ignore[attr-defined]
+    return cls
+
+
+@_with_default_fill_as_encoding
 @without_stored_bytes
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
@@ -71,8 +87,8 @@ class StoredArray:
     """Whether the first axis varies fastest in the file."""
     compressed_member: str | None = None
     """The compressed member of a zip archive that holds the array. ``offset`` then counts in the unpacked member."""
-    netcdf_fill: float | None = None
-    """The default fill value of netCDF, if that marks missing elements."""
+    encoding: Encoding | None = None
+    """How its elements of ``dtype`` stand for its values. Parts are decoded before they are joined."""
     ignored_encoding: str = ""
     """Attributes such as scales that are not applied, because the release that began the job ignored them."""
     units: str | None = None
@@ -225,9 +241,12 @@ class StoredArray:
         return self.pattern and place_of(self.pattern, self.name)
 
     @property
-    def missing_marks(self) -> dict[str, float]:
-        """``netcdf_fill`` as the attribute that it stands for."""
-        return {} if self.netcdf_fill is None else {"_FillValue": self.netcdf_fill}
+    def value_dtype(self) -> np.dtype:
+        return self.dtype if self.encoding is None else self.encoding.dtype
+
+    def decoded(self, elements: np.ndarray) -> np.ndarray:
+        """Return the values of some of its ``elements``. Raises as ``Encoding.decode``."""
+        return elements if self.encoding is None else self.encoding.decoded(elements, self.label)
 
     @property
     def label(self) -> str:
@@ -302,6 +321,8 @@ class StoredArray:
             facts["transposed"] = True
         if self.ignored_encoding:
             facts["undecoded"] = True
+        if self.encoding is not None and self.encoding.fingerprint:
+            facts["encoding"] = self.encoding.fingerprint
         if not self.on_disk:
             return {"opened_as": self.path, **facts}
         return {"path": self.path, "size": self.file_size, "mtime_ns": self.file_mtime_ns, **facts}

@@ -33,6 +33,6 @@ def test_later_outputs_are_checked_against_decoded_values(tmp_path, monkeypatch,
     assert np.isnan(cqsa.attention("x.npy", "x.npy", values, out="out.h5")[...]).any()
     assert cqsa.verify("out.h5", rows=16).mismatches == 0
     zarr.open_array(values).attrs["scale_factor"] = 2
-    with pytest.raises(cqsa.ArgumentError, match="scale_factor"):
+    with pytest.raises(cqsa.StorageError, match="has changed"):
         cqsa.verify("out.h5")
     assert "ignored" not in caplog.text

@@ -64,9 +64,9 @@ def test_encoded_zarr_arrays_are_decoded_or_refused_with_advice_that_works(versi
     data = xarray.Dataset({"v": (("t", "f"), GAP)})
     data.to_zarr("x.zarr", zarr_format=version, encoding={"v": encoding}, consolidated=False)
     undecoded = xarray.open_zarr("x.zarr", consolidated=False, decode_cf=False).v
-    for v in ("x.zarr/v", zarr.open_array("x.zarr/v"), undecoded):
-        assert_decoded_or_refused(v, encoding)
-    assert_close(cqsa.attention(Q, K, xarray.open_zarr("x.zarr", consolidated=False).v), dense(Q, K, GAP))
+    assert_decoded_or_refused(undecoded, encoding)
+    for v in ("x.zarr/v", zarr.open_array("x.zarr/v"), xarray.open_zarr("x.zarr", consolidated=False).v):
+        assert_close(cqsa.attention(Q, K, v), dense(Q, K, GAP))
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS[:2], ids=str)
@@ -87,9 +87,9 @@ def test_the_default_fill_value_of_netcdf_has_no_attribute(zlib):
     with h5py.File("x.nc") as file:
         for v in ("x.nc:v", file["v"]):
             assert_close(cqsa.attention(Q, K, v), dense(Q, K, GAP))
-    for use in (cqsa.segments, lambda v: cqsa.attention(Q, K, v)):
-        with pytest.raises(cqsa.ArgumentError, match=r"_FillValue = -2147483647.*where"):
-            use("x.nc:ids")
+    with pytest.raises(cqsa.ArgumentError, match=r"_FillValue = -2147483647.*where"):
+        cqsa.segments("x.nc:ids")
+    assert np.isnan(cqsa.attention(Q, K, "x.nc:ids")).all()
 
 
 def test_hidden_fill_values_do_no_harm_and_are_hashed_as_stored():

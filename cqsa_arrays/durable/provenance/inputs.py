@@ -198,11 +198,11 @@ def describe_inputs(
         path = source.identity.get("path")
         dataset = source.identity.get("dataset")
         if not (isinstance(path, str) and isinstance(dataset, str)):  # no data set that could be opened again
-            records[name] = describe_input(unconverted(source), full=full, check=check)
+            records[name] = describe_input(source, full=full, check=check)
             continue
         place = (path, dataset, source.layout.name, "transposed" in source.identity)
         if place not in by_place:
-            by_place[place] = describe_input(unconverted(source), full=full, check=check)
+            by_place[place] = describe_input(source, full=full, check=check)
         argument = given.get(name)
         relative = _relative_path(path, folder)
         given_path = parse_reference(os.fspath(argument)).path if isinstance(argument, (str, os.PathLike)) else None
@@ -266,6 +266,7 @@ def describe_input(source: TokenSource, *, full: bool = False, check: Check = ne
     files = part_files(source)
     if files is not None:
         return _describe_parts(files, full, check)
+    source = unconverted(source)
     identity = source.identity
     path = identity.get("path")
     with as_storage_error(str(path), "The file is gone since it was opened."):

@@ -148,7 +148,7 @@ class InputWatch:
             if known.transposed:
                 array = array.T
             with closing(array.source()) as replacement:
-                is_same_form = list(array.shape) == list(known.shape) and replacement.dtype.name == known.dtype
+                is_same_form = list(array.shape) == list(known.shape) and array.stored.dtype.name == known.dtype
                 return is_same_form and self._hashes_agree(replacement, known)
         except CqsaError as error:
             raise _changed_error(name, path) from error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
@@ -27,7 +28,8 @@ from ...planner.sample import Expected, Sample
 from ...planner.sizes import Residency
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Field, State
-from ...storage import INTEGERS, is_on_gpu, unconverted
+from ...storage import INTEGERS, is_on_gpu
+from ...storage.converted import as_given
 from ...storage.inputs import Inputs
 from ...storage.libraries.wrappers import mask_of
 from ...system.blas import single_threaded_blas, single_threaded_blas_here
@@ -273,7 +275,7 @@ def _trial_rows(inputs: Inputs, count: int) -> list[np.ndarray]:
     """Return the first rows of each input, in its stored type. 16-bit floats are widened to float32."""
     samples = []
     for name, source in inputs.named.items():
-        stored = np.dtype(unconverted(source).dtype.name)
+        stored = np.dtype(as_given(source).dtype.name)
         rows = read_tokens(source, 0, 0, np.arange(min(count, source.shape[2])))
         _check_integers(name, rows, stored.name)
         rows = rows.astype(stored if stored.kind in "biu" else compute_dtype(stored))
@@ -282,7 +284,9 @@ def _trial_rows(inputs: Inputs, count: int) -> list[np.ndarray]:
 
 
 def _check_integers(name: str, rows: Any, dtype: str) -> None:
-    """Raise ArgumentError if ``rows`` may have lost digits: the engine reads integers of ``dtype`` as floats."""
+    """Raise ArgumentError if ``rows`` may have lost digits, or are missing: the engine reads integers as floats."""
+    if "int" in dtype and math.isnan(rows.max()):
+        raise ArgumentError(name, "missing integers", "a value for each", "Pass the variable that xarray opens.")
     if dtype.endswith("int64") and max(rows.max(), -rows.min()) >= 2**53:
         raise ArgumentError(name, "integers that float64 cannot hold", "less than 2**53", "Subtract an origin first.")
 

@@ -15,12 +15,13 @@ from ..dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
 from ..metadata.conventions import (
     describe_encoding,
-    netcdf_fill,
     refuse_decoded_values,
+    refuse_empty_matlab_array,
     refuse_reversed_axes,
     reversing_program,
     shown,
 )
+from ..metadata.encoding import encoding_of
 from ..metadata.placeholders import refuse_placeholder
 from ..metadata.quantities import stated_unit
 from ..opening.advice import dtype_advice
@@ -54,8 +55,8 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
     """Return the properties of ``dataset``.
 
     ``layout`` defaults to the data set's attribute ``layout``, or to the usual one for its rank. Raises ArgumentError
-    for elements that are not ordinary floats or integers, and if attributes of other programs change the
-    meaning of values. Raises StorageError for external storage and truncated files. ``undecoded`` takes the values as
+    for elements that are not ordinary floats or integers, and for attributes of other programs whose
+    meaning is in doubt. Raises StorageError for external storage and truncated files. ``undecoded`` takes the values as
     they are stored, whatever attributes say. The sources of a virtual data set are left to ``with_sources``.
     """
     location = _location(dataset)
@@ -66,9 +67,9 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         if not undecoded:
             refuse_placeholder(dataset, argument)
         ignored_encoding = describe_encoding(dataset) if undecoded else ""  # attributes such as scale_factor, as text
-        if not ignored_encoding:
-            refuse_decoded_values(dataset, location, argument)
+        refuse_empty_matlab_array(dataset, location, argument)
         dtype = stored_dtype(dataset, argument)
+        encoding = None if ignored_encoding else encoding_of(dataset, dtype, argument, location, is_hdf5_input=True)
         reversed_by = reversing_program(dataset) if layout is None else ""
         shape = dataset.shape
         chunks = dataset.chunks
@@ -77,7 +78,6 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         layout_attribute = dataset.attrs.get("layout") if layout is None else None
         unreadable = missing_filters(dataset)
         dimension_names = dimensions(dataset)
-        fill = netcdf_fill(dataset)
         units = stated_unit(dataset.attrs)
     if shape is None:  # HDF5's null dataspace
         raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", "Write data to it.")
@@ -107,7 +107,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         opaque=_is_unmarked_opaque(dataset),
         unreadable=unreadable,
         dimensions=dimension_names,
-        netcdf_fill=None if ignored_encoding else fill,
+        encoding=encoding,
         ignored_encoding=ignored_encoding,
         units=units,
         reversed_by=reversed_by,

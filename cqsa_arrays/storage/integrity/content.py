@@ -116,7 +116,7 @@ def sampled_hash(source: TokenSource, check: Check = never_stop) -> str:
     Blocks in the same cells of the source, such as one compressed chunk, are read together.
     """
     blocks = sample_blocks(source.shape)
-    digest = sha256()
+    digest = sha256(str(source.identity.get("encoding", "")).encode())  # another scale gives other values
     # Blocks are read group by group, but hashed in their own order. So the bytes of a block wait for all earlier ones.
     unhashed = blocks[::-1]  # a stack, with the next block on top
     bytes_by_block: dict[Block, bytes] = {}

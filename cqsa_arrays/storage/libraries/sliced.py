@@ -20,7 +20,8 @@ from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.platforms import host
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
 from ..layout import Layout
-from ..metadata.conventions import check_zero_fill, decode_missing, library_of, missing_marks
+from ..metadata.conventions import check_zero_fill, library_of
+from ..metadata.encoding import encoding_of
 from ..metadata.placeholders import refuse_placeholder
 from ..opening.advice import column_advice, conversion_advice
 from ..opening.archives import READ_ERRORS
@@ -131,7 +132,7 @@ def sliceable(array: Any, argument: str) -> Any:
 def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Return the values of ``array[key]`` as a dense NumPy array, in which missing floats are NaN.
 
-    Raises ArgumentError for other missing elements, and if attributes give the elements another meaning.
+    Raises ArgumentError for other missing elements, and for attributes whose meaning is in doubt.
     """
     return _fill_masked(masked_slice(array, key, argument), argument)
 
@@ -158,11 +159,8 @@ def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
             dataset = viewed_dataset(array)
             refuse_placeholder(array if dataset is None else dataset, argument)
         block = _stored_slice(array, key, argument)
-    marks = missing_marks(array, argument)
-    if marks:
-        block = block.copy()
-        decode_missing(block, block.dtype, marks, argument)
-    return block
+    encoding = encoding_of(array, block.dtype, argument)
+    return block if encoding is None else encoding.decoded(block, argument)
 
 
 def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
@@ -250,11 +248,7 @@ def _check_mask_shape(mask: Any, array: Any, argument: str) -> None:
 
 
 def element_type(array: Any, argument: str) -> np.dtype:
-    """Return the type of the elements that slices have. Some libraries name the stored type, and decode the values.
-
-    Raises ArgumentError if the values are scaled, and the library does not decode them.
-    """
-    missing_marks(array, argument)  # only for its error
+    """Return the type of the elements that slices have. Some libraries name the stored type, and decode the values."""
     array = sliceable(array, argument)
     if getattr(array.dtype, "kind", None) == "M":  # times; a slice would give objects if they have a time zone
         return np.dtype("datetime64[ns]")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import logging
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -31,17 +31,18 @@ _VALUE_ATTRIBUTES = {
 """Attributes of netCDF (scale_factor, _FillValue, ...) and HDF-EOS (ScaleFactor, ...), in lower case without
 underscores."""
 
-_FILLS = ("fillvalue", "missingvalue")
-_FIND_MISSING: dict[str, Callable[[np.ndarray, np.ndarray], np.ndarray]] = {
-    **dict.fromkeys(_FILLS, np.isin),
-    "validmin": lambda block, limits: block < limits[0],
-    "validmax": lambda block, limits: block > limits[-1],
-    "validrange": lambda block, limits: (block < limits[0]) | (block > limits[-1]),
-}
-"""The attributes that only mark elements as missing, each with a function that finds these elements."""
+FILLS = ("fillvalue", "missingvalue")
+_MARKS = (*FILLS, "validmin", "validmax", "validrange")  # these only mark elements as missing
 
-_CF_SCALING = ("scale_factor", "add_offset", "_Unsigned")
+CF_SCALING = ("scale_factor", "add_offset", "_Unsigned")
 _CF_MISSING = ("_FillValue", "missing_value")
+_CF_LIMITS = ("valid_min", "valid_max", "valid_range")
+# Attributes with which other conventions pack values, each with the number that has no effect.
+_OTHER_PACKING = {"offset": 0, "intercept": 0, "scale": 1, "slope": 1, "gain": 1}
+# HDF-EOS and HDF4 use the names of CF for scale_factor * (stored - add_offset). These show that a file comes from them.
+_HDF4_CALIBRATION = "calibrated_nt"
+_EOS_GROUP = "HDFEOS INFORMATION"
+_EOS_ATTRIBUTES = ("HDFEOSVersion", "StructMetadata")
 
 # What netCDF writes for missing elements of a variable without a _FillValue. Bytes have no such value.
 _NETCDF_FILLS = {
@@ -57,7 +58,12 @@ def refuse_decoded_values(dataset: h5py.Dataset, location: str, argument: str) -
 
     Attributes without effect are accepted: scale_factor 1, add_offset 0, a _FillValue of NaN, an infinite valid_range.
     """
-    _refuse(_unapplied_attributes(dataset), location, argument)
+    refuse_attributes(unapplied_attributes(dataset), location, argument)
+    refuse_empty_matlab_array(dataset, location, argument)
+
+
+def refuse_empty_matlab_array(dataset: h5py.Dataset, location: str, argument: str) -> None:
+    """Raise ArgumentError if ``dataset`` holds the shape of an empty array in place of elements."""
     if "MATLAB_empty" in dataset.attrs and np.any(dataset.attrs["MATLAB_empty"]):
         found = f"{location} with the attribute MATLAB_empty: an empty MATLAB array, stored as its shape only"
         raise ArgumentError(argument, found, "an array with elements", "Save an array that is not empty.")
@@ -69,8 +75,8 @@ def missing_marks(array: Any, argument: str) -> dict[str, Any]:
     Raises ArgumentError for attributes that change its other values.
     """
     marks = _value_attributes(array)
-    others = {name: value for name, value in marks.items() if not _is_mark(name, value)}
-    _refuse(others, "an array", argument)
+    others = {name: value for name, value in marks.items() if not is_mark(name, value)}
+    refuse_attributes(others, "an array", argument)
     return marks
 
 
@@ -80,55 +86,72 @@ def describe_encoding(array: Any) -> str:
 
 
 def _value_attributes(array: Any) -> dict[str, Any]:
-    """Return ``_unapplied_attributes``, with netCDF's default fill value if an HDF5 data set has it."""
+    """Return ``unapplied_attributes``, with netCDF's default fill value if an HDF5 data set has it."""
+    array = owner_of_attributes(array)
+    attributes = unapplied_attributes(array)
+    fill = netcdf_fill(array)
+    return attributes if fill is None else {"_FillValue": fill, **attributes}
+
+
+def owner_of_attributes(array: Any) -> Any:
+    """Return the data set of a view of h5py, and any other ``array`` itself."""
     dataset = viewed_dataset(array)
-    if dataset is not None:
-        array = dataset
-    attributes = _unapplied_attributes(array)
-    if library_of(array) == "h5py" and hasattr(array, "attrs"):
-        fill = netcdf_fill(array)
-        if fill is not None:
-            attributes["_FillValue"] = fill
-    return attributes
+    return array if dataset is None else dataset
 
 
 def _format_attributes(attributes: Mapping[str, Any]) -> str:
     return " and ".join(f"{name} = {shown(value)}" for name, value in attributes.items())
 
 
-def netcdf_fill(dataset: h5py.Dataset) -> float | None:
-    """Return netCDF's default fill value if ``dataset`` has it. No attribute names it."""
+def netcdf_fill(dataset: Any) -> float | None:
+    """Return netCDF's default fill value if ``dataset`` is an h5py data set that has it. No attribute names it."""
+    if library_of(dataset) != "h5py" or not hasattr(dataset, "attrs"):
+        return None
     fill = _NETCDF_FILLS.get(dataset.dtype.name) if "DIMENSION_LIST" in dataset.attrs else None
     return fill if fill is not None and dataset.fillvalue == fill else None
 
 
-def decode_missing(block: np.ndarray, stored: np.dtype, marks: Mapping[str, Any], argument: str) -> None:
-    """Replace fill values by NaN in ``block``, whose elements were read from the type ``stored``.
-
-    Raises ArgumentError for missing integers, and for numbers outside a valid range, which is often in other units.
-    """
-    is_integer = stored.kind in "iu"
-    # If floats are stored, a float64 attribute stands for the nearest number of their type.
-    compared_dtype = np.float64 if is_integer else stored
-    # Fill values come first: they lie outside the valid range, and must be NaN before that is checked.
-    fills = [name for name in marks if _normalize(name) in _FILLS]
-    ranges = [name for name in marks if name not in fills]
-    for name in fills + ranges:
-        with np.errstate(over="ignore", invalid="ignore"):
-            numbers = np.asarray(marks[name], np.float64).astype(compared_dtype).reshape(-1)
-            missing = _FIND_MISSING[_normalize(name)](block, numbers)
-        if missing.any():
-            if is_integer or name in ranges:
-                _refuse({name: marks[name]}, "an array", argument)
-            block[missing] = np.nan
+def refuse_other_packing(array: Any, attributes: Mapping[str, Any], location: str, argument: str) -> None:
+    """Raise ArgumentError if ``array``, whose unapplied ``attributes`` these are, may follow other rules than CF's."""
+    doubtful = {name: attributes[name] for name in attributes if name not in CF_SCALING + _CF_MISSING + _CF_LIMITS}
+    for name in array.attrs:
+        neutral = _OTHER_PACKING.get(normalize(name))
+        if neutral is not None and not np.all(np.asarray(array.attrs[name]) == neutral):
+            doubtful[name] = array.attrs[name]
+    packing = {name: attributes[name] for name in ("scale_factor", "add_offset") if name in attributes}
+    if packing and _is_of_hdf_eos(array):
+        doubtful |= packing
+    if doubtful:
+        found = f"{location} with the attribute {_format_attributes(doubtful)}, as in HDF-EOS, whose formulas vary"
+        remedy = (
+            "Decode it as the documentation of the product says, and pass that array. If the values are decoded"
+            " already, delete the attribute."
+        )
+        raise ArgumentError(argument, found, "values that are encoded by the CF conventions", remedy)
 
 
-def _is_mark(name: str, value: Any) -> bool:
+def _is_of_hdf_eos(array: Any) -> bool:
+    if _HDF4_CALIBRATION in array.attrs:
+        return True
+    if library_of(array) != "h5py":
+        return False
+    root = array.file["/"]
+    return root.id.links.exists(_EOS_GROUP.encode()) or any(
+        str(name).startswith(_EOS_ATTRIBUTES) for name in root.attrs
+    )
+
+
+def is_mark(name: str, value: Any) -> bool:
     """Whether this attribute only marks elements as missing, and holds numbers."""
     try:
-        return _normalize(name) in _FIND_MISSING and np.asarray(value, np.float64).size > 0
+        return normalize(name) in _MARKS and np.asarray(value, np.float64).size > 0
     except (TypeError, ValueError):
         return False
+
+
+def has_zero_fill(array: Any) -> bool:
+    """Whether ``array`` is a Zarr 2 array whose zeros xarray takes for missing."""
+    return library_of(array) == "zarr" and "_ARRAY_DIMENSIONS" in array.attrs and array.fill_value == 0
 
 
 def check_zero_fill(array: Any, argument: str) -> None:
@@ -136,7 +159,7 @@ def check_zero_fill(array: Any, argument: str) -> None:
 
     Raises ArgumentError for integers, where 0 often means "no data". Floats only get a warning: releases accepted them.
     """
-    if library_of(array) != "zarr" or "_ARRAY_DIMENSIONS" not in array.attrs or array.fill_value != 0:
+    if not has_zero_fill(array):
         return
     found = "a Zarr array with fill_value = 0, which xarray reads as _FillValue"
     remedy = "Pass the variable that xarray opens if zeros are missing, and that variable.fillna(0) if they are data."
@@ -145,7 +168,7 @@ def check_zero_fill(array: Any, argument: str) -> None:
     logger.warning("%s is %s; its zeros are used as data. %s", argument, found, remedy)
 
 
-def _refuse(attributes: Mapping[str, Any], location: str, argument: str) -> None:
+def refuse_attributes(attributes: Mapping[str, Any], location: str, argument: str) -> None:
     """Raise ArgumentError if there are any ``attributes``."""
     if attributes:
         remedy = (
@@ -153,23 +176,23 @@ def _refuse(attributes: Mapping[str, Any], location: str, argument: str) -> None
             " are decoded already, delete the attribute."
         )
         has_default_fill = shown(attributes.get("_FillValue")) in map(repr, _NETCDF_FILLS.values())
-        if has_default_fill or any(_normalize(name).startswith("valid") for name in attributes):
+        if has_default_fill or any(normalize(name).startswith("valid") for name in attributes):
             remedy += " xarray ignores valid ranges and netCDF's default fill values: apply them with .where()."
         found = f"{location} with the attribute {_format_attributes(attributes)}, which is not applied here"
         raise ArgumentError(argument, found, "plain stored values, none of them missing", remedy)
 
 
-def _unapplied_attributes(array: Any) -> dict[str, Any]:
+def unapplied_attributes(array: Any) -> dict[str, Any]:
     """Return the attributes that change the values of ``array``, and that its library does not apply."""
     library = library_of(array)
-    attributes = _zarr_attributes(array) if library == "zarr" else getattr(array, "attrs", None)
+    attributes = stated_attributes(array)
     # xarray removes the attributes that it has applied, and leaves valid ranges in the stored units.
     if library == "xarray":
-        attributes = {name: array.attrs[name] for name in _CF_SCALING + _CF_MISSING if name in array.attrs}
+        attributes = {name: array.attrs[name] for name in CF_SCALING + _CF_MISSING if name in array.attrs}
     elif library == "netCDF4":
         unapplied: list[str] = []
         if not array.scale:
-            unapplied += _CF_SCALING
+            unapplied += CF_SCALING
         if not array.mask:
             unapplied += _CF_MISSING
         attributes = {name: getattr(array, name) for name in unapplied if hasattr(array, name)}
@@ -178,12 +201,14 @@ def _unapplied_attributes(array: Any) -> dict[str, Any]:
     return {
         name: attributes[name]
         for name in attributes
-        if _normalize(name) in _VALUE_ATTRIBUTES and not _has_no_effect(_normalize(name), attributes[name], array)
+        if normalize(name) in _VALUE_ATTRIBUTES and not _has_no_effect(normalize(name), attributes[name], array)
     }
 
 
-def _zarr_attributes(array: Any) -> dict[str, Any]:
-    """Return the attributes of a Zarr array, with the _FillValue that xarray would find."""
+def stated_attributes(array: Any) -> Any:
+    """Return the ``attrs`` of ``array``, if it has any; those of Zarr with the _FillValue that xarray would find."""
+    if library_of(array) != "zarr":
+        return getattr(array, "attrs", None)
     attributes = dict(array.attrs)
     encoded = attributes.get("_FillValue")
     if isinstance(encoded, str):  # version 3: the bytes of a float64
@@ -199,13 +224,20 @@ def library_of(array: object) -> str:
     return type(array).__module__.partition(".")[0]
 
 
+def changes_values(attribute: str) -> bool:
+    """Whether an attribute of this name packs values, or marks some as missing."""
+    return normalize(attribute) in _VALUE_ATTRIBUTES
+
+
 def changes_meaning(attribute: str) -> bool:
     """Whether an attribute of this name may decide how the elements or axes of an HDF5 data set are read."""
-    name = _normalize(attribute)
-    return name in _VALUE_ATTRIBUTES or name in ("layout", "dtype", "units") or name.startswith("matlab")
+    name = normalize(attribute)
+    others = ("layout", "dtype", "units", *_OTHER_PACKING)
+    return name in _VALUE_ATTRIBUTES or name in others or name.startswith("matlab")
 
 
-def _normalize(name: object) -> str:
+def normalize(name: object) -> str:
+    """Return the name of an attribute in lower case, without underscores."""
     return str(name).lower().replace("_", "")
 
 
@@ -277,7 +309,7 @@ def _has_no_effect(name: str, value: Any, dataset: h5py.Dataset) -> bool:
         return False
     if name in ("scalefactor", "addoffset"):
         return bool((numbers == (1 if name == "scalefactor" else 0)).all())
-    if name in _FILLS:  # NaN is read as missing anyway, and booleans are taken as they are
+    if name in FILLS:  # NaN is read as missing anyway, and booleans are taken as they are
         return dataset.dtype == np.bool_ or bool(np.isnan(numbers).all())
     # A valid range has no effect if it includes every finite number of the type.
     low, high = -np.inf, np.inf

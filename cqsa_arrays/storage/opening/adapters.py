@@ -14,7 +14,7 @@ import numpy.ma  # NumPy imports it only on first use
 
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import is_cupy
-from ..converted import with_missing
+from ..converted import decoded
 from ..disk_array import DiskArray
 from ..dtypes import element_dtype
 from ..layout import PAIR_INPUTS, Layout, parse_layout
@@ -28,6 +28,7 @@ from ..libraries.tensors import refuse_unreadable
 from ..libraries.views import viewed_dataset
 from ..libraries.wrappers import MEANINGS, mask_of, nested_arrays, unit_of
 from ..metadata.conventions import library_of, missing_marks
+from ..metadata.encoding import encoding_of
 from ..source import TokenSource
 from ..stored_array import refuse_reversed_array
 from ..zarr.source import ZarrSource
@@ -106,7 +107,7 @@ def _sliced_source(
         source: TokenSource = ZarrSource(array, dtype, axes, argument)
     else:
         source = SlicedSource(array, dtype, axes, argument, positions=positions)
-    return with_missing(source, missing_marks(array, argument), argument)
+    return decoded(source, encoding_of(array, dtype, argument), argument)
 
 
 def memory_source(array: Any, argument: str, layout: str | Layout | None) -> TokenSource:
@@ -177,6 +178,8 @@ def check_comparable(array: object, argument: str) -> None:
 
         check_meaning(dataset, argument)
         require_sources(dataset)
+    if library_of(array) == "zarr":
+        missing_marks(array, argument)  # raises if it is packed: its dtype is not that of its values
     if isinstance(array, DiskArray):
         array.check_axes(argument)
 
@@ -272,7 +275,7 @@ def _dataset_source(dataset: object, argument: str, layout: str | Layout | None)
     if stored.offset is not None:
         return DiskArray(stored).source()
     stored.check_readable()
-    return with_missing(ChunkedSource(dataset, stored, owns_file=False), stored.missing_marks, argument)
+    return decoded(ChunkedSource(dataset, stored, owns_file=False), stored.encoding, argument)
 
 
 def virtual_array(

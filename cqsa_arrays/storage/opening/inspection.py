@@ -10,6 +10,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.lazy_loading import preload
 from .. import flat
@@ -96,7 +98,9 @@ class PartInspector:
         stored = model and seen.described_like(model, path)
         if stored is None:
             stored = self._inspect(path, name)
-            if stored.offset == seen.offset and stored.unreadable is None:
+            # Whether a packing follows the CF conventions depends on more than the form of the data set.
+            is_packed = stored.encoding is not None and stored.encoding.is_packed
+            if stored.offset == seen.offset and stored.unreadable is None and not is_packed:
                 self._models[seen.form] = stored
         return stored
 
@@ -140,11 +144,37 @@ def with_sources(
             part = inspect_part(path, source.name)
             parts.append(replace(part, reversed_by="") if part.reversed_by else part)  # the mapping orders its axes
         placed += placements(mapping, numbers[source], parts[numbers[source]].shape, stored.place)
+    if _sources_are_decoded(stored, parts, argument):
+        fill = _decoded_fill(stored, fill)
+        stored = replace(stored, dtype=stored.value_dtype, encoding=None)
     units = common_units([stored, *parts], argument)
     return replace(
         stored, parts=tuple(parts), virtual=Virtual(tuple(placed), fill), units=stored.units or units,
         unreadable=unreadable_part(parts),
     )  # fmt: skip
+
+
+def _sources_are_decoded(stored: StoredArray, sources: Sequence[StoredArray], argument: str) -> bool:
+    """Whether the sources of a virtual data set repeat its encoding, which must then be applied only to them.
+
+    Raises ArgumentError if they have another one. HDF5 would ignore it, and mix numbers of different meanings.
+    """
+    own = stored.identity.get("encoding")
+    if not any("encoding" in file.identity for source in sources for file in source.files):
+        return False
+    for source in sources:
+        if (source.identity.get("encoding"), source.dtype) != (own, stored.dtype) or own is None:
+            found = f"{stored.place}, whose source {source.place} has another encoding ({source.encoding or 'none'})"
+            expected = f"that of the virtual data set ({stored.encoding or 'none'})"
+            remedy = "Pass a pattern or a list of the sources: each is then decoded by its own attributes."
+            raise ArgumentError(argument, found, expected, remedy)
+    return True
+
+
+def _decoded_fill(stored: StoredArray, fill: bytes) -> bytes:
+    """Return the value that stands where a virtual data set has no source."""
+    assert stored.encoding is not None
+    return replace(stored.encoding, limits=()).decoded(np.frombuffer(fill, stored.dtype), stored.label).tobytes()
 
 
 def require_sources(dataset: h5py.Dataset, visited: Sequence[str] = ()) -> None:

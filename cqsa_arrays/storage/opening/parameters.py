@@ -99,7 +99,7 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
     if isinstance(values, (str, os.PathLike)):
         joined = _indirect_array(os.fspath(values), argument)
         if joined is not None:
-            return joined[...]
+            return joined.read_parameter()
         path, name = resolve_reference(os.fspath(values), argument)
         for read_elements in (flat.elements, zarr_store.elements):  # each returns None for a file of another format
             array = read_elements(path, name, argument)
@@ -108,8 +108,8 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
         with _hdf5_dataset(path, name, argument) as dataset:
             return read_slice(dataset, (), argument)
     check_open(values, argument)
-    if isinstance(values, DiskArray) and values.stored.kind == JOINED:
-        return _joined_along_tokens(values, argument)[...]
+    if isinstance(values, DiskArray):
+        return (_joined_along_tokens(values, argument) if values.stored.kind == JOINED else values).read_parameter()
     dataset_of_values = values if is_dataset(values) else viewed_dataset(values)
     if dataset_of_values is not None:
         require_sources(dataset_of_values)

@@ -144,7 +144,7 @@ class PartFiles:
         else:
             with closing(self._open_source(part)) as source:
                 sample = sampled_hash(source, check)
-        sample = _short(f"{part.shape} {part.dtype.str} {part.fortran} {sample}")
+        sample = _short(f"{part.shape} {part.dtype.str} {part.fortran} {sample}{part.identity.get('encoding', '')}")
         if not full:
             return PartContent(part.file_size, sample)
         with closing(self._open_source(part)) as source:

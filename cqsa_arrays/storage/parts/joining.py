@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -13,6 +13,7 @@ from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..dtypes import common_dtype
 from ..layout import LAYOUTS, transposing_advice
+from ..metadata.encoding import Encoding
 from ..metadata.quantities import check_units
 from ..stored_array import JOINED, StoredArray
 from .placement import Placement, Runs, whole
@@ -69,11 +70,19 @@ def _check_alike(part: StoredArray, model: StoredArray, argument: str) -> None:
 
 
 def _joined_dtype(parts: Sequence[StoredArray]) -> np.dtype:
-    """Return the narrowest type that holds the elements of all parts."""
-    dtypes = {part.dtype for part in parts}
+    """Return the narrowest type that holds the values of all parts."""
+    dtypes = {part.value_dtype for part in parts}
     if len(dtypes) == 1:
         return dtypes.pop()
     return np.result_type(*dtypes) if all(dtype.kind in "biu" for dtype in dtypes) else common_dtype(dtypes)
+
+
+def with_encodings(array: StoredArray, change: Callable[[Encoding], Encoding]) -> StoredArray:
+    """Return ``array`` with ``change`` applied to its encoding, or to those of its parts."""
+    if array.kind != JOINED:
+        return array if array.encoding is None else replace(array, encoding=change(array.encoding))
+    parts = tuple(with_encodings(part, change) for part in array.parts)
+    return replace(array, parts=parts, dtype=_joined_dtype([part for part in parts if 0 not in part.shape]))
 
 
 def unreadable_part(parts: Sequence[StoredArray]) -> str | None:
@@ -176,7 +185,7 @@ def token_spans(array: StoredArray) -> list[Span] | None:
         if not (_is_along(placement.target, shape, axis) and _is_along(placement.origin, part.shape, axis)):
             return None
         is_same_shape = list(map(len, placement.target)) == list(map(len, placement.origin))
-        if not (is_same_shape and placement.target[axis].start == end and np.can_cast(part.dtype, array.dtype)):
+        if not (is_same_shape and placement.target[axis].start == end and np.can_cast(part.value_dtype, array.dtype)):
             return None
         origin = placement.origin[axis]
         spans.append(Span(placement.part, origin.start, len(origin)))

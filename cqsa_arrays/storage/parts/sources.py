@@ -58,7 +58,8 @@ class PartsSource(TokenSource):
         self.dtype = array.dtype
         self.layout = array.layout
         self.content_key = array.content_key
-        self.description = f"{array.description}, {array.parts_summary}"
+        self.has_fill_values = any(file.encoding and file.encoding.fills for file in array.files)
+        self.description = f"{array.description}, {array.parts_summary}{_encodings_note(array)}"
 
     @lazy_attribute
     def identity(self) -> dict[str, object]:
@@ -259,7 +260,8 @@ class JoinedSource(PartsSource):
         largest: dict[object, tuple[int, int]] = {}
         for span in self._spans:
             part = array.parts[span.part]
-            form = part.kind, part.filters, part.dtype, part.fortran, part.compressed_member is None
+            decoding = part.encoding and (part.encoding.decodes_in_place, part.encoding.dtype)
+            form = part.kind, part.filters, part.dtype, decoding, part.fortran, part.compressed_member is None
             sizes = {"tokens": part.shape[axis]}
             if part.chunks:
                 sizes |= {"chunk": math.prod(part.chunks), "chunk tokens": part.chunks[axis]}
@@ -272,6 +274,14 @@ def _map_obstacle(needs: list[_Needs]) -> str:
     """Return the reason against a map. One that concerns only parts that have none does not stop the others."""
     mappable = [need for need in needs if need.window_bytes]
     return next((need.map_obstacle for need in mappable or needs if need.map_obstacle), "")
+
+
+def _encodings_note(array: StoredArray) -> str:
+    """Say how the parts are decoded, for plans; "" if none is."""
+    encodings = list(dict.fromkeys(str(file.encoding or "") for part in array.parts for file in part.files))
+    if len(encodings) <= 1:
+        return "".join(f", {encoding}" for encoding in encodings if encoding)
+    return f", each decoded by its own attributes, such as {next(filter(None, encodings))}"
 
 
 def _chunks_note(array: StoredArray) -> str:

@@ -9,9 +9,7 @@ from typing import Literal
 import numpy as np
 
 from ...system.errors import as_storage_error
-from ..converted import with_missing
-from ..libraries.sliced import read_errors
-from ..metadata.conventions import decode_missing, missing_marks
+from ..converted import decoded
 from ..opening.archives import open_data
 from ..opening.inspection import Locking, opened
 from ..parts.files import PartFiles
@@ -26,7 +24,9 @@ from .contiguous import ContiguousSource, TransposedSource
 
 def open_source(stored: StoredArray, locking: Locking) -> TokenSource:
     """Open a token source, which the caller closes. The file must be as it was described."""
-    return with_missing(_open_stored_elements(stored, locking), stored.missing_marks, stored.label)
+    if stored.kind in zarr_store.KINDS:
+        return zarr_store.source(stored)
+    return decoded(_open_stored_elements(stored, locking), stored.encoding, stored.label)
 
 
 def _open_stored_elements(stored: StoredArray, locking: Locking) -> TokenSource:
@@ -39,8 +39,6 @@ def _open_stored_elements(stored: StoredArray, locking: Locking) -> TokenSource:
     if stored.offset is not None:
         has_rows = stored.layout.has_rows and not stored.fortran
         return ContiguousSource(stored) if has_rows else TransposedSource(stored)
-    if stored.kind in zarr_store.KINDS:
-        return zarr_store.source(stored)
     from ..h5.chunked import open_chunked
 
     return open_chunked(stored, locking)
@@ -58,7 +56,7 @@ def memory_map(stored: StoredArray) -> np.memmap:
 
 
 def read_wanted(stored: StoredArray, locking: Locking, wanted: Sequence[Indices]) -> np.ndarray:
-    """Return a copy of the elements at the ``wanted`` indices of every axis, in which missing ones are NaN."""
+    """Return a copy of the values at the ``wanted`` indices of every axis, in which missing ones are NaN."""
     if stored.has_parts:
         elements = gather(stored, placements_of(stored), stored.parts.__getitem__, locking, wanted)
     elif stored.transposed:
@@ -70,23 +68,11 @@ def read_wanted(stored: StoredArray, locking: Locking, wanted: Sequence[Indices]
         with opened(stored.path, locking) as file:
             elements = read_indices(file[encoded(stored.name)], wanted, stored.dtype)
     elif stored.kind in zarr_store.KINDS:
-        return _read_zarr(stored, wanted)
+        return zarr_store.read_values(stored, tuple(map(as_key, wanted)), is_orthogonal=True)
     else:
         box = memory_map(stored).view(np.ndarray)[tuple(slice(axis[0], axis[-1] + 1) for axis in wanted)]
         elements = box[np.ix_(*(np.subtract(axis, axis[0]) for axis in wanted))]
-    decode_missing(elements, stored.dtype, stored.missing_marks, stored.label)
-    return elements
-
-
-def _read_zarr(stored: StoredArray, wanted: Sequence[Indices]) -> np.ndarray:
-    array = zarr_store.open_array(stored.path, stored.name, stored.label)
-    key = tuple(map(as_key, wanted))
-    with read_errors(stored.label, key):
-        elements = np.array(array.get_orthogonal_selection(key))
-    if elements.dtype.kind != stored.dtype.kind:  # the bits of bfloat16
-        elements = elements.view(stored.dtype)
-    decode_missing(elements, stored.dtype, missing_marks(array, stored.label), stored.label)
-    return elements
+    return stored.decoded(elements)
 
 
 def gather(

@@ -18,13 +18,14 @@ import numpy as np
 
 from ...system.arithmetic import ceil_div
 from ...system.errors import ArgumentError
-from ..converted import with_missing
+from ..converted import decoded
 from ..dtypes import BFLOAT16, element_dtype
 from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
 from ..integrity.content import BLOCKS
 from ..layout import Layout, stored_layout
-from ..libraries.sliced import chunks_of, element_type, read_slice
-from ..metadata.conventions import describe_encoding, missing_marks
+from ..libraries.sliced import chunks_of, element_type, read_errors, read_slice
+from ..metadata.conventions import describe_encoding
+from ..metadata.encoding import Encoding, encoding_of
 from ..metadata.quantities import stated_unit
 from ..opening.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from ..opening.signatures import first_bytes
@@ -226,12 +227,14 @@ def stored(
     status = os.stat(file)
     ignored_encoding = describe_encoding(array) if undecoded else ""
     dtype = np.dtype(array.dtype.name) if ignored_encoding else element_type(array, argument)
+    encoding = None if ignored_encoding else encoding_of(array, dtype, argument, path)
     return StoredArray(
         path=os.path.abspath(file), name=name, shape=tuple(array.shape),
         layout=stored_layout(layout or array.attrs.get("layout"), array.ndim, argument),
         dtype=element_dtype(dtype, argument), kind=kind, chunks=chunks_of(array), filters=(),
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
-        dimensions=dimensions(array), ignored_encoding=ignored_encoding, units=stated_unit(array.attrs),
+        dimensions=dimensions(array), encoding=encoding, ignored_encoding=ignored_encoding,
+        units=stated_unit(array.attrs),
     )  # fmt: skip
 
 
@@ -254,9 +257,26 @@ def source(stored_array: StoredArray) -> TokenSource:
     if stored_array.kind == ZIPPED_KIND:
         with open_archive(stored_array.path) as archive:
             sliced.held_bytes += _ZIP_ENTRY_BYTES * len(archive.infolist())
+    return decoded(sliced, _encoding(stored_array, array), label)
+
+
+def read_values(stored_array: StoredArray, key: Any, *, is_orthogonal: bool = False) -> np.ndarray:
+    """Return the values at ``key`` of an array that ``stored`` has described, with its axes as they are stored."""
+    label = stored_array.label
+    array = open_array(stored_array.path, stored_array.name, label)
+    with read_errors(label, key):
+        elements = np.asarray(array.get_orthogonal_selection(key) if is_orthogonal else array[key])
+    if elements.dtype.kind != stored_array.dtype.kind:  # the bits of bfloat16
+        elements = elements.view(stored_array.dtype)
+    encoding = _encoding(stored_array, array)
+    return elements if encoding is None else encoding.decoded(elements, label)
+
+
+def _encoding(stored_array: StoredArray, array: Any) -> Encoding | None:
+    """Return the encoding of the open ``array``. A description that an earlier release has pickled lacks it."""
     if stored_array.ignored_encoding:
-        return sliced
-    return with_missing(sliced, missing_marks(array, label), label)
+        return None
+    return stored_array.encoding or encoding_of(array, stored_array.dtype, stored_array.label)
 
 
 class _Transposed:

@@ -1,4 +1,4 @@
-"""Attributes of netCDF, MATLAB and others that give a data set another meaning: refused by name everywhere."""
+"""Attributes of netCDF, MATLAB and others that give a data set a doubtful meaning: refused by name everywhere."""
 
 from __future__ import annotations
 
@@ -32,18 +32,10 @@ def marked(path: Path, array: np.ndarray = X, **attributes: object) -> Path:
 
 
 VALUES = [
-    ("scale_factor", np.float32(0.5)),
-    ("scale_factor", np.array([0.5])),  # as netCDF4 writes it
     ("scale_factor", np.array([1.0, 2.0])),
     ("scale_factor", "0.5"),
-    ("add_offset", 10.0),
     ("add_offset", np.nan),
-    ("_FillValue", np.float32(9.96921e36)),
-    ("_FillValue", np.float32(0)),
-    ("missing_value", np.array([-999.0, np.nan])),
-    ("valid_min", 0.0),
-    ("valid_max", np.float32(1)),
-    ("valid_range", np.array([-np.inf, 100.0])),
+    ("missing_value", "none"),
     ("_Unsigned", "true"),
     ("ScaleFactor", 2.0),  # HDF-EOS
     ("MissingValue", np.float32(-9999)),
@@ -79,18 +71,12 @@ def test_values_that_are_not_those_stored_are_refused_by_name(tmp_path, name, va
 
 @pytest.mark.parametrize("program", ["plan", "attend", "info", "compare"])
 def test_the_command_says_it_too(tmp_path, capsys, program):
-    path = marked(tmp_path / "x.nc", scale_factor=0.5, add_offset=10.0)
+    path = marked(tmp_path / "x.nc", ScaleFactor=0.5, Offset=10.0)
     more = {"attend": ["-o", tmp_path / "out.h5"], "compare": [f"{path}:/k"]}.get(program, [])
     done = run_command(capsys, program, f"{path}:/q" if program == "compare" else path, *more)
     assert done.code == (0 if program == "info" else 2)
-    assert "add_offset = 10.0 and scale_factor = 0.5" in done.out + done.err
+    assert "ScaleFactor = 0.5" in done.out + done.err
     assert list(tmp_path.iterdir()) == [path]
-
-
-def test_values_packed_into_integers_are_named_as_such(tmp_path):
-    path = marked(tmp_path / "x.nc", X.astype("i2"), scale_factor=0.01)
-    with pytest.raises(ArgumentError, match=r"scale_factor = 0\.01"):
-        cqsa.open(path)
 
 
 HARMLESS = {
@@ -116,7 +102,7 @@ def test_verify_refuses_inputs_whose_values_mean_something_else(tmp_path):
         file["k"].attrs.modify("add_offset", 3.0)
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
     assert path.stat().st_size == before.st_size
-    with pytest.raises(ArgumentError, match=r"k: .*add_offset = 3\.0"):
+    with pytest.raises(cqsa.StorageError, match=r"k: .*has changed"):
         cqsa.verify(tmp_path / "out.h5")
 
 
@@ -243,5 +229,4 @@ def test_files_of_xarray_and_netcdf4(tmp_path):
     assert np.array_equal(cqsa.open(tmp_path / "plain.nc").q[...], X)
     packed = {name: {"scale_factor": 0.5, "dtype": "f4", "_FillValue": np.float32(1e20)} for name in "qkv"}
     variables.to_netcdf(tmp_path / "packed.nc", encoding=packed)
-    with pytest.raises(ArgumentError, match=r"_FillValue = .* and scale_factor = 0\.5"):
-        cqsa.open(tmp_path / "packed.nc")
+    assert np.array_equal(cqsa.open(tmp_path / "packed.nc").q[...], X)

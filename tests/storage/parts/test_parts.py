@@ -175,7 +175,7 @@ def test_a_part_is_not_overwritten():
         (X[:60, :0], {}, r"part-0\.h5:/x of shape \(60, 0\)"),
         (X[None], {}, r"part-0\.h5:/x of shape \(1, 240, 8\); expected 2 dimensions"),
         (X, {"units": "km"}, r"part-0\.h5:/x: found the unit 'km'; expected 'm'"),
-        (X, {"scale_factor": 2.0}, r"part-0\.h5:/x with the attribute scale_factor"),
+        (X, {"ScaleFactor": 2.0}, r"part-0\.h5:/x with the attribute ScaleFactor"),
         (X.astype("c8"), {}, r"in the part part-0\.h5"),
     ],
 )

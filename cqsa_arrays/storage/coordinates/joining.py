@@ -1,0 +1,116 @@
+"""Join the coordinates of the parts of an array, and compare those of two arrays."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from itertools import accumulate
+
+import numpy as np
+
+from ...scoring.ranges import Range
+from ...system.errors import CqsaError
+from ..metadata.quantities import Agreement, agreement
+from ..metadata.times import longest_step_ns, time_unit
+from .storable import rebased
+from .variable import TEXT, Key, UnfitCoordinateError, Variable, omitted_on_error, warn_of_omission
+
+# Floats that differ by at most this share of the largest in their block differ only by rounding to float32.
+_ROUNDING = 2.0**-22
+
+
+def joined_coordinates(parts: Iterable[tuple[str, Mapping[str, Variable]]], tokens: str) -> dict[str, Variable]:
+    """Return the coordinates of an array from the place and the coordinates of each part, by name.
+
+    Those along the dimension ``tokens`` are joined. The others must be the same in all parts that have them.
+    """
+    places = []
+    pieces_by_name: dict[str, dict[str, Variable]] = {}
+    shared: dict[str, Variable] = {}
+    varying: dict[str, str] = {}  # for each name, the first part that differs
+    for place, coordinates in parts:
+        places.append(place)
+        for name, variable in coordinates.items():
+            if tokens in variable.dimensions:
+                pieces_by_name.setdefault(name, {})[place] = variable
+            elif name not in varying and not are_equal(shared.setdefault(name, variable), variable):
+                varying[name] = place
+    for name, place in varying.items():
+        warn_of_omission(name, f"the part {place} has other labels than those before it")
+    joined = {name: shared[name] for name in shared if name not in varying and name not in pieces_by_name}
+    for name, pieces in pieces_by_name.items():
+        with omitted_on_error(name):
+            for place in places:
+                if place not in pieces:
+                    raise UnfitCoordinateError(f"the part {place} does not have it")
+            joined[name] = _concatenated(_in_one_unit([pieces[place] for place in places]), tokens)
+    return joined
+
+
+def are_equal(first: Variable, second: Variable) -> bool:
+    """Whether two coordinates have the same labels, apart from the origin of times and the rounding of floats."""
+    if first is second:
+        return True
+    if (first.dimensions, first.shape) != (second.dimensions, second.shape):
+        return False
+    try:
+        first, second = _in_one_unit([first, second])
+        is_exact = first.dtype.kind != "f" or " since " in str(first.attributes.get("units"))
+        return all(_are_close(first.read(key), second.read(key), is_exact) for key in first.blocks())
+    except CqsaError:
+        return False
+
+
+def _are_close(first: np.ndarray, second: np.ndarray, is_exact: bool) -> bool:
+    if is_exact:
+        return np.array_equal(first, second, equal_nan=first.dtype.kind == "f")
+    largest = np.abs(first[np.isfinite(first)]).max(initial=0)
+    return np.allclose(first, second, rtol=0, atol=_ROUNDING * largest, equal_nan=True)
+
+
+def _in_one_unit(variables: Sequence[Variable]) -> list[Variable]:
+    """Return ``variables`` with one type and one unit. Times get the first one's origin. Raises CqsaError."""
+    dtypes = {variable.dtype for variable in variables}
+    if TEXT in dtypes and len(dtypes) > 1:
+        raise UnfitCoordinateError("some parts have texts, and others numbers")
+    dtype = np.result_type(*dtypes)
+    stated = dict.fromkeys(
+        (str(variable.attributes.get("units", "")), str(variable.attributes.get("calendar", "")))
+        for variable in variables
+    )
+    if len(stated) > 1:
+        units = [unit for unit in (time_unit(variable.attributes) for variable in variables) if unit is not None]
+        if dtype != TEXT and len(units) == len(variables) and len({unit.calendar for unit in units}) == 1:
+            shifts_ns = [unit.origin_ns - units[0].origin_ns for unit in units]
+            step_ns = longest_step_ns(math.gcd(*shifts_ns, *(unit.step_ns for unit in units)))
+            target = units[0]._replace(step_ns=step_ns)
+            wide = np.dtype(np.float64 if dtype.kind == "f" else np.int64)
+            return [rebased(variable, unit, target, wide) for variable, unit in zip(variables, units, strict=True)]
+        first, *others = stated
+        for other in others:
+            is_date = " since " in first[0] + other[0]
+            if is_date or agreement(first[0], other[0]) is Agreement.DIFFERENT:
+                found = " and ".join(repr(", ".join(filter(None, pair))) for pair in (first, other))
+                raise UnfitCoordinateError(f"its parts have the units {found}, which cannot be converted")
+    return [variable.mapped(np.asarray, dtype) for variable in variables]
+
+
+def _concatenated(pieces: Sequence[Variable], dimension: str) -> Variable:
+    first = pieces[0]
+    if any(piece.dimensions != first.dimensions for piece in pieces):
+        raise UnfitCoordinateError("its dimensions differ between the parts")
+    axis = first.dimensions.index(dimension)
+    starts = [0, *accumulate(piece.shape[axis] for piece in pieces)]
+
+    def read(key: Key) -> np.ndarray:
+        wanted = Range(key[axis].start, key[axis].stop)
+        blocks = []
+        for number in range(bisect_right(starts, wanted.start) - 1, bisect_right(starts, wanted.stop - 1)):
+            piece = Range(starts[number], starts[number + 1])
+            blocks.append(pieces[number].read((*key[:axis], (wanted & piece).within(piece), *key[axis + 1 :])))
+        return np.concatenate(blocks, axis)
+
+    shape = (*first.shape[:axis], starts[-1], *first.shape[axis + 1 :])
+    return replace(first, shape=shape, read=read, block_elements=max(piece.block_elements for piece in pieces))

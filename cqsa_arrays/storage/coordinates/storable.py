@@ -1,0 +1,150 @@
+"""Give a coordinate a type that netCDF and Zarr have, with the attributes from which xarray restores its own."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from ..metadata.conventions import changes_values
+from ..metadata.times import DAY_NS, STEPS_NS, TimeUnit, longest_step_ns, time_unit
+from .variable import NOT_A_TIME, TEXT, UnfitCoordinateError, Variable
+
+# Attributes that belong to the input's file, or that name variables which the output lacks.
+_NOT_COPIED = {
+    "CLASS", "NAME", "DIMENSION_LIST", "DIMENSION_LABELS", "REFERENCE_LIST", "coordinates", "bounds", "climatology",
+    "formula_terms", "ancillary_variables", "grid_mapping", "actual_range",
+}  # fmt: skip
+_TICKS_NS = dict(zip(("D", "h", "m", "s", "ms", "us", "ns"), STEPS_NS.values(), strict=True))
+_EPOCH = "1970-01-01"
+
+
+def storable(variable: Variable, encoding: Mapping[str, Any]) -> Variable:
+    """Return ``variable`` with numbers or texts, and with plain attributes. Raises CqsaError.
+
+    ``encoding`` may have the ``units`` and ``calendar`` with which its dates were stored before.
+    """
+    variable = replace(variable, attributes=_plain_attributes(variable.attributes))
+    dtype = variable.dtype
+    if dtype.kind in "iu" or dtype.name in ("float32", "float64"):
+        return variable.mapped(np.asarray, dtype.name)  # in this machine's byte order
+    if dtype.name in ("float16", "bfloat16"):
+        return variable.mapped(np.asarray, np.float32)
+    if dtype.kind == "b":
+        return _with_attribute(variable.mapped(np.asarray, np.int8), "dtype", "bool")
+    if dtype.kind in "mM":
+        return _of_numpy_times(variable, encoding)
+    if dtype.kind not in "OSUT":
+        raise UnfitCoordinateError(f"it has the type {dtype}")
+    first = variable.read((slice(0, 1),) * len(variable.shape)).item()
+    cftime = sys.modules.get("cftime")
+    if cftime is not None and isinstance(first, cftime.datetime):
+        return _of_calendar_dates(variable, first.calendar, encoding)
+    _text(first)  # raises for other objects
+    return variable.mapped(np.frompyfunc(_text, 1, 1), TEXT)
+
+
+def _with_attribute(variable: Variable, name: str, value: str) -> Variable:
+    return replace(variable, attributes={**variable.attributes, name: value})
+
+
+def _text(label: object) -> str:
+    if isinstance(label, bytes):
+        label = label.decode(errors="replace")
+    if not isinstance(label, str) or not _is_storable_text(label):
+        raise UnfitCoordinateError(f"a file cannot hold its label {label!a:.60}")
+    return str(label)
+
+
+def _is_storable_text(text: str) -> bool:
+    """HDF5 has no texts with null characters, and UTF-8 no surrogates."""
+    return "\0" not in text and text.encode(errors="replace").decode() == text
+
+
+def _plain_attributes(attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the texts and finite numbers among ``attributes``, without those that have been applied."""
+    plain = {}
+    for name in attributes:
+        is_own = isinstance(name, str) and name and not name.startswith("_") and _is_storable_text(name)
+        if not is_own or name in _NOT_COPIED or changes_values(name):
+            continue
+        value = attributes[name]
+        if isinstance(value, bytes):
+            value = value.decode(errors="replace")
+        if isinstance(value, str):
+            if _is_storable_text(value):
+                plain[name] = str(value)
+        elif all(isinstance(item, (int, float, np.number)) for item in _items(value)):
+            numbers = np.asarray(value)
+            if numbers.dtype.kind in "iuf" and numbers.size and np.isfinite(numbers).all():
+                plain[name] = numbers
+    return plain
+
+
+def _items(value: object) -> Any:
+    return value if isinstance(value, (list, tuple)) or np.ndim(value) == 1 else [value]  # type: ignore[arg-type]
+
+
+def _of_numpy_times(variable: Variable, encoding: Mapping[str, Any]) -> Variable:
+    tick, count = np.datetime_data(variable.dtype)
+    if tick not in _TICKS_NS or count != 1:
+        raise UnfitCoordinateError(f"it has the type {variable.dtype}")
+    ticks = variable.mapped(lambda times: times.astype(np.int64), np.int64)
+    if variable.dtype.kind == "m":
+        durations = _in_longest_steps(ticks, _TICKS_NS[tick], TimeUnit(DAY_NS))
+        return _with_attribute(durations, "dtype", variable.dtype.name)
+    calendar = str(encoding.get("calendar", "proleptic_gregorian"))
+    if calendar not in ("standard", "gregorian"):
+        calendar = "proleptic_gregorian"
+    return _of_dates(ticks, _TICKS_NS[tick], calendar, encoding)
+
+
+def _of_calendar_dates(variable: Variable, calendar: str, encoding: Mapping[str, Any]) -> Variable:
+    def microseconds(dates: np.ndarray) -> np.ndarray:
+        if any(getattr(date, "calendar", None) != calendar for date in dates.flat):
+            raise UnfitCoordinateError(f"not all its labels are dates of the calendar {calendar}")
+        return sys.modules["cftime"].date2num(dates, f"microseconds since {_EPOCH}", calendar)
+
+    return _of_dates(variable.mapped(microseconds, np.int64), STEPS_NS["microseconds"], calendar, encoding)
+
+
+def _of_dates(ticks: Variable, tick_ns: int, calendar: str, encoding: Mapping[str, Any]) -> Variable:
+    """Return dates, which are ``ticks`` since 1970, in the unit of their ``encoding`` as far as that is exact."""
+    unit = time_unit({"units": encoding.get("units", ""), "calendar": calendar})
+    if unit is None or not unit.origin:
+        unit = TimeUnit(DAY_NS, 0, _EPOCH)
+    return _with_attribute(_in_longest_steps(ticks, tick_ns, unit), "calendar", calendar)
+
+
+def _in_longest_steps(ticks: Variable, tick_ns: int, unit: TimeUnit) -> Variable:
+    """Return ``ticks`` as whole steps from the origin of ``unit``. The steps are at most as long as its own."""
+    divisor_ns = math.gcd(unit.step_ns, unit.origin_ns)
+    for key in ticks.blocks():
+        block = ticks.read(key)
+        divisor_ns = math.gcd(divisor_ns, int(np.gcd.reduce(block[block != NOT_A_TIME])) * tick_ns)
+    target = unit._replace(step_ns=longest_step_ns(divisor_ns))
+    return rebased(ticks, TimeUnit(tick_ns), target, np.dtype(np.int64))
+
+
+def rebased(times: Variable, unit: TimeUnit, target: TimeUnit, dtype: np.dtype) -> Variable:
+    """Return ``times`` of ``unit`` as float64 or int64 of the unit ``target``, whose step divides them all."""
+    shift = (unit.origin_ns - target.origin_ns) // target.step_ns
+    factor = max(1, unit.step_ns // target.step_ns)
+    divisor = max(1, target.step_ns // unit.step_ns)
+
+    def change(block: np.ndarray) -> np.ndarray:
+        is_time = block != NOT_A_TIME
+        if dtype.kind == "f":
+            return np.where(is_time, block.astype(np.float64) * factor / divisor + shift, np.nan)
+        valid = block[is_time]
+        for extreme in (valid.min(initial=0), valid.max(initial=0)):
+            if abs(int(extreme)) // divisor * factor + abs(shift) > np.iinfo(np.int64).max:
+                raise UnfitCoordinateError(f"its times do not fit in 64 bits as {target.text}")
+        steps = np.where(is_time, block, 0).astype(np.int64) // divisor * factor + shift
+        return np.where(is_time, steps, NOT_A_TIME)
+
+    return times.mapped(change, dtype, units=target.text)

@@ -1,0 +1,96 @@
+"""A coordinate on its way from an input to an output file."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from itertools import product
+from typing import Any
+
+import numpy as np
+
+from ...system.errors import CqsaError
+
+logger = logging.getLogger("cqsa_arrays")
+
+TEXT = np.dtype(object)
+"""The type of a variable whose elements are ``str``."""
+
+NOT_A_TIME = np.iinfo(np.int64).min
+"""Stands for a missing time, as in NumPy and in the files of xarray."""
+
+# Elements that are copied at a time. A text or a date of cftime is an object of about 100 bytes.
+BLOCK_NUMBERS = 1 << 15
+BLOCK_OBJECTS = 1 << 11
+
+Key = tuple[slice, ...]
+
+
+class UnfitCoordinateError(CqsaError):
+    """A coordinate cannot be stored. The message says why."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Variable:
+    """A coordinate, whose elements ``read`` returns for a slice of each axis. It raises CqsaError if it cannot.
+
+    Blocks have ``block_elements``: more than usual if the chunks of the input have, so that each is decoded once.
+    """
+
+    name: str
+    dimensions: tuple[str, ...]
+    shape: tuple[int, ...]
+    dtype: np.dtype
+    attributes: Mapping[str, Any]
+    read: Callable[[Key], np.ndarray]
+    block_elements: int
+
+    def blocks(self) -> Iterator[Key]:
+        return blocks_of(self.shape, self.block_elements)
+
+    def mapped(self, change: Callable[[np.ndarray], np.ndarray], dtype: Any, **attributes: Any) -> Variable:
+        """Return the variable with ``change`` applied to each block, which gives it ``dtype``."""
+        return replace(
+            self, dtype=np.dtype(dtype), attributes={**self.attributes, **attributes},
+            read=lambda key: np.asarray(change(self.read(key)), dtype),
+        )  # fmt: skip
+
+
+def block_elements(dtype: np.dtype, chunks: Sequence[int] | None) -> int:
+    """Return the size of the blocks of a variable that is stored in these ``chunks``."""
+    return max(BLOCK_NUMBERS if dtype.kind in "biufmM" else BLOCK_OBJECTS, math.prod(chunks or ()))
+
+
+def blocks_of(shape: Sequence[int], max_elements: int) -> Iterator[Key]:
+    """Yield blocks of at most ``max_elements`` that follow each other in C order.
+
+    >>> [key[0].stop for key in blocks_of((5, 2), 4)]
+    [2, 4, 5]
+    """
+    steps = [max(1, min(length, max_elements // math.prod(shape[axis + 1 :]))) for axis, length in enumerate(shape)]
+    for corner in product(*(range(0, length, step) for length, step in zip(shape, steps, strict=True))):
+        yield tuple(map(slice, corner, np.minimum(np.add(corner, steps), shape).tolist()))
+
+
+def auxiliary_names(dimensions_by_name: Mapping[str, Sequence[str]], dimensions: Sequence[str]) -> str:
+    """Return the attribute ``coordinates`` of an array: those on its ``dimensions`` that are not named after one."""
+    return " ".join(
+        name for name, own in sorted(dimensions_by_name.items()) if name not in own and set(own) <= set(dimensions)
+    )
+
+
+def warn_of_omission(name: str, reason: object) -> None:
+    """Warn that the coordinate ``name`` is left out."""
+    logger.warning("the output lacks the coordinate %r: %s", name, reason)
+
+
+@contextmanager
+def omitted_on_error(name: str) -> Iterator[None]:
+    """Turn an error in reading the coordinate ``name`` into a warning: the result is worth more than its labels."""
+    try:
+        yield
+    except CqsaError as error:
+        warn_of_omission(name, error)

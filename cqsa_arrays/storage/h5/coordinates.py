@@ -1,0 +1,41 @@
+"""Write coordinates into a new HDF5 file, as netCDF-4 stores them."""
+
+from __future__ import annotations
+
+import h5py
+
+from ...system.errors import CqsaError
+from ..coordinates.variable import TEXT, Variable, warn_of_omission
+
+# HDF5 keeps the texts that it writes in its cache of metadata, which would otherwise grow to 32 MiB.
+_CACHE_BYTES = 256 << 10
+
+
+def write_coordinate(file: h5py.File, variable: Variable) -> bool:
+    """Copy ``variable`` to a data set of its name, which is a scale if it names its dimension.
+
+    Returns False, with a warning, if it cannot be read.
+    """
+    dtype = variable.dtype
+    if dtype == TEXT:
+        dtype = h5py.string_dtype()
+        _limit_cache(file)
+    dataset = file.create_dataset(variable.name, variable.shape, dtype, track_times=False, fill_time="ifset")
+    try:
+        for key in variable.blocks():
+            dataset[key] = variable.read(key)
+    except CqsaError as error:
+        del file[variable.name]
+        warn_of_omission(variable.name, error)
+        return False
+    dataset.attrs.update(variable.attributes)
+    if variable.dimensions == (variable.name,):
+        dataset.make_scale(variable.name)
+    return True
+
+
+def _limit_cache(file: h5py.File) -> None:
+    settings = file.id.get_mdc_config()
+    settings.set_initial_size = True
+    settings.initial_size = settings.min_size = settings.max_size = _CACHE_BYTES
+    file.id.set_mdc_config(settings)

@@ -1,0 +1,338 @@
+"""How the stored numbers of an array stand for its values: the fill values and packing of the CF conventions.
+
+Types and arithmetic are those of xarray, so both give the same bits. ``docs/design/files.md`` lists the differences.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ...system.errors import ArgumentError
+from .conventions import (
+    CF_SCALING,
+    FILLS,
+    has_zero_fill,
+    is_mark,
+    library_of,
+    netcdf_fill,
+    normalize,
+    owner_of_attributes,
+    refuse_attributes,
+    refuse_other_packing,
+    shown,
+    stated_attributes,
+    unapplied_attributes,
+)
+
+DEFAULT_FILL = "netCDF's default _FillValue"
+_FLOAT32 = np.dtype("float32")
+_FLOAT64 = np.dtype("float64")
+_SCAN_ELEMENTS = 1 << 16
+
+
+class MissingIntegersError(ArgumentError):
+    """Elements are missing, and are read as integers, which have no NaN."""
+
+
+class Fill(NamedTuple):
+    """A stored ``number`` that stands for a missing element, and the ``attribute`` that says so."""
+
+    attribute: str
+    number: float
+
+    def __str__(self) -> str:
+        return f"{self.attribute} = {self.number if isinstance(self.number, int) else format(self.number, '.7g')}"
+
+
+class Limits(NamedTuple):
+    """The valid range of the stored numbers, and the ``attribute`` that gives it, with its value."""
+
+    attribute: str
+    low: float
+    high: float
+
+
+@dataclass(frozen=True, slots=True)
+class Encoding:
+    """The way from elements of ``stored_dtype`` to values of ``dtype``.
+
+    They are first taken as ``number_dtype``, which differs in its sign under ``_Unsigned``. ``fills`` and ``limits``
+    refer to these numbers. ``scale`` and ``offset`` are None unless the array is packed. Each is applied in
+    ``dtype``, or in float64 with a rounding after it if ``has_wider_factors``.
+    """
+
+    stored_dtype: np.dtype
+    number_dtype: np.dtype
+    dtype: np.dtype
+    fills: tuple[Fill, ...] = ()
+    limits: tuple[Limits, ...] = ()
+    scale: float | None = None
+    offset: float | None = None
+    has_wider_factors: bool = False
+    fingerprint: str = ""
+    """What the hash of an input covers besides its elements. Empty for encodings that version 0.5.0 hashed without."""
+
+    @classmethod
+    def of_default_fill(cls, dtype: np.dtype, fill: float) -> Encoding:
+        """Return the encoding of a netCDF variable without attributes."""
+        return cls(dtype, dtype, dtype, (Fill(DEFAULT_FILL, fill),))
+
+    @property
+    def is_packed(self) -> bool:
+        return self.scale is not None or self.offset is not None
+
+    @property
+    def holds_integers(self) -> bool:
+        """Whether its values are integers, even if ``dtype`` is a float type that has room for NaN."""
+        return self.number_dtype.kind in "iu" and not self.is_packed
+
+    @property
+    def only_marks(self) -> bool:
+        """Whether elements other than the fill values are the values, with no need for a check."""
+        return self.dtype == self.stored_dtype and not (self.is_packed or self.limits)
+
+    @property
+    def decodes_in_place(self) -> bool:
+        """Whether the stored elements can be read into a block of ``dtype``, and decoded there."""
+        is_exact = self.number_dtype == self.stored_dtype and np.can_cast(self.stored_dtype, self.dtype, "safe")
+        return is_exact and not self.has_wider_factors
+
+    def as_integers(self) -> Encoding:
+        """Return it with values of an integer type, if it ``holds_integers``."""
+        return replace(self, dtype=self.number_dtype) if self.holds_integers else self
+
+    def as_floats(self) -> Encoding:
+        """Return it with values of a type that has NaN."""
+        return replace(self, dtype=_float_dtype(self.dtype)) if self.dtype.kind in "iu" else self
+
+    def __str__(self) -> str:
+        steps = []
+        if self.number_dtype != self.stored_dtype:
+            steps.append(f"{self.stored_dtype.name} taken as {self.number_dtype.name}")
+        if self.is_packed:
+            factors = {"scale_factor": self.scale, "add_offset": self.offset}
+            given = " and ".join(f"{name} = {value:.7g}" for name, value in factors.items() if value is not None)
+            steps.append(f"{self.number_dtype.name} unpacked to {self.dtype.name} with {given}")
+        elif self.dtype != self.number_dtype:
+            steps.append(f"{self.number_dtype.name} read as {self.dtype.name}")
+        if self.fills:
+            steps.append(f"{' and '.join(map(str, self.fills))} read as NaN")
+        steps += [f"checked against {limits.attribute}" for limits in self.limits]
+        return ", ".join(steps)
+
+    def numbers(self, stored: np.ndarray) -> np.ndarray:
+        """Return a view of ``stored`` elements with the sign of ``number_dtype``."""
+        if self.number_dtype == self.stored_dtype:
+            return stored
+        return stored.view(stored.dtype.str.replace(self.stored_dtype.kind, self.number_dtype.kind))
+
+    def has_missing(self, stored: np.ndarray) -> bool:
+        """Whether any of these ``stored`` elements is missing. Takes little memory, however many they are."""
+        flags: Any = ["external_loop", "buffered", "zerosize_ok"]
+        pieces: Any = np.nditer(self.numbers(stored), flags, buffersize=_SCAN_ELEMENTS)
+        return any((piece == fill.number).any() for piece in pieces for fill in self.fills)
+
+    def decoded(self, stored: np.ndarray, label: str) -> np.ndarray:
+        """Return the values of ``stored`` elements in a new array. Raises as ``decode``."""
+        numbers = self.numbers(np.asanyarray(stored))
+        with np.errstate(over="ignore", invalid="ignore"):
+            values = numbers.astype(self.dtype)
+        self.decode(np.asarray(numbers), np.asarray(values), label)
+        return values
+
+    def decode(self, numbers: np.ndarray, values: np.ndarray, label: str) -> None:
+        """Decode ``values``, which is a copy of the stored ``numbers``, or the same array. It may be wider than dtype.
+
+        Raises ArgumentError for numbers outside a valid range, and MissingIntegersError if ``values`` has no NaN.
+        """
+        missing = self._missing(numbers, label, as_nan=values.dtype.kind not in "biu")
+        for limits in self.limits:
+            _check_limits(numbers, missing, limits, label)
+        with np.errstate(over="ignore", invalid="ignore"):
+            for operation, factor in ((np.multiply, self.scale), (np.add, self.offset)):
+                if factor is not None:
+                    operation(values, factor, out=values, dtype=_FLOAT64 if self.has_wider_factors else self.dtype)
+        if missing is not None:
+            np.copyto(values, values.dtype.type(np.nan), where=missing)
+
+    def _missing(self, numbers: np.ndarray, label: str, *, as_nan: bool) -> np.ndarray | None:
+        """Return which ``numbers`` are fill values; None if none is."""
+        missing = None
+        for fill in self.fills:
+            is_fill = numbers == fill.number
+            if not is_fill.any():
+                continue
+            if not as_nan:
+                remedy = "Say what they stand for: open it with xarray, and pass variable.fillna(value).astype(int)."
+                if fill.attribute == DEFAULT_FILL:
+                    remedy = "Say what they stand for, as with np.where: xarray ignores netCDF's default fill values."
+                raise MissingIntegersError(label, f"missing integers ({fill})", "a value for each", remedy)
+            if missing is None:
+                missing = is_fill
+            else:
+                missing |= is_fill
+        return missing
+
+
+def _check_limits(numbers: np.ndarray, missing: np.ndarray | None, limits: Limits, label: str) -> None:
+    """Raise ArgumentError for a number outside the ``limits``. It may be missing, or the range may be in error."""
+    for is_beyond, limit in ((np.less, limits.low), (np.greater, limits.high)):
+        outside = np.asarray(is_beyond(numbers, np.float64(limit)))
+        if missing is not None:
+            np.copyto(outside, False, where=missing)
+        if outside.any():
+            found = f"the stored number {numbers[outside][0]:.10g}, outside its attribute {limits.attribute}"
+            remedy = (
+                "If such elements are missing, open it with xarray and hide them with .where(). If they are data,"
+                " delete the attribute."
+            )
+            raise ArgumentError(label, found, "numbers in the valid range", remedy)
+
+
+def encoding_of(
+    array: Any, dtype: np.dtype, argument: str, location: str = "an array", *, is_hdf5_input: bool = False
+) -> Encoding | None:
+    """Return the encoding that the library of ``array`` leaves to be applied to its elements of ``dtype``, if any.
+
+    Integers with a fill value keep their type, as ids must and as in earlier releases, except in an ``is_hdf5_input``.
+    Raises ArgumentError for attributes whose meaning is in doubt.
+    """
+    dataset = owner_of_attributes(array)
+    attributes = unapplied_attributes(dataset)
+    default_fill = netcdf_fill(dataset)
+    if not attributes and default_fill is None:
+        return None
+    marks = {name: value for name, value in attributes.items() if is_mark(name, value)}
+    packing = {name: value for name, value in attributes.items() if name not in marks}
+    if dataset is not array or library_of(array) not in ("h5py", "zarr"):  # the caller may have decoded it already
+        refuse_attributes(packing, location, argument)
+    is_as_xarray = bool(packing) or (is_hdf5_input and bool(attributes))
+    if not is_as_xarray:
+        encoding = Encoding(dtype, dtype, dtype)
+    else:
+        refuse_other_packing(array, attributes, location, argument)
+        refuse_attributes(_invalid(packing, dtype), location, argument)
+        if has_zero_fill(array):
+            refuse_attributes(packing | {"fill_value": 0}, location, argument)
+        encoding = _unpacking(stated_attributes(array), dtype, marks, is_packed=bool(packing.keys() - {"_Unsigned"}))
+    fills = _fills(marks, encoding)
+    # Under another sign, the default fill value lies in the middle of the range. netCDF4 takes it for data, too.
+    if default_fill is not None and encoding.number_dtype == dtype and default_fill not in dict(fills).values():
+        fills.append(Fill(DEFAULT_FILL, default_fill))
+    limits = [_limits(name, value, encoding) for name, value in marks.items() if normalize(name) not in FILLS]
+    encoding = replace(encoding, fills=tuple(fills), limits=tuple(limits))
+    if not is_as_xarray:
+        return encoding
+    numbers = [encoding.scale, encoding.offset, *sorted(fill.number for fill in fills)]
+    return replace(encoding, fingerprint=f"{encoding.number_dtype.name} {encoding.dtype.name} {numbers}")
+
+
+def _invalid(packing: Mapping[str, Any], dtype: np.dtype) -> dict[str, Any]:
+    """Return those of the attributes that do not pack elements of ``dtype`` as the CF conventions say."""
+    return {name: value for name, value in packing.items() if not _is_valid(name, value, dtype)}
+
+
+def _is_valid(name: str, value: Any, dtype: np.dtype) -> bool:
+    if name not in CF_SCALING or dtype.kind not in "iuf":
+        return False
+    if name == "_Unsigned":
+        return dtype.kind in "iu" and _flag(value) == "true"
+    number = np.asarray(value)
+    return number.dtype.kind in "iuf" and number.size == 1 and math.isfinite(number.item())
+
+
+def _flag(value: Any) -> str:
+    return shown(value).strip("'").lower()
+
+
+def _unpacking(attributes: Mapping[str, Any], dtype: np.dtype, marks: Mapping[str, Any], is_packed: bool) -> Encoding:
+    """Return the types, the scale and the offset with which xarray decodes elements of ``dtype``."""
+    number_dtype = dtype
+    kind = {"true": "u", "false": "i"}.get(_flag(attributes.get("_Unsigned")))
+    if kind is not None and dtype.kind in "iu" and kind != dtype.kind:
+        number_dtype = np.dtype(f"{kind}{dtype.itemsize}")
+    factors = [attributes.get(name) for name in ("scale_factor", "add_offset")]
+    scale, offset = (None if factor is None else np.ravel(factor)[0] for factor in factors)
+    has_fills = any(normalize(name) in FILLS for name in marks)
+    has_nan_fill = not has_fills and any(name in attributes for name in ("_FillValue", "missing_value"))
+    if is_packed and has_nan_fill and dtype.kind == "f" and dtype.itemsize >= 4:
+        values_dtype = np.dtype(dtype.name)
+    elif is_packed or (has_fills and (scale is not None or offset is not None)):
+        values_dtype = _unpacked_dtype(dtype, scale, offset)
+    elif has_fills and dtype.kind in "iu":
+        values_dtype = _float_dtype(dtype)
+    else:
+        values_dtype = number_dtype
+    if not is_packed:
+        return Encoding(dtype, number_dtype, values_dtype)
+    # The numbers in the JSON of Zarr have no type of their own.
+    is_wider = values_dtype == _FLOAT32 and any(getattr(factor, "dtype", _FLOAT32) != _FLOAT32 for factor in factors)
+    scale, offset = (None if factor is None else float(factor) for factor in (scale, offset))
+    return Encoding(dtype, number_dtype, values_dtype, scale=scale, offset=offset, has_wider_factors=is_wider)
+
+
+def _unpacked_dtype(dtype: np.dtype, scale: Any, offset: Any) -> np.dtype:
+    """Return float32 if the attributes have that type, and an offset would not cost digits. Otherwise float64."""
+    is_single = [isinstance(factor, np.float32) for factor in (scale, offset)]
+    if offset is None:
+        return _FLOAT32 if is_single[0] else _FLOAT64
+    has_32_bit_integers = dtype.kind in "iu" and dtype.itemsize == 4
+    return _FLOAT32 if all(is_single) and not has_32_bit_integers else _FLOAT64
+
+
+def _float_dtype(integers: np.dtype) -> np.dtype:
+    return _FLOAT32 if integers.itemsize <= 2 else _FLOAT64
+
+
+def _fills(marks: Mapping[str, Any], encoding: Encoding) -> list[Fill]:
+    """Return the fill values among ``marks`` that an element can have, each once."""
+    attribute_by_number: dict[float, str] = {}
+    for name, value in marks.items():
+        if normalize(name) in FILLS:
+            for number in _as_stored(value, encoding):
+                if not math.isnan(number) and _is_in_type(number, encoding.number_dtype):
+                    attribute_by_number.setdefault(number, name)
+    return [Fill(name, number) for number, name in attribute_by_number.items()]
+
+
+def _is_in_type(number: float, dtype: np.dtype) -> bool:
+    if dtype.kind not in "iu":
+        return True
+    return isinstance(number, int) and np.iinfo(dtype).min <= number <= np.iinfo(dtype).max
+
+
+def _as_stored(value: Any, encoding: Encoding) -> list[float]:
+    """Return the numbers of an attribute as they are compared with elements: rounded to floats, or with their sign."""
+    dtype = encoding.number_dtype
+    given = np.ravel(value)
+    if dtype.kind not in "biu":
+        with np.errstate(over="ignore", invalid="ignore"):
+            return given.astype(np.float64).astype(dtype).astype(np.float64).tolist()
+    numbers = given.tolist()
+    if given.dtype.kind not in "iu":
+        numbers = [int(number) if number.is_integer() else number for number in given.astype(np.float64).tolist()]
+    if dtype == encoding.stored_dtype:
+        return numbers
+    return [
+        encoding.numbers(np.array(number, encoding.stored_dtype)).item()
+        if _is_in_type(number, encoding.stored_dtype) else number
+        for number in numbers
+    ]  # fmt: skip
+
+
+def _limits(name: str, value: Any, encoding: Encoding) -> Limits:
+    """Return the range of stored numbers that the attribute ``name`` allows."""
+    is_unpacked = encoding.is_packed and encoding.number_dtype.kind in "iu" and np.asarray(value).dtype.kind == "f"
+    numbers = np.ravel(value).tolist() if is_unpacked else _as_stored(value, encoding)
+    low = -math.inf if normalize(name) == "validmax" else numbers[0]
+    high = math.inf if normalize(name) == "validmin" else numbers[-1]
+    if is_unpacked:  # floats beside packed integers are in the unit of the values. Packing rounds by half a step
+        low, high = sorted((limit - (encoding.offset or 0)) / (encoding.scale or 1) for limit in (low, high))
+        low -= 0.5
+        high += 0.5
+    return Limits(f"{name} = {shown(value)}", low, high)
