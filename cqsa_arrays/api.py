@@ -95,7 +95,9 @@ def attention(
     dtype : dtype_like, optional
         The dtype of the result. The default is the common dtype of the inputs.
     out : array or path, optional
-        A NumPy or CuPy array to fill, or the path of a new file. The file is HDF5, unless its extension is .npy,
+        An array to fill, or the path of a new file. The array may be a NumPy or CuPy array, a memory map, an h5py data
+        set, a netCDF4 variable or a Zarr array. A call that fills it cannot be resumed, and an error may leave it
+        partly written. A new file is HDF5, unless its extension is .npy,
         .safetensors or .zarr (Zarr does not support bfloat16). It contains the result as /out, and the log-sum-exp of
         each query's scores as /lse.
     options : Options, optional

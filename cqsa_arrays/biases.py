@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from .scoring.ranges import Range
+from .scoring.recipes import keeps_labels
 from .scoring.scores.bias import DistanceBias
 from .storage import as_floats, as_whole
 from .system.errors import ArgumentError
@@ -19,6 +20,7 @@ _OFFSET_ADVICE = "Nk - Nq aligns the last query with the last key."
 
 
 @untraced
+@keeps_labels(by_position=True, slopes=("qh",))
 def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
     """Return the ALiBi bias, which adds ``-slopes[h] * abs(i + offset - j)`` to the score of query i and key j.
 
@@ -67,6 +69,7 @@ def alibi(slopes: Any, offset: int = 0) -> DistanceBias:
 
 
 @untraced
+@keeps_labels(by_position=True, table=("qh", ""))
 def relative_bias(table: Any, offset: int = 0) -> DistanceBias:
     """Return a bias that is looked up in a table by the position of the key relative to the query, as in T5 and Swin.
 

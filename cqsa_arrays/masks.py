@@ -33,6 +33,7 @@ _COUNTS_ADVICE = (
 
 
 @untraced
+@keeps_labels(by_position=True, offset=("qb",))
 def causal(offset: Any = 0) -> Mask:
     """Return a causal mask, in which query i sees the keys ``j <= i + offset``.
 
@@ -67,6 +68,7 @@ def causal(offset: Any = 0) -> Mask:
 
 
 @untraced
+@keeps_labels(by_position=True, offset=("qb",))
 def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
     """Return a sliding window, in which query i sees the keys from ``i + offset - left`` to ``i + offset + right``.
 
@@ -213,6 +215,7 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
 
 
 @untraced
+@keeps_labels(by_position=True, blocks=("qb", "qh", "", ""))
 @building_mask()
 def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     """Return a mask that shows or hides whole blocks of the score matrix.
@@ -277,6 +280,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
 
 
 @untraced
+@keeps_labels(by_position=True, offset=("qb",))
 def global_tokens(count: int, *, offset: Any = 0) -> Mask:
     """Return a mask in which the first ``count`` tokens see all tokens, and all tokens see them.
 

@@ -36,6 +36,7 @@ _NAMED_SCORES = {
 }
 _FACTORIES = ("cqsa_arrays.masks", "cqsa_arrays.biases", "cqsa_arrays.distances")
 _BROADCASTS = "Its axes are (batch, heads, Nq, Nk); the first may be missing, and each may have length 1."
+_OUT_ARRAYS = "a NumPy or CuPy array, a memory map, an h5py data set, a netCDF4 variable or a Zarr array"
 _FILE_AXES = " For an array in a file, append .T to its name, as in file.h5:/x.T, or take .T of cqsa.open."
 
 
@@ -153,9 +154,9 @@ def out_advice(out: Any) -> str:
     if isinstance(out, list):
         return "Pass one array, or a tuple of one for each result."
     if isinstance(out, tuple):
-        return "Pass a NumPy or CuPy array for each result."
+        return f"Pass an array for each result: {_OUT_ARRAYS}."
     if isinstance(out, bytes):
         return "Pass os.fsdecode(out)."
     if hasattr(type(out), "shape") or isinstance(out, io.IOBase) or hasattr(type(out), "create_group"):
-        return "For a result on disk, pass the path of a new file. Or leave it out, and store the result yourself."
+        return f"Pass {_OUT_ARRAYS}. Or pass the path of a new file."
     return "Leave it out for a new array."

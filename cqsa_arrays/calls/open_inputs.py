@@ -199,16 +199,17 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
 
 
 def _with_matched_parameters(request: Request) -> Request:
-    """Make a mask or score that has a recipe again, with its parameters matched to the labels of q and k."""
-    if request.mask is None and request.score is None:
+    """Make a mask, score or bias that has a recipe again, with its parameters matched to the labels of q and k."""
+    if request.mask is None and request.score is None and request.distance_bias is None:
         return request
-    if not (recipe_of(request.mask) or recipe_of(request.score)):
+    if not (recipe_of(request.mask) or recipe_of(request.score) or recipe_of(request.distance_bias)):
         return request
     q = arguments.named_array(request.q, "q", request.layout, request.options)
     k = arguments.named_array(request.k, "k", request.layout, request.options)
     mask = match_parameters(request.mask, q, k, request.layout)
     score = match_parameters(request.score, q, k, request.layout)
-    return replace(request, mask=mask, score=score)
+    distance_bias = match_parameters(request.distance_bias, q, k, request.layout)
+    return replace(request, mask=mask, score=score, distance_bias=distance_bias)
 
 
 def _open_pairs(

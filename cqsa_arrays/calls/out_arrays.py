@@ -131,10 +131,6 @@ def _check_memory(out: Any, inputs: Inputs) -> None:
     if isinstance(out, np.ndarray):
         if not out.flags.writeable:
             raise ArgumentError("out", "a read-only array", "a writable one", "Pass an array that can be written to.")
-        if isinstance(out, np.memmap):
-            raise ArgumentError(
-                "out", "a memory map", "an array in memory or a path", "Pass the path of a new HDF5 file."
-            )
     elif out.shape[-1] > 1 and out.strides[-1] != out.itemsize:
         raise ArgumentError(
             "out", "an array whose vectors are scattered", "contiguous vectors", "Pass cupy.empty(...)."

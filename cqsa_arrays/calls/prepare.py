@@ -10,6 +10,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 
+import numpy as np
+
 from ..durable.format1 import require_hdf5_name
 from ..planner import Plan, Problem
 from ..planner.protocols import Scored
@@ -25,6 +27,7 @@ from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
 from .open_inputs import open_inputs
 from .options import DEFAULTS
+from .out_arrays import with_disk_targets
 from .parts import with_parts_opened
 from .placement import Placement, place
 from .plans import adopted_plan, plan_for
@@ -52,7 +55,7 @@ def prepared(request: Request) -> Iterator[Job]:
 
 
 def checked_request(request: Request) -> Request:
-    """Check the request's options, layout, units and output path. Return it with that path resolved."""
+    """Check the request's options, layout, units and output path. Return it with ``out`` resolved."""
     if request.options is not DEFAULTS:
         arguments.check_options(request.options, request.out)
         request = with_kernel_device(request)
@@ -63,6 +66,10 @@ def checked_request(request: Request) -> Request:
         if not request.options.restart:
             require_hdf5_name(request.out)
         check_name(request.out)
+    elif request.out is not None and type(request.out) is not np.ndarray:
+        out = with_disk_targets(request.out)
+        if out is not request.out:
+            request = replace(request, out=out)
     return with_checked_units(with_parts_opened(request))
 
 

@@ -15,6 +15,7 @@ from ..engine import OutputResults, Progress, ProgressBar, RunReport, Silent, ma
 from ..planner import Plan
 from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
 from ..storage.integrity.changes import ChangeWatch
+from ..storage.writing.target_sink import target_sink
 from ..system.errors import DeviceMemoryError, StorageError
 from ..system.gpu_scope import gpu_scope
 from ..system.trace import recorded
@@ -25,11 +26,12 @@ from .call_key import CallDescription, describe_call
 from .destinations import file_outputs, result_arrays, result_for_caller, stored_results, upload_result
 from .missing_values import explain_nan, filled_inputs
 from .origins import input_paths, known_inputs, output_attributes
-from .out_arrays import copy_result, given_arrays
+from .out_arrays import array_of, copy_result, disk_targets, given_arrays, must_wait_for_inputs
 from .passes import check_call, plan_passes
 from .plans import smaller_plan
 from .prepare import checked_request, prepared, wait_for_inputs
 from .request import Job, Pass, Request
+from .result_labels import warn_of_result_labels
 from .resumable.share import require_ended, run_share
 from .resumable.work import run_durable_passes
 from .skipping import plan_with_skipping_note, possible_first_pass, seems_to_skip, skipping
@@ -54,9 +56,14 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
     with ExitStack() as opened:
         passes = check_call(request, opened)
 
-        results = _try_whole(request, passes, description)
-        if results is not None:
-            return results
+        targets = disk_targets(request.out)
+        if targets:
+            arrays = dict(zip(request.reduction.returns, map(array_of, targets), strict=False))
+            warn_of_result_labels(passes, arrays, "out")
+        else:
+            results = _try_whole(request, passes, description)
+            if results is not None:
+                return results
 
         jobs = plan_passes(request, passes, opened)
 
@@ -69,7 +76,7 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
         explain_nan({name: results[name] for name in request.reduction.returns}, filled)
         if not given_arrays(request.out) and jobs[0].request.state.earlier_place == "host":
             return _with_earlier_on_gpu(request, jobs, results)
-        return _with_given_arrays(request, passes, results)
+        return _with_given_arrays(request, jobs, results)
 
 
 def _try_whole(request: Request, passes: list[Pass], description: CallDescription | None) -> dict[str, Any] | None:
@@ -86,14 +93,14 @@ def _try_whole(request: Request, passes: list[Pass], description: CallDescriptio
     return results
 
 
-def _with_given_arrays(request: Request, passes: list[Pass], results: dict[str, Any]) -> dict[str, Any]:
+def _with_given_arrays(request: Request, jobs: list[Job], results: dict[str, Any]) -> dict[str, Any]:
     """Copy the results of earlier passes to the arrays of ``out``. The last pass has already written its own."""
     targets = given_arrays(request.out)
-    if len(passes) == 1 or not targets:
+    if len(jobs) == 1 or not targets:
         return results
-    outputs = {output.name: output for checked in passes for output in checked.outputs}
+    outputs = {output.name: output for job in jobs for output in job.outputs}
     for name, target in zip(request.reduction.returns, targets, strict=True):
-        results[name] = copy_result(results[name], outputs[name], target)
+        results[name] = copy_result(results[name], outputs[name], target, jobs[-1].plan.budget.scratch)
     return results
 
 
@@ -174,11 +181,15 @@ def _folder_of_passes(jobs: list[Job], stack: ExitStack) -> str | None:
     """Make a folder for the results of earlier passes, which ``stack`` removes; None if they stay in memory."""
     if jobs[0].request.out is None:
         return None
+    return _scratch_folder(jobs[-1], stack)
+
+
+def _scratch_folder(job: Job, stack: ExitStack) -> str:
+    """Make a folder for intermediate results, which ``stack`` removes."""
     try:
-        scratch = jobs[-1].plan.budget.scratch or tempfile.gettempdir()
-        return stack.enter_context(temporary_folder(scratch))
+        return stack.enter_context(temporary_folder(job.plan.budget.scratch or tempfile.gettempdir()))
     except OSError as error:
-        remedy = "Choose a writable directory for the results of passes."
+        remedy = "Choose a writable directory for intermediate results."
         raise StorageError(f"scratch: {error}. {remedy}") from error
 
 
@@ -220,6 +231,8 @@ def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any],
         scratch = job.plan.budget.scratch
         if scratch is not None:
             remove_abandoned(scratch)
+        if disk_targets(job.request.out):
+            return _compute_targets(job, watch)
         if job.plan.problem.result.place == "file":
             return _compute_file(job, watch)
         return _compute_arrays(job, watch)
@@ -240,6 +253,26 @@ def _compute_file(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunRepo
         watch.check()
         file.finish()
     return stored_results(request.out, request.reduction, request.locking), report
+
+
+def _compute_targets(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:
+    """Write the caller's arrays on disk: as rows are finished, or else from a temporary file at the end."""
+    targets = disk_targets(job.request.out)
+    scratch = job.plan.budget.scratch
+    is_sorted = job.plan.problem.order is not None  # rows are then put back into the caller's order in a file
+    with ExitStack() as stack:
+        if is_sorted or must_wait_for_inputs(targets, job.inputs):
+            path = os.path.join(_scratch_folder(job, stack), "out.h5")
+            with OutputFile.create(path, job.outputs, attributes={}, sync=False) as file:
+                report = execute(job, file)
+                watch.check()
+                file.finish()
+            for target, output in zip(targets, job.outputs, strict=True):
+                copy_result(dataset_in(path, f"/{output.name}", locking=False, argument="out"), output, target, scratch)
+        else:
+            report = execute(job, stack.enter_context(target_sink(targets, job.outputs, scratch)))
+            watch.check()
+    return {output.name: target.array for output, target in zip(job.outputs, targets, strict=True)}, report
 
 
 def _compute_arrays(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:

@@ -151,7 +151,7 @@ CASES = [
     Case(
         "out a map",
         {"out": np.memmap(__file__, "f4", "c", shape=X.shape)},
-        "out: found a memory map; expected",
+        "out: found .*, a copy-on-write map; expected",
     ),
     Case("out overlaps itself", {"out": overlapping(X)}, "out: found an array whose elements overlap; expected"),
     Case("out read-only", {"out": changed(X, write=False)}, "out: found a read-only array; expected a writable one"),

@@ -17,7 +17,7 @@ import numpy as np
 from ...calls.arguments import FLOATS, compute_dtype, gpu_of_arrays
 from ...calls.batches import merged_batches
 from ...calls.open_inputs import open_inputs
-from ...calls.out_arrays import given_arrays
+from ...calls.out_arrays import given_arrays, with_disk_targets
 from ...calls.prepare import checked_request
 from ...calls.request import Request, unfinished_job
 from ...planner import Problem
@@ -214,7 +214,7 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
     reduction = RowFunction(name=name, count=len(arrays), rows=rows, function=weakref.ref(wrapper))
     others = {declared.name: array for declared, array in zip(reduction.inputs, arrays, strict=True)}
     request = Request(reduction=reduction, others=others, keeps_alive=wrapper, **call)
-    out = next(iter(given_arrays(request.out)), None)
+    out = next(iter(given_arrays(with_disk_targets(request.out))), None)
     if request.device == "auto" and not any(map(is_on_gpu, (*arrays, out))):  # the function may need NumPy
         request = replace(request, device="cpu")
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ...calls.arguments import checked_flag, shown
+from ...calls.arguments import checked_flag, named_array, shown
 from ...calls.batches import merged_batches
 from ...calls.call_cache import cached_check
 from ...calls.masks import checked_mask
@@ -21,6 +21,8 @@ from ...calls.options import DEFAULTS, Options
 from ...calls.prepare import checked_request
 from ...calls.request import Request
 from ...scoring.masking.condition import causal_offsets
+from ...scoring.recipes import has_labels
+from ...storage.metadata.matching import compare_head_labels
 from ...storage.opening.parameters import read_whole
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
@@ -117,6 +119,9 @@ def linear_attention(
     )  # fmt: skip
     facts = cached_check(_checked_facts, request, decay is not None)  # the passes depend on the shapes
     decays = _decays(decay, facts.heads, facts.key_heads)
+    if has_labels(decay) and getattr(decay, "ndim", 0):
+        q, k = (named_array(request.argument(name), name, layout, options) for name in "qk")
+        compare_head_labels(decay, "decay", q, k, layout)
     offsets = _known_offsets(facts.offsets)
     _, keys, dim, value_dim = facts.shape
     chunk = chunk_tokens(keys, dim, value_dim)

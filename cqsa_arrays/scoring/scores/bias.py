@@ -13,14 +13,15 @@ from numpy.typing import NDArray
 from ...system.errors import ArgumentError
 from ...system.untraced import untraced
 from ..ranges import Range
+from ..recipes import Rebuildable, keeps_labels
 
 Floats = NDArray[np.float64]
 # The largest gap between the tables of two biases that are added: their sum needs an entry for each distance in it.
 _MAX_GAP = 1 << 16
 
 
-@dataclass(frozen=True, slots=True, eq=False, weakref_slot=True)
-class DistanceBias:
+@dataclass(frozen=True, slots=True, eq=False)
+class DistanceBias(Rebuildable):
     """A bias that depends on the position of the key relative to the query, returned by `alibi` and `relative_bias`.
 
     Use ``+`` to add it to another such bias or to one array, and pass the sum as the ``bias`` argument.
@@ -85,6 +86,10 @@ class DistanceBias:
         """Return the sum with another bias by distance, or with an array. Raises ArgumentError if they do not fit."""
         if not isinstance(other, DistanceBias):
             return other + self if isinstance(other, BiasSum) else BiasSum(self, other)
+        return self._plus(other)
+
+    @keeps_labels()
+    def _plus(self, other: DistanceBias) -> DistanceBias:
         if len({self.heads, other.heads} - {1}) > 1:
             found = f"biases for {self.heads} and {other.heads} heads"
             raise ArgumentError("bias", found, "biases for the same heads", "Make both for the heads of q.")

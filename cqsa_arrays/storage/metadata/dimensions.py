@@ -15,6 +15,8 @@ from ..source import TokenSource
 from ..zarr import store as zarr_store
 from .conventions import library_of
 
+# Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
+_GENERATED = re.compile(r"(phony_)?dim_\d+")
 # Names of data sets: no slashes, which separate groups, no surrogates, and not "." and "..".
 _NAME = re.compile(r"(?!\.+$)[^/\x00-\x1f\ud800-\udfff]+")
 # Names that a dimension cannot have: the data sets of an output, and the inputs that are looked up in every file.
@@ -39,6 +41,18 @@ def dimension_names(array: Any) -> tuple[Any, ...] | None:
     # xarray has ``dims``; netCDF4 and h5netcdf have ``dimensions``.
     names = getattr(array, "dims", None) or getattr(array, "dimensions", None)
     return names if isinstance(names, tuple) and len(names) == len(array.shape) else None
+
+
+def is_generated(name: Any) -> bool:
+    """Whether xarray or netCDF made up the name of this dimension."""
+    return bool(_GENERATED.match(str(name)))
+
+
+def indexes_of(array: Any) -> list[Any]:
+    """Return the labels of each axis of an xarray or pandas array; an empty list for other arrays."""
+    if library_of(array) == "xarray" and hasattr(array, "indexes"):
+        return [array.indexes.get(name) for name in dimension_names(array) or ()]
+    return list(array.axes) if is_frame(array) else []
 
 
 def file_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> tuple[str, ...]:

@@ -23,9 +23,8 @@ from ..layout import PAIR_INPUTS, Layout
 from ..libraries.sliced import is_frame
 from ..opening.adapters import MatchedArray, as_source, check_open
 from ..opening.parameters import read_whole
-from .conventions import library_of
 from .coordinates import stored_coordinates
-from .dimensions import dimension_names
+from .dimensions import dimension_names, indexes_of, is_generated
 from .labels import (
     are_equal,
     are_positions,
@@ -36,9 +35,8 @@ from .labels import (
     permutation,
     warn_of_moved_labels,
 )
+from .pairing import Axis, warn_of_other_labels
 
-# Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
-_GENERATED = re.compile(r"(phony_)?dim_\d+")
 _HEADS = re.compile(r"heads?", re.IGNORECASE)
 _TOKENS = re.compile(r"(time|token|sample|point)s?|seq(uence)?", re.IGNORECASE)
 
@@ -52,11 +50,6 @@ _PARTNERS = {
 }
 # The partners of all other inputs, which have the axes of the result.
 _LIKE_RESULT = {"b": "qb", "h": "qh", "n": "qn", "d": "vd"}
-
-
-def is_generated(name: Any) -> bool:
-    """Whether xarray or netCDF made up the name of this dimension."""
-    return bool(_GENERATED.match(str(name)))
 
 
 @dataclass(slots=True)
@@ -180,11 +173,22 @@ def _feature_order(labels: Any, argument: str, earlier: list[tuple[str, Any]]) -
 def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None) -> Any:
     """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of q and k."""
     with ExitStack() as stack:
-        axes = {"q": _axes_of(q, "q", layout, stack), "k": _axes_of(k, "k", layout, stack)}
-        if layout is None:
-            _choose_query_axes(axes["q"], axes["k"])
-        axes["k"].letters = axes["k"].letters_for(axes["q"].letter_by_name)
-        return _rebuild(mask_or_score, axes)
+        return _rebuild(mask_or_score, _axes_of_both(q, k, layout, stack))
+
+
+def compare_head_labels(array: Any, argument: str, q: Any, k: Any, layout: str | None) -> None:
+    """Warn if a vector with a value for each head, which is used by position, has other labels than q and k."""
+    with ExitStack() as stack:
+        _compared(array, argument, ("qh",), _axes_of_both(q, k, layout, stack))
+
+
+def _axes_of_both(q: Any, k: Any, layout: str | None, stack: ExitStack) -> dict[str, _Axes]:
+    """Return the axes of q and k by name, with the letters that a call gives them."""
+    axes = {"q": _axes_of(q, "q", layout, stack), "k": _axes_of(k, "k", layout, stack)}
+    if layout is None:
+        _choose_query_axes(axes["q"], axes["k"])
+    axes["k"].letters = axes["k"].letters_for(axes["q"].letter_by_name)
+    return axes
 
 
 def _rebuild(value: Any, axes: Mapping[str, _Axes]) -> Any:
@@ -202,8 +206,22 @@ def _rebuild(value: Any, axes: Mapping[str, _Axes]) -> Any:
     for name, partners in recipe.partners.items():
         array: Any = arguments.get(name)
         if has_labels(array) and array.ndim:
-            arguments[name] = _aligned(array, name, partners[-array.ndim :], axes)
+            matched = _compared if recipe.by_position else _aligned
+            arguments[name] = matched(array, name, partners[-array.ndim :], axes)
     return recipe.function(**arguments)
+
+
+def _compared(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
+    """Return the values of a small labelled array as they are. Warn if its labels are not those of its partners."""
+    names = dimension_names(array) or [None] * array.ndim
+    for name, labels, partner in zip(names, indexes_of(array), partners, strict=True):
+        letter = partner[1:]
+        for input_name in "qk":  # q and k share the batch, and some arguments have a value for each key head
+            input_axis = Axis(axes[input_name].name_of(letter), axes[input_name].labels_of(letter))
+            if labels is not None and input_axis.labels is not None and len(labels) == len(input_axis.labels):
+                warn_of_other_labels(Axis(name, labels), input_axis, argument, input_name)
+                break
+    return read_whole(array, argument)
 
 
 def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping[str, _Axes]) -> np.ndarray:
@@ -223,13 +241,6 @@ def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping
         if indices is not None:
             values = values.take(indices, axis)
     return values
-
-
-def indexes_of(array: Any) -> list[Any]:
-    """Return the labels of each axis of an xarray or pandas array; an empty list for other arrays."""
-    if library_of(array) == "xarray" and hasattr(array, "indexes"):
-        return [array.indexes.get(name) for name in dimension_names(array) or ()]
-    return list(array.axes) if is_frame(array) else []
 
 
 def _axes_of(array: Any, argument: str, layout: str | Layout | None, stack: ExitStack) -> _Axes:

@@ -11,9 +11,8 @@ from typing import Any, NamedTuple
 
 from ..libraries.sliced import is_frame
 from .coordinates import stored_coordinates
-from .dimensions import dimension_names
+from .dimensions import dimension_names, indexes_of, is_generated
 from .labels import are_positions, first_unequal_labels
-from .matching import indexes_of, is_generated
 
 logger = logging.getLogger("cqsa_arrays")
 

@@ -1,5 +1,7 @@
 """Functions that pair labelled arrays by position keep doing so, but warn when the labels differ."""
 
+import pickle
+
 import h5py
 import netCDF4
 import numpy as np
@@ -85,3 +87,62 @@ def test_compare_reads_the_coordinates_of_files(tmp_path, caplog):
             assert not caplog.messages
             assert cqsa.compare(stored, SOUTHWARD).passed
             assert len(warnings_in(caplog)) == 1
+
+
+HEADS = xarray.DataArray(
+    normal((2, 2, N, 4)), dims=("run", "head", "time", "feature"), coords={"run": ["a", "b"], "head": ["x", "y"]}
+)
+SMALL_ARGUMENTS = {
+    "causal": ("run", lambda values: {"mask": cqsa.causal(values) & cqsa.window(3, 3)}),
+    "window": ("run", lambda values: {"mask": cqsa.window(1, 1, offset=values)}),
+    "global_tokens": ("run", lambda values: {"mask": cqsa.global_tokens(1, offset=values)}),
+    "alibi": ("head", lambda values: {"bias": cqsa.alibi(values) + cqsa.alibi(0.5) + np.zeros((N, N))}),
+    "relative_bias": ("head", lambda values: {"bias": cqsa.relative_bias(with_last_axes(values, 3))}),
+    "block_sparse": ("head", lambda values: {"mask": cqsa.block_sparse(with_last_axes(values, 1, 1) > 1, N)}),
+    "decay": ("head", lambda values: {"decay": values / 2, "causal": True}),
+}
+
+
+def with_last_axes(values, *lengths):
+    if isinstance(values, np.ndarray):
+        return np.multiply.outer(values, np.ones(lengths))
+    return values * xarray.DataArray(np.ones(lengths))
+
+
+@pytest.mark.parametrize("name", SMALL_ARGUMENTS)
+def test_small_arguments_are_used_by_position_with_a_warning(name, caplog):
+    dimension, keywords_of = SMALL_ARGUMENTS[name]
+    operation = cqsa.linear_attention if name == "decay" else cqsa.attention
+    values = xarray.DataArray([1, 2], {dimension: HEADS[dimension]})
+    expected = operation(HEADS, HEADS, HEADS, **keywords_of(values.values))
+    assert operation(HEADS, HEADS, HEADS, **keywords_of(values)).equals(expected)
+    assert not caplog.messages
+    keywords = keywords_of(values.assign_coords({dimension: HEADS[dimension].values[::-1]}))
+    assert operation(HEADS, HEADS, HEADS, **keywords).equals(expected)
+    assert len(warnings_in(caplog)) == 1
+    assert operation(HEADS, HEADS, HEADS, **pickle.loads(pickle.dumps(keywords))).equals(expected)
+
+
+def test_a_mask_with_labels_can_be_pickled():
+    mask = cqsa.lengths(pd.Series([2, 5], ["b", "a"]))
+    unpickled = pickle.loads(pickle.dumps(mask))
+    assert cqsa.attention(HEADS, HEADS, HEADS, mask=unpickled).equals(cqsa.attention(HEADS, HEADS, HEADS, mask=mask))
+
+
+@pytest.mark.parametrize("operation", [cqsa.column_sums, cqsa.attention])
+def test_verify_warns_of_a_result_with_other_labels(operation, caplog):
+    arguments = (X, X, X) if operation is cqsa.attention else (X, X)
+    result = operation(*arguments)
+    assert cqsa.verify(result, operation, *arguments).passed
+    assert not caplog.messages
+    assert cqsa.verify(result.assign_coords(lat=SOUTHWARD["lat"]), operation, *arguments).passed
+    assert len(warnings_in(caplog)) == 1
+
+
+def test_a_variable_given_as_out_is_filled_by_position(tmp_path, caplog):
+    for number, stored in enumerate((X, SOUTHWARD, X.T)):
+        stored.to_dataset(name="x").to_netcdf(tmp_path / f"{number}.nc")
+        with netCDF4.Dataset(tmp_path / f"{number}.nc", "a") as file:
+            cqsa.attention(X, X, X, out=file["x"])
+            np.testing.assert_allclose(file["x"][...], cqsa.attention(X, X, X), atol=1e-12)
+        assert len(warnings_in(caplog)) == number
