@@ -51,7 +51,9 @@ def has_labels(value: object) -> bool:
     return hasattr(type(value), "reindex_like")
 
 
-def keeps_labels(*, by_position: bool = False, **partners: tuple[str, ...]) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def keeps_labels(
+    *, by_position: bool = False, **partners: tuple[str, ...]
+) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Attach a Recipe to a function's result if an argument has one, or has labels and ``partners`` are named."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -19,9 +19,9 @@ from .metadata.encoding import Encoding, MissingIntegersError
 from .metadata.file_coordinates import StoredLabels, coordinates_in_file
 from .opening.inspection import Locking, input_names, inspect_array, opened
 from .parts.agreement import PartLabels
-from .parts.joining import check_fit, parts_fit, placements_of, with_encodings
-from .parts.placement import Indices, Placement
-from .reading.array_reading import gather, memory_map, open_source, read_wanted
+from .parts.joining import check_fit, parts_fit, with_encodings
+from .parts.placement import Indices
+from .reading.array_reading import Gatherer, memory_map, open_source, read_wanted
 from .reading.selection import select
 from .source import TokenSource
 from .stored_array import JOINED, StoredArray, refuse_reversed_array
@@ -154,17 +154,11 @@ class DiskArray:
         return values[()] if isinstance(elements, np.generic) else values
 
     def _read_parts(self, wanted: list[Indices]) -> np.ndarray:
-        def unchanged_part(number: int) -> StoredArray:
-            part = self.stored.parts[number]
-            part.check_unchanged(inodes=not self._is_from_pickle)
-            return part
-
-        elements = gather(self.stored, self._placements, unchanged_part, self.locking, wanted)
-        return self.stored.decoded(elements)
+        return self.stored.decoded(self._gatherer.read(wanted))
 
     @lazy_attribute
-    def _placements(self) -> Sequence[Placement]:
-        return placements_of(self.stored)
+    def _gatherer(self) -> Gatherer:
+        return Gatherer(self.stored, partial(self.stored.unchanged_part, inodes=not self._is_from_pickle), self.locking)
 
     def __array__(self, dtype: np.dtype | None = None, copy: bool | None = None) -> np.ndarray:
         return np.array(self[...], dtype=dtype, copy=copy)

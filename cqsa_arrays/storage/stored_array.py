@@ -6,7 +6,7 @@ import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -27,6 +27,14 @@ WHOLE_FILE = "/"
 JOINED = "parts"
 VIRTUAL = "virtual"
 HDF5_KINDS = ("compact", "contiguous", "chunked")
+
+
+class Flaw(NamedTuple):
+    """The texts of an ArgumentError about an array that would be misread."""
+
+    found: str
+    expected: str
+    remedy: str
 
 
 def place_of(path: str, name: str) -> str:
@@ -105,7 +113,7 @@ class StoredArray:
     """Where the sources of a virtual data set lie."""
     file_inode: int = field(default=0, compare=False)
     """The inode of its file, or 0. It means something only on the machine that has opened the file."""
-    flaw: str = field(default="", compare=False)
+    flaw: Flaw | None = field(default=None, compare=False)
     """Why it would be misread as a part, or as a virtual data set. The first read raises this as an error."""
     is_recorded: bool = field(default=False, compare=False)
     """Whether a stored job or output has it as an input. It is then read whatever its flaws and labels are."""
@@ -173,6 +181,11 @@ class StoredArray:
         return own + [file for part in self.parts for file in part.files]
 
     @property
+    def first_flaw(self) -> Flaw | None:
+        """The first flaw of any of its ``files``."""
+        return next((file.flaw for file in self.files if file.flaw is not None), None)
+
+    @property
     def paths(self) -> list[str]:
         """The paths of ``files``, and of the files whose links led to them."""
         return [path for file in self.files for path in (file.path, *file.linked_from)]
@@ -192,6 +205,11 @@ class StoredArray:
             is_replaced = inodes and file.file_inode not in (0, status.st_ino)
             if is_replaced or (status.st_size, status.st_mtime_ns) != (file.file_size, file.file_mtime_ns):
                 raise StorageError(f"{file.label}: the file has changed since it was opened. Open it again.")
+
+    def unchanged_part(self, number: int, *, inodes: bool = False) -> StoredArray:
+        """Return a part as it is stored. Raises as ``check_unchanged`` does for it."""
+        self.parts[number].check_unchanged(inodes=inodes)
+        return self.parts[number]
 
     @property
     def nbytes(self) -> int:

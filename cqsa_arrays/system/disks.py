@@ -23,6 +23,16 @@ def is_local(path: str) -> bool:
     return host.file_system(path) in LOCAL_FILE_SYSTEMS
 
 
+def absolute_path(path: str) -> str:
+    """Like ``os.path.abspath``, but ".." after a symbolic link leads where the system takes it."""
+    plain = os.path.abspath(path)
+    if os.pardir not in path.replace(os.sep, "/").split("/"):
+        return plain
+    folder, name = os.path.split(path)
+    real_folder = os.path.realpath(folder)
+    return plain if os.path.realpath(os.path.dirname(plain)) == real_folder else os.path.join(real_folder, name)
+
+
 def sync_directory(path: str) -> None:
     """Make the names in the directory ``path`` survive a power loss."""
     host.sync_directory(path or ".")

@@ -14,7 +14,7 @@ from ..scoring.ranges import Range
 from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu, is_sliced, masked_slice
 from ..storage.libraries.sliced import is_frame, sliceable
 from ..storage.libraries.views import viewed_dataset
-from ..storage.opening.adapters import type_name
+from ..storage.opening.adapters import refuse_file_names, type_name
 from ..storage.opening.advice import conversion_advice
 from ..system.errors import ArgumentError
 from .error_report import ElementError, ErrorReport, Index, RowError
@@ -135,6 +135,7 @@ def comparable(value: Any, argument: str) -> Any:
     """Return ``value`` if it slices to arrays, else an array with its elements. Raises ArgumentError."""
     check_open(value, argument)
     check_comparable(value, argument)
+    refuse_file_names(value, argument)
     if is_frame(value) or viewed_dataset(value) is not None:
         array = sliceable(value, argument)
     elif (

@@ -1,4 +1,4 @@
-"""Store outputs and stopped jobs over faulty parts, which 07f6aac accepted.
+"""Store outputs and stopped jobs over parts that 07f6aac accepted, and that later releases refuse in a new call.
 
 PYTHONPATH=CHECKOUT:tests python tests/releases/store_refused_parts.py COMMIT
 """

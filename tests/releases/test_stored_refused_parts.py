@@ -7,7 +7,7 @@ from store_refused_parts import JOBS, compute, run_job
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-VIRTUAL = ("short", "lost")  # a new call accepts these too
+pytestmark = pytest.mark.parametrize("name", JOBS)
 
 
 def assert_has_the_released_result(name, result):
@@ -16,23 +16,16 @@ def assert_has_the_released_result(name, result):
     assert cqsa.verify("out.h5", rows=8).passed
 
 
-@pytest.mark.parametrize("name", [name for name in JOBS if name not in VIRTUAL])
-def test_a_new_job_is_refused(unpack, name):
+def test_a_job_resumes_although_a_new_one_is_refused(unpack, name):
     unpack("07f6aac-refused-parts", name)
     with pytest.raises(cqsa.ArgumentError, match="part-"):
         run_job(name, "new.h5")
-
-
-@pytest.mark.parametrize("name", JOBS)
-def test_a_stored_job_resumes(unpack, name):
-    unpack("07f6aac-refused-parts", name)
     assert cqsa.verify("finished.h5", rows=8).passed
     assert cqsa.status("out.h5").done_pairs
     device = None if this_instruction_set() == "avx2" else "cpu"
     assert_has_the_released_result(name, cqsa.resume("out.h5", device=device))
 
 
-@pytest.mark.parametrize("name", JOBS)
 def test_the_released_call_continues_its_job(unpack, name):
     if this_instruction_set() != "avx2":
         pytest.skip("a repeated call does not move a job to another instruction set")

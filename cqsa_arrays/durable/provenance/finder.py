@@ -57,9 +57,9 @@ class Finder:
         array = self._search(name, stored) if named is None else self._open_named(name, stored, named)
         if stored.parts:
             self._found_parts[key] = array
-        flaw = next((file.flaw for file in array.stored.files if file.flaw), "")
-        if flaw:
-            logger.warning("%s is read as %s records it, but a new call would be refused: %s", name, self.out, flaw)
+        flaw = array.stored.first_flaw
+        if flaw is not None:
+            logger.warning("%s is read as %s records it, but a new call would refuse %s", name, self.out, flaw.found)
         if array.stored.ignored_encoding:
             logger.warning(
                 "%s: %s has the attribute %s, which cqsa_arrays 0.1.0 ignored when it began %s. The result is that of"

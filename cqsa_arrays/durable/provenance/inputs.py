@@ -20,7 +20,7 @@ from ...engine import Inputs
 from ...planner import INPUTS, MASKS
 from ...planner.reduction import Reduction
 from ...storage import INTEGERS, SUPPORTED, TokenSource, part_statuses, unconverted
-from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash
+from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
 from ...storage.opening.references import parse_reference
 from ...storage.parts.files import HASH_DIGITS, PartContent, PartFiles, combined
 from ...storage.parts.patterns import fixed_folder
@@ -64,7 +64,7 @@ class Hints:
     @classmethod
     def of_parts(cls, files: PartFiles) -> Hints:
         """The newest times of all files of an input in parts, and a hash of their inodes."""
-        stamps = [stamp for of_part in files.stamps() for stamp in of_part]
+        stamps = [stamp for of_part in files.states() for stamp in of_part]
         inodes = int.from_bytes(sha256(str([stamp.inode for stamp in stamps]).encode()).digest()[:8])
         ctime_ns = max((stamp.ctime_ns for stamp in stamps), default=0)
         return cls(inodes, ctime_ns, max((stamp.mtime_ns for stamp in stamps), default=0))
@@ -78,15 +78,16 @@ class KnownPart(NamedTuple):
     size: int
     sample: str
     full: str | None = None
+    spread: str | None = None
 
     @property
     def content(self) -> PartContent:
-        return PartContent(self.size, self.sample, self.full)
+        return PartContent(self.size, self.sample, self.full, self.spread)
 
     @property
     def row(self) -> list[object]:
-        """The fields for JSON, without their names: there may be many parts."""
-        return [value for value in self if value is not None]
+        """The fields for JSON, without their names: there may be many parts. Version 0.5.0 reads no ``spread``."""
+        return [value for value in (self.file, self.dataset, self.size, self.sample, self.full) if value is not None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +102,8 @@ class KnownInput:
 
     The paths of an input with ``parts`` are those of the folder that contains them, unless it is a ``virtual`` data
     set. Its size and hashes are combined from theirs. A ``transposed`` input has its ``shape`` after the reversal.
+
+    ``spread`` is the hash of further samples, which only some shapes of a single array have.
     """
 
     layout: str
@@ -117,6 +120,7 @@ class KnownInput:
     transposed: bool = False
     virtual: bool = False
     parts: tuple[KnownPart, ...] = ()
+    spread: str | None = None
 
     @property
     def content(self) -> dict[str, object]:
@@ -129,10 +133,12 @@ class KnownInput:
     @property
     def attributes(self) -> dict[str, object]:
         """The fields that an output stores, for JSON: the same for any run of the same job with the same file names."""
-        rest = {name: getattr(self, name) for name in ("full", "dataset", "relative", "given")}
+        rest = {name: getattr(self, name) for name in ("full", "spread", "dataset", "relative", "given")}
         rest |= {name: True for name in ("transposed", "virtual") if getattr(self, name)}
         if self.parts:
             rest["parts"] = [part.row for part in self.parts]
+        if self.parts and all(part.spread is not None for part in self.parts):
+            rest["spread"] = [part.spread for part in self.parts]
         return {name: value for name, value in (self.content | rest).items() if value is not None}
 
     @property
@@ -151,7 +157,13 @@ def differences(stored: KnownInput, now: KnownInput) -> list[str]:
     if different_parts:
         return different_parts
     values = [(name, getattr(stored, name), getattr(now, name)) for name in (*stored.content, "full")]
-    return [name for name, old, new in values if old != new and old is not None and new is not None]
+    different = [name for name, old, new in values if not _agree(old, new)]
+    return different if different or _agree(stored.spread, now.spread) else ["sample"]
+
+
+def _agree(old: object, new: object) -> bool:
+    """Whether two fields are equal, or one was not recorded."""
+    return old == new or old is None or new is None
 
 
 def part_differences(stored: KnownInput, now: KnownInput) -> list[str]:
@@ -173,7 +185,7 @@ def part_differences(stored: KnownInput, now: KnownInput) -> list[str]:
 
 
 def _is_same_part(old: KnownPart, new: KnownPart) -> bool:
-    return (old.size, old.sample) == (new.size, new.sample) and (old.full == new.full or None in (old.full, new.full))
+    return all(map(_agree, old.content, new.content))
 
 
 def describe_inputs(
@@ -241,7 +253,7 @@ def _describe_parts(files: PartFiles, full: bool, check: Check) -> KnownInput:
         KnownPart(_part_path(part.name_within(folder), folder), part.name, *content)
         for part, content in zip(array.parts, contents, strict=True)
     )
-    size, sample, whole_hash = combined(contents, files.arrangement())
+    size, sample, whole_hash, _ = combined(contents, files.arrangement())
     return KnownInput(
         array.layout.name, array.shape, array.dtype.name, size, sample, whole_hash, hints=hints,
         transposed=array.transposed, virtual=array.kind != JOINED, parts=parts,
@@ -283,6 +295,7 @@ def describe_input(source: TokenSource, *, full: bool = False, check: Check = ne
         full=full_hash(source, check) if full else None,
         hints=hints,
         transposed="transposed" in identity,
+        spread=spread_hash(source, check) or None,
     )
 
 
@@ -372,9 +385,19 @@ class _InputFields(Fields):
             hints=hints,
             transposed="transposed" in stored and self.flag("transposed"),
             virtual="virtual" in stored and self.flag("virtual"),
-            parts=tuple(map(self._part, self.checked("parts", (list,), len))) if "parts" in stored else (),
+            parts=self._parts() if "parts" in stored else (),
+            spread=self.text("spread", _HASH) if "spread" in stored and "parts" not in stored else None,
             **places,
         )
+
+    def _parts(self) -> tuple[KnownPart, ...]:
+        parts = tuple(map(self._part, self.checked("parts", (list,), len)))
+        if "spread" not in self.found:
+            return parts
+        spreads = self.checked("spread", (list,), lambda spreads: len(spreads) == len(parts))
+        if not all(text == "" or (isinstance(text, str) and _PART_HASH.fullmatch(text)) for text in spreads):
+            raise self.wrong("spread")
+        return tuple(part._replace(spread=text) for part, text in zip(parts, spreads, strict=True))
 
     def _part(self, row: object) -> KnownPart:
         match row:

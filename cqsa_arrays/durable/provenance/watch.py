@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
 from functools import cache
 
 from ...engine import Inputs
 from ...storage import Locking, TokenSource, dataset_in, is_cheaper_to_sample, place_of, unconverted
-from ...storage.integrity.byte_samples import own_bytes, sampled_checksum, stored_bytes
-from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash
+from ...storage.integrity.byte_samples import own_bytes
+from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
+from ...storage.integrity.file_state import Change, FileState, warn_of_doubt, with_samples
 from ...system.errors import ArgumentError, CqsaError, StorageError
-from ...system.platforms import host
 from ...system.wording import Call, Choice, Phrase
 from .inputs import Hints, KnownInput, describe_input, differences, naming_argument, part_differences, part_files
 
@@ -21,8 +21,7 @@ from .inputs import Hints, KnownInput, describe_input, differences, naming_argum
 class InputWatch:
     """Checks the ``inputs`` of a run against their ``known`` content at every commit.
 
-    A check usually reads only inode, times and ``byte_samples`` of the files; hashes are computed again if one of these
-    has changed.
+    A check usually reads only the state of each file. ``file_state`` has the rule for when hashes are computed again.
     ``interrupted`` is called during long reads, and may raise an error to stop.
     """
 
@@ -34,10 +33,14 @@ class InputWatch:
         self.locking = locking
         self._interrupted = interrupted
         # The inodes of the files that the sources have open. Another file may replace one under the same name.
-        self._inodes = {name: record.hints.inode for name, record in known.items() if record.hints and not record.parts}
-        for name in known:
+        self._inodes: dict[str, int] = {}
+        self._states: dict[str, FileState] = {}
+        self._has_warned = False
+        for name, record in known.items():
             self._expect_parts(name)
-        self._checksums = {name: self._checksum(name) for name in self._inodes}
+            if record.hints is not None and part_files(self._sources[name]) is None:
+                self._inodes[name] = record.hints.inode
+                self._states[name] = self._state(name, record.size or 0, record.hints)
 
     def require_same(self, stored: Mapping[str, KnownInput], out: str) -> None:
         """Check that the inputs match those ``stored`` in the record of the unfinished job of ``out``.
@@ -103,32 +106,30 @@ class InputWatch:
                 size = os.path.getsize(path)
             except OSError as error:
                 raise StorageError(f"{name}: {path}: {error.strerror}, while it was read.") from error
-            if size != known.size:
+            state = self._state(name, size, hints)
+            change = state.change_since(self._states[name])
+            if change is Change.CERTAIN:
                 raise _changed_error(name, path)
+            if change is Change.NONE and not resamples:
+                continue
             content_key = (path, identity.get("dataset"), known.layout, known.transposed, known.sample)
-            checksum = self._checksum(name)
-            if self._proves_a_write(name, hints, checksum):
+            if content_key not in verified and not self._has_content(name, known, hints):
                 raise _changed_error(name, path)
-            if resamples or hints != known.hints or checksum != self._checksums[name]:
-                if content_key not in verified and not self._has_content(name, known, hints):
-                    raise _changed_error(name, path)
-                verified.add(content_key)
-                self._checksums[name] = checksum
-                if not resamples:  # remember the new times, so that the next check need not hash again
-                    self.known[name] = replace(known, hints=hints)
+            verified.add(content_key)
+            self._states[name] = state
+            if not resamples:
+                self.known[name] = replace(known, hints=hints)
+                if not (known.full or state.is_fully_sampled or self._has_warned):
+                    self._has_warned = True
+                    warn_of_doubt(path, change)
 
-    def _checksum(self, name: str) -> int | None:
-        """The sampled checksum of the input's bytes in the file that now has its path; None if that cannot be read."""
+    def _state(self, name: str, size: int, hints: Hints) -> FileState:
+        """Return the state of the file that has the input's path, with these ``hints`` and its present samples."""
         source = self._sources[name]
-        with suppress(OSError), open(str(source.identity["path"]), "rb", buffering=0, opener=host.open_file) as file:
-            return sampled_checksum(file.fileno(), stored_bytes(source, self.known[name].size or 0))
-        return None
-
-    def _proves_a_write(self, name: str, hints: Hints, checksum: int | None) -> bool:
-        """Whether ``checksum`` differs from the last one, and both cover only elements of the open file."""
-        before = self._checksums[name]
-        is_comparable = hints.inode == self._inodes[name] and own_bytes(self._sources[name]) is not None
-        return is_comparable and None not in (before, checksum) and checksum != before
+        # Another file in place of the open one may have the elements elsewhere.
+        elements = own_bytes(source) if hints.inode == self._inodes[name] else None
+        state = FileState(size, hints.inode, hints.ctime_ns, hints.mtime_ns)
+        return with_samples(state, str(source.identity["path"]), elements)
 
     def _has_content(self, name: str, known: KnownInput, hints: Hints) -> bool:
         """Whether the file that now has the input's path has the ``known`` content."""
@@ -154,7 +155,7 @@ class InputWatch:
             raise _changed_error(name, path) from error
 
     def _hashes_agree(self, source: TokenSource, known: KnownInput) -> bool:
-        if sampled_hash(source) != known.sample:
+        if sampled_hash(source) != known.sample or (known.spread and spread_hash(source) != known.spread):
             return False
         return known.full is None or full_hash(source, self._interrupted) == known.full
 

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import glob
 import logging
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 
 import h5py
 
-from .virtual import Mapping, numbered_series
+from ..stored_array import Flaw
+from .links import External, SourceSearch, datasets, storage_errors
+from .slabs import open_for_reading
+from .virtual import Mapping, Series, falls_short, numbered_series
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -15,11 +21,31 @@ logger = logging.getLogger("cqsa_arrays")
 MAX_NAMED = 3
 
 
-def warn_if_shrunk(dataset: h5py.Dataset, location: str, mappings: Sequence[Mapping]) -> None:
-    """Warn if ``dataset`` is smaller than when it was written.
+def growth_flaw(
+    dataset: h5py.Dataset, location: str, mappings: Sequence[Mapping], shapes: dict[External, tuple[int, ...]],
+    search: SourceSearch,
+) -> Flaw | None:  # fmt: skip
+    """Return the flaw that a source of these ``shapes`` ends before the others, or that a numbered one is missing."""
+    for mapping in mappings:
+        source = mapping.source
+        if mapping.grows and source in shapes and falls_short(mapping, shapes[source], dataset.shape):
+            found = f"{location}, whose source {source.file}:{source.name} of shape {shapes[source]} ends too early"
+            remedy = "Wait until it is written, or map only the elements that all sources have."
+            return Flaw(found, f"sources that fill its shape {dataset.shape}", remedy)
+    with storage_errors(location):
+        all_series = numbered_series(dataset, location)
+    for series in all_series:
+        unread = [(number, name) for number, name in _present(series, dataset, search) if number >= series.length]
+        if unread:
+            source = series.source(series.length)
+            found = f"{location}, which ends at the missing source {source.file}:{source.name}"
+            remedy = "Restore that source, or move the later ones away."
+            return Flaw(found, f"all numbered sources up to {max(unread)[1]}", remedy)
+    return None
 
-    This is not an error, because its writer may have left room for sources that do not exist yet.
-    """
+
+def warn_if_shrunk(dataset: h5py.Dataset, location: str, mappings: Sequence[Mapping]) -> None:
+    """Warn if ``dataset`` is smaller than when it was written. That may also have been the size that was planned."""
     if None not in dataset.maxshape:
         return
     properties = dataset.id.get_create_plist()
@@ -32,3 +58,23 @@ def warn_if_shrunk(dataset: h5py.Dataset, location: str, mappings: Sequence[Mapp
     text = "%s was written with the shape %s, but its sources give only %s: %s may be short or missing"
     shown = " or ".join(names if len(names) <= MAX_NAMED else [*names[:MAX_NAMED], "another"])
     logger.warning(text, location, written, dataset.shape, shown)
+
+
+def _present(series: Series, dataset: h5py.Dataset, search: SourceSearch) -> Iterator[tuple[int, str]]:
+    """Yield the number and the name of each file, or else data set, that has the form of the names of ``series``."""
+    marked = series.source("\0")
+    if "\0" in marked.file:
+        for place in search.places(marked.file):
+            yield from _numbered(glob.glob(glob.escape(place).replace("\0", "[0-9]*")), place)
+        return
+    path = search.find(marked)
+    with nullcontext(dataset.file) if marked.file == "." else open_for_reading(path, None) as file:
+        yield from _numbered([name for name, _ in datasets(file)], marked.name)
+
+
+def _numbered(names: list[str], marked: str) -> Iterator[tuple[int, str]]:
+    form = re.compile("(0|[1-9][0-9]*)".join(map(re.escape, marked.split("\0"))))
+    for name in names:
+        match = form.fullmatch(name)
+        if match is not None and match.groups():
+            yield int(match[1]), name

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import h5py
 from h5py import h5l, h5o
 
+from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.wording import Choice
 from ..metadata.conventions import refuse_group
@@ -104,7 +105,36 @@ def has_link(file: h5py.File, name: str) -> bool:
     return True
 
 
-def follow(link: External, origin: str, visited: Sequence[str], *, anywhere: bool, is_source: bool = False) -> str:
+@dataclass(frozen=True, slots=True)
+class SourceSearch:
+    """Finds the sources of a virtual data set in the last of the ``visited`` files. ``follow`` explains ``anywhere``.
+
+    ``prefix`` is the folder that the access properties of the data set name.
+    """
+
+    visited: tuple[str, ...]
+    anywhere: bool
+    prefix: str = ""
+
+    def find(self, source: External) -> str:
+        """Return the path of the file of ``source``. Raises as ``follow`` does."""
+        return follow(
+            source, self.visited[-1], self.visited, anywhere=self.anywhere, is_source=True, prefix=self.prefix
+        )
+
+    def places(self, file: str) -> Iterator[str]:
+        """Yield the paths at which ``find`` looks for ``file``."""
+        return _places(file, self.visited[-1], "HDF5_VDS_PREFIX", self.prefix)
+
+
+def virtual_prefix(dataset: h5py.Dataset) -> str:
+    """Return the folder in which the access properties of ``dataset`` tell HDF5 to look for sources; "" if none."""
+    return os.fsdecode(dataset.id.get_access_plist().get_virtual_prefix())
+
+
+def follow(
+    link: External, origin: str, visited: Sequence[str], *, anywhere: bool, is_source: bool = False, prefix: str = ""
+) -> str:
     """Return the path of the file to which ``link`` leads from ``origin``, the last of the ``visited`` files.
 
     ``is_source`` says that it is the source of a virtual data set. Raises StorageError if the file is missing or,
@@ -117,10 +147,11 @@ def follow(link: External, origin: str, visited: Sequence[str], *, anywhere: boo
         return origin
     relation = "a virtual data set with the source" if is_source else "an external link to"
     location = f"{origin} has {relation} {link.file}:{link.name}"
-    places = _places(link.file, origin, "HDF5_VDS_PREFIX" if is_source else "HDF5_EXT_PREFIX")
+    places = _places(link.file, origin, "HDF5_VDS_PREFIX" if is_source else "HDF5_EXT_PREFIX", prefix)
     path = next(filter(os.path.exists, places), None)
     if path is None:
         raise StorageError(f"{location}, which is missing. Copy it there, or beside {os.path.basename(origin)}.")
+    path = absolute_path(path)
     is_beside = os.path.dirname(path) == os.path.dirname(visited[0])
     if anywhere or (is_beside and not os.path.islink(path) and not os.path.islink(visited[0])):  # the quick case
         return path
@@ -134,17 +165,20 @@ def follow(link: External, origin: str, visited: Sequence[str], *, anywhere: boo
     return path
 
 
-def _places(name: str, origin: str, variable: str) -> Iterator[str]:
+def _places(name: str, origin: str, variable: str, own_prefix: str) -> Iterator[str]:
     """Yield the places where HDF5 looks for the file ``name`` that ``origin`` refers to, in HDF5's order.
 
-    The environment ``variable`` lists folders. An absolute path that does not exist counts only by its last name.
+    The environment ``variable`` lists folders, and ``own_prefix`` is one more. An absolute path that does not exist
+    counts only by its last name.
     """
     if os.path.isabs(name):
         yield name
         name = os.path.basename(name)
-    folder = os.path.dirname(os.path.abspath(origin))
+    folder = os.path.dirname(absolute_path(origin))
     for prefix in filter(None, os.environ.get(variable, "").split(os.pathsep)):
         yield os.path.join(prefix.replace("${ORIGIN}", folder), name)
+    if own_prefix:
+        yield os.path.join(own_prefix, name)
     yield os.path.join(folder, name)
     yield name
     yield os.path.join(os.path.dirname(os.path.realpath(origin)), name)

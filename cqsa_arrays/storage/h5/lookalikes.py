@@ -17,6 +17,7 @@ import h5py
 import numpy as np
 from h5py import h5a, h5d, h5f, h5l, h5o, h5p
 
+from ...system.disks import absolute_path
 from ..metadata.conventions import changes_meaning
 from ..stored_array import StoredArray
 from .links import H5PY_ERRORS, decoded, encoded
@@ -37,7 +38,7 @@ class Outline(NamedTuple):
         if self.offset is not None and size < self.offset + math.prod(self.shape) * model.dtype.itemsize:
             return None
         return replace(
-            model, path=os.path.abspath(path), shape=self.shape, chunks=self.chunks, offset=self.offset, file_size=size,
+            model, path=absolute_path(path), shape=self.shape, chunks=self.chunks, offset=self.offset, file_size=size,
             file_mtime_ns=mtime_ns, file_inode=self.status.st_ino,
         )  # fmt: skip
 

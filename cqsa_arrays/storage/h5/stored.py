@@ -9,6 +9,7 @@ import h5py
 import numpy as np
 from h5py import h5d, h5t
 
+from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError
 from ...system.wording import Choice, Phrase
 from ..dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
@@ -91,7 +92,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
             " truncated: copy or write it again."
         )
     return StoredArray(
-        path=os.path.abspath(dataset.file.filename),
+        path=absolute_path(dataset.file.filename),
         name=decoded(dataset.name),
         shape=shape,
         layout=_layout(layout_attribute, layout, len(shape), argument, location),

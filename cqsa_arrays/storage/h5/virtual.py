@@ -41,7 +41,7 @@ class Series(NamedTuple):
     names: tuple[str, str]
     length: int
 
-    def source(self, number: int) -> External:
+    def source(self, number: int | str) -> External:
         return _source(self.names, number)
 
 
@@ -109,7 +109,7 @@ def fill_of(dataset: h5py.Dataset, dtype: np.dtype) -> bytes:
     return fill.astype(dataset.dtype if is_bits else dtype).tobytes()
 
 
-def _source(names: tuple[str, str], block: int) -> External:
+def _source(names: tuple[str, str], block: int | str) -> External:
     file, name = (_SUBSTITUTION.sub(lambda match: "%" if match[1] == "%" else str(block), text) for text in names)
     return External(file, "/" + name.lstrip("/"))
 
@@ -166,18 +166,33 @@ def placements(mapping: Mapping, part: int, part_shape: tuple[int, ...], locatio
     return _regular_pieces(part, target, origin, subject)
 
 
+def falls_short(mapping: Mapping, part_shape: tuple[int, ...], shape: tuple[int, ...]) -> bool:
+    """Whether the source of a growing mapping ends before the data set of ``shape``, which other sources extend."""
+    if not mapping.grows or mapping.origin is None:
+        return False
+    return _count_within(mapping.origin, part_shape) < _count_within(mapping.target, shape)
+
+
+def _count_within(selection: Selection, shape: tuple[int, ...]) -> int:
+    """Return how many indices of its unlimited axis ``selection`` has in an array of ``shape``."""
+    axis = _unlimited_axis(selection)
+    assert axis is not None
+    [runs] = selection[axis]
+    length = max(0, shape[axis] - runs.start)
+    if runs.block == h5s.UNLIMITED:
+        return length
+    return length // runs.stride * runs.block + min(length % runs.stride, runs.block)
+
+
 def _limited(target: Selection, origin: Selection, part_shape: tuple[int, ...]) -> tuple[Selection, Selection]:
     """Return two unlimited selections, cut to the elements that the source has."""
     target_axis = _unlimited_axis(target)
     origin_axis = _unlimited_axis(origin)
     assert target_axis is not None
     assert origin_axis is not None
-    [runs] = origin[origin_axis]
-    length = max(0, part_shape[origin_axis] - runs.start)
-    if runs.block != h5s.UNLIMITED:
-        length = length // runs.stride * runs.block + min(length % runs.stride, runs.block)
+    length = _count_within(origin, part_shape)
     target = [*target[:target_axis], _first(target[target_axis][0], length), *target[target_axis + 1 :]]
-    return target, [*origin[:origin_axis], _first(runs, length), *origin[origin_axis + 1 :]]
+    return target, [*origin[:origin_axis], _first(origin[origin_axis][0], length), *origin[origin_axis + 1 :]]
 
 
 def _first(runs: Runs, length: int) -> list[Runs]:

@@ -6,6 +6,9 @@ Unlike the hashes of ``content``, this checksum decodes nothing, and is never st
 
 from __future__ import annotations
 
+from functools import lru_cache
+from typing import NamedTuple
+
 from deflate import crc32
 
 from ...scoring.ranges import Range
@@ -13,11 +16,22 @@ from ...system.platforms import host
 from ..rawfile import CHECKSUM_BYTES
 from ..reading.contiguous import ContiguousSource
 from ..source import TokenSource
+from .content import random_number
 
-# Up to this size all bytes are read, which takes about a millisecond.
+# Up to this size all bytes are read, which takes about a millisecond. The files of one input share it.
 MAX_WHOLE_BYTES = 4 << 20
-SAMPLES = 64
 SAMPLE_BYTES = 4096
+# The samples of one file. Each of many files gets fewer.
+SAMPLES = 64
+MIN_SAMPLES = 8
+
+
+class Samples(NamedTuple):
+    """A ``checksum`` of bytes, whether these are only elements of the input, and whether they are all of its bytes."""
+
+    checksum: int
+    are_elements: bool
+    are_complete: bool
 
 
 def own_bytes(source: TokenSource) -> Range | None:
@@ -25,20 +39,38 @@ def own_bytes(source: TokenSource) -> Range | None:
     return source.place if isinstance(source, ContiguousSource) else None
 
 
-def stored_bytes(source: TokenSource, file_bytes: int) -> Range:
-    """The bytes of its file that hold the elements of ``source``; all ``file_bytes`` if they are not in one piece."""
-    place = own_bytes(source)
-    return Range(0, file_bytes) if place is None else place
+@lru_cache(maxsize=16)
+def spread_offsets(total_bytes: int, piece_bytes: int, count: int) -> list[int]:
+    """Return where ``count`` samples of ``piece_bytes`` begin: one in each of as many equal sections of the total.
+
+    The place of each in its section looks random. Equal steps would fall on the same columns of many shapes. Records
+    depend on these offsets.
+
+    >>> [offset // 1000 for offset in spread_offsets(4000, 10, 4)]
+    [0, 1, 2, 3]
+    """
+    offsets = []
+    for section in range(count):
+        low = total_bytes * section // count
+        high = total_bytes * (section + 1) // count
+        offsets.append(low + random_number(section) % max(1, high - low - piece_bytes + 1))
+    return offsets
 
 
-def sampled_checksum(descriptor: int, place: Range) -> int:
-    """CRC-32 of the bytes ``place`` of an open file; of evenly spaced samples if they are many. Raises OSError."""
-    if len(place) <= MAX_WHOLE_BYTES:
-        pieces = list(place.split(CHECKSUM_BYTES))
+def sample_bytes(descriptor: int, elements: Range | None, file_bytes: int, files: int = 1) -> Samples:
+    """Sample the bytes ``elements`` of an open file, or else all its ``file_bytes``. Raises OSError.
+
+    ``files`` is the number of files that the input has.
+    """
+    place = Range(0, file_bytes) if elements is None else elements
+    allowed_bytes = MAX_WHOLE_BYTES // files
+    count = min(SAMPLES, max(MIN_SAMPLES, allowed_bytes // SAMPLE_BYTES))
+    is_complete = len(place) <= max(allowed_bytes, count * SAMPLE_BYTES)
+    if is_complete:
+        pieces = place.split(CHECKSUM_BYTES)
     else:
-        last_offset = len(place) - SAMPLE_BYTES
-        starts = (place.start + last_offset * number // (SAMPLES - 1) for number in range(SAMPLES))
-        pieces = [Range(start, start + SAMPLE_BYTES) for start in starts]
+        offsets = [0, *spread_offsets(len(place), SAMPLE_BYTES, count), len(place) - SAMPLE_BYTES]
+        pieces = [Range(place.start + offset, place.start + offset + SAMPLE_BYTES) for offset in offsets]
     buffer = memoryview(bytearray(CHECKSUM_BYTES))
     checksum = 0
     for piece in pieces:
@@ -49,4 +81,4 @@ def sampled_checksum(descriptor: int, place: Range) -> int:
                 break
             checksum = crc32(buffer[:count], checksum)
             position += count
-    return checksum
+    return Samples(checksum, elements is not None, is_complete)

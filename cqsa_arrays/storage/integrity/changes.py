@@ -1,19 +1,17 @@
 """Detect input files that change during a call that is not durable: its result would mix old and new data.
 
-Changes are detected by size and modification time, which unlike samples cover every byte, and by ``byte_samples`` for
-writes that leave the time as it was. The change time (ctime) proves nothing: backup programs move it to set tags or
-flags. A file that the caller has open for writing can get new times without new data, so only its elements are sampled.
+``file_state`` has the rule for files. A file that the caller has open for writing can get new times without new data,
+so only its elements are sampled.
 """
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
-from ...scoring.ranges import Range
 from ...system.errors import StorageError
 from ...system.platforms import host
 from ..converted import unconverted
@@ -22,11 +20,19 @@ from ..libraries.views import viewed_dataset
 from ..metadata.conventions import library_of
 from ..parts.sources import PartsSource
 from ..source import TokenSource
-from .byte_samples import MAX_WHOLE_BYTES, sampled_checksum, stored_bytes
+from ..stored_array import StoredArray
+from .byte_samples import own_bytes
 from .content import sampled_hash
+from .file_state import (
+    ZARR_METADATA,
+    Change,
+    FileState,
+    state_at,
+    state_of_open_file,
+    warn_of_doubt,
+    with_part_samples,
+)
 
-logger = logging.getLogger("cqsa_arrays")
-ZARR_METADATA = ("zarr.json", ".zarray")
 # Members of these archives are opened by name, and only at the first read.
 ARCHIVES = (".npz", ".zip")
 
@@ -39,44 +45,13 @@ class _Check(NamedTuple):
     is_unchanged: Callable[[], bool]
 
 
-class _OpenFile(NamedTuple):
-    """A watched file, its ``status`` when it was opened, and the ``checksums`` of the byte ranges that are inputs."""
-
-    descriptor: int
-    status: os.stat_result
-    checksums: dict[Range, int | None]
-
-    def checksum(self, place: Range) -> int | None:
-        """The present checksum of these bytes; None if they cannot be read, as under a lock of Windows."""
-        with suppress(OSError):
-            return sampled_checksum(self.descriptor, place)
-        return None
-
-    @property
-    def is_in_doubt(self) -> bool:
-        """Whether its change time has moved, and samples cannot rule out a write whose time was set back."""
-        is_sampled = any(len(place) > MAX_WHOLE_BYTES for place in self.checksums)
-        with suppress(OSError):
-            return is_sampled and os.fstat(self.descriptor).st_ctime_ns != self.status.st_ctime_ns
-        return False
-
-    def is_unwritten(self) -> bool:
-        try:
-            now = os.fstat(self.descriptor)
-        except OSError:  # another machine has removed it
-            return False
-        if (now.st_size, now.st_mtime_ns) != (self.status.st_size, self.status.st_mtime_ns):
-            return False
-        return all(before is None or self.checksum(place) in (before, None) for place, before in self.checksums.items())
-
-
 class ChangeWatch:
     """Remembers the state of input files. ``stack`` closes what it holds open."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
-        self._files: dict[str, _OpenFile] = {}
-        self._doubted: set[str] = set()  # the paths for which a warning has been logged
+        self._descriptors: dict[str, int] = {}
+        self._has_warned = False
         self._samples: dict[str, str] = {}
         self._watched_parts: dict[int, object] = {}
         # Checks of files have a string as their key; checks of samples have (name, path).
@@ -113,29 +88,37 @@ class ChangeWatch:
         for name, path, is_unchanged in self._checks.values():
             if not is_unchanged():
                 raise _changed_error(name, path)
-        for path, file in self._files.items():
-            if path not in self._doubted and file.is_in_doubt:
-                self._doubted.add(path)
-                logger.warning(
-                    "%s: its metadata changed during the call. Its modification time and sampled bytes did not, so the"
-                    " result is kept. If a program has written to it and set the time back, repeat the call.", path,
-                )  # fmt: skip
+
+    def _watch_state(self, name: str, path: str, key: str, state_now: Callable[[], FileState]) -> None:
+        """Watch the state of a file, unless the check of that ``key`` exists. Raises OSError."""
+        if key in self._checks:
+            return
+        before = state_now()
+
+        def is_unchanged() -> bool:
+            try:
+                change = state_now().change_since(before)
+            except OSError:  # it was removed
+                return False
+            if change is Change.METADATA and not (before.is_fully_sampled or self._has_warned):
+                self._has_warned = True
+                warn_of_doubt(path, change)
+            return change < Change.POSSIBLE
+
+        self._checks[key] = _Check(name, path, is_unchanged)
 
     def _watch_open_file(self, name: str, path: str, source: TokenSource) -> None:
         """Watch a file that ``source`` holds open. Renaming or removing it is harmless: the source still reads it."""
-        if path not in self._files:
-            descriptor = host.open_file(path, os.O_RDONLY)
-            self._stack.callback(os.close, descriptor)
-            self._files[path] = _OpenFile(descriptor, os.fstat(descriptor), {})
-            self._checks[path] = _Check(name, path, self._files[path].is_unwritten)
-        file = self._files[path]
-        before = file.status
+        if path not in self._descriptors:
+            self._descriptors[path] = host.open_file(path, os.O_RDONLY)
+            self._stack.callback(os.close, self._descriptors[path])
+        descriptor = self._descriptors[path]
+        elements = own_bytes(source)
+        self._watch_state(name, path, f"{path}: {elements}", partial(state_of_open_file, descriptor, elements))
+        status = os.fstat(descriptor)
         when_opened = source.identity["size"], source.identity["mtime_ns"]
-        if when_opened != (before.st_size, before.st_mtime_ns) or not os.path.samestat(before, os.stat(path)):
+        if when_opened != (status.st_size, status.st_mtime_ns) or not os.path.samestat(status, os.stat(path)):
             raise _changed_error(name, path)
-        place = stored_bytes(source, before.st_size)
-        if place not in file.checksums:
-            file.checksums[place] = file.checksum(place)
 
     def _watch_parts(self, name: str, source: PartsSource) -> None:
         """Watch the parts by name, because they are opened only while they are read."""
@@ -143,9 +126,14 @@ class ChangeWatch:
         if self._watched_parts.get(id(array)) is array:
             return
         self._watched_parts[id(array)] = array
-        for part in array.parts:
-            for file in part.files:
-                self._watch_name(name, os.path.dirname(file.path) if file.kind == "zarr" else file.path)
+        files = [file for part in array.parts for file in part.files]
+        with suppress(OSError):  # ``check_unchanged`` names the file
+            for file in files:
+                if file.kind == "zarr":
+                    self._watch_name(name, os.path.dirname(file.path))
+                else:
+                    key = f"part: {file.path}: {file.offset}"
+                    self._watch_state(name, file.path, key, partial(_state_of_part, file, len(files)))
         array.check_unchanged()
 
     def _watch_name(self, name: str, path: str) -> None:
@@ -162,6 +150,10 @@ class ChangeWatch:
         if now != before:
             raise _changed_error(name, path)
         self._checks[name, path] = _Check(name, path, lambda: sampled_hash(source) == before)
+
+
+def _state_of_part(part: StoredArray, files: int) -> FileState:
+    return with_part_samples(state_at(part.path), part, files)
 
 
 def _fingerprint(path: str) -> int:

@@ -82,7 +82,7 @@ def sample_blocks(shape: Shape4) -> list[Block]:
             low = tokens * section // sections
             high = tokens * (section + 1) // sections
             possible_starts = max(1, high - low - length + 1)
-            start = min(low + _random(section) % possible_starts, tokens - length)
+            start = min(low + random_number(section) % possible_starts, tokens - length)
             samples.add((Range(start, start + length), section * pair_stride % pairs))
     return [Block(*divmod(pair, heads), block_tokens) for block_tokens, pair in sorted(samples)]
 
@@ -105,17 +105,41 @@ def _stride(pairs: int) -> int:
     return step
 
 
-def _random(number: int) -> int:
+def random_number(number: int) -> int:
     """A large number that looks random, the same on every machine and with every version of NumPy."""
     return int.from_bytes(sha256(b"block %d" % number).digest()[:8])
 
 
-def sampled_hash(source: TokenSource, check: Check = never_stop) -> str:
-    """SHA-256 of the elements of the sampled blocks.
+def scattered_blocks(shape: Shape4) -> list[Block]:
+    """Choose further blocks for a batch of so many heads that ``sample_blocks`` may reach only the first of them.
 
-    Blocks in the same cells of the source, such as one compressed chunk, are read together.
+    Each of as many equal sections of the heads has one block. Its batch entry and its tokens look random.
     """
-    blocks = sample_blocks(source.shape)
+    batch, heads, tokens, dim = shape
+    length = min(tokens, BLOCK_TOKENS, max(1, BLOCK_ELEMENTS // dim))
+    if batch == 1 or heads <= BLOCKS // 2:
+        return []
+    blocks = set()
+    for section in range(BLOCKS):
+        rest, entry = divmod(random_number(section), batch)
+        rest, start = divmod(rest, tokens - length + 1)
+        blocks.add((Range(start, start + length), entry, (heads * section + rest % heads) // BLOCKS))
+    return [Block(entry, head, block_tokens) for block_tokens, entry, head in sorted(blocks)]
+
+
+def sampled_hash(source: TokenSource, check: Check = never_stop) -> str:
+    """SHA-256 of the elements of the sampled blocks."""
+    return _hash_of_blocks(source, sample_blocks(source.shape), check)
+
+
+def spread_hash(source: TokenSource, check: Check = never_stop) -> str:
+    """SHA-256 of the elements of the scattered blocks; "" if there are none. Records before 0.6.0 lack it."""
+    blocks = scattered_blocks(source.shape)
+    return _hash_of_blocks(source, blocks, check) if blocks else ""
+
+
+def _hash_of_blocks(source: TokenSource, blocks: list[Block], check: Check) -> str:
+    """Blocks in the same cells of the source, such as one compressed chunk, are read together."""
     digest = sha256(str(source.identity.get("encoding", "")).encode())  # another scale gives other values
     # Blocks are read group by group, but hashed in their own order. So the bytes of a block wait for all earlier ones.
     unhashed = blocks[::-1]  # a stack, with the next block on top

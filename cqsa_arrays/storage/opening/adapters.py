@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -29,14 +30,17 @@ from ..libraries.views import viewed_dataset
 from ..libraries.wrappers import MEANINGS, mask_of, nested_arrays, unit_of
 from ..metadata.conventions import library_of, missing_marks
 from ..metadata.encoding import encoding_of
+from ..reading.array_reading import read_wanted
 from ..source import TokenSource
 from ..stored_array import refuse_reversed_array
 from ..zarr.source import ZarrSource
 from .advice import conversion_advice
 from .archives import READ_ERRORS
-from .inspection import require_sources, with_sources
+from .inspection import flaw_of_sources, require_sources, with_sources
 from .named import refuse_parts
 from .references import names_files
+
+logger = logging.getLogger("cqsa_arrays")
 
 EXPECTED = (
     "a NumPy or CuPy array, np.memmap, h5py dataset, an array from cqsa_arrays.open(), or one with DLPack or slices"
@@ -100,7 +104,9 @@ def _sliced_source(
 
         layout = view_layout(dataset, rank, argument, layout)
     for backing in backing_datasets(array):
-        require_sources(backing)
+        flaw = flaw_of_sources(backing)
+        if flaw is not None:  # no error, because nothing tells here whether the call continues a job
+            logger.warning("%s is read from %s. %s", argument, flaw.found, flaw.remedy)
     dtype = element_dtype(element_type(array, argument), argument)
     axes = parse_layout(layout, rank, argument)
     if library_of(array) == "zarr":  # its tall chunks are decoded once
@@ -112,8 +118,8 @@ def _sliced_source(
 
 def memory_source(array: Any, argument: str, layout: str | Layout | None) -> TokenSource:
     """Return ``as_source`` of a NumPy or CuPy array. It needs no closing."""
-    if array.dtype.kind in "OU" and array.ndim == 1:
-        _refuse_file_names(array, argument)
+    if array.dtype.kind in "OU":
+        refuse_file_names(array, argument)
     element_dtype(array.dtype, argument)
     parsed = parse_layout(layout, array.ndim, argument)
     if type(array) is not np.ndarray:
@@ -177,7 +183,7 @@ def check_comparable(array: object, argument: str) -> None:
         from ..h5.stored import check_meaning
 
         check_meaning(dataset, argument)
-        require_sources(dataset)
+        require_sources(dataset, argument)
     if library_of(array) == "zarr":
         missing_marks(array, argument)  # raises if it is packed: its dtype is not that of its values
     if isinstance(array, DiskArray):
@@ -211,8 +217,11 @@ def _host_array(array: object, argument: str) -> np.ndarray:
     raise ArgumentError(argument, type_name(array), EXPECTED, conversion_advice(array, argument))
 
 
-def _refuse_file_names(values: Sequence[Any], argument: str) -> None:
+def refuse_file_names(values: Any, argument: str) -> None:
     """Raise ArgumentError if ``values`` are the names of parts, which only ``cqsa.open`` joins."""
+    is_text_array = isinstance(values, np.ndarray) and values.ndim == 1 and values.dtype.kind in "OU"
+    if not (is_text_array or isinstance(values, (list, tuple))):
+        return
     if not len(values) or not all(isinstance(value, (str, os.PathLike)) for value in values):
         return
     if isinstance(values[0], os.PathLike) or names_files(values[0]):
@@ -221,7 +230,7 @@ def _refuse_file_names(values: Sequence[Any], argument: str) -> None:
 
 
 def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
-    _refuse_file_names(values, argument)
+    refuse_file_names(values, argument)
     for item in nested_arrays(values):
         refuse_unreadable(item, argument)
         if not is_plain(item) and hasattr(item, "shape") and np.ma.is_masked(as_block(item, argument)):
@@ -284,12 +293,16 @@ def virtual_array(
     """Return an open h5py data set as the array of its sources; None unless it is virtual. Raises as ``dataset``."""
     if not (dataset and dataset.is_virtual):
         return None
+    from ..h5.open_virtual import check_same_sources, relocated
     from ..h5.stored import inspect
 
     is_writable = dataset.file.mode != "r"
     if is_writable:
         dataset.file.flush()  # it may hold sources too, which are opened by name
-    stored = with_sources(inspect(dataset, argument, layout), dataset, argument, follow_links=follow_links)
+    own = inspect(dataset, argument, layout)
+    stored = with_sources(relocated(own, dataset.file), dataset, argument, follow_links=follow_links)
+    if not own.on_disk and stored.unreadable is None:  # its name does not prove where HDF5 looks for the sources
+        check_same_sources(dataset, own, stored, partial(read_wanted, stored, None))
     return DiskArray(replace(stored, file_mtime_ns=0) if is_writable else stored)
 
 

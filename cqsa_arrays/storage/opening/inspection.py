@@ -12,13 +12,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.lazy_loading import preload
 from .. import flat
+from ..dtypes import BFLOAT16
 from ..layout import Layout
 from ..parts.joining import common_units, unreadable_part
 from ..parts.placement import Placement, Virtual
-from ..stored_array import VIRTUAL, StoredArray
+from ..stored_array import VIRTUAL, Flaw, StoredArray
 from ..zarr import store as zarr_store
 from .signatures import is_hdf5
 
@@ -43,11 +45,12 @@ def inspect_array(
     undecoded: bool = False,
     is_part: bool = False,
     visited: Sequence[str] = (),
+    prefix: str = "",
 ) -> StoredArray:
     """Return the properties of the array ``name`` of the file ``path``. Raises ArgumentError or StorageError.
 
     ``undecoded`` ignores scales, offsets and fill values. A part may be empty. ``visited`` are the files that have led
-    to ``path``.
+    to ``path``, and ``prefix`` is their further folder of sources.
     """
     earlier = len(visited)
     visited = list(visited)
@@ -66,12 +69,14 @@ def inspect_array(
 
             target = find(file, name, argument)
             if isinstance(target, External):
-                visited.append(os.path.abspath(path))
+                visited.append(absolute_path(path))
                 path = follow(target, path, visited, anywhere=follow_links)
                 name = target.name
             else:
                 stored = inspect(target, argument, layout, undecoded)
-                stored = with_sources(stored, target, argument, locking, follow_links=follow_links, visited=visited)
+                stored = with_sources(
+                    stored, target, argument, locking, follow_links=follow_links, visited=visited, prefix=prefix
+                )
     return replace(stored, linked_from=tuple(visited[earlier:])) if visited[earlier:] else stored
 
 
@@ -113,6 +118,7 @@ def with_sources(
     *,
     follow_links: bool = False,
     visited: Sequence[str] = (),
+    prefix: str = "",
 ) -> StoredArray:
     """Return ``stored``, which describes ``dataset``, with its sources as parts if it is virtual.
 
@@ -120,18 +126,18 @@ def with_sources(
     """
     if stored.kind != VIRTUAL:
         return stored
-    from ..h5.growth import warn_if_shrunk
-    from ..h5.links import External, follow, storage_errors
+    from ..h5.growth import growth_flaw, warn_if_shrunk
+    from ..h5.links import External, SourceSearch, storage_errors, virtual_prefix
     from ..h5.virtual import fill_of, mappings, placements
 
     with storage_errors(stored.place):
         all_mappings = list(mappings(dataset, stored.place))
         fill = fill_of(dataset, stored.dtype)
-        warn_if_shrunk(dataset, stored.place, all_mappings)
-    visited = [*visited, stored.path]
+        search = SourceSearch((*visited, stored.path), follow_links, prefix or virtual_prefix(dataset))
     inspect_source = partial(
-        inspect_array, locking=locking, argument=argument, follow_links=follow_links, is_part=True, visited=visited
-    )
+        inspect_array, locking=locking, argument=argument, follow_links=follow_links, is_part=True,
+        visited=search.visited, prefix=search.prefix,
+    )  # fmt: skip
     inspect_part = PartInspector(inspect_source, locking)
     numbers: dict[External, int] = {}
     parts: list[StoredArray] = []
@@ -139,11 +145,17 @@ def with_sources(
     for mapping in all_mappings:
         source = mapping.source
         if source not in numbers:
-            path = follow(source, stored.path, visited, anywhere=follow_links, is_source=True)
+            path = search.find(source)
             numbers[source] = len(parts)
-            part = inspect_part(path, source.name)
+            with naming_file(path, "source"):
+                part = inspect_part(path, source.name)
             parts.append(replace(part, reversed_by="") if part.reversed_by else part)  # the mapping orders its axes
         placed += placements(mapping, numbers[source], parts[numbers[source]].shape, stored.place)
+    shapes = {source: parts[number].shape for source, number in numbers.items()}
+    flaw = growth_flaw(dataset, stored.place, all_mappings, shapes, search)
+    if flaw is None:
+        warn_if_shrunk(dataset, stored.place, all_mappings)
+    stored = replace(stored, flaw=flaw or _bits_flaw(stored, dataset, parts, locking))
     if _sources_are_decoded(stored, parts, argument):
         fill = _decoded_fill(stored, fill)
         stored = replace(stored, dtype=stored.value_dtype, encoding=None)
@@ -152,6 +164,38 @@ def with_sources(
         stored, parts=tuple(parts), virtual=Virtual(tuple(placed), fill), units=stored.units or units,
         unreadable=unreadable_part(parts),
     )  # fmt: skip
+
+
+@contextmanager
+def naming_file(path: str, role: str) -> Iterator[None]:
+    """Add to an ArgumentError in this block that it concerns ``path``, which is a "part" or a "source"."""
+    try:
+        yield
+    except ArgumentError as error:
+        if path in error.found:  # do not name it twice
+            raise
+        found = f"{error.found} in the {role} {path}"
+        raise ArgumentError(error.argument, found, error.expected, error.remedy) from error
+
+
+def _bits_flaw(
+    stored: StoredArray, dataset: h5py.Dataset, sources: Sequence[StoredArray], locking: Locking
+) -> Flaw | None:
+    """Return the flaw that an attribute marks integers as bfloat16 either in a virtual data set or in a source."""
+    from ..h5.links import encoded
+
+    for source in sources:
+        if (source.dtype == BFLOAT16) == (stored.dtype == BFLOAT16):
+            continue
+        if stored.dtype == BFLOAT16:
+            has_bits = dataset.dtype.kind != "f"
+        else:
+            with opened(source.path, locking) as file:
+                has_bits = file[encoded(source.name)].dtype.kind != "f"
+        if has_bits:  # HDF5 converts only its own floats by their values
+            found = f"{stored.place} of {stored.dtype.name}, whose source {source.place} is of {source.dtype.name}"
+            return Flaw(found, "the bits of bfloat16 in both", "Give both the same type and the same attribute dtype.")
+    return None
 
 
 def _sources_are_decoded(stored: StoredArray, sources: Sequence[StoredArray], argument: str) -> bool:
@@ -177,26 +221,44 @@ def _decoded_fill(stored: StoredArray, fill: bytes) -> bytes:
     return replace(stored.encoding, limits=()).decoded(np.frombuffer(fill, stored.dtype), stored.label).tobytes()
 
 
-def require_sources(dataset: h5py.Dataset, visited: Sequence[str] = ()) -> None:
-    """Raise StorageError if h5py is to read a virtual ``dataset`` itself, and would fill in for a missing source."""
+def require_sources(dataset: h5py.Dataset, argument: str) -> None:
+    """Raise as ``flaw_of_sources`` does, and ArgumentError for a flaw."""
+    flaw = flaw_of_sources(dataset)
+    if flaw is not None:
+        raise ArgumentError(argument, *flaw)
+
+
+def flaw_of_sources(dataset: h5py.Dataset, visited: Sequence[str] = (), prefix: str = "") -> Flaw | None:
+    """Check a ``dataset`` that h5py is to read itself. Return the flaw of one that is virtual and grows, if it has one.
+
+    Raises StorageError if HDF5 would fill in for a missing source.
+    """
     if not dataset.is_virtual:
-        return
-    from ..h5.links import External, find, follow, storage_errors
+        return None
+    from ..h5.growth import growth_flaw
+    from ..h5.links import External, SourceSearch, find, follow, storage_errors, virtual_prefix
+    from ..h5.open_virtual import path_of
     from ..h5.virtual import mappings, placements
 
-    path = os.path.abspath(dataset.file.filename)
+    path = path_of(dataset.file)
     with storage_errors(path):
         all_mappings = list(mappings(dataset, path))
-    visited = [*visited, path]
-    for mapping in all_mappings:
-        source_path = follow(mapping.source, path, visited, anywhere=True, is_source=True)
+        search = SourceSearch((*visited, path), anywhere=True, prefix=prefix or virtual_prefix(dataset))
+    shapes: dict[External, tuple[int, ...]] = {}
+    flaw = None
+    for source in dict.fromkeys(mapping.source for mapping in all_mappings):
+        source_path = search.find(source)
         with nullcontext(dataset.file) if source_path == path else opened(source_path, None) as file:
-            target = find(file, mapping.source.name, "source")
+            target = find(file, source.name, "source")
             if isinstance(target, External):
-                follow(target, source_path, visited, anywhere=True)
+                follow(target, source_path, search.visited, anywhere=True)
             else:
-                placements(mapping, 0, target.shape or (), path)  # raises if the source is too short
-                require_sources(target, visited)
+                shapes[source] = target.shape or ()
+                flaw = flaw_of_sources(target, search.visited, search.prefix) or flaw
+    for mapping in all_mappings:
+        if mapping.source in shapes:
+            placements(mapping, 0, shapes[mapping.source], path)  # raises if the source is too short
+    return flaw or growth_flaw(dataset, path, all_mappings, shapes, search)
 
 
 def has_array(path: str, name: str, locking: Locking) -> bool:
@@ -249,7 +311,7 @@ def check_locking(locking: object, argument: str = "locking") -> None:
 
 
 def _preload_hdf5() -> None:
-    for name in ("links", "slabs", "stored", "chunked", "virtual", "lookalikes", "growth"):
+    for name in ("links", "slabs", "stored", "chunked", "virtual", "lookalikes", "growth", "open_virtual"):
         preload(f"cqsa_arrays.storage.h5.{name}")
 
 

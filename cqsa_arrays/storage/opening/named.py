@@ -17,7 +17,7 @@ from ..parts.patterns import fixed_folder, incomplete_folders, is_pattern, match
 from ..stored_array import JOINED, VIRTUAL, StoredArray, refuse_reversed_array
 from ..writing.partfile import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..zarr import store as zarr_store
-from .inspection import Locking, PartInspector, has_array
+from .inspection import Locking, PartInspector, has_array, naming_file
 from .references import Reference, only_name, parse_reference
 from .signatures import is_hdf5
 
@@ -153,18 +153,15 @@ class Opener(NamedTuple):
 
     def _part(self, path: str, name: str | None) -> StoredArray:
         try:
-            return self._in_file(path, name, is_part=True).stored
-        except ArgumentError as error:
+            with naming_file(path, "part"):
+                return self._in_file(path, name, is_part=True).stored
+        except ArgumentError:
             if self.layout is not None:
                 with suppress(ArgumentError):  # an empty part may have another rank than the layout
                     empty = self._replace(layout=None)._in_file(path, name, is_part=True).stored
                     if 0 in empty.shape:
                         return empty
-            if path in error.found:  # do not name the part twice
-                raise
-            raise ArgumentError(
-                error.argument, f"{error.found} in the part {path}", error.expected, error.remedy
-            ) from error
+            raise
 
     def _is_own_output(self, path: str, name: str | None, files: Sequence[str]) -> bool:
         """Whether ``path`` is the output of the call, or lies in it or in the files of its job.

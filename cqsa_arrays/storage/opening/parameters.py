@@ -24,7 +24,7 @@ from ..libraries.wrappers import mask_of, nested_arrays, unit_of
 from ..parts.patterns import is_pattern
 from ..stored_array import JOINED
 from ..zarr import store as zarr_store
-from .adapters import as_array, check_open, is_dataset
+from .adapters import as_array, check_open, is_dataset, refuse_file_names
 from .advice import dtype_advice, number_advice
 from .inspection import array_names, opened, require_sources
 from .named import dataset as named_dataset
@@ -108,11 +108,12 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
         with _hdf5_dataset(path, name, argument) as dataset:
             return read_slice(dataset, (), argument)
     check_open(values, argument)
+    refuse_file_names(values, argument)
     if isinstance(values, DiskArray):
         return (_joined_along_tokens(values, argument) if values.stored.kind == JOINED else values).read_parameter()
     dataset_of_values = values if is_dataset(values) else viewed_dataset(values)
     if dataset_of_values is not None:
-        require_sources(dataset_of_values)
+        require_sources(dataset_of_values, argument)
     if getattr(values, "shape", None) == () and mask_of(values) is not None and values.mask:
         raise ArgumentError(argument, "a masked number", "a value", "Pass the number that it stands for.")
     if is_dataset(values) or is_sliced(values):

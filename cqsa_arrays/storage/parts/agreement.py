@@ -51,10 +51,9 @@ class PartLabels:
         """
         if array.is_recorded or array.token_axis in self._checked_axes:
             return
-        for file in array.files:
-            if file.flaw:
-                remedy = "Move it, or use a pattern that does not match it. If it is a part, name it in a list."
-                raise ArgumentError(argument, file.flaw, "a pattern that matches only the data", remedy)
+        flaw = array.first_flaw
+        if flaw is not None:
+            raise ArgumentError(argument, *flaw)
         if array.kind == JOINED:
             _check_dimensions(array.parts, argument)
         for part in array.parts:

@@ -18,7 +18,6 @@ from ..metadata.labels import WINDOW, concatenated
 from ..opening.inspection import Locking
 from ..stored_array import StoredArray
 from .joining import placements_of
-from .placement import Placement, long_axes
 
 
 class Summary(NamedTuple):
@@ -135,7 +134,7 @@ def pieces_by_axis(array: StoredArray, locking: Locking) -> list[list[Piece]]:
         part.check_unchanged()
         with ExitStack() as stack:
             coordinates = coordinates_in_file(part, locking, stack)
-            for axis, part_axis in _paired_axes(placement):
+            for axis, part_axis in placement.paired_axes():
                 coordinate = coordinates[part_axis]
                 target = placement.target[axis]
                 origin = placement.origin[part_axis]
@@ -144,17 +143,6 @@ def pieces_by_axis(array: StoredArray, locking: Locking) -> list[list[Piece]]:
                     summary = _summary(coordinate, ranges[0])
                     pieces[axis].append(Piece(part, part_axis, *ranges, locking, coordinate.place, summary))
     return pieces
-
-
-def _paired_axes(placement: Placement) -> list[tuple[int, int]]:
-    """Return the axes of the whole, each with the axis of the part that it shows; none if the part is reshaped."""
-    if list(map(len, placement.target)) == list(map(len, placement.origin)):
-        return [(axis, axis) for axis in range(len(placement.target))]
-    if long_axes(placement.target) != long_axes(placement.origin):
-        return []
-    axes = [axis for axis, runs in enumerate(placement.target) if len(runs) > 1]
-    part_axes = [axis for axis, runs in enumerate(placement.origin) if len(runs) > 1]
-    return list(zip(axes, part_axes, strict=True))
 
 
 def _summary(coordinate: Coordinate, origin: Range) -> Summary:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from hashlib import sha256
@@ -11,13 +10,13 @@ from typing import NamedTuple
 import numpy as np
 
 from ...system.errors import CqsaError, StorageError
-from ...system.platforms import host
-from ..integrity.content import BLOCK_TOKENS, BLOCKS, Check, full_hash, never_stop, sampled_hash
+from ..integrity.byte_samples import spread_offsets
+from ..integrity.content import BLOCK_TOKENS, BLOCKS, Check, full_hash, never_stop, sampled_hash, spread_hash
+from ..integrity.file_state import Change, FileState, state_at, warn_of_doubt, with_part_samples
 from ..opening.inspection import Locking, inspect_array
 from ..rawfile import RawFile
 from ..source import TokenSource
-from ..stored_array import StoredArray
-from ..zarr.store import part_statuses
+from ..stored_array import VIRTUAL, StoredArray
 from .joining import Span, token_spans
 
 # A record has a hash for each part, so only its first 64 bits are kept.
@@ -28,20 +27,15 @@ MAX_SAMPLE_BYTES = 16 << 10
 
 
 class PartContent(NamedTuple):
-    """What identifies a part: the size of its files, its sampled hash, and on request the hash of all elements."""
+    """What identifies a part: the size of its files, its sampled hash, and on request the hash of all elements.
+
+    ``spread`` is the hash of further samples, or "" if the part needs none. Records before 0.6.0 have None.
+    """
 
     size: int
     sample: str
     full: str | None = None
-
-
-class Stamp(NamedTuple):
-    """The status of a file. It changes whenever the file does, but may also change without it."""
-
-    size: int
-    inode: int
-    ctime_ns: int
-    mtime_ns: int
+    spread: str | None = None
 
 
 class PartFiles:
@@ -58,7 +52,8 @@ class PartFiles:
         self._open_source = open_source
         self._described_again: dict[int, StoredArray] = {}
         self._expected: Sequence[PartContent] = ()
-        self._stamps: list[list[Stamp]] = []
+        self._states: list[list[FileState]] = []
+        self._has_warned = False
 
     def part(self, number: int) -> StoredArray:
         """Return a part as it is read: with the axes of the whole array, if it is a span of its tokens."""
@@ -75,13 +70,13 @@ class PartFiles:
             self._check_content(number, never_stop)
         return self.part(number)
 
-    def stamps(self) -> list[list[Stamp]]:
-        """Return the stamps of the files of each part. Raises StorageError if one is missing."""
-        return [list(map(_stamp, part.files)) for part in self.array.parts]
+    def states(self) -> list[list[FileState]]:
+        """Return the states of the files of each part, without samples. Raises StorageError if one is missing."""
+        return [list(map(_state, part.files)) for part in self.array.parts]
 
     def contents(self, *, full: bool = False, check: Check = never_stop) -> list[PartContent]:
         """Read the content of each part. ``check`` is called often, and may raise an error to stop."""
-        self._stamps = self._stamps or self.stamps()
+        self._states = self._states or self.states()
         numbers = range(len(self.array.parts))
         return [self._content(self.unchanged_part(number), full, check) for number in numbers]
 
@@ -102,15 +97,34 @@ class PartFiles:
 
     def expect(self, contents: Sequence[PartContent]) -> None:
         """Hold the parts to ``contents`` from now on. They must have had them when ``contents`` was last called."""
+        if not self._expected:
+            self._states = self._with_samples(self._states or self.states())
         self._expected = contents
-        self._stamps = self._stamps or self.stamps()
 
     def check(self, interrupted: Check = never_stop) -> None:
         """Raise StorageError, naming the part, if one is gone or no longer has the content that is expected."""
-        for number, stamps in enumerate(self.stamps()):
-            if stamps != self._stamps[number]:
+        for number, states in enumerate(self._with_samples(self.states())):
+            part = self.array.parts[number]
+            # The file of a virtual data set holds only mappings, which are not read again.
+            pairs = zip(part.files, states, self._states[number], strict=True)
+            changes = [(now.change_since(before), file.kind == VIRTUAL) for file, now, before in pairs]
+            change = max(min(one, Change.POSSIBLE) if is_virtual else one for one, is_virtual in changes)
+            if change is Change.CERTAIN:
+                raise _changed_error(part)
+            if change is not Change.NONE:
                 self._check_content(number, interrupted)
-                self._stamps[number] = stamps
+                self._states[number] = states
+                is_proven = self._expected[number].full or all(state.is_fully_sampled for state in states)
+                if not (is_proven or self._has_warned):
+                    self._has_warned = True
+                    warn_of_doubt(part.place, change)
+
+    def _with_samples(self, states: list[list[FileState]]) -> list[list[FileState]]:
+        files = sum(map(len, states))
+        return [
+            [with_part_samples(state, file, files) for state, file in zip(of_part, part.files, strict=True)]
+            for of_part, part in zip(states, self.array.parts, strict=True)
+        ]
 
     def _check_content(self, number: int, interrupted: Check) -> None:
         """Describe a part again whose file has new times. Raises StorageError unless it has the expected content."""
@@ -126,47 +140,51 @@ class PartFiles:
                 self._described_again[number] = now
                 return
         interrupted()  # raise again if the run was interrupted: that error was suppressed above
-        raise StorageError(
-            f"the part {before.place} has changed while it was read. The work committed before is kept, but the job can"
-            " resume only with the original file."
-        )
+        raise _changed_error(before)
 
     def _content(self, part: StoredArray, full: bool, check: Check) -> PartContent:
         check()
         if 0 in part.shape:
-            return PartContent(part.file_size, _short(""), _short("") if full else None)
+            return PartContent(part.file_size, _short(""), _short("") if full else None, "")
         if part.parts:  # a virtual data set
             nested = PartFiles(part, self._locking, self._open_source)
-            size, sample, whole_hash = combined(nested.contents(full=full, check=check), nested.arrangement())
-            return PartContent(size, _short(sample), whole_hash and _short(whole_hash))
+            whole = combined(nested.contents(full=full, check=check), nested.arrangement())
+            whole_hash = whole.full and _short(whole.full)
+            return PartContent(whole.size, _short(whole.sample), whole_hash, whole.spread and _short(whole.spread))
         if part.offset is not None and part.compressed_member is None:
-            sample = _sampled_bytes(part)
+            sample, spread = _sampled_bytes(part)
         else:
             with closing(self._open_source(part)) as source:
                 sample = sampled_hash(source, check)
+                spread = spread_hash(source, check)
+        spread = spread and _short(spread)
         sample = _short(f"{part.shape} {part.dtype.str} {part.fortran} {sample}{part.identity.get('encoding', '')}")
         if not full:
-            return PartContent(part.file_size, sample)
+            return PartContent(part.file_size, sample, None, spread)
         with closing(self._open_source(part)) as source:
-            return PartContent(part.file_size, sample, _short(full_hash(source, check)))
+            return PartContent(part.file_size, sample, _short(full_hash(source, check)), spread)
 
 
 def combined(contents: Sequence[PartContent], arrangement: str) -> PartContent:
     """Return the content of a whole array from those of its parts. Its hashes have all their digits."""
-    sample = sha256(f"{[[size, sample] for size, sample, _ in contents]} {arrangement}".encode()).hexdigest()
+    sample = sha256(f"{[[content.size, content.sample] for content in contents]} {arrangement}".encode()).hexdigest()
     hashes = [content.full for content in contents if content.full is not None]
     full = sha256(" ".join(hashes).encode()).hexdigest() if hashes else None
-    return PartContent(sum(content.size for content in contents), sample, full)
+    spreads = "".join(content.spread or "" for content in contents)
+    spread = spreads and sha256(spreads.encode()).hexdigest()
+    return PartContent(sum(content.size for content in contents), sample, full, spread)
 
 
 def _short(text: str) -> str:
     return sha256(text.encode()).hexdigest()[:HASH_DIGITS]
 
 
-def _sampled_bytes(part: StoredArray) -> str:
-    """Return the SHA-256 of evenly spaced samples of a contiguous part, which include its first and last bytes.
+def _sampled_bytes(part: StoredArray) -> tuple[str, str]:
+    """Return the SHA-256 of two sets of samples of a contiguous part. The second is "" if the first has all bytes.
 
-    ``sampled_hash`` would take as long as the job of a small part, and much longer if its tokens are last.
+    The first are evenly spaced, include its first and last bytes, and are those that all records have. Their steps can
+    match the rows of a part, so the second are spread at random. ``sampled_hash`` would take as long as the job of a
+    small part, and much longer if its tokens are last.
     """
     assert part.offset is not None
     block_bytes = BLOCK_TOKENS * part.logical_shape[3] * part.dtype.itemsize
@@ -175,18 +193,25 @@ def _sampled_bytes(part: StoredArray) -> str:
     with closing(RawFile(part.path, part.label)) as file:
         if len(samples) == part.nbytes:
             file.read_into(samples, part.offset)
-        else:
-            last = part.nbytes - sample_bytes
-            file.read_pieces(samples, [part.offset + last * number // (BLOCKS - 1) for number in range(BLOCKS)])
-    return sha256(samples.data).hexdigest()
+            return sha256(samples.data).hexdigest(), ""
+        last = part.nbytes - sample_bytes
+        file.read_pieces(samples, [part.offset + last * number // (BLOCKS - 1) for number in range(BLOCKS)])
+        spread = np.empty(BLOCKS * MIN_SAMPLE_BYTES, np.uint8)
+        file.read_pieces(
+            spread, [part.offset + start for start in spread_offsets(part.nbytes, MIN_SAMPLE_BYTES, BLOCKS)]
+        )
+    return sha256(samples.data).hexdigest(), sha256(spread.data).hexdigest()
 
 
-def _stamp(stored: StoredArray) -> Stamp:
-    """Return the stamp of an array's own file, with the newest times of a symbolic link to it or of its Zarr chunks."""
+def _state(stored: StoredArray) -> FileState:
     try:
-        status = os.stat(stored.path)
-        statuses = [status, os.lstat(stored.path), *part_statuses(stored.path)]
-        ctime_ns = max(host.change_time_ns(stored.path), *(other.st_ctime_ns for other in statuses))
+        return state_at(stored.path)
     except OSError as error:
         raise StorageError(f"the part {stored.place}: {error.strerror}, while it was read.") from error
-    return Stamp(status.st_size, status.st_ino, ctime_ns, max(other.st_mtime_ns for other in statuses))
+
+
+def _changed_error(part: StoredArray) -> StorageError:
+    return StorageError(
+        f"the part {part.place} has changed while it was read. The work committed before is kept, but the job can"
+        " resume only with the original file."
+    )

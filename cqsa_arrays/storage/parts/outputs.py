@@ -15,7 +15,7 @@ from ...system.errors import CqsaError
 from .. import flat
 from ..opening.inspection import Locking, opened
 from ..opening.signatures import is_hdf5
-from ..stored_array import StoredArray
+from ..stored_array import Flaw, StoredArray
 from ..zarr import store as zarr_store
 
 logger = logging.getLogger("cqsa_arrays")
@@ -66,8 +66,9 @@ def with_results_marked(
         inputs = sorted((origin.parts | origin.files) & present - {place}) if origin else []
         shards = [path for path in inputs if origin and path in origin.parts and origins.get(path) is None]
         if shards:
-            flaw = f"the part {part.place}, a result that was computed from other parts, such as {shards[0]}"
-            part = replace(part, flaw=flaw)
+            found = f"the part {part.place}, a result that was computed from other parts, such as {shards[0]}"
+            remedy = "Move it, or use a pattern that does not match it. If it is a part, name it in a list."
+            part = replace(part, flaw=Flaw(found, "a pattern that matches only the data", remedy))
         elif inputs:
             doubts.append((part.place, inputs[0]))
         marked.append(part)

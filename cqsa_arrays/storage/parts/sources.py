@@ -19,13 +19,14 @@ from ...system.caches import lazy_attribute
 from ...system.errors import StorageError
 from ..converted import unconverted
 from ..dtypes import check_widening, copy_elements
-from ..reading.chunk_cache import ChunkCache
+from ..reading.chunk_cache import Box, ChunkCache
 from ..reading.chunk_grid import ChunkGrid
 from ..reading.contiguous import mapped, mapping_of
 from ..source import TokenSource
 from ..stored_array import StoredArray
 from .files import PartFiles
 from .placement import Indices
+from .source_chunks import tall_box
 
 # Parts that stay open between reads. A part that needs a library holds memory; a contiguous one only a descriptor.
 MAX_OPEN = 2
@@ -39,6 +40,9 @@ CHUNK_COPIES = 6
 INDEX_BYTES = 96
 # Boxes are sized as if elements had this many bytes, which leaves room for these indices.
 BOX_ITEMSIZE = 32
+# The copies of a tall box while it is gathered, and how many of the copies of a chunk leave room for them.
+BOX_COPIES = 3
+SPARE_CHUNK_COPIES = 3
 
 OpenSource = Callable[[StoredArray], TokenSource]
 
@@ -290,7 +294,10 @@ def _chunks_note(array: StoredArray) -> str:
 
 
 class PlacedSource(PartsSource):
-    """A source for any mappings of a virtual data set. ``read_wanted`` opens the parts again for each box."""
+    """A source for any mappings of a virtual data set. ``read_wanted`` opens the parts again for each box.
+
+    Sources with tall chunks or few features are gathered in tall boxes, which a ``ChunkCache`` keeps.
+    """
 
     def __init__(self, files: PartFiles, read_wanted: Callable[[list[Indices]], np.ndarray]) -> None:
         super().__init__(files)
@@ -299,15 +306,41 @@ class PlacedSource(PartsSource):
         self.cell = self._grid.cell
         self.description += ", gathered block by block"
         self.chunks_note = _chunks_note(files.array)
+        self._box_bytes = math.prod(self._grid.box) * INDEX_BYTES
+        self._chunk_bytes = max(part.chunk_bytes for part in files.array.files)
+        box = tall_box(files.array, self._grid.box, self._max_box_elements())
+        if box is not None:
+            self.chunk_cache = ChunkCache(self.shape, box, self.dtype, self._gather)
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
-        chunk_bytes = max(part.chunk_bytes for part in self.files.array.files)
-        return math.prod(self._grid.box) * INDEX_BYTES + CHUNK_COPIES * chunk_bytes + LIBRARY_BYTES
+        return self._box_bytes + CHUNK_COPIES * self._chunk_bytes + LIBRARY_BYTES
+
+    def use_scratch(self, folder: str | None) -> None:
+        if self.chunk_cache is not None:
+            self.chunk_cache.folder = folder
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self.files.array.label)
+        if self.chunk_cache is not None:
+            self.chunk_cache.read(batch, heads, tokens, out)
+            return
         for box, target in self._grid.targets(batch, heads, tokens, out):
-            wanted = self.layout.order((*box, Range(0, self.shape[3])))
-            block = self._read_wanted([range(axis.start, axis.stop) for axis in wanted])
-            copy_elements(target, self.layout.logical(block))
-            self.bytes_read += block.nbytes
+            copy_elements(target, self._gather((*box, Range(0, self.shape[3]))))
+
+    def close(self) -> None:
+        if self.chunk_cache is not None:
+            self.chunk_cache.close()
+
+    def _gather(self, box: Box) -> np.ndarray:
+        block = self._read_wanted([range(axis.start, axis.stop) for axis in self.layout.order(box)])
+        self.bytes_read += block.nbytes
+        return self.layout.logical(block)
+
+    def _max_box_elements(self) -> int:
+        """Return the size of the largest box that can be gathered within ``staging_bytes``."""
+        files = self.files.array.files
+        placements = [placement for file in files if file.virtual for placement in file.virtual.placements]
+        element_bytes = BOX_COPIES * max(max(file.dtype.itemsize, file.value_dtype.itemsize) for file in files)
+        if not all(placement.is_evenly_spaced for placement in placements):
+            element_bytes = INDEX_BYTES
+        return (self._box_bytes + SPARE_CHUNK_COPIES * self._chunk_bytes) // element_bytes

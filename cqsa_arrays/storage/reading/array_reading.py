@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Literal
 
 import numpy as np
 
-from ...system.errors import as_storage_error
+from ...system.errors import StorageError, as_storage_error
 from ..converted import decoded
 from ..opening.archives import open_data
 from ..opening.inspection import Locking, opened
 from ..parts.files import PartFiles
 from ..parts.joining import placements_of
-from ..parts.placement import Indices, Placement, as_key
+from ..parts.placement import Indices, PlacementIndex, as_key
 from ..parts.sources import JoinedSource, PlacedSource
 from ..source import TokenSource
 from ..stored_array import HDF5_KINDS, StoredArray
@@ -35,7 +36,7 @@ def _open_stored_elements(stored: StoredArray, locking: Locking) -> TokenSource:
         files = PartFiles(stored, locking, open_part)
         if files.spans is not None:
             return JoinedSource(files, open_part)
-        return PlacedSource(files, partial(gather, stored, placements_of(stored), files.unchanged_part, locking))
+        return PlacedSource(files, Gatherer(stored, files.unchanged_part, locking).read)
     if stored.offset is not None:
         has_rows = stored.layout.has_rows and not stored.fortran
         return ContiguousSource(stored) if has_rows else TransposedSource(stored)
@@ -58,7 +59,7 @@ def memory_map(stored: StoredArray) -> np.memmap:
 def read_wanted(stored: StoredArray, locking: Locking, wanted: Sequence[Indices]) -> np.ndarray:
     """Return a copy of the values at the ``wanted`` indices of every axis, in which missing ones are NaN."""
     if stored.has_parts:
-        elements = gather(stored, placements_of(stored), stored.parts.__getitem__, locking, wanted)
+        elements = Gatherer(stored, stored.parts.__getitem__, locking).read(wanted)
     elif stored.transposed:
         return read_wanted(stored.as_stored, locking, wanted[::-1]).T
     elif stored.kind in HDF5_KINDS:  # not through a map, in which a truncated file would end the process
@@ -75,27 +76,41 @@ def read_wanted(stored: StoredArray, locking: Locking, wanted: Sequence[Indices]
     return stored.decoded(elements)
 
 
-def gather(
-    array: StoredArray,
-    placements: Sequence[Placement],
-    part_of: Callable[[int], StoredArray],
-    locking: Locking,
-    wanted: Sequence[Indices],
-) -> np.ndarray:
-    """Return the ``wanted`` elements of an array in parts. Where placements overlap, the last one counts."""
-    if array.transposed:
-        wanted = wanted[::-1]
-    elements = np.empty([len(axis) for axis in wanted], array.dtype)
-    if array.virtual is not None:
-        elements[...] = np.frombuffer(array.virtual.fill, array.dtype)
+class Gatherer:
+    """Reads any elements of an ``array`` in parts. ``part_of`` returns a part whose file may be read now."""
 
-    def read_part(number: int, indices: Sequence[Indices]) -> np.ndarray:
-        return _as_type(read_wanted(part_of(number), locking, indices), array.dtype)
+    def __init__(self, array: StoredArray, part_of: Callable[[int], StoredArray], locking: Locking) -> None:
+        self._array = array
+        self._part_of = part_of
+        self._locking = locking
+        self._index = PlacementIndex(placements_of(array), len(array.shape))
+        self._nested: dict[int, Gatherer] = {}
 
-    for placement in placements:
-        if placement.touches(wanted):
-            placement.copy(wanted, elements, partial(read_part, placement.part))
-    return elements.T if array.transposed else elements
+    def read(self, wanted: Sequence[Indices]) -> np.ndarray:
+        """Return the ``wanted`` elements. Where placements overlap, the last one counts."""
+        array = self._array
+        if array.transposed:
+            wanted = wanted[::-1]
+        elements = np.empty([len(axis) for axis in wanted], array.dtype)
+        if array.virtual is not None:
+            elements[...] = np.frombuffer(array.virtual.fill, array.dtype)
+        for placement in self._index.touching(wanted):
+            placement.copy(wanted, elements, partial(self._read_part, placement.part))
+        return elements.T if array.transposed else elements
+
+    def _read_part(self, number: int, wanted: Sequence[Indices]) -> np.ndarray:
+        if self._array.parts[number].has_parts:
+            return _as_type(self._read_nested(number, wanted), self._array.dtype)
+        return _as_type(read_wanted(self._part_of(number), self._locking, wanted), self._array.dtype)
+
+    def _read_nested(self, number: int, wanted: Sequence[Indices]) -> np.ndarray:
+        """Read a part that is virtual itself. Checking all its sources for each box would take quadratic time."""
+        if number in self._nested:
+            with suppress(StorageError):  # a source has changed, which ``part_of`` judges
+                return self._array.parts[number].decoded(self._nested[number].read(wanted))
+        part = self._part_of(number)
+        self._nested[number] = Gatherer(part, part.unchanged_part, self._locking)
+        return part.decoded(self._nested[number].read(wanted))
 
 
 def _as_type(elements: np.ndarray, dtype: np.dtype) -> np.ndarray:

@@ -179,6 +179,18 @@ def rename_the_array(drawn):
     drawn.pieces[drawn.victim] = drawn.pieces[drawn.victim].rename("y")
 
 
+def lose(drawn):
+    return lambda name: os.remove(drawn.path(drawn.victim))
+
+
+def shorten(drawn):
+    def resize(name):
+        with h5py.File(drawn.path(drawn.victim), "a") as file:
+            file["x"].resize(len(file["x"]) - 1, axis=0)
+
+    return resize
+
+
 def add_a_result(drawn):
     def compute(name):
         out = "part-7" + (".zarr" if "Zarr" in drawn.container else ".h5")
@@ -205,5 +217,5 @@ HARMLESS = {nothing: CONTAINERS, round_labels: CONTAINERS, drop_labels: CONTAINE
 HARMFUL = {
     reverse_an_axis: CONTAINERS, change_units: CONTAINERS, rename_the_array: CONTAINERS,
     swap_axes: _JOINED, misname: _JOINED, reverse_tokens: (*_JOINED, "virtual", "numbered"),
-    number_in_hexadecimal: PATTERNS, add_a_result: PATTERNS, add_a_link: PATTERNS,
+    number_in_hexadecimal: PATTERNS, add_a_result: PATTERNS, add_a_link: PATTERNS, lose: VIRTUAL, shorten: VIRTUAL,
 }  # fmt: skip

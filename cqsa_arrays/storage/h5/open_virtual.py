@@ -1,0 +1,78 @@
+"""Virtual data sets that the caller has opened. HDF5 remembers where their files were, but does not tell."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+import h5py
+import numpy as np
+
+from ...system.disks import absolute_path
+from ...system.errors import StorageError
+from ..parts.placement import Indices
+from ..stored_array import StoredArray
+from .indexing import read_indices
+from .links import storage_errors
+
+# The elements that are compared with those of HDF5: a box of this width in each of at most this many mappings.
+COMPARED_WIDTH = 4
+COMPARED_MAPPINGS = 16
+
+
+def path_of(file: h5py.File) -> str:
+    """Return the absolute path of an open file, also if the working directory has changed since it was opened.
+
+    Raises StorageError if its name is relative, no longer leads to it, and the system does not tell where it is.
+    """
+    if os.path.isabs(file.filename) or file.driver not in ("sec2", "windows"):
+        return absolute_path(file.filename)
+    descriptor = file.id.get_vfd_handle()
+    with suppress(OSError):
+        if os.path.samestat(os.stat(file.filename), os.fstat(descriptor)):
+            return absolute_path(file.filename)
+    with suppress(OSError):
+        folder = os.path.dirname(os.readlink(f"/proc/self/fd/{descriptor}"))
+        return os.path.join(folder, os.path.basename(file.filename))
+    raise StorageError(
+        f"{file.filename} has a virtual data set, but was opened in another folder, so its sources cannot be found."
+        " Open it by its absolute path."
+    )
+
+
+def relocated(stored: StoredArray, file: h5py.File) -> StoredArray:
+    """Return the description of a data set of ``file`` with the ``path_of`` that file."""
+    if stored.on_disk:
+        return stored
+    stored = replace(stored, path=path_of(file))
+    with suppress(OSError):
+        status = os.stat(stored.path)
+        if file.driver == "sec2" and os.path.samestat(status, os.fstat(file.id.get_vfd_handle())):
+            return replace(stored, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns, file_inode=status.st_ino)
+    return stored
+
+
+def check_same_sources(
+    dataset: h5py.Dataset, own: StoredArray, found: StoredArray, read: Callable[[list[Indices]], np.ndarray]
+) -> None:
+    """Raise StorageError unless the sources that were ``found`` have the values that HDF5 reads from ``dataset``.
+
+    ``own`` describes the data set without its sources. Only samples are compared.
+    """
+    assert found.virtual is not None
+    placements = found.virtual.placements
+    for placement in placements[:: max(1, len(placements) // COMPARED_MAPPINGS)]:
+        middles = [int(runs.at(np.array([len(runs) // 2]))[0]) for runs in placement.target]
+        wanted = [range(i, min(i + COMPARED_WIDTH, n)) for i, n in zip(middles, own.shape, strict=True)]
+        if not all(wanted):
+            continue
+        with storage_errors(own.place):
+            expected = own.decoded(read_indices(dataset, wanted, own.dtype))
+        actual = read(list(wanted))
+        if not ((actual == expected) | (actual != actual)).all():  # only a source may mark an element as missing
+            raise StorageError(
+                f"{own.place} is a virtual data set whose file has moved, or was opened in another folder. HDF5 does"
+                f" not read it from {found.parts[placement.part].place}. Open it again by its absolute path."
+            )
