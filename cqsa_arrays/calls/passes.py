@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
@@ -217,57 +217,66 @@ def _plan_on_working_device(request: Request, passes: list[Pass], stack: ExitSta
 
 
 def _plan_within_budget(request: Request, passes: list[Pass], stack: ExitStack) -> _Attempt:
-    """Plan the passes. If they do not fit, try other places for the earlier results, and then another device."""
-    if passes[-1].request.state.earlier_device_bytes:
-        return _plan_with_earlier_on_gpu(request, passes, stack)
-    attempt = _plan_with_earlier_on_host(request, passes, stack)
-    if attempt.refusal is None or not passes[0].gpu_would_not_pay:
-        return attempt
-    # A slower plan on the GPU is better than none.
-    on_gpu = check_call(request, stack, compares_devices=False)
-    return _plan_with_earlier_on_host(request, on_gpu, stack)
+    """Plan the first of the ``_alternatives`` that fits the budgets."""
+    refusals = []
+    for alternative in _alternatives(request, passes, stack):
+        attempt = _plan_each(alternative)
+        if attempt.refusal is None:
+            return attempt
+        refusals.append(attempt.refusal)
+    if _has_earlier_on_gpu(passes):
+        return _plan_beside_budget(request, stack, on_gpu=refusals[0], on_host=refusals[-1])
+    return _Attempt([], refusals[-1])
 
 
-def _plan_with_earlier_on_host(request: Request, passes: list[Pass], stack: ExitStack) -> _Attempt:
-    """Plan the passes. If they do not fit and ``out`` is arrays on the host, move the earlier results to files."""
-    attempt = _plan_each(passes)
-    if attempt.refusal is None:
-        return attempt
-    first = passes[0]
+def _alternatives(request: Request, passes: list[Pass], stack: ExitStack) -> Iterator[list[Pass]]:
+    """Yield ``passes``, and then the same call with other places for its earlier results, or on another device."""
+    yield passes
+    if _has_earlier_on_gpu(passes):
+        request = request.with_state(earlier_place="host")
+        passes = check_call(request, stack)
+        yield passes
+    if _may_use_files(request, passes):
+        yield _with_earlier_in_files(request, passes, stack)
+    if passes[0].gpu_would_not_pay:  # a slower plan on the GPU is better than none
+        passes = check_call(request, stack, compares_devices=False)
+        yield passes
+        if _may_use_files(request, passes):
+            yield _with_earlier_in_files(request, passes, stack)
+
+
+def _has_earlier_on_gpu(passes: list[Pass]) -> bool:
+    return passes[-1].request.state.earlier_device_bytes > 0
+
+
+def _may_use_files(request: Request, passes: list[Pass]) -> bool:
+    """Whether earlier results are in memory, and may go to files because ``out`` is arrays on the host."""
     targets = given_arrays(request.out)
     has_host_targets = bool(targets) and not is_cupy(targets[0])
-    has_earlier_in_memory = len(passes) > 1 and first.request.out is None
-    if not (has_host_targets and has_earlier_in_memory):
-        return attempt
-    # Any name of a folder plans them as files: the run makes the real folder. The device stays the same.
-    in_files = check_call(request, stack, "scratch", compares_devices=first.device != request.device)
-    return _plan_each(in_files)
+    has_earlier_in_memory = len(passes) > 1 and passes[0].request.out is None
+    return has_host_targets and has_earlier_in_memory
 
 
-def _plan_with_earlier_on_gpu(request: Request, passes: list[Pass], stack: ExitStack) -> _Attempt:
-    """Plan passes whose earlier results are on the GPU. If they do not fit its budget, move them to the host.
+def _with_earlier_in_files(request: Request, passes: list[Pass], stack: ExitStack) -> list[Pass]:
+    """Check the call again for the device of ``passes``, with the earlier results in files."""
+    # Any name of a folder plans them as files: the run makes the real folder.
+    return check_call(request, stack, "scratch", compares_devices=passes[0].device != request.device)
 
-    If that does not fit either, they stay on the GPU, outside the budget.
+
+def _plan_beside_budget(request: Request, stack: ExitStack, *, on_gpu: BudgetError, on_host: BudgetError) -> _Attempt:
+    """Leave the earlier results on the GPU, uncounted, after the plans that count them there or on the host failed.
+
+    Version 0.2.0 did not count them, and a budget that was enough for it must stay enough.
     """
-    on_gpu = _plan_each(passes)
-    if on_gpu.refusal is None:
-        return on_gpu
-
-    host_request = request.with_state(earlier_place="host")
-    on_host = _plan_with_earlier_on_host(host_request, check_call(host_request, stack), stack)
-    if on_host.refusal is None:
-        return on_host
-    host_needs_less = 0 < on_host.refusal.needed_bytes < on_gpu.refusal.needed_bytes
-    refusal = on_host.refusal if host_needs_less else on_gpu.refusal
-
-    # Version 0.2.0 did not count the earlier results, and a budget that was enough for it must stay enough.
+    host_needs_less = 0 < on_host.needed_bytes < on_gpu.needed_bytes
+    refusal = on_host if host_needs_less else on_gpu
     uncounted = _plan_each(check_call(request.with_state(earlier_place="beside the budget"), stack))
     if uncounted.refusal is None:
         logger.warning("the results of earlier passes stay on the GPU, outside the budget. To count them: %s", refusal)
         return uncounted
     # If the host is too small even without them, a larger budget of the GPU would not help.
-    if refusal.needed_bytes and on_host.refusal.needed_host_bytes and uncounted.refusal.needed_host_bytes:
-        return on_host
+    if refusal.needed_bytes and on_host.needed_host_bytes and uncounted.refusal.needed_host_bytes:
+        return _Attempt([], on_host)
     return _Attempt([], refusal)
 
 
