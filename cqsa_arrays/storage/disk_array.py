@@ -167,7 +167,7 @@ class DiskArray:
         if self.stored.unreadable is not None:
             how = f"not readable: {self.stored.unreadable}"
         elif self.stored.offset is not None:
-            how = "memory-mapped"
+            how = "can be mapped"
         else:
             how = self.stored.parts_summary or f"read by blocks: {self.stored.not_mapped}"
         shape = self.stored.shape if parts_fit(self.stored) else "(parts of different shapes)"
@@ -177,7 +177,7 @@ class DiskArray:
     def _repr_html_(self) -> str:
         """A table with a drawing of the chunks, for notebooks."""
         stored = self.stored
-        how = "memory-mapped" if stored.offset is not None else f"read by blocks: {stored.not_mapped}"
+        how = "can be mapped" if stored.offset is not None else f"read by blocks: {stored.not_mapped}"
         rows = [
             ("axes", stored.layout.axes), ("shape", " x ".join(map(str, stored.shape))), ("type", self.dtype.name),
             ("size", format_bytes(self.nbytes)), ("storage", stored.unreadable or stored.parts_summary or how),

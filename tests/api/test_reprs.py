@@ -43,7 +43,7 @@ def shown(folder: str) -> dict[str, object]:
     return {
         "<Plan [0-9a-f]{16}: cqs on cpu, .*MiB of .*, about .* s>": plan,
         r"<BlockStatistics of numpy: rows \(2, 60\), Dv 8, float32>": cqsa.statistics(x, x, x, device="cpu"),
-        r"<DiskArray .*kv.h5:/k hnd\(2, 60, 8\) float32, memory-mapped>": opened.k,
+        r"<DiskArray .*kv.h5:/k hnd\(2, 60, 8\) float32, can be mapped>": opened.k,
         r"<OpenedFile .*kv.h5: k hnd\(2, 60, 8\) float32, v hnd\(2, 60, 8\) float32>": opened,
         r"<ErrorReport PASSED: relative Frobenius error .* over 120 rows>": cqsa.verify(f"{folder}/out.h5", rows=None),
         "<JobStatus '.*out.h5': 100.00% done, finished>": cqsa.status(f"{folder}/out.h5"),

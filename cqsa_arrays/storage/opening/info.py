@@ -67,7 +67,7 @@ class FileInfo:
         return json.dumps(asdict(self), indent=2)
 
     def __str__(self) -> str:
-        rows = [("data set", "shape", "layout", "dtype", "storage", "offset", "size", "memory-mapped")]
+        rows = [("data set", "shape", "layout", "dtype", "storage", "offset", "size", "can be mapped")]
         for info in self.datasets:
             shape = " x ".join(map(str, info.shape))
             offset = "-" if info.offset is None else str(info.offset)

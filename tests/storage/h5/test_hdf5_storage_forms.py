@@ -163,7 +163,7 @@ def test_slices_of_contiguous_data_are_read_only_views_of_one_map(tmp_path):
     assert np.array_equal(np.asarray(q), array)
     assert np.asarray(q, "f8").dtype == np.float64
     assert (q.shape, q.ndim, len(q), q.nbytes) == (array.shape, 3, 4, array.nbytes)
-    assert "memory-mapped" in repr(q)
+    assert "can be mapped" in repr(q)
 
 
 @pytest.mark.parametrize("colon", ["x.h5", pytest.param("a:b.h5", marks=needs_posix("colons in file names"))])

@@ -219,6 +219,7 @@ def test_description_says_why_data_are_not_mapped(tmp_path):
     assert "strings in /names" in found["/names"].note
     text = str(info)
     assert "100 x 8" in text
+    assert text.splitlines()[1].endswith("can be mapped")  # not how a call reads it, which its plan decides
     assert "no: chunked" in text
     again = json.loads(info.to_json())
     assert again["attributes"] == {"plan": '{"c": 7}', "version": 2.0}
