@@ -6,7 +6,8 @@
 #include "copy.cuh"
 
 constexpr int THREADS = 32 * WARPS;
-// Compute capability 9.0 has the shapes 16 x 8 x 16 and 16 x 8 x 8. All others have only 8 x 8 x 4.
+// Compute capability 9.0 has the shapes 16 x 8 x 16 and 16 x 8 x 8. All others have only 8 x 8 x 4, which runs at half
+// the rate on 9.0.
 constexpr bool LARGE_PRODUCTS = __CUDA_ARCH__ == 900;
 
 // sum (16 x 8) += a (16 x 4 COUNT) b (4 COUNT x 8). Lane 4 g + t holds these elements:
