@@ -116,6 +116,17 @@ def test_a_recording_keeps_no_array_and_no_device_memory(replays) -> None:
 
 
 @pytest.mark.mock_ci
+@pytest.mark.parametrize("function", [cqsa.log_sum_exp, cqsa.column_sums])
+def test_the_tiles_of_a_mask_end_with_their_call(function) -> None:
+    x = cupy.asarray(normal(1, 1, 200, 64, dtype="f2"))
+    pool = cupy.get_default_memory_pool()
+    gc.collect()
+    before_bytes = pool.used_bytes()
+    function(x, x, mask=cqsa.segments(np.arange(200) % 3))
+    assert pool.used_bytes() <= before_bytes
+
+
+@pytest.mark.mock_ci
 def test_large_recordings_share_a_limit(replays, monkeypatch) -> None:
     from cqsa_arrays.engine.cuda import replays as module
 

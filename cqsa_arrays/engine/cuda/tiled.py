@@ -100,7 +100,7 @@ class Launcher:
         scoring = {"scale": getattr(attention.score, "scale", 1.0), "numbers": numbers}
         if tile is not None:
             self._start(rows, columns, state, tile, scoring | {"seen": tile.seen, "mask_rows": tile.mask_rows})
-            return tile, copied
+            return tile.copied, copied
         layers = live_bounds(attention.mask, rows.tokens, [self._vectors(block) for block in columns])
         for layer in layers:
             self._start(rows, columns, state, None, scoring | {"seen": on_device(layer, self._bounds)})

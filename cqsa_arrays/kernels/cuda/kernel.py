@@ -250,7 +250,7 @@ class CudaKernel:
             )
             for number, (layer, first_piece) in enumerate(launches, 1)
         ]
-        return calls, (seen, copied, tile)
+        return calls, (seen, copied, tile.copied if tile else None)
 
     def finish(self, state: BlockStatistics, to: Finish, *, fresh: bool) -> None:
         """Write ``acc / l`` and the log-sum-exp of ``state``. With ``fresh``, the state was never written.
