@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import sys
 import threading
+import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import Any
+from typing import Any, Protocol
 
 from .cupy_internals import library_errors, pool_error, runtime_error
 from .errors import DeviceError, DeviceMemoryError
@@ -35,6 +36,30 @@ def select_gpu(device: Any) -> None:
     """Make ``device`` the current ``cupy.cuda.Device`` of one of the package's threads, without switching back."""
     device.use()
     _thread.stays_on_next_gpu = False
+
+
+class DeviceCache(Protocol):
+    """Keeps device memory between calls, and can do without it."""
+
+    def release(self) -> None:
+        """Free that memory. Any thread may call this at any time."""
+
+
+# The number of the GPU of each cache.
+_DEVICE_CACHES: dict[weakref.ref[DeviceCache], int | None] = {}
+
+
+def add_device_cache(cache: DeviceCache, index: int | None) -> None:
+    """Release ``cache`` whenever a call lacks memory on GPU ``index``."""
+    _DEVICE_CACHES[weakref.ref(cache, _DEVICE_CACHES.pop)] = index
+
+
+def release_device_caches(index: int) -> None:
+    """Release all caches on GPU ``index``."""
+    for reference, cache_index in _DEVICE_CACHES.copy().items():  # other threads may add caches
+        cache = reference()
+        if cache is not None and cache_index == index:
+            cache.release()
 
 
 def is_cupy(array: object) -> bool:
@@ -80,6 +105,7 @@ def gpu_scope(index: int | None) -> Iterator[Any]:
                 f"cuda:{index} has no room for the result: {error} Free memory there, or pass NumPy arrays: their"
                 " result stays on the host."
             )
+            release_device_caches(device.id)  # a whole call is tried again by the executor
             free_bytes = cupy.cuda.runtime.memGetInfo()[0]
             raise DeviceMemoryError(message, free_bytes) from error
         finally:

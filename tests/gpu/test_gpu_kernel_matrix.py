@@ -1,10 +1,13 @@
 """Products of a kernel matrix with vectors on a GPU stay there."""
 
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
 import ml_dtypes
 import numpy as np
 import pytest
 from support import mock_cuda
-from support.cases.gpu_cases import sized
+from support.cases.gpu_cases import device_free, sized
 from support.cases.skipping_cases import verdicts  # noqa: F401
 from support.mock_cuda import memory
 from support.mock_cuda.linking import FUNCTIONS
@@ -13,7 +16,6 @@ from test_gpu_grids import grids  # noqa: F401
 import cqsa_arrays as cqsa
 from cqsa_arrays.operations.kernel_matrix import device_multiplier, multiplier
 from cqsa_arrays.system import devices
-from cqsa_arrays.system.errors import DeviceMemoryError
 
 cupy = pytest.importorskip("cupy")
 pytestmark = pytest.mark.usefixtures("gpu")
@@ -51,12 +53,29 @@ def executed(monkeypatch):
     return jobs
 
 
+@pytest.fixture
+def small_blocks(monkeypatch):
+    """A matrix is too long for one launch, and its rows have too many keys."""
+    monkeypatch.setattr(device_multiplier, "UNIT", 96)
+    monkeypatch.setattr(device_multiplier, "launch_load", lambda *_: 8.0)
+    monkeypatch.setattr(
+        device_multiplier, "with_short_launches", lambda problem, _: replace(problem, max_step_keys=sized(2000, 200))
+    )
+
+
+def schedules_of(matrix):
+    return [
+        blocks
+        for each in matrix._products._multipliers.values()
+        for on_gpu in each._on_gpus.values()
+        for blocks in (on_gpu._resident.schedules.values() if on_gpu._resident else ())
+    ]
+
+
 @pytest.mark.mock_ci(cases="float32-0.003")
 @pytest.mark.parametrize("bandwidth", [NARROW, WIDE])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_replayed_products_in_strips_on_any_stream(verdicts, executed, monkeypatch, dtype, bandwidth):  # noqa: F811
-    monkeypatch.setattr(device_multiplier, "ROW_UNIT", 192)
-    monkeypatch.setattr(device_multiplier, "launch_load", lambda *_: 3.0)
+def test_replayed_products_in_blocks_on_any_stream(verdicts, executed, small_blocks, dtype, bandwidth):  # noqa: F811
     x, y = X.astype(dtype), Y.astype(dtype)
     matrix = cqsa.kernel_matrix(cupy.asarray(x), y, score=cqsa.gaussian(bandwidth))
     entries = dense(x, y, bandwidth)
@@ -68,18 +87,61 @@ def test_replayed_products_in_strips_on_any_stream(verdicts, executed, monkeypat
     u = rng.standard_normal((2, len(x))).astype(dtype)
     assert_product((cupy.asarray(u) @ matrix).T, entries.T, u.T, dtype)
     assert not executed
-    assert bandwidth == WIDE or [verdict.method for verdict in verdicts] == ["sorted"] * 2
-    for each in matrix._products._multipliers.values():
-        [on_gpu] = each._on_gpus.values()
-        assert all(len(schedule.strips) > 1 for schedule in on_gpu._schedules.values())
+    assert bandwidth == WIDE or [method for method, _ in verdicts] == ["sorted"] * 2
+    schedules = schedules_of(matrix)
+    assert len(schedules) == 3
+    assert all(any(block.rows.start and block.keys.start for block in blocks) for blocks in schedules)
+    assert all(block.recording for blocks in schedules[:2] for block in blocks)
 
 
-def test_a_score_of_the_row_counts_rows_across_strips(executed, monkeypatch):
-    monkeypatch.setattr(device_multiplier, "ROW_UNIT", 192)
-    monkeypatch.setattr(device_multiplier, "launch_load", lambda *_: 3.0)
-    x = X[:300]
-    matrix = cqsa.kernel_matrix(cupy.asarray(x), score=lambda squared_distance, query: -squared_distance * query)
-    entries = np.exp(-np.square(x[:, None] - x).sum(axis=2) * np.arange(300)[:, None])
+@pytest.mark.mock_ci
+def test_a_mask_that_the_gpu_fills_is_replayed_or_uploaded_with_the_same_bits(
+    verdicts,  # noqa: F811
+    executed,
+    small_blocks,
+    monkeypatch,
+):
+    monkeypatch.setattr("cqsa_arrays.kernels.cuda.mask_tiling.is_scattered", lambda mask: True)
+    x = X.astype("f4")
+    v = np.random.default_rng(5).standard_normal(len(x)).astype("f4")
+    matrix = cqsa.kernel_matrix(cupy.asarray(x), score=cqsa.gaussian(NARROW))
+    first = matrix @ cupy.asarray(v)
+    assert_product(first, dense(x, x, NARROW), v, "f4")
+    matrix @ cupy.asarray(v)  # a launch that follows a self-test is not recorded
+    [blocks] = schedules_of(matrix)
+    assert all(block.kernel._tiling and block.recording for block in blocks)
+    assert (matrix @ cupy.asarray(-v) == -first).all()
+
+    [on_gpu] = next(iter(matrix._products._multipliers.values()))._on_gpus.values()
+    on_gpu.release()
+    on_gpu._mask_bytes = 0
+    assert (matrix @ cupy.asarray(v) == first).all()
+    assert not any(block.recording for block in schedules_of(matrix)[0])
+    assert not executed
+
+
+def test_threads_share_a_matrix(verdicts, executed):  # noqa: F811
+    matrix = cqsa.kernel_matrix(cupy.asarray(X), Y, score=cqsa.gaussian(NARROW))
+    entries = dense(X, Y, NARROW)
+
+    def multiply(seed):
+        operator, expected = (matrix.T, entries.T) if seed % 2 else (matrix, entries)
+        v = np.random.default_rng(seed).standard_normal(operator.shape[1])
+        with cupy.cuda.Stream(non_blocking=True):
+            assert_product(operator @ cupy.asarray(v), expected, v, "f8")
+
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(multiply, range(6)))
+    assert not executed
+
+
+def test_a_score_counts_rows_and_keys_across_blocks(executed, small_blocks):
+    x = X
+    matrix = cqsa.kernel_matrix(
+        cupy.asarray(x), score=lambda squared_distance, query, key: -squared_distance * (query + 2 * key) / 99
+    )
+    tokens = np.arange(len(x))
+    entries = np.exp(-np.square(x[:, None] - x).sum(axis=2) * (tokens[:, None] + 2 * tokens) / 99)
     assert_product(matrix @ cupy.asarray(x[:, 0]), entries, x[:, 0], "float64")
     assert not executed
 
@@ -93,7 +155,7 @@ def test_any_dtype_and_layout_of_the_vectors(verdicts, executed, bandwidth):  # 
     for given, expected in ("f2", "f4"), (ml_dtypes.bfloat16, "f4"), ("i1", "f4"), ("i8", "f8"):
         assert_product(matrix @ cupy.asarray(v.astype(given)), entries, v, expected)
     on_gpu = cupy.asarray(v, "f4")
-    assert_product(matrix @ cupy.asfortranarray(on_gpu), entries, v, "f4")
+    assert_product(matrix @ on_gpu.copy(order="F"), entries, v, "f4")
     assert_product(matrix @ on_gpu[::-1, 1], entries, v[::-1, 1], "f4")
     assert_product(matrix.matvec(on_gpu.T[None])[0].T, entries, v, "f4")
     assert (matrix @ on_gpu[:, :0]).shape == (len(x), 0)
@@ -123,15 +185,41 @@ def test_another_gpu_than_the_current_one(two_gpus, executed):
         assert_product(product, dense(x, x, WIDE), x.astype("f4"), "f8")
 
 
-def test_the_executor_computes_if_the_gpu_is_full(executed, monkeypatch):
-    def refuse(*_):
-        raise DeviceMemoryError("full", 0)
+def many_points():
+    """Return few points, and others that take 8 MiB. The mock computes only the few that are near."""
+    y = np.random.default_rng(6).random((1 << 20, 2), "f4")
+    return y[:3], y
 
-    monkeypatch.setattr(device_multiplier, "allocate_device", refuse)
-    x = X[:100]
-    matrix = cqsa.kernel_matrix(cupy.asarray(x), score=cqsa.gaussian(WIDE))
-    assert_product(matrix @ cupy.asarray(x), dense(x, x, WIDE), x, "f8")
+
+@pytest.mark.whole_gpu
+def test_the_executor_computes_while_the_gpu_is_full(verdicts, executed):  # noqa: F811
+    x, y = many_points()
+    v = y[:, 0].copy()
+    on_gpu = cupy.asarray(v)
+    matrix = cqsa.kernel_matrix(x, y, score=cqsa.gaussian(0.001))
+    others = cupy.cuda.Memory(device_free() - (6 << 20))
+    assert_product(matrix @ on_gpu, dense(x, y, 0.001), v, "f4")
     assert len(executed) == 1
+    del others
+    assert_product(matrix @ on_gpu, dense(x, y, 0.001), v, "f4")
+    assert len(executed) == 1
+
+
+@on_the_mock
+@pytest.mark.whole_gpu
+@pytest.mark.mock_ci
+@pytest.mark.parametrize("xp", [np, cupy], ids=["for a plan", "for a result"])
+def test_a_matrix_gives_its_memory_to_a_call_that_lacks_it(grids, xp):  # noqa: F811
+    x, y = many_points()
+    matrix = cqsa.kernel_matrix(x, y, score=cqsa.gaussian(WIDE))
+    q = xp.zeros((1 << 14, 32), "f4")
+    matrix @ cupy.empty(len(y), "f4")
+    cqsa.attention(q, q[:9], q[:9], device="cuda:0")
+    assert schedules_of(matrix)
+    others = cupy.cuda.Memory(device_free() - 1024)
+    assert cqsa.attention(q, q[:9], q[:9], device="cuda:0").shape == q.shape
+    assert not schedules_of(matrix)
+    del others
 
 
 def test_the_solver_of_cupy_accepts_it(executed):
@@ -159,7 +247,7 @@ def host_copies(monkeypatch):
 
 @on_the_mock
 @pytest.mark.whole_gpu
-@pytest.mark.mock_ci(cases="narrow|wide")
+@pytest.mark.mock_ci(cases="narrow|wide|least budget")
 @pytest.mark.parametrize(
     ("points", "dim", "bandwidth", "budget", "max_launches", "waits"),
     [
@@ -167,6 +255,7 @@ def host_copies(monkeypatch):
         pytest.param(200_000, 2, 0.002, None, 16, 0, id="narrow"),
         pytest.param(100_000, 3, 0.01, None, 40, 0, id="space"),
         pytest.param(200_000, 2, 0.002, 96 << 20, 60, 0, id="small budget"),
+        pytest.param(200_000, 2, 0.002, 16 << 20, 250, 0, id="least budget"),
         pytest.param(1_000_000, 2, 0.3, None, 20, 3, id="long"),
     ],
 )
@@ -175,10 +264,8 @@ def test_the_counts_of_a_solver(grids, host_copies, points, dim, bandwidth, budg
     rng = np.random.default_rng(4)
     x = cupy.asarray(rng.random((points, dim), "f4"))
     v = cupy.empty(points, "f4")
-    pool = cupy.get_default_memory_pool()
     matrix = cqsa.kernel_matrix(x, score=cqsa.gaussian(bandwidth), memory=budget)
-    pool.free_all_blocks()
-    free_before, _ = cupy.cuda.runtime.memGetInfo()
+    free_before = device_free()
     for _ in range(3):
         mock_cuda.calls.clear()
         host_copies.clear()
@@ -188,5 +275,4 @@ def test_the_counts_of_a_solver(grids, host_copies, points, dim, bandwidth, budg
     assert len(launches) <= max_launches
     assert budget is None or free_before - cupy.cuda.runtime.memGetInfo()[0] <= budget / 2 + v.nbytes
     del matrix
-    pool.free_all_blocks()
-    assert cupy.cuda.runtime.memGetInfo()[0] == free_before
+    assert device_free() == free_before

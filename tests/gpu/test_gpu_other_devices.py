@@ -46,6 +46,7 @@ def test_no_thread_opens_the_first_gpu():
             job = cqsa.Options(chunks=3, durable=True, overwrite=True)
             cqsa.attention(*["x.h5:/x"] * 3, device=device, out="out.h5", options=job)
         cqsa.rms_norm(x, device="cuda:1")
+        cqsa.kernel_matrix(x[0, :, :2], score=cqsa.gaussian(1)) @ on_gpu[0, :, 0]
         gc.collect()  # it would free cycles in any thread, which opens the GPU of that thread
         assert not [item for item in gc.garbage if isinstance(item, (cupy.ndarray, cupy.cuda.Event, cupy.cuda.Stream))]
         assert device_at(1).is_open and not device_at(0).is_open

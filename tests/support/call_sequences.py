@@ -19,7 +19,7 @@ OPERATIONS = (
 )  # fmt: skip
 MASKS = (
     "none", "causal", "window", "lengths", "segments", "two layers", "array", "lengths and array", "host array",
-    "condition", "window or array",
+    "condition", "window or array", "offsets and lengths",
 )  # fmt: skip
 CHANGES = (
     "nothing", "contents", "address", "alignment", "strides", "dtype", "length", "offset", "thread", "budget", "mask",
@@ -101,6 +101,7 @@ class Loop:
             "causal": lambda: cqsa.causal(self.offset),
             "window": lambda: cqsa.window(4, 1, offset=self.offset),
             "lengths": lambda: cqsa.lengths(self.lengths),
+            "offsets and lengths": lambda: cqsa.causal(self.lengths - 1) & cqsa.lengths(self.lengths, ROWS - 1),
             "segments": lambda: cqsa.segments(self.ids[:ROWS], self.ids),
             "two layers": lambda: cqsa.window(2, 0, offset=self.offset) | cqsa.global_tokens(1),
             "array": lambda: self.shown,

@@ -20,6 +20,7 @@ from ...system.caches import lazy_attribute
 from ...system.cupy_internals import is_out_of_memory, pool_error, runtime_error
 from ...system.devices import describe_gpu
 from ...system.errors import DeviceMemoryError
+from ...system.gpu_scope import release_device_caches
 from ...system.limits import available_bytes
 from ...system.units import format_bytes
 from ...system.waits import wait_until
@@ -58,11 +59,12 @@ def allocate_device(size_bytes: int, purpose: str) -> cupy.cuda.MemoryPointer:
     could not release: the idle part of a block of which another part is in use.
     """
     make_room(size_bytes)
-    try:
-        return cupy.cuda.MemoryPointer(cupy.cuda.Memory(size_bytes), 0)
-    except runtime_error() as error:
-        if not is_out_of_memory(error):
-            raise
+    memory = _from_driver(size_bytes)
+    if memory is None:
+        release_device_caches(cupy.cuda.runtime.getDevice())
+        memory = _from_driver(size_bytes)
+    if memory is not None:
+        return memory
     pool = max(_pools(), key=lambda pool: pool.free_bytes())
     idle_bytes = pool.free_bytes()
     if idle_bytes >= size_bytes:
@@ -72,6 +74,16 @@ def allocate_device(size_bytes: int, purpose: str) -> cupy.cuda.MemoryPointer:
             return memory
         idle_bytes = size_bytes // 2  # the idle memory is fragmented, but a smaller plan may fit one piece
     raise _refusal(purpose, size_bytes, idle_bytes)
+
+
+def _from_driver(size_bytes: int) -> cupy.cuda.MemoryPointer | None:
+    """Return new memory of the current device; None if it has too little."""
+    try:
+        return cupy.cuda.MemoryPointer(cupy.cuda.Memory(size_bytes), 0)
+    except runtime_error() as error:
+        if not is_out_of_memory(error):
+            raise
+    return None
 
 
 def _refusal(purpose: str, size_bytes: int, idle_bytes: int) -> DeviceMemoryError:

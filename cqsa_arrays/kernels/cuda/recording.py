@@ -41,7 +41,7 @@ class _Place(NamedTuple):
 class Recording:
     """The work of a function of some arrays. Any thread may ``replay`` it.
 
-    It refers to no device memory, unless it is the result of ``with_uploads_in``.
+    It refers to no device memory, unless it is the result of ``with_stored_uploads``.
     """
 
     layouts: list[tuple[object, ...]]
@@ -68,8 +68,11 @@ class Recording:
         for work in self.work:
             work(all_arrays, addresses)
 
-    def with_uploads_in(self, store: cupy.cuda.MemoryPointer) -> Recording:
-        """Copy the uploaded tables to ``store``, which has ``size_bytes``. Return a recording that reads them there."""
+    def with_stored_uploads(self, allocate: Callable[[int], cupy.cuda.MemoryPointer]) -> Recording:
+        """Copy the uploaded tables to device memory from ``allocate``. Return a recording that reads them there."""
+        if not self.has_uploads:
+            return self
+        store = allocate(sum(work.source.nbytes for work in self.work if isinstance(work, _Upload)))
         all_work: list[_Work] = []
         for work in self.work:
             if isinstance(work, _Upload):

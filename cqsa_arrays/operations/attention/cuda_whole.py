@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...engine.cuda.self_test import ProbeSpec, require_sound
 from ...engine.cuda.whole_step import keep_until_copied
@@ -26,11 +26,26 @@ from ...storage.inputs import MASKS, Inputs
 from ...system.arithmetic import ceil_div
 
 
+class Section(NamedTuple):
+    """The inputs begin at ``first_row`` and ``first_key`` of a problem with these numbers of ``rows`` and ``keys``."""
+
+    first_row: int
+    first_key: int
+    rows: int
+    keys: int
+
+
 class DeviceWhole:
     """The ``WholeKernel`` of attention on a GPU: the launches that the executor would make."""
 
-    def __init__(self, inputs: Inputs, attention: Attention, *, keeps_state: bool, returns_state: bool) -> None:
-        """Size the workspace. Without a state of acc, m and l, one launch writes the finished output."""
+    def __init__(
+        self, inputs: Inputs, attention: Attention, *, keeps_state: bool, returns_state: bool,
+        section: Section | None = None,
+    ) -> None:  # fmt: skip
+        """Size the workspace. Without a state of acc, m and l, one launch writes the finished output.
+
+        A ``section`` may have no mask array and no bias array.
+        """
         batch, heads, rows, self.head_dim = inputs.q.shape
         _, key_heads, keys, _ = inputs.k.shape
         mask = attention.mask
@@ -38,6 +53,7 @@ class DeviceWhole:
         self.attention = attention
         self.value_dim = inputs.v.shape[3] if "v" in inputs.named else 0
         self.bias_dtype = None if inputs.bias is None else dtype_name(inputs.bias.dtype)
+        self._section = section or Section(0, 0, rows, keys)
         self._dtype = dtype
         self._real = "f8" if dtype == "float64" else "f4"
         self._rows_per_key_head = rows * heads // key_heads
@@ -48,7 +64,8 @@ class DeviceWhole:
         if can_tile(mask):
             extent = Extent(batch, heads, rows, keys)
             arrays = [Extent(*inputs[name].shape) for name in self._mask_names]
-            self._tiling = mask_tiling(mask, arrays, extent, extent)
+            problem = Extent(batch, heads, self._section.rows, self._section.keys)
+            self._tiling = mask_tiling(mask, arrays, problem, extent)
         self._part_keys = part_keys(batch * key_heads, self._rows_per_key_head, keys)  # None: keys are not split
 
         # The sizes of the workspace, in elements.
@@ -95,8 +112,9 @@ class DeviceWhole:
             acc = out if accumulates_in_out else recording.empty((*q.shape[:3], self.value_dim), self._real)
             fields = [acc, *recording.empty((2, *q.shape[:3]), self._real)]
         state = BlockStatistics(*fields) if fields else None
+        blocks = [KeyBlock(self._section.first_key, k, v)]
         copied = kernel.accumulate(
-            q, 0, [KeyBlock(0, k, v)], state, attention=self.attention, bias=inputs.get("bias"),
+            q, self._section.first_row, blocks, state, attention=self.attention, bias=inputs.get("bias"),
             masks=[inputs[name] for name in self._mask_names], fresh=True,
             finish=None if fields else Finish(out, None),
         )  # fmt: skip

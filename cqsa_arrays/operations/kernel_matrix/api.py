@@ -198,8 +198,8 @@ def kernel_matrix(
         for `attention`.
     memory : int or str, optional
         The memory budget, as for `attention`. The matrix and its transpose share it. It does not include the vectors
-        that you multiply or their products. With vectors on a GPU, the points and their neighbours stay there if they
-        fit.
+        that you multiply or their products. With vectors on a GPU, the points and their neighbours stay there, within
+        this budget, until the matrix is deleted or another call lacks memory.
     device, options : optional
         As for `attention`, except that durable jobs are not supported.
 

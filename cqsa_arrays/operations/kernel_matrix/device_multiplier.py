@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+import weakref
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,23 +14,31 @@ import numpy as np
 from ...calls.prepare import problem_of
 from ...calls.request import Pass
 from ...calls.whole_call import max_workspace_bytes
-from ...engine.cuda.arena import allocate_device
+from ...engine.cuda.arena import make_room
 from ...engine.cuda.self_test import are_still_cleared, cleared_kernels
+from ...kernels.cuda.call import PART_UNIT
 from ...kernels.cuda.recording import Recording, record
 from ...planner.launches import launch_load, with_short_launches
 from ...planner.symmetry import q_is_k
+from ...scoring.masking.base import Mask
 from ...scoring.ranges import Range
 from ...skipping.order import Order
 from ...storage import DeviceSource, Layout, Output, TokenSource
 from ...storage.inputs import Inputs
 from ...system.arithmetic import ceil_div, round_up
+from ...system.caches import clear_plan_caches
 from ...system.devices import Gpu
-from ..attention.cuda_whole import DeviceWhole
+from ...system.gpu_scope import add_device_cache
+from ..attention.cuda_whole import DeviceWhole, Section
 from .points import blocks_of
 
-# Strips begin at multiples of this many rows, which keeps thread blocks whole and their points aligned.
-ROW_UNIT = 768
-# The schedules for this many numbers of columns are kept. Most solvers use one or two.
+# Blocks begin at multiples of this many points, which keeps thread blocks whole and their points aligned.
+UNIT = PART_UNIT
+# A side of a block is halved to save memory only if it is longer. With smaller blocks, the executor is faster.
+MIN_SIDE = 8 * UNIT
+# CuPy's pool rounds each of the arrays of a workspace up to a multiple of 512 bytes.
+ROUNDING_BYTES = 8 * 512
+# The blocks for this many numbers of columns are kept. Most solvers use one or two.
 MAX_SCHEDULES = 4
 
 
@@ -41,149 +50,194 @@ class _Points(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Strip:
-    """Some ``rows``, and the ``kernel`` of their statistics. Its ``recording`` keeps their mask on the device."""
+class _Block:
+    """A rectangle of the sorted matrix. Its ``load`` is its time, as a share of what may be queued at once.
+
+    ``points`` are its q and k, and ``kernel`` computes its statistics. The ``recording`` keeps its mask on the device.
+    """
 
     rows: Range
+    keys: Range
+    load: float
+    workspace_bytes: int
+    points: dict[str, Any]
     kernel: DeviceWhole
     recording: Recording | None = None
     cleared_kernels: frozenset[object] = frozenset()
 
 
-class _Schedule(NamedTuple):
-    """The ``strips`` for a number of columns. If the product ``is_long``, it is too long to queue at once."""
+@dataclass(slots=True)
+class _Resident:
+    """All that stays on the device. A schedule has the blocks for a number of columns, or is None if none fit."""
 
-    strips: list[_Strip]
-    is_long: bool
+    x: _Points
+    y: _Points
+    schedules: dict[int, list[_Block] | None] = field(default_factory=dict)
+
+    @property
+    def mask_bytes(self) -> int:
+        blocks = (block for schedule in self.schedules.values() for block in schedule or ())
+        return sum(block.recording.size_bytes for block in blocks if block.recording is not None)
 
 
 class DeviceMultiplier:
     """The products of a ``checked`` pass of q and k, which are sorted in this ``order``, on the current ``gpu``.
 
-    It takes at most ``device_bytes``. Of what the points leave, half is for masks, a quarter for the sorted vectors,
-    and a quarter for the workspace of a strip. Only one thread at a time may multiply.
+    It takes at most ``device_bytes``. The sorted vectors and products get a quarter of what the points leave, or one
+    column. A third of the rest is for masks, and two thirds for the workspace of a block. Only the points and the masks
+    outlast a product. Only one thread at a time may multiply, and at most ``max_columns`` columns.
     """
 
     def __init__(self, checked: Pass, order: Order | None, gpu: Gpu, *, device_bytes: int, host_bytes: int) -> None:
         inputs = checked.inputs
+        rows = inputs.q.shape[2]
+        _, _, keys, dim = inputs.k.shape
+        itemsize = inputs.k.dtype.itemsize
         self._checked = replace(checked, gpus=(gpu,))
         self._order = order
         self._gpu = gpu
         self._x_is_y = q_is_k(inputs) and (order is None or order.queries is order.keys)
-        index_bytes = 0 if order is None else order.keys.itemsize
-        point_bytes = inputs.k.shape[3] * inputs.k.dtype.itemsize + index_bytes
-        points = inputs.k.shape[2] + (0 if self._x_is_y else inputs.q.shape[2])
-        spare_bytes = device_bytes - points * point_bytes
+        self._resident: _Resident | None = None
 
-        self.max_columns = spare_bytes // 4 // (inputs.k.shape[2] * inputs.k.dtype.itemsize)
-        self._mask_bytes = spare_bytes // 2
-        # The host computes the mask of a strip, which is at most as large as its workspace.
-        self._workspace_bytes = min(spare_bytes // 4, max_workspace_bytes(gpu), host_bytes)
-        self._points: tuple[_Points, _Points] | None = None
-        self._schedules: dict[int, _Schedule | None] = {}
+        point_bytes = dim * itemsize + (0 if order is None else order.keys.itemsize)
+        spare_bytes = device_bytes - point_bytes * (keys if self._x_is_y else rows + keys)
+        column_bytes = (keys if order is None else rows + keys) * itemsize
+        sorted_columns = max(1, spare_bytes // 4 // column_bytes)
+        self._mask_bytes = (spare_bytes - sorted_columns * column_bytes) // 3
+        # The host computes the mask of a block, which is at most as large as its workspace.
+        self._workspace_bytes = min(2 * self._mask_bytes, max_workspace_bytes(gpu), host_bytes)
+        # A row of the smallest block has a state for each part of its keys, and their sum. They leave half for a mask.
+        state_bytes = min(rows, MIN_SIDE) * (MIN_SIDE // PART_UNIT + 1) * itemsize
+        self.max_columns = min(sorted_columns, max(1, self._workspace_bytes // 2 // state_bytes))
+
+        add_device_cache(self, gpu.index)
+        weakref.finalize(self, clear_plan_caches)  # they would keep the mask after the matrix is gone
+
+    def release(self) -> None:
+        """Free the device memory. Any thread may call this: a product that is under way keeps what it needs."""
+        self._resident = None
 
     def multiply(self, v: Any, product: Any) -> bool:
         """Queue the ``product`` (N, C) with the columns ``v`` (M, C). Return False if it needs the executor.
 
         Raises DeviceError.
         """
-        x, y = self._points or self._upload_points()
-        # Always a new array, because a recording needs the same strides and alignment each time.
-        values = v.copy(order="C") if y.order is None else v.take(y.order, axis=0)
-        schedule = self._schedule(x, y, values)
-        if schedule is None:
+        if self._workspace_bytes <= 0:  # the points do not fit
             return False
-        for number, strip in enumerate(schedule.strips):
-            if number and schedule.is_long:  # so that Ctrl-C leaves no long queue
+        resident = self._resident or self._upload_points()
+        # Always a new array, because a recording needs the same strides and alignment each time.
+        values = v.copy(order="C") if resident.y.order is None else v.take(resident.y.order, axis=0)
+        blocks = self._schedule(resident, values)
+        if blocks is None:
+            return False
+
+        sorted_product = product if resident.x.order is None else cupy.empty_like(product)
+        sorted_product.fill(0)
+        if len(blocks) > 1:  # the pool then cuts one allocation for all blocks, instead of keeping one of each size
+            cupy.empty(max(block.workspace_bytes for block in blocks), "u1")
+        queued_load = 0.0
+        for block in blocks:
+            if queued_load and queued_load + block.load > 1:  # so that Ctrl-C leaves no long queue
                 cupy.cuda.get_current_stream().synchronize()
-            places = strip.rows.slice if x.order is None else x.order[strip.rows.slice]
-            product[places] = self._strip_product(strip, _inputs(x, y, values, strip.rows))
+                queued_load = 0.0
+            queued_load += block.load
+            rows = sorted_product[block.rows.slice]
+            rows += self._block_product(resident, block, values[block.keys.slice])
+        if resident.x.order is not None:
+            product[resident.x.order] = sorted_product
         return True
 
-    def _upload_points(self) -> tuple[_Points, _Points]:
+    def _upload_points(self) -> _Resident:
         inputs = self._checked.inputs
         order = self._order
         y = _uploaded(inputs.k, None if order is None else order.keys[0, 0])
         x = y if self._x_is_y else _uploaded(inputs.q, None if order is None else order.queries[0, 0])
         cupy.cuda.get_current_stream().synchronize()  # later products may be on other streams
-        self._points = x, y
-        return self._points
+        resident = self._resident = _Resident(x, y)
+        return resident
 
-    def _schedule(self, x: _Points, y: _Points, values: Any) -> _Schedule | None:
-        """Return the schedule for as many columns as ``values`` has. Those that were used last are kept."""
+    def _schedule(self, resident: _Resident, values: Any) -> list[_Block] | None:
+        """Return the blocks for as many columns as ``values`` has. Those that were used last are kept."""
+        schedules = resident.schedules
         count = values.shape[1]
-        if count in self._schedules:
-            schedule = self._schedules.pop(count)
+        if count in schedules:
+            blocks = schedules.pop(count)
         else:
-            if len(self._schedules) == MAX_SCHEDULES:
-                least_recent = next(iter(self._schedules))
-                del self._schedules[least_recent]
-            schedule = self._new_schedule(x, y, values)
-        self._schedules[count] = schedule
-        return schedule
+            if len(schedules) == MAX_SCHEDULES:
+                least_recent = next(iter(schedules))
+                del schedules[least_recent]
+            blocks = self._new_schedule(resident, values)
+        schedules[count] = blocks
+        return blocks
 
-    def _new_schedule(self, x: _Points, y: _Points, values: Any) -> _Schedule | None:
-        """Halve the rows until each strip is short and fits the workspace. Return None if that is not enough."""
-        all_rows = Range(0, len(x.coordinates))
-        all_keys = Range(0, len(y.coordinates))
+    def _new_schedule(self, resident: _Resident, values: Any) -> list[_Block] | None:
+        """Halve the matrix until each block is short and fits the workspace. Return None if that is not enough."""
+        x = resident.x.coordinates
+        y = resident.y.coordinates
         attention = self._checked.attention
-        output = Output("out", (1, 1, len(all_rows), values.shape[1]), values.dtype, Layout("nd"))
-        problem = problem_of(replace(self._checked, inputs=_inputs(x, y, values, all_rows), outputs=[output]))
-        if with_short_launches(problem, self._gpu).max_step_keys is not None:  # even one row has too many keys
-            return None
-        load = launch_load(problem, self._gpu)
+        output = Output("out", (1, 1, len(x), values.shape[1]), values.dtype, Layout("nd"))
+        problem = problem_of(replace(self._checked, inputs=_inputs(x, y, values), outputs=[output]))
+        max_keys = with_short_launches(problem, self._gpu).max_step_keys or len(y)
+        pair_load = launch_load(problem, self._gpu) / max(1, problem.pairs)
         row_bytes = (values.shape[1] + 2) * values.itemsize  # acc, m and l
 
-        strips = []
-        waiting = [all_rows]
+        blocks = []
+        waiting = [(Range(0, len(x)), Range(0, len(y)))]
         while waiting:
-            rows = waiting.pop()
-            inputs = _inputs(x, y, values, rows)
-            kernel = DeviceWhole(inputs, attention.shifted(rows.start), keeps_state=True, returns_state=True)
-            fits = kernel.allocated_bytes + len(rows) * row_bytes <= self._workspace_bytes
-            is_short = load * attention.mask.work(rows, all_keys) <= problem.pairs
-            if len(rows) > ROW_UNIT and not (fits and is_short):
-                waiting += rows.split(round_up(ceil_div(len(rows), 2), ROW_UNIT))
-            elif fits:
-                strips.append(_Strip(rows, kernel))
-            else:
+            rows, keys = waiting.pop()
+            keys = _near_keys(attention.mask, rows, keys)
+            if not len(keys):
+                continue
+            inputs = _inputs(x[rows.slice], y[keys.slice], values[keys.slice])
+            section = Section(rows.start, keys.start, len(x), len(y))
+            kernel = DeviceWhole(inputs, attention, keeps_state=True, returns_state=True, section=section)
+            load = pair_load * attention.mask.work(rows, keys)
+            workspace_bytes = kernel.allocated_bytes + len(rows) * row_bytes + ROUNDING_BYTES
+            fits = workspace_bytes <= self._workspace_bytes
+            if not fits and max(len(rows), len(keys)) <= MIN_SIDE:
                 return None
-        return _Schedule(strips, is_long=load > 1)
+            if len(keys) > max(max_keys, UNIT) or (not fits and len(keys) > len(rows)):
+                waiting += [(rows, half) for half in _halves(keys)]
+            elif not fits or (load > 1 and len(rows) > UNIT):
+                waiting += [(half, keys) for half in _halves(rows)]
+            else:
+                points = {name: inputs[name].array for name in "qk"}
+                blocks.append(_Block(rows, keys, load, workspace_bytes, points, kernel))
+        return blocks
 
-    def _strip_product(self, strip: _Strip, sources: Inputs) -> Any:
-        inputs = {name: source.array for name, source in sources.named.items()}
-        values = inputs["v"]
-        acc = cupy.empty((1, 1, len(strip.rows), values.shape[3]), values.dtype)
+    def _block_product(self, resident: _Resident, block: _Block, values: Any) -> Any:
+        acc = cupy.empty((1, 1, len(block.rows), values.shape[1]), values.dtype)
         maxima, sums = cupy.empty((2, *acc.shape[:3]), values.dtype)
+        inputs = block.points | {"v": values.reshape(1, 1, *values.shape)}
         outputs = {"acc": acc, "m": maxima, "l": sums}
         arrays = [*inputs.values(), *outputs.values()]
-        if strip.recording is not None and strip.recording.suits(arrays) and are_still_cleared(strip.cleared_kernels):
-            strip.recording.replay(arrays)
+        if block.recording is not None and block.recording.suits(arrays) and are_still_cleared(block.cleared_kernels):
+            block.recording.replay(arrays)
         else:
-            strip.recording = None
-            self._keep(strip, record(partial(strip.kernel.run, inputs, outputs), arrays))
+            block.recording = None
+            recording = record(partial(block.kernel.run, inputs, outputs), arrays)
+            # If the mask does not fit, each product uploads it again.
+            if recording is not None and resident.mask_bytes + recording.size_bytes <= self._mask_bytes:
+                block.recording = recording.with_stored_uploads(_lasting_memory)
+                block.cleared_kernels = cleared_kernels()
         cupy.exp(maxima, out=maxima)
         acc *= maxima[..., None]
         return acc[0, 0]
 
-    def _keep(self, strip: _Strip, recording: Recording | None) -> None:
-        """Move the mask of a ``recording`` to the device. If it does not fit, each product uploads it again."""
-        strips = [each for schedule in self._schedules.values() if schedule is not None for each in schedule.strips]
-        kept_bytes = sum(each.recording.size_bytes for each in strips if each.recording is not None)
-        if recording is None or kept_bytes + recording.size_bytes > self._mask_bytes:
-            return
-        store = allocate_device(recording.size_bytes, "the mask of a kernel matrix")
-        strip.recording = recording.with_uploads_in(store)
-        strip.cleared_kernels = cleared_kernels()
+
+def _halves(tokens: Range) -> list[Range]:
+    return list(tokens.split(round_up(ceil_div(len(tokens), 2), UNIT)))
 
 
-def _inputs(x: _Points, y: _Points, values: Any, rows: Range) -> Inputs:
+def _near_keys(mask: Mask, rows: Range, keys: Range) -> Range:
+    """Return ``keys`` without those at its ends that none of ``rows`` sees."""
+    runs = [run & keys for run in mask.runs(rows) if len(run & keys)]
+    return Range(runs[0].start // UNIT * UNIT, runs[-1].stop) if runs else Range(0, 0)
+
+
+def _inputs(x: Any, y: Any, values: Any) -> Inputs:
     layout = Layout("nd")
-    return Inputs(
-        q=DeviceSource(x.coordinates[rows.slice], layout, "x"),
-        k=DeviceSource(y.coordinates, layout, "y"),
-        v=DeviceSource(values, layout, "v"),
-    )
+    return Inputs(q=DeviceSource(x, layout, "x"), k=DeviceSource(y, layout, "y"), v=DeviceSource(values, layout, "v"))
 
 
 def _uploaded(points: TokenSource, order: np.ndarray | None) -> _Points:
@@ -198,6 +252,10 @@ def _uploaded(points: TokenSource, order: np.ndarray | None) -> _Points:
 
 
 def _lasting_array(shape: tuple[int, ...], dtype: np.dtype) -> Any:
+    return cupy.ndarray(shape, dtype, _lasting_memory(math.prod(shape) * dtype.itemsize))
+
+
+def _lasting_memory(size_bytes: int) -> cupy.cuda.MemoryPointer:
     """Allocate outside CuPy's pool, which would reuse the memory while another stream may still read it."""
-    memory = allocate_device(math.prod(shape) * dtype.itemsize, "the points of a kernel matrix")
-    return cupy.ndarray(shape, dtype, memory)
+    make_room(size_bytes)
+    return cupy.cuda.MemoryPointer(cupy.cuda.Memory(size_bytes), 0)

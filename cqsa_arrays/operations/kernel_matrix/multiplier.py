@@ -118,8 +118,6 @@ class Multiplier:
         if gpu.index not in self._on_gpus:
             self._on_gpus[gpu.index] = self._device_multiplier(gpu, budget_share)
         multiplier = self._on_gpus[gpu.index]
-        if multiplier.max_columns < 1:
-            return None
         product = cupy.empty((self._checked.rows.shape[2], v.shape[1]), v.dtype)
         for some in Range(0, v.shape[1]).split(min(multiplier.max_columns, MAX_COLUMNS)):
             if not multiplier.multiply(v[:, some.slice], product[:, some.slice]):
@@ -128,7 +126,8 @@ class Multiplier:
 
     def leave_gpus(self) -> None:
         """Free what ``multiply_on_gpu`` keeps on a GPU."""
-        self._on_gpus.clear()
+        for multiplier in self._on_gpus.values():
+            multiplier.release()
 
     def _device_multiplier(self, gpu: Gpu, budget_share: float) -> device_multiplier.DeviceMultiplier:
         checked = self._checked
