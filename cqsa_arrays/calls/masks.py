@@ -74,7 +74,7 @@ def resolve_mask(causal: bool, mask: Mask, inputs: Inputs) -> Mask:
     check_sizes(mask, inputs)
     if isinstance(mask, Condition):
         mask = resolved(mask.with_arrays(mask.arrays.index), inputs.lengths)
-    if causal and type(mask) is HeadMasks:
+    if causal and isinstance(mask, HeadMasks):
         return mask.with_causal
     return mask & Causal() if causal else mask
 

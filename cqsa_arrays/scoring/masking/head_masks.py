@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
@@ -59,7 +60,7 @@ class HeadMasks(Mask):
     @lazy_attribute
     def with_causal(self) -> Mask:
         """``self & Causal()``, cached: it takes longer than a small call, and each layer of a model needs it."""
-        return self & Causal()
+        return copy.copy(self) & Causal()  # the result may refer to its operands, which would make a cycle
 
     def of(self, batch: int, head: int) -> Mask:
         return self.masks[batch if self.by_batch else 0][head if self.by_head else 0]
