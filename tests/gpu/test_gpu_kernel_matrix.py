@@ -222,11 +222,27 @@ def test_a_matrix_gives_its_memory_to_a_call_that_lacks_it(grids, xp):  # noqa: 
     del others
 
 
-def test_the_solver_of_cupy_accepts_it(executed):
+def test_the_latest_number_of_columns_keeps_its_mask(executed):
+    x = cupy.asarray(X[:100])
+    matrix = cqsa.kernel_matrix(x, score=cqsa.gaussian(WIDE))
+    for _ in range(2):
+        matrix @ x[:, 0]
+    [on_gpu] = next(iter(matrix._products._multipliers.values()))._on_gpus.values()
+    on_gpu._mask_bytes = on_gpu._resident.mask_bytes * 3 // 2
+    for _ in range(2):
+        matrix @ x
+    [[block]] = schedules_of(matrix)
+    assert block.recording is not None
+    assert block.kernel.value_dim == 2
+
+
+def test_the_operators_of_cupy_accept_it(executed):
     linalg = pytest.importorskip("cupyx.scipy.sparse.linalg")
     x = X[:100]
     operator = linalg.aslinearoperator(cqsa.kernel_matrix(cupy.asarray(x), score=cqsa.gaussian(WIDE)))
     assert_product(operator.H @ cupy.asarray(x[:, 0]), dense(x, x, WIDE), x[:, 0], "f8")
+    shifted = operator + 0.5 * linalg.LinearOperator(operator.shape, lambda v: v, dtype="f8")
+    assert_product(shifted @ cupy.asarray(x[:, 0]), dense(x, x, WIDE) + 0.5 * np.eye(len(x)), x[:, 0], "f8")
     assert not executed
 
 
@@ -243,6 +259,23 @@ def host_copies(monkeypatch):
     monkeypatch.setattr(memory, "cudaMemcpy2DAsync", noting)  # all other copies call it
     monkeypatch.setitem(FUNCTIONS, "cudaMemcpy2DAsync", noting)
     return sizes
+
+
+@on_the_mock
+@pytest.mark.whole_gpu
+@pytest.mark.usefixtures("large_device")
+def test_few_rows_with_more_keys_than_a_launch_may_have(grids, host_copies, executed, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("cqsa_arrays.planner.launches.MAX_WAVE_S", 1e-4)
+    _, y = many_points()
+    matrix = cqsa.kernel_matrix(y[:5000], y, score=cqsa.gaussian(WIDE))
+    v = cupy.empty(len(y), "f4")
+    for _ in range(3):
+        host_copies.clear()
+        matrix @ v
+    [blocks] = schedules_of(matrix)
+    assert max(len(block.keys) for block in blocks) < len(y)
+    assert sum(len(block.rows) * len(block.keys) for block in blocks) == 5000 * len(y)
+    assert host_copies == executed == []
 
 
 @on_the_mock

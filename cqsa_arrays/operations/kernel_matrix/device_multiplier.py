@@ -38,8 +38,8 @@ UNIT = PART_UNIT
 MIN_SIDE = 8 * UNIT
 # CuPy's pool rounds each of the arrays of a workspace up to a multiple of 512 bytes.
 ROUNDING_BYTES = 8 * 512
-# The blocks for this many numbers of columns are kept. Most solvers use one or two.
-MAX_SCHEDULES = 4
+# The blocks for this many numbers of columns are kept. Block solvers drop columns as these converge.
+MAX_SCHEDULES = 16
 
 
 class _Points(NamedTuple):
@@ -78,6 +78,15 @@ class _Resident:
     def mask_bytes(self) -> int:
         blocks = (block for schedule in self.schedules.values() for block in schedule or ())
         return sum(block.recording.size_bytes for block in blocks if block.recording is not None)
+
+    def drop_least_recent(self) -> None:
+        del self.schedules[next(iter(self.schedules))]
+
+    def make_room(self, max_mask_bytes: int) -> bool:
+        """Drop all but the latest schedule until the masks take at most ``max_mask_bytes``. Return whether they do."""
+        while self.mask_bytes > max_mask_bytes and len(self.schedules) > 1:
+            self.drop_least_recent()
+        return self.mask_bytes <= max_mask_bytes
 
 
 class DeviceMultiplier:
@@ -164,8 +173,7 @@ class DeviceMultiplier:
             blocks = schedules.pop(count)
         else:
             if len(schedules) == MAX_SCHEDULES:
-                least_recent = next(iter(schedules))
-                del schedules[least_recent]
+                resident.drop_least_recent()
             blocks = self._new_schedule(resident, values)
         schedules[count] = blocks
         return blocks
@@ -217,7 +225,7 @@ class DeviceMultiplier:
             block.recording = None
             recording = record(partial(block.kernel.run, inputs, outputs), arrays)
             # If the mask does not fit, each product uploads it again.
-            if recording is not None and resident.mask_bytes + recording.size_bytes <= self._mask_bytes:
+            if recording is not None and resident.make_room(self._mask_bytes - recording.size_bytes):
                 block.recording = recording.with_stored_uploads(_lasting_memory)
                 block.cleared_kernels = cleared_kernels()
         cupy.exp(maxima, out=maxima)
