@@ -24,7 +24,6 @@ from ..storage import (
     TokenSource,
     check_like,
     dataset_in,
-    file_dimensions,
     like,
     unconverted,
     with_dimensions,
@@ -34,13 +33,15 @@ from ..storage.dtypes import dtype_name
 from ..storage.libraries.result_arrays import empty_for
 from ..storage.metadata.dimensions import with_row_labels
 from ..storage.opening.adapters import is_plain
+from ..storage.writing.partfile import check_netcdf_dtype
 from ..storage.writing.target_sink import writer_bytes
 from ..storage.writing.targets import DiskTarget
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
-from .arguments import FLOATS, check_out_path, compute_dtype, named_array, resolve_dtype
+from .arguments import FLOATS, check_out_path, compute_dtype, resolve_dtype
 from .out_arrays import check_arrays, copy_result, disk_targets, dtype_of, given_arrays, must_wait_for_inputs
-from .request import Job, Pass, Request
+from .output_dimensions import new_axes
+from .request import Pass, Request
 
 # A result is reordered in blocks of about this many elements.
 REORDER_BLOCK_ELEMENTS = 1 << 13
@@ -72,6 +73,8 @@ def checked_outputs(request: Request, inputs: Inputs, rows: TokenSource) -> list
     else:  # a file
         check_out_path(request.out)
         zarr_output.check_writable(os.fspath(request.out), outputs[0].dtype)
+        for output in outputs:
+            check_netcdf_dtype(os.fspath(request.out), output.dtype)
         # In a file, outputs of scalars have the same axes as the outputs of vectors, without the last, "d".
         scalar_layout = Layout(rows.layout.of_result.lse_name)
         outputs = [output if "d" in output.layout.name else replace(output, layout=scalar_layout) for output in outputs]
@@ -224,59 +227,6 @@ def _kernels_can_write(target: Any) -> bool:
     return has_contiguous_vectors and (is_cupy(target) or target.flags.aligned)
 
 
-def file_outputs(job: Job) -> tuple[Output, ...]:
-    """Return the arrays of the job's file: those computed, then those copied from inputs.
-
-    They get the names of their dimensions from the inputs, unless these names conflict.
-    """
-    request = job.request
-    outputs = list(job.outputs)
-    for spec in request.reduction.inputs:
-        if spec.copied:
-            source = unconverted(job.inputs[spec.name])
-            layout = Layout(source.layout.lse_name) if spec.scalars else source.layout.of_result
-            outputs.append(Output(spec.name, source.shape, source.dtype, layout, source=source))
-    labelled = {name for output in outputs for name in request.reduction.labelled_like(output.name) if name}
-    arrays = {name: named_array(request.arrays.get(name), name, request.layout, request.options) for name in labelled}
-    named_outputs = tuple(replace(output, dimensions=_dimensions(job, output, arrays)) for output in outputs)
-    if _names_conflict(named_outputs):
-        return tuple(outputs)
-    return named_outputs
-
-
-def _names_conflict(outputs: tuple[Output, ...]) -> bool:
-    """Whether a dimension has two lengths, or the name of an output. Each dimension is a data set of its own."""
-    dimensions: set[tuple[str, int]] = set()
-    for output in outputs:
-        dimensions.update(zip(output.dimensions, output.physical_shape, strict=False))
-    names = [name for name, _ in dimensions] + [output.name for output in outputs]
-    return len(set(names)) < len(names)
-
-
-def _dimensions(job: Job, output: Output, arrays: dict[str, Any]) -> tuple[str, ...]:
-    """Return the names of the axes of ``output``; none if the input ``arrays`` have none."""
-    reduction = job.request.reduction
-    row_input, feature_input = reduction.labelled_like(output.name)
-    last_input = feature_input or row_input  # it names the last axis
-    names = file_dimensions(arrays[row_input], arrays[last_input], job.inputs[row_input], job.inputs[last_input])
-    if not names:
-        return ()
-    name_by_axis = dict(zip(job.inputs[row_input].layout.of_result.name, names, strict=False))
-    name_by_axis |= _new_axes(reduction, feature_input)
-    return tuple(name_by_axis[axis] for axis in output.layout.name)
-
-
-def _new_axes(reduction: Reduction, feature_input: str) -> dict[str, str]:
-    """Return names for the axes that no input has, by their letters."""
-    reshaping = Reshaping.of(reduction)
-    names = {}
-    if not feature_input:
-        names["d"] = reshaping.new_axis
-    if reshaping.mixed_heads:
-        names["h"] = "head"
-    return names
-
-
 def stored_results(out: str, reduction: Reduction, locking: Locking) -> dict[str, DiskArray]:
     """Return the arrays of the finished file ``out`` that a call returns."""
     return {name: dataset_in(out, f"/{name}", locking=locking, argument="out") for name in reduction.returns}
@@ -334,7 +284,7 @@ def result_for_caller(checked: Pass, output: Output, array: Any) -> Any:
     source = checked.inputs[row_input]
     if feature_input:  # the input that labels the last axis, such as v for attention
         return with_dimensions(array, given[row_input], given[feature_input], source, checked.inputs[feature_input])
-    return with_row_labels(array, output.layout, given[row_input], source, _new_axes(reduction, feature_input))
+    return with_row_labels(array, output.layout, given[row_input], source, new_axes(reduction, feature_input))
 
 
 def _moved(array: Any, output: Output, index: int | None) -> Any:

@@ -2,84 +2,112 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from ..planner.protocols import Reshaping
-from ..storage import DiskArray, Output
-from ..storage.coordinates.finding import coordinates_of, own_dimensions
+from ..storage import DiskArray, Output, zarr_output
+from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.joining import are_equal
 from ..storage.coordinates.variable import Variable, omitted_on_error, warn_of_omission
-from ..storage.metadata.dimensions import is_file_name
-from .arguments import named_array
+from ..storage.metadata.dimensions import is_file_name, own_dimensions
+from ..storage.writing.creation import FLAT_FORMATS, extension_of
+from .output_dimensions import labelling_arrays, new_axes, returned_first
 from .request import Job
+
+# The limit of most file systems for the name of a folder. That of netCDF for a variable is 256.
+MAX_NAME_BYTES = 255
+
+
+@dataclass(slots=True)
+class _Donor:
+    """An input that labels axes of the outputs. Its dimensions are the keys of ``lengths`` and ``file_names``."""
+
+    name: str
+    array: Any
+    lengths: dict[str, int] = field(default_factory=dict)
+    file_names: dict[str, str] = field(default_factory=dict)
+    row_dimensions: set[str] = field(default_factory=set)  # those that are not the last axis of a vector
+
+    def coordinates(self) -> list[Variable]:
+        """Return its coordinates on these axes, with the dimensions of the file."""
+        found = {}
+        with omitted_on_error(", ".join(self.lengths)):
+            found = coordinates_of(self.array, self.lengths)
+        return [self._in_file(variable) for variable in found.values() if self._is_kept(variable.dimensions)]
+
+    def _is_kept(self, dimensions: Sequence[str]) -> bool:
+        """As in memory, scalars come with the rows, and a coordinate of the last axis has no other dimension."""
+        return len(dimensions) == 1 or (bool(self.row_dimensions) and self.row_dimensions.issuperset(dimensions))
+
+    def _in_file(self, variable: Variable) -> Variable:
+        dimensions = tuple(self.file_names[name] for name in variable.dimensions)
+        if dimensions == variable.dimensions:
+            return variable
+        name = self.file_names.get(variable.name, f"{variable.name}_{self.name}")
+        return replace(variable, name=name, dimensions=dimensions)
 
 
 def file_coordinates(job: Job, outputs: Sequence[Output]) -> list[Variable]:
     """Return the coordinates of the ``outputs`` of ``job``, which have their dimensions. Warns of any that is lost."""
-    if job.request.state.is_earlier_pass:
+    out = os.fspath(job.request.out)
+    has_coordinates = zarr_output.is_zarr_name(out) or extension_of(out) not in FLAT_FORMATS
+    if job.request.state.is_earlier_pass or not has_coordinates:
         return []
-    arrays = labelling_arrays(job, outputs)
-    coordinates: dict[str, Variable] = {}
-    contested = set()
-    for array, lengths, has_scalars in _wanted(job, outputs, arrays):
-        found = {}
-        with omitted_on_error(", ".join(lengths)):
-            found = coordinates_of(array, lengths)
-        for name, variable in found.items():
-            if (variable.dimensions or has_scalars) and not are_equal(coordinates.setdefault(name, variable), variable):
-                contested.add(name)
-    dimensions = {name for output in outputs for name in output.dimensions}
-    kept = []
-    for name, variable in coordinates.items():
-        if name in contested:
-            warn_of_omission(name, "two inputs have different labels of that name")
-        elif not _has_usable_name(variable, outputs):
-            warn_of_omission(name, "the file cannot have a variable of that name")
-        elif name not in dimensions or variable.dimensions == (name,):
-            kept.append(variable)
-    return kept
-
-
-def labelling_arrays(job: Job, outputs: Sequence[Output]) -> dict[str, Any]:
-    """Return the inputs that give ``outputs`` their dimensions and labels, by name, as they are read."""
-    request = job.request
-    names = {name for output in outputs for name in request.reduction.labelled_like(output.name) if name}
-    arrays = {}
-    for name in sorted(names):
-        array = named_array(request.arrays.get(name), name, request.layout, request.options)
-        arrays[name] = array.in_layout(job.inputs[name].layout) if isinstance(array, DiskArray) else array
-    return arrays
-
-
-def _wanted(job: Job, outputs: Sequence[Output], arrays: Mapping[str, Any]) -> list[tuple[Any, dict[str, int], bool]]:
-    """Return each array that has labels for ``outputs``, the lengths of their dimensions, and whether it gives rows."""
-    reduction = job.request.reduction
-    distinct = {name: array.stored if isinstance(array, DiskArray) else id(array) for name, array in arrays.items()}
-    lengths: dict[object, dict[str, int]] = {}
-    row_arrays = set()
-    for output in outputs:
-        row_input, feature_input = reduction.labelled_like(output.name)
-        for letter, dimension, length in zip(
-            output.layout.name, output.dimensions, output.physical_shape, strict=False
-        ):
-            is_new_axis = Reshaping.of(reduction).mixed_heads if letter == "h" else letter == "d" and not feature_input
-            if is_new_axis:
-                continue
-            owner = row_input
-            if letter == "d":
-                names = own_dimensions(arrays[feature_input]) or ()
-                if ("d", dimension) in zip(job.inputs[feature_input].layout.name, names, strict=False):
-                    owner = feature_input
+    # For each name, its distinct coordinates by the first input that has each.
+    variants: dict[str, dict[str, Variable]] = {}
+    for donor in _donors(job, outputs):
+        for variable in donor.coordinates():
+            earlier = variants.setdefault(variable.name, {})
+            if not any(are_equal(other, variable) for other in earlier.values()):
+                earlier[donor.name] = variable
+    kept: dict[str, Variable] = {}
+    for by_input in variants.values():
+        for input_name, variable in by_input.items():
+            if len(by_input) > 1:  # none of them labels all the outputs
+                variable = replace(variable, name=f"{variable.name}_{input_name}")
+            if _has_usable_name(variable, outputs) and variable.name not in kept:
+                kept[variable.name] = variable
             else:
-                row_arrays.add(distinct[owner])
-            lengths.setdefault(distinct[owner], {})[dimension] = length
-    array_by_key = {distinct[name]: array for name, array in arrays.items()}
-    return [(array_by_key[key], own, key in row_arrays) for key, own in lengths.items()]
+                warn_of_omission(variable.name, "the file cannot have a variable of that name")
+    return list(kept.values())
+
+
+def _donors(job: Job, outputs: Sequence[Output]) -> list[_Donor]:
+    """Return the inputs that label ``outputs``. An array that is several inputs occurs once."""
+    reduction = job.request.reduction
+    arrays = labelling_arrays(job, outputs)
+    dimension_by_axis = {
+        name: dict(zip(job.inputs[name].layout.name, own_dimensions(array) or (), strict=False))
+        for name, array in arrays.items()
+    }
+    donors: dict[object, _Donor] = {}
+    for output in returned_first(outputs, reduction):
+        row_input, feature_input = reduction.labelled_like(output.name)
+        for axis, file_name, length in zip(output.layout.name, output.dimensions, output.physical_shape, strict=False):
+            if axis in new_axes(reduction, feature_input):
+                continue
+            # The labels come from the input that has given the dimension its name, which may have gained a suffix.
+            for name in (feature_input, row_input) if axis == "d" else (row_input,):
+                dimension = dimension_by_axis[name].get(axis)
+                if dimension in (file_name, file_name.rpartition("_")[0]):
+                    array = arrays[name]
+                    key = array.stored if isinstance(array, DiskArray) else id(array)
+                    donor = donors.setdefault(key, _Donor(name, array))
+                    donor.lengths[dimension] = length
+                    donor.file_names[dimension] = file_name
+                    if axis != "d":
+                        donor.row_dimensions.add(dimension)
+                    break
+    return list(donors.values())
 
 
 def _has_usable_name(variable: Variable, outputs: Sequence[Output]) -> bool:
-    """The attribute ``coordinates`` separates the names of auxiliary coordinates by spaces."""
     name = variable.name
-    is_listable = name in variable.dimensions or len(str(name).split()) == 1
-    return is_file_name(name) and is_listable and name not in (output.name for output in outputs)
+    if not is_file_name(name) or len(name.encode()) > MAX_NAME_BYTES or "\\" in name or name == zarr_output.METADATA:
+        return False
+    if variable.dimensions == (name,):
+        return True
+    is_taken = any(name.lower() == output.name or name in output.dimensions for output in outputs)
+    return not is_taken and name.split() == [name]  # the attribute ``coordinates`` separates names by spaces

@@ -147,6 +147,7 @@ def _request_of(request: Request, reduction: Reduction, earlier: _EarlierResults
     if reduction is request.reduction:
         state = replace(state, earlier_bytes=earlier.host_bytes + earlier.copy_bytes, earlier_place="gpu")
     else:
+        state = replace(state, is_earlier_pass=True)
         out = None
     others = {**request.others, **earlier.pending}
     return replace(request, reduction=reduction, others=others, dtype=dtype, out=out, state=state)

@@ -23,10 +23,12 @@ from .batches import merged_batches
 from .calibration import learn
 from .call_cache import detached, remember, run_cached
 from .call_key import CallDescription, describe_call
-from .destinations import file_outputs, result_arrays, result_for_caller, stored_results, upload_result
+from .destinations import result_arrays, result_for_caller, stored_results, upload_result
 from .missing_values import explain_nan, filled_inputs
 from .origins import input_paths, known_inputs, output_attributes
 from .out_arrays import array_of, copy_result, disk_targets, given_arrays, must_wait_for_inputs
+from .output_coordinates import file_coordinates
+from .output_dimensions import file_outputs
 from .passes import check_call, plan_passes
 from .plans import smaller_plan
 from .prepare import checked_request, prepared, wait_for_inputs
@@ -240,10 +242,12 @@ def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any],
 
 def _compute_file(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:
     request = job.request
+    outputs = file_outputs(job)
     file = OutputFile.create(
         request.out,
-        file_outputs(job),
+        outputs,
         attributes=output_attributes(job, known_inputs(job)),
+        coordinates=file_coordinates(job, outputs),
         overwrite=request.options.overwrite,
         inputs=input_paths(job.inputs),
         sync=request.options.sync,

@@ -16,8 +16,11 @@ import numpy as np
 from ..calls.request import Request
 from ..durable.records.call_record import is_unfinished
 from ..storage import check_target, read_whole
+from ..storage.coordinates.finding import coordinates_of
+from ..storage.coordinates.variable import TEXT, Variable, omitted_on_error
 from ..storage.dtypes import BFLOAT16
 from ..storage.metadata.conventions import library_of, missing_marks
+from ..storage.metadata.dimensions import is_file_name
 from ..storage.metadata.file_coordinates import LEVELS
 from ..storage.zarr.store import metadata_file
 from ..system.errors import ArgumentError, as_storage_error
@@ -119,12 +122,14 @@ def _comparable_array(store: str, name: str, new: Any) -> Any:
     if not metadata_file(store, name):
         return None
     old = zarr.open_array(os.path.join(store, name), mode="r")
-    is_alike = (old.shape, old.dtype, dict(old.attrs)) == (new.shape, new.dtype, dict(new.attrs))
+    # The name of the store covers the coordinates, which the copies of earlier releases do not list.
+    old_attributes, new_attributes = ({**array.attrs, "coordinates": ""} for array in (old, new))
+    is_alike = (old.shape, old.dtype, old_attributes) == (new.shape, new.dtype, new_attributes)
     return old if is_alike else None
 
 
 def _create(array: Any, argument: str, store: str, chunks: tuple[int, ...]) -> Any:
-    """Return an empty Zarr array like ``array``, with the names and labels by which inputs are matched."""
+    """Return an empty Zarr array like ``array``, with its names and coordinates."""
     import zarr
 
     marks = missing_marks(array, argument)
@@ -137,21 +142,37 @@ def _create(array: Any, argument: str, store: str, chunks: tuple[int, ...]) -> A
     if is_lazy(array):
         return zarr.create_array(store, **settings)
     zarr.create_group(store, zarr_format=3)
-    for name in getattr(array, "indexes", {}).keys() & set(array.dims):
+    written = []
+    for name, variable in coordinates_of(array, array.sizes).items():
+        if name in array.dims or is_file_name(name):
+            with omitted_on_error(name):
+                _write_coordinate(store, variable)
+                written.append(name)
+    for name in (getattr(array, "indexes", {}).keys() & set(array.dims)) - set(written):
         _write_labels(store, str(name), array[name].values, array.indexes[name].names)
+    auxiliary = [name for name in written if name not in array.dims]
+    if auxiliary:
+        attributes["coordinates"] = " ".join(auxiliary)
     return zarr.create_array(store, name=VALUES, dimension_names=list(map(str, array.dims)), **settings)
 
 
-def _write_labels(store: str, name: str, labels: np.ndarray, levels: Sequence[Any]) -> None:
-    """Write the labels of the dimension ``name``: numbers as they are, dates as integers, all others as text."""
+def _write_coordinate(store: str, variable: Variable) -> None:
     import zarr
 
-    attributes: dict[str, Any] = {}
-    if len(levels) > 1:
-        attributes[LEVELS] = [None if level is None else str(level) for level in levels]
-    if labels.dtype.kind == "M":
-        labels = labels.astype("M8[us]").view("i8")
-        attributes = {"units": "microseconds since 1970-01-01"}
+    labels = variable.read(tuple(slice(0, length) for length in variable.shape))
+    attributes = {name: np.asarray(value).tolist() for name, value in variable.attributes.items()}
+    stored = zarr.create_array(
+        store, name=str(variable.name), shape=variable.shape, dtype=str if variable.dtype == TEXT else variable.dtype,
+        attributes=attributes, dimension_names=list(map(str, variable.dimensions)),
+    )  # fmt: skip
+    stored[...] = labels
+
+
+def _write_labels(store: str, name: str, labels: np.ndarray, levels: Sequence[Any]) -> None:
+    """Write labels that an output cannot hold, such as those of a MultiIndex. Inputs are still matched by them."""
+    import zarr
+
+    attributes: dict[str, Any] = {LEVELS: [None if level is None else str(level) for level in levels]}
     are_numbers = labels.dtype.kind in "iuf"
     dtype: Any = labels.dtype if are_numbers else str
     stored = zarr.create_array(store, name=name, shape=labels.shape, dtype=dtype, attributes=attributes)

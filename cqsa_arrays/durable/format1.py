@@ -26,6 +26,7 @@ from ..engine.statefile import StateFile
 from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..storage import PART_SUFFIX, OutputFile, RawFile, TokenSource
+from ..storage.writing.creation import is_netcdf_name
 from ..storage.writing.partfile import names_other_format
 from ..system.arithmetic import ceil_div
 from ..system.disks import remove_if_present, sync_directory
@@ -162,7 +163,7 @@ def unmigrated(folder: JobFolder) -> Ledger | None:
 
 def require_hdf5_name(out: str) -> None:
     """Raise ArgumentError if a job of format 1, which wrote HDF5 under any name, has the name of another format."""
-    if JobFolder(out).is_old and names_other_format(out):
+    if JobFolder(out).is_old and (names_other_format(out) or is_netcdf_name(out)):
         remedy = f"Rename {out}.part to {out}.h5.part and {out}.job to {out}.h5.job, and resume {out}.h5."
         raise ArgumentError("out", f"{out}, whose unfinished output is an HDF5 file", "the name of one", remedy)
 

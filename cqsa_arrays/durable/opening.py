@@ -279,13 +279,15 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
     with suppress(FileExistsError):  # the call succeeded, but its reply was lost
         os.mkdir(new.directory)
     try:
+        coordinates = spec.find_coordinates()
         OutputFile.create(
-            setup.out, spec.outputs, attributes={**spec.attributes, "job": job.mark},
+            setup.out, spec.outputs, attributes={**spec.attributes, "job": job.mark}, coordinates=coordinates,
             overwrite=setup.overwrite, inputs=spec.inputs, part=new.output,
         ).keep()  # fmt: skip
         if zarr_output.is_zarr_name(setup.out):
             with suppress(FileExistsError):
                 os.mkdir(new.store)  # only here: a late process must not be able to create the store again
+            zarr_output.write_coordinates(new.output, new.directory, coordinates)
         require_space(job.states or new.directory, setup.plan)  # for the states; ``job.states`` is a scratch directory
         store_findings(new, setup.plan)  # the results of the search for pairs to skip, if there was one
         write_record(new.record, job.to_dict())

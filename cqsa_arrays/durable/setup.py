@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from ..engine import Inputs, Progress
 from ..planner import Plan
 from ..storage import Layout, Output, OutputFile, check_target
+from ..storage.coordinates.variable import Variable
 from ..storage.dtypes import dtype_name
 from ..system.errors import DeviceMemoryError
 from .provenance.watch import InputWatch
@@ -21,12 +22,14 @@ class OutputSpec:
     """The arrays and attributes of the output file.
 
     ``layout`` is that of the call. ``inputs`` are the paths of the input files, which must not be overwritten.
+    ``find_coordinates`` opens these files, so only the process that begins the job calls it.
     """
 
     outputs: tuple[Output, ...]
     layout: Layout
     attributes: Mapping[str, object]
     inputs: tuple[str, ...]
+    find_coordinates: Callable[[], Sequence[Variable]] = tuple
 
     def reopen(self, out: str, mark: str, part: str, *, write: bool = True) -> OutputFile:
         """Open ``part``, the unfinished output of the job with this ``mark``. Raises StorageError for another file."""

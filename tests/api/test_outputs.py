@@ -136,7 +136,7 @@ def test_a_job_is_found_through_its_link(capsys):
 
 # ---- names
 
-OTHERS = ["out.npz", "OUT.NPZ", "out.n5", "out.n5/", "out.pt", "out.nc", "out.mat", "out.csv", "out.parquet",
+OTHERS = ["out.npz", "OUT.NPZ", "out.n5", "out.n5/", "out.pt", "out.cdf", "out.mat", "out.csv", "out.parquet",
           "out.txt", "out.json", "out.h5.gz", "out.pkl", "out.tif"]  # fmt: skip
 
 
@@ -145,7 +145,7 @@ def test_names_of_other_formats_are_refused(name):
     for call in (cqsa.attention, cqsa.plan):
         for out in (name, Path(name)):
             with pytest.raises(
-                ArgumentError, match=r"^out: found .*, which has the extension of \w.* files; expected .* HDF5, .npy or"
+                ArgumentError, match=r"^out: found .*, which has the extension of \w.* files; expected .* HDF5, netCDF-4, .npy"
             ):
                 call(X, X, X, out=out)
     assert names() == ["in.h5"]

@@ -33,9 +33,10 @@ from ...system.errors import (
 from ...system.trace import recorded
 from ...system.units import parse_seconds
 from ..calibration import learn
-from ..destinations import file_outputs
 from ..options import Options
 from ..origins import input_paths, known_inputs, output_attributes
+from ..output_coordinates import file_coordinates
+from ..output_dimensions import file_outputs
 from ..plans import adopted_plan, smaller_plan
 from ..prepare import wait_for_inputs
 from ..request import Job, Request
@@ -136,7 +137,9 @@ def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
     """Return the description of the file that the job writes."""
     rows = job.inputs[job.request.reduction.inputs[0].name]
     layout = rows.layout.of_result
-    return OutputSpec(file_outputs(job), layout, attributes, tuple(input_paths(job.inputs)))
+    outputs = file_outputs(job)
+    inputs = tuple(input_paths(job.inputs))
+    return OutputSpec(outputs, layout, attributes, inputs, partial(file_coordinates, job, outputs))
 
 
 def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:

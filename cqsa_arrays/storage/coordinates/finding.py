@@ -14,15 +14,16 @@ import numpy as np
 from ..disk_array import DiskArray
 from ..libraries.sliced import NETCDF_LOCK, chunks_of, read_errors, read_slice
 from ..metadata.conventions import library_of, owner_of_attributes
-from ..metadata.dimensions import dimension_names
+from ..metadata.dimensions import dimension_names, own_dimensions
 from ..metadata.encoding import encoding_of
+from ..metadata.file_coordinates import LEVELS
 from ..metadata.placeholders import is_placeholder
 from ..opening.adapters import is_dataset
 from ..opening.inspection import Locking, opened
-from ..stored_array import HDF5_KINDS, JOINED, StoredArray
+from ..stored_array import JOINED, StoredArray
 from ..zarr import store as zarr_store
 from .joining import joined_coordinates
-from .storable import storable
+from .storable import plain_value, storable
 from .variable import Key, UnfitCoordinateError, Variable, block_elements, omitted_on_error
 
 Lengths = Mapping[str, int]
@@ -60,21 +61,6 @@ def coordinates_of(array: Any, wanted: Lengths) -> dict[str, Variable]:
     return {}
 
 
-def own_dimensions(array: Any) -> tuple[Any, ...] | None:
-    """Like ``dimension_names``, but a coordinate in HDF5, such as "data.nc:/time", names its own dimension."""
-    names = dimension_names(array)
-    if names is not None:
-        return names
-    if isinstance(array, DiskArray) and array.ndim == 1:
-        stored = array.first_part().stored
-        if stored.kind in HDF5_KINDS:
-            with _opened_dataset(stored.path, stored.name, array.locking) as dataset:
-                return own_dimensions(dataset)
-    if is_dataset(array) and array.ndim == 1 and array.is_scale and array.name:
-        return (_last_name(array),)
-    return None
-
-
 def _of_data_array(array: Any, wanted: Lengths) -> dict[str, Variable]:
     variables = {}
     for name, coordinate in getattr(array, "coords", {}).items():
@@ -93,6 +79,8 @@ def _of_data_array(array: Any, wanted: Lengths) -> dict[str, Variable]:
 
 def _read_labels(values: Any, name: str, key: Key) -> np.ndarray:
     with read_errors(name, key):
+        if getattr(values.dtype, "tz", None) is not None and values.ndim == 1:  # files have no time zones
+            return np.asarray(values[key].to_index().tz_convert(None))
         return np.asarray(values[key].values)
 
 
@@ -182,8 +170,7 @@ def _of_file(
     array: Any, dimensions: tuple[str, ...], wanted: Lengths, find: Callable[[str], _Node | None]
 ) -> dict[str, Variable]:
     """Return the variables that have the name of a dimension, or that the attribute ``coordinates`` lists."""
-    listed = _attributes(array).get("coordinates", "")
-    listed = listed.decode(errors="replace") if isinstance(listed, bytes) else str(listed)
+    listed = str(plain_value(_attributes(array).get("coordinates", "")))
     variables = {}
     for name in dict.fromkeys([*(name for name in dimensions if name in wanted), *listed.split()]):
         with omitted_on_error(name), read_errors(name, ...):
@@ -203,7 +190,7 @@ def _variable(name: str, node: _Node, owner_dimensions: tuple[str, ...], wanted:
     if has_characters:
         dimensions = dimensions[:-1]
         shape = shape[:-1]
-    if not _fits(dimensions, shape, wanted):
+    if not _fits(dimensions, shape, wanted) or LEVELS in _attributes(node.array):  # the copy of a MultiIndex
         return None
     reopen = node.reopen
 

@@ -72,17 +72,23 @@ def _plain_attributes(attributes: Mapping[str, Any]) -> dict[str, Any]:
         is_own = isinstance(name, str) and name and not name.startswith("_") and _is_storable_text(name)
         if not is_own or name in _NOT_COPIED or changes_values(name):
             continue
-        value = attributes[name]
-        if isinstance(value, bytes):
-            value = value.decode(errors="replace")
+        value = plain_value(attributes[name])
         if isinstance(value, str):
             if _is_storable_text(value):
                 plain[name] = str(value)
         elif all(isinstance(item, (int, float, np.number)) for item in _items(value)):
             numbers = np.asarray(value)
-            if numbers.dtype.kind in "iuf" and numbers.size and np.isfinite(numbers).all():
+            is_portable = numbers.dtype.kind in "iu" or numbers.dtype.name in ("float32", "float64")
+            if is_portable and numbers.size and np.isfinite(numbers).all():
                 plain[name] = numbers
     return plain
+
+
+def plain_value(attribute: Any) -> Any:
+    """Return the value of an attribute as netCDF's library does. HDF5 may hold a text as bytes, or in an array."""
+    if isinstance(attribute, np.ndarray) and attribute.size == 1:
+        attribute = attribute.flat[0]
+    return attribute.decode(errors="replace") if isinstance(attribute, bytes) else attribute
 
 
 def _items(value: object) -> Any:

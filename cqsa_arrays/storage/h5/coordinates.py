@@ -20,7 +20,7 @@ def write_coordinate(file: h5py.File, variable: Variable) -> bool:
     if dtype == TEXT:
         dtype = h5py.string_dtype()
         _limit_cache(file)
-    dataset = file.create_dataset(variable.name, variable.shape, dtype, track_times=False, fill_time="ifset")
+    dataset = file.create_dataset(variable.name, variable.shape, dtype, track_times=False)
     try:
         for key in variable.blocks():
             dataset[key] = variable.read(key)

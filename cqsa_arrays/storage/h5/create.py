@@ -11,10 +11,12 @@ import numpy as np
 from h5py import h5d, h5f, h5p, h5s, h5t
 
 from ...system.errors import as_storage_error
+from ..coordinates.variable import Variable, auxiliary_names
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, FlatFile
 from ..metadata.placeholders import DIMENSION_MARK
 from ..stored_array import Output
+from .coordinates import write_coordinate
 from .links import H5PY_ERRORS
 from .stored import stored_dtype
 
@@ -23,19 +25,26 @@ DATA_ALIGNMENT = 4096
 
 def write_structure(
     path: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str],
-    allocate: Callable[[Output, int], None],
+    allocate: Callable[[Output, int], None], coordinates: Sequence[Variable] = (), *, is_netcdf: bool = False,
 ) -> list[int]:  # fmt: skip
     """Give the empty file ``path`` a contiguous data set for each output, and return their byte offsets.
 
     ``allocate(output, offset)`` is called for each, before HDF5 writes anything behind it.
     """
-    with _open_empty(path) as file:
+    with _open_empty(path, is_netcdf) as file:
         offsets = []
         for output in outputs:
             offsets.append(_create_dataset(file, output))
             allocate(output, offsets[-1])
+        written = {variable.name: variable.dimensions for variable in coordinates if write_coordinate(file, variable)}
         for output in outputs:
-            _name_dimensions(file, output)
+            _name_dimensions(file, output.name, output.dimensions)
+            auxiliary = auxiliary_names(written, output.dimensions)
+            if auxiliary:
+                file[output.name].attrs["coordinates"] = auxiliary
+        for name, dimensions in written.items():
+            if dimensions != (name,):
+                _name_dimensions(file, name, dimensions)
         for name, target in links.items():
             file[name] = file[target]
         write_attributes(file, attributes)
@@ -72,11 +81,13 @@ def stored_form(output: Output) -> tuple[np.dtype, dict[str, object]]:
     return output.dtype, attributes
 
 
-def _open_empty(path: str) -> h5py.File:
+def _open_empty(path: str, is_netcdf: bool) -> h5py.File:
     """Truncate the file ``path`` and open it. Its root group stores no times, which h5py before 3.15 would add."""
     creation = h5p.create(h5p.FILE_CREATE)
     access = h5p.create(h5p.FILE_ACCESS)
     creation.set_obj_track_times(False)  # so that the same job gives the same bytes
+    if is_netcdf:  # without this, netCDF's library can read the file, but cannot add to it
+        creation.set_link_creation_order(h5p.CRT_ORDER_TRACKED | h5p.CRT_ORDER_INDEXED)
     access.set_libver_bounds(h5f.LIBVER_V18, h5f.LIBVER_V110)  # attributes over 64 KiB, such as plans, need HDF5 1.8
     access.set_alignment(DATA_ALIGNMENT, DATA_ALIGNMENT)
     access.set_fclose_degree(h5f.CLOSE_STRONG)
@@ -99,15 +110,15 @@ def _create_dataset(file: h5py.File, output: Output) -> int:
     return dataset_id.get_offset()
 
 
-def _name_dimensions(file: h5py.File, output: Output) -> None:
+def _name_dimensions(file: h5py.File, dataset_name: str, dimensions: Sequence[str]) -> None:
     """Name the dimensions of a data set as netCDF-4 does, so that xarray and netCDF's library show them.
 
-    A dimension is a data set without elements, marked as a scale: Appendix C of the NetCDF users' guide.
+    A dimension without a coordinate is an empty data set, marked as a scale: Appendix C of the NetCDF users' guide.
     """
-    dataset = file[output.name]
-    if not output.dimensions:
+    dataset = file[dataset_name]
+    if not dimensions:
         return
-    for axis, (name, length) in enumerate(zip(output.dimensions, output.physical_shape, strict=True)):
+    for axis, (name, length) in enumerate(zip(dimensions, dataset.shape, strict=True)):
         scale_name = f"/{name}"
         if scale_name not in file:
             properties = h5p.create(h5p.DATASET_CREATE)

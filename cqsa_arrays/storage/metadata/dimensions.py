@@ -11,7 +11,9 @@ from ..layout import Layout
 from ..libraries.sliced import is_frame
 from ..libraries.views import viewed_dataset
 from ..opening.adapters import is_dataset
+from ..opening.inspection import opened
 from ..source import TokenSource
+from ..stored_array import HDF5_KINDS
 from ..zarr import store as zarr_store
 from .conventions import library_of
 
@@ -43,6 +45,25 @@ def dimension_names(array: Any) -> tuple[Any, ...] | None:
     return names if isinstance(names, tuple) and len(names) == len(array.shape) else None
 
 
+def own_dimensions(array: Any) -> tuple[Any, ...] | None:
+    """Like ``dimension_names``, but a coordinate in HDF5, such as "data.nc:/time", names its own dimension."""
+    names = dimension_names(array)
+    if names is not None:
+        return names
+    if isinstance(array, DiskArray) and array.ndim == 1:
+        stored = array.first_part().stored
+        if stored.kind in HDF5_KINDS:
+            from ..h5.links import encoded
+
+            with opened(stored.path, array.locking) as file:
+                return own_dimensions(file[encoded(stored.name)])
+    if is_dataset(array) and array.ndim == 1 and array.is_scale and array.name:
+        from ..h5.links import decoded
+
+        return (decoded(array.name).rpartition("/")[2],)
+    return None
+
+
 def is_generated(name: Any) -> bool:
     """Whether xarray or netCDF made up the name of this dimension."""
     return bool(_GENERATED.match(str(name)))
@@ -55,14 +76,18 @@ def indexes_of(array: Any) -> list[Any]:
     return list(array.axes) if is_frame(array) else []
 
 
+def is_file_name(name: object) -> bool:
+    """Whether a dimension or a coordinate can have this name. It becomes a data set, or a folder of a Zarr store."""
+    return isinstance(name, str) and bool(_NAME.fullmatch(name)) and name not in _RESERVED_NAMES
+
+
 def file_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> tuple[str, ...]:
     """Return the names of dimensions that an HDF5 file stores for a result: those of ``result_dimensions``.
 
     HDF5 stores each name as a data set beside /out and /lse. If any name is unfit for that, no names are returned.
     """
     names = result_dimensions(q, v, q_source, v_source) or ()
-    usable = all(isinstance(name, str) and _NAME.fullmatch(name) and name not in _RESERVED_NAMES for name in names)
-    return names if usable and len(set(names)) == len(names) else ()
+    return names if all(map(is_file_name, names)) and len(set(names)) == len(names) else ()
 
 
 def result_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> tuple[Any, ...] | None:
@@ -115,4 +140,4 @@ def with_row_labels(array: Any, layout: Layout, q: Any, q_source: TokenSource, n
 
 
 def _name_by_axis(array: Any, source: TokenSource) -> dict[str, Any]:
-    return dict(zip(source.layout.name, dimension_names(array) or (), strict=False))
+    return dict(zip(source.layout.name, own_dimensions(array) or (), strict=False))

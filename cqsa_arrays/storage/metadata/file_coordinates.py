@@ -78,6 +78,8 @@ class Coordinate(StoredLabels):
             with np.errstate(invalid="ignore"):
                 since_origin = (labels.astype(np.float64) * (unit.step_ns / 1000)).round().astype("m8[us]")
                 return as_dates(np.timedelta64(unit.origin_ns // 1000, "us") + since_origin, unit.calendar)
+        if unit is not None and labels.dtype.kind == "i" and "timedelta64" in str(self.attributes.get("dtype")):
+            return labels * np.timedelta64(unit.step_ns, "ns")  # each file has its own step, too
         return labels
 
 

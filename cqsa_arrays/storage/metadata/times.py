@@ -71,7 +71,9 @@ def longest_step_ns(divisor_ns: int) -> int:
     return next(step_ns for step_ns in STEPS_NS.values() if divisor_ns % step_ns == 0)
 
 
-def _text(value: object) -> str:
+def _text(value: Any) -> str:
+    if getattr(value, "shape", None) == (1,):  # h5py reads netCDF's type "string" as an array
+        value = value[0]
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 

@@ -91,8 +91,9 @@ def only_name(path: str, argument: str) -> str:
         raise ArgumentError(argument, f"{path!r}, which does not exist", "an existing file", remedy)
     names = array_names(path)
     if names is not None:
-        if len(names) == 1:
-            return names[0]
+        arrays = set(names) - zarr_store.coordinate_names(path)
+        if len(arrays) == 1:
+            return arrays.pop()
         return flat.only_name(path) or ""  # opening "" raises an error that lists the names
     refuse_other_format(path)
     remedy = f"Name the data set after the file, such as file.h5:/q, or say what a raw file holds: {flat.raw.EXAMPLE}."

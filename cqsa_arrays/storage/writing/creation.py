@@ -14,6 +14,7 @@ from ...system.errors import START_OVER, CqsaError, StorageError
 from ...system.lazy_loading import LazyModule
 from ...system.platforms import host
 from ...system.units import format_bytes
+from ..coordinates.variable import Variable
 from ..dtypes import SLICE_BYTES
 from ..flat import flat_file, npy, safetensors
 from ..flat.array import FlatArray, check_end
@@ -27,6 +28,7 @@ else:
 
 # The format of the unfinished file, by the extension of an output. All others are HDF5.
 FLAT_FORMATS = {".npy": npy, ".safetensors": safetensors, ".zarr": npy}
+NETCDF_EXTENSIONS = (".nc", ".nc4")
 
 
 def extension_of(path: str) -> str:
@@ -34,14 +36,19 @@ def extension_of(path: str) -> str:
     return os.path.splitext(path.rstrip(SEPARATORS))[1].lower()
 
 
+def is_netcdf_name(path: str) -> bool:
+    """Whether an output of this name is an HDF5 file that netCDF's library must be able to open."""
+    return extension_of(path) in NETCDF_EXTENSIONS
+
+
 def create_contiguous(
     part: str, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str],
-    *, sync: bool,
+    *, sync: bool, coordinates: Sequence[Variable] = (),
 ) -> list[int]:  # fmt: skip
     """Create the file ``part`` in the format of ``extension``, and return the byte offsets of its ``outputs``.
 
-    ``links`` are further names of data sets in HDF5. On return, the structure, the attributes and the allocation are on
-    disk if ``sync``, and the elements are undefined. If the disk is full, raises StorageError with the size needed.
+    ``links`` are further names of data sets, and only HDF5 has them and the ``coordinates``. On return, all but the
+    elements of the outputs is on disk if ``sync``. If the disk is full, raises StorageError with the size needed.
     After an error or an interrupt, no file is left.
     """
     try:
@@ -52,7 +59,10 @@ def create_contiguous(
                 if extension in FLAT_FORMATS:
                     offsets = _write_flat_file(descriptor, extension, outputs, attributes)
                 else:
-                    offsets = hdf5.write_structure(part, outputs, attributes, links, partial(_allocate, descriptor))
+                    offsets = hdf5.write_structure(
+                        part, outputs, attributes, links, partial(_allocate, descriptor), coordinates,
+                        is_netcdf=extension in NETCDF_EXTENSIONS,
+                    )  # fmt: skip
                 if sync:
                     host.sync_file(descriptor)
                     sync_directory(os.path.dirname(part))

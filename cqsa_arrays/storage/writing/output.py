@@ -17,13 +17,14 @@ from ...scoring.ranges import Range
 from ...system.disks import mark_in_use, sync_directory
 from ...system.errors import ArgumentError, StorageError
 from ...system.platforms import host
+from ..coordinates.variable import Variable
 from ..dtypes import NAMES, SUPPORTED, copy_elements
 from ..rawfile import RawFile
 from ..rows import Rows, paged_pieces
 from ..stored_array import Output
 from ..zarr import output as zarr_output
 from .creation import contiguous_offsets, create_contiguous, extension_of
-from .partfile import PART_SUFFIX, check_target, remove_leftover
+from .partfile import PART_SUFFIX, check_netcdf_dtype, check_target, remove_leftover
 
 
 class Sink(Protocol):
@@ -81,6 +82,7 @@ class OutputFile:
         # The rows of the outputs that are computed, not copied.
         self.data_sets = tuple(self._rows[output.name] for output in outputs if output.source is None)
         self._writer: Writer = self.file
+        self._coordinates: Sequence[Variable] = ()  # those that ``finish`` has to write to a Zarr store
 
     @classmethod
     def create(
@@ -90,6 +92,7 @@ class OutputFile:
         *,
         attributes: Mapping[str, object],
         links: Mapping[str, str] = {},
+        coordinates: Sequence[Variable] = (),
         overwrite: bool = False,
         inputs: Sequence[str] = (),
         part: str | None = None,
@@ -98,6 +101,7 @@ class OutputFile:
         """Allocate the file for ``outputs``, and copy those that have a source.
 
         ``attributes`` are stored in the file's root, nested ones as JSON text, and ``links`` are further names in HDF5.
+        The ``coordinates`` go into an HDF5 file at once, and into a Zarr store when ``finish`` makes it.
         ``inputs`` are paths that must not be overwritten. An existing file is refused without ``overwrite``, and is not
         changed before ``finish``. ``part`` is the name of the unfinished file of a job that can be resumed. Without
         ``sync`` the file is never flushed. Raises ArgumentError for a path that cannot be an output, or that has an
@@ -109,13 +113,16 @@ class OutputFile:
         for output in outputs:
             if output.dtype not in SUPPORTED.values() and not (output.dtype.kind in "biu" and output.dtype.isnative):
                 raise ArgumentError("dtype", output.dtype, NAMES, "Leave it out for that of the inputs.")
+            check_netcdf_dtype(path, output.dtype)
         part = part or path + PART_SUFFIX
         remove_leftover(part)
         if zarr_output.is_zarr_name(path):  # ``part`` is then an .npy file, which is copied to the store at the end
             zarr_output.require_space(part, sum(output.size_bytes for output in outputs))
             attributes = {**attributes, zarr_output.DIMENSIONS: [output.dimensions for output in outputs]}
-        offsets = create_contiguous(part, extension_of(path), outputs, attributes, links, sync=sync)
+        extension = extension_of(path)
+        offsets = create_contiguous(part, extension, outputs, attributes, links, sync=sync, coordinates=coordinates)
         output_file = cls(path, part, outputs, offsets, overwrite=overwrite, write=True)
+        output_file._coordinates = coordinates
         with ExitStack() as undo:
             undo.enter_context(output_file)  # removes the file after an error
             output_file.file.is_temporary = not sync
@@ -200,6 +207,7 @@ class OutputFile:
         staging = f"{self.part}.new-{secrets.token_hex(4)}"
         try:
             os.makedirs(os.path.join(staging, zarr_output.NEW_STORE))
+            zarr_output.write_coordinates(self.part, staging, self._coordinates)
             zarr_output.write_store(self.part, staging)
             self._require_own_part()
             if not zarr_output.publish_store(staging, self.path, overwrite=self._overwrite):

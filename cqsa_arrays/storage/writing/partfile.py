@@ -8,14 +8,17 @@ import shutil
 import stat
 from collections.abc import Sequence
 
+import numpy as np
+
 from ...system.disks import SEPARATORS, can_name_a_file, is_in_use
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Call, Choice, Phrase
+from ..dtypes import dtype_name
 from ..zarr import output as zarr_output
 from ..zarr.output import is_zarr_name
 from ..zarr.store import enclosing_store
-from .creation import FLAT_FORMATS, extension_of
+from .creation import FLAT_FORMATS, extension_of, is_netcdf_name
 from .path_limit import check_path_length
 
 PART_SUFFIX = ".part"
@@ -28,8 +31,8 @@ _STORE_CHARACTERS = len(".part.new-01234567/store/column_sums/c.100.100.0")
 
 _OTHER_FORMATS = {
     ".npz": "NumPy", ".bin": "raw", ".raw": "raw", ".n5": "N5", ".pt": "PyTorch", ".pth": "PyTorch",
-    ".gguf": "GGUF", ".onnx": "ONNX", ".nc": "netCDF", ".nc4": "netCDF",
-    ".cdf": "netCDF", ".mat": "MATLAB", ".h5ad": "AnnData", ".csv": "text", ".tsv": "text", ".txt": "text",
+    ".gguf": "GGUF", ".onnx": "ONNX",
+    ".cdf": "netCDF-3", ".mat": "MATLAB", ".h5ad": "AnnData", ".csv": "text", ".tsv": "text", ".txt": "text",
     ".json": "JSON", ".jsonl": "JSON", ".yaml": "YAML", ".yml": "YAML", ".xml": "XML", ".parquet": "Parquet",
     ".feather": "Feather", ".arrow": "Arrow", ".ipc": "Arrow", ".orc": "ORC", ".avro": "Avro", ".xlsx": "Excel",
     ".xls": "Excel", ".db": "SQLite", ".sqlite": "SQLite", ".pkl": "pickle", ".pickle": "pickle",
@@ -39,7 +42,7 @@ _OTHER_FORMATS = {
     ".tgz": "tar",
 }  # fmt: skip
 """File name extensions of formats in which outputs cannot be written."""
-_HDF5_EXTENSIONS = (".h5", ".hdf5", ".hdf", ".he5")
+_HDF5_EXTENSIONS = (".h5", ".hdf5", ".hdf", ".he5", ".nc", ".nc4")
 
 
 def names_other_format(path: str) -> bool:
@@ -63,7 +66,7 @@ def target_of(path: str) -> str:
 
 def check_name(path: str) -> None:
     """Raise ArgumentError if ``path`` cannot name an output: it names another format, or a data set in a file."""
-    expected = "the name of a new HDF5, .npy or safetensors file, or Zarr store"
+    expected = "the name of a new HDF5, netCDF-4, .npy or safetensors file, or Zarr store"
     if not can_name_a_file(path):
         raise ArgumentError("out", ascii(path), expected, "No file can have that name: choose another one.")
     extension = extension_of(path)
@@ -85,6 +88,14 @@ def check_name(path: str) -> None:
     fault = host.name_fault(os.path.basename(path.rstrip(SEPARATORS)))
     if fault is not None:
         raise ArgumentError("out", path, expected, f"{fault}: choose another one.")
+
+
+def check_netcdf_dtype(path: str, dtype: np.dtype) -> None:
+    """Raise ArgumentError if ``path`` names a netCDF file, and that format lacks ``dtype``."""
+    if is_netcdf_name(path) and dtype_name(dtype) in ("float16", "bfloat16"):
+        remedy = Phrase.of("Pass ", Choice("dtype", "float32"), ", or write an HDF5 file.")
+        found = f"{dtype_name(dtype)} for {path}, but netCDF has no 16-bit floats"
+        raise ArgumentError("dtype", found, "float32 or float64", remedy)
 
 
 def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: bool = False) -> None:

@@ -26,7 +26,7 @@ from ..dtypes import SUPPORTED, block_rows, copy_elements
 from ..layout import LAYOUTS, Layout, Shape4
 from ..rows import Rows
 from ..stored_array import Output
-from .creation import FLAT_FORMATS, extension_of
+from .creation import FLAT_FORMATS, NETCDF_EXTENSIONS, extension_of
 from .output import OutputFile
 from .partfile import target_of
 
@@ -149,7 +149,7 @@ def make_inputs(
     >>> make_inputs("qkv.h5", InputSpec(tokens=1 << 20, heads=8, dtype="float16"))    # doctest: +SKIP
     """
     path = target_of(os.fspath(path))
-    if extension_of(path) in FLAT_FORMATS:
+    if extension_of(path) in (*FLAT_FORMATS, *NETCDF_EXTENSIONS):
         found = f"{path}, which has the extension of another format"
         raise ArgumentError("out", found, "the name of a new HDF5 file", "Choose another extension.")
     links = {"/k": "/q", "/v": "/q"} if spec.shared else {}  # further names of the one data set

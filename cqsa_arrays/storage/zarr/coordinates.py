@@ -4,19 +4,32 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
-from ..coordinates.variable import TEXT, Variable, blocks_of
+from ...system.errors import CqsaError
+from ..coordinates.variable import TEXT, Key, UnfitCoordinateError, Variable, blocks_of
 
 _COUNT = struct.Struct("<I")
+# The chunks of the labels of a dimension have this many blocks. Calls read such labels in short slices.
+_CHUNK_BLOCKS = 4
+
+
+def chunk_of(variable: Variable, chunk_lengths: Mapping[str, int]) -> list[int]:
+    """Return the shape of its chunks. xarray expects those of the outputs, except in the labels of a dimension."""
+    if variable.dimensions != (variable.name,):
+        return [chunk_lengths[dimension] for dimension in variable.dimensions]
+    [length] = variable.shape
+    count = math.ceil(length / (_CHUNK_BLOCKS * variable.block_elements))
+    return [math.ceil(length / count)]
 
 
 def chunk_bytes(variable: Variable, chunk: Sequence[int], index: Sequence[int]) -> Iterator[bytes]:
     """Yield the consecutive pieces of the chunk ``index`` of ``variable``, which is padded to the shape ``chunk``.
 
-    Texts have the codec vlen-utf8: their number, and then the length and the bytes of each.
+    Texts have the codec vlen-utf8: their number, and then the length and the bytes of each. Raises
+    UnfitCoordinateError if the input cannot be read.
     """
     is_text = variable.dtype == TEXT
     if is_text:
@@ -28,8 +41,15 @@ def chunk_bytes(variable: Variable, chunk: Sequence[int], index: Sequence[int]) 
             for part, number, step, length in zip(key, index, chunk, variable.shape, strict=True)
         )
         if all(part.start < part.stop for part in inside):
-            block[(*(slice(part.stop - part.start) for part in inside), ...)] = variable.read(inside)
+            block[(*(slice(part.stop - part.start) for part in inside), ...)] = _read(variable, inside)
         if is_text:
             yield b"".join(_COUNT.pack(len(text)) + text for text in map(str.encode, block.flat))
         else:
             yield block.tobytes()
+
+
+def _read(variable: Variable, key: Key) -> np.ndarray:
+    try:
+        return variable.read(key)
+    except CqsaError as error:  # a failure to write has the same type, and must end the call
+        raise UnfitCoordinateError(str(error)) from error

@@ -17,6 +17,7 @@ from contextlib import closing, contextmanager, suppress
 from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -24,11 +25,15 @@ from ...system.disks import sync_directory
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Choice, Phrase
+from ..coordinates.variable import TEXT, UnfitCoordinateError, Variable, auxiliary_names, warn_of_omission
 from ..dtypes import BFLOAT16
-from ..flat import FlatArray, npy
+from ..flat import FlatArray, FlatFile, npy
 from ..integrity.content import Check, never_stop
+from ..metadata.default_dimensions import completed_dimensions
 from ..rawfile import CHECKSUM_BYTES, RawFile
 from ..writing.creation import extension_of, no_room_error
+from .coordinates import chunk_bytes, chunk_of
+from .store import COORDINATES, coordinate_names
 
 # Folders in the staging folder: the new store, and the one that it overwrites.
 NEW_STORE = "store"
@@ -40,7 +45,6 @@ MAX_CHUNK_BYTES = 8 << 20
 # The attribute of the store that lists its arrays.
 ARRAYS = "cqsa_arrays"
 METADATA = "zarr.json"
-_DEFAULT_DIMENSIONS = {"b": "batch", "h": "head", "n": "token", "d": "value_dim"}
 _GROUP_FILES = {METADATA, ".zgroup"}
 _OUTPUT_FILES = {*_GROUP_FILES, "out", "lse", ".zattrs", ".zmetadata", ".DS_Store"}
 # Errors of renaming a folder to a name that is taken.
@@ -90,7 +94,7 @@ def _reason_to_keep(path: str) -> str | None:
         return f"cannot be read as a Zarr store ({error.strerror})"
     if not names & _GROUP_FILES:
         return "is not a Zarr group"
-    others = names - _OUTPUT_FILES - _listed_arrays(path)
+    others = names - _OUTPUT_FILES - _listed_arrays(path) - coordinate_names(path)
     if others:
         return f"holds more than an output: {min(others)}"
     return None
@@ -123,6 +127,51 @@ def chunk_shape(shape: tuple[int, ...], itemsize: int) -> tuple[int, ...]:
     return tuple(lengths)
 
 
+def write_coordinates(part: str, staging: str, coordinates: Sequence[Variable]) -> None:
+    """Write ``coordinates`` into the folder NEW_STORE of ``staging``, before ``write_store``. Raises OSError.
+
+    One that cannot be read is left out, with a warning. Only one process may write to ``staging`` meanwhile.
+    """
+    header = npy.read(part)
+    chunk_lengths = _chunk_lengths(header.arrays, _stored_dimensions(header))
+    store = os.path.join(staging, NEW_STORE)
+    for variable in coordinates:
+        folder = os.path.join(store, variable.name)
+        if os.path.exists(folder):
+            warn_of_omission(variable.name, "another one has the same name on this disk, which ignores case")
+            continue
+        with suppress(FileExistsError):
+            os.mkdir(folder)
+        chunk = chunk_of(variable, chunk_lengths)
+        try:
+            _write_chunks(variable, chunk, folder, staging)
+        except UnfitCoordinateError as error:
+            shutil.rmtree(folder)
+            warn_of_omission(variable.name, error)
+            continue
+        attributes = {name: np.asarray(value).tolist() for name, value in variable.attributes.items()}
+        metadata = _array_metadata(variable.shape, variable.dtype, chunk, variable.dimensions, attributes)
+        _write_metadata(folder, metadata, staging)
+    if coordinates:
+        sync_directory(store)
+
+
+def _write_chunks(variable: Variable, chunk: list[int], folder: str, staging: str) -> None:
+    for index, path in _chunk_files(folder, variable.shape, chunk):
+        with _new_file(path, staging) as target:
+            position = 0
+            for piece in chunk_bytes(variable, chunk, index):
+                target.write_from(np.frombuffer(piece, "u1"), position)
+                position += len(piece)
+
+
+def _chunk_files(folder: str, shape: Sequence[int], chunk: Sequence[int]) -> Iterator[tuple[tuple[int, ...], str]]:
+    """Yield the index and the path of each chunk of the array in ``folder``."""
+    counts = [math.ceil(length / step) for length, step in zip(shape, chunk, strict=True)]
+    for index in product(*map(range, counts)):
+        yield index, os.path.join(folder, ".".join(["c", *map(str, index)]))  # Zarr's key, such as "c.0.3"
+
+
 def write_store(part: str, staging: str, check: Check = never_stop) -> None:
     """Copy the complete output ``part`` into the folder NEW_STORE of ``staging``, and sync it. Raises OSError.
 
@@ -134,31 +183,43 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
     attributes = dict(header.attributes)
     if header.arrays.keys() - _OUTPUT_FILES:  # list unusual arrays, so that a later job may overwrite them
         attributes[ARRAYS] = " ".join(header.arrays)
-    # The names of the axes of each array. The attribute that has carried them is not copied to the store.
-    dimensions = _dimensions(header.arrays, json.loads(str(attributes.pop(DIMENSIONS))))
+    del attributes[DIMENSIONS]  # the arrays of a store name their own
+    dimensions = _stored_dimensions(header)
     chunk_lengths = _chunk_lengths(header.arrays, dimensions)
-    members = {}  # the metadata of each array, which the group repeats
+    # The metadata of each array, which the group repeats. Arrays that are not outputs are the coordinates.
+    members = {name: _read_metadata(store, name) for name in sorted(_arrays_in(store) - header.arrays.keys())}
+    coordinates = {name: metadata["dimension_names"] for name, metadata in members.items()}
+    if coordinates:
+        attributes[COORDINATES] = list(coordinates)
     with closing(RawFile(part, part)) as source:
         for name, array in header.arrays.items():
             folder = os.path.join(store, name)
             chunk = [chunk_lengths[dimension] for dimension in dimensions[name]]
             with suppress(FileExistsError):
                 os.mkdir(folder)
-            chunk_counts = [math.ceil(length / step) for length, step in zip(array.shape, chunk, strict=True)]
-            for index in product(*map(range, chunk_counts)):
-                path = os.path.join(folder, ".".join(["c", *map(str, index)]))  # Zarr's key, such as "c.0.3"
+            for index, path in _chunk_files(folder, array.shape, chunk):
                 if not os.path.exists(path):
                     with _new_file(path, staging) as target:
                         _copy_chunk(source, array, chunk, index, target)
                     check()
-            members[name] = _array_metadata(array, chunk, dimensions[name])
+            auxiliary = auxiliary_names(coordinates, dimensions[name])
+            own_attributes = {"layout": array.layout, **({"coordinates": auxiliary} if auxiliary else {})}
+            members[name] = _array_metadata(array.shape, array.dtype, chunk, dimensions[name], own_attributes)
             _write_metadata(folder, members[name], staging)
     consolidated = {"kind": "inline", "must_understand": False, "metadata": members}  # xarray warns without them
     group = {"zarr_format": 3, "node_type": "group", "attributes": attributes, "consolidated_metadata": consolidated}
     _write_metadata(store, group, staging)
 
 
-def _chunk_lengths(arrays: Mapping[str, FlatArray], dimensions: Mapping[str, list[str]]) -> dict[str, int]:
+def _arrays_in(store: str) -> set[str]:
+    return {name for name in os.listdir(store) if os.path.isfile(os.path.join(store, name, METADATA))}
+
+
+def _read_metadata(store: str, name: str) -> dict[str, Any]:
+    return json.loads(Path(store, name, METADATA).read_bytes())
+
+
+def _chunk_lengths(arrays: Mapping[str, FlatArray], dimensions: Mapping[str, Sequence[str]]) -> dict[str, int]:
     """Return the chunk length of each dimension. xarray expects it to be the same in all arrays."""
     lengths: dict[str, int] = {}
     for name, array in arrays.items():
@@ -167,23 +228,11 @@ def _chunk_lengths(arrays: Mapping[str, FlatArray], dimensions: Mapping[str, lis
     return lengths
 
 
-def _dimensions(arrays: Mapping[str, FlatArray], named: list[list[str]]) -> dict[str, list[str]]:
-    """Return the dimension names of each array: those in ``named``, or default ones if its list there is empty.
-
-    If an earlier array has used a default name for another length, the length is appended to the name.
-    """
-    first_lengths: dict[str, int] = {}
-    dimensions = {}
-    for (name, array), given in zip(arrays.items(), named, strict=True):
-        if given:
-            dimensions[name] = given
-            continue
-        dimensions[name] = []
-        for axis, length in zip(str(array.layout), array.shape, strict=True):
-            default = _DEFAULT_DIMENSIONS[axis]
-            first_length = first_lengths.setdefault(default, length)
-            dimensions[name].append(default if length == first_length else f"{default}_{length}")
-    return dimensions
+def _stored_dimensions(header: FlatFile) -> dict[str, tuple[str, ...]]:
+    """Return the dimension names of each array of the .npy file: those that it lists, or else default ones."""
+    listed = json.loads(str(header.attributes[DIMENSIONS]))
+    forms = [(str(array.layout), array.shape) for array in header.arrays.values()]
+    return dict(zip(header.arrays, completed_dimensions(listed, forms), strict=True))
 
 
 def _copy_chunk(source: RawFile, array: FlatArray, chunk: list[int], index: tuple[int, ...], target: RawFile) -> None:
@@ -206,19 +255,24 @@ def _copy_chunk(source: RawFile, array: FlatArray, chunk: list[int], index: tupl
             target.write_from(block, write_at + done)
 
 
-def _array_metadata(array: FlatArray, chunk: list[int], dimensions: list[str]) -> dict[str, object]:
+def _array_metadata(
+    shape: Sequence[int], dtype: np.dtype, chunk: list[int], dimensions: Sequence[str], attributes: Mapping[str, object]
+) -> dict[str, Any]:
+    codec: dict[str, Any] = {"name": "bytes", "configuration": {"endian": "big" if dtype.str[0] == ">" else "little"}}
+    if dtype == TEXT:
+        codec = {"name": "vlen-utf8", "configuration": {}}
     return {
         "zarr_format": 3,
         "node_type": "array",
-        "shape": array.shape,
-        "data_type": array.dtype.name,
+        "shape": shape,
+        "data_type": "string" if dtype == TEXT else dtype.name,
         "chunk_grid": {"name": "regular", "configuration": {"chunk_shape": chunk}},
         "chunk_key_encoding": {"name": "default", "configuration": {"separator": "."}},
         # If a copy of the store loses a chunk, its elements must not look like valid zeros.
-        "fill_value": {"i": -1, "u": 0, "b": False}.get(array.dtype.kind, "NaN"),
-        "codecs": [{"name": "bytes", "configuration": {"endian": "big" if array.dtype.str[0] == ">" else "little"}}],
+        "fill_value": {"i": -1, "u": 0, "b": False, "O": ""}.get(dtype.kind, "NaN"),
+        "codecs": [codec],
         "dimension_names": dimensions,
-        "attributes": {"layout": array.layout},
+        "attributes": attributes,
     }
 
 

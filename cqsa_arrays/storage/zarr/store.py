@@ -43,6 +43,8 @@ _BYTES_PER_STAT = 64 << 10
 # The names of the metadata files of an array and of a group, in versions 3 and 2 of the format.
 _METADATA = ("zarr.json", ".zarray")
 _GROUP_METADATA = ("zarr.json", ".zgroup")
+# The attribute of an output that lists its coordinates.
+COORDINATES = "cqsa_coordinates"
 _EMPTY_CHUNKS = "its chunks have an axis of length 0"
 
 
@@ -76,6 +78,12 @@ def root_attributes(path: str) -> dict[str, object]:
         with suppress(OSError, ValueError, RecursionError, LookupError, TypeError), open(file, "rb") as opened:
             return dict(json.load(opened, parse_constant=str)["attributes"])
     return {}
+
+
+def coordinate_names(path: str) -> set[str]:
+    """Return the names of the coordinates of the output ``path``; none for any other store or file."""
+    listed = root_attributes(path).get(COORDINATES)
+    return set(map(str, listed)) if isinstance(listed, list) else set()
 
 
 def enclosing_store(folder: str) -> str | None:
