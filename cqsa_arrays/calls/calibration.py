@@ -26,9 +26,9 @@ from ..planner import (
     Rates,
     estimated_on,
     expected_s,
-    gpu_pair_s,
     kernel_of,
     rate_source,
+    visible_pair_s,
 )
 from ..planner.cost import kernel_s
 from ..planner.groups import COLUMNS, ROWS
@@ -129,7 +129,7 @@ def speed_of(plan: Plan, gpu: Gpu | None, report: RunReport) -> float:
         rows = problem.batch * problem.query_heads * problem.query_tokens
         pair_s = kernel_s(problem, Rates(), threads, rows) / problem.pairs
     else:
-        pair_s = gpu_pair_s(problem, plan.chosen, gpu)
+        pair_s = visible_pair_s(problem, plan.chosen, gpu)
     return report.computed_pairs * pair_s / report.busy_s
 
 

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from typing import NamedTuple
 
 from ..kernels.cuda.tiled.variants import TiledVariant
 from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, Variant
 from ..scoring.masking.base import Mask, joined
 from ..scoring.masking.condition import Condition, intervals_of, is_computed
-from ..scoring.masking.edges import is_scattered
+from ..scoring.masking.edges import edges_of, is_scattered
 from ..scoring.masking.patterns import TILE
 from ..scoring.ranges import Range
 from ..system.arithmetic import ceil_div, round_up
@@ -123,7 +124,7 @@ def gpu_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     return max(compute_s, read_bytes / bandwidth)
 
 
-def _visible_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
+def visible_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     """Return the seconds for each of ``problem.pairs``, including what a mask that selects pairs adds to them."""
     pair_s = gpu_pair_s(problem, candidate, gpu)
     mask = problem.attention.mask
@@ -131,16 +132,17 @@ def _visible_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     if not selects and not is_scattered(mask):
         return pair_s
     slowdown = _peak_flops(REFERENCE, "loads") / _peak_flops(gpu.rates, "loads")
-    share, masked_share = 1.0, 1.0  # of the computed pairs, and of those in masked tiles, to the visible ones
+    is_condition = is_computed(problem.definition.mask)
+    shares = _TileShares(computed=1.0, masked=1.0, mask_bytes=0.0)
     if is_scattered(intervals_of(mask)):
         block_rows = kernel_of(problem, candidate, gpu).block_rows
-        by_layers = candidate.residency.lean_scratch and not is_computed(problem.definition.mask)
+        by_layers = candidate.residency.lean_scratch and not is_condition
         tokens = problem.query_tokens, problem.key_tokens
-        share, masked_share = _tile_shares(intervals_of(mask).of(0, 0), *tokens, block_rows, by_layers)
-    if selects:  # it may hide a pair in any tile
-        masked_share = share
-    seconds = share * pair_s + masked_share * MASKED_PAIR_S * slowdown
-    if not is_computed(problem.definition.mask):
+        shares = _tile_shares(intervals_of(mask).of(0, 0), *tokens, block_rows, by_layers)
+    masked_share = shares.computed if selects else shares.masked  # a condition may hide a pair in any tile
+    seconds = shares.computed * pair_s + masked_share * MASKED_PAIR_S * slowdown
+    seconds += shares.mask_bytes / (BANDWIDTH_SHARE * 1e9 * gpu.rates.bandwidth_gb)
+    if not is_condition:
         return seconds
     # The heads of a group share each tile, which has a byte for each pair. With small tiles, the host is the limit.
     heads = candidate.residency.query_heads
@@ -148,29 +150,41 @@ def _visible_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     return max(seconds + FILLED_PAIR_S * slowdown / heads, host_s)
 
 
-@plan_cache(maxsize=16)
-def _tile_shares(mask: Mask, queries: int, keys: int, block_rows: int, by_layers: bool) -> tuple[float, float]:
-    """Return the pairs in the tiles that a kernel computes, and in those that it masks, for each visible pair.
+class _TileShares(NamedTuple):
+    """For each visible pair: the pairs in the tiles that are computed and masked, and the bytes that are scanned."""
 
-    They are counted in some thread blocks. ``by_layers``, a block computes all keys between those that its rows see.
-    """
+    computed: float
+    masked: float
+    mask_bytes: float
+
+
+@plan_cache(maxsize=16)
+def _tile_shares(mask: Mask, queries: int, keys: int, block_rows: int, by_layers: bool) -> _TileShares:
+    """Count the shares in some thread blocks. ``by_layers``, a block computes all keys between those that it sees."""
     all_keys = Range(0, keys)
     blocks = ceil_div(queries, block_rows)
     visible = 0
     computed = 0
+    mask_bytes = 0
     for block in range(0, blocks, ceil_div(blocks, SAMPLED_BLOCKS)):
         rows = Range(block * block_rows, min((block + 1) * block_rows, queries))
         visible += mask.pairs(rows, all_keys)
         for part in mask.layers if by_layers else [mask]:
             runs = [run & all_keys for run in part.runs(rows) if run & all_keys]
-            if by_layers and runs:
-                runs = [Range(runs[0].start, runs[-1].stop)]
+            if not runs:
+                continue
+            view = Range(runs[0].start, runs[-1].stop)
+            if by_layers:
+                runs = [view]
+            else:  # a block scans a row of bytes for each of its groups
+                groups = len(edges_of(mask, Range(0, 1), Range(0, 1), rows).group_starts) - 1
+                mask_bytes += groups * len(view)
             tiles = joined(Range(run.start // TILE, ceil_div(run.stop, TILE)) for run in runs)
             computed += len(rows) * TILE * sum(map(len, tiles))
     if not visible:
-        return 1.0, 1.0
+        return _TileShares(1.0, 1.0, 0.0)
     masked = min(computed, 2 * (computed - visible))  # about half of such a tile is hidden
-    return computed / visible, masked / visible
+    return _TileShares(computed / visible, masked / visible, mask_bytes / visible)
 
 
 def key_parts_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> int:
@@ -188,7 +202,7 @@ def estimated_on(gpu: Gpu, problem: Problem, candidate: Candidate, machine: Mach
 
     The parts of its steps are sized for that GPU, which changes no bit of the result.
     """
-    pair_s = _visible_pair_s(problem, candidate, gpu)
+    pair_s = visible_pair_s(problem, candidate, gpu)
     block_rows = kernel_of(problem, candidate, gpu).block_rows
     wave_rows = gpu.rates.multiprocessors * min(block_rows, candidate.residency.rows_per_key_head)
     wave_rows = max(1, wave_rows // key_parts_of(problem, candidate, gpu))

@@ -100,6 +100,8 @@ def with_short_parts(plan: Plan, machine: Machine, gpu: Gpu) -> Plan:
     # The blocks are short already, and other groups of heads would change their bits.
     if problem.max_block_rows is not None:
         return plan
+    if plan.bits_depend_on_scratch:
+        machine = replace(machine, lean_scratch=chosen.residency.lean_scratch)
     for batches, heads in _smaller_groups(problem, chosen):
         if estimated_on(gpu, problem, plan.chosen, machine).part_s <= DEVICE_PART_S:
             break

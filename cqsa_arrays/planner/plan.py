@@ -255,6 +255,8 @@ class Plan:
         # ``deal`` is how tasks are assigned to lanes. Entries that do not apply are left out.
         if self.lanes > 1 and self.deal != CYCLIC:  # stored jobs of the cyclic assignment keep their identity
             facts["deal"] = self.deal
+        if chosen.residency.lean_scratch and self.bits_depend_on_scratch:
+            facts["lean scratch"] = True
         if problem.skipping is not None:
             facts["skipping"] = problem.skipping.to_dict()
         if self.cpu_lanes:

@@ -1,11 +1,13 @@
 """Masks that a GPU fills into tiles: conditions and scattered blocks."""
 
+import os
 import re
 
+import h5py
 import numpy as np
 import pytest
 from support import mock_cuda
-from support.cases.gpu_cases import assert_close, by_dtype, exact_where, host, normal, qkv
+from support.cases.gpu_cases import assert_close, by_dtype, exact_where, host, least_bytes, normal, qkv
 from support.ptx.ptx_machine import Machine
 
 import cqsa_arrays as cqsa
@@ -19,6 +21,7 @@ from cqsa_arrays.system.caches import clear_plan_caches
 pytest.importorskip("cupy")
 import cupy
 
+from cqsa_arrays.kernels.cuda import recording
 from cqsa_arrays.kernels.cuda.mask_filler import MaskFiller, MaskScratch
 
 pytestmark = pytest.mark.usefixtures("gpu")
@@ -183,6 +186,47 @@ def test_a_job_streams_from_files_and_verifies(tmp_path, name, cover):
     out = cqsa.attention(*map(stored, arrays), out=tmp_path / "out.h5", **call)
     assert_close(out[...], exact_where(*arrays, visible, 32**-0.5)[0])
     assert cqsa.verify(tmp_path / "out.h5").passed
+
+
+@pytest.mark.parametrize("queries", [1, QUERIES])
+@pytest.mark.mock_ci(90)
+def test_the_labels_of_a_batch_are_sent_once_for_all_tiles(small_tiles, monkeypatch, queries):
+    q, k, v = qkv(4, 1, queries, 16, keys=KEYS, dtype="f2")
+    query_ids, key_ids = (np.random.default_rng(count).integers(3, size=(4, count)) for count in (queries, KEYS))
+    sent_bytes = []
+    upload = recording.upload
+    monkeypatch.setattr(recording, "upload", lambda to, array: (sent_bytes.append(array.nbytes), upload(to, array)))
+    out = cqsa.attention(*map(cupy.asarray, (q, k, v)), mask=cqsa.segments(query_ids, key_ids))
+    assert_close(host(out), exact_where(q, k, v, query_ids[:, None, :, None] == key_ids[:, None, None], 16**-0.5)[0])
+    assert 8 * key_ids.size <= sum(sent_bytes) < 1.5 * 8 * key_ids.size
+
+
+@pytest.mark.parametrize("name", ["blocks", "rule"])
+@pytest.mark.mock_ci(90)
+def test_a_job_with_lean_scratch_keeps_its_bits_if_it_resumes_with_more_memory(folder, monkeypatch, name):
+    arrays = qkv(1, 1, QUERIES, 16, keys=4000)
+    blocks = cqsa.block_sparse(np.random.default_rng(0).random((7, 125)) < 0.02, 32)
+    options = cqsa.Options(chunks=1, durable=True, checkpoint_s=0.0)
+    mask = blocks if name == "blocks" else MASKS[name](None)[0]
+    call = {"mask": mask, "device": "cuda", "out": "out.h5", "options": options}
+    least = least_bytes(*arrays, **call)
+
+    def result(memory):
+        cqsa.attention(*arrays, memory=memory, **call)
+        with h5py.File("out.h5") as file:
+            out = file["out"][...]
+        os.remove("out.h5")
+        return out
+
+    lean = result(least)
+    assert (result("1GiB") != lean).any()
+    assert cqsa.plan(*arrays, memory=least, **call).identity != cqsa.plan(*arrays, memory="1GiB", **call).identity
+    with monkeypatch.context() as patch:
+        patch.setattr(recording, "launch", lambda *_, **__: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            result(least)
+    assert os.path.exists("out.h5.job")
+    np.testing.assert_array_equal(result("1GiB"), lean)
 
 
 @on_the_mock

@@ -1,4 +1,4 @@
-"""Stopped GPU jobs of a release continue within their budgets, although their plans name another kernel."""
+"""Stopped GPU jobs of a release continue within their budgets, although another kernel computes them."""
 
 import json
 import logging
@@ -12,16 +12,23 @@ from support.random_calls.launches import record_launches
 import cqsa_arrays as cqsa
 
 pytestmark = pytest.mark.mock_ci(90)
-ARCHIVE = Path(__file__).parents[1] / "releases" / "stored" / "07f6aac-gpu-jobs.tar.xz"
+STORED = Path(__file__).parents[1] / "releases" / "stored"
 
 
 @pytest.mark.parametrize(
-    ("name", "budget"), [("long-keys", 1_473_536), ("long-values", 2_272_256), ("distances", 1_205_248)]
+    ("kind", "name", "budget", "source"),
+    [
+        ("jobs", "long-keys", 1_473_536, "forward.cu"),
+        ("jobs", "long-values", 2_272_256, "forward.cu"),
+        ("jobs", "distances", 1_205_248, "forward.cu"),
+        ("masks", "blocks", 299_008, "split.cu"),
+        ("masks", "labels", 221_184, "split.cu"),
+    ],
 )
-def test_resume_and_verify(gpu, folder, monkeypatch, caplog, name, budget):
+def test_resume_and_verify(gpu, folder, monkeypatch, caplog, kind, name, budget, source):
     if gpu.capability != (9, 0):
         pytest.skip("the jobs were begun with compute capability 9.0")
-    with tarfile.open(ARCHIVE) as archive:
+    with tarfile.open(STORED / f"07f6aac-gpu-{kind}.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     monkeypatch.chdir(folder / name)
     status = cqsa.status("out.h5")
@@ -31,7 +38,7 @@ def test_resume_and_verify(gpu, folder, monkeypatch, caplog, name, budget):
 
     cqsa.resume("out.h5")
 
-    assert {variant.source for variant in launched} - {"merge.cu"} == {"forward.cu"}
+    assert {variant.source for variant in launched} - {"merge.cu"} == {source}
     (warning,) = caplog.messages  # a plan above its budget would be another
     assert "begun with cqsa_arrays 0.5.0" in warning
     with h5py.File("out.h5") as file:

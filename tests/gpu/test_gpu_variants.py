@@ -132,4 +132,5 @@ def test_scores(gpu, source, name, dtype, rows, dim, monkeypatch) -> None:
 
 
 def test_no_kernel_is_left_out() -> None:
-    assert {source for source, *_ in SCORED} == {path.name for path in CSRC.glob("*.cu")} - {"merge.cu"}
+    without_scores = {"merge.cu", "fill_mask.cu"}
+    assert {source for source, *_ in SCORED} == {path.name for path in CSRC.glob("*.cu")} - without_scores

@@ -40,7 +40,7 @@ def tflops(plan):
 
 
 def test_every_kernel_has_a_rate():
-    rated = {*gpu_rates.MEASURED, *gpu_rates.UNMEASURED, "forward.cu", "merge.cu"}
+    rated = {*gpu_rates.MEASURED, *gpu_rates.UNMEASURED, "forward.cu", "merge.cu", "fill_mask.cu"}
     assert rated == {"fma.cuh", *(path.name for path in CSRC.glob("*.cu"))}
 
 
@@ -124,6 +124,27 @@ def test_a_measured_rate_holds_for_its_kernel_alone():
     assert "measured with this kernel on this machine" in str(after)
     assert after.to_dict() == before.to_dict()
     assert others() == estimates
+
+
+def random_blocks(size, tokens=1 << 15):
+    return cqsa.block_sparse(np.random.default_rng(0).random((tokens // size,) * 2) < 1 / 8, size)
+
+
+def test_scattered_blocks_are_priced_by_the_tiles_that_hold_a_visible_pair():
+    def seconds(mask):
+        plan = planned("h200", dim=128, tokens=1 << 15, heads=8, mask=mask)
+        return plan.problem.pairs * plan.chosen.pair_s
+
+    dense = seconds(None)
+    assert 0.125 < seconds(random_blocks(128)) / dense < 0.15
+    assert 1 < seconds(random_blocks(32)) / dense < 2.5  # 88 % of the tiles are computed, and all of them masked
+
+
+def test_a_measured_rate_does_not_count_the_mask_twice():
+    rule = cqsa.visible(lambda query, key: (query - key) % 3 == 0)
+    before = planned("a100", mask=rule)
+    calibration.learn(before, A100, SimpleNamespace(busy_s=100.0, computed_pairs=before.problem.pairs))
+    assert planned("a100", mask=rule).expected_s == pytest.approx(100, rel=0.1)
 
 
 @pytest.mark.parametrize("tokens", [1 << 13, 1 << 16, 1 << 20])

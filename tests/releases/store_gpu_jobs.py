@@ -17,12 +17,15 @@ from store_release import STORED, stopped_at
 import cqsa_arrays as cqsa
 
 INPUTS = "q.npy", "k.npy", "v.npy"
-# The queries, keys, head dimension and value dimension of each job, and its score.
+# The queries, keys, head dimension and value dimension of each job, and its score or mask.
 JOBS = {
     "long-keys": ((384, 384, 260, 130), {}),
     "long-values": ((384, 384, 260, 260), {}),
     "distances": ((25_000, 384, 9, 1), {"score": cqsa.gaussian(2.0)}),
+    "blocks": ((768, 768, 8, 8), {"mask": cqsa.block_sparse(np.indices((24, 24)).sum(0) % 3 == 0, 32)}),
+    "labels": ((768, 768, 8, 8), {"mask": cqsa.segments(np.arange(768) % 3)}),
 }
+ARCHIVES = {"gpu-jobs": ("long-keys", "long-values", "distances"), "gpu-masks": ("blocks", "labels")}
 
 
 def write(name):
@@ -41,9 +44,9 @@ def attend(name):
     cqsa.attention(*INPUTS, memory=cqsa.plan(*INPUTS, **arguments).memory_bytes, **arguments)
 
 
-if __name__ == "__main__":
-    with tarfile.open(STORED / f"{sys.argv[1]}-gpu-jobs.tar.xz", "w:xz") as archive:
-        for name in JOBS:
+def store(commit, kind):
+    with tarfile.open(STORED / f"{commit}-{kind}.tar.xz", "w:xz") as archive:
+        for name in ARCHIVES[kind]:
             with TemporaryDirectory() as folder, chdir(folder):
                 write(name)
                 points = stopped_at(None, partial(attend, name))
@@ -52,3 +55,8 @@ if __name__ == "__main__":
                 print(name, repr(cqsa.status("out.h5")))
                 archive.add(".", name)
                 archive.inodes.clear()  # or files of the next folder become links to these
+
+
+if __name__ == "__main__":
+    for kind in ARCHIVES:
+        store(sys.argv[1], kind)

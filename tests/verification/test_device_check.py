@@ -19,7 +19,7 @@ from cqsa_arrays.verification.device_check import CASES
 
 @pytest.fixture(autouse=True)
 def _two_cases_without_a_gpu(monkeypatch):
-    monkeypatch.setattr(device_check, "CASES", [replace(CASES[0], dtypes=("float32",)), CASES[7]])
+    monkeypatch.setattr(device_check, "CASES", [replace(CASES[0], dtypes=("float32",)), CASES[9]])
     monkeypatch.setattr(device_check, "usable_gpus", list)
     monkeypatch.setattr(device_check, "cupy_obstacle", lambda: NO_CUPY)
 
@@ -30,6 +30,7 @@ def test_the_cases_reach_every_kernel():
         for dtype, model in [*product(case.dtypes, ["h200"]), (case.dtypes[0], "a100")]:
             plans = plan_call(replace(device_check._request(case, dtype, None), device=f"cuda:{model}"))
             sources |= {plan.kernel.partition(",")[0] for plan in plans}
+            sources |= {"fill_mask.cu" for plan in plans if "mask tiles" in str(plan)}
     assert sources == {path.name for path in CSRC.parents[2].rglob("*.cu")}
 
 
@@ -53,7 +54,7 @@ def test_a_wrong_result_fails(capsys, monkeypatch, factor):
 
 @pytest.mark.parametrize("code", [0, 1])
 def test_other_reductions_are_verified(capsys, monkeypatch, code):
-    monkeypatch.setattr(device_check, "CASES", [replace(CASES[9], dtypes=("float32",))])
+    monkeypatch.setattr(device_check, "CASES", [replace(CASES[11], dtypes=("float32",))])
     run = WholeSums.run
 
     def run_with_error(self, inputs, outputs):

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 import cupy
 import numpy as np
 
-from ...scoring.expressions.integers import possible
 from ...scoring.expressions.tree import Node, Table
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import MAX_ARRAYS, intervals_of
@@ -25,7 +24,16 @@ from . import recording
 from .bounds import Bounds
 from .cubin import load
 from .mask_code import mask_code, tree_within_intervals
-from .mask_tiling import ALIGNMENT_BYTES, ROW_GROUP, MaskTiling, has_row_groups, mask_grid
+from .mask_tiling import (
+    ALIGNMENT_BYTES,
+    ROW_GROUP,
+    ROW_UNIT,
+    MaskTiling,
+    has_row_groups,
+    mask_grid,
+    needs_whole_table,
+    values_of,
+)
 
 # ``struct Fill`` of fill_mask.cu.
 FILL = np.dtype(
@@ -110,6 +118,7 @@ class MaskFiller:
         self._code = mask_code(node)
         self._variant = self._code.variant
         self._function = load(self._variant, cupy.cuda.runtime.getDevice()).function
+        self._resident: dict[int, np.ndarray] = {}  # the data of the previous tile's records, by address
         scratch.take()
 
     def strips(self, rows: Range, columns: Sequence[Range]) -> Iterator[list[Tile]]:
@@ -128,7 +137,9 @@ class MaskFiller:
             yield tiles
             return
         widest = max(len(tile.keys) for tile in tiles)
-        if len(rows) > ROW_GROUP:
+        if len(rows) > ROW_UNIT:
+            height = round_up(ceil_div(len(rows), 2), ROW_UNIT)
+        elif len(rows) > ROW_GROUP:
             height = round_up(ceil_div(len(rows), 2), ROW_GROUP)
         elif len(rows) > widest:
             height = ceil_div(len(rows), 2)
@@ -159,15 +170,15 @@ class MaskFiller:
         groups = len(group_starts) - 1 if len(group_starts) else len(rows)
         axes = {"batch": Range(0, batch), "head": Range(0, heads), "query": rows, "key": keys}
         records = [self._record(operand, axes) for operand in self._code.operands]
-        # The fields of ``FILL`` in order, and then the data of the records.
+        # Whole tables must have the same place in every tile, so the parts whose size varies most come last.
         sizes = [
-            batch * heads * groups * round_up(len(keys), ALIGNMENT_BYTES),
-            2 * 8 * edge_batch * edge_heads * len(rows),
-            4 * len(rows) if len(group_starts) else 0,
-            group_starts.nbytes,
-            edges.nbytes,
             8 * self._code.words,
             *(record.data.nbytes for record in records if record.data is not None),
+            edges.nbytes,
+            group_starts.nbytes,
+            4 * len(rows) if len(group_starts) else 0,  # ``mask_rows``
+            2 * 8 * edge_batch * edge_heads * len(rows),  # ``bounds``
+            batch * heads * groups * round_up(len(keys), ALIGNMENT_BYTES),  # ``shown``
         ]
         offsets = list(accumulate((round_up(size, ALIGNMENT_BYTES) for size in sizes), initial=0))
         return Tile(rows, keys, edges, group_starts, records, offsets)
@@ -177,9 +188,10 @@ class MaskFiller:
         match operand:
             case ("table", index, table):
                 entries = _entries_read(table, index, axes)
-                return _Record(table.numbers[entries.slice], (entries.start, entries.stop - 1))
+                data = table.numbers if len(entries) == len(table) else table.numbers[entries.slice]
+                return _Record(data, (entries.start, entries.stop - 1))
             case ("within", mask, row, _, batch, head):
-                rows, batch, heads = (_values_of(index, axes) for index in (row, batch, head))
+                rows, batch, heads = (values_of(index, axes) for index in (row, batch, head))
                 return _Record(edges_of(mask, batch, heads, rows).words, (batch.start, heads.start, len(heads)))
             case ("array", number):
                 array = self._arrays[number]
@@ -191,16 +203,9 @@ class MaskFiller:
     def fill(self, tile: Tile) -> FilledTile:
         """Queue the work that fills ``tile``. It overwrites the previous tile."""
         memory = self._scratch.memory
-        shown, bounds, mask_rows, group_starts, edges, operands, *spare = (memory.data.ptr + at for at in tile.offsets)
-        words: list[int] = []
-        for record in tile.records:
-            if record.data is not None:
-                address = spare.pop(0)
-                _copy(address, record.data)
-                words.append((address - operands) // 8)
-            words += record.words
-        operand_words = np.array(words, np.int64)
-        _copy(operands, operand_words)
+        starts = [memory.data.ptr + offset for offset in tile.offsets[:-1]]
+        operands, *data, edges, group_starts, mask_rows, bounds, shown = starts
+        operand_words = self._send_records(tile.records, operands, data)
         _copy(edges, tile.edges)
         _copy(group_starts, tile.group_starts)
 
@@ -215,25 +220,39 @@ class MaskFiller:
         counts = rows, keys, groups, *self._grid, *self._edge_grid
         argument = np.array([(*addresses, tile.rows.start, tile.keys.start, *counts, 0)], FILL)
         bounds_like = np.broadcast_to(np.int64(0), (2, *self._edge_grid, rows))  # only the device has their values
-        shown_bytes = tile.offsets[1]
-        threads = shown_bytes // ALIGNMENT_BYTES + bounds_like[0].size
+        shown_bytes = memory[tile.offsets[-2] : tile.offsets[-1]]
+        threads = shown_bytes.size // ALIGNMENT_BYTES + bounds_like[0].size
         recording.launch(self._function, ceil_div(threads, self._variant.threads), self._variant.threads, [argument])
 
-        padded = memory[:shown_bytes].reshape(*self._grid, groups, -1)
+        padded = shown_bytes.reshape(*self._grid, groups, -1)
         for_all_heads = cupy.broadcast_to(padded[..., :keys], (*self._launch_grid, groups, keys))
         seen = Bounds(bounds_like, address=bounds)
         return FilledTile(for_all_heads, tile.keys.start, mask_rows, seen, copied=(tile, operand_words))
 
-
-def _values_of(index: Node, axes: Mapping[str, Range]) -> Range:
-    """Return a range that holds all values of ``index`` for the pairs of these ``axes``."""
-    low, high = possible(index, {name: (axis.start, axis.stop - 1) for name, axis in axes.items()})
-    return Range(int(low), int(high) + 1)
+    def _send_records(self, records: Sequence[_Record], operands: int, data_addresses: Sequence[int]) -> np.ndarray:
+        """Copy ``records`` to the address ``operands``, and their data unless they are there. Return their words."""
+        addresses = iter(data_addresses)
+        resident = {}
+        words: list[int] = []
+        for record in records:
+            if record.data is not None:
+                address = next(addresses)
+                if self._resident.get(address) is not record.data:
+                    _copy(address, record.data)
+                resident[address] = record.data
+                words.append((address - operands) // 8)
+            words += record.words
+        self._resident = resident
+        operand_words = np.array(words, np.int64)
+        _copy(operands, operand_words)
+        return operand_words
 
 
 def _entries_read(table: Table, index: Node, axes: Mapping[str, Range]) -> Range:
     """Return the entries of ``table`` that ``index`` can reach. Indices beyond the ends read the nearest entry."""
-    values = _values_of(index, axes)
+    if needs_whole_table(index, axes):
+        return Range(0, len(table))
+    values = values_of(index, axes)
     first, last = (min(max(value, 0), len(table) - 1) for value in (values.start, values.stop - 1))
     return Range(first, last + 1)
 

@@ -6,12 +6,13 @@ The rows of a tile change no bit, and follow the memory.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from ...scoring.attention import Attention
-from ...scoring.expressions.tree import Node, of_tokens, variables_of
+from ...scoring.expressions.integers import VARIABLES, possible
+from ...scoring.expressions.tree import Node, variables_of
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import Condition, intervals_of, is_computed
 from ...scoring.masking.edges import edges_of, is_scattered
@@ -26,6 +27,8 @@ from .mask_code import ALWAYS, mask_code, tree_within_intervals
 # If several heads share it, it is smaller by their number, or by _MAX_SHARING.
 _MAX_TILE_BYTES = 256 << 20
 _MAX_SHARING = 4
+# fill_mask.cu counts its threads in 32 bits, and each writes 16 bytes.
+_MAX_SCRATCH_BYTES = 32 << 30
 # The rows of a tile in the least memory.
 _LEAN_ROWS = 1536
 # Tiles begin at multiples of this many rows if memory allows it, because kernels rescale that many together.
@@ -36,8 +39,8 @@ ALIGNMENT_BYTES = 16
 _MIN_KEYS = 12 * PART_UNIT
 # With more keys, a cell of a thread block's key map (call.cuh) would be longer than the tiles of most kernels.
 _MAX_KEYS = 128 * PART_UNIT
-# Whole thread blocks of the usual kernels.
-_ROW_UNIT = 256
+# Whole thread blocks of every kernel. A block's rows decide which keys it skips, and so where its spans end.
+ROW_UNIT = 256
 # The groups and edges of a mask are counted in at most this many rows.
 _SAMPLE_ROWS = 1 << 16
 
@@ -88,6 +91,17 @@ def has_row_groups(node: Node, arrays: Sequence[Sequence[int]]) -> bool:
     return "query" not in variables_of(node) and all(shape[2] == 1 for shape in arrays)
 
 
+def values_of(index: Node, axes: Mapping[str, Range]) -> Range:
+    """Return a range that holds all values of ``index`` for the pairs of these ``axes``."""
+    low, high = possible(index, {name: (axis.start, axis.stop - 1) for name, axis in axes.items()})
+    return Range(int(low), int(high) + 1)
+
+
+def needs_whole_table(index: Node, axes: Mapping[str, Range]) -> bool:
+    """Whether a tile's batch entries or heads read different parts of a table. All tiles then share one copy of it."""
+    return any(len(axes[name]) > 1 for name in variables_of(index) & {"batch", "head"})
+
+
 def mask_tiling(mask: Mask, arrays: Sequence[Extent], problem: Extent, launch: Extent) -> MaskTiling:
     """Return the tiles for launches of at most the size ``launch``. ``arrays`` are those of the mask."""
     node = tree_within_intervals(mask)
@@ -108,15 +122,15 @@ def mask_tiling(mask: Mask, arrays: Sequence[Extent], problem: Extent, launch: E
     group_bytes = batch * heads * keys + 8  # the bytes of a group of rows, and its first token
     row_bytes = group_bytes / group_rows + interval_masks * (16 + sample.edge_bytes) + 4  # also its bounds and group
     max_bytes = _MAX_TILE_BYTES // min(launch.batch * launch.heads // (batch * heads), _MAX_SHARING)
-    rows = min(launch.rows, max(1, int(max_bytes / row_bytes) // _ROW_UNIT) * _ROW_UNIT)
+    rows = min(launch.rows, max(1, int(max_bytes / row_bytes) // ROW_UNIT) * ROW_UNIT)
     if rows < launch.rows:  # equal strips
-        rows = round_up(ceil_div(launch.rows, ceil_div(launch.rows, rows)), _ROW_UNIT)
-    size_bytes = int(rows * row_bytes) + group_bytes + _operand_bytes(node, problem, rows, keys)
-
+        rows = round_up(ceil_div(launch.rows, ceil_div(launch.rows, rows)), ROW_UNIT)
     # A single group of rows must fit with all its keys, however many edges it has.
     least_rows = min(launch.rows, ROW_GROUP)
-    size_bytes = max(size_bytes, least_rows * group_bytes) + _least_bytes(mask, batch * heads, least_rows)
-    return MaskTiling(rows, width, size_bytes)
+    size_bytes = max(int(rows * row_bytes) + group_bytes, least_rows * group_bytes)
+    size_bytes += _operand_bytes(node, problem, Extent(batch, heads, rows, keys))
+    size_bytes += _least_bytes(mask, batch * heads, least_rows)
+    return MaskTiling(rows, width, min(size_bytes, _MAX_SCRATCH_BYTES))
 
 
 def lean_tiling(mask: Mask, launch: Extent, spare_bytes: int) -> MaskTiling:
@@ -143,31 +157,32 @@ def _sample(intervals: Mask, problem: Extent) -> _Sample:
     return _Sample(count / (len(edges.group_starts) - 1), edges.words.nbytes / (batch * heads * count))
 
 
-def _operand_bytes(node: Node, problem: Extent, rows: int, keys: int) -> int:
-    """Return the expected size of the table entries and the edges that ``node`` reads in a tile."""
+def _operand_bytes(node: Node, problem: Extent, tile: Extent) -> int:
+    """Return the size of the table entries that ``node`` reads in a ``tile``, and the expected size of its edges."""
+    axes = {name: Range(0, length) for name, length in zip(VARIABLES, tile, strict=True)}
     size_bytes = 0
     for operand in mask_code(node).operands:
         match operand:
             case ("table", index, table):
-                by_row, by_key, _ = of_tokens(index) or (0, 0, 0)
-                size_bytes += 8 * min(len(table), abs(by_row) * rows + abs(by_key) * keys)
+                entries = len(table) if needs_whole_table(index, axes) else len(values_of(index, axes))
+                size_bytes += 8 * min(len(table), entries)
             case ("within", mask, row, *_):
                 is_transposed = "key" in variables_of(row)
                 sample = _sample(mask, problem._replace(rows=problem.keys) if is_transposed else problem)
-                masks = mask.count(problem.batch, problem.heads)
-                size_bytes += int(masks * sample.edge_bytes * (keys if is_transposed else rows))
+                masks = mask.count(tile.batch, tile.heads)
+                size_bytes += int(masks * sample.edge_bytes * (tile.keys if is_transposed else tile.rows))
     return size_bytes
 
 
 def _least_bytes(mask: Mask, masks: int, rows: int) -> int:
-    """Return a bound on the scratch for ``rows`` rows and one key of so many ``masks``."""
+    """Return a bound on the scratch for ``rows`` rows and one key of so many ``masks``, besides whole tables."""
     code = mask_code(tree_within_intervals(mask))
     size_bytes = 8 * code.words + masks * rows * (ALIGNMENT_BYTES + 16) + rows * 12 + 5 * ALIGNMENT_BYTES
     lists = [intervals_of(mask)]
     for operand in code.operands:
         match operand:
             case ("table", *_):
-                size_bytes += ALIGNMENT_BYTES + 8 * masks
+                size_bytes += ALIGNMENT_BYTES
             case ("within", intervals, *_):
                 lists.append(intervals)
     # In the worst case each row is a segment, with two words of its own and two edges for each layer.

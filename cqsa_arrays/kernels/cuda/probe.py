@@ -165,9 +165,14 @@ def _like(attention: Attention, head_dim: int, *, has_one_factor: bool) -> Atten
 
 
 def _shown(rng: np.random.Generator, rows: int, keys: int, tile: int) -> np.ndarray:
-    """Return a mask for each head. The second hides the first, the last and an inner tile, which kernels then skip."""
+    """Return a mask for each head.
+
+    The first shows whole tiles, which kernels do not mask. The second hides the first, the last and an inner tile,
+    which they skip.
+    """
     shown = rng.random((1, HEADS, rows, keys), "f4") < 0.8
     shown[..., ::3, : keys // 2] = False
+    shown[0, 0, :, 2 * tile : 4 * tile] = True
     shown[0, 1, :, : 2 * tile + 9] = False
     shown[0, 1, :, -tile:] = False
     shown[0, 1, :, 3 * tile : 4 * tile] = False

@@ -6,7 +6,11 @@ import numpy as np
 
 from ...calls.arguments import FLOATS
 from ...calls.request import Request
+from ...scoring.masking.condition import as_mask
+from ...scoring.masking.intervals import Causal
+from ...scoring.masking.patterns import visible_blocks
 from ...scoring.scores.score import Distance
+from ...system.arithmetic import ceil_div
 from .. import Case
 from .reduction import SoftmaxAttention
 
@@ -25,6 +29,17 @@ def _padded(q: Any, k: Any, v: Any) -> Request:
     return _request(q, k, v, bias=np.where(np.arange(k.shape[2]) < k.shape[2] // 2, -1e9, 0).astype("f4")[None])
 
 
+def _blocks(q: Any, k: Any, v: Any) -> Request:
+    """Show every other block of 20 tokens, as on a chessboard, up to the diagonal."""
+    numbers = np.arange(ceil_div(k.shape[2], 20))
+    blocks = (numbers[:, None] + numbers) % 2 == 0
+    return _request(q, k, v, mask=visible_blocks(np.nonzero(blocks), blocks.shape, (20, 20)) & Causal())
+
+
+def _strided(q: Any, k: Any, v: Any) -> Request:
+    return _request(q, k, v, mask=as_mask(lambda query, key: (query - key) % 3 == 0))
+
+
 CASES = (
     Case("causal", FLOATS, 64, _request),
     Case("long vectors", FLOATS, 192, _request),
@@ -32,6 +47,8 @@ CASES = (
     Case("distances, 3-D", FLOATS, 3, _distances),
     Case("distances, 40-D", FLOATS, 40, _distances, queries=140, keys=140),
     Case("additive mask", FLOATS, 64, _padded),
+    Case("scattered blocks", ("float16", "float32"), 64, _blocks),
+    Case("condition", ("float16",), 64, _strided),
     Case("streamed file", ("float16",), 64, _request, "file", queries=400, keys=400),
     Case("resumed job", ("float32",), 64, _request, "resume", queries=400, keys=400),
 )

@@ -6,13 +6,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.cases.cuda_kernels import FILL
 from support.nvrtc import CompileError, compile_cubin, kernel_reports
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda import source
 from cqsa_arrays.kernels.cuda.few import few_variant, merge_variant
 from cqsa_arrays.kernels.cuda.forward import forward_variant
-from cqsa_arrays.kernels.cuda.mask_code import FILL_MASK, mask_code, tree_within_intervals
+from cqsa_arrays.kernels.cuda.mask_code import FILL_MASK
 from cqsa_arrays.kernels.cuda.source import flattened
 from cqsa_arrays.kernels.cuda.tiled.variants import tiled_variant
 from cqsa_arrays.kernels.cuda.variants import (
@@ -90,6 +91,7 @@ def common_cases():
     formula = Attention(Full(), DotProduct(0.1, formula=trace(everything)))
     hooked = [variant_for(dtype, 2000, 64, (9, 0), formula, pairs="bfloat16") for dtype in ("float32", "float64")]
     hooked.append(variant_for("float32", 64, 64, (9, 0), Attention(Full(), DotProduct(0.1, 5.0), cqsa.alibi(0.1))))
+    hooked.append(variant_for("float16", 128, 128, (9, 0), Attention(Full() & [True], DotProduct(0.1))))
     return [*every_kernel_on_every_architecture(), *((variant, "sm_90") for variant in hooked)]
 
 
@@ -245,10 +247,7 @@ def test_a_kernel_compiles_and_keeps_to_registers(case):
 @pytest.mark.slow
 @pytest.mark.parametrize("arch", ["sm_75", *ARCHITECTURES])
 def test_the_kernel_of_a_condition_compiles(arch):
-    labels = cqsa.table([3, 1, 2])
-    rule = cqsa.visible(lambda head, query, key: (query - key) // (head + 1) % 3 < labels[key] ** 2)
-    variant = mask_code(tree_within_intervals(rule | cqsa.window(5, 5) & cqsa.lengths(7))).variant
-    result = compile_cubin(flattened(variant.path), arch, variant.options)
+    result = compile_cubin(flattened(FILL.path), arch, FILL.options)
     assert "warning" not in result.log, result.log
     assert [report.spill_bytes for report in kernel_reports(result.log) if report.name == "attend"] == [0]
 

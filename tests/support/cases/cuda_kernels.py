@@ -4,6 +4,7 @@ from itertools import product
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda.few import merge_variant
+from cqsa_arrays.kernels.cuda.mask_code import mask_code, tree_within_intervals
 from cqsa_arrays.kernels.cuda.tiled.variants import tiled_variant
 from cqsa_arrays.kernels.cuda.variants import variant_for
 from cqsa_arrays.operations.backward.cuda import ColumnSumsVariant, GradientsVariant
@@ -23,6 +24,10 @@ SHARED_KIB = {
 PLAIN = Attention(Full(), DotProduct(0.1))
 HOOKED = Attention(Full() & [True], DotProduct(0.1, 5.0), cqsa.alibi([0.1, 0.2]))
 DISTANCE = Attention(Full(), cqsa.gaussian(1.0))
+_LABELS = cqsa.table([3, 1, 2])
+# A condition with tables, constants and intervals.
+RULE = cqsa.visible(lambda head, query, key: (query - key) // (head + 1) % 3 < _LABELS[key] ** 2) | cqsa.window(5, 5)
+FILL = mask_code(tree_within_intervals(RULE)).variant
 # A kernel of block.cuh, and whether the keys are its rows.
 TILED = (GradientsVariant, False), (GradientsVariant, True), (ColumnSumsVariant, True), (TopKVariant, False)
 
@@ -46,7 +51,7 @@ def linear_attention_kernels(dtype, dims, capability):
 
 def every_kernel(capability):
     """Return each kernel once, for all types, a short, a usual and a long vector, and three kinds of score."""
-    kernels = [prefixes_variant("float32"), prefixes_variant("float64")]
+    kernels = [prefixes_variant("float32"), prefixes_variant("float64"), FILL]
     problems = ((64, PLAIN), (192, PLAIN), (128, HOOKED), (3, DISTANCE), (40, DISTANCE))
     for dtype in DTYPES:
         kernels.append(merge_variant(dtype))
@@ -81,6 +86,7 @@ def one_of_each_family():
         forward("float16", 32, turing),
         forward("float32", 8, hopper, general=True),
         (merge_variant("float32"), ampere),
+        (FILL, turing),
         tiled(GradientsVariant, "float16", hopper, transposed=True),
         tiled(GradientsVariant, "float64", ampere),
         tiled(ColumnSumsVariant, "bfloat16", ampere, transposed=True),
