@@ -177,8 +177,8 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     -------
     Mask
         Pass it as the ``mask`` argument of an operation. If the tokens of each segment are consecutive, the run time
-        and the amount of data read are proportional to the number of pairs within segments. Scattered ids take about as
-        long as no mask.
+        and the amount of data read are proportional to the number of pairs within segments. Scattered ids save nothing:
+        all pairs are computed, and on a GPU each takes about twice as long as without a mask.
 
     Raises
     ------
@@ -232,8 +232,9 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
     Returns
     -------
     Mask
-        Pass it as the ``mask`` argument of an operation. Each run of adjacent visible blocks in a row of ``blocks``
-        costs one pass over the queries of that row.
+        Pass it as the ``mask`` argument of an operation. On the CPU, each run of adjacent visible blocks in a row
+        of ``blocks`` costs one pass over the queries of that row. A GPU computes the tiles of up to 128 x 128 pairs
+        that contain a visible block, so it gains most from blocks whose size is a multiple of 128.
 
     Raises
     ------

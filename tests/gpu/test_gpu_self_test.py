@@ -76,9 +76,10 @@ def test_a_verdict_holds_for_one_model_and_driver(probes, monkeypatch, gpu):
         ("multiply_by(small_tanh_of(score(n)), cap)", "1.1f * cap * small_tanh_of(score(n))", {"softcap": 30.0}),
         ("fmaf(reciprocal, -2.0f, 1.0f)", "fmaf(reciprocal, -2.02f, 1.0f)", {"softcap": 30.0}),
         ("call.bias_first, int", "call.bias_first + 1, int", {"bias": cqsa.alibi([0.5, 0.25])}),
-        ("uint32(min(step(n), end))", "0", {"mask": np.array(True)}),
+        ("uint32(min(step(n), last_step))", "0", {"mask": np.array(True)}),
+        ("both > 0xff", "both & 0xff", {"mask": np.array(True)}),
     ],
-    ids=["diagonal", "ragged edge", "state", "score", "small tanh", "large tanh", "bias", "selection"],
+    ids=["diagonal", "ragged edge", "state", "score", "small tanh", "large tanh", "bias", "selection", "neighbours"],
 )
 def test_a_broken_kernel_computes_and_writes_nothing(probes, sabotage, folder, old, new, call):
     sabotage(old, new)
