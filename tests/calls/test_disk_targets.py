@@ -15,6 +15,7 @@ from support.cases.disk_targets import CHUNKED, KINDS, Targets, assert_holds
 from support.cases.storage_files import normal
 from support.fresh_process import in_fresh_process
 from support.peak import added_by
+from support.systems import needs_linux
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.skipping.order import Order
@@ -222,6 +223,16 @@ def test_another_data_set_in_the_file_of_an_input(way, run_file):
     assert_holds(cqsa.attention(x, x, x, out=run_file["y"]), EXPECTED)
 
 
+@pytest.mark.parametrize("way", ["name", "opened", "pattern"])
+def test_the_file_of_an_input_need_not_be_flushed(way, run_file):
+    out = run_file.create_dataset("new", X.shape, "f4")
+    written = run_file["x"]
+    written[...] = -X  # HDF5 holds this back while the data set is open
+    os.utime(run_file.filename, (1, 1))  # any later write shows, however coarse the clock is
+    x = WAYS_TO_READ[way](run_file)
+    assert_holds(cqsa.attention(x, x, x, out=out), -EXPECTED)
+
+
 @pytest.mark.parametrize("way", ["data set", "name"])
 def test_gradients_in_the_file_of_their_inputs(way, run_file):
     x = WAYS_TO_READ[way](run_file)
@@ -268,6 +279,43 @@ def test_another_array_of_a_zarr_store(tmp_path):
         with pytest.raises(cqsa.ArgumentError, match="holds the input"):
             cqsa.attention(x, x, x, out=zarr.open_array(path / "x", mode="r+"))
     assert sorted(os.listdir(path)) == ["x", "y", "zarr.json"]
+
+
+@pytest.mark.parametrize("inline", [False, True])
+def test_a_zarr_array_is_recognised_by_its_url(inline, tmp_path):
+    """Dask opens even a local store by its URL."""
+    path = tmp_path / "x.zarr"
+    x = zarr.create_array(path, data=X)
+    lazy_x = 2 * pytest.importorskip("dask.array").from_zarr(str(path), inline_array=inline)
+    for array, out in ((lazy_x, x), (str(path), zarr.open_array(path.as_uri(), mode="r+"))):
+        with pytest.raises(cqsa.ArgumentError, match=r"x\.zarr, which holds the input"):
+            cqsa.attention(array, array, array, out=out)
+    assert np.array_equal(x, X)
+
+
+def test_a_zarr_array_is_recognised_behind_tensorstore(tmp_path):
+    tensorstore = pytest.importorskip("tensorstore")
+    out = zarr.create_array(tmp_path / "x.zarr", data=X)
+    x = tensorstore.open({"driver": "zarr3", "kvstore": {"driver": "file", "path": str(tmp_path / "x.zarr")}}).result()
+    with pytest.raises(cqsa.ArgumentError, match="holds the input"):
+        cqsa.attention(x, x, x, out=out)
+
+
+@needs_linux("the path of an open file")
+def test_open_files_are_recognised_after_a_change_of_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    os.mkdir("results")
+    by_name = [f"{tmp_path}/run.h5:/x"] * 3
+    with h5py.File("run.h5", "w") as file:
+        x = file.create_dataset("x", data=X)
+        y = file.create_dataset("y", X.shape, "f4", compression="gzip")
+        os.chdir("results")
+        for inputs in (by_name, [x] * 3):
+            with pytest.raises(cqsa.ArgumentError, match="holds the input"):
+                cqsa.attention(*inputs, out=x)
+        assert_holds(cqsa.attention(*by_name, out=y), EXPECTED)
+        with h5py.File("run.h5", "w") as namesake:
+            assert_holds(cqsa.attention(x, x, x, out=namesake.create_dataset("x", X.shape, "f4")), EXPECTED)
 
 
 def test_other_bytes_of_a_mapped_file(targets):

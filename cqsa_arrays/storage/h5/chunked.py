@@ -71,6 +71,10 @@ class ChunkedSource(TokenSource):
             self.description += ", decoded once into a temporary file"
 
     @property
+    def dataset(self) -> h5py.Dataset:
+        return self._dataset
+
+    @property
     def _thread_bytes(self) -> int:
         """The memory of a thread that decodes gzip."""
         assert self._inflater is not None

@@ -12,7 +12,7 @@ import numpy as np
 
 from ...system.disks import absolute_path
 from ...system.errors import StorageError
-from ..parts.placement import Indices
+from ..parts.placement import Indices, Runs
 from ..stored_array import StoredArray
 from .indexing import read_indices
 from .links import storage_errors
@@ -64,15 +64,24 @@ def check_same_sources(
     assert found.virtual is not None
     placements = found.virtual.placements
     for placement in placements[:: max(1, len(placements) // COMPARED_MAPPINGS)]:
-        middles = [int(runs.at(np.array([len(runs) // 2]))[0]) for runs in placement.target]
-        wanted = [range(i, min(i + COMPARED_WIDTH, n)) for i, n in zip(middles, own.shape, strict=True)]
-        if not all(wanted):
+        wanted = list(map(_middle_indices, placement.target, own.shape))
+        if not all(map(len, wanted)):
             continue
         with storage_errors(own.place):
             expected = own.decoded(read_indices(dataset, wanted, own.dtype))
-        actual = read(list(wanted))
+        actual = read(wanted)
         if not ((actual == expected) | (actual != actual)).all():  # only a source may mark an element as missing
             raise StorageError(
                 f"{own.place} is a virtual data set whose file has moved, or was opened in another folder. HDF5 does"
                 f" not read it from {found.parts[placement.part].place}. Open it again by its absolute path."
             )
+
+
+def _middle_indices(runs: Runs, length: int) -> Indices:
+    """Return a few indices of ``runs`` that lie on an axis of that ``length``.
+
+    Others must not be compared: between mappings that overlap, HDF5 may leave out the fill value.
+    """
+    middle = len(runs) // 2
+    indices = np.asarray(runs.at(range(middle, min(middle + COMPARED_WIDTH, len(runs)))))
+    return indices[indices < length]

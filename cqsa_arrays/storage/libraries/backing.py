@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
+import numpy as np
+
 from ..metadata.conventions import library_of
 from .views import viewed_dataset
 
@@ -23,9 +25,9 @@ def backing_arrays(array: Any) -> Iterator[Any]:
                 dataset = array if viewed is None else viewed
                 if dataset and hasattr(type(dataset), "is_virtual"):
                     yield dataset
-            case "dask":  # it stores what it slices under these keys
-                for key in (key for key in array.dask.layers if key.startswith("original-")):
-                    yield from backing_arrays(array.dask[key])
+            case "dask":
+                for sliced in _sliced_by_dask(array):
+                    yield from backing_arrays(sliced)
             case "xarray" if hasattr(array, "variable"):
                 yield from backing_arrays(array.variable._data)
             case "xarray":  # lazy indexers around the array of a backend
@@ -34,6 +36,16 @@ def backing_arrays(array: Any) -> Iterator[Any]:
                 yield from backing_arrays(array._h5ds)
             case _:
                 yield array
+
+
+def _sliced_by_dask(array: Any) -> Iterator[Any]:
+    """Yield the arrays that a Dask array slices. Each has a key of its own, or is an argument of a layer if inlined."""
+    for key, layer in array.dask.layers.items():
+        if key.startswith("original-"):
+            yield array.dask[key]
+        for argument, _ in getattr(layer, "indices", ()):
+            if hasattr(argument, "shape") and not isinstance(argument, (np.ndarray, np.generic)):
+                yield argument
 
 
 def backing_datasets(array: Any) -> Iterator[Any]:

@@ -12,8 +12,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.errors import StorageError
 from ..converted import unconverted
 from ..integrity.byte_samples import own_bytes
+from ..metadata.conventions import library_of
 from ..opening.adapters import is_dataset
 from ..parts.sources import PartsSource
 from ..source import TokenSource
@@ -42,19 +44,45 @@ class Place(NamedTuple):
 
 
 def place_of_array(array: Any) -> Place | None:
-    """Return the place of an array of h5py, netCDF4 or Zarr, or of a memory map; None for any other array."""
+    """Return the place of an array of h5py, netCDF4, Zarr or TensorStore, or of a memory map; None for any other."""
     if isinstance(array, np.ndarray):
         return _place_of_map(array)
     if is_dataset(array):
-        return Place(os.path.abspath(array.file.filename), array.name)
+        return Place(_hdf5_path(array.file), array.name)
     if is_netcdf_variable(array):
         with NETCDF_LOCK:
             group = array.group()
             return Place(os.path.abspath(group.filepath()), posixpath.join(group.path, array.name))
+    if library_of(array) == "tensorstore":
+        return _place_of_tensorstore(array)
     if not is_zarr_array(array):
         return None
-    root = getattr(array.store, "root", None)  # only a store in a local folder has one
-    return Place(str(array.store_path) if root is None else os.path.abspath(os.path.join(root, array.path)))
+    folder = _local_folder(array.store)
+    return Place(str(array.store_path) if folder is None else os.path.abspath(os.path.join(folder, array.path)))
+
+
+def _hdf5_path(file: Any) -> str:
+    """Return where an open h5py file is; where its name leads, if the system does not tell."""
+    from ..h5.open_virtual import path_of
+
+    with suppress(StorageError):
+        return path_of(file)
+    return os.path.abspath(file.filename)
+
+
+def _local_folder(store: Any) -> str | None:
+    """Return the folder of a Zarr store; None if it is not local. Dask opens local stores through fsspec too."""
+    protocols = getattr(getattr(store, "fs", None), "protocol", ())
+    if "local" in protocols:
+        return str(store.path)
+    return getattr(store, "root", None)
+
+
+def _place_of_tensorstore(array: Any) -> Place | None:
+    with suppress(AttributeError, KeyError, ValueError):  # an array in memory has no store
+        if array.kvstore.spec().to_json()["driver"] == "file":
+            return Place(os.path.abspath(array.kvstore.path))
+    return None
 
 
 def is_netcdf_variable(array: object) -> bool:
@@ -81,13 +109,14 @@ def _place_of_map(array: np.ndarray) -> Place | None:
 def places_of_source(source: TokenSource) -> Iterator[Place]:
     """Yield the places from which ``source`` reads, as far as they can be traced."""
     source = unconverted(source)
-    path = source.identity.get("path") or source.identity.get("opened_as")
+    path = source.identity.get("path")
     if isinstance(source, PartsSource):
         yield from (_named_place(file.path, file.name) for file in source.files.array.files)
     elif isinstance(path, str) and not isinstance(source, MemmapSource):
         yield _named_place(path, source.identity.get("dataset"), own_bytes(source))
-    else:
-        yield from filter(None, map(place_of_array, backing_arrays(getattr(source, "array", None))))
+    else:  # an open data set whose name does not lead to its file, or an array of another library
+        array = getattr(source, "dataset" if "opened_as" in source.identity else "array", None)
+        yield from filter(None, map(place_of_array, backing_arrays(array)))
 
 
 def _named_place(path: str, name: Any, span: Range | None = None) -> Place:

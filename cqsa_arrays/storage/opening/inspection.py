@@ -73,6 +73,8 @@ def inspect_array(
                 path = follow(target, path, visited, anywhere=follow_links)
                 name = target.name
             else:
+                if file.mode != "r":  # this process writes it, and HDF5 may hold elements that are not in the file yet
+                    file.flush()
                 stored = inspect(target, argument, layout, undecoded)
                 stored = with_sources(
                     stored, target, argument, locking, follow_links=follow_links, visited=visited, prefix=prefix

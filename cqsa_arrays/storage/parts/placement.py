@@ -46,7 +46,7 @@ class Runs:
     def at(self, positions: Indices) -> Indices:
         """Return the indices at these positions of the runs."""
         if isinstance(positions, range) and self.step:
-            return range(self.start, self.stop, self.step)[as_key(positions)]
+            return range(self.start, self.stop, self.step)[positions.start : positions.stop : positions.step]
         positions = np.asarray(positions)
         return self.start + positions // self.block * self.stride + positions % self.block
 
@@ -55,7 +55,7 @@ class Runs:
         if isinstance(wanted, range) and wanted.step == 1 and self.step:  # no memory for long axes
             own = range(self.start, self.stop, self.step)
             positions = range(bisect_left(own, wanted.start), bisect_left(own, wanted.stop))
-            common = own[as_key(positions)]
+            common = own[positions.start : positions.stop]
             return range(common.start - wanted.start, common.stop - wanted.start, common.step), positions
         indices = np.arange(wanted.start, wanted.stop, wanted.step) if isinstance(wanted, range) else wanted
         first, last = np.searchsorted(indices, (self.start, self.stop))

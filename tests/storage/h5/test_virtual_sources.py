@@ -51,6 +51,18 @@ def test_a_change_of_directory_does_not_change_the_sources():
     assert cqsa.verify("out.h5").passed
 
 
+@needs_linux("the path of an open file")
+def test_gaps_between_overlapping_mappings_do_not_look_like_other_sources():
+    """HDF5 leaves out the fill value if the mappings that a read touches add up to its size."""
+    save("a", X)
+    rows = VirtualSource("a.h5", "x", X.shape)[:, :3]
+    name = save_virtual("all.h5", X.shape, "f4", [(np.s_[:, :3], rows)] * 2, fill=7)
+    expected = read(name)
+    with h5py.File("all.h5") as file:
+        os.chdir("..")
+        assert np.array_equal(read(file["x"]), expected)
+
+
 @needs_posix("symbolic links")
 def test_sources_that_cannot_be_located_are_refused():
     two_folders()
