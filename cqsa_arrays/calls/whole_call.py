@@ -224,7 +224,7 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
         kernel_room_bytes -= _new_output_bytes(passes)
     if kernel_bytes > kernel_room_bytes:
         return None
-    may_grow = stays_short_if_doubled and _may_copy(copies, is_on_gpu=bool(gpus), growth=2)
+    may_grow = stays_short_if_doubled and _may_copy(copies, passes[-1].gpu, growth=2)
 
     returned = request.reduction.returns
     earlier_outputs = [output for step in steps[:-1] for output in step.outputs]
@@ -304,7 +304,7 @@ def _input_keys(checked: Pass) -> dict[str, InputKey] | None:
             copied[name] = source
     if not all(_can_copy(name, source, device_index) for name, source in copied.items()):
         return None
-    if not _may_copy(list(copied.values()), is_on_gpu=device_index is not None, growth=1):
+    if not _may_copy(list(copied.values()), checked.gpu, growth=1):
         return None
     return keys
 
@@ -335,11 +335,15 @@ def _can_copy(name: str, source: TokenSource, device_index: int | None) -> bool:
     return is_repeated and device_index is not None
 
 
-def _may_copy(copies: Sequence[TokenSource], *, is_on_gpu: bool, growth: int) -> bool:
+def _may_copy(copies: Sequence[TokenSource], gpu: Gpu | None, *, growth: int) -> bool:
     """Whether the ``copies`` are within the limits of a whole call, even if they are ``growth`` times as large."""
-    uploaded_elements = sum(math.prod(source.shape) for source in copies if is_on_gpu and _is_on_host(source))
-    copied_elements = sum(math.prod(source.shape) for source in copies)
-    return growth * uploaded_elements <= MAX_UPLOADED_ELEMENTS and growth * copied_elements <= MAX_COPIED_ELEMENTS
+    uploaded_elements = sum(math.prod(source.shape) for source in copies if gpu and _is_on_host(source))
+    if growth * uploaded_elements > MAX_UPLOADED_ELEMENTS:
+        return False
+    if growth * sum(math.prod(source.shape) for source in copies) <= MAX_COPIED_ELEMENTS:
+        return True
+    copied_bytes = sum(math.prod(source.shape) * source.dtype.itemsize for source in copies)
+    return gpu is not None and growth * copied_bytes <= max_workspace_bytes(gpu)  # repeated heads
 
 
 def _on_gpu(source: TokenSource) -> Any:
