@@ -232,7 +232,8 @@ def upload(address: int, source: np.ndarray) -> None:
         recorder.recording.size_bytes += source.nbytes
 
 
-class _Upload(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _Upload:
     source: np.ndarray
     target: _Place
 
@@ -240,7 +241,8 @@ class _Upload(NamedTuple):
         _copy_from_host(self.source, arrays[self.target.number].data.ptr + self.target.offset)
 
 
-class _StoredUpload(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _StoredUpload:
     source: cupy.cuda.MemoryPointer
     size_bytes: int
     target: _Place

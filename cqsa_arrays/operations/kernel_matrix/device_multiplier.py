@@ -6,7 +6,7 @@ import math
 import weakref
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import cupy
 import numpy as np
@@ -209,7 +209,7 @@ class DeviceMultiplier:
             elif not fits or (load > 1 and len(rows) > UNIT):
                 waiting += [(half, keys) for half in _halves(rows)]
             else:
-                points = {name: inputs[name].array for name in "qk"}
+                points = {name: cast("DeviceSource", inputs[name]).array for name in "qk"}
                 blocks.append(_Block(rows, keys, load, workspace_bytes, points, kernel))
         return blocks
 
