@@ -13,7 +13,7 @@ import numpy as np
 from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import intervals_of
-from ..scoring.masking.entry_bands import EntryBands
+from ..scoring.masking.entry_bands import EntryTables
 from ..scoring.ranges import Range
 from ..scoring.state_layout import StateLayout
 from ..skipping.order import Order
@@ -283,7 +283,7 @@ class Problem:
 def visible_pairs(mask: Mask, batch: int, heads: int, queries: int, keys: int) -> int:
     """Return the number of pairs in the intervals of ``mask``, of all heads."""
     intervals = intervals_of(mask)
-    if isinstance(intervals, EntryBands):
+    if isinstance(intervals, EntryTables):
         return heads * intervals.total_work(Range(0, queries), Range(0, keys))
     mask_batch = batch if mask.by_batch else 1
     mask_heads = heads if mask.by_head else 1

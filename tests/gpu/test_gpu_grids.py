@@ -1,5 +1,8 @@
 """The launches of calls at real sizes, and their thread blocks. The mock counts them, and runs no kernel."""
 
+import sys
+
+import numpy as np
 import pytest
 from support import mock_cuda
 from support.mock_cuda.linking import FUNCTIONS
@@ -100,3 +103,44 @@ def test_a_layer_whose_scratch_is_large_for_the_gpu_does_not_wait(grids, monkeyp
     mock_cuda.calls.clear()
     assert grids(cqsa.feed_forward, x, up, down, gate=up, activation="silu")
     assert not [name for name in mock_cuda.calls if name.endswith("Synchronize")]
+
+
+@pytest.fixture
+def workspace_of_an_h200(monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.calls.whole_call.MAX_WORKSPACE_BYTES", 2 << 30)
+
+
+def test_column_sums_of_grouped_heads_do_not_wait(grids, workspace_of_an_h200):
+    q, k = empty("bhnd", 4, 32, 64), empty("bhnd", 4, 8, 8192)
+    cqsa.column_sums(q, k)
+    mock_cuda.calls.clear()
+    assert len(grids(cqsa.column_sums, q, k)) <= 6
+    assert not [name for name in mock_cuda.calls if name.endswith("Synchronize")]
+
+
+PADDED = {
+    "attention": lambda x, mask: cqsa.attention(x[:, :, :1], x, x, mask=mask),
+    "gradients": lambda x, mask: cqsa.attention_backward(x, x, x, x, mask=mask, causal=True),
+    "column sums": lambda x, mask: cqsa.column_sums(x, x, mask=mask),
+    "top_k": lambda x, mask: cqsa.top_k(x, x, 4, mask=mask),
+    "linear attention": lambda x, mask: cqsa.linear_attention(x, x, x, mask=mask, causal=True, decay=0.9),
+}
+
+
+@pytest.mark.parametrize("name", PADDED)
+def test_new_lengths_cost_no_python_for_each_entry(grids, workspace_of_an_h200, name):
+    rng = np.random.default_rng(0)
+
+    def python_calls(batch):
+        x = empty("bhnd", batch, 1, 1024, 64)
+        counts = rng.integers(1, 1024, batch)
+        events = []
+        sys.setprofile(lambda frame, event, _: events.append(event))
+        try:
+            PADDED[name](x, cqsa.lengths(counts))
+        finally:
+            sys.setprofile(None)
+        return events.count("call")
+
+    few, many = (min(python_calls(batch) for _ in range(3)) for batch in (16, 256))
+    assert many - few < 2 * 240

@@ -84,6 +84,11 @@ def test_arrays_and_entries_agree():
         origins = np.arange(TOKENS) if found.are_diagonals else 0
         assert np.array_equal(visible(*found.array + origins), visible(*expected.array + origins)), seed
         assert "masks" not in vars(mask) or mask.may_be_causal
+        for batch in Range(1, 3), Range(3, 4):
+            part, listed_part = (uncached(each.among, batch, Range(0, 2)) for each in (mask, listed))
+            assert part == listed_part
+            assert [layer.table.tolist() for layer in part.layers] == [x.table.tolist() for x in listed_part.layers]
+            assert len(batch) == 1 or part.total_work(ALL, ALL) == listed_part.total_work(ALL, ALL)
         assert mask == listed
         assert listed == mask
         assert mask.to_dict() == listed.to_dict()

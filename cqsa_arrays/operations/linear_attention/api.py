@@ -28,9 +28,10 @@ from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..entry import Array, Call, operation
 from .command import FEATURE_MAPS
+from .entries import entries_of
 from .products import SUMMED_KEYS
 from .reduction import LinearAttention
-from .segments import diagonal_offset, segments_of
+from .segments import diagonal_offset
 
 # The usual size of a chunk of one head, which is large enough to repay the NumPy calls.
 CHUNK_ELEMENTS = 1 << 16
@@ -119,7 +120,7 @@ def linear_attention(
     )  # fmt: skip
     facts = cached_check(_checked_facts, request, decay is not None)  # the passes depend on the shapes
     decays = _decays(decay, facts.heads, facts.key_heads)
-    if has_labels(decay) and getattr(decay, "ndim", 0):
+    if has_labels(decay) and getattr(decay, "ndim", 0) > 0:
         q, k = (named_array(request.argument(name), name, layout, options) for name in "qk")
         compare_head_labels(decay, "decay", q, k, layout)
     offsets = _known_offsets(facts.offsets)
@@ -146,7 +147,7 @@ def _checked_facts(request: Request, has_decay: bool) -> _Facts:
     batch, heads, queries, dim = inputs.q.shape
     _, key_heads, keys, value_dim = inputs.v.shape
     mask = attention.mask
-    segments_of(mask, batch, queries, keys)  # refuses other masks
+    entries_of(mask, queries, keys)  # refuses other masks
     # For the decay, query i counts as token i + offset. Without a decay, the offset does not matter.
     offsets: tuple[int | None, ...] = (0,)
     if has_decay and not request.causal:
@@ -173,7 +174,7 @@ def _known_offsets(offsets: tuple[int | None, ...]) -> tuple[int, ...]:
             "Pass ", Choice("causal", True), ", intersect the mask with causal(offset), or omit the decay."
         )
         raise ArgumentError("decay", "a decay without a causal mask", "causal attention", advice)
-    return tuple(max(0, offset or 0) for offset in offsets)
+    return tuple(np.maximum(np.array(offsets), 0).tolist())
 
 
 def _decays(decay: Any, heads: int, key_heads: int) -> tuple[float, ...]:

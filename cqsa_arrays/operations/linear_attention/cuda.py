@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,7 +20,7 @@ from ...scoring.ranges import Range
 from ...scoring.state_layout import State
 from ...system.arithmetic import ceil_div
 from ...system.caches import plan_cache
-from .segments import Segments
+from .entries import Entries
 from .variants import MAX_RUNS, RUN, ChunksVariant, prefixes_variant
 
 # ``struct Arguments`` of chunks.cu and of prefixes.cu.
@@ -34,9 +33,9 @@ _KINDS = {np.dtype(name): kind for name, kind in ELEMENT_KINDS.items()}
 class Launcher:
     """Computes the passes on the current stream.
 
-    Arrays are (batch, heads, tokens, dim), and ``decays`` (key heads, variants). ``entries`` and ``runs`` have an item
-    for each batch entry, or one for all. ``table`` is device memory for the tables of a launch, and ``weights`` for the
-    sums of weights, if vectors take several slices.
+    Arrays are (batch, heads, tokens, dim), and ``decays`` (key heads, variants). The ``served`` entries of the mask are
+    one for each batch entry, or one for all. ``table`` is device memory for the tables of a launch, and ``weights`` for
+    the sums of weights, if vectors take several slices.
     """
 
     variant: ChunksVariant
@@ -46,27 +45,28 @@ class Launcher:
     copied: list[np.ndarray] = field(default_factory=list)  # these must live until the stream has copied them
 
     def chunk_sums(
-        self, entries: Sequence[Segments], decays: np.ndarray, rows: Range, k: Any, v: Any, sums: Any
+        self, entries: Entries, served: Range, decays: np.ndarray, rows: Range, k: Any, v: Any, sums: Any
     ) -> None:
         """Write the ``sums`` of the chunks ``rows``: of those keys whose segment continues in the next."""
         stops = np.arange(rows.start + 1, rows.stop + 1) * self.chunk
-        starts = np.maximum(stops - self.chunk, [entry.starts_of(stops) for entry in entries])
+        starts = np.maximum(stops - self.chunk, entries.starts_of(served, stops))
         runs = np.zeros(starts.shape, RUN)
         runs["key"] = starts - rows.start * self.chunk
-        runs["keys"] = np.minimum(stops, entries[0].starts[-1]) - starts
+        runs["keys"] = np.minimum(stops, entries.keys) - starts
         runs["sums"] = np.arange(len(rows))
-        self._launch_runs(list(runs), decays, decays.size, None, k, v, sums, None)
+        runs["batch"] = np.arange(len(served))[:, None]
+        self._launch_runs(runs.ravel(), len(served), decays, decays.size, None, k, v, sums, None)
 
     def prefix_sums(
-        self, entries: Sequence[Segments], decays: np.ndarray, rows: Range, columns: Range, sums: Any, prefixes: Any,
-        *, adds: bool,
+        self, entries: Entries, served: Range, decays: np.ndarray, rows: Range, columns: Range, sums: Any,
+        prefixes: Any, *, adds: bool,
     ) -> None:  # fmt: skip
         """Write or add the contribution of the chunks ``columns``, whose ``sums`` are given, to the chunks ``rows``."""
         batch, heads, _, width = sums.shape
         variant = prefixes_variant(f"float{8 * sums.itemsize}")
         first_keys = np.arange(columns.start, max(columns.start, rows.stop)) * self.chunk
-        restarts = np.array([entry.starts_of(first_keys + self.chunk) for entry in entries]) > first_keys
-        flags_stride = len(first_keys) if len(entries) > 1 else 0  # 0 if all batch entries share their flags
+        restarts = entries.starts_of(served, first_keys + self.chunk) > first_keys
+        flags_stride = len(first_keys) if len(served) > 1 else 0  # 0 if all batch entries share their flags
         entries_at_once = (self.table.nbytes - decays.nbytes) // flags_stride if flags_stride else batch
         for part in Range(0, batch).split(entries_at_once):
             factors_address, flags_address = self._upload(decays**self.chunk, restarts[part.slice])
@@ -78,25 +78,22 @@ class Launcher:
             _start(variant, ceil_div(len(part) * heads * width, variant.threads), _PREFIXES, packed)
 
     def outputs(
-        self, runs: Sequence[np.ndarray], decays: np.ndarray, q: Any, k: Any, v: Any, prefixes: Any, out: Any
+        self, runs: np.ndarray, served: int, decays: np.ndarray, q: Any, k: Any, v: Any, prefixes: Any, out: Any
     ) -> None:
-        """Write the rows of ``out`` that are in ``runs``, which come from ``runs_of``."""
-        self._launch_runs(runs, decays, q.shape[1], q, k, v, prefixes, out)
+        """Write the rows of ``out`` that are in ``runs``, which come from ``Entries.runs``."""
+        self._launch_runs(runs, served, decays, q.shape[1], q, k, v, prefixes, out)
 
     def _launch_runs(
-        self, runs: Sequence[np.ndarray], decays: np.ndarray, heads: int, q: Any, k: Any, v: Any, sums: Any, out: Any
+        self, runs: np.ndarray, served: int, decays: np.ndarray, heads: int, q: Any, k: Any, v: Any, sums: Any, out: Any
     ) -> None:
         """Launch chunks.cu for as many runs at a time as the table holds. Without ``q`` and ``out``, it writes sums.
 
-        ``runs`` has an array for each batch entry, or one for all. ``heads`` counts the query heads or, without ``q``,
-        the sums of a chunk: one for each key head and decay.
+        ``heads`` counts the query heads or, without ``q``, the sums of a chunk: one for each key head and decay.
         """
         variant = self.variant
         batch, key_heads, _, dim = k.shape
         value_dim = v.shape[3]
-        entries_per_run = batch // len(runs)
-        all_runs = np.concatenate(runs)
-        all_runs["batch"] = np.repeat(np.arange(len(runs)), list(map(len, runs)))
+        entries_per_run = batch // served
         runs_at_once = min(MAX_RUNS, (self.table.nbytes - decays.nbytes) // RUN.itemsize)
         slices = ceil_div(value_dim, variant.value_dim)  # each slice of the values has its own thread blocks
         rows = 0 if out is None else out.shape[2]
@@ -105,8 +102,8 @@ class Launcher:
         weights_fields = weights_address, heads * rows * slices, rows * slices, slices  # strides of batch, head and row
         pack = 4 if k.itemsize > 2 else 8  # the elements that a thread reads at once
         aligned = all(is_aligned(array) and array.shape[3] % pack == 0 for array in (q, k, v) if array is not None)
-        for part in Range(0, len(all_runs)).split(runs_at_once):
-            decays_address, runs_address = self._upload(decays, all_runs[part.slice])
+        for part in Range(0, len(runs)).split(runs_at_once):
+            decays_address, runs_address = self._upload(decays, runs[part.slice])
             packed = _CHUNKS.pack(
                 *_fields(q), *_fields(k), *_fields(v), *_fields(sums), *_fields(out), *weights_fields, runs_address,
                 decays_address, entries_per_run, heads, heads // key_heads, decays.shape[1], dim, value_dim, aligned,
@@ -124,19 +121,7 @@ class Launcher:
         return address, address + numbers.nbytes
 
 
-@plan_cache(maxsize=4)  # listing them takes longer than a small launch
-def runs_of(entry: Segments, chunk: int, offset: int, rows: Range, columns: Range) -> np.ndarray:
-    """Return the ``struct Run`` of those ``rows`` that end in ``columns``. None has more rows than a chunk."""
-
-    def fields() -> Iterator[tuple[int, ...]]:
-        for run in entry.runs(rows, columns, chunk):
-            key = run.keys.start - columns.start
-            prefix = key // chunk if run.continues else -1
-            for part in run.rows.split(chunk):
-                gap = run._replace(rows=part).gap(offset)
-                yield part.start - rows.start, len(part), key, len(run.keys), prefix, gap, run.is_causal, 0
-
-    return np.fromiter(fields(), RUN)
+_cached_runs = plan_cache(maxsize=4)(Entries.runs)  # listing them takes longer than a small launch
 
 
 def _fields(array: Any) -> tuple[int, ...]:
@@ -157,8 +142,8 @@ class DevicePass(QueuedKernel):
     can_be_recorded = True
 
     def __init__(
-        self, problem: Problem, launcher: Launcher, entries: Sequence[Segments], decays: np.ndarray,
-        offsets: Sequence[int], *, has_state: bool,
+        self, problem: Problem, launcher: Launcher, entries: Entries, decays: np.ndarray,
+        offsets: tuple[int, ...], *, has_state: bool,
     ) -> None:  # fmt: skip
         super().__init__(problem)
         self._launcher = launcher
@@ -172,31 +157,29 @@ class DevicePass(QueuedKernel):
         launcher = self._launcher
         launcher.copied = []
         rows = part.rows
-        batch = part.group.batch
         decays = self._decays[part.group.key_heads.slice]
-        entries = self._entries[batch.slice] if self.problem.definition.mask.by_batch else self._entries[:1]
+        entries = self._entries
+        served = entries.among(part.group.batch)
         if name == "sums":
-            launcher.chunk_sums(entries, decays, rows.tokens, rows["k"], rows["v"], result)
+            launcher.chunk_sums(entries, served, decays, rows.tokens, rows["k"], rows["v"], result)
         elif name == "prefixes":
             for block in part.columns:
                 sums = block["earlier_sums"]
-                launcher.prefix_sums(entries, decays, rows.tokens, block.tokens, sums, result, adds=self._has_state)
+                launcher.prefix_sums(
+                    entries, served, decays, rows.tokens, block.tokens, sums, result, adds=self._has_state
+                )
         else:
-            self._outputs(part, entries, decays, result)
+            self._outputs(part, served, decays, result)
         return launcher.copied
 
-    def _outputs(self, part: Part, entries: Sequence[Segments], decays: np.ndarray, out: Any) -> None:
-        def runs_in(columns: Range) -> list[np.ndarray]:
-            return [
-                runs_of(entry, chunk, self._offsets[batch % len(self._offsets)], part.rows.tokens, columns)
-                for batch, entry in enumerate(entries, part.group.batch.start)
-            ]
-
-        chunk = self._launcher.chunk
-        runs_by_block = [runs_in(block.tokens) for block in part.columns]
-        rows_with_keys = sum(entry_runs["rows"].sum() for runs in runs_by_block for entry_runs in runs)
-        if not self._has_state and rows_with_keys < len(entries) * out.shape[2]:
+    def _outputs(self, part: Part, served: Range, decays: np.ndarray, out: Any) -> None:
+        runs_by_block = [
+            _cached_runs(self._entries, served, self._offsets, part.rows.tokens, block.tokens, self._launcher.chunk)
+            for block in part.columns
+        ]
+        rows_with_keys = sum(runs["rows"].sum() for runs in runs_by_block)
+        if not self._has_state and rows_with_keys < len(served) * out.shape[2]:
             recording.fill(out, 0)  # no launch writes the rows without keys
         for runs, block in zip(runs_by_block, part.columns, strict=True):
             prefixes = block.arrays.get("prefixes")
-            self._launcher.outputs(runs, decays, part.rows["q"], block["k"], block["v"], prefixes, out)
+            self._launcher.outputs(runs, len(served), decays, part.rows["q"], block["k"], block["v"], prefixes, out)

@@ -11,9 +11,9 @@ from ...scoring.masking.intervals import Causal
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
 from ..exact import unit_roundoff
-from .cuda import Launcher, runs_of
+from .cuda import Launcher
+from .entries import Entries
 from .reference import FEATURE_MAPS
-from .segments import segments_of
 from .variants import ChunksVariant, prefixes_variant
 
 # Chunks end within a tile, and the last queries see all keys. One head decays.
@@ -65,11 +65,12 @@ def _on_gpu(variant: ChunksVariant, real: str, q: np.ndarray, k: np.ndarray, v: 
         q, k, v, blank_sums, blank_sums, blank_out, *np.empty((2, 4 * QUERIES))
     )
     launcher = Launcher(variant, CHUNK, table, weights)
-    [entry] = segments_of(Causal(0), 1, QUERIES, KEYS)
-    launcher.chunk_sums([entry], DECAYS, chunks, device_k, device_v, sums)
-    launcher.prefix_sums([entry], DECAYS, chunks, chunks, sums, prefixes, adds=False)
-    runs = runs_of(entry, CHUNK, 0, Range(0, QUERIES), Range(0, KEYS))
-    launcher.outputs([runs], DECAYS, device_q, device_k, device_v, prefixes, out)
+    entries = Entries(Causal(0), QUERIES, KEYS)
+    batch = Range(0, 1)
+    launcher.chunk_sums(entries, batch, DECAYS, chunks, device_k, device_v, sums)
+    launcher.prefix_sums(entries, batch, DECAYS, chunks, chunks, sums, prefixes, adds=False)
+    runs = entries.runs(batch, (0,), Range(0, QUERIES), Range(0, KEYS), CHUNK)
+    launcher.outputs(runs, len(batch), DECAYS, device_q, device_k, device_v, prefixes, out)
     return out.get()
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, fields, replace
 from fractions import Fraction
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
@@ -27,9 +27,9 @@ from ...system.blas import BLAS_THREAD_BYTES
 from ...system.devices import Gpu, describe_gpu
 from ...system.lazy_loading import LazyModule
 from ..blocks import HostTasks
+from .entries import Entries, entries_of
 from .products import block_tokens, scratch_elements
 from .reference import exact_rows
-from .segments import Segments, last_keys, segments_of
 from .tasks import ChunkTasks
 from .variants import MAX_RUNS, RUN, ChunksVariant, chunks_variant, slice_dims
 
@@ -116,8 +116,8 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
         slice_dim, _ = slice_dims(problem.rows.dtype, dim, value_dim)
         return self.returns == ("out",) and dim > slice_dim
 
-    def _segments(self, problem: Problem) -> list[Segments]:
-        return segments_of(problem.definition.mask, problem.batch, *self.shape[:2])
+    def _segments(self, problem: Problem) -> Entries:
+        return entries_of(problem.definition.mask, *self.shape[:2])
 
     def host_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> HostKernel:
         chunks = ChunkTasks(
@@ -172,7 +172,7 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
 @lru_cache(maxsize=16)  # a call asks for its inputs many times
 def _earlier(kind: type[_Pass], later: _Pass) -> _Pass:
     """Return the pass of this ``kind`` with the parameters of a ``later`` pass."""
-    return kind(*astuple(later))
+    return kind(*[getattr(later, field.name) for field in fields(later)])
 
 
 @dataclass(frozen=True)
@@ -258,7 +258,7 @@ class LinearAttention(_Pass, Verified):
         return "q", "v"
 
     def oriented(self, problem: Problem) -> Attention:
-        return replace(problem.definition, mask=last_keys(self._segments(problem), self.shape[0]))
+        return replace(problem.definition, mask=self._segments(problem).last_keys)
 
     def flops_per_pair(self, problem: Problem) -> int:
         return 4 * math.prod(self._sum_shape) + 2 * block_tokens(*self._sum_shape) * sum(self._sum_shape)

@@ -10,10 +10,8 @@ import numpy as np
 
 from ...scoring.masking import tables
 from ...scoring.masking.base import Mask
-from ...scoring.masking.head_masks import HeadMasks, head_masks
 from ...scoring.masking.intervals import PiecewiseMask, piecewise
 from ...scoring.ranges import Range
-from ...system.caches import plan_cache
 from ...system.errors import ArgumentError
 
 
@@ -80,14 +78,8 @@ class Segments:
                 yield Run(run_rows, keys, bool(is_causal), continues=low < start)
 
 
-@plan_cache(maxsize=2)  # each pass asks, also in a call that takes microseconds
-def segments_of(mask: Mask, batch: int, queries: int, keys: int) -> list[Segments]:
-    """Return the segments of each batch entry. Raises ArgumentError for a mask that has none."""
-    masks = [row[0] for row in mask.masks] if isinstance(mask, HeadMasks) and not mask.by_head else [mask]
-    return [_segments(entry_mask, queries, keys) for entry_mask in masks] * (batch // len(masks))
-
-
-def _segments(mask: Mask, queries: int, keys: int) -> Segments:
+def segments_of(mask: Mask, queries: int, keys: int) -> Segments:
+    """Return the segments of the mask of one batch entry. Raises ArgumentError for a mask that has none."""
     if isinstance(mask, PiecewiseMask):
         all_keys = np.array([[-tables.END, 0, 0, keys, 0]]).T
         table = _trimmed(tables.common(mask.table, all_keys), queries)
@@ -134,11 +126,8 @@ def diagonal_offset(mask: Mask, queries: int) -> int | None:
     return offset if has_diagonal and (ahead <= offset).all() else None
 
 
-def last_keys(entries: list[Segments], queries: int) -> Mask:
+def last_keys(entry: Segments, queries: int) -> Mask:
     """Return the mask that shows each query only the last of its keys."""
-    masks = []
-    for entry in dict.fromkeys(entries):
-        start, _, _, high, slope = entry.table
-        table = tables.common(entry.table, np.stack([start, high - 1, slope, high, slope]))
-        masks.append([piecewise(_trimmed(table, queries))])
-    return head_masks(masks)
+    start, _, _, high, slope = entry.table
+    table = tables.common(entry.table, np.stack([start, high - 1, slope, high, slope]))
+    return piecewise(_trimmed(table, queries))

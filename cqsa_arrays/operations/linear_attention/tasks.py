@@ -15,8 +15,9 @@ from ...planner.kernel import Block, Part
 from ...scoring.ranges import Range
 from ...scoring.state_layout import Array
 from ..blocks import Task
+from .entries import Entries
 from .products import Products, block_tokens
-from .segments import Run, Segments
+from .segments import Run
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +31,7 @@ class ChunkTasks:
     feature_map: str
     normalize: bool
     decays: np.ndarray
-    entries: list[Segments]
+    entries: Entries
     chunk: int
     tokens: int  # the number of queries or of keys, whichever is larger
     dim: int
@@ -42,7 +43,7 @@ class ChunkTasks:
         origin = part.rows.tokens.start * self.chunk
 
         def add(b: int, h: int, variant: int, rows: Range, scratch: Array) -> None:
-            entry = self.entries[part.group.batch.start + b]
+            entry = self.entries.of(part.group.batch.start + b)
             heads = slice(h, h + 1)
             stop = rows.stop * self.chunk
             start = max(stop - self.chunk, entry.start_of(stop))
@@ -63,7 +64,7 @@ class ChunkTasks:
         rows = part.rows.tokens
 
         def scan(b: int, h: int, variant: int, scratch: Array) -> None:
-            entry = self.entries[part.group.batch.start + b]
+            entry = self.entries.of(part.group.batch.start + b)
             factor = self.decays.item(part.group.key_heads.start + h, variant) ** self.chunk  # the decay over one chunk
             targets = self._unpacked(prefixes)[b, h, :, variant]
             # The first chunk of the first row's segment.
@@ -130,7 +131,7 @@ class _Outputs:
 
     def __init__(self, chunks: ChunkTasks, part: Part, out: Array) -> None:
         batch = part.group.batch.start
-        self.entry = chunks.entries[batch]
+        self.entry = chunks.entries.of(batch)
         self._chunks = chunks
         self._part = part
         self._out = out

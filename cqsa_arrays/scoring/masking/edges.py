@@ -16,7 +16,7 @@ from ...system.caches import plan_cache
 from ..ranges import Range
 from . import tables
 from .base import ANY, IntervalMask, Mask
-from .entry_bands import EntryBands
+from .entry_bands import EntryTables
 from .head_masks import HeadMasks
 from .intervals import PiecewiseMask
 from .patterns import TILE, Integers, consecutive
@@ -94,7 +94,7 @@ def is_scattered(mask: Mask) -> bool:
 
     Each layer is a pass over all rows, in which a thread block computes all keys between the intervals of its rows.
     """
-    if isinstance(mask, EntryBands):
+    if isinstance(mask, EntryTables):
         return False
     if len(mask.layers) == 1 and not isinstance(mask, HeadMasks):  # the usual case, which needs no hash of the mask
         layer = mask.layers[0]

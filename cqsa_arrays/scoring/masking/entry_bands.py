@@ -5,9 +5,10 @@ A decoder makes such a mask in every step. A call reads only the arrays, so it r
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -48,6 +49,11 @@ class Limits:
         """Return these limits with both diagonals moved by ``offsets`` keys."""
         low, high = (None if diagonal is None else diagonal + offsets for diagonal in (self.low, self.high))
         return Limits(low, high, self.keys, self.queries)
+
+    def among(self, batch: Range) -> Limits:
+        """Return the limits of some batch entries."""
+        fields = self.low, self.high, self.keys, self.queries
+        return Limits(*(field if field is None or len(field) == 1 else field[batch.slice] for field in fields))
 
     def transposed(self) -> Limits:
         """Return the limits by which key j sees the rows that see it."""
@@ -91,6 +97,15 @@ class EntryCall:
     def arguments_of(self, entry: int) -> tuple[Any, ...]:
         return tuple(_of_entry(argument, entry) for argument in self.arguments)
 
+    def among(self, batch: Range) -> EntryCall:
+        return EntryCall(self.function, tuple(_among_entries(argument, batch) for argument in self.arguments))
+
+
+def _among_entries(argument: Any, batch: Range) -> Any:
+    if isinstance(argument, Mask):
+        return argument.among(batch, Range(0, 1))
+    return argument[batch.slice] if isinstance(argument, tuple) else argument
+
 
 def _of_entry(argument: Any, entry: int) -> Any:
     if isinstance(argument, Mask):
@@ -98,24 +113,33 @@ def _of_entry(argument: Any, entry: int) -> Any:
     return argument[entry] if isinstance(argument, tuple) else argument
 
 
-class EntryBands(HeadMasks):
-    """The masks of several batch entries, given by their ``limits``.
+class EntryTables(HeadMasks):
+    """The masks of several batch entries, each of one layer, whose tables lie in one array.
 
     ``call`` makes the mask of an entry when it is needed, for example for a record. This object equals the
     ``HeadMasks`` of all of them, and is pickled as that.
     """
 
-    def __init__(self, limits: Limits, sizes: Sizes, call: EntryCall) -> None:
-        self.limits = limits
+    def __init__(self, sizes: Sizes, call: EntryCall) -> None:
         self.call = call
         vars(self)["sizes"] = sizes
+
+    @property
+    @abstractmethod
+    def joined_tables(self) -> tuple[Table, NDArray[np.int64]]:
+        """The tables of all entries side by side, and the number of pieces of each."""
+
+    @property
+    @abstractmethod
+    def digest(self) -> bytes:
+        """A value that equal masks of this class share, and most others do not."""
 
     @property
     def shape(self) -> tuple[int, int]:
         return self.sizes[0].start, 1
 
     @lazy_attribute
-    def masks(self) -> tuple[tuple[Mask, ...], ...]:  # type: ignore[override]
+    def masks(self) -> tuple[tuple[Mask, ...], ...]:
         arguments = list(map(self.call.arguments_of, range(self.shape[0])))
         distinct = {each: self.call.function(*each) for each in set(arguments)}
         return tuple((distinct[each],) for each in arguments)
@@ -136,6 +160,59 @@ class EntryBands(HeadMasks):
             pieces = pieces.astype(object)
         return tables.pairs_of_pieces(pieces, ends, queries, keys)
 
+    @lazy_attribute
+    def _pieces(self) -> tuple[Table, Table]:
+        """The pieces of all entries, and the row at which each ends."""
+        pieces, _ = self.joined_tables
+        next_starts = np.append(pieces[tables.START, 1:], -END)
+        return pieces, np.where(next_starts == -END, MAX_TOKENS, next_starts)  # each table begins at -END
+
+    @lazy_attribute
+    def _hash(self) -> int:
+        return super().__hash__()
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, HeadMasks) or self.shape != other.shape:
+            return False
+        if type(other) is type(self):  # caches compare the masks of different steps
+            if self.call == other.call:
+                return True
+            if self.digest != other.digest:
+                return False
+        return self.masks == other.masks
+
+    def __copy__(self) -> Self:
+        twin = object.__new__(type(self))
+        vars(twin).update(vars(self))
+        return twin
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        attached = {name: vars(self)[name] for name in ("_causal_offsets", "_label_recipe") if name in vars(self)}
+        return HeadMasks, (self.masks,), attached
+
+
+class EntryBands(EntryTables):
+    """The masks of several batch entries, given by their ``limits``."""
+
+    def __init__(self, limits: Limits, sizes: Sizes, call: EntryCall) -> None:
+        super().__init__(sizes, call)
+        self.limits = limits
+
+    @property
+    def digest(self) -> bytes:
+        """The number of keys that the first row of each entry sees."""
+        first, stop = self.bounds(Range(0, 1)).clip(0, MAX_TOKENS)
+        return np.maximum(stop - first, 0).tobytes()
+
+    def part(self, batch: Range, heads: Range) -> Mask:
+        if len(batch) == 1:
+            return self.of(batch.start, 0)
+        sizes = Range(len(batch), len(batch) + 1), *self.sizes[1:]
+        return EntryBands(self.limits.among(batch), sizes, self.call.among(batch))
+
     @property
     def may_be_causal(self) -> bool:
         """Whether only upper diagonals limit the entries."""
@@ -145,13 +222,13 @@ class EntryBands(HeadMasks):
     @property
     def has_only_diagonals(self) -> bool:
         """Whether each entry is a causal mask or a window."""
-        low, high, _, _ = self._numbers
+        low, high, _, _ = self.numbers
         is_padded = self.limits.keys is not None or self.limits.queries is not None
         return not is_padded and self.sizes[2:] == (ANY, ANY) and bool((low < high).all())
 
     def bounds(self, rows: Range) -> NDArray[np.int64]:
         """Return the first key of each row, and the one after its last: (2, entries, rows)."""
-        low, high, keys, queries = self._numbers[:, :, None]
+        low, high, keys, queries = self.numbers[:, :, None]
         tokens = np.arange(rows.start, rows.stop)
         sees_nothing = (tokens >= queries) | (low >= high)
         first = low if self.limits.low is None else low + tokens
@@ -160,8 +237,7 @@ class EntryBands(HeadMasks):
 
     @lazy_attribute
     def joined_tables(self) -> tuple[Table, NDArray[np.int64]]:
-        """The tables of all entries side by side, and the number of pieces of each."""
-        low, high, keys, queries = self._numbers
+        low, high, keys, queries = self.numbers
         queries = np.where(low < high, np.minimum(queries, MAX_TOKENS), -END)
         # The row from which on the padding ends the keys, and not the diagonal.
         crossing = np.full_like(queries, -END) if self.limits.high is None else np.minimum(keys - high, queries)
@@ -177,14 +253,7 @@ class EntryBands(HeadMasks):
         return pieces[:, has_rows], has_rows.sum(axis=1)
 
     @lazy_attribute
-    def _pieces(self) -> tuple[Table, Table]:
-        """The pieces of all entries, and the row at which each ends."""
-        pieces, _ = self.joined_tables
-        next_starts = np.append(pieces[tables.START, 1:], -END)
-        return pieces, np.where(next_starts == -END, MAX_TOKENS, next_starts)  # each table begins at -END
-
-    @lazy_attribute
-    def _numbers(self) -> NDArray[np.int64]:
+    def numbers(self) -> NDArray[np.int64]:
         """The fields of ``limits`` as (4, entries), with ``END`` or ``-END`` for those that limit nothing."""
         limits = self.limits
         numbers = np.empty((4, self.shape[0]), np.int64)
@@ -192,33 +261,3 @@ class EntryBands(HeadMasks):
         for row, stops in enumerate((limits.high, limits.keys, limits.queries), 1):
             numbers[row] = END if stops is None else stops
         return numbers
-
-    @lazy_attribute
-    def _hash(self) -> int:
-        return super().__hash__()
-
-    def __hash__(self) -> int:
-        return self._hash
-
-    def __eq__(self, other: object) -> bool:
-        if not isinstance(other, HeadMasks) or self.shape != other.shape:
-            return False
-        if isinstance(other, EntryBands):  # caches compare the masks of different steps
-            if self.call == other.call:
-                return True
-            if self._visible_in_first_row() != other._visible_in_first_row():
-                return False
-        return self.masks == other.masks
-
-    def _visible_in_first_row(self) -> bytes:
-        first, stop = self.bounds(Range(0, 1)).clip(0, MAX_TOKENS)
-        return np.maximum(stop - first, 0).tobytes()
-
-    def __copy__(self) -> EntryBands:
-        twin = object.__new__(EntryBands)
-        vars(twin).update(vars(self))
-        return twin
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        attached = {name: vars(self)[name] for name in ("_causal_offsets", "_label_recipe") if name in vars(self)}
-        return HeadMasks, (self.masks,), attached

@@ -68,6 +68,10 @@ class HeadMasks(Mask):
     def among(self, batch: Range, heads: Range) -> Mask:
         return _among(self, batch if self.by_batch else Range(0, 1), heads if self.by_head else Range(0, 1))
 
+    def part(self, batch: Range, heads: Range) -> Mask:
+        """Return ``among``, without its cache. An axis that is broadcast has the range of its one mask."""
+        return head_masks([row[heads.slice] for row in self.masks[batch.slice]])
+
     def total_work(self, queries: Range, keys: Range) -> int:
         """Return the sum of ``work`` over its masks."""
         return tables.pairs(self._tables, queries, keys)
@@ -105,7 +109,7 @@ class HeadMasks(Mask):
 def _among(mask: HeadMasks, batch: Range, heads: Range) -> Mask:
     if (len(batch), len(heads)) == mask.shape:
         return mask
-    return head_masks([row[heads.slice] for row in mask.masks[batch.slice]])
+    return mask.part(batch, heads)
 
 
 def head_masks(masks: Sequence[Sequence[Mask]]) -> Mask:
