@@ -14,7 +14,7 @@ NVRTC = 'nvidia-cuda-nvrtc>=13; sys_platform != "darwin"'
 DOCS = [
     "sphinx>=8", "pydata-sphinx-theme>=0.16", "myst-parser>=4", "numpydoc>=1.8", "sphinx-gallery>=0.18",
     "sphinx-design>=0.6", "sphinx-copybutton>=0.5", "sphinxcontrib-programoutput>=0.18", "latex2mathml>=3.77",
-    "scipy>=1.13", *PLOT,
+    "scipy>=1.13", "netCDF4>=1.7.2", "xarray>=2025.9", *PLOT,
 ]  # fmt: skip
 ZARR = ["zarr>=3.0.8,<4"]
 # Formats that tests read, written by the libraries to which they belong.

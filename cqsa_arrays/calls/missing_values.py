@@ -54,16 +54,22 @@ def explain_nan(results: Mapping[str, Any], inputs: Sequence[FilledInput]) -> No
     with suppress(CqsaError):  # the result is complete, even if a file cannot be read again
         if not inputs or not any(map(_has_nan, results.values())):
             return
-        places = []
-        for filled in inputs:
-            place = _first_missing(filled)
-            if place is not None:
-                places.append(f"{', '.join(filled.names)}: {place}")
+        places = missing_places(inputs)
         if places:
             logger.warning(
                 "the result has NaN, and missing values were read as NaN (%s). To leave them out, hide their keys with"
-                " a mask", "; ".join(places),
+                " a mask", places,
             )  # fmt: skip
+
+
+def missing_places(inputs: Iterable[FilledInput]) -> str:
+    """Describe the first missing value of each of the ``inputs``; "" if they have none."""
+    places = []
+    for filled in inputs:
+        place = _first_missing(filled)
+        if place is not None:
+            places.append(f"{', '.join(filled.names)}: {place}")
+    return "; ".join(places)
 
 
 def _has_nan(result: Any) -> bool:

@@ -67,7 +67,7 @@ COMMANDS = {
         "compute attention from /q, /k and /v of a file",
         """\
 Compute softmax(scale * q @ k.T) @ v from the arrays /q, /k and /v of the input file. The output file gets the result as
-/out, and the log-sum-exp of the scores of each query as /lse. It is an HDF5 file, unless its name ends in .npy,
+/out, and the log-sum-exp of the scores of each query as /lse. It is an HDF5 file, unless its name ends in .nc, .npy,
 .safetensors or .zarr.
 
 The job saves its progress in the directory OUT.h5.job. After an interruption, repeat the command or run "cqsa resume

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import warnings
 from collections.abc import Callable, Sequence
@@ -11,6 +12,7 @@ from typing import Any, NoReturn
 import numpy as np
 
 from ...calls.arguments import named_array
+from ...calls.missing_values import filled_inputs, missing_places
 from ...calls.options import DEFAULTS, Options
 from ...calls.passes import check_call
 from ...calls.prepare import checked_request
@@ -32,6 +34,8 @@ except ImportError:
     from .plain_operator import Operator  # type: ignore[assignment]
 
 # Attention checks the points, under its own names for them.
+logger = logging.getLogger("cqsa_arrays")
+
 _NAMES = {"q": "x", "k": "y"}
 
 
@@ -245,6 +249,7 @@ def kernel_matrix(
         watch = ChangeWatch(stack)
         watch.add(checked.inputs)
         products = Products(checked)
+        _warn_of_missing_points(checked)
         rows = axis_of_points(named_array(x, "x", None, options))
         columns = rows if y is None else axis_of_points(named_array(y, "y", None, options))
         watch.check()
@@ -268,6 +273,14 @@ def _checked_points(request: Request, stack: ExitStack) -> Pass:
         expected = "cqsa.gaussian(...), cqsa.laplacian(...) or a function of squared_distance"
         raise ArgumentError("score", found, expected, "For dot products, use cqsa.statistics.")
     return checked
+
+
+def _warn_of_missing_points(checked: Pass) -> None:
+    """Warn once, and not in each product of a solver: a missing coordinate makes a whole row or column NaN."""
+    points = [filled._replace(names=[_NAMES[name] for name in filled.names]) for filled in filled_inputs([checked])]
+    places = missing_places(points)
+    if places:
+        logger.warning("products will have NaN, because missing values were read as NaN (%s)", places)
 
 
 def _check_shapes(x: tuple[int, ...], y: tuple[int, ...]) -> None:

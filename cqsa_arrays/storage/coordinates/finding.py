@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -25,6 +26,9 @@ from ..zarr import store as zarr_store
 from .joining import joined_coordinates
 from .storable import plain_value, storable
 from .variable import Key, UnfitCoordinateError, Variable, block_elements, omitted_on_error
+
+# A coordinate of at most this many numbers is kept in memory, so that each of many parts is not opened again for it.
+MAX_KEPT_NUMBERS = 128
 
 Lengths = Mapping[str, int]
 """The dimensions whose coordinates are wanted, with their lengths."""
@@ -193,12 +197,18 @@ def _variable(name: str, node: _Node, owner_dimensions: tuple[str, ...], wanted:
     if not _fits(dimensions, shape, wanted) or LEVELS in _attributes(node.array):  # the copy of a MultiIndex
         return None
     reopen = node.reopen
+    kept = None
+    if np.dtype(node.array.dtype).kind in "iuf" and math.prod(shape) <= MAX_KEPT_NUMBERS:
+        kept = _read_stored(node.array, name, (slice(None),) * len(shape), has_characters)
 
     def read(key: Key) -> np.ndarray:
+        if kept is not None:
+            return kept[(*key, ...)]
         with reopen() as array:
             return _read_stored(array, name, key, has_characters)
 
-    dtype = _read_stored(node.array, name, (slice(0, 1),) * len(shape), has_characters).dtype
+    sample = _read_stored(node.array, name, (slice(0, 1),) * len(shape), has_characters) if kept is None else kept
+    dtype = sample.dtype
     elements = block_elements(dtype, chunks_of(node.array))
     return storable(Variable(name, dimensions, shape, dtype, _attributes(node.array), read, elements), {})
 

@@ -1,6 +1,6 @@
 """How the stored numbers of an array stand for its values: the fill values and packing of the CF conventions.
 
-Types and arithmetic are those of xarray, so both give the same bits. ``docs/design/files.md`` lists the differences.
+Types and arithmetic are those of xarray, so both give the same bits. ``docs/reference/netcdf.md`` has the differences.
 """
 
 from __future__ import annotations

@@ -11,6 +11,8 @@ import xarray
 import zarr
 from support.cases.dense import assert_close, dense, stop_job
 from support.command_line import run_command
+from support.fresh_process import in_fresh_process
+from support.peak import added_by, cache_kernels
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
@@ -274,3 +276,45 @@ def test_several_passes_and_the_command_explain_nan_once(caplog, capsys):
 def test_other_nan_is_not_blamed_on_a_fill_value(caplog):
     cqsa.attention(Q * np.nan, Q, write("x.nc", STORED, PACKED))
     assert not caplog.text
+
+
+def test_a_kernel_matrix_warns_once_of_missing_points(caplog):
+    cqsa.kernel_matrix(write("whole.nc", STORED, PACKED), score=cqsa.gaussian(1))
+    matrix = cqsa.kernel_matrix(Q, write("x.nc", WITH_GAP, PACKED), score=cqsa.gaussian(1))
+    assert np.isnan(matrix @ np.ones(40)).all()
+    [message] = caplog.messages
+    assert "(y: x.nc:/x has _FillValue = -999 in token 17)" in message
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda x, weight, **out: cqsa.linear(x, weight, residual=x, **out),
+        lambda x, weight, **out: cqsa.top_k(x, x, 2, **out)[0],
+        lambda x, weight, **out: cqsa.column_sums(x, x, **out),
+        lambda x, weight, **out: cqsa.attention_backward(x, x, x, x, **out)[0],
+    ],
+    ids=["linear", "top_k", "column_sums", "attention_backward"],
+)
+def test_other_operations_get_the_values(call):
+    names = write("x.nc", STORED // 9, PACKED), write("weight.nc", STORED[:3], PACKED)
+    expected = call(by_xarray("x.nc"), by_xarray("weight.nc"))
+    np.testing.assert_allclose(call(*names, out="out.nc")[...], expected, 1e-4, 1e-4, strict=True)
+    assert cqsa.verify("out.nc").passed
+
+
+def peak_of_call(short, long):
+    q = np.ones((8, 64), "f4")
+    cqsa.attention(q, short, short, device="cpu")
+    return added_by(cqsa.attention, q, long, long, memory="8MiB", device="cpu")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("storage", [{}, {"zlib": True, "chunksizes": (1000, 64)}], ids=["contiguous", "compressed"])
+def test_unpacking_and_the_search_for_missing_values_stay_in_the_budget(storage, tmp_path):
+    stored = np.zeros((100_000, 64), "i2")  # 24 MiB of values
+    stored[-1] = -999
+    short = write(str(tmp_path / "short.nc"), stored[-1000:], PACKED, **storage)
+    long = write(str(tmp_path / "long.nc"), stored, PACKED, **storage)
+    cache_kernels()
+    assert in_fresh_process(peak_of_call, short, long, steady_heap=False) <= 8 << 20
