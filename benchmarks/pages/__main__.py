@@ -27,9 +27,7 @@ PARTS = {
     "small_calls": cpu_tables.small_calls,
     "masks_and_scores": cpu_tables.masks_and_scores,
     "skipping_beside_trees": cpu_tables.skipping_beside_trees,
-    "skipping_growth": cpu_tables.skipping_growth,
     "skipping_beside_all_pairs": cpu_tables.skipping_beside_all_pairs,
-    "skipping_variants": cpu_tables.skipping_variants,
     "kernel_matrix": cpu_tables.kernel_matrix,
     "operations": cpu_tables.operations,
     "billion": file_tables.billion,
@@ -39,14 +37,10 @@ PARTS = {
     "durable_jobs": file_tables.durable_jobs,
     "covers": file_tables.covers,
     "faults": file_tables.faults,
-    "gpu_kernels_16_bit": gpu_tables.kernels_16_bit,
-    "gpu_kernels_wide_types": gpu_tables.kernels_wide_types,
-    "gpu_long_sums": gpu_tables.long_sums,
+    "gpu_dense_job": gpu_tables.dense_job,
     "gpu_streaming": gpu_tables.streaming,
     "gpu_whole_calls": gpu_tables.whole_calls,
     "many_gpus": gpu_tables.many_gpus,
-    "many_gpus_in_detail": gpu_tables.many_gpus_in_detail,
-    "speed_caption": partial(caption, "gpu_peers"),
     "memory_caption": partial(caption, "memory"),
     "scaling_caption": partial(caption, "scaling"),
 }
@@ -64,7 +58,6 @@ def render(text: str) -> str:
 def draw_plots() -> None:
     from benchmarks.pages import plots  # needs Matplotlib, which the check does not
 
-    plots.draw_speed(FIGURES / "speed.svg", load("gpu_peers"))
     plots.draw_memory(FIGURES / "memory.svg", load("memory"))
 
 

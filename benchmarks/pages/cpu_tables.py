@@ -12,7 +12,6 @@ from benchmarks.pages.stored import find
 
 BESIDE_PYTORCH = ("Task", "cqsa_arrays", "PyTorch", "Relative speed")
 BESIDE_OTHERS = ("Task", "cqsa_arrays", "Other library", "Its time", "Relative speed")
-BESIDE_ITSELF = ("Call of cqsa_arrays", "Time", "Baseline, also cqsa_arrays", "Its time", "Relative speed")
 
 
 def large_calls() -> str:
@@ -20,14 +19,11 @@ def large_calls() -> str:
         "4096 tokens, causal, float32": "Causal attention, shape (1, 4, 4096, 64), float32",
         "4096 tokens, causal, float64": "Causal attention, shape (1, 4, 4096, 64), float64",
         "4096 tokens, causal, float16": "Causal attention, shape (1, 4, 4096, 64), float16 (PyTorch: float32)",
-        "4096 tokens, q times 20": "No mask, `q` times 20 for a sharp softmax, shape (1, 4, 4096, 64), float32",
         "shape (32, 12, 197, 64)": "No mask, shape (32, 12, 197, 64), float32",
         "shape (1, 8, 1024, 128)": "No mask, shape (1, 8, 1024, 128), float32",
         "shape (1, 1, 4096, 768)": "No mask, shape (1, 1, 4096, 768), float32",
         "booleans, lower triangle": "Lower triangle as a boolean mask, shape (1, 4, 4096, 64), float32",
-        "booleans, one for each key": "Boolean mask with one entry per key, shape (1, 4, 4096, 64), float32",
         "documents of 256, causal": "128 packed causal documents, shape (1, 4, 32768, 64), float32 (PyTorch: a batch)",
-        "window of 128, D = 8": "Window of 128, shape (524288, 8), float32 (PyTorch: overlapping blocks)",
         "window of 128, D = 64": "Window of 128, shape (524288, 64), float32 (PyTorch: overlapping blocks)",
     }
     rows = []
@@ -35,35 +31,18 @@ def large_calls() -> str:
         found = find("large_calls_cpu", call=call)
         times = (duration(found[column] / 1e3) for column in ("ours, ms", "peer, ms"))
         rows.append(Row("large_calls_cpu", label, *times, speed(found["ratio"])))
-    for dim in (64, 128):
-        found = find("attention_rates", N=32768, D=dim, dtype="float32", mask="causal")
-        gigaflops = 4 * 2 * 32768**2 * dim / 1e9  # 4 causal heads
-        times = (duration(gigaflops / found[column]) for column in ("ours GFLOP/s", "torch GFLOP/s"))
-        rows.append(
-            Row(
-                "attention_rates",
-                f"Causal attention, shape (1, 4, 32768, {dim}), float32",
-                *times,
-                speed(found["ratio"]),
-            )
-        )
     return table(BESIDE_PYTORCH, rows)
 
 
 def small_calls() -> str:
     labels = {
         "N = 1, float32": "Attention, 8 heads of 1 token",
-        "N = 16, float32": "Attention, 8 heads of 16 tokens",
         "N = 64, float32": "Attention, 8 heads of 64 tokens",
         "N = 64, float64": "Attention, 8 heads of 64 tokens, float64",
-        "N = 64, float16": "Attention, 8 heads of 64 tokens, float16",
-        "the same with `Options()`": "Attention, 8 heads of 64 tokens, with `Options()`",
-        "the same with tensors": "Attention, 8 heads of 64 tokens, given as PyTorch tensors",
         "the same with a bias": "Attention, 8 heads of 64 tokens, with a bias",
         "batch of 4 with `lengths`, N = 64": "Attention, a padded batch of 4, each with 8 heads of 64 tokens",
         "another length each call, 20 to 230": "Attention, 8 heads of 20 to 230 tokens, a new length in each call",
         "decoding: one more key each call, from 512": "Decoding, 8 heads, 1 query, 512 to 961 keys, one more per call",
-        "4 heads, N = 256, with `Options(sync=False)`": "Attention, 4 heads of 256 tokens, with `Options(sync=False)`",
         "the same, forward and backward": "Attention and its gradients, 4 heads of 256 tokens",
         "the same, `top_k` of 5": "`top_k`, the best 5 keys, 4 heads of 256 tokens",
         "the same, `column_sums`": "`column_sums`, 4 heads of 256 tokens",
@@ -82,23 +61,18 @@ def masks_and_scores() -> str:
         "window of 1024, causal": "Causal window of 1024, 16,384 tokens",
         "16 documents, causal": "16 packed causal documents, 16,384 tokens",
         "BigBird, blocks of 128": "BigBird mask in blocks of 128, 16,384 tokens",
-        "relative positions to 128, causal": "Bias by relative position, causal, 16,384 tokens",
         "bias of each pair, causal": "Bias array with one entry per pair, causal, 16,384 tokens",
         "ALiBi, causal": "ALiBi, causal, 16,384 tokens (most pairs are [skipped](#skipping))",
     }
     scores = {
         "softcap, D = 64": "Soft cap on the scores, causal, 8192 tokens",
         "gaussian, D = 64": "Gaussian kernel, causal, 8192 tokens",
-        "gaussian, D = 3": "Gaussian kernel, causal, 8192 points in 3-D",
     }
     rows = []
     for mask, label in masks.items():
         rows.append(Row("masks_cpu", label, speed(find("masks_cpu", mask=mask)["ratio to causal"])))
     for score, label in scores.items():
         rows.append(Row("scores_cpu", label, speed(find("scores_cpu", score=score)["ratio"])))
-    found = find("large_calls_cpu", call="16 queries, 2^22 keys, D = 8")
-    label = "16 queries and 4,194,304 keys in 8-D (relative to 8192 queries and keys, no mask)"
-    rows.append(Row("large_calls_cpu", label, speed(found["ratio"])))
     return table(("Call of cqsa_arrays", "Speed per visible pair, relative to plain causal attention"), rows)
 
 
@@ -117,10 +91,6 @@ def skipping_beside_trees() -> str:
     epanechnikov = {"Epanechnikov density, h = 0.005": "Epanechnikov density, 100,000 points in 2-D, bandwidth 0.005"}
     neighbours = {
         "10 neighbours, 200,000 points, D = 3": "10 nearest neighbours, 200,000 points in 3-D",
-        "10 neighbours, 200,000 points, D = 6": "10 nearest neighbours, 200,000 points in 6-D",
-        "10 neighbours, 200,000 other queries, D = 3": (
-            "10 nearest neighbours of 200,000 queries among 200,000 other points in 3-D"
-        ),
         "10 neighbours, 200,000 points in 30 clusters and outliers, D = 3": (
             "10 nearest neighbours, 200,000 points in 3-D, in 30 clusters with outliers"
         ),
@@ -136,21 +106,13 @@ def skipping_beside_trees() -> str:
 def skipping_beside_all_pairs() -> str:
     uneven = {
         "density of log-normal samples on a grid": "Density of 100,000 log-normal points on a 316 by 316 grid",
-        "10 neighbours among log-normal samples, on a grid": (
-            "10 nearest of 100,000 log-normal points, on a 316 by 316 grid"
-        ),
         "ALiBi, 2 x 48,000 tokens, NaN behind lengths": "Causal ALiBi, a padded batch of 48,000 and 24,000 tokens",
-        "density of four heads of 50,000 points, one without distant pairs": (
-            "Density of 4 sets of 50,000 points in 2-D; one set has no distant pairs"
-        ),
         "little to skip: density, D = 8, h = 0.025": "Density of 100,000 points in 8-D, bandwidth 0.025",
         "little to skip: density, two distinct points": "Density of 100,000 copies of two points",
-        "little to skip: 10 neighbours, one distinct point": "10 nearest neighbours, 100,000 copies of one point",
     }
     copies = {"nearest neighbours of noisy copies, D = 10": "Nearest original of 40,000 noisy copies in 10-D"}
     nothing_to_skip = {
         "nothing to skip: density of 20,000 points, D = 2, h = 1": "Density of 20,000 points in 2-D, bandwidth 1",
-        "nothing to skip: density of 500 points": "Density of 500 points in 2-D, bandwidth 0.001",
         "nothing to skip: 10 neighbours, 20,000 points, D = 32": "10 nearest neighbours, 20,000 points in 32-D",
     }
     rows = []
@@ -161,48 +123,6 @@ def skipping_beside_all_pairs() -> str:
                 Row(result, label, duration(found["ours, s"]), duration(found["peer, s"]), speed(found["ratio"]))
             )
     return table(("Call of cqsa_arrays", "Default", "With `skip=False`", "Relative speed"), rows)
-
-
-def skipping_variants() -> str:
-    weights = {
-        "density, weights from 0.5 to 2": "Density of 100,000 points in 2-D, weights from 0.5 to 2",
-        "density, weights from 1e-20 to 1e20": "Density of 100,000 points in 2-D, weights from 1e-20 to 1e20",
-    }
-    masks = {
-        "density, 90 % of the keys visible": "Density of 100,000 points in 2-D, 10 % masked",
-        "10 neighbours, 90 % of the keys visible": "10 nearest neighbours, 100,000 points in 2-D, 10 % masked",
-    }
-    window = {
-        "10 neighbours outside a window of 50": "10 nearest neighbours over 50 steps away, 60,000 points of a path",
-    }
-    smoothing = {
-        "narrow Gaussian smoothing": "Smoothing with a narrow Gaussian kernel, 50,000 points in 2-D",
-        "narrow Matérn smoothing": "Smoothing with a narrow Matérn kernel, 50,000 points in 2-D",
-    }
-    alibi = {"causal ALiBi, 65,536 tokens, slope 1/16": "Causal ALiBi with slope 1/16, 65,536 tokens"}
-    symmetric = {
-        "density of 60,000 points, D = 3, h = 1, q is k": "Density of 60,000 points in 3-D, wide kernel, `q` is `k`",
-        "density of 60,000 points, D = 3, h = 1, q is k, files in 7 CQS tasks": (
-            "Density of 60,000 points in 3-D, wide kernel, `q` is `k`, from a file in 7 chunks"
-        ),
-    }
-    rows = [
-        *compared("skipping_data", "no weights", weights),
-        *compared("skipping_data", "no mask", masks),
-        *compared("kernel_matrix", "no mask", window),
-        *compared("kernel_matrix", "the density alone", smoothing),
-        *compared("skipping", "an explicit window of 880", alibi),
-        *compared("skipping", "`k` is a reversed copy", symmetric),
-    ]
-    return table(BESIDE_ITSELF, rows)
-
-
-def skipping_growth() -> str:
-    found = find("skipping", peer="ten times the points")
-    return (
-        f"A density of 200,000 points in 2-D takes {duration(found['ours, s'])}, and one of 2,000,000 points takes "
-        f"{duration(found['peer, s'])} (float32)."
-    )
 
 
 def kernel_matrix() -> str:
@@ -235,7 +155,7 @@ def operation_rows() -> Iterator[Row]:
     yield beside("top_k", task, found["ms"] / 1e3, "Faiss, exact index", found["faiss ms"] / 1e3)
     yield beside("top_k", task, found["ms"] / 1e3, "scikit-learn, brute force", found["scikit-learn ms"] / 1e3)
 
-    for queries, count in ((1, 10), (1000, 100), (1000, 1000)):
+    for queries, count in ((1, 10), (1000, 1000)):
         found = find("top_k_wide", score="distance", queries=queries, count=count)
         whose = "1 query" if queries == 1 else f"{queries} queries"
         task = f"{count} nearest neighbours of {whose} among 20,000 points in 1536-D, one thread"
@@ -253,12 +173,10 @@ def operation_rows() -> Iterator[Row]:
     found = find("layers", layer="layer_norm")
     task = f"Layer norm, shape ({found['N']}, {found['D']}), file to file"
     yield beside("layers", task, found["s"], "Dask", found["Dask s"])
-    yield beside("layers", task, found["s"], "a plain copy of the file", found["copy s"])
 
     found = find("layers", layer="feed_forward")
     task = f"Feed-forward layer, shape ({found['N']}, {found['D']}), file to file"
     yield beside("layers", task, found["s"], "Dask", found["Dask s"])
-    yield beside("layers", task, found["s"], "NumPy in RAM", found["NumPy s"])
 
     ours, theirs = (find("model", program=name) for name in ("cqsa_arrays", "transformers"))
     task = f"[SmolLM2-135M](guide/language-model.md), {ours['N']} tokens, with loading, in {ours['peak MiB']} MiB"

@@ -43,7 +43,7 @@ def billion() -> str:
         commands_row(
             "billion_parts",
             "window.h5",
-            f"Window of 128 over {tokens} in 1024 files, killed and resumed, on a machine busy with other work",
+            f"Window of 128 over {tokens} in 1024 files, killed and resumed",
         ),
         commands_row(
             "skipping_density",

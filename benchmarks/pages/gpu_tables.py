@@ -2,75 +2,95 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from benchmarks.pages.markup import Row, duration, speed, stored_table, table
 from benchmarks.pages.stored import exists, find, select
 
 NOT_ON_GPUS = "The speed on several GPUs has not been measured: that code has run on simulated GPUs only."
-BACKENDS = {"efficient": "PyTorch, memory-efficient backend", "math": "PyTorch, math backend, scaled from 8192 tokens"}
+SECTIONS = "forward shapes general variants distances kernel_matrices backward neighbours layers linear_attention"
+TYPICAL_CALLS = (
+    "bfloat16, D = 128, N = 131072, causal",
+    "bfloat16, D = 64, N = 16384, causal",
+    "bfloat16, D = 64, N = 512, batch 64, 16 heads",
+    "bfloat16, D = 128, 1 x 8192, batch 8, 32 heads, 8 key heads",
+    "float32, D = 64, N = 16384",
+    "float64, D = 64, N = 8192",
+    "window of 1024, N = 32768",
+    "gradients, bfloat16, D = 128, N = 32768",
+    "Gaussian density, float32, D = 3, N = 262144",
+    "Gaussian density, float32, D = 4096, N = 16384",
+    "top 10, float32, D = 128, 16384 x 1048576",
+    "linear attention, float32, 16 x 8192 x 128, causal",
+)
+SLOWEST_SHOWN = 4
+
+
+class DenseJob(NamedTuple):
+    """The seconds of the job of 2^24 tokens."""
+
+    streamed_s: float
+    killed_and_resumed_s: float
+    resident_s: float
+    verify_s: float
+    peak_mib: int
+
+
+def peer_of(call: dict) -> str:
+    """Return the name of a call's fastest peer, with a note if that peer is less accurate."""
+    peer = call["fastest peer"]
+    if peer.startswith("cdist"):
+        return f"{peer} (less accurate: loses the digits of near points)"
+    if peer == "flash-linear-attention" and "float32" in call["call"]:
+        return f"{peer} (less accurate: multiplies in TF32)"
+    return peer
 
 
 def whole_calls() -> str:
-    """Return every call that was timed beside another library."""
-    groups = "forward shapes general variants distances backward neighbours layers linear_attention"
+    """Return the typical calls and the slowest ones, and a count of all."""
+    results = [f"gpu_{section}" for section in SECTIONS.split() if exists(f"gpu_{section}")]
+    calls = {call["call"]: call | {"result": result} for result in results for call in select(result) if call["ratio"]}
+    slowest = sorted(calls, key=lambda name: calls[name]["ratio"])[:SLOWEST_SHOWN]
     rows = []
-    for group in groups.split():
-        for found in select(f"gpu_{group}"):
-            if found["ratio"] is None:
-                continue
-            ours = f"{found['ms']:.3g} ms"
-            theirs = f"{found['peer ms']:.3g} ms"
-            rows.append(Row(f"gpu_{group}", found["call"], ours, found["fastest peer"], theirs, speed(found["ratio"])))
-    return table(("Call", "Time", "Fastest other library", "Its time", "Relative speed"), rows)
+    for name in dict.fromkeys([*TYPICAL_CALLS, *reversed(slowest)]):
+        call = calls[name]
+        ours = f"{call['ms']:.3g} ms"
+        theirs = f"{call['peer ms']:.3g} ms"
+        rows.append(Row(call["result"], name, ours, peer_of(call), theirs, speed(call["ratio"])))
+    ratios = [round(call["ratio"], 2) for call in calls.values()]
+    return (
+        f"Of {len(calls)} measured calls, the library is slower than the fastest other one in "
+        f"{sum(ratio < 1 for ratio in ratios)}, and less than half as fast in {sum(ratio < 0.5 for ratio in ratios)}.\n"
+        f"The table includes the {SLOWEST_SHOWN} worst.\n\n"
+        f"{table(('Call', 'Time', 'Fastest other library', 'Its time', 'Relative speed'), rows)}"
+    )
 
 
-def kernels_16_bit() -> str:
-    rows = [
-        Row(
-            "gpu_hopper",
-            f"{found['dtype']}, dimension {found['D']}",
-            found["peer"],
-            found["TFLOP/s"],
-            speed(found["ratio"]),
-            found["causal TFLOP/s"],
-            speed(found["causal ratio"]),
-        )
-        for found in select("gpu_hopper")
-    ]
-    headings = ("Attention", "Other library", "TFLOP/s", "Relative speed", "Causal TFLOP/s", "Causal relative speed")
-    return table(headings, rows)
+def read_dense_job() -> DenseJob:
+    *runs, verify = (step for step in select("gpu_dense") if "killed.h5" in step["step"])
+    [streamed] = (step for step in select("gpu_dense") if "out.h5" in step["step"])
+    resident = find("gpu_dense", step="the same with all arrays on the GPU")
+    return DenseJob(streamed["s"], sum(run["s"] for run in runs), resident["s"], verify["s"], streamed["peak MiB"])
 
 
-def kernels_wide_types() -> str:
-    rows = []
-    for found in select("gpu_kernels", mask="causal"):
-        if found["peer"] in BACKENDS:
-            dtype = found["dtype"].replace(", plain", " without tensor cores")
-            label = f"Causal attention, 8 heads of {found['N']:,} tokens, dimension {found['D']}, {dtype}"
-            figures = found["TFLOP/s"], BACKENDS[found["peer"]], speed(found["ratio"]), found["error"]
-            rows.append(Row("gpu_kernels", label, *figures))
-    return table(("Task", "TFLOP/s", "Other library", "Relative speed", "Relative error"), rows)
-
-
-def long_sums() -> str:
-    dtypes = ("float16", "bfloat16", "float32", "float64")
-    rows = [Row("gpu_long_sums", found["keys"], *map(found.get, dtypes)) for found in select("gpu_long_sums")]
-    return table(("Number of keys", *(f"Error in {dtype}" for dtype in dtypes)), rows)
+def dense_job() -> str:
+    job = read_dense_job()
+    times = {
+        "From HDF5 to HDF5 under CQS Divide": job.streamed_s,
+        "The same, killed once and resumed": job.killed_and_resumed_s,
+        "The same work with all arrays on the GPU": job.resident_s,
+        "`cqsa verify` of the resumed job": job.verify_s,
+    }
+    rows = [Row("gpu_dense", label, duration(seconds)) for label, seconds in times.items()]
+    return f"{table(('Job', 'Time'), rows)}\n\nThe process of the first job took {job.peak_mib / 1024:.1f} GiB of RAM."
 
 
 def streaming() -> str:
     host = find("gpu_host", budget="1GiB", cover="auto: cqs")
-    rows = [
-        Row("gpu_host", "cqsa_arrays, all arrays already on the GPU", duration(host["kernel s"]), None),
-        Row("gpu_host", "cqsa_arrays, from RAM, budget 1 GiB", duration(host["s"]), f"{host['peak MiB']:.0f} MiB"),
-    ]
-    for cover, name in (("cqs", "CQS Divide"), ("rectangular", "rectangular cover")):
-        found = find("gpu_file", cover=f"{cover}: {cover}")
-        label = f"cqsa_arrays, HDF5 file to file, {name} (the disk alone needs {duration(found['disk s'])})"
-        rows.append(Row("gpu_file", label, duration(found["s"]), f"{found['peak MiB']:.0f} MiB"))
+    rows = [Row("gpu_host", "cqsa_arrays, budget 1 GiB", duration(host["s"]), f"{host['peak MiB']:.0f} MiB")]
     rivals = {
-        "stream_cqsa, c = 7, adds up on the GPU": "`stream_cqsa` 2.2.3, from RAM, 7 chunks",
-        "stream_cqsa, c = 31, adds up on the GPU": "`stream_cqsa` 2.2.3, from RAM, 31 chunks",
-        "tiles of 65536 by FlashAttention-3": "A loop over FlashAttention-3, from RAM, 65,536 tokens a call, bfloat16",
+        "stream_cqsa, c = 31, adds up on the GPU": "`stream_cqsa` 2.2.3, 31 chunks",
+        "tiles of 65536 by FlashAttention-3": "A loop over FlashAttention-3, 65,536 tokens a call, bfloat16",
     }
     for name, label in rivals.items():
         found = find("gpu_rivals", what=name)
@@ -79,18 +99,6 @@ def streaming() -> str:
 
 
 def many_gpus() -> str:
-    """Return the speed-up over one GPU, for the README."""
-    if not exists("many_scaling_cuda"):
-        return NOT_ON_GPUS
-    rows = []
-    for found in select("many_scaling_cuda"):
-        if found["devices"] > 1:
-            job = f"{found['N']:,} tokens, dimension {found['D']}, {found['mask']}, {found['how']}"
-            rows.append(Row("many_scaling_cuda", job, found["devices"], speed(found["speed-up"])))
-    return table(("Job", "GPUs", "Speed relative to one GPU"), rows) if rows else NOT_ON_GPUS
-
-
-def many_gpus_in_detail() -> str:
     """Return all tables that have been stored for several GPUs."""
     results = (f"many_{part}_cuda" for part in ("scaling", "sharing", "long"))
     return "\n\n".join(stored_table(result) for result in results if exists(result)) or NOT_ON_GPUS

@@ -73,7 +73,7 @@ def caption(*results: str) -> str:
     commands: dict[str, list[str]] = {}
     for result in sorted(results, key=is_older):
         command = load(result)["command"]
-        commands.setdefault(origin(result), []).append(f"`{command}`" if command else "script not in the repository")
+        commands.setdefault(origin(result), []).append(f"`{command}`")
     lines = [f"{words}: {', '.join(dict.fromkeys(texts))}" for words, texts in commands.items()]
     return f"<small>{'<br>'.join(lines)}</small>"
 

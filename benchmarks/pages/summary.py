@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from benchmarks.pages.file_tables import finished_job
-from benchmarks.pages.markup import OLDER, Row, duration, grid, table
-from benchmarks.pages.stored import REFERENCE, find, hardware, is_older, load
+from benchmarks.pages.gpu_tables import read_dense_job
+from benchmarks.pages.markup import Row, duration, grid, table
+from benchmarks.pages.stored import REFERENCE, find, hardware, load
 
 DIM = 64
 
@@ -14,8 +15,9 @@ def setup() -> str:
     stored = load(REFERENCE)
     machine = stored["machine"]
     return (
-        f"The figures were measured on {stored['date']} at commit {stored['commit']}, on {hardware(REFERENCE)} with "
-        f"{machine['memory_bytes'] / 2**30:.0f} GiB of RAM.\nThe software was Python {machine['python']}, "
+        f"Unless its caption says otherwise, a table was measured on {stored['date']} at commit {stored['commit']},\n"
+        f"on {hardware(REFERENCE)} with {machine['memory_bytes'] / 2**30:.0f} GiB of RAM.\n"
+        f"The software was Python {machine['python']}, "
         f"NumPy {machine['numpy']}, PyTorch {stored['torch']}, {load('top_k')['peer']}."
     )
 
@@ -27,13 +29,10 @@ def causal_flops(tokens: int) -> int:
 
 def estimates() -> str:
     """Return the times of long jobs, extrapolated from the longest measured one of each machine."""
-    host = find("gpu_host", budget="1GiB", cover="auto: cqs")
-    causal_float32 = {"dtype": "float32", "D": DIM, "N": 32768, "mask": "causal"}
     flops_per_s = {
         ("masks_cpu", "float32"): find("masks_cpu", mask="causal")["GFLOP/s"] * 1e9,
-        ("attention_rates", "float32"): find("attention_rates", **causal_float32)["ours GFLOP/s"] * 1e9,
-        ("gpu_kernels", "float32"): find("gpu_kernels", **causal_float32)["TFLOP/s"] * 1e12,
-        ("gpu_host", "float16"): load("gpu_host")["heads"] * causal_flops(host["N"]) / host["s"],
+        ("gpu_forward", "float32"): find("gpu_forward", call=f"float32, D = {DIM}, N = 16384")["TFLOP/s"] * 1e12,
+        ("gpu_dense", "float16"): causal_flops(load("gpu_dense")["tokens"]) / read_dense_job().streamed_s,
     }
     sizes = {"1 million tokens": 10**6, "10 million": 10**7, "100 million": 10**8, "1 billion": 10**9}
     rows = []
@@ -46,28 +45,22 @@ def estimates() -> str:
 def headline() -> str:
     """Return the table of the README. Each row states its own conditions."""
     density = find("skipping", call="density of 200,000 points, D = 2, h = 0.001")
-    large_density = finished_job("skipping_density", "out.h5")
     window = finished_job("billion_finished", "window.h5")
     cpu = find("large_calls_cpu", call="4096 tokens, causal, float32")
-    gpu = find("gpu_host", budget="1GiB", cover="auto: cqs")
+    gpu = read_dense_job()
 
     def row(result: str, task: str, time: str, comparison: str) -> tuple[str, ...]:
         stored = load(result)
         device = hardware(result) if "gpu" in stored else f"{stored['machine']['cores']} CPU cores"
-        return task, device, f"{time} {OLDER}" if is_older(result) else time, comparison
+        return task, device, time, comparison
 
     rows = [
         row(
-            "skipping",
-            "Kernel density of 200,000 points in 2-D, narrow Gaussian, float64",
-            duration(density["ours, s"]),
-            f"scikit-learn's `KernelDensity`, which uses one core: {duration(density['peer, s'])}",
-        ),
-        row(
-            "skipping_density",
-            "Kernel density of 100 million points in 2-D, narrow Gaussian, float32, file to file",
-            duration(large_density.seconds, 2),
-            f"{large_density.peak_mib / 1024:.1f} GiB of RAM",
+            "gpu_dense",
+            "Causal attention over 16.8 million tokens (dimension 64, float16), from an HDF5 file of 6 GiB "
+            "through 1 GiB of GPU memory, under CQS Divide",
+            duration(gpu.streamed_s),
+            f"with all arrays on the GPU: {duration(gpu.resident_s)}",
         ),
         row(
             "billion_finished",
@@ -76,17 +69,16 @@ def headline() -> str:
             f"{window.peak_mib} MiB of RAM",
         ),
         row(
+            "skipping",
+            "Kernel density of 200,000 points in 2-D, narrow Gaussian, float64",
+            duration(density["ours, s"]),
+            f"scikit-learn's `KernelDensity`, which uses one core: {duration(density['peer, s'])}",
+        ),
+        row(
             "large_calls_cpu",
             "Causal attention, 4 heads of 4096 tokens (dimension 64, float32)",
             duration(cpu["ours, ms"] / 1e3),
             f"PyTorch: {duration(cpu['peer, ms'] / 1e3)}",
         ),
-        row(
-            "gpu_host",
-            "Causal attention, 8 heads of a million tokens (dimension 64, float16, 3 GiB), streamed from RAM",
-            duration(gpu["s"]),
-            f"{gpu['peak MiB']:.0f} MiB of GPU memory; with all arrays on the GPU: {duration(gpu['kernel s'])}",
-        ),
     ]
-    note = f"{OLDER} Measured with an earlier version of the library and its kernels."
-    return f"{grid(('Task', 'Hardware', 'Time', 'Peak memory or comparison'), rows)}\n\n{note}"
+    return grid(("Task", "Hardware", "Time", "Peak memory or comparison"), rows)
