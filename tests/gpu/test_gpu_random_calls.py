@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 from support.random_calls import operations
 from support.random_calls.launches import description, record_launches
-from support.random_calls.setups import DRAWS, draw_setup, tile_of
+from support.random_calls.setups import DRAWS, Setup, draw_setup, tile_of
 
 pytest.importorskip("cupy")
-from support.random_calls.call import STYLES, RandomCall
+from support.random_calls.call import FILLED_MASKS, STYLES, RandomCall
 
 # The sources of attention, whose thread blocks divide many keys and leave the rest to merge.cu.
 MERGED = (
@@ -51,3 +51,34 @@ def test_random_calls(gpu, source, number, monkeypatch, tmp_path, caplog, record
             error.add_note(f"{setup}, {style}: {call.notes}")
             raise
     record_property("launched", (gpu.capability, sorted(map(description, launched))))
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        Setup("attention", "float16", 32, 32, "mask array"),
+        Setup("attention", "float32", 16, 16, "mask array", rows=4),
+        Setup("attention_backward", "float16", 16, 16, "mask array"),
+        Setup("column_sums", "float32", 8, 0, "mask array"),
+        Setup("top_k", "float32", 32, 0, "mask array"),
+    ],
+    ids=lambda setup: f"{setup.operation}-{setup.dtype}",
+)
+@pytest.mark.mock_ci(90, cases=r"attention-float16")
+def test_every_mask_that_is_filled_into_tiles(gpu, setup, tmp_path):
+    """Draw calls until each kind of mask has been met."""
+    missing = set(FILLED_MASKS)
+    for seed in range(100):
+        folder = tmp_path / str(seed)
+        folder.mkdir()
+        rng = np.random.default_rng(seed)
+        call = RandomCall(setup, STYLES[1 + seed % 3], rng, rng, folder)
+        try:
+            operations.check(call)
+        except Exception as error:
+            error.add_note(f"seed {seed}: {call.notes}")
+            raise
+        missing.discard(call.notes["mask"])
+        if not missing:
+            return
+    pytest.fail(f"never drawn: {missing}")

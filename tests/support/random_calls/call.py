@@ -126,7 +126,7 @@ class RandomCall:
             return cqsa.segments(query_ids, key_ids), query_ids[:, None, :, None] == key_ids[:, None, None]
         if kind == "arrays":
             pairs = rng.random(pick(rng, [(queries, keys), (heads, queries, 1)])) < 0.3
-            mask = (cqsa.window(20, 5) | self.put("mask", pairs)) & self.put("padding", padding)
+            mask = (cqsa.window(20, 5) | self.put("pairs", pairs)) & self.put("padding", padding)
             return mask, ((j >= i - 20) & (j <= i + 5) | pairs) & padding
 
         height, width = (int(pick(rng, [7, 16, 32, 48, 64])) for _ in range(2))

@@ -446,8 +446,11 @@ struct Walk {
     // Whether the tile has TILE keys, and every row sees all of them.
     __device__ bool full(const Call& call, const BlockView& view) const {
         int64 first = token(call);
-        return first >= view.inner.low && first + TILE <= view.inner.high && count(call) == TILE &&
-               is_shown_whole<TILE>(piece, offset);
+        bool is_full = first >= view.inner.low && first + TILE <= view.inner.high && count(call) == TILE;
+#ifdef SELECTS
+        is_full = is_full && is_shown_whole<TILE>(piece, offset);
+#endif
+        return is_full;
     }
 
     // From a full tile, go to the last of the consecutive full tiles in its piece.

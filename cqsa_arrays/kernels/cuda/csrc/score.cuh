@@ -251,7 +251,9 @@ __device__ __forceinline__ void select_pairs(
     // Later keys use the row's last byte.
     const int last_step = int(min64(call.mask_keys - 1 - column, step(KEYS - 1)));
     // In most kernels, a thread's keys 2 n and 2 n + 1 are neighbours. One load then brings the bytes of both.
-    bool has_neighbours = KEYS % 2 == 0 && last_step == step(KEYS - 1) && (!TRANSPOSED || call.mask_step == 1);
+    // Kernels for longer elements gain little by that, and have no registers for a second path.
+    bool has_neighbours = ELEMENT <= BFLOAT16 && KEYS % 2 == 0 && last_step == step(KEYS - 1) &&
+                          (!TRANSPOSED || call.mask_step == 1);
 #pragma unroll
     for (int n = 0; n + 1 < KEYS; n += 2) has_neighbours &= step(n) % 2 == 0 && step(n + 1) == step(n) + 1;
 #pragma unroll
