@@ -258,6 +258,17 @@ def test_another_variable_of_a_netcdf_file(targets):
         cqsa.attention(x, x, x, out=x)
 
 
+@needs_linux("the locks of two copies of HDF5")
+def test_the_name_of_a_file_that_netcdf4_has_locked(targets):
+    out = targets.like("netCDF", X)
+    out.group().createVariable("x", "f4", out.dimensions)[...] = X
+    out.group().sync()
+    try:
+        assert_holds(cqsa.attention(*[f"{out.group().filepath()}:/x"] * 3, out=out), EXPECTED)
+    except cqsa.StorageError as error:  # netCDF4 has its own copy of HDF5, as its wheels do
+        assert "pass the open variable" in str(error)  # noqa: PT017
+
+
 def test_netcdf_is_not_written_while_xarray_reads_it(targets, tmp_path):
     """The library crashes if two threads use it, and xarray has a lock of its own."""
     xarray.DataArray(X, name="x").to_netcdf(tmp_path / "x.nc")

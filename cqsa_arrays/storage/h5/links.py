@@ -126,6 +126,15 @@ class SourceSearch:
         """Yield the paths at which ``find`` looks for ``file``."""
         return _places(file, self.visited[-1], "HDF5_VDS_PREFIX", self.prefix)
 
+    def depends_on_working_directory(self, file: str) -> bool:
+        """Whether ``find`` tries a relative path before it finds ``file``, or finds it by one."""
+        for place in self.places(file):
+            if not os.path.isabs(place):
+                return True
+            if os.path.exists(place):
+                break
+        return False
+
 
 def virtual_prefix(dataset: h5py.Dataset) -> str:
     """Return the folder in which the access properties of ``dataset`` tell HDF5 to look for sources; "" if none."""

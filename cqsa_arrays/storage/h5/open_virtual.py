@@ -15,31 +15,32 @@ from ...system.errors import StorageError
 from ..parts.placement import Indices, Runs
 from ..stored_array import StoredArray
 from .indexing import read_indices
-from .links import storage_errors
+from .links import SourceSearch, storage_errors, virtual_prefix
+from .stored import DEFAULT_DRIVERS
+from .virtual import mappings
 
 # The elements that are compared with those of HDF5: a box of this width in each of at most this many mappings.
 COMPARED_WIDTH = 4
 COMPARED_MAPPINGS = 16
+# Where Linux has a link to each open file.
+OPEN_FILES = "/proc/self/fd"
 
 
 def path_of(file: h5py.File) -> str:
     """Return the absolute path of an open file, also if the working directory has changed since it was opened.
 
-    Raises StorageError if its name is relative, no longer leads to it, and the system does not tell where it is.
+    If the system does not tell where it is, return where its name leads now.
     """
-    if os.path.isabs(file.filename) or file.driver not in ("sec2", "windows"):
+    if os.path.isabs(file.filename) or file.driver not in DEFAULT_DRIVERS:
         return absolute_path(file.filename)
     descriptor = file.id.get_vfd_handle()
     with suppress(OSError):
         if os.path.samestat(os.stat(file.filename), os.fstat(descriptor)):
             return absolute_path(file.filename)
     with suppress(OSError):
-        folder = os.path.dirname(os.readlink(f"/proc/self/fd/{descriptor}"))
+        folder = os.path.dirname(os.readlink(f"{OPEN_FILES}/{descriptor}"))
         return os.path.join(folder, os.path.basename(file.filename))
-    raise StorageError(
-        f"{file.filename} has a virtual data set, but was opened in another folder, so its sources cannot be found."
-        " Open it by its absolute path."
-    )
+    return absolute_path(file.filename)
 
 
 def relocated(stored: StoredArray, file: h5py.File) -> StoredArray:
@@ -52,6 +53,22 @@ def relocated(stored: StoredArray, file: h5py.File) -> StoredArray:
         if file.driver == "sec2" and os.path.samestat(status, os.fstat(file.id.get_vfd_handle())):
             return replace(stored, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns, file_inode=status.st_ino)
     return stored
+
+
+def may_have_other_sources(dataset: h5py.Dataset, own: StoredArray) -> bool:
+    """Whether HDF5 may read ``dataset``, which ``own`` describes, from other files than those that a search finds now.
+
+    HDF5 keeps the sources that it has found, whatever happens to the working directory.
+    """
+    # HDF5 opens sources with the driver of their file: it would load them whole, or crash on a file object.
+    if dataset.file.driver not in DEFAULT_DRIVERS:
+        return False
+    if not own.on_disk:  # its name does not lead to it
+        return True
+    with storage_errors(own.place):
+        search = SourceSearch((own.path,), anywhere=True, prefix=virtual_prefix(dataset))
+        files = {mapping.source.file for mapping in mappings(dataset, own.place)} - {"."}
+    return any(map(search.depends_on_working_directory, files))
 
 
 def check_same_sources(

@@ -64,8 +64,9 @@ def _why_not_opened(path: str, message: str) -> str | Phrase:
         )
     if "unable to lock" in message or "file locking" in message:
         return Phrase.of(
-            f"{path} cannot be locked ({message}). Another program may be writing it: wait until it has finished. If no"
-            " program is, or the disk has no locks, open the file without locking: ",
+            f"{path} cannot be locked ({message}). Another program may be writing it: wait until it has finished. If"
+            " you have it open in netCDF4, pass the open variable. If no program is writing it, or the disk has no"
+            " locks, open the file without locking: ",
             Choice("locking", False, rare=True), ", or the variable HDF5_USE_FILE_LOCKING=FALSE",
         )  # fmt: skip
     if "already open for write" in message:

@@ -44,8 +44,8 @@ _CLASSES = {
 _NATIVE = tuple(map(np.dtype, ("f2", "f4", "f8", *INTEGERS)))
 _NUMBERS = (*_NATIVE, *(dtype.newbyteorder() for dtype in _NATIVE))
 # The default driver has another name on Windows.
-_DEFAULT_DRIVERS = ("sec2", "windows")
-_ON_DISK = (*_DEFAULT_DRIVERS, "stdio", "direct", "mpio")
+DEFAULT_DRIVERS = ("sec2", "windows")
+_ON_DISK = (*DEFAULT_DRIVERS, "stdio", "direct", "mpio")
 """h5py drivers that read one file on disk, under its own name. Others read from memory, several files or elsewhere."""
 
 _BFLOAT16_FIELDS = (15, 7, 8, 0, 7)
@@ -136,7 +136,7 @@ def _file_on_disk(file: h5py.File) -> os.stat_result | None:
     except OSError:  # removed, or relative to another directory
         return None
     # h5py gives the descriptor only for the default driver.
-    same = file.driver not in _DEFAULT_DRIVERS or os.path.samestat(status, os.fstat(file.id.get_vfd_handle()))
+    same = file.driver not in DEFAULT_DRIVERS or os.path.samestat(status, os.fstat(file.id.get_vfd_handle()))
     return status if same else None
 
 
@@ -271,7 +271,7 @@ def _why_not_mapped(dataset: h5py.Dataset, kind: str, size: int, on_disk: bool) 
     """Why the elements, ``size`` bytes, cannot be read directly from the file; None if they can."""
     if kind != "contiguous":
         return kind
-    if dataset.file.driver not in _DEFAULT_DRIVERS:
+    if dataset.file.driver not in DEFAULT_DRIVERS:
         return f"not a plain file (h5py driver {dataset.file.driver})"
     if not on_disk:
         return "its file was renamed or removed"

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...scoring.ranges import Range
-from ...system.errors import StorageError
 from ..converted import unconverted
 from ..integrity.byte_samples import own_bytes
 from ..metadata.conventions import library_of
@@ -48,7 +47,9 @@ def place_of_array(array: Any) -> Place | None:
     if isinstance(array, np.ndarray):
         return _place_of_map(array)
     if is_dataset(array):
-        return Place(_hdf5_path(array.file), array.name)
+        from ..h5.open_virtual import path_of
+
+        return Place(path_of(array.file), array.name)
     if is_netcdf_variable(array):
         with NETCDF_LOCK:
             group = array.group()
@@ -59,15 +60,6 @@ def place_of_array(array: Any) -> Place | None:
         return None
     folder = _local_folder(array.store)
     return Place(str(array.store_path) if folder is None else os.path.abspath(os.path.join(folder, array.path)))
-
-
-def _hdf5_path(file: Any) -> str:
-    """Return where an open h5py file is; where its name leads, if the system does not tell."""
-    from ..h5.open_virtual import path_of
-
-    with suppress(StorageError):
-        return path_of(file)
-    return os.path.abspath(file.filename)
 
 
 def _local_folder(store: Any) -> str | None:

@@ -293,7 +293,7 @@ def virtual_array(
     """Return an open h5py data set as the array of its sources; None unless it is virtual. Raises as ``dataset``."""
     if not (dataset and dataset.is_virtual):
         return None
-    from ..h5.open_virtual import check_same_sources, relocated
+    from ..h5.open_virtual import check_same_sources, may_have_other_sources, relocated
     from ..h5.stored import inspect
 
     is_writable = dataset.file.mode != "r"
@@ -301,7 +301,7 @@ def virtual_array(
         dataset.file.flush()  # it may hold sources too, which are opened by name
     own = inspect(dataset, argument, layout)
     stored = with_sources(relocated(own, dataset.file), dataset, argument, follow_links=follow_links)
-    if not own.on_disk and stored.unreadable is None:  # its name does not prove where HDF5 looks for the sources
+    if stored.unreadable is None and may_have_other_sources(dataset, own):
         check_same_sources(dataset, own, stored, partial(read_wanted, stored, None))
     return DiskArray(replace(stored, file_mtime_ns=0) if is_writable else stored)
 

@@ -1,6 +1,7 @@
 """The sources of a virtual data set are those that HDF5 reads, none is lost in silence, and reads take linear time."""
 
 import os
+import shutil
 from collections import Counter
 from contextlib import closing
 
@@ -84,6 +85,43 @@ def test_the_prefix_of_an_open_data_set_counts():
         assert np.array_equal(read(dataset, follow_links=True), -X)
         with pytest.raises(StorageError, match="follow_links"):
             read(dataset)
+
+
+@pytest.mark.parametrize(("prefix", "first", "second"), [("", "a", "../b"), ("a", ".", "b")])
+def test_sources_that_depend_on_the_working_directory_are_those_that_hdf5_has_open(prefix, first, second):
+    two_folders()
+    os.rename("a/all.h5", "all.h5")
+    shutil.copytree("b", "b/a")
+    access = h5p.create(h5p.DATASET_ACCESS)
+    access.set_virtual_prefix(os.fsencode(prefix))
+    with h5py.File(os.path.abspath("all.h5")) as file:
+        os.chdir(first)
+        dataset = h5py.Dataset(h5d.open(file.id, b"x", access))
+        assert np.array_equal(read(dataset), X)
+        assert np.array_equal(dataset, X)
+        os.chdir(second)
+        with pytest.raises(StorageError, match="HDF5 does not read it from"):
+            read(dataset)
+
+
+def test_a_file_object_is_not_read_through_hdf5():
+    """HDF5 would take that object for each source too, and crash."""
+    save_parts(X, (15, 25))
+    join_virtually("all.h5", X, (15, 25))
+    with open("all.h5", "rb") as stream, h5py.File(stream) as file:
+        assert np.array_equal(read(file["x"]), X)
+
+
+def test_a_system_that_does_not_tell_where_an_open_file_is(monkeypatch):
+    two_folders()
+    join_virtually("a/absolute.h5", X, (15, 25), os.path.abspath("a/part"))
+    os.chdir("a")
+    monkeypatch.setattr("cqsa_arrays.storage.h5.open_virtual.OPEN_FILES", "nowhere")
+    with h5py.File("absolute.h5") as absolute, h5py.File("all.h5") as relative:
+        os.chdir("../b")
+        assert np.array_equal(read(absolute["x"], follow_links=True), X)
+        with pytest.raises(StorageError, match="absolute path"):
+            read(relative["x"])
 
 
 @needs_posix("symbolic links")
