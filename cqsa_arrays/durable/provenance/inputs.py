@@ -64,10 +64,10 @@ class Hints:
     @classmethod
     def of_parts(cls, files: PartFiles) -> Hints:
         """The newest times of all files of an input in parts, and a hash of their inodes."""
-        stamps = [stamp for of_part in files.states() for stamp in of_part]
-        inodes = int.from_bytes(sha256(str([stamp.inode for stamp in stamps]).encode()).digest()[:8])
-        ctime_ns = max((stamp.ctime_ns for stamp in stamps), default=0)
-        return cls(inodes, ctime_ns, max((stamp.mtime_ns for stamp in stamps), default=0))
+        states = [state for of_part in files.states() for state in of_part]
+        inodes = int.from_bytes(sha256(str([state.inode for state in states]).encode()).digest()[:8])
+        ctime_ns = max((state.ctime_ns for state in states), default=0)
+        return cls(inodes, ctime_ns, max((state.mtime_ns for state in states), default=0))
 
 
 class KnownPart(NamedTuple):
@@ -158,7 +158,9 @@ def differences(stored: KnownInput, now: KnownInput) -> list[str]:
         return different_parts
     values = [(name, getattr(stored, name), getattr(now, name)) for name in (*stored.content, "full")]
     different = [name for name, old, new in values if not _agree(old, new)]
-    return different if different or _agree(stored.spread, now.spread) else ["sample"]
+    if not different and not _agree(stored.spread, now.spread):
+        return ["sample"]
+    return different
 
 
 def _agree(old: object, new: object) -> bool:

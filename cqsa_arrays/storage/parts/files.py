@@ -105,19 +105,17 @@ class PartFiles:
         """Raise StorageError, naming the part, if one is gone or no longer has the content that is expected."""
         for number, states in enumerate(self._with_samples(self.states())):
             part = self.array.parts[number]
-            # The file of a virtual data set holds only mappings, which are not read again.
-            pairs = zip(part.files, states, self._states[number], strict=True)
-            changes = [(now.change_since(before), file.kind == VIRTUAL) for file, now, before in pairs]
-            change = max(min(one, Change.POSSIBLE) if is_virtual else one for one, is_virtual in changes)
+            change = max(map(_change_of, part.files, self._states[number], states))
             if change is Change.CERTAIN:
                 raise _changed_error(part)
-            if change is not Change.NONE:
-                self._check_content(number, interrupted)
-                self._states[number] = states
-                is_proven = self._expected[number].full or all(state.is_fully_sampled for state in states)
-                if not (is_proven or self._has_warned):
-                    self._has_warned = True
-                    warn_of_doubt(part.place, change)
+            if change is Change.NONE:
+                continue
+            self._check_content(number, interrupted)
+            self._states[number] = states
+            is_proven = self._expected[number].full or all(state.is_fully_sampled for state in states)
+            if not (is_proven or self._has_warned):
+                self._has_warned = True
+                warn_of_doubt(part.place, change)
 
     def _with_samples(self, states: list[list[FileState]]) -> list[list[FileState]]:
         files = sum(map(len, states))
@@ -208,6 +206,13 @@ def _state(stored: StoredArray) -> FileState:
         return state_at(stored.path)
     except OSError as error:
         raise StorageError(f"the part {stored.place}: {error.strerror}, while it was read.") from error
+
+
+def _change_of(file: StoredArray, before: FileState, now: FileState) -> Change:
+    change = now.change_since(before)
+    if file.kind == VIRTUAL:  # its file holds only mappings, which are not read again
+        return min(change, Change.POSSIBLE)
+    return change
 
 
 def _changed_error(part: StoredArray) -> StorageError:
