@@ -191,6 +191,7 @@ def many_points():
     return y[:3], y
 
 
+@on_the_mock
 @pytest.mark.whole_gpu
 def test_the_executor_computes_while_the_gpu_is_full(verdicts, executed):  # noqa: F811
     x, y = many_points()
