@@ -49,7 +49,7 @@ def test_kernels_that_need_no_hook_have_none() -> None:
     scale = DotProduct(0.125)
     assert hook_of(Attention(Full(), scale), None) == ()
     assert hook_of(Attention(Full(), scale, cqsa.alibi(1.0)), None) == ("SCORE=multiply_by(x,at.constant(0))", "NEAR=0")
-    assert "HIDES" in hook_of(Attention(Full() & [True], scale), None)
+    assert hook_of(Attention(Full() & [True], scale), None) == ("SELECTS",)
     for function, hides in ((np.log, True), (np.tanh, False)):  # a logarithm may be -inf, which hides the key
         formula = DotProduct(1.0, formula=trace(lambda product, f=function: f(product)))
         assert ("HIDES" in hook_of(Attention(Full(), formula), None)) == hides
