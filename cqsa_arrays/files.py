@@ -61,8 +61,8 @@ def open(
     Raises
     ------
     ArgumentError
-        If /q, /k or /v exists but cannot be an input of `attention`, for example because netCDF attributes scale its
-        values. Also if a pattern matches no file, or if the parts do not fit together.
+        If /q, /k or /v exists but cannot be an input of `attention`, for example because it contains text.
+        Also if a pattern matches no file, or if the parts do not fit together.
     StorageError
         If the file cannot be read, or a source of a virtual dataset is missing.
 

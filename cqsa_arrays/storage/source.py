@@ -116,7 +116,8 @@ class PlainRuns(NamedTuple):
 
     Each run is a pair of a position and a part of the block, whose elements are stored contiguously from that position.
     The position is a byte offset in the file ``descriptor``, or a memory address if ``descriptor`` is -1. The reader
-    calls ``count_read`` with the number of bytes that it has read.
+    calls ``count_read`` with the number of bytes that it has read. The descriptor must stay open until then, so an
+    array in parts, which closes its files as it goes, has no plain runs.
     """
 
     descriptor: int
