@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -16,12 +17,14 @@ from ..scoring.masking.condition import MAX_ARRAYS, Condition, GivenArray, as_ma
 from ..scoring.masking.head_masks import HeadMasks
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.masking.visible import resolved
-from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
+from ..storage import DiskArray, Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
 from ..storage.converted import DecodedSource
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from .advice import broadcast_advice, float_mask_advice, refuse_other_bias, refuse_other_mask
 from .arguments import checked_flag, compute_dtype
+
+logger = logging.getLogger("cqsa_arrays")
 
 
 def checked_mask(mask: Any) -> Mask:
@@ -112,7 +115,13 @@ def open_pairs(array: Any, argument: str, inputs: Inputs, *, transposed: bool = 
         with closing(as_source(np.atleast_1d(array), argument)) as source:
             _check_broadcast(source, argument, inputs)
         array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))
-    return as_source(array, argument)
+    source = as_source(array, argument)
+    if isinstance(array, DiskArray) and "d" not in source.layout.name:
+        logger.warning(
+            "%s is a result with one element for each head and token, and these apply to the queries. To apply them to"
+            " the keys, pass cqsa.open(name)[...][..., None, :]", argument,
+        )  # fmt: skip
+    return source
 
 
 def _readable_gpu_array(array: Any, argument: str, *, transposed: bool) -> Any:
