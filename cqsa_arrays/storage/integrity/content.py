@@ -116,9 +116,9 @@ def scattered_blocks(shape: Shape4) -> list[Block]:
     Each of as many equal sections of the heads has one block. Its batch entry and its tokens look random.
     """
     batch, heads, tokens, dim = shape
-    length = min(tokens, BLOCK_TOKENS, max(1, BLOCK_ELEMENTS // dim))
-    if batch == 1 or heads <= BLOCKS // 2:
+    if batch == 1 or heads <= BLOCKS // 2 or 0 in shape:
         return []
+    length = min(tokens, BLOCK_TOKENS, max(1, BLOCK_ELEMENTS // dim))
     blocks = set()
     for section in range(BLOCKS):
         rest, entry = divmod(random_number(section), batch)

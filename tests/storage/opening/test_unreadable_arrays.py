@@ -35,7 +35,8 @@ def test_a_variable_of_a_closed_file_is_refused(library, call, tmp_path):
         file.createDimension("token", 16)
         file.createDimension("dim", 4)
         variable = file.createVariable("x", "f4", ("token", "dim"))
-    message = "^out: found type" if call in ("out", "one of out") else "found an array of a closed file; expected"
+    has_wrong_type = call in ("out", "one of out") and library != "netCDF4"
+    message = "^out: found type" if has_wrong_type else "found an array of a closed file; expected"
     with pytest.raises(cqsa.ArgumentError, match=message):
         CALLS[call](variable)
 
