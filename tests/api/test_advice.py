@@ -309,7 +309,7 @@ def test_advice_that_moves_an_argument():
         ({"out": "s3://bucket/out.zarr"}, "Write a local file"),
         ({"out": "~/out.h5"}, f"expected a path without ~. Pass '{os.path.expanduser('~')[0]}"),
         ({"out": [np.empty(30)]}, "Pass one array, or a tuple"),
-        ({"out": pandas.Series(Y)}, "store the result yourself"),
+        ({"out": pandas.Series(Y)}, "a netCDF4 variable or a Zarr array"),
     ],
 )
 def test_the_cause_is_named(keywords, says):
