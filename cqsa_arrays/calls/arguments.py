@@ -33,7 +33,7 @@ from ..storage import (
     unconverted,
 )
 from ..storage.dtypes import dtype_name
-from ..storage.layout import PAIR_INPUTS
+from ..storage.layout import PAIR_INPUTS, Layout
 from ..storage.libraries.tensors import refuse_unreadable
 from ..storage.opening.adapters import check_open, is_plain
 from ..storage.opening.advice import number_advice
@@ -69,7 +69,7 @@ DECODING_SHARE = 1 / 32
 LARGE_BUDGET_BYTES = 1 << 30
 
 
-def named_array(array: Any, argument: str, layout: str | None, options: Options) -> Any:
+def named_array(array: Any, argument: str, layout: str | Layout | None, options: Options) -> Any:
     """Open the data set if ``array`` is a name such as "file.h5:/q". Return any other ``array`` as it is."""
     if not isinstance(array, (str, os.PathLike)):
         check_open(array, argument)

@@ -145,7 +145,8 @@ def test_names_of_other_formats_are_refused(name):
     for call in (cqsa.attention, cqsa.plan):
         for out in (name, Path(name)):
             with pytest.raises(
-                ArgumentError, match=r"^out: found .*, which has the extension of \w.* files; expected .* HDF5, netCDF-4, .npy"
+                ArgumentError,
+                match=r"^out: found .*, which has the extension of \w.* files; expected .* HDF5, netCDF-4, .npy",
             ):
                 call(X, X, X, out=out)
     assert names() == ["in.h5"]

@@ -144,7 +144,7 @@ def _of_dataset(
         node = scale_by_name.get(name)
         if node is None and "/" not in name and isinstance(dataset.parent.get(name, getlink=True), h5py.HardLink):
             node = dataset.parent[name]
-        if not is_dataset(node) or is_placeholder(node):
+        if node is None or not is_dataset(node) or is_placeholder(node):
             return None
         if node.external or node.is_virtual:  # HDF5 would open other files, and fill in for those that are missing
             raise UnfitCoordinateError("its labels are in other files")
@@ -197,7 +197,7 @@ def _variable(name: str, node: _Node, owner_dimensions: tuple[str, ...], wanted:
     if not _fits(dimensions, shape, wanted) or LEVELS in _attributes(node.array):  # the copy of a MultiIndex
         return None
     reopen = node.reopen
-    kept = None
+    kept: Any = None
     if np.dtype(node.array.dtype).kind in "iuf" and math.prod(shape) <= MAX_KEPT_NUMBERS:
         kept = _read_stored(node.array, name, (slice(None),) * len(shape), has_characters)
 

@@ -67,7 +67,7 @@ def _is_storable_text(text: str) -> bool:
 
 def _plain_attributes(attributes: Mapping[str, Any]) -> dict[str, Any]:
     """Return the texts and finite numbers among ``attributes``, without those that have been applied."""
-    plain = {}
+    plain: dict[str, Any] = {}
     for name in attributes:
         is_own = isinstance(name, str) and name and not name.startswith("_") and _is_storable_text(name)
         if not is_own or name in _NOT_COPIED or changes_values(name):

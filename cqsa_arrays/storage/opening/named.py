@@ -223,7 +223,7 @@ def _common_folder(paths: Sequence[str]) -> str:
 def dataset(
     reference: str,
     *,
-    layout: str | None = None,
+    layout: str | Layout | None = None,
     locking: Locking = None,
     argument: str = "array",
     follow_links: bool = False,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -41,7 +42,8 @@ def chunk_bytes(variable: Variable, chunk: Sequence[int], index: Sequence[int]) 
             for part, number, step, length in zip(key, index, chunk, variable.shape, strict=True)
         )
         if all(part.start < part.stop for part in inside):
-            block[(*(slice(part.stop - part.start) for part in inside), ...)] = _read(variable, inside)
+            corner: Any = (*(slice(part.stop - part.start) for part in inside), ...)
+            block[corner] = _read(variable, inside)
         if is_text:
             yield b"".join(_COUNT.pack(len(text)) + text for text in map(str.encode, block.flat))
         else:
