@@ -262,7 +262,7 @@ class TiledKernel(QueuedKernel):
         self._attention = attention
         self._saves_bounds = saves_bounds
         self._slots = [list(slots_of(name)) for name in ("bounds", "numbers", "room")]
-        self._mask_scratch = MaskScratch(*slots_of("mask tiles"), tiling=tiling) if tiling else None
+        self._mask_scratch = MaskScratch(slots_of("mask tiles")[0], tiling) if tiling else None
         self._launchers: dict[int, Launcher] = {}  # by stream
 
     def launch(self, part: Part, state: State) -> object:
