@@ -63,6 +63,7 @@ def sanitizer_steps(tool: str) -> list[Step]:
         "screen": ("top_k", "test_the_screen and f4-32 or test_parts_span"),
         "layers": ("layers", "test_activations or test_norms_of_any or test_types_and and (turned or partial)"),
         "linear-attention": ("linear_attention", "test_types_and or test_masks_and and (segments or decay)"),
+        "masks": ("mask_tiles", "test_hidden_nan or test_each_pair"),
         "wide": ("wide", "share_their"),
         # Every kernel with a score; rows.cu has no other use. And merge.cu.
         "scores": ("variants few_rows", "test_scores or test_parts_of_the_keys_are_merged and random-37"),
