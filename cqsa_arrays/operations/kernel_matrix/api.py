@@ -33,9 +33,9 @@ try:
 except ImportError:
     from .plain_operator import Operator  # type: ignore[assignment]
 
-# Attention checks the points, under its own names for them.
 logger = logging.getLogger("cqsa_arrays")
 
+# Attention checks the points, under its own names for them.
 _NAMES = {"q": "x", "k": "y"}
 
 
