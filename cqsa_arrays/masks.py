@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -313,14 +314,14 @@ def global_tokens(count: int, *, offset: Any = 0) -> Mask:
     """
     global_keys = as_whole(count, "count", _COUNTS, "Pass the number of global tokens.")
 
-    def mask_of_entry(first_query: int) -> Mask:
-        global_queries = max(global_keys - first_query, 0)
+    @cache  # in a step of decoding, no entry has global queries
+    def mask_of_entry(global_queries: int) -> Mask:
         global_rows = masks.piecewise(first_tokens(None, global_queries).table)
         global_columns = masks.piecewise(first_tokens(global_keys, None).table)
         return global_rows | global_columns
 
     offsets = _whole_numbers(_COUNTS, "Pass Nk - Nq, as to the window.", offset=offset)["offset"]
-    return head_masks([[mask_of_entry(first_query)] for first_query in np.atleast_1d(offsets).tolist()])
+    return head_masks([[mask_of_entry(max(global_keys - first, 0))] for first in np.atleast_1d(offsets).tolist()])
 
 
 def _moved_band(kind: Callable[..., Mask], widths: tuple[int | None, ...], offsets: Any) -> Mask:

@@ -163,3 +163,14 @@ def test_a_step_of_decoding_runs_no_python_for_each_entry(name):
 
     few, many = (min(calls_of_step(batch) for _ in range(3)) for batch in (16, 256))
     assert many - few < 60
+
+
+def test_entries_with_the_same_global_queries_share_their_mask():
+    def calls_for(batch):
+        offsets = np.arange(batch)  # only the first three entries have global queries
+        return python_calls(lambda: cqsa.global_tokens(3, offset=offsets))
+
+    assert calls_for(256) - calls_for(16) < 60
+    offsets = [7, 0, 2, 3, 2]
+    listed = head_masks([[cqsa.global_tokens(3, offset=offset)] for offset in offsets])
+    assert cqsa.global_tokens(3, offset=offsets) == listed
