@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from support.cases.disk_targets import KINDS, Targets, assert_holds
+from support.cases.disk_targets import Targets, assert_holds
 from support.cases.gpu_cases import normal
 
 import cqsa_arrays as cqsa
@@ -10,6 +10,7 @@ import cqsa_arrays as cqsa
 cupy = pytest.importorskip("cupy")
 pytestmark = pytest.mark.usefixtures("gpu", "folder")
 Q, K, V = (normal(1, 2, 150, 16, dtype="float32", seed=seed) for seed in range(3))
+KINDS = ("gzip", "map", "contiguous", "Fortran map")  # the extras for GPUs bring neither netCDF4 nor Zarr
 OPERATIONS = {
     "attention": (cqsa.attention, (Q, K, V), {"causal": True}),
     "tokens first": (cqsa.attention, (Q.swapaxes(1, 2).copy(),) * 3, {"layout": "bnhd"}),

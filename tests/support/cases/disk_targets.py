@@ -4,9 +4,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import h5py
-import netCDF4
 import numpy as np
-import zarr
 
 CHUNKED = ("gzip", "netCDF", "Zarr", "shards")
 KINDS = (*CHUNKED, "contiguous", "contiguous netCDF", "map", "Fortran map")
@@ -31,11 +29,15 @@ class Targets(ExitStack):
                 "day/result", shape, dtype, **settings
             )
         if kind.endswith("netCDF"):
+            import netCDF4
+
             file = self.enter_context(netCDF4.Dataset(f"{path}.nc", "w"))
             names = [file.createDimension(f"axis{axis}", length).name for axis, length in enumerate(shape)]
             settings = {"chunksizes": chunks, "zlib": True} if kind == "netCDF" else {}
             return file.createVariable("result", dtype, names, **settings)
         if kind in ("Zarr", "shards"):
+            import zarr
+
             shards = tuple(2 * length for length in chunks) if kind == "shards" else None
             return zarr.create_array(f"{path}.zarr", shape=shape, dtype=dtype, chunks=chunks, shards=shards)
         return np.lib.format.open_memmap(f"{path}.npy", "w+", dtype, shape, fortran_order=kind == "Fortran map")
