@@ -25,7 +25,7 @@ from ..stored_array import JOINED, StoredArray
 from ..zarr import store as zarr_store
 from .joining import joined_coordinates
 from .storable import plain_value, storable
-from .variable import Key, UnfitCoordinateError, Variable, block_elements, omitted_on_error
+from .variable import BLOCK_OBJECTS, Key, UnfitCoordinateError, Variable, block_elements, blocks_of, omitted_on_error
 
 # A coordinate of at most this many numbers is kept in memory, so that each of many parts is not opened again for it.
 MAX_KEPT_NUMBERS = 128
@@ -73,19 +73,23 @@ def _of_data_array(array: Any, wanted: Lengths) -> dict[str, Variable]:
         if not _fits(values.dims, values.shape, wanted) or getattr(values, "level_names", None):
             continue
         with omitted_on_error(name):
-            read = partial(_read_labels, values, str(name))
-            dtype = read((slice(0, 1),) * values.ndim).dtype  # that of pandas may be none of NumPy
+            read = partial(_read_labels, coordinate, str(name))
+            dtype = read((slice(0, 1),) * values.ndim).dtype
+            if not isinstance(values.dtype, np.dtype):  # a type of pandas gives another one where labels are missing
+                dtype = np.result_type(*{read(key).dtype for key in blocks_of(values.shape, BLOCK_OBJECTS)})
             elements = block_elements(dtype, chunks_of(values) if values.chunks else None)
             variable = Variable(name, values.dims, values.shape, dtype, values.attrs, read, elements)
             variables[name] = storable(variable, values.encoding)
     return variables
 
 
-def _read_labels(values: Any, name: str, key: Key) -> np.ndarray:
+def _read_labels(coordinate: Any, name: str, key: Key) -> np.ndarray:
+    values = coordinate.variable
     with read_errors(name, key):
         if getattr(values.dtype, "tz", None) is not None and values.ndim == 1:  # files have no time zones
             return np.asarray(values[key].to_index().tz_convert(None))
-        return np.asarray(values[key].values)
+        block = np.asarray(values[key].values)
+    return _decoded(block, coordinate, name) if block.dtype.kind in "iuf" else block
 
 
 def _fits(dimensions: tuple[Any, ...], shape: tuple[int, ...], wanted: Lengths) -> bool:
@@ -214,7 +218,7 @@ def _variable(name: str, node: _Node, owner_dimensions: tuple[str, ...], wanted:
 
 
 def _read_stored(array: Any, name: str, key: Key, has_characters: bool) -> np.ndarray:
-    """Return a block of labels, unpacked. Valid ranges are ignored, as by xarray: they would hide no element."""
+    """Return a block of labels, unpacked."""
     is_numeric = np.dtype(array.dtype).kind in "iuf"
     with read_errors(name, key), NETCDF_LOCK:
         if is_numeric and library_of(array) == "netCDF4":
@@ -224,5 +228,10 @@ def _read_stored(array: Any, name: str, key: Key, has_characters: bool) -> np.nd
         return np.ascontiguousarray(block).view(f"S{block.shape[-1]}")[..., 0]
     if not is_numeric:
         return block if has_characters or block.dtype.kind in "bmM" else block.astype(object)
+    return _decoded(block, array, name)
+
+
+def _decoded(block: np.ndarray, array: Any, name: str) -> np.ndarray:
+    """Apply the encoding of ``array``. Valid ranges are ignored, as by xarray: they would hide no element."""
     encoding = encoding_of(array, block.dtype, name)
     return block if encoding is None else replace(encoding, limits=()).decoded(block, name)

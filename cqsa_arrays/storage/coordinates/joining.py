@@ -17,8 +17,9 @@ from ..metadata.times import longest_step_ns, time_unit
 from .storable import rebased
 from .variable import TEXT, Key, UnfitCoordinateError, Variable, omitted_on_error, warn_of_omission
 
-# Floats that differ by at most this share of the largest in their block differ only by rounding to float32.
-_ROUNDING = 2.0**-22
+# Floats that differ by at most this share of the largest in their block differ only by rounding.
+_ROUNDING_FLOAT32 = 2.0**-22
+_ROUNDING_FLOAT64 = 2.0**-44
 
 
 def joined_coordinates(parts: Iterable[tuple[str, Mapping[str, Variable]]], tokens: str) -> dict[str, Variable]:
@@ -55,19 +56,21 @@ def are_equal(first: Variable, second: Variable) -> bool:
         return True
     if (first.dimensions, first.shape) != (second.dimensions, second.shape):
         return False
+    rounding = _ROUNDING_FLOAT32 if np.float32 in (first.dtype, second.dtype) else _ROUNDING_FLOAT64
     try:
         first, second = _in_one_unit([first, second])
-        is_exact = first.dtype.kind != "f" or " since " in str(first.attributes.get("units"))
-        return all(_are_close(first.read(key), second.read(key), is_exact) for key in first.blocks())
+        if first.dtype.kind != "f" or " since " in str(first.attributes.get("units")):
+            rounding = 0
+        return all(_are_close(first.read(key), second.read(key), rounding) for key in first.blocks())
     except CqsaError:
         return False
 
 
-def _are_close(first: np.ndarray, second: np.ndarray, is_exact: bool) -> bool:
-    if is_exact:
+def _are_close(first: np.ndarray, second: np.ndarray, rounding: float) -> bool:
+    if not rounding:
         return np.array_equal(first, second, equal_nan=first.dtype.kind == "f")
     largest = np.abs(first[np.isfinite(first)]).max(initial=0)
-    return np.allclose(first, second, rtol=0, atol=_ROUNDING * largest, equal_nan=True)
+    return np.allclose(first, second, rtol=0, atol=rounding * largest, equal_nan=True)
 
 
 def _in_one_unit(variables: Sequence[Variable]) -> list[Variable]:

@@ -21,6 +21,7 @@ _NOT_COPIED = {
 }  # fmt: skip
 _TICKS_NS = dict(zip(("D", "h", "m", "s", "ms", "us", "ns"), STEPS_NS.values(), strict=True))
 _EPOCH = "1970-01-01"
+_MAX_ATTRIBUTE_NAME_BYTES = 255  # netCDF cannot open a file with longer names
 
 
 def storable(variable: Variable, encoding: Mapping[str, Any]) -> Variable:
@@ -54,7 +55,7 @@ def _with_attribute(variable: Variable, name: str, value: str) -> Variable:
 
 def _text(label: object) -> str:
     if isinstance(label, bytes):
-        label = label.decode(errors="replace")
+        label = label.decode(errors="surrogateescape")  # other encodings than UTF-8 are refused below
     if not isinstance(label, str) or not _is_storable_text(label):
         raise UnfitCoordinateError(f"a file cannot hold its label {label!a:.60}")
     return str(label)
@@ -70,7 +71,7 @@ def _plain_attributes(attributes: Mapping[str, Any]) -> dict[str, Any]:
     plain: dict[str, Any] = {}
     for name in attributes:
         is_own = isinstance(name, str) and name and not name.startswith("_") and _is_storable_text(name)
-        if not is_own or name in _NOT_COPIED or changes_values(name):
+        if not is_own or len(name.encode()) > _MAX_ATTRIBUTE_NAME_BYTES or name in _NOT_COPIED or changes_values(name):
             continue
         value = plain_value(attributes[name])
         if isinstance(value, str):

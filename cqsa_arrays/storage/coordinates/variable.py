@@ -53,10 +53,12 @@ class Variable:
 
     def mapped(self, change: Callable[[np.ndarray], np.ndarray], dtype: Any, **attributes: Any) -> Variable:
         """Return the variable with ``change`` applied to each block, which gives it ``dtype``."""
-        return replace(
-            self, dtype=np.dtype(dtype), attributes={**self.attributes, **attributes},
-            read=lambda key: np.asarray(change(self.read(key)), dtype),
-        )  # fmt: skip
+
+        def read(key: Key) -> np.ndarray:
+            with _unfit_on_error():
+                return np.asarray(change(self.read(key)), dtype)
+
+        return replace(self, dtype=np.dtype(dtype), attributes={**self.attributes, **attributes}, read=read)
 
 
 def block_elements(dtype: np.dtype, chunks: Sequence[int] | None) -> int:
@@ -88,9 +90,21 @@ def warn_of_omission(name: str, reason: object) -> None:
 
 
 @contextmanager
+def _unfit_on_error() -> Iterator[None]:
+    """Raise any error as a CqsaError. Labels may be any objects, and Dask may compute them with the user's code."""
+    try:
+        yield
+    except CqsaError:
+        raise
+    except Exception as error:
+        raise UnfitCoordinateError(f"its labels cannot be read or converted ({error!r})") from error
+
+
+@contextmanager
 def omitted_on_error(name: str) -> Iterator[None]:
     """Turn an error in reading the coordinate ``name`` into a warning: the result is worth more than its labels."""
     try:
-        yield
+        with _unfit_on_error():
+            yield
     except CqsaError as error:
         warn_of_omission(name, error)

@@ -11,7 +11,7 @@ from ..disk_array import DiskArray
 from ..libraries.sliced import NETCDF_LOCK
 from ..opening.adapters import is_dataset
 from .conventions import library_of
-from .file_coordinates import Coordinate, StoredLabels, coordinate_in_zarr, coordinate_of_scale, fitting
+from .file_coordinates import Coordinate, StoredLabels, coordinate_in_zarr, coordinate_of_scale, fitting, is_output
 
 
 def stored_coordinates(array: Any, names: tuple[Any, ...], stack: ExitStack) -> list[StoredLabels | None]:
@@ -37,4 +37,5 @@ def _in_netcdf(group: Any, name: str) -> Coordinate | None:
     variable = group.variables.get(name)
     if variable is None:
         return None
-    return Coordinate(f"{group.filepath()}:{posixpath.join(group.path, name)}", variable, variable.__dict__)
+    place = f"{group.filepath()}:{posixpath.join(group.path, name)}"
+    return Coordinate(place, variable, variable.__dict__, is_output(group.__dict__))

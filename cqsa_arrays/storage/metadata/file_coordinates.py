@@ -6,6 +6,7 @@ They can be as long as the tokens, so they are only read in slices.
 from __future__ import annotations
 
 import logging
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -36,6 +37,7 @@ class StoredLabels(ABC):
     place: str
     gaps: Sequence[Range] = ()  # the indices that have no labels, which slices leave out
     restarts: Sequence[int] = ()  # the indices at which a numbering begins again
+    is_in_output: bool = False  # whether this package wrote any of them
 
     @abstractmethod
     def __len__(self) -> int:
@@ -57,6 +59,7 @@ class Coordinate(StoredLabels):
     place: str
     variable: Any
     attributes: Mapping[str, Any]
+    is_in_output: bool = False
 
     def __len__(self) -> int:
         return self.variable.shape[0]
@@ -87,6 +90,11 @@ def _text(value: object) -> str:
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 
+def is_output(root_attributes: Mapping[str, Any]) -> bool:
+    """Whether a file with these attributes is an output of this package."""
+    return _text(root_attributes.get("creator", "")).startswith("cqsa_arrays ")
+
+
 def coordinates_in_file(stored: StoredArray, locking: Locking, stack: ExitStack) -> list[Coordinate | None]:
     """Return the coordinate that the file of ``stored`` has for each axis; ``stack`` closes that file."""
     if stored.transposed:
@@ -114,12 +122,13 @@ def coordinate_of_scale(scale: Any) -> Coordinate | None:
         return None
     from ..h5.filters import missing_filters
 
-    place = f"{scale.file.filename}:{scale.name}"
+    file = scale.file
+    place = f"{file.filename}:{scale.name}"
     obstacle = missing_filters(scale)
     if obstacle is not None:
         logger.warning("the labels %s are ignored, because %s", place, obstacle)
         return None
-    return Coordinate(place, scale, scale.attrs)
+    return Coordinate(place, scale, scale.attrs, is_output(file.attrs))
 
 
 def coordinate_in_zarr(file: str, array_name: str, name: str) -> Coordinate | None:
@@ -129,5 +138,6 @@ def coordinate_in_zarr(file: str, array_name: str, name: str) -> Coordinate | No
         return None
     with suppress(StorageError):  # zarr does not read every type of labels, such as pickled objects
         variable = zarr_store.open_array(*place, name)
-        return Coordinate(":".join(place), variable, variable.attrs)
+        group_attributes = zarr_store.root_attributes(os.path.dirname(os.path.dirname(place[0])))
+        return Coordinate(":".join(place), variable, variable.attrs, is_output(group_attributes))
     return None

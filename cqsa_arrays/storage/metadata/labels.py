@@ -144,6 +144,14 @@ def are_positions(labels: Any) -> bool:
     return np.array_equal(labels, np.arange(len(labels)))
 
 
+def are_in_output(labels: Any) -> bool:
+    """Whether these are the labels of an output file, which may cause a warning, but never change or stop a call.
+
+    Outputs had no labels until version 0.6.0, so programs rely on their being paired by position.
+    """
+    return isinstance(labels, StoredLabels) and labels.is_in_output
+
+
 def check_positions(labels: Any, wanted: Any, argument: str, partner: str, *, of_features: bool = False) -> None:
     """Log the ``position_warning`` of two axes, or raise its error."""
     warning = position_warning(labels, wanted, argument, partner, of_features=of_features)
@@ -156,7 +164,7 @@ def position_warning(labels: Any, wanted: Any, argument: str, partner: str, *, o
 
     Labels contradict the positions if the axes have the same label in different places. A constant lag is allowed,
     because keys x[:-1] with values x[1:] are a forecast, but not in the names ``of_features``. A numbering that
-    restarts in each part contradicts only one that restarts in the same places.
+    restarts in each part contradicts only one that restarts in the same places. Those of outputs never do.
     """
     window = first_difference(labels, wanted)
     if window is None:
@@ -173,10 +181,13 @@ def position_warning(labels: Any, wanted: Any, argument: str, partner: str, *, o
     expected = _preview(wanted_sample, start) + _in_part(wanted, window.start + start, partner)
     are_feature_names = of_features and sample.dtype == object  # names are strings, which pandas stores as objects
     has_other_numbering = getattr(labels, "restarts", ()) != getattr(wanted, "restarts", ())
+    warning = f"{argument} has the labels {found}, but {partner} has {expected}: paired by position"
     if shifts <= {0} or has_other_numbering:  # no label has moved, or their places mean nothing
-        return f"{argument} has the labels {found}, but {partner} has {expected}: paired by position"
+        return warning
     if (len(shifts) == 1 and not are_feature_names) or _has_constant_lag(sample, wanted_sample):
         return f"the labels of {argument}{place} are those of {partner}, shifted: paired by position"
+    if are_in_output(labels) or are_in_output(wanted):
+        return warning
     remedy = f"Align the two first, as with reindex(), or pass {argument}.values to pair them by position."
     if isinstance(labels, StoredLabels) or isinstance(wanted, StoredLabels):
         remedy = "Files are not reordered. Pass the variables that xarray opens, or save them in one order."

@@ -27,6 +27,7 @@ from .coordinates import stored_coordinates
 from .dimensions import dimension_names, indexes_of, is_generated
 from .labels import (
     are_equal,
+    are_in_output,
     are_positions,
     check_levels,
     check_positions,
@@ -162,6 +163,7 @@ def _feature_order(labels: Any, argument: str, earlier: list[tuple[str, Any]]) -
     Returns None to pair them by position. Axes with other labels may hold other quantities, so they are no error.
     """
     same_length = [(name, wanted) for name, wanted in earlier if len(wanted) == len(labels)]
+    same_length.sort(key=lambda axis: are_in_output(axis[1]))  # nothing is reordered to match an output
     for name, wanted in same_length:
         if has_same_labels(labels, wanted):
             return _reordering(labels, wanted, argument, f"{name}d")
@@ -232,7 +234,9 @@ def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping
     for axis, (labels, partner) in enumerate(zip(indexes_of(array), partners, strict=True)):
         name = partner[0]
         letter = partner[1]
-        if letter != "n" and axes[name].labels_of(letter) is None:
+        own_labels = axes[name].labels_of(letter)
+        yields_to_keys = own_labels is None or (are_in_output(own_labels) and axes["k"].labels_of(letter) is not None)
+        if letter != "n" and yields_to_keys:
             name = "k"  # q and k share all axes but the tokens
         # If the partner is from xarray or a file, the default index of pandas gives positions, not labels.
         if is_frame(array) and axes[name].names and are_positions(labels):

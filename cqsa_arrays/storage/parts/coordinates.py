@@ -42,6 +42,7 @@ class Piece:
     locking: Locking
     place: str
     summary: Summary
+    is_in_output: bool
 
     @property
     def ends(self) -> np.ndarray:
@@ -74,6 +75,7 @@ class JoinedCoordinate(StoredLabels):
         between = zip(borders[::2], borders[1::2], strict=True)
         self.gaps = tuple(Range(low - span.start, high - span.start) for low, high in between if low < high)
         self.restarts = tuple(self._starts[1:]) if numbering_restarts(pieces) else ()
+        self.is_in_output = any(piece.is_in_output for piece in pieces)
 
     def __len__(self) -> int:
         return len(self._span)
@@ -141,7 +143,8 @@ def pieces_by_axis(array: StoredArray, locking: Locking) -> list[list[Piece]]:
                 if coordinate is not None and target.is_consecutive and origin.is_consecutive:
                     ranges = Range(origin.start, origin.stop), Range(target.start, target.stop)
                     summary = _summary(coordinate, ranges[0])
-                    pieces[axis].append(Piece(part, part_axis, *ranges, locking, coordinate.place, summary))
+                    piece = Piece(part, part_axis, *ranges, locking, coordinate.place, summary, coordinate.is_in_output)
+                    pieces[axis].append(piece)
     return pieces
 
 

@@ -207,7 +207,8 @@ def test_dates_of_a_time_zone_are_stored_in_utc_and_a_multi_index_as_its_levels(
     [
         ("label", [1j, 2j, 3j]), ("label", ["a", "b", None]), ("label", ["a", "b", "c\0d"]),
         ("label", pd.interval_range(0, 3)), ("a/b", [1, 2, 3]), ("two words", [1, 2, 3]), ("lse", [1, 2, 3]),
-        ("zarr.json", [1, 2, 3]), ("n" * 300, [1, 2, 3]),
+        ("zarr.json", [1, 2, 3]), ("n" * 300, [1, 2, 3]), ("label", [b"a", b"b", "é".encode("latin-1")]),
+        ("label", pd.array([True, False, None])), ("label", [cftime.DatetimeNoLeap(10**n, 1, 1) for n in (0, 3, 6)]),
     ],
     ids=lambda value: str(value)[:12],
 )  # fmt: skip
@@ -219,6 +220,44 @@ def test_a_coordinate_that_a_file_cannot_hold_is_left_out_with_a_warning(name, l
         assert_labelled_like(load(out).out, smooth(series(3)))
         [message] = caplog.messages
         assert f"the output lacks the coordinate {name!r}" in message
+
+
+@pytest.mark.parametrize("labels", [pd.array([1, 2, 3, 4, None]), pd.Categorical([1, 2, 3, 4, None])], ids=type)
+def test_missing_integers_of_pandas_are_nan(labels):
+    smooth(series(5).assign_coords(label=("time", labels)), "out.nc")
+    np.testing.assert_array_equal(load("out.nc").label, [1, 2, 3, 4, np.nan])
+
+
+@pytest.mark.parametrize("out", OUTS)
+def test_any_error_in_a_lazy_coordinate_spares_the_result(out, caplog):
+    def fail_at_the_end(block):
+        if block.max() == 1:
+            raise ZeroDivisionError
+        return block
+
+    data = series().chunk(time=5)
+    depth = data.depth.data.map_blocks(fail_at_the_end, dtype=float)
+    smooth(data.assign_coords(depth=("time", depth)), out)
+    assert_labelled_like(load(out).out, smooth(series().drop_vars("depth")))
+    assert "lacks the coordinate 'depth'" in caplog.text
+
+
+def test_undecoded_labels_are_not_stored_as_if_they_were_values(caplog):
+    packed = ("time", np.int16([1, 2, 3]), {"scale_factor": 0.5})
+    filled = ("time", [1.0, -999.0, 3.0], {"_FillValue": -999.0, "n" * 300: "too long a name for netCDF"})
+    smooth(series(3).assign_coords(packed=packed, filled=filled), "out.nc")
+    assert "packed" not in load("out.nc").coords
+    assert "lacks the coordinate 'packed'" in caplog.text
+    np.testing.assert_array_equal(load("out.nc").filled, [1, np.nan, 3])
+
+
+def test_large_labels_that_differ_by_little_are_told_apart():
+    """These Julian dates are six hours apart, which is less than the rounding to float32."""
+    q = series(5).assign_coords(time=2460000.0 + np.arange(5), depth=("time", np.float32(np.arange(5) / 7)))
+    k = q.assign_coords(time=q.time + 0.25, depth=("time", np.arange(5) / 7))
+    cqsa.attention_backward(q, k, k, q, out="out.nc")
+    np.testing.assert_array_equal(load("out.nc").time_k, k.time)
+    assert "depth" in load("out.nc").coords
 
 
 def write_times(path, numbers, units, calendar, dtype="f8"):
