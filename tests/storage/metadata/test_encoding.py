@@ -264,6 +264,13 @@ def test_a_result_with_nan_names_the_missing_value(caplog, keywords):
     assert "k, v: part-1.nc:/x has _FillValue = -999 in token 7" in record.message
 
 
+def test_the_token_of_a_missing_value_counts_from_the_start_of_a_long_file(caplog):
+    values = np.ones((100_000, 16), "f4")
+    values[99_990, 3] = -999
+    cqsa.rms_norm(write("x.nc", values, {"_FillValue": -999}))
+    assert "in token 99990" in caplog.text
+
+
 def test_several_passes_and_the_command_explain_nan_once(caplog, capsys):
     name = write("x.nc", WITH_GAP, PACKED)
     cqsa.linear_attention(Q, Q, name, causal=True)
