@@ -14,7 +14,7 @@ from support.mock_cuda.linking import FUNCTIONS
 from test_gpu_grids import grids  # noqa: F401
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.operations.kernel_matrix import device_multiplier, multiplier
+from cqsa_arrays.operations.kernel_matrix import cuda_multiplier, multiplier
 from cqsa_arrays.system import devices
 
 cupy = pytest.importorskip("cupy")
@@ -56,10 +56,10 @@ def executed(monkeypatch):
 @pytest.fixture
 def small_blocks(monkeypatch):
     """A matrix is too long for one launch, and its rows have too many keys."""
-    monkeypatch.setattr(device_multiplier, "UNIT", 96)
-    monkeypatch.setattr(device_multiplier, "launch_load", lambda *_: 8.0)
+    monkeypatch.setattr(cuda_multiplier, "UNIT", 96)
+    monkeypatch.setattr(cuda_multiplier, "launch_load", lambda *_: 8.0)
     monkeypatch.setattr(
-        device_multiplier, "with_short_launches", lambda problem, _: replace(problem, max_step_keys=sized(2000, 200))
+        cuda_multiplier, "with_short_launches", lambda problem, _: replace(problem, max_step_keys=sized(2000, 200))
     )
 
 

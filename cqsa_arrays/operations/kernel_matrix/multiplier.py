@@ -24,9 +24,9 @@ from ...system.trace import recorded
 from .reduction import KernelProduct
 
 if TYPE_CHECKING:
-    from . import device_multiplier
+    from . import cuda_multiplier
 else:
-    device_multiplier = LazyModule(".device_multiplier", __package__)
+    cuda_multiplier = LazyModule(".cuda_multiplier", __package__)
 
 # The search is made if it pays within this many products. Iterative solvers need dozens or hundreds.
 EXPECTED_PRODUCTS = 30
@@ -80,7 +80,7 @@ class Multiplier:
         self._checked = replace(checked, request=request.with_state(expected_runs=EXPECTED_PRODUCTS))
         self._planned: dict[int, _Planned] = {}
         self._max_columns = MAX_COLUMNS
-        self._on_gpus: dict[int | None, device_multiplier.DeviceMultiplier] = {}
+        self._on_gpus: dict[int | None, cuda_multiplier.DeviceMultiplier] = {}
 
         # The search reads values, but its result does not depend on them.
         job, columns = self._plan_all_pairs(1)
@@ -129,7 +129,7 @@ class Multiplier:
         for multiplier in self._on_gpus.values():
             multiplier.release()
 
-    def _device_multiplier(self, gpu: Gpu, budget_share: float) -> device_multiplier.DeviceMultiplier:
+    def _device_multiplier(self, gpu: Gpu, budget_share: float) -> cuda_multiplier.DeviceMultiplier:
         checked = self._checked
         request = checked.request
         verdict = self._verdict
@@ -142,7 +142,7 @@ class Multiplier:
         device_bytes = int(budget.memory_bytes * budget_share)
         held_bytes = request.state.earlier_bytes + (0 if verdict is None else verdict.held_bytes)
         host_bytes = (budget.host_bytes or budget.memory_bytes) - held_bytes
-        return device_multiplier.DeviceMultiplier(checked, order, gpu, device_bytes=device_bytes, host_bytes=host_bytes)
+        return cuda_multiplier.DeviceMultiplier(checked, order, gpu, device_bytes=device_bytes, host_bytes=host_bytes)
 
     def _widest_plan(self, count: int) -> _Planned:
         """Return the plan of ``count`` columns, or of fewer if these do not fit the budget. One column does."""

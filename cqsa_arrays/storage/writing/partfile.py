@@ -83,8 +83,10 @@ def check_name(path: str) -> None:
         instead = file
         if os.path.lexists(file):
             instead = f"a new name, such as {os.path.splitext(file)[0]}-out.h5"
-        remedy = f"An output is a separate file, with fixed names for its data sets: pass {instead}."
-        remedy += " To fill a data set of your own, pass it as an open h5py data set in Python."
+        remedy = (
+            "To fill a data set of your own, pass it as an open h5py data set in Python. "
+            f"A named output is a separate file, with fixed names for its data sets: pass {instead}."
+        )
         raise ArgumentError("out", f"{path}, a data set in a file", expected, remedy)
     fault = host.name_fault(os.path.basename(path.rstrip(SEPARATORS)))
     if fault is not None:
