@@ -12,6 +12,7 @@ import numpy as np
 
 from ...system.disks import absolute_path
 from ...system.errors import StorageError
+from ...system.platforms import host
 from ..parts.placement import Indices, Runs
 from ..stored_array import StoredArray
 from .indexing import read_indices
@@ -22,8 +23,6 @@ from .virtual import mappings
 # The elements that are compared with those of HDF5: a box of this width in each of at most this many mappings.
 COMPARED_WIDTH = 4
 COMPARED_MAPPINGS = 16
-# Where Linux has a link to each open file.
-OPEN_FILES = "/proc/self/fd"
 
 
 def path_of(file: h5py.File) -> str:
@@ -37,10 +36,10 @@ def path_of(file: h5py.File) -> str:
     with suppress(OSError):
         if os.path.samestat(os.stat(file.filename), os.fstat(descriptor)):
             return absolute_path(file.filename)
-    with suppress(OSError):
-        folder = os.path.dirname(os.readlink(f"{OPEN_FILES}/{descriptor}"))
-        return os.path.join(folder, os.path.basename(file.filename))
-    return absolute_path(file.filename)
+    present_path = host.descriptor_path(descriptor)
+    if present_path is None:
+        return absolute_path(file.filename)
+    return os.path.join(os.path.dirname(present_path), os.path.basename(file.filename))
 
 
 def relocated(stored: StoredArray, file: h5py.File) -> StoredArray:

@@ -116,6 +116,13 @@ def file_system(path: str) -> str:
     return posix.kind_of_mount(path, kinds)
 
 
+def descriptor_path(descriptor: int) -> str | None:
+    try:
+        return os.readlink(f"/proc/self/fd/{descriptor}")
+    except OSError:
+        return None
+
+
 def suits_maps(descriptor: int) -> bool:
     return file_system(f"/proc/self/fd/{descriptor}") in MAP_FILE_SYSTEMS
 

@@ -97,6 +97,11 @@ def can_copy_from_map() -> bool:
     return False
 
 
+def descriptor_path(descriptor: int) -> str | None:
+    """Return the present path of an open file; None if the system does not tell."""
+    return None
+
+
 def suits_maps(descriptor: int) -> bool:
     """Whether an open file is on a file system that is known to page well."""
     return False

@@ -25,6 +25,7 @@ from .portable import (
     can_copy_from_map,
     can_move_threads,
     copy_from_map,
+    descriptor_path,
     drop_from_cache,
     expect_read,
     memory_bytes,
