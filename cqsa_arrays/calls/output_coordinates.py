@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -88,19 +88,28 @@ def _donors(job: Job, outputs: Sequence[Output]) -> list[_Donor]:
         for axis, file_name, length in zip(output.layout.name, output.dimensions, output.physical_shape, strict=False):
             if axis in new_axes(reduction, feature_input):
                 continue
-            # The labels come from the input that has given the dimension its name, which may have gained a suffix.
-            for name in (feature_input, row_input) if axis == "d" else (row_input,):
-                dimension = dimension_by_axis[name].get(axis)
-                if dimension in (file_name, file_name.rpartition("_")[0]):
-                    array = arrays[name]
-                    key = array.stored if isinstance(array, DiskArray) else id(array)
-                    donor = donors.setdefault(key, _Donor(name, array))
-                    donor.lengths[dimension] = length
-                    donor.file_names[dimension] = file_name
-                    if axis != "d":
-                        donor.row_dimensions.add(dimension)
-                    break
+            candidates = (feature_input, row_input) if axis == "d" else (row_input,)
+            name = _namesake(file_name, {candidate: dimension_by_axis[candidate].get(axis) for candidate in candidates})
+            if name is None:
+                continue
+            array = arrays[name]
+            dimension = dimension_by_axis[name][axis]
+            key = array.stored if isinstance(array, DiskArray) else id(array)
+            donor = donors.setdefault(key, _Donor(name, array))
+            donor.lengths[dimension] = length
+            donor.file_names[dimension] = file_name
+            if axis != "d":
+                donor.row_dimensions.add(dimension)
     return list(donors.values())
+
+
+def _namesake(file_name: str, dimension_by_input: Mapping[str, str | None]) -> str | None:
+    """Return the first input whose dimension is called ``file_name`` in the file, where it may have gained a suffix."""
+    without_suffix = file_name.rpartition("_")[0]
+    for name, dimension in dimension_by_input.items():
+        if dimension in (file_name, without_suffix):
+            return name
+    return None
 
 
 def _has_usable_name(variable: Variable, outputs: Sequence[Output]) -> bool:

@@ -170,7 +170,8 @@ def _tile_shares(mask: Mask, queries: int, keys: int, block_rows: int, by_layers
         rows = Range(block * block_rows, min((block + 1) * block_rows, queries))
         visible += mask.pairs(rows, all_keys)
         for part in mask.layers if by_layers else [mask]:
-            runs = [run & all_keys for run in part.runs(rows) if run & all_keys]
+            clipped = (run & all_keys for run in part.runs(rows))
+            runs = [run for run in clipped if run]
             if not runs:
                 continue
             view = Range(runs[0].start, runs[-1].stop)

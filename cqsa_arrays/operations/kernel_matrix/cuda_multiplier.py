@@ -160,9 +160,12 @@ class DeviceMultiplier:
         inputs = self._checked.inputs
         order = self._order
         y = _uploaded(inputs.k, None if order is None else order.keys[0, 0])
-        x = y if self._x_is_y else _uploaded(inputs.q, None if order is None else order.queries[0, 0])
+        x = y
+        if not self._x_is_y:
+            x = _uploaded(inputs.q, None if order is None else order.queries[0, 0])
         cupy.cuda.get_current_stream().synchronize()  # later products may be on other streams
-        resident = self._resident = _Resident(x, y)
+        resident = _Resident(x, y)
+        self._resident = resident
         return resident
 
     def _schedule(self, resident: _Resident, values: Any) -> list[_Block] | None:
