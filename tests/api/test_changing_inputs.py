@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 import xarray as xr
 import zarr
+from support.file_times import freeze_times
 from support.systems import needs_posix, require_linux, require_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run as job
 from cqsa_arrays.durable.workers import free_lanes
-from cqsa_arrays.system.platforms import host
 
 Q, OLD, NEW = np.random.default_rng(0).standard_normal((3, 2, 2100, 64), "float32")
 pytestmark = pytest.mark.usefixtures("folder")
@@ -94,18 +94,7 @@ def test_a_write_is_noticed_whatever_follows_it(change, during_the_first_pass):
 
 @pytest.fixture
 def frozen_times(monkeypatch):
-    """Times of files never change, as after a write through a map on Windows."""
-
-    def frozen(usual):
-        def status(*arguments, **keywords):
-            fields, more = usual(*arguments, **keywords).__reduce__()[1]
-            return os.stat_result(fields, more | {"st_mtime_ns": 1, "st_ctime_ns": 1})
-
-        return status
-
-    monkeypatch.setattr(os, "stat", frozen(os.stat))
-    monkeypatch.setattr(os, "fstat", frozen(os.fstat))
-    monkeypatch.setattr(host, "change_time_ns", lambda path: 1)
+    freeze_times(monkeypatch)
 
 
 @pytest.mark.usefixtures("frozen_times")

@@ -4,6 +4,7 @@ import os
 
 import numpy as np
 import pytest
+from support.file_times import freeze_times
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options, StorageError
@@ -13,7 +14,6 @@ from cqsa_arrays.durable.workers import free_lanes
 from cqsa_arrays.storage import as_source
 from cqsa_arrays.storage.integrity import byte_samples
 from cqsa_arrays.storage.integrity.byte_samples import SAMPLE_BYTES, SAMPLES, spread_offsets
-from cqsa_arrays.system.platforms import host
 
 
 @pytest.fixture(autouse=True)
@@ -77,17 +77,7 @@ by_kind_of_input = pytest.mark.parametrize("name", ["part-0.npy.T", "part-*.npy.
 @by_kind_of_input
 @pytest.mark.parametrize("durable", [False, True])
 def test_a_write_that_leaves_the_times_is_noticed(name, durable, run_with, monkeypatch):
-    def frozen(usual):
-        def status(*arguments, **keywords):
-            fields, more = usual(*arguments, **keywords).__reduce__()[1]
-            return os.stat_result(fields, more | {"st_mtime_ns": 1, "st_ctime_ns": 1})
-
-        return status
-
-    monkeypatch.setattr(os, "stat", frozen(os.stat))
-    monkeypatch.setattr(os, "lstat", frozen(os.lstat))
-    monkeypatch.setattr(os, "fstat", frozen(os.fstat))
-    monkeypatch.setattr(host, "change_time_ns", lambda path: 1)
+    freeze_times(monkeypatch)
     with pytest.raises(StorageError, match=r"part-0\.npy"):
         run_with(name, durable, lambda: np.load("part-0.npy", mmap_mode="r+")[:, 3000:5000].fill(2))
 
