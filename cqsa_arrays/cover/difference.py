@@ -17,6 +17,7 @@ from math import isqrt
 import numpy as np
 from numpy.typing import NDArray
 
+from ..system.blas import without_blas_threads
 from ..system.errors import ArgumentError
 from .galois import orbit, power, prime_power, primitive_matrix, reduce
 
@@ -76,6 +77,7 @@ def difference_set(c: int) -> NDArray[np.int64]:
     return np.arange(q + 1) if field is None else _singer_set(*field)
 
 
+@without_blas_threads()
 def _singer_set(p: int, k: int) -> NDArray[np.int64]:
     """Return the logarithms modulo c of a line: a plane through 0 of GF(q^3), of dimension 3 over GF(q), q = p**k.
 

@@ -119,3 +119,13 @@ def single_threaded_blas_here() -> Iterator[None]:
         yield
     finally:
         _restore(limits)
+
+
+@contextmanager
+def without_blas_threads() -> Iterator[None]:
+    """Apply both limits, for code that calls BLAS in this thread.
+
+    The threads of OpenBLAS spin while they wait for each other. On a busy machine, that takes longer than the product.
+    """
+    with single_threaded_blas(), single_threaded_blas_here():
+        yield

@@ -24,6 +24,7 @@ from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray
 from ..storage.converted import RepeatedHeads
+from ..system.blas import without_blas_threads
 from .outputs_report import OutputsReport, output_errors
 from .sources import exact_sources, read_exactly
 
@@ -73,7 +74,7 @@ class Computation:
         reduction = self.reduction
         if self.by_numba and NUMBA in compiled.cpu_kernels:
             reduction = compiled.with_numba()
-        with closing(ShareBar("verify", progress)) as bar:
+        with closing(ShareBar("verify", progress)) as bar, without_blas_threads():
             inputs = exact_sources(self.inputs)
             on_gpu = self.device != "cpu"
             sample = Sample(inputs, exact_sources(outputs), self.attention, rows, self.arithmetic, bar.reach, on_gpu)

@@ -8,9 +8,11 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli import main
 from cqsa_arrays.engine import progress
+from cqsa_arrays.kernels.numba import loops
+from cqsa_arrays.operations.attention.reference import numba_sums
 from cqsa_arrays.operations.attention.reference import rows as reference
 from cqsa_arrays.operations.attention.reference.block_sums import BlockSums, Scores
-from cqsa_arrays.operations.attention.reference.numba_sums import NumbaSums
+from cqsa_arrays.operations.attention.reference.numba_sums import NumbaSums, NumbaSumsAndBounds
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.scores.score import Distance, DotProduct
@@ -20,6 +22,10 @@ from cqsa_arrays.system import ordered
 
 KEYS = 2503
 PRODUCT = DotProduct(0.7)
+OUTER_LOOPS = {
+    "products", "squared_distances", "exponentials", "weighted_sums",
+    "product_sizes", "rounding_sums", "key_hashes", "has_repeats",
+}  # fmt: skip
 
 
 class Blocks:
@@ -72,21 +78,59 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", CASES)
-def test_compiled_loops_give_the_results_and_bounds_of_numpy(case, monkeypatch):
-    expected = results(**CASES[case], loops=False)
+def treat_as_long(monkeypatch):
     monkeypatch.setattr(reference, "LONG_PAIRS", 0)
+    monkeypatch.setattr(reference, "_COMPILED_BOUNDS_PAIRS", 0)
+
+
+@pytest.mark.parametrize("is_long", [False, True], ids=["short", "long"])
+@pytest.mark.parametrize("case", CASES)
+def test_compiled_loops_give_the_results_and_bounds_of_numpy(case, is_long, monkeypatch):
+    expected = results(**CASES[case], loops=False)
+    if is_long:
+        treat_as_long(monkeypatch)
     for i, (actual, wanted) in enumerate(zip(results(**CASES[case]), expected, strict=True)):
         scale = np.abs(wanted[np.isfinite(wanted)]).max()
         np.testing.assert_allclose(actual, wanted, rtol=1e-5 * (i > 1), atol=1e-14 * scale)
 
 
 def test_the_number_of_threads_changes_no_bit(monkeypatch):
-    monkeypatch.setattr(reference, "LONG_PAIRS", 0)
+    treat_as_long(monkeypatch)
     monkeypatch.setattr(ordered, "processors", lambda: 1)
     alone = results(block_tokens=100)
     monkeypatch.setattr(ordered, "processors", lambda: 3)
     np.testing.assert_equal(results(block_tokens=100), alone)
+
+
+@pytest.mark.parametrize(
+    ("score", "is_long", "needed"),
+    [
+        (PRODUCT, False, {"products"}),
+        (Distance("gaussian"), False, {"squared_distances"}),
+        (PRODUCT, True, {"products", "product_sizes", "rounding_sums", "key_hashes", "has_repeats"}),
+        (Distance("gaussian"), True, {"squared_distances", "rounding_sums", "key_hashes", "has_repeats"}),
+    ],
+)
+def test_a_check_compiles_the_loops_that_it_runs_and_no_others(score, is_long, needed, monkeypatch):
+    called = set()
+
+    def record_calls(name, loop):
+        return lambda *arrays: (called.add(name), loop(*arrays))[1]
+
+    def compile_by_calling(call, what):
+        call()
+        compiled.update(called)
+        called.clear()
+
+    compiled = set()
+    for module in (loops, numba_sums):
+        monkeypatch.setattr(module, "compile_by_calling", compile_by_calling)
+        for name in vars(module).keys() & OUTER_LOOPS:
+            monkeypatch.setattr(module, name, record_calls(name, getattr(module, name)))
+    if is_long:
+        treat_as_long(monkeypatch)
+    results(score=score)
+    assert compiled == called == needed | {"exponentials", "weighted_sums"}
 
 
 def test_a_bias_of_minus_infinity_hides_nan():
@@ -102,7 +146,7 @@ def test_the_exponential_is_exact_to_the_last_place():
     assert (np.abs(weights[0] - exact) <= np.spacing(exact.astype("f8"))).all()
 
 
-@pytest.mark.parametrize("steps", [BlockSums(), NumbaSums()], ids=["NumPy", "compiled"])
+@pytest.mark.parametrize("steps", [BlockSums(), NumbaSumsAndBounds()], ids=["NumPy", "compiled"])
 @pytest.mark.parametrize("pair", [None, (3, 4000), (3, 19_999), (9000, 12_000)])
 def test_only_equal_float16_keys_count_as_repeats(steps, pair):
     keys = np.random.default_rng(0).normal(size=(20_000, 8)).astype("f2").astype("f8")

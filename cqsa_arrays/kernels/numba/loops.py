@@ -163,14 +163,35 @@ def squared_distance(a: np.ndarray, b: np.ndarray, factors: np.ndarray) -> float
 
 
 def load() -> None:
-    """Compile the loops, or load them from disk. Raises MemoryError."""
-    compile_by_calling(_call_all, "Numba loops")
+    """Compile all loops, or load them from disk. Raises MemoryError."""
+    load_for_products()
+    load_for_distances()
 
 
-def _call_all() -> None:
+def load_for_products() -> None:
+    """Like ``load``, for scores that are dot products."""
+    compile_by_calling(_call_for_products, "Numba loops for dot products")
+
+
+def load_for_distances() -> None:
+    """Like ``load``, for scores of distances."""
+    compile_by_calling(_call_for_distances, "Numba loops for distances")
+
+
+def _call_for_products() -> None:
+    matrix = np.zeros((1, 1))
+    products(matrix, matrix, matrix)
+    _call_sums()
+
+
+def _call_for_distances() -> None:
+    matrix = np.zeros((1, 1))
+    squared_distances(matrix, matrix, np.zeros(1), matrix)
+    _call_sums()
+
+
+def _call_sums() -> None:
     matrix = np.zeros((1, 1))
     vector = np.zeros(1)
-    products(matrix, matrix, matrix)
-    squared_distances(matrix, matrix, vector, matrix)
     exponentials(matrix, vector, matrix, vector)
     weighted_sums(matrix, np.ones((1, 1), bool), matrix, matrix[None])

@@ -32,7 +32,7 @@ from ...storage import INTEGERS, is_on_gpu
 from ...storage.converted import as_given
 from ...storage.inputs import Inputs
 from ...storage.libraries.wrappers import mask_of
-from ...system.blas import single_threaded_blas, single_threaded_blas_here
+from ...system.blas import without_blas_threads
 from ...system.devices import Gpu, resolve_devices
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import gpu_scope, to_host
@@ -249,7 +249,7 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
 def _trial_result(reduction: RowFunction, samples: list[np.ndarray], gpu: int | None) -> np.ndarray:
     """Call the function on ``samples``, on the GPU with this index or else on the CPU."""
     xp = np if gpu is None else preload("cupy")
-    with single_threaded_blas(), single_threaded_blas_here(), nullcontext() if gpu is None else gpu_scope(gpu):
+    with without_blas_threads(), nullcontext() if gpu is None else gpu_scope(gpu):
         return to_host(reduction.call(list(map(xp.asarray, samples)), xp))
 
 

@@ -13,7 +13,7 @@ from numpy.typing import DTypeLike
 from ...planner.sample import Expected, Sample
 from ...scoring.definitions import key_intervals
 from ...scoring.ranges import Range
-from ...system.blas import single_threaded_blas
+from ...system.blas import single_threaded_blas_here, without_blas_threads
 from ...system.limits import processors
 from ...system.ordered import in_order
 from ..exact import finite, limits_of, read_tokens, unit_roundoff
@@ -85,6 +85,7 @@ class _KeyHead:
         shape = len(self._exponents), self._k.shape[3], self._v.shape[3] + 1
         total = CompensatedSum(shape)
 
+        @single_threaded_blas_here()
         def compute(span: tuple[int, Range]) -> np.ndarray:
             _, keys = span
             return self._sum(keys)
@@ -261,7 +262,7 @@ def exact_rows(
 
         key_head.sums(sorted(rows_by_keys), take)
 
-    with single_threaded_blas():
+    with without_blas_threads():
         for b, group in np.ndindex(batch, decays.size):
             add_group(b, group, decays.item(group))
     # Infinities become NaN, as in the kernels. The last column holds the sum of the weights.

@@ -28,15 +28,20 @@ _TABLE_BITS = (8 * REPEAT_TOKENS - 1).bit_length()
 
 
 class NumbaSums(BlockSums):
-    """Arrays that a method returns are valid until its next call in the same thread."""
+    """Computes the result by loops, and its error bounds by NumPy.
+
+    Arrays that a method returns are valid until its next call in the same thread.
+    """
 
     rows_at_once = 16
 
     @staticmethod
-    def load() -> None:
-        """Compile the loops, or load them from disk. Raises MemoryError."""
-        loops.load()
-        compile_by_calling(_call_all, "loops of the error bounds")
+    def load(score: Score) -> None:
+        """Compile the loops that ``score`` needs, or load them from disk. Raises MemoryError."""
+        if isinstance(score, DotProduct):
+            loops.load_for_products()
+        else:
+            loops.load_for_distances()
 
     def base(self, score: Score, queries: np.ndarray, keys: np.ndarray) -> np.ndarray:
         rows = _matrix(queries)
@@ -46,14 +51,6 @@ class NumbaSums(BlockSums):
         else:
             loops.squared_distances(rows, keys, 1 / bandwidths(score, keys.shape[1]), out)
         return out.reshape(*queries.shape[:2], -1)
-
-    def sizes(self, score: Score, queries: np.ndarray, keys: np.ndarray, base: np.ndarray) -> np.ndarray:
-        if not isinstance(score, DotProduct):
-            return super().sizes(score, queries, keys, base)
-        rows = score.scale * _matrix(queries)
-        out = self.buffer("sizes", len(rows), len(keys))
-        product_sizes(rows, keys, out)
-        return out.reshape(base.shape)
 
     def sums(self, pairs: Scores, shift: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         weights = self.buffer("weights", shift.size, len(values))
@@ -67,6 +64,25 @@ class NumbaSums(BlockSums):
         loops.weighted_sums(weights, visible.reshape(weights.shape), values, acc)
         value_sums = np.add.reduceat(acc, np.arange(0, spans, MEASURE_TOKENS // SPAN))
         return weights.reshape(visible.shape), weight_sum, value_sums.reshape(len(value_sums), *shift.shape, -1)
+
+
+class NumbaSumsAndBounds(NumbaSums):
+    """Also computes the error bounds by loops. These are faster, but take seconds to compile."""
+
+    @staticmethod
+    def load(score: Score) -> None:
+        NumbaSums.load(score)
+        compile_by_calling(_call_bounds, "loops of the error bounds")
+        if isinstance(score, DotProduct):
+            compile_by_calling(_call_product_sizes, "error bounds of dot products")
+
+    def sizes(self, score: Score, queries: np.ndarray, keys: np.ndarray, base: np.ndarray) -> np.ndarray:
+        if not isinstance(score, DotProduct):
+            return super().sizes(score, queries, keys, base)
+        rows = score.scale * _matrix(queries)
+        out = self.buffer("sizes", len(rows), len(keys))
+        product_sizes(rows, keys, out)
+        return out.reshape(base.shape)
 
     def add_rounding(
         self, rounding: ScoreRounding, pairs: Scores, weights: np.ndarray, buckets: np.ndarray, values: np.ndarray
@@ -277,14 +293,18 @@ def _inserted_twice(hashes: np.ndarray, table: np.ndarray) -> bool:
     return False
 
 
-def _call_all() -> None:
-    """Call each loop with tiny arrays, so that Numba compiles it."""
+def _call_product_sizes() -> None:
+    matrix = np.zeros((1, 1))
+    product_sizes(matrix, matrix, matrix)
+
+
+def _call_bounds() -> None:
+    """Call the loops that every score needs with tiny arrays, so that Numba compiles them."""
     matrix = np.zeros((1, 1))
     vector = np.zeros(1)
     bits = np.zeros((1, 1), np.uint64)
     sums = np.zeros((2, 1, 3))
     buckets = np.zeros(0, np.int64)
-    product_sizes(matrix, matrix, matrix)
     rounding_sums(matrix, matrix, matrix, vector, matrix, buckets, 0.0, vector, sums, sums)
     key_hashes(bits, bits[0], bits[0])
     has_repeats(bits[0], bits[0])

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from itertools import product
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
@@ -24,8 +24,10 @@ from ....planner.sample import Expected, Sample
 from ....scoring.attention import Attention
 from ....scoring.masking.base import joined
 from ....scoring.ranges import Range
+from ....scoring.scores.score import Score
 from ....storage import unconverted
 from ....storage.reading.contiguous import ContiguousSource
+from ....system.blas import without_blas_threads
 from ....system.errors import ArgumentError
 from ....system.lazy_loading import LazyModule
 from ....system.limits import has_room_for_compiler
@@ -67,6 +69,9 @@ _BLOCK_PAIRS = 1 << 22
 
 LONG_PAIRS = 1 << 24
 """Checks of at least this many pairs are worth starting threads for."""
+
+# For fewer pairs, NumPy finds the error bounds in less time than their loops take to compile.
+_COMPILED_BOUNDS_PAIRS = 1 << 23
 
 # With NUMBA_DISABLE_JIT the loops take minutes for more products than these, so NumPy computes them.
 _MAX_INTERPRETED_PRODUCTS = 1 << 22
@@ -147,6 +152,7 @@ def sample_rows(tokens: int, count: int, seed: int) -> np.ndarray:
 
 
 @np.errstate(all="ignore")  # NaN and infinities are part of the contract
+@without_blas_threads()
 def reference_rows(
     q: TokenBlocks,
     k: TokenBlocks,
@@ -222,8 +228,6 @@ def reference_rows(
         weight_dtype = arithmetic if arithmetic == "float64" else gpu_weights or arithmetic
         limits = float_limits(weight_dtype, on_gpu=gpu_weights is not None)
         range_errors = RangeErrors.none(out.shape)
-    # ``steps`` does the arithmetic of a block: by Numba loops, or by NumPy in a plain ``BlockSums``.
-    steps = _steps(lse.size * sum(map(len, keys)) * dims) if loops else BlockSums()
     is_contiguous = all(isinstance(unconverted(cast("Any", x)), ContiguousSource) for x in (k, v))
     lock = nullcontext() if is_contiguous else threading.Lock()  # threads take turns to read other sources
     tasks_done = 0.0
@@ -233,7 +237,14 @@ def reference_rows(
         tasks_done += share
         progress(tasks_done / len(tasks))
 
-    def read(b: int, head: int, name: str, tokens: Range) -> np.ndarray:
+    @cache  # tasks share the buffers
+    def steps_for(compiles_bounds: bool) -> BlockSums:
+        """Return the arithmetic of a block: Numba loops, or NumPy in a plain ``BlockSums``."""
+        if not loops:
+            return BlockSums()
+        return _steps(attention.score, lse.size * sum(map(len, keys)) * dims, compiles_bounds)
+
+    def read(steps: BlockSums, b: int, head: int, name: str, tokens: Range) -> np.ndarray:
         source = k if name == "k" else v
         vectors = steps.buffer(name, len(tokens), source.shape[3])
         with lock:
@@ -244,14 +255,16 @@ def reference_rows(
         seen = VisibleKeys(attention.mask, b, heads.start, rows[part.slice], keys)
         queries = np.broadcast_to(read_rows(q, b, heads, seen.rows), (len(heads), len(part), q.shape[3]))
         tokens = min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims)
-        threads = 1  # NumPy's products start their own threads
+        pairs = len(tasks) * len(heads) * seen.pairs  # of the whole check, if the other tasks are like this one
+        steps = steps_for(arithmetic is not None and pairs >= _COMPILED_BOUNDS_PAIRS)
+        threads = 1
         uses_loops = type(steps) is not BlockSums
-        if uses_loops and len(tasks) * len(heads) * seen.pairs >= LONG_PAIRS:
+        if uses_loops and pairs >= LONG_PAIRS:
             tokens, threads = _long_blocks(seen, len(heads), dims)
         target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
         results = HeadReference(
             queries=queries, batch=b, heads=heads, value_dim=v.shape[3],
-            read=partial(read, b, heads.start // heads_per_key),
+            read=partial(read, steps, b, heads.start // heads_per_key),
             masks=[read_rows(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
             bias=None if bias is None else read_rows(bias, b, heads, seen.rows),
             seen=seen, attention=attention, arithmetic=arithmetic, limits=limits, steps=steps,
@@ -291,7 +304,7 @@ def _task_rows(pair_arrays: Sequence[TokenBlocks], dim: int, heads_per_key: int)
     return max(1, rows_of_all_heads // heads_per_key)
 
 
-def _steps(products: int) -> BlockSums:
+def _steps(score: Score, products: int, compiles_bounds: bool) -> BlockSums:
     """Return the Numba loops, unless they cannot run or would take too long."""
     if not has_room_for_compiler():
         return BlockSums()
@@ -299,11 +312,11 @@ def _steps(products: int) -> BlockSums:
         is_interpreted = numba.config.DISABLE_JIT  # type: ignore[attr-defined]
         if is_interpreted and products > _MAX_INTERPRETED_PRODUCTS:
             return BlockSums()
-        steps = numba_sums.NumbaSums()
+        steps = numba_sums.NumbaSumsAndBounds() if compiles_bounds else numba_sums.NumbaSums()
     except ImportError as error:
         logger.warning("Numba cannot be imported (%s): NumPy computes the reference, more slowly", error)
         return BlockSums()
-    steps.load()
+    steps.load(score)
     return steps
 
 

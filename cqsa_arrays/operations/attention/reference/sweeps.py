@@ -16,6 +16,7 @@ from ....scoring.attention import Attention
 from ....scoring.definitions import in_intervals, meets_condition, scores_of
 from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
+from ....system.blas import single_threaded_blas_here
 from ....system.ordered import in_order
 from ...exact import VisibleKeys, finite
 from ...float_limits import FloatLimits, score_overflows
@@ -93,6 +94,7 @@ class HeadReference:
         score_error = SCORE_ERROR[self.arithmetic] if self.arithmetic else 0.0
 
         @np.errstate(all="ignore")
+        @single_threaded_blas_here()
         def compute(block: KeyBlock) -> list[_Sums]:
             return self._block_sums(block, shift, repeats, score_error)
 
