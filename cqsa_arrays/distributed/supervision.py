@@ -30,6 +30,7 @@ class Supervisor:
         self.retries = retries or 0
         self._bar: ProgressBar | None = None
         self._updated_at = 0.0
+        self._pairs_at_start: int | None = None  # None once the workers have committed more
 
     def new_history(self) -> TaskHistory:
         """Return the history of a task that starts now."""
@@ -51,12 +52,18 @@ class Supervisor:
         """Open a progress bar, which ``poll`` advances."""
         now = status(self._out)
         self._bar = ProgressBar(now.pairs, now.flops, now.done_pairs)
+        self._pairs_at_start = now.done_pairs
 
     def poll(self) -> None:
         """Show what has been committed. May be called at any rate."""
-        if self._bar is not None and time.monotonic() - self._updated_at >= POLL_S:
-            self._bar.reach(self._done_pairs())
-            self._updated_at = time.monotonic()
+        if self._bar is None or time.monotonic() - self._updated_at < POLL_S:
+            return
+        done_pairs = self._done_pairs()
+        if self._pairs_at_start is not None and done_pairs > self._pairs_at_start:
+            self._bar.start_at(done_pairs)  # until their first commit, workers have also queued, started and compiled
+            self._pairs_at_start = None
+        self._bar.reach(done_pairs)
+        self._updated_at = time.monotonic()
 
     def close(self) -> None:
         if self._bar is not None:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Protocol
 
+from ..system.compile_time import compile_time_s
 from ..system.lazy_loading import LazyModule
 from ..system.platforms import host
 from ..system.units import format_seconds
@@ -54,7 +55,20 @@ def _bar_class() -> Any:
     """A subclass of tqdm with its own lock, renewed after a fork: another thread may have held it at that moment."""
 
     class Bar(tqdm.tqdm):
-        """``tqdm`` with a separate lock."""
+        """``tqdm`` with a separate lock. Its clock stands still while code is compiled."""
+
+        def __init__(self, **settings: Any) -> None:
+            super().__init__(**settings)
+            self._compile_time_s = compile_time_s()
+
+        def update(self, n: float | None = 1) -> bool | None:
+            if not self.disable:
+                total_s = compile_time_s()
+                paused_s = min(total_s - self._compile_time_s, time.time() - self.last_print_t)
+                self._compile_time_s = total_s
+                self.start_t += paused_s
+                self.last_print_t += paused_s
+            return super().update(n)
 
     def renew_lock() -> None:
         Bar.set_lock(threading.RLock())
@@ -97,6 +111,16 @@ class ProgressBar:
     def reach(self, done_pairs: int) -> None:
         """Advance to a total of ``done_pairs``, but never go back. Only one thread may call this."""
         self.advance(max(0, done_pairs - self._done_pairs))
+
+    def start_at(self, done_pairs: int) -> None:
+        """Like ``reach``, but leave these pairs and the time until now out of the rate."""
+        self._done_pairs = done_pairs
+        done = done_pairs * self._flops_per_pair
+        self._lines.start_at(done)
+        if not self._bar.disable:
+            self._bar.reset()
+            self._bar.n = self._bar.last_print_n = self._bar.initial = done
+            self._bar.refresh()
 
     def advance(self, pairs: int) -> None:
         with self._lock:
@@ -141,21 +165,25 @@ class ProgressLines:
     """Progress for logs: a line on standard error at most every ``LINE_S`` seconds.
 
     A line has the percentage done, the rate in ``rate_unit`` and the time left. ``done`` is the amount that was done
-    before this run.
+    before this run. Time spent on compiling does not count.
     """
 
     def __init__(self, what: str, total: float, done: float, rate_unit: str) -> None:
         self._what = what
         self._rate_unit = rate_unit
         self._total = max(1.0, total)
+        self.start_at(done)
+
+    def start_at(self, done: float) -> None:
+        """Measure the rate from now, when ``done`` is done."""
         self._done = self._done_before = done
-        self._started = self._last = time.monotonic()
+        self._started = self._last = _working_time_s()
 
     def advance(self, amount: float) -> None:
         """Add ``amount`` to what is done, and print a line if it is time."""
         self._done += amount
-        now = time.monotonic()
-        if now - self._last >= LINE_S:
+        now = _working_time_s()
+        if max(0.0, now - self._last) >= LINE_S:
             self._last = now
             if sys.stderr is not None:
                 with suppress(OSError):  # a closed log must not end the job
@@ -163,7 +191,12 @@ class ProgressLines:
 
     def _line(self, elapsed_s: float) -> str:
         # The clock of Windows is coarse.
-        rate = (self._done - self._done_before) / elapsed_s if elapsed_s else 0.0
+        rate = (self._done - self._done_before) / elapsed_s if elapsed_s > 0 else 0.0
         left = f", {format_seconds(max(0.0, self._total - self._done) / rate)} left" if rate > 0 else ""
         speed = f", {rate / 1e9:.3g} G{self._rate_unit}" if self._rate_unit else ""
         return f"{self._what}: {self._done / self._total:.1%} done{speed}{left}"
+
+
+def _working_time_s() -> float:
+    """Read a clock that leaves out the time of compiling. It steps back when a compilation ends."""
+    return time.monotonic() - compile_time_s()

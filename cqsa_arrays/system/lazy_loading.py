@@ -18,6 +18,7 @@ from importlib import import_module
 from importlib.util import resolve_name
 from typing import Any, TypeVar
 
+from .compile_time import compiling
 from .platforms import host
 
 Answer = TypeVar("Answer")
@@ -33,7 +34,7 @@ def once(load: Callable[..., Answer]) -> Callable[..., Answer]:
     @wraps(load)
     @cache  # by itself, it would let two threads load at once
     def load_once(*arguments: Any) -> Answer:
-        with _LOADING:
+        with _LOADING, compiling():
             return cached(*arguments)
 
     return load_once

@@ -6,8 +6,10 @@ import json
 import os
 import shutil
 import signal
+import time
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -25,7 +27,10 @@ from support.cases.durable_cases import (
 from support.cases.durable_steps import at_commit, held
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.durable import saved, status
+from cqsa_arrays.durable import Stop, saved, status
+from cqsa_arrays.durable.workers import checkpoint
+from cqsa_arrays.engine import executor
+from cqsa_arrays.system.errors import StopReason
 from cqsa_arrays.verification import attention_partial, lane_sampler
 from cqsa_arrays.verification.partial import verify_partial
 
@@ -91,6 +96,30 @@ def test_a_wrong_state_fails(here, monkeypatch) -> None:
 
     monkeypatch.setattr(saved.SavedLane, "state_of", other)
     assert not verify_partial("out.h5").passed
+
+
+def test_the_rate_of_a_job_leaves_out_the_time_of_compiling(here, monkeypatch) -> None:
+    hours = 0
+
+    def compile_for_an_hour(*arguments):
+        nonlocal hours
+        hours += 1
+        return allocate(*arguments)
+
+    def stop_after_a_part(stop, ahead_s):
+        return StopReason.TIME_LIMIT if stop.worked else None
+
+    allocate = executor.allocate
+    clock = SimpleNamespace(time=time.time, perf_counter=lambda: time.perf_counter() + 3600 * hours)
+    monkeypatch.setattr(executor, "allocate", compile_for_an_hour)
+    monkeypatch.setattr(checkpoint, "time", clock)
+    monkeypatch.setattr(checkpoint, "compile_time_s", lambda: 3600 * hours)
+    monkeypatch.setattr(Stop, "reason_within", stop_after_a_part)
+    np.save("x.npy", np.ones((2000, 4), "f4"))
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.attention(*["x.npy"] * 3, out="out.h5", options=cqsa.Options(durable=True, chunks=7))
+    assert hours == 1
+    assert 0 < status("out.h5").computed_s < 3600
 
 
 def test_status_of_a_job_that_runs(here) -> None:

@@ -8,13 +8,18 @@ from itertools import product
 from types import SimpleNamespace
 
 import pytest
+import tqdm
 from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.engine_cases import TILE, Counter, case
 from support.effort import examples
 
+from cqsa_arrays.distributed import supervision
 from cqsa_arrays.engine import ProgressBar, Silent, progress
+from cqsa_arrays.engine.progress import ShareBar
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
+from cqsa_arrays.system import compile_time
+from cqsa_arrays.system.lazy_loading import once
 
 # Every plan with all pairs and with rows that have none; diagonals at the borders of tiles on one plan of each cover.
 COVERS_AND_MASKS = [
@@ -145,6 +150,48 @@ def test_a_run_of_less_than_a_minute_writes_nothing_to_a_log(monkeypatch) -> Non
     bar.advance(10)
     bar.close()
     assert stream.getvalue() == ""
+
+
+@pytest.fixture
+def wait(monkeypatch):
+    """Replace the clocks of the bars, and return a function that lets some seconds pass."""
+    now = [0.0]
+    clock = SimpleNamespace(monotonic=lambda: now[0], time=lambda: now[0])
+    monkeypatch.setattr(progress, "time", clock)
+    monkeypatch.setattr(compile_time, "time", clock)
+    monkeypatch.setattr(compile_time, "_total_s", 0.0)
+    monkeypatch.setattr(tqdm.std, "time", clock.time)
+    return lambda seconds: now.append(now.pop() + seconds)
+
+
+@pytest.mark.parametrize(("stream", "left"), [(Pipe, "3 min 0 s left"), (Terminal, "<03:00")])
+@pytest.mark.parametrize("make_bar", [lambda: ProgressBar(1, 1), lambda: ShareBar("verify", shown=True)])
+def test_compiling_is_no_part_of_the_time_left(make_bar, stream, left, wait, monkeypatch) -> None:
+    monkeypatch.setattr(sys, "stderr", stream())
+    bar = make_bar()
+    load_part = once(lambda: wait(500))
+    once(lambda: (wait(100), load_part()))()  # a load within a load counts once
+    wait(60)
+    bar.advance(0.25)
+    shown = sys.stderr.getvalue()
+    bar.close()
+    assert left in shown
+
+
+@pytest.mark.parametrize(("stream", "left"), [(Pipe, "2 min 0 s left"), (Terminal, "<02:00")])
+def test_the_start_of_remote_workers_is_no_part_of_the_time_left(stream, left, wait, monkeypatch) -> None:
+    monkeypatch.setattr(sys, "stderr", stream())
+    job = SimpleNamespace(pairs=100, flops=100, done_pairs=0)
+    monkeypatch.setattr(supervision, "status", lambda out: job)
+    monkeypatch.setattr(supervision, "POLL_S", 0)
+    supervisor = supervision.Supervisor("out.h5", retries=0)
+    supervisor.show_progress()
+    for seconds, job.done_pairs in (500, 0), (500, 10), (60, 40):
+        wait(seconds)
+        supervisor.poll()
+    shown = sys.stderr.getvalue()
+    supervisor.close()
+    assert left in shown
 
 
 class Closed(Pipe):

@@ -14,6 +14,7 @@ from ...planner import Plan, Rates
 from ...planner.durability import MAX_COMMIT_SHARE
 from ...scoring.ranges import Range
 from ...storage import OutputFile
+from ...system.compile_time import compile_time_s
 from ...system.errors import JobStopped
 from ...system.trace import span
 from ...system.waits import result_of
@@ -55,6 +56,7 @@ class LaneCheckpoint:
         self._has_fixed_interval = has_fixed_interval
         # When this run began, last saved its states, and last left ``reached``.
         self._begun_at = self._saved_at = self._reached_at = time.perf_counter()
+        self._compile_time_s = compile_time_s()  # before this run
         self._pairs = attempt.record.last.pairs
         self._earlier_runs_s = attempt.record.last.computed_s
         # The duration of the last commit. The first is estimated from the plan's rates.
@@ -98,7 +100,7 @@ class LaneCheckpoint:
         began = time.perf_counter()
         with span("save states"):
             resident.save()
-        moment = Moment(time.time(), self._pairs, self._earlier_runs_s + time.perf_counter() - self._begun_at)
+        moment = Moment(time.time(), self._pairs, self._earlier_runs_s + self._computed_s())
         journals = attempt.journals(attempt.journal.seal())
         written, kept = self.states.seal()
         record = replace(
@@ -110,6 +112,11 @@ class LaneCheckpoint:
         # On a slow disk, lengthen the interval: the computing thread waits for at most MAX_COMMIT_SHARE of the time.
         if not self._has_fixed_interval:
             self._interval_s = max(self._planned_interval_s, (self._saved_at - began) / MAX_COMMIT_SHARE)
+
+    def _computed_s(self) -> float:
+        """The seconds since this run began, without those of compiling. ``status`` finds the time left from them."""
+        compiled_s = compile_time_s() - self._compile_time_s
+        return max(0.0, time.perf_counter() - self._begun_at - compiled_s)
 
     def _wait(self) -> None:
         """Wait for the pending commit, and raise its error if it failed."""
