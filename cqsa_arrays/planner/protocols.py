@@ -84,6 +84,10 @@ class OnGpu(Ability):
         """Return the ``engine.cuda.kernel.QueuedKernel`` for the current GPU."""
         raise NotImplementedError
 
+    def table_bytes(self, problem: Problem, sizes: Residency) -> int:
+        """Estimate the tables that the host lists and uploads for a group of heads, if one step has all its rows."""
+        return 0
+
     @property
     def uses_cublas(self) -> bool:
         """Whether the kernel multiplies with cuBLAS, which an installation may lack."""

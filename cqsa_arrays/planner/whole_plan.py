@@ -35,9 +35,13 @@ class WholeKernel(Protocol):
 
 
 class DeviceKernel(WholeKernel, Protocol):
-    """The kernel of a ``HasWholeKernel`` for a GPU. It takes ``allocated_bytes``, and the budget counts all slots."""
+    """A kernel for a GPU. It takes ``allocated_bytes`` there, and the budget counts all slots.
+
+    The host lists and uploads about ``table_bytes`` for each run.
+    """
 
     allocated_bytes: int
+    table_bytes: int
 
 
 class HasWholeKernel:
