@@ -18,6 +18,7 @@ from .durable.status import LaneStatus as LaneStatus
 from .files import open as open
 from .formulas import table as table
 from .formulas import visible as visible
+from .grids import grid_window as grid_window
 from .masks import block_sparse as block_sparse
 from .masks import causal as causal
 from .masks import global_tokens as global_tokens

@@ -19,15 +19,17 @@ from ..planner import Problem
 from ..planner.kernel import Block, Part
 from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import Condition, is_computed
+from ..scoring.masking.condition import Condition, intervals_of, is_computed
+from ..scoring.masking.grid import GridWindow
 from ..scoring.masking.intervals import PiecewiseMask
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, rows_of_state
 from ..system.arithmetic import ceil_div
 from ..system.workers import Workers
 
-# Rows that are computed at once under a mask without a table: their bounds take 40 bytes each.
+# Rows that are computed at once under a mask without a table, whose bounds take 40 bytes for each row.
 UNTABULATED_ROWS = 1 << 13
+_TABLE_BYTES = 40 * UNTABULATED_ROWS
 
 
 def score_variant(problem: Problem) -> Variant:
@@ -40,6 +42,12 @@ def score_variant(problem: Problem) -> Variant:
 def has_tables(mask: Mask) -> bool:
     """Whether compiled code finds the bounds of each row itself."""
     return all(isinstance(layer, PiecewiseMask) for layer in mask.layers)
+
+
+def untabulated_rows(mask: Mask) -> int:
+    """Return for how many rows tables are made at once, for a mask that has none."""
+    intervals = intervals_of(mask)
+    return intervals.rows_of_tables(_TABLE_BYTES) if isinstance(intervals, GridWindow) else UNTABULATED_ROWS
 
 
 def launches(
@@ -79,7 +87,7 @@ class PanelKernel(ABC):
         elif is_computed(mask):
             self.accumulate_tiles(part, state)
         else:
-            for tokens in rows.split(len(rows) if has_tables(mask) else UNTABULATED_ROWS):
+            for tokens in rows.split(len(rows) if has_tables(mask) else untabulated_rows(mask)):
                 self.compute(*_of_rows(part, state, tokens), self.addresses, part.done)
 
     def accumulate_tiles(self, part: Part, state: State) -> None:

@@ -17,6 +17,7 @@ from .expressions.formula import PARTIALS, evaluate
 from .expressions.tree import FUNCTIONS, Array, Node
 from .masking.base import FAR, Mask
 from .masking.condition import Condition
+from .masking.grid import GridWindow
 from .masking.head_masks import HeadMasks
 from .masking.intervals import Causal, Full, Layers, Pieces, Window
 from .ranges import Range
@@ -47,6 +48,8 @@ def key_intervals(mask: Mask, batch: int, head: int, rows: Array) -> Array:
             return np.concatenate([key_intervals(layer, batch, head, rows) for layer in layers], axis=1)
         case HeadMasks(masks):  # a grid (batch, heads), in which an axis of length 1 is broadcast
             return key_intervals(masks[batch % len(masks)][head % len(masks[0])], batch, head, rows)
+        case GridWindow():
+            return _grid_intervals(mask, rows)
         case Condition(_, intervals):
             return key_intervals(intervals, batch, head, rows)
         case _:  # the methods of a user's class are its definition
@@ -57,6 +60,37 @@ def key_intervals(mask: Mask, batch: int, head: int, rows: Array) -> Array:
             return padded
     # One interval. Broadcasting with ``rows`` gives a constant bound an entry for each row.
     return np.array(np.broadcast_arrays(low, high, rows)[:2], np.int64)[:, None]
+
+
+def _grid_intervals(mask: GridWindow, rows: Array) -> Array:
+    """Return ``key_intervals`` of a grid: those of the box around each cell, line by line."""
+    first_query, first_key = mask.origins or (0, 0)
+    boxes = []
+    for cell in (rows + first_query).tolist():
+        centre = np.unravel_index(cell, mask.shape)
+        *leading, last = map(_neighbours, map(int, centre), mask.shape, mask.before, mask.after, mask.wraps)
+        lines = np.zeros(1, np.int64)
+        for ranges, length in zip(leading, mask.shape, strict=False):
+            coordinates = np.concatenate([np.arange(start, stop) for start, stop in ranges])
+            lines = (lines[:, None] * length + coordinates).ravel()
+        boxes.append((lines[:, None, None] * mask.shape[-1] + np.array(last) - first_key).reshape(-1, 2))
+    padded = np.zeros((2, max(map(len, boxes)), len(rows)), np.int64)
+    for row, box in enumerate(boxes):
+        padded[:, : len(box), row] = box.T
+    return padded
+
+
+def _neighbours(centre: int, length: int, before: int, after: int, wraps: bool) -> list[tuple[int, int]]:
+    """Return the coordinates that a cell sees along one axis, as ranges (start, stop) that do not overlap."""
+    start = centre - before
+    stop = centre + after + 1
+    if wraps and stop - start >= length:
+        return [(0, length)]
+    if wraps and start < 0:
+        return [(0, stop), (start + length, length)]
+    if wraps and stop > length:
+        return [(0, stop - length), (start, length)]
+    return [(max(start, 0), min(stop, length))]
 
 
 def in_intervals(intervals: Array, keys: Array) -> Array:

@@ -11,7 +11,9 @@ import numpy as np
 from ...scoring.attention import Attention
 from ...scoring.masking.band import Band
 from ...scoring.masking.base import IntervalMask, Mask
+from ...scoring.masking.condition import intervals_of
 from ...scoring.masking.entry_bands import EntryBands
+from ...scoring.masking.grid import GridWindow
 from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Full, PiecewiseMask
 from ...scoring.ranges import Range
@@ -104,6 +106,9 @@ class Descriptor:
         """
         if type(mask) is EntryBands:
             return self._layers_of_entries(mask), 1, 1, 0
+        grid = intervals_of(mask)
+        if type(grid) is GridWindow:
+            return self._layers_of_grid(grid, Range(start, start + rows)), len(grid.layers), 0, 0
         if type(mask) is not HeadMasks:
             records = [self._layer(layer, start, rows) for layer in mask.layers]
             return self._keep(b"".join(records)), len(records), 0, 0
@@ -124,6 +129,16 @@ class Descriptor:
         records[:, 1] = counts
         records[:, 2:] = field_stride, piece_stride
         self._owners.append(pieces)
+        return self._keep(records.tobytes())
+
+    def _layers_of_grid(self, grid: GridWindow, rows: Range) -> int:
+        """Return the address of a ``Layer`` for each line of the window."""
+        tables = grid.tables(rows)
+        layer_stride, field_stride, piece_stride = tables.strides
+        records = np.empty((len(tables), 4), np.int64)
+        records[:, 0] = array_fields(tables)[0] + layer_stride * np.arange(len(tables))
+        records[:, 1:] = tables.shape[2], field_stride, piece_stride
+        self._owners.append(tables)
         return self._keep(records.tobytes())
 
     def _layer(self, layer: IntervalMask, start: int, rows: int) -> bytes:

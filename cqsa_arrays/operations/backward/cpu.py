@@ -29,12 +29,13 @@ from ...planner.kernel import Block, Part, Slots
 from ...planner.sizes import Residency
 from ...scoring.attention import Attention
 from ...scoring.expressions.derivative import derivative
+from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import is_computed
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
 from ...scoring.state_layout import State, StateLayout
-from ...system.arithmetic import ceil_div
-from ..panels import has_tables, launches, score_variant
+from ...system.arithmetic import ceil_div, round_up
+from ..panels import has_tables, launches, score_variant, untabulated_rows
 from .vector_ir import GradientCall, apply_slopes, gradient_panels
 from .workspace import ITEM_ROWS, host_workspace, item_rows, slice_keys
 
@@ -42,6 +43,11 @@ from .workspace import ITEM_ROWS, host_workspace, item_rows, slice_keys
 LAUNCH_ROWS = 256 * ITEM_ROWS[-1]
 # Under a mask without a table, a launch has fewer queries, because the bounds of each take 40 bytes.
 UNTABULATED_ROWS = 16 * ITEM_ROWS[-1]
+
+
+def _untabulated_launch_rows(mask: Mask) -> int:
+    """Return the queries of a launch under a mask without a table, in whole work items."""
+    return min(UNTABULATED_ROWS, round_up(untabulated_rows(mask), ITEM_ROWS[-1]))
 
 
 class Code:
@@ -149,7 +155,7 @@ class HostSums:
             launch_rows = HOST_TILE_ROWS
             block_groups: list[Sequence[Block]] = [[block] for block in keys]
         else:
-            launch_rows = LAUNCH_ROWS if has_tables(attention.mask) else UNTABULATED_ROWS
+            launch_rows = LAUNCH_ROWS if has_tables(attention.mask) else _untabulated_launch_rows(attention.mask)
             block_groups = [keys]
         for tokens in reversed(queries.tokens.split(launch_rows)):
             rows = queries.part(tokens)

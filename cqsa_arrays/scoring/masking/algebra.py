@@ -19,6 +19,7 @@ from ..ranges import Range
 from . import tables
 from .base import ANY, Mask, common_sizes
 from .entry_bands import EntryBands, EntryCall, limits_of
+from .grid import GridWindow
 from .head_masks import HeadMasks, head_masks
 from .intervals import Full, PiecewiseMask, layered, piecewise
 from .patterns import FEW_LAYERS, MAX_LAYERS, Outline, everything, of_rectangles
@@ -43,6 +44,9 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
     for full, rest in ((one, other), (other, one)):
         if isinstance(full, Full) and (operation == "and" or rest.sizes == full.sizes):
             return Outline(rest if operation == "and" else full, True)
+
+    if isinstance(one, GridWindow) or isinstance(other, GridWindow):
+        return _with_grid(operation, one, other)
 
     if operation == "and" and batch != ANY:
         first_limits, second_limits = limits_of(one), limits_of(other)
@@ -73,6 +77,16 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
     if len(first) <= FEW_LAYERS:
         return Outline(_union(first, second, tokens), True)
     return Outline(_union(fewer, more, tokens), True)
+
+
+def _with_grid(operation: str, one: Mask, other: Mask) -> Outline:
+    """Combine two masks of which at least one is a window in a grid, which has no tables."""
+    if one == other:
+        return Outline(one, True)
+    if operation == "and":  # the window holds the intersection, and kernels know how to compute it
+        return Outline(one if isinstance(one, GridWindow) else other, False)
+    first, second = (mask.outline if isinstance(mask, GridWindow) else mask for mask in (one, other))
+    return Outline(combined("or", first, second).intervals, False)
 
 
 def _combine_rectangles(operation: str, layers: list[PiecewiseMask], tokens: tuple[Range, Range]) -> Outline:

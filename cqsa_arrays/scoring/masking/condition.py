@@ -22,6 +22,7 @@ from ..ranges import Range
 from . import algebra
 from .base import IntervalMask, Mask, Operators, Sizes, joined
 from .entry_bands import EntryBands
+from .grid import GridWindow
 from .head_masks import HeadMasks
 from .intervals import Causal, Full
 
@@ -218,7 +219,11 @@ def combined(operation: str, one: Mask, other: Any) -> Mask:
     other = as_mask(other)
     intervals, is_exact = algebra.combined(operation, intervals_of(one), intervals_of(other))
     nodes = [mask.node for mask in (one, other) if isinstance(mask, Condition)]
-    if not is_exact or (nodes and operation == "or"):
+    if operation == "and" and isinstance(intervals, GridWindow):
+        # The tree tests the other intervals, but never the edges of the grid that is computed.
+        rest = [each for each in map(intervals_of, (one, other)) if each not in (intervals, _FULL)]
+        nodes += map(tree_of, rest)
+    elif not is_exact or (nodes and operation == "or"):
         # The combined intervals show too many pairs, so the tree must also test the intervals of each operand.
         nodes = [tree_of(one), tree_of(other)]
     mask = Condition(joined_by(operation, nodes), intervals) if nodes else intervals

@@ -16,6 +16,7 @@ from ..ranges import Range
 from . import algebra
 from .base import Mask
 from .condition import Condition, joined_by, true_runs
+from .grid import GridWindow
 from .intervals import Full, layered, piecewise
 from .patterns import FEW_LAYERS, MAX_LAYERS, NEAR_KEYS, TILE, Integers, Outline, common_segments, runs_of
 from .tables import END, NOTHING, bridged, table_of
@@ -44,12 +45,17 @@ def resolved(mask: Condition, lengths: Mapping[str, int]) -> Mask:
     def of_head(batch: int, head: int) -> Outline:
         head_node = substituted(node, {"batch": float(batch), "head": float(head)})
         _check_numbers(head_node, lengths)
-        return _outline(head_node, lengths["query"], lengths["key"])
+        outline = _outline(head_node, lengths["query"], lengths["key"])
+        if isinstance(outline.intervals, GridWindow) and batch_count * head_count > 1:  # masks of heads need tables
+            return Outline(outline.intervals.outline, False)
+        return outline
 
     variables = variables_of(node)
-    batch = lengths["batch"] if "batch" in variables else 1
-    heads = lengths["head"] if "head" in variables else 1
-    intervals, is_exact = algebra.per_head(of_head, batch, heads)
+    batch_count = lengths["batch"] if "batch" in variables else 1
+    head_count = lengths["head"] if "head" in variables else 1
+    intervals, is_exact = algebra.per_head(of_head, batch_count, head_count)
+    if isinstance(mask.intervals, GridWindow) and not is_exact:  # inexact intervals would only be tested in addition
+        return mask
     # Exact intervals replace all parts but the arrays.
     remaining = [part for part in parts if part in arrays or not is_exact]
     if remaining:
@@ -91,6 +97,8 @@ def _outline_by_rule(node: Node, queries: int, keys: int) -> Outline | None:
                 return algebra.inverted(inner.intervals)
         case ("within", mask, str() as row, str(), batch, head):
             head_mask = mask.of(int(batch), int(head))
+            if isinstance(head_mask, GridWindow):
+                return Outline(head_mask if row == "query" else head_mask.transposed(), True)
             if algebra.is_listed(head_mask):
                 return Outline(layered(head_mask.layers), True) if row == "query" else algebra.transposed(head_mask)
         case ("equal" | "less" as name, a, b) if max(queries, keys) <= _MAX_TOKENS:

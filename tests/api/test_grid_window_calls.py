@@ -1,0 +1,111 @@
+"""Every operation under ``grid_window``, against plain NumPy in float64."""
+
+import re
+from contextlib import nullcontext
+
+import numpy as np
+import pytest
+from support.cases.dense import assert_close, assert_job, dense
+from support.cases.grid_windows import Grid, random_grid
+from support.simulated_gpu.simulated_cuda import simulated_gpu
+
+import cqsa_arrays as cqsa
+from cqsa_arrays import Options
+
+VOLUME = Grid((5, 9, 21), [(1, 0), (2, 2), (1, 3)], ["clip", "wrap", "wrap"])
+
+
+def arrays(rng, grid, count=3, dtype="f4"):
+    return rng.standard_normal((count, 2, grid.cells, 4)).astype(dtype)
+
+
+def least_memory(function, *arguments, **more):
+    with pytest.raises(cqsa.BudgetError) as caught:
+        function(*arguments, memory=1, **more)
+    return int(re.search(r"Pass memory=(\d+)", str(caught.value))[1])
+
+
+@pytest.mark.parametrize(("device", "kernel"), [("cpu", "auto"), ("cpu", "numba"), ("cuda", "auto")])
+def test_attention_on_drawn_grids(device, kernel):
+    rng = np.random.default_rng(1)
+    for _ in range(12 if device == "cpu" else 4):
+        grid = random_grid(rng)
+        q, k, v = arrays(rng, grid)
+        with simulated_gpu(1) if device == "cuda" else nullcontext():
+            out = cqsa.attention(q, k, v, mask=grid.mask, device=device, options=Options(kernel=kernel))
+        assert_close(out, dense(q, k, v, grid.shown))
+
+
+@pytest.mark.parametrize("cover", ["cqs", "rectangular"])
+def test_the_smallest_budget(cover, tmp_path):
+    q, k, v = arrays(np.random.default_rng(2), VOLUME)
+    np.save(tmp_path / "k.npy", k)
+    arguments = q, tmp_path / "k.npy", v
+    how = {"mask": VOLUME.mask, "options": Options(cover=cover)}
+    memory = least_memory(cqsa.attention, *arguments, **how)
+    assert cqsa.plan(*arguments, memory=memory, **how).chosen.key_parts > 1
+    assert_close(cqsa.attention(*arguments, memory=memory, **how), dense(q, k, v, VOLUME.shown))
+
+
+def test_the_other_operations_equal_those_under_an_array():
+    rng = np.random.default_rng(3)
+    for grid in (VOLUME, *(random_grid(rng) for _ in range(6))):
+        q, k, v, gradient = arrays(rng, grid, 4, "f8")
+        results = [
+            (
+                *cqsa.attention_backward(q, k, v, gradient, mask=mask),
+                cqsa.column_sums(q, k, mask=mask),
+                cqsa.log_sum_exp(q, k, mask=mask),
+                *cqsa.top_k(q, k, min(3, grid.cells), mask=mask, score=cqsa.gaussian(1)),
+            )
+            for mask in (grid.mask, grid.shown)
+        ]
+        for result, expected in zip(*results, strict=True):
+            assert_close(result, np.asarray(expected, "f8"), 1e-12)
+
+
+def combinations(grid, rng):
+    """Yield masks with a grid in them, and their booleans."""
+    mask, shown = grid.mask, grid.shown
+    query, key = np.ogrid[: grid.cells, : grid.cells]
+    land = rng.random(grid.cells) < 0.7
+    other = Grid(grid.shape[::-1], grid.radius, grid.edges)
+    lengths = np.array([grid.cells // 2, grid.cells])
+    yield mask & land, shown & land
+    yield land & mask & cqsa.causal(), shown & land & (key <= query)
+    yield mask & ~cqsa.window(0, 0), shown & (key != query)
+    yield mask | cqsa.global_tokens(2), shown | (query < 2) | (key < 2)
+    yield cqsa.lengths(lengths) & mask, shown & (key < lengths[:, None, None, None])
+    yield cqsa.lengths(lengths // 9) | mask, shown | (key < lengths[:, None, None, None] // 9)
+    yield mask & (lambda query, key: (query + key) % 3 > 0), shown & ((query + key) % 3 > 0)
+    yield mask & other.mask, shown & other.shown
+    yield mask | other.mask, shown | other.shown
+    yield (mask & land) | (mask & cqsa.causal()), shown & (land | (key <= query))
+    yield ~mask, ~shown
+    yield ~(~mask | (lambda batch, key: key % 2 == batch)), shown & (key % 2 != np.arange(2)[:, None, None, None])
+
+
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.slow)])
+def test_combinations_with_other_masks(device):
+    rng = np.random.default_rng(4)
+    grid = Grid((4, 6, 11), [(1, 0), (1, 1), (1, 3)], ["clip", "clip", "wrap"])
+    q, k, v, gradient = arrays(rng, grid, 4)[:, :, None]
+    for mask, shown in combinations(grid, rng):
+        with simulated_gpu(1) if device == "cuda" else nullcontext():
+            assert_close(cqsa.attention(q, k, v, mask=mask, device=device), dense(q, k, v, shown))
+        if device == "cpu":
+            gradients, expected = (cqsa.attention_backward(q, k, v, gradient, mask=each) for each in (mask, shown))
+            assert_close(gradients, np.array(expected, "f8"))
+
+
+@pytest.mark.parametrize("combination", [None, 2, 3])
+def test_a_job_is_resumed_from_its_record_and_verified(combination, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rng = np.random.default_rng(5)
+    mask, shown = VOLUME.mask, VOLUME.shown
+    if combination is not None:
+        mask, shown = list(combinations(VOLUME, rng))[combination]
+    q, k, v = arrays(rng, VOLUME)
+    for name, array in zip("qkv", (q, k, v), strict=True):
+        np.save(f"{name}.npy", array)
+    assert_job(dense(q, k, v, shown), "q.npy", "k.npy", "v.npy", mask=mask)
