@@ -13,6 +13,7 @@ from ..durable.records.call_record import is_unfinished
 from ..durable.temporary import remove_abandoned, temporary_folder
 from ..engine import OutputResults, Progress, ProgressBar, RunReport, Silent, make_ready, run_lanes
 from ..planner import Plan
+from ..scoring.recipes import has_labels
 from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
 from ..storage.integrity.changes import ChangeWatch
 from ..storage.writing.target_sink import target_sink
@@ -90,8 +91,23 @@ def _try_whole(request: Request, passes: list[Pass], description: CallDescriptio
         return None
     call, sources = planned
     results = call.run(request, {}, sources)
-    if results is not None and description is not None:
+    if results is None:
+        return None
+    if description is not None:  # such a call has no labels
         remember(description, passes, call, sources)
+        return results
+    return _with_labels(passes, results)
+
+
+def _with_labels(passes: list[Pass], results: dict[str, Any]) -> dict[str, Any]:
+    """Give the results of a whole call the dimensions and coordinates of their inputs."""
+    returned = passes[-1].request.reduction.returns
+    for checked in passes:
+        request = checked.request
+        for output in checked.outputs:
+            row_input, _ = request.reduction.labelled_like(output.name)
+            if output.name in returned and has_labels(request.argument(row_input)):
+                results[output.name] = result_for_caller(checked, output, results[output.name])
     return results
 
 

@@ -1,0 +1,65 @@
+"""Read xarray and pandas arrays in memory like NumPy's. One slice of theirs takes as long as a small call."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from ..dtypes import element_dtype
+from ..layout import Layout, parse_layout
+from ..metadata.encoding import encoding_of
+from .host import HostSource, base_memmap
+from .sliced import LIBRARY_BYTES, element_type, is_frame
+
+# A copy of this many elements takes no more memory than reading them by slices.
+MAX_COPIED_ELEMENTS = LIBRARY_BYTES // 8
+
+
+def labelled_source(
+    array: Any, argument: str, layout: str | Layout | None, positions: Mapping[str, np.ndarray] | None
+) -> HostSource | None:
+    """Return a source over the elements of ``array``; None if it needs a ``SlicedSource``, which has these arguments.
+
+    An array that ``positions`` reorder, or whose columns are apart in memory, is copied if it is small.
+    """
+    values = _frame_values(array) if is_frame(array) else _xarray_values(array, argument)
+    if values is None or values.dtype != element_dtype(values.dtype, argument) or base_memmap(values) is not None:
+        return None
+    axes = parse_layout(layout, values.ndim, argument)
+    if not positions:
+        return HostSource(values, axes, argument)
+    if values.size > MAX_COPIED_ELEMENTS:
+        return None
+    for letter, indices in positions.items():
+        values = values.take(indices, axes.name.index(letter))
+    source = HostSource(values, axes, argument)
+    source.description = f"{argument}, in memory, reordered by its labels"
+    source.held_bytes = values.nbytes
+    return source
+
+
+def _xarray_values(array: Any, argument: str) -> np.ndarray | None:
+    """Return the NumPy array in a DataArray; None if it holds another kind, or if attributes change its values."""
+    variable = getattr(array, "variable", None)
+    values = getattr(variable, "_data", None)  # the public ``data`` would load a file
+    if type(values) is not np.ndarray or values.ndim == 0 or element_type(array, argument) != values.dtype:
+        return None
+    return values if encoding_of(array, values.dtype, argument) is None else None
+
+
+def _frame_values(frame: Any) -> np.ndarray | None:
+    """Return the values of a DataFrame or Series; None unless all its columns hold plain numbers."""
+    dtypes = set(frame.dtypes.to_numpy()) if frame.ndim == 2 else {frame.dtype}
+    if not all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
+        return None
+    if frame.size > MAX_COPIED_ELEMENTS and not _is_one_block(frame):
+        return None
+    return frame.to_numpy(np.result_type(bool, *dtypes))
+
+
+def _is_one_block(frame: Any) -> bool:
+    """Whether ``to_numpy`` returns a view. Two copies would share no memory."""
+
+    return np.may_share_memory(frame.iloc[:1].to_numpy(), frame.iloc[:1].to_numpy())
