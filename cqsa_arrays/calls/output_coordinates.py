@@ -1,4 +1,4 @@
-"""Choose the coordinates of an output file: those that its arrays would have as DataArrays in memory."""
+"""Choose the coordinates of an output file. A coordinate of an input applies if all its dimensions do."""
 
 from __future__ import annotations
 
@@ -7,67 +7,82 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from ..storage import DiskArray, Output, zarr_output
+from ..storage import DiskArray, Output, unconverted, zarr_output
 from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.joining import are_equal
 from ..storage.coordinates.variable import Variable, omitted_on_error, warn_of_omission
-from ..storage.metadata.dimensions import is_file_name, own_dimensions
-from ..storage.writing.creation import FLAT_FORMATS, extension_of
-from .output_dimensions import labelling_arrays, new_axes, returned_first
+from ..storage.libraries.sliced import SlicedSource
+from ..storage.writing.creation import has_named_dimensions, is_netcdf_name
+from ..storage.writing.names import is_storable_name
+from ..system.caches import lazy_attribute
+from .output_dimensions import OutputAxis, labelling_arrays, output_axes
 from .request import Job
 
-# The limit of most file systems for the name of a folder. That of netCDF for a variable is 256.
-MAX_NAME_BYTES = 255
+# Programs take arrays of these names for the inputs or the results of attention.
+_RESERVED_NAMES = ("out", "lse", "q", "k", "v")
 
 
-@dataclass(slots=True)
+@dataclass(eq=False)
 class _Donor:
-    """An input that labels axes of the outputs. Its dimensions are the keys of ``lengths`` and ``file_names``."""
+    """An input that has ``axes`` of the outputs. The keys of all its dicts are the names of its own dimensions."""
 
     name: str
     array: Any
-    lengths: dict[str, int] = field(default_factory=dict)
+    axes: dict[str, OutputAxis] = field(default_factory=dict)
     file_names: dict[str, str] = field(default_factory=dict)
-    row_dimensions: set[str] = field(default_factory=set)  # those that are not the last axis of a vector
+    labellers: dict[str, _Donor] = field(default_factory=dict)  # the input that labels each axis: this one, or another
+    reordered: set[str] = field(default_factory=set)  # the axes that are read in the order of another input's labels
 
-    def coordinates(self) -> list[Variable]:
-        """Return its coordinates on these axes, with the dimensions of the file."""
-        found = {}
-        with omitted_on_error(", ".join(self.lengths)):
-            found = coordinates_of(self.array, self.lengths)
-        return [self._in_file(variable) for variable in found.values() if self._is_kept(variable.dimensions)]
+    @lazy_attribute
+    def coordinates(self) -> dict[str, Variable]:
+        """Its coordinates that have no other dimensions than its ``axes``."""
+        with omitted_on_error(", ".join(map(str, self.axes))):
+            return coordinates_of(self.array, {name: axis.length for name, axis in self.axes.items()})
+        return {}
 
-    def _is_kept(self, dimensions: Sequence[str]) -> bool:
-        """As in memory, scalars come with the rows, and a coordinate of the last axis has no other dimension."""
-        return len(dimensions) == 1 or (bool(self.row_dimensions) and self.row_dimensions.issuperset(dimensions))
+    @lazy_attribute
+    def contradicted(self) -> set[str]:
+        """The axes that another input labels, and on which this one may have other tokens, heads or features."""
+        contradicted = set()
+        for dimension, labeller in self.labellers.items():
+            if labeller is self:
+                continue
+            own = self.coordinates.get(dimension)
+            wanted = labeller.coordinates.get(dimension)
+            if own is not None and wanted is not None:
+                is_same = are_equal(own, wanted)
+            else:
+                is_same = self.axes[dimension].letter != "n"  # only labels can show that the keys are the queries
+            if not is_same:
+                contradicted.add(dimension)
+        return contradicted
 
-    def _in_file(self, variable: Variable) -> Variable:
-        dimensions = tuple(self.file_names[name] for name in variable.dimensions)
-        if dimensions == variable.dimensions:
-            return variable
-        name = self.file_names.get(variable.name, f"{variable.name}_{self.name}")
-        return replace(variable, name=name, dimensions=dimensions)
+    def labels(self, variable: Variable) -> bool:
+        """Whether all the dimensions of ``variable`` get their labels from this input."""
+        return all(self.labellers[dimension] is self for dimension in variable.dimensions)
+
+    def in_file(self, variable: Variable, taken: set[str]) -> Variable:
+        """Return ``variable`` with the dimensions of the file, all of which are in ``taken``."""
+        name = variable.name
+        if name in variable.dimensions:
+            name = self.file_names[name]
+        elif any(own in taken and own != self.file_names[own] for own in variable.dimensions):
+            name = f"{name}_{self.name}"  # another input has the dimension of that name, and may have this coordinate
+        return replace(variable, name=name, dimensions=tuple(self.file_names[own] for own in variable.dimensions))
 
 
 def file_coordinates(job: Job, outputs: Sequence[Output]) -> list[Variable]:
     """Return the coordinates of the ``outputs`` of ``job``, which have their dimensions. Warns of any that is lost."""
     out = os.fspath(job.request.out)
-    has_coordinates = zarr_output.is_zarr_name(out) or extension_of(out) not in FLAT_FORMATS
-    if job.request.state.is_earlier_pass or not has_coordinates:
+    if job.request.state.is_earlier_pass or not has_named_dimensions(out):
         return []
-    # For each name, its distinct coordinates by the first input that has each.
-    variants: dict[str, dict[str, Variable]] = {}
-    for donor in _donors(job, outputs):
-        for variable in donor.coordinates():
-            earlier = variants.setdefault(variable.name, {})
-            if not any(are_equal(other, variable) for other in earlier.values()):
-                earlier[donor.name] = variable
+    dimensions = {name for output in outputs for name in output.dimensions}
     kept: dict[str, Variable] = {}
-    for by_input in variants.values():
+    for by_input in _variants(_donors(job, outputs), dimensions).values():
         for input_name, variable in by_input.items():
             if len(by_input) > 1:  # none of them labels all the outputs
                 variable = replace(variable, name=f"{variable.name}_{input_name}")
-            if _has_usable_name(variable, outputs) and variable.name not in kept:
+            if _has_usable_name(variable, outputs, out) and variable.name not in kept:
                 kept[variable.name] = variable
             else:
                 warn_of_omission(variable.name, "the file cannot have a variable of that name")
@@ -75,48 +90,67 @@ def file_coordinates(job: Job, outputs: Sequence[Output]) -> list[Variable]:
 
 
 def _donors(job: Job, outputs: Sequence[Output]) -> list[_Donor]:
-    """Return the inputs that label ``outputs``. An array that is several inputs occurs once."""
-    reduction = job.request.reduction
+    """Return the inputs that have axes of ``outputs``. An array that is several inputs occurs once."""
     arrays = labelling_arrays(job, outputs)
-    dimension_by_axis = {
-        name: dict(zip(job.inputs[name].layout.name, own_dimensions(array) or (), strict=False))
-        for name, array in arrays.items()
-    }
+    file_dimensions = {output.name: output.dimensions for output in outputs}
     donors: dict[object, _Donor] = {}
-    for output in returned_first(outputs, reduction):
-        row_input, feature_input = reduction.labelled_like(output.name)
-        for axis, file_name, length in zip(output.layout.name, output.dimensions, output.physical_shape, strict=False):
-            if axis in new_axes(reduction, feature_input):
-                continue
-            candidates = (feature_input, row_input) if axis == "d" else (row_input,)
-            name = _namesake(file_name, {candidate: dimension_by_axis[candidate].get(axis) for candidate in candidates})
-            if name is None:
-                continue
-            array = arrays[name]
-            dimension = dimension_by_axis[name][axis]
-            key = array.stored if isinstance(array, DiskArray) else id(array)
-            donor = donors.setdefault(key, _Donor(name, array))
-            donor.lengths[dimension] = length
-            donor.file_names[dimension] = file_name
-            if axis != "d":
-                donor.row_dimensions.add(dimension)
+    for output_name, axes in output_axes(job, outputs, arrays).items():
+        for axis, file_name in zip(axes, file_dimensions[output_name], strict=False):
+            labeller = None
+            for name in axis.inputs:
+                array = arrays[name]
+                key = array.stored if isinstance(array, DiskArray) else id(array)
+                donor = donors.setdefault(key, _Donor(name, array))
+                labeller = labeller or donor
+                if donor.labellers.get(axis.name) is donor:  # it labels this axis of an earlier output
+                    continue
+                donor.axes[axis.name] = axis
+                donor.file_names[axis.name] = file_name
+                donor.labellers[axis.name] = labeller
+                source = unconverted(job.inputs[name])
+                if isinstance(source, SlicedSource) and axis.letter in source.positions:
+                    donor.reordered.add(axis.name)
     return list(donors.values())
 
 
-def _namesake(file_name: str, dimension_by_input: Mapping[str, str | None]) -> str | None:
-    """Return the first input whose dimension is called ``file_name`` in the file, where it may have gained a suffix."""
-    without_suffix = file_name.rpartition("_")[0]
-    for name, dimension in dimension_by_input.items():
-        if dimension in (file_name, without_suffix):
-            return name
-    return None
+def _variants(donors: Sequence[_Donor], dimensions: set[str]) -> dict[str, Mapping[str, Variable]]:
+    """Return, for each name, the distinct coordinates that apply, by the first input that has each.
+
+    On an axis that another input labels, an input only adds coordinates with new names.
+    """
+    candidates = [(donor, variable) for donor in donors for variable in donor.coordinates.values()]
+    candidates.sort(key=lambda pair: not pair[0].labels(pair[1]))
+    variants: dict[str, Any] = {}
+    for donor, own in candidates:
+        variable = donor.in_file(own, dimensions)
+        if not own.dimensions and not _gives_scalars(donor, donors):
+            continue
+        if variable.name in variants and not donor.labels(own):
+            continue
+        if donor.reordered.intersection(own.dimensions):
+            warn_of_omission(own.name, f"{donor.name} has its labels in another order than the other inputs")
+            continue
+        if not donor.labels(own) and donor.contradicted.intersection(own.dimensions):
+            continue
+        earlier = variants.setdefault(variable.name, {})
+        if not any(are_equal(other, variable) for other in earlier.values()):
+            earlier[donor.name] = variable
+    return variants
 
 
-def _has_usable_name(variable: Variable, outputs: Sequence[Output]) -> bool:
+def _gives_scalars(donor: _Donor, donors: Sequence[_Donor]) -> bool:
+    """As in memory, coordinates without dimensions come with the rows, unless these have no names."""
+    labels_rows = any(axis.letter == "n" and donor.labellers[name] is donor for name, axis in donor.axes.items())
+    return labels_rows or len(donors) == 1
+
+
+def _has_usable_name(variable: Variable, outputs: Sequence[Output], out: str) -> bool:
     name = variable.name
-    if not is_file_name(name) or len(name.encode()) > MAX_NAME_BYTES or "\\" in name or name == zarr_output.METADATA:
+    if not is_storable_name(name, is_netcdf=is_netcdf_name(out)) or "\\" in name or name == zarr_output.METADATA:
         return False
     if variable.dimensions == (name,):
         return True
-    is_taken = any(name.lower() == output.name or name in output.dimensions for output in outputs)
+    is_taken = name in _RESERVED_NAMES or any(
+        name.lower() == output.name or name in output.dimensions for output in outputs
+    )
     return not is_taken and name.split() == [name]  # the attribute ``coordinates`` separates names by spaces

@@ -2,24 +2,44 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..planner.protocols import Reshaping
 from ..planner.reduction import Reduction
-from ..storage import DiskArray, Layout, Output, file_dimensions, unconverted, zarr_output
-from ..storage.metadata.default_dimensions import completed_dimensions
-from ..storage.writing.creation import is_netcdf_name
+from ..storage import DiskArray, Layout, Output, unconverted, zarr_output
+from ..storage.metadata.dimensions import own_dimensions
+from ..storage.writing.creation import has_named_dimensions, is_netcdf_name
+from ..storage.writing.names import is_storable_name
 from .arguments import named_array
 from .request import Job
+
+logger = logging.getLogger("cqsa_arrays")
+
+# The names of axes that the inputs do not name.
+NAME_BY_AXIS = {"b": "batch", "h": "head", "n": "token", "d": "value_dim"}
+
+
+class OutputAxis(NamedTuple):
+    """An axis of an output, with its ``letter`` in the layout.
+
+    ``inputs`` are those that have it as their dimension ``name``. The first of them labels it. If there is none, the
+    name is made up.
+    """
+
+    name: Any
+    length: int
+    letter: str
+    inputs: tuple[str, ...] = ()
 
 
 def file_outputs(job: Job) -> tuple[Output, ...]:
     """Return the arrays of the job's file: those computed, then those copied from inputs.
 
-    They get the names of their dimensions from the inputs, unless these names conflict.
+    They have named dimensions if the format needs them, or if it allows them and an input has them.
     """
     request = job.request
     outputs = list(job.outputs)
@@ -28,17 +48,15 @@ def file_outputs(job: Job) -> tuple[Output, ...]:
             source = unconverted(job.inputs[spec.name])
             layout = Layout(source.layout.lse_name) if spec.scalars else source.layout.of_result
             outputs.append(Output(spec.name, source.shape, source.dtype, layout, source=source))
-    arrays = labelling_arrays(job, outputs)
-    named = [replace(output, dimensions=_dimensions(job, output, arrays)) for output in outputs]
-    named = _with_distinct_dimensions(named, request.reduction)
-    if not _names_conflict(named):
-        outputs = named
     out = os.fspath(request.out)
-    if is_netcdf_name(out) or zarr_output.is_zarr_name(out):
-        forms = [(output.layout_name, output.physical_shape) for output in outputs]
-        completed = completed_dimensions([output.dimensions for output in outputs], forms)
-        outputs = [replace(output, dimensions=names) for output, names in zip(outputs, completed, strict=True)]
-    return tuple(outputs)
+    if not has_named_dimensions(out):
+        return tuple(outputs)
+    axes = output_axes(job, outputs, labelling_arrays(job, outputs))
+    needs_names = is_netcdf_name(out) or zarr_output.is_zarr_name(out)
+    if not needs_names and not any(axis.inputs for own in axes.values() for axis in own):
+        return tuple(outputs)
+    dimensions = _file_dimensions(axes, out)
+    return tuple(replace(output, dimensions=dimensions[output.name]) for output in outputs)
 
 
 def labelling_arrays(job: Job, outputs: Sequence[Output]) -> dict[str, Any]:
@@ -52,46 +70,69 @@ def labelling_arrays(job: Job, outputs: Sequence[Output]) -> dict[str, Any]:
     return arrays
 
 
-def returned_first(outputs: Sequence[Output], reduction: Reduction) -> list[Output]:
-    """Return ``outputs`` in the order in which the call returns them, followed by those that it does not return."""
+def output_axes(job: Job, outputs: Sequence[Output], arrays: Mapping[str, Any]) -> dict[str, list[OutputAxis]]:
+    """Return the axes of each output by its name, from the ``labelling_arrays``. Returned outputs come first."""
+    names_by_input = {}
+    for name, array in arrays.items():
+        dimensions = own_dimensions(array) or ()
+        is_ambiguous = len(set(dimensions)) < len(dimensions)
+        names_by_input[name] = {} if is_ambiguous else dict(zip(job.inputs[name].layout.name, dimensions, strict=False))
     by_name = {output.name: output for output in outputs}
-    return [by_name[name] for name in dict.fromkeys([*reduction.returns, *by_name]) if name in by_name]
+    order = dict.fromkeys([*job.request.reduction.returns, *by_name])
+    return {name: _axes_of(job, by_name[name], names_by_input) for name in order if name in by_name}
 
 
-def _with_distinct_dimensions(outputs: Sequence[Output], reduction: Reduction) -> list[Output]:
-    """Append the name of the input to a dimension that an earlier output has with another length: "time_k"."""
-    file_names: dict[tuple[str, int], str] = {}
-    for output in returned_first(outputs, reduction):
-        row_input, _ = reduction.labelled_like(output.name)
-        for name, length in _axes(output):
-            file_names.setdefault((name, length), f"{name}_{row_input}" if name in file_names.values() else name)
-    return [replace(output, dimensions=tuple(file_names[axis] for axis in _axes(output))) for output in outputs]
-
-
-def _axes(output: Output) -> list[tuple[str, int]]:
-    """Return the name and the length of each dimension; nothing if it has no names."""
-    return list(zip(output.dimensions, output.physical_shape, strict=False))
-
-
-def _names_conflict(outputs: Sequence[Output]) -> bool:
-    """Whether a dimension has two lengths, or the name of an output. Each dimension is a data set of its own."""
-    axes = {axis for output in outputs for axis in _axes(output)}
-    names = [name for name, _ in axes] + [output.name for output in outputs]
-    return len(set(names)) < len(names)
-
-
-def _dimensions(job: Job, output: Output, arrays: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the names of the axes of ``output``; none if its inputs have none."""
+def _axes_of(job: Job, output: Output, names_by_input: Mapping[str, Mapping[str, Any]]) -> list[OutputAxis]:
+    """Return the axes of ``output``. ``names_by_input`` has the dimensions of each input by their letters."""
     reduction = job.request.reduction
     row_input, feature_input = reduction.labelled_like(output.name)
-    last_input = feature_input or row_input  # it names the last axis
-    rows = job.inputs[row_input]
-    names = file_dimensions(arrays[row_input], arrays[last_input], rows, job.inputs[last_input])
-    if not names:
-        return ()
-    name_by_axis = dict(zip(rows.layout.of_result.name, names, strict=False))
-    name_by_axis |= new_axes(reduction, feature_input)
-    return tuple(name_by_axis[axis] for axis in output.layout.name)
+    row_names = names_by_input[row_input]
+    created = new_axes(reduction, feature_input)
+    axes: list[OutputAxis] = []
+    for letter, length in zip(output.layout.name, output.physical_shape, strict=True):
+        if letter in created:
+            axes.append(OutputAxis(created[letter] if row_names else NAME_BY_AXIS[letter], length, letter))
+            continue
+        owner = feature_input if letter == "d" else row_input
+        others = [name for name in names_by_input if job.inputs[name].shape["bhnd".index(letter)] == length]
+        if letter in "nd":  # unlike batch entries and heads, these are not the same in all inputs
+            others = [name for name in others if name in (row_input, feature_input)]
+        names = {name: names_by_input[name][letter] for name in (owner, *others) if letter in names_by_input[name]}
+        taken = [axis.name for axis in axes if axis.inputs]
+        names = {name: dimension for name, dimension in names.items() if dimension not in taken}
+        if not names or (letter == "n" and owner not in names):
+            default = f"axis_{letter}" if row_names and letter != "d" else NAME_BY_AXIS[letter]
+            axes.append(OutputAxis(default, length, letter))
+            continue
+        dimension = next(iter(names.values()))
+        axes.append(OutputAxis(dimension, length, letter, tuple(name for name in names if names[name] == dimension)))
+    return axes
+
+
+def _file_dimensions(axes: Mapping[str, Sequence[OutputAxis]], out: str) -> dict[str, tuple[str, ...]]:
+    """Return the names that the ``axes`` of each output get in the file ``out``.
+
+    A dimension has one length, and its name is also that of a variable. So a name that is taken gets a suffix: that of
+    its input, as in "time_k", or else its length.
+    """
+    all_axes = [axis for own in axes.values() for axis in own]
+    file_names: dict[tuple[object, ...], str] = {}
+    for axis in sorted(all_axes, key=lambda axis: not axis.inputs):  # the names of the inputs have priority
+        if _identity(axis) in file_names:
+            continue
+        is_storable = is_storable_name(axis.name, is_netcdf=is_netcdf_name(out))
+        name = axis.name if is_storable else NAME_BY_AXIS[axis.letter]
+        while name in axes or name in file_names.values():
+            name = f"{name}_{axis.inputs[0] if axis.inputs else axis.length}"
+        if not is_storable or axis.name in axes:
+            logger.warning("the output cannot have a dimension named %r, and calls it %r", axis.name, name)
+        file_names[_identity(axis)] = name
+    return {name: tuple(file_names[_identity(axis)] for axis in own) for name, own in axes.items()}
+
+
+def _identity(axis: OutputAxis) -> tuple[object, ...]:
+    """Return what is equal for the axes that are one dimension of the file."""
+    return axis.name, axis.length, bool(axis.inputs)
 
 
 def new_axes(reduction: Reduction, feature_input: str) -> dict[str, str]:

@@ -28,6 +28,7 @@ from ..skipping.verdict import SORTED, Verdict
 from ..skipping.visibility import Visibility
 from ..skipping.window import WindowPass
 from ..storage.inputs import PAIRS
+from ..storage.writing.partfile import is_taken
 from ..system.caches import clear_plan_caches
 from ..system.errors import ArgumentError, BudgetError, StorageError
 from ..system.gpu_scope import USE_THE_CPU
@@ -234,7 +235,7 @@ def _replacing(job: Job, record: JobRecord) -> Job:
 def _output_exists(job: Job) -> bool:
     """Whether the output file exists and may not be replaced, so that nothing will be computed."""
     out = job.request.out
-    return isinstance(out, str) and not job.request.options.overwrite and os.path.lexists(out)
+    return isinstance(out, str) and not job.request.options.overwrite and is_taken(out)
 
 
 def _run_first_pass(job: Job) -> Job:

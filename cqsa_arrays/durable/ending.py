@@ -12,7 +12,7 @@ from glob import escape, glob
 from typing import Never
 
 from ..storage import PART_SUFFIX, OutputFile, describe
-from ..storage.writing.partfile import JOB_SUFFIX, PASSES_SUFFIX
+from ..storage.writing.partfile import JOB_SUFFIX, PASSES_SUFFIX, is_taken
 from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
@@ -79,7 +79,7 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
     """
     paths = job.paths(folder)
     appeared_message = f"{folder.out} has appeared meanwhile. Move it away, and resume the job."
-    if not overwrite and os.path.lexists(folder.out) and not was_finished(folder.out, job):
+    if not overwrite and is_taken(folder.out) and not was_finished(folder.out, job):
         raise StorageError(appeared_message)
     # If the output has neither name, another process has published or dropped it.
     if not (rename_if_present(paths.output, paths.finished) or exists_now(paths.finished)):
@@ -238,7 +238,7 @@ def remove_remains(folder: JobFolder) -> None:
 
 def raise_no_job(folder: JobFolder) -> Never:
     """Raise JobEnded if the output is published and its job gone, ArgumentError if there is no such output."""
-    if not exists_now(folder.out):
+    if not (exists_now(folder.out) and is_taken(folder.out)):
         folder.require()
     remove_remains(folder)
     raise JobEnded

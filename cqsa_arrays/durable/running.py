@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 
 from ..storage import RawFile
+from ..storage.writing.partfile import is_taken
 from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
 from ..system.errors import ArgumentError, CqsaError, DeviceMemoryError
@@ -92,7 +93,7 @@ def begin_smaller(setup: Setup, error: DeviceMemoryError, stop: Stop) -> Setup:
 
 def _who_finishes(setup: Setup) -> tuple[str, ...]:
     """Return ``Ended.others`` after JobEnded: until the output has its name, another process is finishing it."""
-    return () if os.path.exists(setup.out) else ("the final step is computed by another process",)
+    return () if is_taken(setup.out) else ("the final step is computed by another process",)
 
 
 def _prepare_output_path(setup: Setup, stop: Stop) -> None:

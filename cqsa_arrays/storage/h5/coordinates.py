@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import h5py
+import numpy as np
 
 from ...system.errors import CqsaError
 from ..coordinates.variable import TEXT, Variable, warn_of_omission
+from .attributes import write_attributes
 
 # HDF5 keeps the texts that it writes in its cache of metadata, which would otherwise grow to 32 MiB.
 _CACHE_BYTES = 256 << 10
 
 
-def write_coordinate(file: h5py.File, variable: Variable) -> bool:
-    """Copy ``variable`` to a data set of its name, which is a scale if it names its dimension.
+def write_coordinate(file: h5py.File, variable: Variable, *, is_netcdf: bool) -> bool:
+    """Copy ``variable`` to a data set of its name. In netCDF, a _FillValue declares its gaps, if it has any.
 
     Returns False, with a warning, if it cannot be read.
     """
@@ -20,17 +22,20 @@ def write_coordinate(file: h5py.File, variable: Variable) -> bool:
     if dtype == TEXT:
         dtype = h5py.string_dtype()
         _limit_cache(file)
-    dataset = file.create_dataset(variable.name, variable.shape, dtype, track_times=False)
+    dataset = file.create_dataset(variable.name, variable.shape, dtype, track_times=False, track_order=is_netcdf)
+    has_gaps = False
     try:
         for key in variable.blocks():
-            dataset[key] = variable.read(key)
+            block = variable.read(key)
+            dataset[key] = block
+            has_gaps = has_gaps or (dtype.kind == "f" and bool(np.isnan(block).any()))
     except CqsaError as error:
         del file[variable.name]
         warn_of_omission(variable.name, error)
         return False
-    dataset.attrs.update(variable.attributes)
-    if variable.dimensions == (variable.name,):
-        dataset.make_scale(variable.name)
+    if is_netcdf and has_gaps:
+        dataset.attrs["_FillValue"] = np.full(1, np.nan, dtype)
+    write_attributes(dataset, variable.attributes, is_netcdf=is_netcdf)
     return True
 
 

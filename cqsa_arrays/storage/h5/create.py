@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
@@ -14,8 +13,10 @@ from ...system.errors import as_storage_error
 from ..coordinates.variable import Variable, auxiliary_names
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, FlatFile
+from ..layout_attribute import layout_attributes
 from ..metadata.placeholders import DIMENSION_MARK
 from ..stored_array import Output
+from .attributes import read_text, write_attributes
 from .coordinates import write_coordinate
 from .links import H5PY_ERRORS
 from .stored import stored_dtype
@@ -34,20 +35,25 @@ def write_structure(
     with _open_empty(path, is_netcdf) as file:
         offsets = []
         for output in outputs:
-            offsets.append(_create_dataset(file, output))
+            offsets.append(_create_dataset(file, output, is_netcdf))
             allocate(output, offsets[-1])
-        written = {variable.name: variable.dimensions for variable in coordinates if write_coordinate(file, variable)}
+        written = {
+            variable.name: variable.dimensions
+            for variable in coordinates
+            if write_coordinate(file, variable, is_netcdf=is_netcdf)
+        }
+        dimension_ids = _create_dimensions(file, outputs)
         for output in outputs:
-            _name_dimensions(file, output.name, output.dimensions)
+            _attach_dimensions(file[output.name], output.dimensions, dimension_ids)
             auxiliary = auxiliary_names(written, output.dimensions)
             if auxiliary:
-                file[output.name].attrs["coordinates"] = auxiliary
+                write_attributes(file[output.name], {"coordinates": auxiliary}, is_netcdf=is_netcdf)
         for name, dimensions in written.items():
             if dimensions != (name,):
-                _name_dimensions(file, name, dimensions)
+                _attach_dimensions(file[name], dimensions, dimension_ids)
         for name, target in links.items():
             file[name] = file[target]
-        write_attributes(file, attributes)
+        write_attributes(file, attributes, is_netcdf=is_netcdf)
     return offsets
 
 
@@ -61,13 +67,7 @@ def read_structure(path: str, outputs: Sequence[Output], attribute_names: Iterab
             offset = dataset.id.get_offset()
             if offset is not None:
                 arrays[output.name] = FlatArray(dataset.shape, stored_dtype(dataset, "out"), offset)
-        return FlatFile("HDF5", arrays, {name: file.attrs.get(name) for name in attribute_names})
-
-
-def write_attributes(target: h5py.HLObject, attributes: Mapping[str, object]) -> None:
-    """Write ``attributes`` to ``target``. Dicts, lists and None are stored as JSON text."""
-    for name, value in attributes.items():
-        target.attrs[name] = value if isinstance(value, (str, int, float, bool)) else json.dumps(value)
+        return FlatFile("HDF5", arrays, {name: read_text(file, name) for name in attribute_names})
 
 
 def stored_form(output: Output) -> tuple[np.dtype, dict[str, object]]:
@@ -75,7 +75,10 @@ def stored_form(output: Output) -> tuple[np.dtype, dict[str, object]]:
 
     bfloat16 is stored as uint16 bits, which every version of HDF5 can read.
     """
-    attributes = {"layout": output.layout_name, **output.attributes}
+    attributes = {
+        **layout_attributes(output.layout_name, output.dimensions, output.physical_shape),
+        **output.attributes,
+    }
     if output.dtype == BFLOAT16:
         return np.dtype("u2"), {"dtype": "bfloat16", **attributes}
     return output.dtype, attributes
@@ -88,6 +91,7 @@ def _open_empty(path: str, is_netcdf: bool) -> h5py.File:
     creation.set_obj_track_times(False)  # so that the same job gives the same bytes
     if is_netcdf:  # without this, netCDF's library can read the file, but cannot add to it
         creation.set_link_creation_order(h5p.CRT_ORDER_TRACKED | h5p.CRT_ORDER_INDEXED)
+        creation.set_attr_creation_order(h5p.CRT_ORDER_TRACKED | h5p.CRT_ORDER_INDEXED)
     access.set_libver_bounds(h5f.LIBVER_V18, h5f.LIBVER_V110)  # attributes over 64 KiB, such as plans, need HDF5 1.8
     access.set_alignment(DATA_ALIGNMENT, DATA_ALIGNMENT)
     access.set_fclose_degree(h5f.CLOSE_STRONG)
@@ -95,7 +99,7 @@ def _open_empty(path: str, is_netcdf: bool) -> h5py.File:
     return h5py.File(h5f.create(os.fsencode(path), h5f.ACC_TRUNC, fcpl=creation, fapl=access))
 
 
-def _create_dataset(file: h5py.File, output: Output) -> int:
+def _create_dataset(file: h5py.File, output: Output, is_netcdf: bool) -> int:
     """Create a contiguous data set without writing elements; return its byte offset in the file."""
     dtype, attributes = stored_form(output)
     properties = h5p.create(h5p.DATASET_CREATE)
@@ -103,26 +107,40 @@ def _create_dataset(file: h5py.File, output: Output) -> int:
     properties.set_alloc_time(h5d.ALLOC_TIME_EARLY)
     properties.set_fill_time(h5d.FILL_TIME_NEVER)
     properties.set_obj_track_times(False)
+    if is_netcdf:
+        properties.set_attr_creation_order(h5p.CRT_ORDER_TRACKED | h5p.CRT_ORDER_INDEXED)
+    if is_netcdf and dtype.kind == "f":  # netCDF's readers do not take NaN for missing unless it is declared
+        fill = np.full(1, np.nan, dtype)
+        properties.set_fill_value(fill)
+        attributes = {"_FillValue": fill, **attributes}
     space = h5s.create_simple(output.physical_shape)
     path = f"/{output.name}".encode()
     dataset_id = h5d.create(file.id, path, h5t.py_create(dtype, logical=True), space, properties)
-    write_attributes(h5py.Dataset(dataset_id), attributes)
+    write_attributes(h5py.Dataset(dataset_id), attributes, is_netcdf=is_netcdf)
     return dataset_id.get_offset()
 
 
-def _name_dimensions(file: h5py.File, dataset_name: str, dimensions: Sequence[str]) -> None:
-    """Name the dimensions of a data set as netCDF-4 does, so that xarray and netCDF's library show them.
+def _create_dimensions(file: h5py.File, outputs: Sequence[Output]) -> dict[str, int]:
+    """Store the dimensions of ``outputs`` as netCDF-4 does, and return their numbers by name.
 
-    A dimension without a coordinate is an empty data set, marked as a scale: Appendix C of the NetCDF users' guide.
+    Each is a scale: its coordinate, or else an empty data set. See Appendix C of the NetCDF users' guide. Without the
+    numbers, netCDF's library would confuse these dimensions with those that another program adds.
     """
-    dataset = file[dataset_name]
-    if not dimensions:
-        return
-    for axis, (name, length) in enumerate(zip(dimensions, dataset.shape, strict=True)):
-        scale_name = f"/{name}"
-        if scale_name not in file:
-            properties = h5p.create(h5p.DATASET_CREATE)
-            properties.set_obj_track_times(False)
-            h5d.create(file.id, scale_name.encode(), h5t.IEEE_F32BE, h5s.create_simple((length,)), properties)
-            file[scale_name].make_scale(f"{DIMENSION_MARK} {length:10d}")
-        dataset.dims[axis].attach_scale(file[scale_name])
+    lengths: dict[str, int] = {}
+    for output in outputs:
+        lengths.update(zip(output.dimensions, output.physical_shape, strict=False))
+    for number, (name, length) in enumerate(lengths.items()):
+        if name in file:
+            file[name].make_scale(name)
+        else:
+            scale = file.create_dataset(name, (length,), ">f4", track_times=False)
+            scale.make_scale(f"{DIMENSION_MARK}{length:10d}")
+        file[name].attrs["_Netcdf4Dimid"] = np.int32(number)
+    return {name: number for number, name in enumerate(lengths)}
+
+
+def _attach_dimensions(dataset: h5py.Dataset, dimensions: Sequence[str], dimension_ids: Mapping[str, int]) -> None:
+    for axis, name in enumerate(dimensions):
+        dataset.dims[axis].attach_scale(dataset.file[name])
+    if dimensions:
+        dataset.attrs["_Netcdf4Coordinates"] = np.array([dimension_ids[name] for name in dimensions], np.int32)

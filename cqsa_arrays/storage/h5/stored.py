@@ -14,6 +14,7 @@ from ...system.errors import ArgumentError, StorageError
 from ...system.wording import Choice, Phrase
 from ..dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
+from ..layout_attribute import stated_layout
 from ..metadata.conventions import (
     describe_encoding,
     refuse_decoded_values,
@@ -76,9 +77,9 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         chunks = dataset.chunks
         pipeline = (properties.get_filter(i) for i in range(properties.get_nfilters()))
         filters = tuple(filter_name.decode() for _, _, _, filter_name in pipeline)
-        layout_attribute = dataset.attrs.get("layout") if layout is None else None
         unreadable = missing_filters(dataset)
         dimension_names = dimensions(dataset)
+        layout_attribute = stated_layout(dataset.attrs, dimension_names, shape, location) if layout is None else None
         units = stated_unit(dataset.attrs)
     if shape is None:  # HDF5's null dataspace
         raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", "Write data to it.")
@@ -163,7 +164,8 @@ def view_layout(dataset: h5py.Dataset, rank: int, argument: str, layout: str | L
         if dataset.dtype.kind in "iu" and _is_text(dataset.attrs.get("dtype"), "bfloat16"):
             found = f"a view of {location}, whose integers an attribute marks as bfloat16"
             raise ArgumentError(argument, found, "numbers, not their bits", "Pass the data set itself.")
-        return _layout(dataset.attrs.get("layout"), layout, rank, argument, location)
+        attribute = None if layout else stated_layout(dataset.attrs, dimensions(dataset), dataset.shape, location)
+        return _layout(attribute, layout, rank, argument, location)
 
 
 def _location(dataset: h5py.Dataset) -> str:

@@ -295,8 +295,8 @@ class SlicedSource(TokenSource):
         self.array = array  # as the caller passed it
         self._array = sliceable(array, label)  # with NumPy's slicing
         self._label = label
-        self._positions = positions or {}
-        self.held_bytes = LIBRARY_BYTES + sum(indices.nbytes for indices in self._positions.values())
+        self.positions = positions or {}
+        self.held_bytes = LIBRARY_BYTES + sum(indices.nbytes for indices in self.positions.values())
         self.layout = layout
         self.dtype = dtype
         if not all(isinstance(length, Integral) for length in array.shape):
@@ -337,7 +337,7 @@ class SlicedSource(TokenSource):
     def _read_box(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         slices = self.layout.order((batch.slice, heads.slice, tokens.slice, slice(None)))
         key = tuple(
-            self._positions[axis][part] if axis in self._positions else part
+            self.positions[axis][part] if axis in self.positions else part
             for axis, part in zip(self.layout.name, slices, strict=True)
         )
         expected = self.layout.order((len(batch), len(heads), len(tokens), self.shape[3]))

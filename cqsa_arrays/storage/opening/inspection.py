@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -18,6 +18,7 @@ from ...system.lazy_loading import preload
 from .. import flat
 from ..dtypes import BFLOAT16
 from ..layout import Layout
+from ..metadata.placeholders import is_placeholder
 from ..parts.joining import common_units, unreadable_part
 from ..parts.placement import Placement, Virtual
 from ..stored_array import VIRTUAL, Flaw, StoredArray
@@ -292,17 +293,33 @@ def input_names(path: str, locking: Locking) -> dict[str, str]:
     candidates = set("qkv").union(*SPELLINGS)
     if zarr_store.is_group(path):  # its arrays may be symbolic links, which are not listed
         names = [name for name in candidates if zarr_store.metadata_file(path, name) is not None]
+        names = list(set(names) - zarr_store.coordinate_names(path))
     elif (listed := array_names(path)) is not None:
         names = listed
     else:
         with opened(path, locking) as file:
             root = file["/"]
             names = [name for name in candidates if root.id.links.exists(name.encode())]
+            names = [name for name in names if not _is_dimension_without_numbers(root, name)]
     usual = {name: name for name in "qkv" if name in names}
     complete = [spelling for spelling in SPELLINGS if set(spelling) <= set(names)]
     if not usual and len(complete) == 1:
         return dict(zip("qkv", complete[0], strict=True))
     return usual
+
+
+def _is_dimension_without_numbers(root: h5py.Group, name: str) -> bool:
+    """Whether ``name`` is a dimension of netCDF that has no labels or has texts, such as the levels "k" of a model."""
+    import h5py
+
+    from ..h5.links import H5PY_ERRORS
+
+    with suppress(*H5PY_ERRORS):  # opening the array reports the damage
+        if isinstance(root.get(name, getlink=True), h5py.HardLink):
+            node = root[name]
+            is_scale = isinstance(node, h5py.Dataset) and node.is_scale
+            return is_scale and (node.dtype.kind in "OS" or (is_placeholder(node) and not node.id.get_storage_size()))
+    return False
 
 
 def check_locking(locking: object, argument: str = "locking") -> None:

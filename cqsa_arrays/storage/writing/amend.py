@@ -16,7 +16,7 @@ import h5py
 
 from ..flat import flat_file, npy, safetensors
 from ..flat.array import FlatFile
-from ..h5.create import write_attributes
+from ..h5.attributes import write_attributes
 
 Patch = list[tuple[int, bytes]]
 """Bytes to write, in this order, each at its position in the file."""
@@ -29,7 +29,8 @@ def attribute_patch(path: str, attributes: Mapping[str, object]) -> Patch:
         return _flat_patch(flat, {**flat.attributes, **attributes})
     with open(path, "rb") as file, _Overlay(file) as overlay:
         with h5py.File(overlay, "r+", libver=("v108", "v110")) as root:
-            write_attributes(root, attributes)
+            is_netcdf = isinstance(root.attrs.get("creator"), bytes)  # only netCDF outputs have texts of fixed length
+            write_attributes(root, attributes, is_netcdf=is_netcdf)
         return overlay.patch
 
 

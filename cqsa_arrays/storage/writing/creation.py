@@ -41,6 +41,11 @@ def is_netcdf_name(path: str) -> bool:
     return extension_of(path) in NETCDF_EXTENSIONS
 
 
+def has_named_dimensions(path: str) -> bool:
+    """Whether an output of this name can have named dimensions and coordinates: it is HDF5, netCDF or Zarr."""
+    return extension_of(path) not in (".npy", ".safetensors")
+
+
 def create_contiguous(
     part: str, extension: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str],
     *, sync: bool, coordinates: Sequence[Variable] = (),

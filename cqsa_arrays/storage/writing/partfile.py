@@ -7,6 +7,7 @@ import os
 import shutil
 import stat
 from collections.abc import Sequence
+from contextlib import suppress
 
 import numpy as np
 
@@ -121,9 +122,17 @@ def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: b
     else:
         _check_replaceable_file(path, inputs)
     _check_replaceable_file(path + PART_SUFFIX, inputs)
-    if os.path.lexists(path) and not overwrite:
+    if is_taken(path) and not overwrite:
         remedy = Phrase.of("Choose another name, or replace it: ", Choice("overwrite", True, rare=True), ".")
         raise ArgumentError("out", f"{path}, which exists", "a new file", remedy)
+
+
+def is_taken(path: str) -> bool:
+    """Whether an output at ``path`` would replace something. A Zarr store may take the place of an empty folder."""
+    if is_zarr_name(path):
+        with suppress(OSError):
+            return bool(os.listdir(path))
+    return os.path.lexists(path)
 
 
 def _check_folder(path: str) -> None:

@@ -268,7 +268,8 @@ def _write_chunked(path: str, links: dict[str, str], spec: InputSpec, report: _R
     """Add the data sets to the file through h5py, chunk by chunk."""
     import h5py
 
-    from ..h5.create import stored_form, write_attributes
+    from ..h5.attributes import write_attributes
+    from ..h5.create import stored_form
 
     errors = as_storage_error(f"{path}: cannot be written", kinds=(OSError, RuntimeError))
     with errors, h5py.File(path, "r+", locking=False) as file:  # no other process uses it yet

@@ -29,6 +29,7 @@ from ..coordinates.variable import TEXT, UnfitCoordinateError, Variable, auxilia
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, FlatFile, npy
 from ..integrity.content import Check, never_stop
+from ..layout_attribute import layout_attributes
 from ..metadata.default_dimensions import completed_dimensions
 from ..rawfile import CHECKSUM_BYTES, RawFile
 from ..writing.creation import extension_of, no_room_error
@@ -82,7 +83,7 @@ def check_replaceable(path: str, inputs: Sequence[str]) -> None:
 
 
 def _reason_to_keep(path: str) -> str | None:
-    """Return why ``path`` must not be replaced; None if it is missing, or holds only an earlier output.
+    """Return why ``path`` must not be replaced; None if it is missing or empty, or holds only an earlier output.
 
     Any other array in a store could be an input: a lazy array does not tell which store it reads.
     """
@@ -92,7 +93,7 @@ def _reason_to_keep(path: str) -> str | None:
         return None
     except OSError as error:
         return f"cannot be read as a Zarr store ({error.strerror})"
-    if not names & _GROUP_FILES:
+    if names and not names & _GROUP_FILES:
         return "is not a Zarr group"
     others = names - _OUTPUT_FILES - _listed_arrays(path) - coordinate_names(path)
     if others:
@@ -203,7 +204,9 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
                         _copy_chunk(source, array, chunk, index, target)
                     check()
             auxiliary = auxiliary_names(coordinates, dimensions[name])
-            own_attributes = {"layout": array.layout, **({"coordinates": auxiliary} if auxiliary else {})}
+            own_attributes = layout_attributes(str(array.layout), dimensions[name], array.shape)
+            if auxiliary:
+                own_attributes["coordinates"] = auxiliary
             members[name] = _array_metadata(array.shape, array.dtype, chunk, dimensions[name], own_attributes)
             _write_metadata(folder, members[name], staging)
     consolidated = {"kind": "inline", "must_understand": False, "metadata": members}  # xarray warns without them

@@ -23,6 +23,7 @@ from ..dtypes import BFLOAT16, element_dtype
 from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
 from ..integrity.content import BLOCKS
 from ..layout import Layout, stored_layout
+from ..layout_attribute import stated_layout
 from ..libraries.sliced import chunks_of, element_type, read_errors, read_slice
 from ..metadata.conventions import describe_encoding
 from ..metadata.encoding import Encoding, encoding_of
@@ -236,9 +237,10 @@ def stored(
     ignored_encoding = describe_encoding(array) if undecoded else ""
     dtype = np.dtype(array.dtype.name) if ignored_encoding else element_type(array, argument)
     encoding = None if ignored_encoding else encoding_of(array, dtype, argument, path)
+    layout = layout or stated_layout(array.attrs, dimensions(array), array.shape, path)
     return StoredArray(
         path=os.path.abspath(file), name=name, shape=tuple(array.shape),
-        layout=stored_layout(layout or array.attrs.get("layout"), array.ndim, argument),
+        layout=stored_layout(layout, array.ndim, argument),
         dtype=element_dtype(dtype, argument), kind=kind, chunks=chunks_of(array), filters=(),
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
         dimensions=dimensions(array), encoding=encoding, ignored_encoding=ignored_encoding,

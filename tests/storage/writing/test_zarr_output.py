@@ -125,6 +125,21 @@ def test_overwrite_replaces_an_output_behind_a_link_and_the_remains_of_a_killed_
     assert sorted(os.listdir("out.zarr/out")) == ["c.0.0", "zarr.json"]
 
 
+@pytest.mark.parametrize("overwrite", [False, True])
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_store_takes_the_place_of_an_empty_folder(durable, overwrite):
+    """Workflow managers create the folder of an output before they run its command."""
+    options = cqsa.Options(durable=durable, overwrite=overwrite)
+    os.mkdir("out.zarr")
+    np.testing.assert_allclose(
+        cqsa.attention(X, X, X, out="out.zarr", options=options), cqsa.attention(X, X, X), atol=1e-5
+    )
+    os.mkdir("passes.zarr")
+    cqsa.attention_backward(X, X, X, X, out="passes.zarr", options=options)
+    assert set(xarray.open_zarr("passes.zarr")) >= {"dq", "dk", "dv"}
+    assert sorted(os.listdir()) == ["out.zarr", "passes.zarr"]
+
+
 @pytest.mark.parametrize("durable", [False, True])
 @needs_posix("symbolic links for ordinary users")
 def test_overwrite_removes_nothing_else(durable):

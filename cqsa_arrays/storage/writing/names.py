@@ -1,0 +1,24 @@
+"""The names that dimensions, coordinates and attributes can have in an output."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+
+# The limit of most file systems for the name of a folder, which a Zarr array is. That of netCDF is 256.
+MAX_NAME_BYTES = 255
+# No slashes, which separate groups, no control characters or surrogates, and not "." and "..".
+_NAME = re.compile(r"(?!\.+$)[^/\x00-\x1f\ud800-\udfff]+")
+# netCDF's tools refuse to copy or change a file with other names. See "Permitted characters" in its users' guide.
+_NETCDF_NAME = re.compile(r"[A-Za-z0-9_\x80-\U0010ffff][^\x7f]*(?<! )")
+
+
+def is_storable_name(name: object, *, is_netcdf: bool = False) -> bool:
+    """Whether HDF5 and Zarr allow this name, and netCDF too if ``is_netcdf``.
+
+    >>> is_storable_name("-x"), is_storable_name("-x", is_netcdf=True), is_storable_name("m/s")
+    (True, False, False)
+    """
+    if not isinstance(name, str) or not _NAME.fullmatch(name) or len(name.encode()) > MAX_NAME_BYTES:
+        return False
+    return not is_netcdf or (bool(_NETCDF_NAME.fullmatch(name)) and unicodedata.is_normalized("NFC", name))
