@@ -6,15 +6,19 @@ process tests again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.definitions import bandwidths, in_intervals, key_intervals, scores_of
+from ...scoring.masking.base import Mask
+from ...scoring.masking.condition import FIRST_ARRAY, Condition
+from ...scoring.masking.diagonals import diagonals_of
+from ...scoring.masking.grid import GridWindow
 from ...scoring.masking.intervals import Causal, Full
 from ...scoring.ranges import Range
 from ...scoring.scores.bias import DistanceBias
@@ -26,6 +30,7 @@ from ..base import KeyBlock
 from .code import source_folders
 from .codegen.scores import Variant
 from .descriptor import Descriptor
+from .diagonals import DiagonalKernel
 from .driver import compute
 from .processor import processor_name
 from .symmetric import SymmetricKernel
@@ -39,6 +44,8 @@ DIM = 16
 # Three tiles, the last incomplete, and a value dimension that needs register tiles of every size.
 SYMMETRIC_TOKENS = 2 * SYMMETRIC_TILE_TOKENS + 53
 SYMMETRIC_DIM = 11
+# Several planes and lines, each of more than one vector with a remainder.
+GRID = (2, 3, 19)
 _PLAIN = Variant()
 
 
@@ -56,6 +63,14 @@ def require_sound_symmetry(dtype: str, score: Distance, value_dim: int) -> None:
     failure = failure_of(symmetric_probe, dtype, score.kind, SYMMETRIC_DIM if value_dim > 0 else 0)
     if failure:
         raise KernelError(failure)
+
+
+def require_sound_diagonals(dtype: str, variant: Variant, has_factors: bool, widths: Iterable[int]) -> None:
+    """Raise KernelError unless the diagonal kernel compiles and passes for runs of these widths. Raises MemoryError."""
+    for width in widths:
+        failure = failure_of(diagonal_probe, dtype, variant._replace(steps=()), has_factors, width)
+        if failure:
+            raise KernelError(failure)
 
 
 @once
@@ -83,11 +98,7 @@ def probe(dtype: str, by_rows: bool, variant: Variant) -> float:
     dim = DIM + SEGMENT_DIM if variant.is_long else DIM
     rows = 2 if by_rows else ROWS
     q, k, v, bias = _arrays(dtype, (rows, dim), (KEYS, dim), (KEYS, DIM), (1, KEYS))
-    score: Score = DotProduct(4 / dim**0.5, 3.0 if variant.form == CAPPED else None)
-    if variant.form in (SQUARES, DISTANCES):
-        score = Distance("gaussian" if variant.form == SQUARES else "laplacian", (dim**0.5 / 3,))
-    by_distance = DistanceBias(np.array([[-0.002, -0.004, 0.5, 0.0, 1.0]]), -1) if variant.has_distance_bias else None
-    attention = Attention(Causal(KEYS - rows), score, by_distance)  # the last row sees all keys
+    attention = _attention(Causal(KEYS - rows), variant, dim)  # the last row sees all keys
     booleans = bias > -0.5 if variant.has_booleans else np.ones(bias.shape, bool)
     out = np.full((1, 1, rows, DIM), np.nan, dtype)
     lse = np.full((1, 1, rows), np.nan, dtype)
@@ -105,6 +116,35 @@ def probe(dtype: str, by_rows: bool, variant: Variant) -> float:
     compute(inputs, (out, lse, None), threads, without_segments)
     # The reference takes the bias and the booleans as one term, which is -inf for a hidden key.
     added = np.where(booleans, bias if variant.has_bias else np.zeros_like(bias), -np.inf).ravel()
+    return _error(attention, added, *(array[0, 0] for array in (q, k, v, out, lse)))
+
+
+def _attention(mask: Mask, variant: Variant, dim: int) -> Attention:
+    """Return an attention with the kinds of score and of bias by distance of the ``variant``."""
+    score: Score = DotProduct(4 / dim**0.5, 3.0 if variant.form == CAPPED else None)
+    if variant.form in (SQUARES, DISTANCES):
+        score = Distance("gaussian" if variant.form == SQUARES else "laplacian", (dim**0.5 / 3,))
+    by_distance = DistanceBias(np.array([[-0.002, -0.004, 0.5, 0.0, 1.0]]), -1) if variant.has_distance_bias else None
+    return Attention(mask, score, by_distance)
+
+
+def diagonal_probe(dtype: str, variant: Variant, has_factors: bool, width: int) -> float:
+    """Return the error of a window in a grid that is ``width`` keys wide, with a bias and a mask of the keys."""
+    dim = DIM + 3 + (SEGMENT_DIM if variant.is_long else 0)
+    grid = GridWindow(GRID, before=(1, 1, width // 2), after=(0, 1, (width - 1) // 2), wraps=(True, False, False))
+    q, k, v, bias = _arrays(dtype, (grid.cells, dim), (grid.cells, dim), (grid.cells, 2), (1, grid.cells))
+    attention = _attention(grid, variant, dim)
+    if has_factors:
+        widths = np.linspace(1, 2, dim) * dim**0.5 / 3
+        attention = replace(attention, score=replace(cast("Distance", attention.score), bandwidth=tuple(widths)))
+    booleans = np.arange(grid.cells).reshape(bias.shape) % 5 > 0
+    diagonals = diagonals_of(Condition(FIRST_ARRAY, grid))
+    assert diagonals is not None
+    out = np.full(v.shape, np.nan, dtype)
+    lse = np.full(v.shape[:3], np.nan, dtype)
+    kernel = DiagonalKernel(dtype, attention, diagonals, dim)
+    kernel.compute(q, 0, [(0, k, v)], attention, bias, [booleans], (out, lse, None), threads=1)
+    added = np.where(booleans, bias, -np.inf).ravel()
     return _error(attention, added, *(array[0, 0] for array in (q, k, v, out, lse)))
 
 

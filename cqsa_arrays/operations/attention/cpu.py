@@ -19,6 +19,8 @@ from ...kernels.cpu.code import address_of, host_tile
 from ...kernels.cpu.codegen.rows import suits
 from ...kernels.cpu.codegen.scores import score_block, variant_of
 from ...kernels.cpu.descriptor import DTYPE_NAMES, Descriptor
+from ...kernels.cpu.diagonal_tiles import run_widths
+from ...kernels.cpu.diagonals import DiagonalKernel, run_variant
 from ...kernels.cpu.finalize import finalize_rows
 from ...kernels.cpu.reader import KeyStream
 from ...kernels.cpu.thread_pool import load_queue
@@ -29,6 +31,7 @@ from ...planner.symmetry import may_be_symmetric
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.condition import Condition, is_computed
+from ...scoring.masking.diagonals import Diagonals
 from ...scoring.ranges import Range
 from ...scoring.state_layout import State
 from ...storage import copy_elements
@@ -70,6 +73,18 @@ def load_kernel(problem: Problem, needs_panels: bool) -> None:
         address_of(score_block, dtype, variant)
     if problem.key_tokens >= 2 * PROBLEM_KEYS_PER_SEGMENT:
         join.load(dtype)
+
+
+def load_diagonals(problem: Problem, diagonals: Diagonals) -> DiagonalKernel:
+    """Compile or load the diagonal kernel. Raises KernelError unless it passes its self-test."""
+    load_queue()
+    address_of(finalize_rows, problem.compute_dtype)
+    return _sound_diagonal_kernel(problem.compute_dtype, problem.attention, diagonals, problem.head_dim)
+
+
+def _sound_diagonal_kernel(dtype: str, attention: Attention, diagonals: Diagonals, head_dim: int) -> DiagonalKernel:
+    self_test.require_sound_diagonals(dtype, *run_variant(dtype, attention, head_dim), run_widths(diagonals))
+    return DiagonalKernel(dtype, attention, diagonals, head_dim)
 
 
 def load_symmetric(problem: Problem) -> None:
@@ -158,6 +173,30 @@ def _segments(blocks: Sequence[Block], keys: int) -> list[list[Block]]:
             segments.setdefault(number, []).append(block.part(block.tokens & Range(start, start + keys)))
         keys_before += len(block.tokens)
     return list(segments.values())
+
+
+class DiagonalAttention:
+    """The HostKernel of attention under a mask of these ``diagonals``, with a thread for each array of ``scratch``."""
+
+    def __init__(self, problem: Problem, diagonals: Diagonals, scratch: Sequence[np.ndarray]) -> None:
+        self._kernel = load_diagonals(problem, diagonals)
+        self._scratch = list(scratch)
+
+    def accumulate(self, part: Part, state: State) -> None:
+        rows = part.rows
+        if not (part.columns and len(rows.tokens)):
+            part.report(rows.tokens)
+            return
+        blocks = [block.key_block for block in part.columns]
+        targets = state["acc"], state["m"], state["l"]
+        self._kernel.compute(
+            rows["q"], rows.tokens.start, blocks, part.attention, rows.arrays.get("bias"), rows.masks, targets,
+            self._scratch, part.done,
+        )  # fmt: skip
+
+    def close(self) -> None:
+        """Release the scratch."""
+        self._scratch.clear()
 
 
 class SymmetricAttention:

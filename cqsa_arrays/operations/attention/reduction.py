@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
+from ...kernels.cpu.diagonal_tiles import Shape, best_tiling, least_tiling
 from ...kernels.cpu.tiles import largest_scratch_bytes, symmetric_sizes
 from ...kernels.cuda.mask_tiling import kernel_attention
 from ...kernels.cuda.variant import Variant
@@ -26,6 +27,7 @@ from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import intervals_of, is_computed
+from ...scoring.masking.diagonals import Diagonals
 from ...scoring.masking.entry_bands import EntryBands
 from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Causal, Full, Layers, Pieces, Window
@@ -36,6 +38,7 @@ from ...system.devices import Gpu
 from ...system.lazy_loading import LazyModule
 from ..exact import exact_lse
 from . import workspace
+from .diagonals import diagonals_for
 
 if TYPE_CHECKING:
     from ...kernels.cpu import finalize as cpu_finalize
@@ -79,7 +82,18 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
         return replace(self, uses_numba=True)
 
     def require_vector_kernel(self, problem: Problem) -> None:
-        cpu.require_vector_kernel(problem, self.needs_panels)
+        diagonals = self._diagonals(problem)
+        if diagonals:
+            cpu.load_diagonals(problem, diagonals)
+        else:
+            cpu.require_vector_kernel(problem, self.needs_panels)
+
+    def _diagonals(self, problem: Problem) -> Diagonals | None:
+        """Return the diagonals of the mask, if the vector kernel runs along them."""
+        if self.needs_panels:
+            return None
+        shapes = {name: operand.shape for name, operand in problem.inputs}
+        return diagonals_for(problem.attention, shapes, _shape_of(problem))
 
     @property
     def inputs(self) -> tuple[Input, ...]:
@@ -114,6 +128,14 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
                 Buffer("totals", "sums in float64", MEMORY, (1, *shape), "float64"),
             )
         size_bytes = largest_scratch_bytes(dtype, sizes.query_chunk, *dims, sizes.lean_scratch)
+        diagonals = self._diagonals(problem)
+        if diagonals:
+            shape = _shape_of(problem)
+            if sizes.lean_scratch:
+                tiling = least_tiling(diagonals, shape)
+            else:
+                tiling = best_tiling(diagonals, shape, sizes.query_chunk)
+            size_bytes = aligned(tiling.scratch_bytes(shape))
         elements = size_bytes // problem.compute_itemsize
         return (Buffer("scratch", "kernel scratch", MEMORY, (sizes.threads, elements), dtype),)
 
@@ -124,6 +146,8 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
             numba_loops.load()
         elif is_symmetric(problem, sizes):
             cpu.load_symmetric(problem)
+        elif diagonals := self._diagonals(problem):
+            cpu.load_diagonals(problem, diagonals)
         else:
             cpu.load_kernel(problem, self.needs_panels)
 
@@ -132,6 +156,9 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
             return numba_kernel.NumbaKernel(sizes.threads)
         if is_symmetric(problem, sizes):
             return cpu.SymmetricAttention(problem, slots_of)
+        diagonals = self._diagonals(problem)
+        if diagonals:
+            return cpu.DiagonalAttention(problem, diagonals, slots_of("scratch"))
         shape = sizes.query_chunk, problem.head_dim, problem.value_dim
         by_rows = cpu.by_rows(problem, self.needs_panels)
         return cpu.HostAttention(problem.compute_dtype, shape, slots_of("scratch"), problem.key_tokens, by_rows)
@@ -232,6 +259,10 @@ class LogSumExp(SoftmaxAttention):
 
     def reference(self, sample: Sample) -> dict[str, Expected]:
         return {"lse": exact_lse(sample)}
+
+
+def _shape_of(problem: Problem) -> Shape:
+    return Shape(problem.compute_itemsize, problem.head_dim, problem.value_dim)
 
 
 def _shows_pairs(mask: Mask, shape: tuple[int, ...], keys: int) -> bool:

@@ -13,6 +13,7 @@ from support.cases.kernel_cases import FULL, PLAIN_SCORES, blocks_of, check_exac
 from cqsa_arrays.kernels.cpu.code import host_tile, module_of
 from cqsa_arrays.kernels.cpu.codegen.attend import attend_panels
 from cqsa_arrays.kernels.cpu.codegen.scores import score_block
+from cqsa_arrays.kernels.cpu.self_test import diagonal_probe
 from cqsa_arrays.system.llvm_target import target
 from cqsa_arrays.system.machine_code import optimized, target_machine
 
@@ -31,6 +32,7 @@ def main(folder: Path, dtypes: list[str]) -> None:
                 tolerance = 2e-6 if dtype == "float32" else None
                 state = run_fast(queries, 40, blocks, **arguments)
                 check_exact(state, *exact(queries, 40, blocks, **arguments), tolerance)
+        assert diagonal_probe(dtype, PLAIN_SCORES, False, 7) < (2e-6 if dtype == "float32" else 1e-13)
         tiles[dtype] = host_tile(dtype).name
         machine, tile = target_machine(target()), host_tile(dtype)
         modules = module_of(attend_panels, tile), module_of(score_block, tile, PLAIN_SCORES)

@@ -18,10 +18,13 @@ import cqsa_arrays
 from cqsa_arrays.kernels.cpu.code import module_of
 from cqsa_arrays.kernels.cpu.codegen import vector_ir
 from cqsa_arrays.kernels.cpu.codegen.attend import attend_panels
+from cqsa_arrays.kernels.cpu.codegen.diagonal_runs import add_run
+from cqsa_arrays.kernels.cpu.codegen.diagonals import attend_diagonals
 from cqsa_arrays.kernels.cpu.codegen.emitter import Emitter
 from cqsa_arrays.kernels.cpu.codegen.records import Block
 from cqsa_arrays.kernels.cpu.codegen.rows import attend_rows
 from cqsa_arrays.kernels.cpu.codegen.scores import Variant, score_block
+from cqsa_arrays.kernels.cpu.diagonal_tiles import RUN_DIAGONALS
 from cqsa_arrays.kernels.cpu.finalize import finalize_rows
 from cqsa_arrays.kernels.cpu.join import join_rows
 from cqsa_arrays.kernels.cpu.tiles import CAPPED, tile_for
@@ -102,6 +105,8 @@ def test_every_function_compiles_to_code_without_library_calls(dtype, processor)
         [finalize_rows],
         [join_rows],
         [score_block, everything],
+        [attend_diagonals],
+        [add_run, everything, False, RUN_DIAGONALS],
     ):
         assembly = assembly_of(module_of(body, tile_for(family, dtype), *constants), triple, processor)
         assert library_functions(assembly) <= {"pread"}, body

@@ -81,10 +81,13 @@ class Program:
 program_of = lru_cache(maxsize=64)(Program)
 
 
-def formula(e: Emitter, steps: Steps, parameters: Value, head: Value, query: Value) -> Callable[[Value, Value], Value]:
+def formula(
+    e: Emitter, steps: Steps, parameters: Value, head: Value, query: Value, key_rise: int = 0
+) -> Callable[[Value, Value], Value]:
     """Emit the loads of a formula's numbers, and return a function that emits the formula itself.
 
-    That function takes a vector of scores and their key. ``query`` is the token of the first lane.
+    That function takes a vector of scores and their key. ``query`` is the token of the first lane. With a ``key_rise``
+    of 1, the lanes lie on a diagonal, and that key is the first lane's too.
     """
     number_offsets = [arguments[0] for kind, *arguments in steps if kind == "number"]
     numbers = {offset: e.splat((parameters + offset).load(F64).astype(e.scalar)) for offset in number_offsets}
@@ -102,14 +105,14 @@ def formula(e: Emitter, steps: Steps, parameters: Value, head: Value, query: Val
                     value = numbers[offset]
                 case "tokens", offset, a, b:
                     first = query * a + key * b + (parameters + offset).load(I64)
-                    value = first.astype(e.scalar) + (e.lane_numbers() * a).astype(e.scalar)
+                    value = first.astype(e.scalar) + (e.lane_numbers() * (a + b * key_rise)).astype(e.scalar)
                 case "table", offset, a, b, by_head:
                     first = head if by_head else query * a + key * b + (parameters + offset).load(I64)
                     length = (parameters + offset + 8).load(I64)
                     table = (parameters + offset + 16).load(POINTER)
                     entry = table + e.clip(first, -_PADDING, length) * e.itemsize
-                    # If the index depends on the query, the lanes read consecutive entries; else they share one.
-                    value = e.splat(entry.load(e.vector if a else e.scalar))
+                    # If the index rises from lane to lane, they read consecutive entries; else they share one.
+                    value = e.splat(entry.load(e.vector if a + b * key_rise else e.scalar))
                 case ("head",):
                     value = e.splat(head.astype(e.scalar))
                 case (variable,):  # the score is a product, or minus the square of a distance
