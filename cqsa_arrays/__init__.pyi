@@ -18,7 +18,9 @@ from .durable.status import LaneStatus as LaneStatus
 from .files import open as open
 from .formulas import table as table
 from .formulas import visible as visible
+from .grids import Patches as Patches
 from .grids import grid_window as grid_window
+from .grids import patches as patches
 from .masks import block_sparse as block_sparse
 from .masks import causal as causal
 from .masks import global_tokens as global_tokens

@@ -4,16 +4,26 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from numbers import Integral
 from typing import Any
 
 import numpy as np
 
+from .calls.arguments import MAX_HEAD_DIM, check_choice, named_array, resolve_dtype
+from .calls.options import DEFAULTS
 from .scoring.masking.base import Mask
 from .scoring.masking.grid import GridWindow
 from .scoring.masking.tables import MAX_TOKENS
 from .scoring.ranges import Range
-from .storage import as_whole
+from .storage import as_array, as_whole
+from .storage.grids.geometry import EDGES, PatchGeometry
+from .storage.grids.patches import ARRAY
+from .storage.grids.patches import Patches as Patches
+from .storage.layout import MAX_FILE_RANK, TOKENS_FIRST
+from .storage.metadata.dimensions import own_dimensions
+from .storage.writing.targets import is_on_disk
 from .system.errors import ArgumentError
+from .system.units import counted
 from .system.untraced import untraced
 
 _LENGTHS = Range(1, MAX_TOKENS + 1)
@@ -116,3 +126,124 @@ def _sides(radius: Any) -> tuple[int, int]:
         raise ArgumentError("radius", f"the entry {radius!r:.100}", "a number or a pair (before, after)", remedy)
     before, after = (as_whole(side, "radius", _RADII, remedy) for side in sides)
     return before, after
+
+
+@untraced
+def patches(
+    array: Any, size: Any, *, axes: Any = None, edges: str | Sequence[str] = "reflect", dtype: Any = None
+) -> Patches:
+    """Return a lazy input with one row for each cell of a grid, which holds the patch of cells around it.
+
+    The rows are made block by block, within the memory budget of a call. `attention`, `log_sum_exp` and `top_k` take
+    patches. If their ``q`` is patches, their results begin with the axes of its grid. Patches of size 1 without
+    channels can also be the ``mask`` or ``bias`` of the keys.
+
+    Parameters
+    ----------
+    array : array, str or path-like
+        Any array that an operation can read, or its name, such as "scan.h5:/volume". Its axes count as they are stored:
+        an attribute ``layout`` is ignored, and the parts of a pattern are joined along their first axis. An array in a
+        file has at most four axes.
+    size : int or sequence of int
+        The odd number of cells of a patch along all axes of the grid, or along each.
+    axes : int, str or sequence of them, optional
+        The axes of the grid, by number or by the name of their dimension. The default is all axes. They keep the order
+        that they have in the array, and the sequences ``size`` and ``edges`` follow that order. The other axes are
+        channels.
+    edges : {"reflect", "wrap"} or sequence of them, default "reflect"
+        How patches continue beyond the ends of all axes of the grid, or of each, as in `numpy.pad`.
+    dtype : dtype, optional
+        The float type to which the elements are converted. Without it, a call promotes them like those of any other
+        input, so integers are computed in float64.
+
+    Returns
+    -------
+    Patches
+        Of shape (cells, cells of a patch * channels). Both the cells and each patch are in C order, with the channels
+        last.
+
+    Raises
+    ------
+    ArgumentError
+        If a size is not odd, if an axis does not exist, if a sequence does not have one entry for each axis of the
+        grid, or if ``array`` does not hold real numbers.
+    StorageError
+        If its file cannot be read.
+
+    Examples
+    --------
+    >>> import numpy as np, cqsa_arrays as cqsa
+    >>> image = np.arange(12.0).reshape(3, 4)
+    >>> rows = cqsa.patches(image, 3)
+    >>> rows.shape
+    (12, 9)
+    >>> rows[5]
+    array([ 0.,  1.,  2.,  4.,  5.,  6.,  8.,  9., 10.])
+
+    Non-local means replaces each pixel by an average of nearby pixels whose patches are similar:
+
+    >>> near = cqsa.grid_window(image.shape, 1)
+    >>> cqsa.attention(rows, rows, cqsa.patches(image, 1), score=cqsa.gaussian(2.0), mask=near).shape
+    (3, 4)
+    """
+    if isinstance(array, Patches):
+        raise ArgumentError(ARRAY, "patches", "an array", "Pass the array that they were made of.")
+    array = named_array(array, ARRAY, TOKENS_FIRST, DEFAULTS)
+    if not hasattr(array, "shape"):
+        array = as_array(array, ARRAY)
+    shape = _shape_of_cells(array)
+    grid_axes = tuple(range(len(shape))) if axes is None else axis_numbers(array, len(shape), axes, "axes")
+    rank = len(grid_axes)
+    channels_remedy = "Channels, such as the colours of an image, have no entry: name the other axes with axes=."
+    sizes = tuple(map(_odd_size, _for_each_axis(size, "size", rank, channels_remedy)))
+    all_edges = _for_each_axis(edges, "edges", rank, 'A single "reflect" or "wrap" holds for all axes.')
+    for edge in all_edges:
+        check_choice(edge, "edges", EDGES, "They mean the same as in np.pad.")
+    dtype_name = None if dtype is None else resolve_dtype(dtype, np.dtype(float)).name
+    rows = Patches(array, PatchGeometry(shape, grid_axes, sizes, tuple(map(str, all_edges)), dtype_name))
+    if rows.shape[1] > MAX_HEAD_DIM:
+        remedy = "Choose a smaller size, or make more of the axes part of the grid."
+        raise ArgumentError("size", f"rows of {rows.shape[1]} elements", f"at most {MAX_HEAD_DIM}", remedy)
+    rows.source().close()  # raises now what would otherwise be raised in a call
+    return rows
+
+
+def _shape_of_cells(array: Any) -> tuple[int, ...]:
+    """Return the shape of an array that can be a grid. Raises ArgumentError."""
+    if not all(isinstance(length, Integral) for length in array.shape):
+        remedy = "For a Dask array, call compute_chunk_sizes() first."
+        raise ArgumentError(ARRAY, f"shape {array.shape}", "known lengths", remedy)
+    shape = tuple(map(int, array.shape))
+    if not shape or 0 in shape:
+        raise ArgumentError(ARRAY, f"shape {shape}", "at least one axis, and none that is empty", "Pass a grid.")
+    if len(shape) > MAX_FILE_RANK and is_on_disk(array) and not isinstance(array, np.ndarray):
+        expected = f"at most {MAX_FILE_RANK} in a file"
+        raise ArgumentError(ARRAY, f"{len(shape)} dimensions", expected, "Store it with some of its axes merged.")
+    return shape
+
+
+def axis_numbers(array: Any, rank: int, axes: Any, argument: str) -> tuple[int, ...]:
+    """Return the ascending numbers of one or several ``axes``, which are numbers or names. Raises ArgumentError."""
+    given = list(axes) if _is_sequence(axes) else [axes]
+    numbers = sorted(_axis_number(array, rank, axis, argument) for axis in given)
+    if not numbers or len(set(numbers)) < len(numbers):
+        raise ArgumentError(argument, f"{axes!r:.100}", "at least one axis, and each only once", "List them again.")
+    return tuple(numbers)
+
+
+def _axis_number(array: Any, rank: int, axis: Any, argument: str) -> int:
+    if not isinstance(axis, str):
+        return as_whole(axis, argument, Range(-rank, rank), f"The array has {counted(rank, 'dimension')}.") % rank
+    names = own_dimensions(array) or ()
+    if names.count(axis) != 1:
+        expected = f"one of {', '.join(map(str, names))}" if names else "a number: the dimensions have no names"
+        raise ArgumentError(argument, repr(axis), expected, "Axes are numbered from 0.")
+    return names.index(axis)
+
+
+def _odd_size(size: Any) -> int:
+    remedy = "A patch has its own cell in the middle, so 3 reaches one cell to each side."
+    length = as_whole(size, "size", _LENGTHS, remedy)
+    if length % 2 == 0:
+        raise ArgumentError("size", length, "an odd number", remedy)
+    return length

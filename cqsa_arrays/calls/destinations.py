@@ -30,6 +30,8 @@ from ..storage import (
     zarr_output,
 )
 from ..storage.dtypes import dtype_name
+from ..storage.grids.patches import cells_of
+from ..storage.grids.source import patches_in
 from ..storage.libraries.result_arrays import empty_for
 from ..storage.metadata.dimensions import with_row_labels
 from ..storage.opening.adapters import is_plain
@@ -39,8 +41,9 @@ from ..storage.writing.targets import DiskTarget
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
 from .arguments import FLOATS, check_out_path, compute_dtype, resolve_dtype
+from .grids import check_file_rank, with_grid
 from .out_arrays import check_arrays, copy_result, disk_targets, dtype_of, given_arrays, must_wait_for_inputs
-from .output_dimensions import new_axes
+from .output_dimensions import new_axes, with_grid_labels
 from .request import Pass, Request
 
 # A result is reordered in blocks of about this many elements.
@@ -61,6 +64,8 @@ def checked_outputs(request: Request, inputs: Inputs, rows: TokenSource) -> list
     targets = given_arrays(request.out)
     fields = _fields(request, inputs, rows, targets)
     outputs = [_output(field, rows, reduction) for field in fields.of_rows]
+    if patches_in(rows) is not None:
+        outputs = [with_grid(output, inputs, reduction) for output in outputs]
     for field in fields.of_columns:  # only a fused pass has these, such as the gradients of k and v
         column_input, _ = reduction.labelled_like(field.name)
         outputs.append(_output(field, inputs[column_input], reduction))
@@ -75,6 +80,7 @@ def checked_outputs(request: Request, inputs: Inputs, rows: TokenSource) -> list
         zarr_output.check_writable(os.fspath(request.out), outputs[0].dtype)
         for output in outputs:
             check_netcdf_dtype(os.fspath(request.out), output.dtype)
+            check_file_rank(output)
         # In a file, outputs of scalars have the same axes as the outputs of vectors, without the last, "d".
         scalar_layout = Layout(rows.layout.of_result.lse_name)
         outputs = [output if "d" in output.layout.name else replace(output, layout=scalar_layout) for output in outputs]
@@ -99,7 +105,7 @@ def _check_library_has_dtype(request: Request, rows: TokenSource, dtype: np.dtyp
     stored_rows = unconverted(rows)
     if dtype == stored_rows.dtype or not request.reduction.keeps_library:
         return
-    model = request.row_array
+    model = cells_of(request.row_array)
     if type(model) is np.ndarray or is_cupy(model) or dtype_name(dtype) not in FLOATS:
         return
     sample = Output("", (1, 1, 1, 1), dtype, Layout("bhnd"))
@@ -247,11 +253,11 @@ def result_arrays(outputs: list[Output], out: Any, on_gpu: bool, model: Any) -> 
         elif on_gpu:
             array = sys.modules["cupy"].empty(output.physical_shape, output.dtype)
         else:
-            array = empty_for(model, output.physical_shape, output.dtype)
+            array = empty_for(cells_of(model), output.physical_shape, output.dtype)
         arrays[output.name] = array
         if targets and not on_gpu:
             array = array.view(np.ndarray)  # the caller's array may be a subclass, such as np.matrix
-        view = output.layout.logical(array)
+        view = output.logical(array)
         views[output.name] = view if "d" in output.layout.name else view[..., 0]
     return arrays, views
 
@@ -270,13 +276,16 @@ def result_for_caller(checked: Pass, output: Output, array: Any) -> Any:
             if positions is not None:
                 _reorder(array, axis, positions)
     # Leave the caller's own array, statistics, and a result that waits on the host for ``upload_result`` as they are.
-    if request.out is not None or not reduction.keeps_library or request.state.earlier_place == "host":
+    is_labelled = reduction.keeps_library or output.grid is not None
+    if request.out is not None or not is_labelled or request.state.earlier_place == "host":
         return array
 
     row_input, feature_input = reduction.labelled_like(output.name)
     if output.name in reduction.returns:  # a pass has all its results in one place, but dv belongs where v is
         array = _moved(array, output, unconverted(checked.inputs[row_input]).device_index)
     row_array = request.argument(row_input)
+    if output.grid is not None:
+        return with_grid_labels(like(array, cells_of(row_array)), checked, output)
     if is_plain(row_array):  # it has no names or labels, only a library
         return like(array, row_array)
     given = {name: value.array if isinstance(value, MatchedArray) else value for name, value in request.arrays.items()}

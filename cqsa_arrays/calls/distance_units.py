@@ -10,6 +10,7 @@ from ..scoring.expressions.formula import SQUARE
 from ..scoring.expressions.tracing import collected_constants, trace
 from ..scoring.expressions.tree import nodes_of, variables_of
 from ..scoring.scores.score import Distance
+from ..storage.grids.patches import cells_of
 from ..storage.metadata.quantities import check_units, is_power, is_ratio
 from ..storage.opening.adapters import is_plain
 from ..storage.opening.parameters import units_of
@@ -44,7 +45,7 @@ def with_checked_units(request: Request) -> Request:
 
 def _units_of_points(request: Request, name: str) -> list[Any]:
     array = named_array(request.argument(name), name, request.layout, request.options)
-    return units_of(array, name)
+    return units_of(cells_of(array), name)
 
 
 def _check(score: Any, points: list[tuple[str, Any]]) -> None:

@@ -23,6 +23,7 @@ from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from .advice import broadcast_advice, float_mask_advice, refuse_other_bias, refuse_other_mask
 from .arguments import checked_flag, compute_dtype
+from .grids import check_plain_pairs
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -139,6 +140,7 @@ def _readable_gpu_array(array: Any, argument: str, *, transposed: bool) -> Any:
 def _check_broadcast(source: TokenSource, argument: str, inputs: Inputs) -> None:
     pairs = tuple(inputs.lengths.values())
     if any(length not in (1, full) for length, full in zip(source.shape, pairs, strict=True)):
+        check_plain_pairs(source, argument, inputs)
         remedy = broadcast_advice(source, argument, inputs)
         given_shape = source.layout.physical_shape(source.shape)
         if given_shape != source.shape:

@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..storage import DiskArray, Layout, MatchedArray, TokenSource, as_source
+from ..storage import DiskArray, Layout, MatchedArray, TokenSource, as_source, unconverted
 from ..storage.converted import DecodedSource
+from ..storage.grids.patches import Patches, open_cells
 from ..storage.inputs import MASKS
 from ..storage.reading.chunk_grid import ChunkGrid
 from ..storage.stored_array import JOINED
@@ -42,8 +43,12 @@ def filled_inputs(passes: Sequence[Pass]) -> list[FilledInput]:
         for name, source in checked.inputs.named.items():
             if source.has_fill_values and name not in MASKS:
                 array = named_array(request.arrays[name], name, source.layout, request.options)
+                layout = source.layout
+                if isinstance(array, Patches):  # its missing values are those of its array
+                    array = array.array
+                    layout = unconverted(source).layout
                 key = array.stored if isinstance(array, DiskArray) else id(array)
-                names = inputs.setdefault(key, FilledInput(array, source.layout, [])).names
+                names = inputs.setdefault(key, FilledInput(array, layout, [])).names
                 if name not in names:
                     names.append(name)
     return list(inputs.values())
@@ -73,7 +78,7 @@ def missing_places(inputs: Iterable[FilledInput]) -> str:
 
 
 def _has_nan(result: Any) -> bool:
-    with closing(as_source(result, "out")) as source, np.errstate(invalid="ignore"):
+    with closing(open_cells(result, tuple(result.shape))) as source, np.errstate(invalid="ignore"):
         return source.dtype.kind not in "biu" and any(np.isnan(block).any() for _, block in _blocks(source))
 
 

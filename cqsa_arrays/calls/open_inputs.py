@@ -36,6 +36,7 @@ from ..storage.opening.adapters import check_open, is_plain, memory_source
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
 from .earlier_masks import adopt_mask
+from .grids import check_patches, check_windows, warn_of_other_grids
 from .parts import takes_call_layout
 from .request import Pending, Request, earlier_job
 
@@ -138,7 +139,9 @@ def _open_sources(request: Request, arrays: Mapping[str, Any], stack: ExitStack)
                     array = MatchedArray(array, Layout("bhn"[-rank:]), {})
             source = stack.enter_context(closing(as_source(array, name, layout)))
             sources[name] = _shared(source, sources.values())
-    return Inputs(**sources)
+    inputs = Inputs(**sources)
+    check_patches(request, inputs)
+    return inputs
 
 
 def _shared(source: TokenSource, earlier: Iterable[TokenSource]) -> TokenSource:
@@ -194,6 +197,8 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
 
     if stored:
         return request, inputs, stored
+    if request.needs_matching and matched is not given:
+        warn_of_other_grids(request.arrays, mask)
     distance_bias = scores.checked_bias(request.distance_bias, heads=inputs.q.shape[1])
     return request, inputs, Attention(mask, score, distance_bias)
 
@@ -234,6 +239,7 @@ def _open_pairs(
 
     mask = masks.checked_mask(request.mask)
     bias = None if given["bias"] is None else open_array(matched_bias, "bias")
+    check_windows(mask, inputs)
     if stored is not None:  # a resumed job has its mask already, and needs only the arrays
         masks.check_sizes(stored.mask, inputs)
         mask_sources = tuple(open_array(array, "mask") for array in request.mask_arrays)
@@ -246,6 +252,7 @@ def _open_pairs(
     if bias is not None or mask_parts:
         sources = {name: open_mask_array(part) for name, part in zip(MASKS, mask_parts, strict=False)}
         inputs = inputs.updated(bias=bias, **sources)
+        check_patches(request, inputs)
     resolved = masks.resolve_mask(request.causal, mask, inputs)
     if request.mask is not None:  # a job that another release began keeps its own form of the mask
         record = earlier_job(request)

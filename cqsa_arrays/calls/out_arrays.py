@@ -38,10 +38,14 @@ from ..system.units import counted
 from .arguments import FLOATS, resolve_dtype
 
 
-def with_disk_targets(out: Any) -> Any:
-    """Return ``out`` with a ``DiskTarget`` for each array on the host, if any is on disk. Raises ArgumentError."""
+def with_disk_targets(out: Any, *, of_grid: bool = False) -> Any:
+    """Return ``out`` with a ``DiskTarget`` for each array on the host, if any is on disk. Raises ArgumentError.
+
+    An array ``of_grid`` that is not contiguous has no view as rows, so it is written like one on disk.
+    """
     arrays = out if isinstance(out, tuple) else (out,)
-    if not any(map(is_on_disk, arrays)):
+    lacks_rows = of_grid and any(isinstance(array, np.ndarray) and not array.flags.c_contiguous for array in arrays)
+    if not (lacks_rows or any(map(is_on_disk, arrays))):
         return out
     targets = tuple(
         disk_target(array) if is_on_disk(array) or isinstance(array, np.ndarray) else array for array in arrays
@@ -110,9 +114,12 @@ def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
     if not is_target or isinstance(out, ArrayTarget):
         refuse_mask(array_of(out), "out")
     shape = output.physical_shape
-    layout = output.layout
+    axes = f"layout {output.layout}" if output.grid is None else "with the axes of the grid"
     if not (out.fits(shape) if is_target else out.shape == shape):
-        raise ArgumentError("out", f"shape {out.shape}", f"{shape}, layout {layout}", "Pass an array of that shape.")
+        expected = f"{shape}, {axes}"
+        raise ArgumentError("out", f"shape {out.shape}", expected, "Pass an array of that shape.")
+    if output.grid is not None and is_cupy(out) and not out.flags.c_contiguous:
+        raise ArgumentError("out", "a GPU array with gaps", "a contiguous one for a grid", "Pass cupy.empty(...).")
     if out.dtype != output.dtype:
         expected = f"{output.dtype} for {output.name}"
         raise ArgumentError("out", f"dtype {out.dtype}", expected, "Pass an array of that type.")

@@ -1,9 +1,10 @@
-"""List the arrays of an output file, and name their dimensions after those of the inputs."""
+"""List the arrays of an output file, and name the dimensions of results after those of the inputs."""
 
 from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -11,11 +12,14 @@ from typing import Any, NamedTuple
 from ..planner.protocols import Reshaping
 from ..planner.reduction import Reduction
 from ..storage import DiskArray, Layout, Output, unconverted, zarr_output
+from ..storage.grids.patches import cells_of
+from ..storage.grids.source import patches_in
 from ..storage.metadata.dimensions import own_dimensions
 from ..storage.writing.creation import has_named_dimensions, is_netcdf_name
 from ..storage.writing.names import is_storable_name
 from .arguments import named_array
-from .request import Job
+from .grids import axis_origins
+from .request import Job, Pass
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -59,31 +63,72 @@ def file_outputs(job: Job) -> tuple[Output, ...]:
     return tuple(replace(output, dimensions=dimensions[output.name]) for output in outputs)
 
 
-def labelling_arrays(job: Job, outputs: Sequence[Output]) -> dict[str, Any]:
+def labelling_arrays(job: Pass, outputs: Sequence[Output]) -> dict[str, Any]:
     """Return the inputs that give ``outputs`` their dimensions and labels, by name, as they are read."""
     request = job.request
     names = {name for output in outputs for name in request.reduction.labelled_like(output.name) if name}
     arrays = {}
     for name in sorted(names):
         array = named_array(request.arrays.get(name), name, request.layout, request.options)
-        arrays[name] = array.in_layout(job.inputs[name].layout) if isinstance(array, DiskArray) else array
+        arrays[name] = array.in_layout(job.inputs[name].layout) if isinstance(array, DiskArray) else cells_of(array)
     return arrays
 
 
-def output_axes(job: Job, outputs: Sequence[Output], arrays: Mapping[str, Any]) -> dict[str, list[OutputAxis]]:
+def output_axes(job: Pass, outputs: Sequence[Output], arrays: Mapping[str, Any]) -> dict[str, list[OutputAxis]]:
     """Return the axes of each output by its name, from the ``labelling_arrays``. Returned outputs come first."""
-    names_by_input = {}
+    dimensions_by_input = {}
     for name, array in arrays.items():
         dimensions = own_dimensions(array) or ()
         is_ambiguous = len(set(dimensions)) < len(dimensions)
-        names_by_input[name] = {} if is_ambiguous else dict(zip(job.inputs[name].layout.name, dimensions, strict=False))
+        dimensions_by_input[name] = () if is_ambiguous else dimensions
     by_name = {output.name: output for output in outputs}
     order = dict.fromkeys([*job.request.reduction.returns, *by_name])
-    return {name: _axes_of(job, by_name[name], names_by_input) for name in order if name in by_name}
+    axes_of = _axes_of if outputs[0].grid is None else _grid_axes_of
+    return {name: axes_of(job, by_name[name], dimensions_by_input) for name in order if name in by_name}
 
 
-def _axes_of(job: Job, output: Output, names_by_input: Mapping[str, Mapping[str, Any]]) -> list[OutputAxis]:
-    """Return the axes of ``output``. ``names_by_input`` has the dimensions of each input by their letters."""
+def _grid_axes_of(job: Pass, output: Output, dimensions_by_input: Mapping[str, Sequence[Any]]) -> list[OutputAxis]:
+    """Return the axes of an ``output`` with a grid, from the dimensions of the array of each input."""
+    reduction = job.request.reduction
+    axes: list[OutputAxis] = []
+    for origin, length in zip(axis_origins(output, job.inputs, reduction), output.physical_shape, strict=True):
+        dimensions = dimensions_by_input.get(origin.input, ())
+        if dimensions and dimensions[origin.number] not in [axis.name for axis in axes]:
+            axes.append(OutputAxis(dimensions[origin.number], length, origin.letter, (origin.input,)))
+        elif origin.is_of_cells:
+            axes.append(OutputAxis(f"dim_{len(axes)}", length, origin.letter))  # as in xarray
+        else:
+            _, feature_input = reduction.labelled_like(output.name)
+            axes.append(OutputAxis(new_axes(reduction, feature_input).get("d", NAME_BY_AXIS["d"]), length, "d"))
+    return axes
+
+
+def with_grid_labels(array: Any, checked: Pass, output: Output) -> Any:
+    """Return a result with a grid as a DataArray if its rows are the patches of one; otherwise unchanged."""
+    xarray = sys.modules.get("xarray")
+    if xarray is None or not isinstance(cells_of(checked.request.row_array), xarray.DataArray):
+        return array
+    arrays = labelling_arrays(checked, [output])
+    axes = output_axes(checked, [output], arrays)[output.name]
+    dimensions = [axis.name for axis in axes]
+    coordinates: dict[Any, Any] = {}
+    for name, owner in arrays.items():
+        if not isinstance(owner, xarray.DataArray):
+            continue
+        kept = {axis.name for axis in axes if name in axis.inputs}
+        for key, coordinate in owner.coords.items():
+            is_kept_scalar = name in axes[0].inputs and key not in dimensions
+            if kept.issuperset(coordinate.dims) and (coordinate.dims or is_kept_scalar):
+                coordinates.setdefault(key, coordinate)
+    return xarray.DataArray(array, coordinates, dimensions)
+
+
+def _axes_of(job: Pass, output: Output, dimensions_by_input: Mapping[str, Sequence[Any]]) -> list[OutputAxis]:
+    """Return the axes of ``output``, from the dimensions of the array of each input."""
+    names_by_input = {}  # by their letters
+    for name, dimensions in dimensions_by_input.items():
+        letters = "" if patches_in(job.inputs[name]) else job.inputs[name].layout.name
+        names_by_input[name] = dict(zip(letters, dimensions, strict=False))
     reduction = job.request.reduction
     row_input, feature_input = reduction.labelled_like(output.name)
     row_names = names_by_input[row_input]

@@ -12,6 +12,7 @@ from ..durable.records.earlier_records import ignored_labels_of_parts
 from ..planner.groups import WHOLE
 from ..planner.reduction import Input
 from ..storage import DiskArray, MatchedArray, dataset
+from ..storage.grids.patches import Patches
 from ..storage.opening.adapters import is_dataset, is_plain, virtual_array
 from ..storage.opening.named import Opener, refuse_parts
 from ..storage.opening.references import split_reference
@@ -43,6 +44,11 @@ def with_parts_opened(request: Request) -> Request:
             if spec.along == WHOLE:
                 refuse_parts(parts.stored, spec.name)
             arrays[spec.name] = parts
+    for name, array in given.items():
+        if isinstance(array, Patches) and isinstance(array.array, DiskArray) and array.array.stored.has_parts:
+            parts = _in_parts(array.array, name, None, request)
+            if parts is not array.array:
+                request = request.with_arrays({name: array.with_array(parts)})
     if not arrays:
         return request
     if _continues_unchecked_job(request):

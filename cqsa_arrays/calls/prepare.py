@@ -16,6 +16,8 @@ from ..durable.format1 import require_hdf5_name
 from ..planner import Plan, Problem
 from ..planner.protocols import Scored
 from ..storage import TokenSource, check_name, target_of, unconverted
+from ..storage.grids.gather import load_gather_loops
+from ..storage.grids.patches import Patches
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError
 from ..system.gpu_scope import gpu_scope
@@ -25,6 +27,7 @@ from .cpu_kernel import with_cpu_kernel, with_kernel_device
 from .destinations import checked_outputs, describe_result
 from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
+from .grids import has_patches
 from .open_inputs import open_inputs
 from .options import DEFAULTS
 from .out_arrays import with_disk_targets
@@ -66,6 +69,8 @@ def checked_request(request: Request) -> Request:
         if not request.options.restart:
             require_hdf5_name(request.out)
         check_name(request.out)
+    elif request.out is not None and isinstance(request.row_array, Patches):
+        request = replace(request, out=with_disk_targets(request.out, of_grid=True))
     elif request.out is not None and type(request.out) is not np.ndarray:
         out = with_disk_targets(request.out)
         if out is not request.out:
@@ -82,6 +87,8 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
         _warn_of_swapped_axes(inputs.q)
     if request.options.durable:
         arguments.check_durable_inputs(inputs)
+    if has_patches(inputs):
+        load_gather_loops()
     outputs = checked_outputs(request, inputs, rows)
     return Pass(request, inputs, rows, attention, outputs, began)
 
@@ -162,7 +169,7 @@ def _plan_on(checked: Pass, gpus: tuple[Gpu, ...], problem: Problem) -> Plan:
         problem = arguments.shared_problem(checked.inputs, problem)
     budget = arguments.resolve_budget(request.memory, options, request.out, gpus)
     for source in checked.inputs.named.values():
-        unconverted(source).use_scratch(budget.scratch)
+        source.use_scratch(budget.scratch)
     try:
         plan = plan_for(problem, budget, options, gpu, lanes, begun=is_begun(request))
     except BudgetError as error:  # the budget may have been enough for the release that began the job

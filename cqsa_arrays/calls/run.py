@@ -25,6 +25,7 @@ from .calibration import learn
 from .call_cache import detached, remember, run_cached
 from .call_key import CallDescription, describe_call
 from .destinations import result_arrays, result_for_caller, stored_results, upload_result
+from .grids import has_patches
 from .missing_values import explain_nan, filled_inputs
 from .origins import input_paths, known_inputs, output_attributes
 from .out_arrays import array_of, copy_result, disk_targets, given_arrays, must_wait_for_inputs
@@ -84,6 +85,8 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
 
 def _try_whole(request: Request, passes: list[Pass], description: CallDescription | None) -> dict[str, Any] | None:
     """Run a call whose arrays are in memory and fit the budget, and cache it. Return None for any other."""
+    if has_patches(passes[0].inputs):  # they are many times as large as their array, so they are made in blocks
+        return None
     if seems_to_skip(passes[0], possible_first_pass(passes[0])):
         return None
     planned = plan_whole(passes)
@@ -283,7 +286,8 @@ def _compute_targets(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunR
     with ExitStack() as stack:
         if is_sorted or must_wait_for_inputs(targets, job.inputs):
             path = os.path.join(_scratch_folder(job, stack), "out.h5")
-            with OutputFile.create(path, job.outputs, attributes={}, sync=False) as file:
+            as_rows = [replace(output, grid=None) for output in job.outputs]
+            with OutputFile.create(path, as_rows, attributes={}, sync=False) as file:
                 report = execute(job, file)
                 watch.check()
                 file.finish()

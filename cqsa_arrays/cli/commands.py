@@ -50,6 +50,7 @@ from ..verification.tolerance import Verdict
 from ..verification.two_outputs import compare_files
 from .completion import script
 from .conversion import convert as copy_arrays
+from .grid_inputs import has_grid
 from .parser import build_parser
 from .process import REASONS
 from .requests import request_of
@@ -161,7 +162,8 @@ def _run(request: Request, arguments: Namespace) -> None:
     elif not arguments.quiet:
         out = one_line(arguments.out)
         arrays = stored_results(arguments.out, request.reduction, request.locking)
-        shown = [f"/{name} {array.layout}{array.shape} {array.dtype.name}" for name, array in arrays.items()]
+        layouts = {name: "" if has_grid(arguments) else array.layout for name, array in arrays.items()}
+        shown = [f"/{name} {layouts[name]}{array.shape} {array.dtype.name}" for name, array in arrays.items()]
         shown += [f"and /{output.name}" for output in last_plan.problem.result.outputs if output.name not in arrays]
         print(f"{out}: {', '.join(shown)}")
         print(_summary(ended.report, last_plan))

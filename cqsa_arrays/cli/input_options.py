@@ -84,6 +84,31 @@ MASK = option(
 )  # fmt: skip
 MASKS = (CAUSAL, WINDOW, OFFSET, LENGTHS, SEGMENTS, KEY_SEGMENTS, MASK)
 
+# ---- grids
+
+GRIDS = (
+    option(
+        Group.GRIDS, "--patch", values.SIZES,
+        "compare the cells of a grid by the patches of N cells around them, along all axes or each such as 1,5,5; the"
+        " values are the cells themselves, and --mask and --bias have an element for each cell",
+        "1 with --grid-window, and else no grid", dest="size",
+    ),
+    option(
+        Group.GRIDS, "--grid-window", values.RADII,
+        "a cell sees only the cells within R of it, along all axes or each such as 1,3,3; R may be BEFORE:AFTER",
+        "no window", dest="radius",
+    ),
+    option(
+        Group.GRIDS, "--grid-axes", values.AXES, "axes of the grid, by number or name; the others are channels", "all",
+        dest="axes",
+    ),
+    option(
+        Group.GRIDS, "--wrap", values.AXIS,
+        "patches and the window continue at the other end of this axis, as for longitudes; may be repeated",
+        "patches are reflected, and the window is clipped", dest="edges", action="append",
+    ),
+)  # fmt: skip
+
 # ---- scores and biases
 
 _BANDWIDTHS = values.FLOATS._replace(metavar="H,...")
@@ -131,4 +156,5 @@ LACKING = {
     "masks": (CAUSAL, SEGMENTS, KEY_SEGMENTS),
     "scores": (WINDOW, OFFSET, LENGTHS, MASK, *SCORES),
     "dtype": (DTYPE,),
+    "grids": GRIDS,
 }

@@ -43,6 +43,7 @@ def _computing(
         inputs.LAYOUT,
         inputs.DTYPE,
         *inputs.MASKS,
+        *inputs.GRIDS,
         *inputs.SCORES,
         *others,
         run.READS,

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import reduce
 from inspect import signature
 from operator import add, and_
+from typing import Any
 
 from .. import biases, distances, masks
 from ..calls.arguments import checked_integer
@@ -18,6 +20,7 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import as_mask
 from ..scoring.scores.score import Distance
 from ..system.errors import ArgumentError
+from .grid_inputs import grid_inputs, has_grid
 from .options import OPERATIONS
 from .parser import input_references
 
@@ -29,14 +32,22 @@ def request_of(arguments: Namespace, *, progress: bool = False) -> Request:
     function = getattr(sys.modules["cqsa_arrays"], command.function if command else "attention")
     # Where the command has --offset, --causal becomes a part of the mask. Otherwise it sets the argument ``causal``.
     has_offset = command is None or "scores" not in command.lacks
+    arrays: Mapping[str, object] = input_references(arguments)
+    mask_parts = [] if arguments.mask is None else [arguments.mask]
+    bias = arguments.bias
+    if has_grid(arguments):
+        grid = grid_inputs(arguments, options)
+        arrays = grid.arrays
+        mask_parts = [part for part in (grid.window, grid.mask) if part is not None]
+        bias = grid.bias
     given = {
         **vars(arguments),
-        **input_references(arguments),
+        **arrays,
         "options": options,
         "causal": arguments.causal and not has_offset,
-        "mask": _mask(arguments, causal=arguments.causal and has_offset),
+        "mask": _mask(arguments, mask_parts, causal=arguments.causal and has_offset),
         "score": _score(arguments),
-        "bias": _bias(arguments),
+        "bias": _bias(arguments, bias),
     }
     keywords = {name: given[name] for name in signature(function.request).parameters if name in given}
     return replace(function.request(**keywords), dry_run=arguments.command == "plan")
@@ -62,8 +73,8 @@ def _lanes(arguments: Namespace) -> int:
     return LANES_OF_WORKER * checked_integer(arguments.workers, "workers", 1, "Leave it out for one.", max_workers)
 
 
-def _mask(arguments: Namespace, *, causal: bool) -> Mask | None:
-    """Return the intersection of the masks that the options describe; None without any."""
+def _mask(arguments: Namespace, others: list[object], *, causal: bool) -> Mask | None:
+    """Return the intersection of the masks that the options describe, and of ``others``; None without any."""
     parts = []
     if arguments.window is not None:
         parts.append(masks.window(*arguments.window, offset=arguments.offset or 0))
@@ -79,8 +90,7 @@ def _mask(arguments: Namespace, *, causal: bool) -> Mask | None:
         parts.append(masks.segments(arguments.query_ids, arguments.key_ids))
     elif arguments.key_ids is not None:
         raise ArgumentError("key_ids", "no --segments", "the segments of the queries, too", "Pass --segments.")
-    if arguments.mask is not None:
-        parts.append(as_mask(arguments.mask))
+    parts += map(as_mask, others)
     return reduce(and_, parts) if parts else None
 
 
@@ -93,14 +103,14 @@ def _score(arguments: Namespace) -> Distance | None:
     return None if arguments.laplacian is None else distances.laplacian(arguments.laplacian)
 
 
-def _bias(arguments: Namespace) -> object:
-    """Return the sum of all biases; None without any."""
+def _bias(arguments: Namespace, array: object) -> object:
+    """Return the sum of the biases by distance and of an ``array``; None without any."""
     offset = arguments.offset or 0
-    terms = []
+    terms: list[Any] = []
     if arguments.slopes is not None:
         terms.append(biases.alibi(arguments.slopes, offset))
     if arguments.table is not None:
         terms.append(biases.relative_bias(arguments.table, offset))
-    if arguments.bias is not None:
-        terms.append(arguments.bias)
+    if array is not None:
+        terms.append(array)
     return reduce(add, terms) if terms else None

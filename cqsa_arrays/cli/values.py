@@ -46,6 +46,30 @@ def _window(text: str) -> tuple[int | None, int | None]:
     return left, right
 
 
+def _sizes(text: str) -> list[int]:
+    return [int(size) for size in text.split(",")]
+
+
+def _radii(text: str) -> list[tuple[int, int]]:
+    """Return the cells before and after a query for each entry, which is one number, or two with a colon."""
+    radii = []
+    for entry in text.split(","):
+        before, colon, after = entry.partition(":")
+        radii.append((int(before), int(after if colon else before)))
+    return radii
+
+
+def _axis(text: str) -> int | str:
+    """Return the number of an axis, or else the name of a dimension."""
+    if not text:
+        raise ValueError(text)
+    return int(text) if text.removeprefix("-").isdecimal() else text
+
+
+def _axes(text: str) -> list[int | str]:
+    return [_axis(axis) for axis in text.split(",")]
+
+
 def _list_or_array(parse: Callable[[str], Any], text: str) -> list[Any] | str:
     """Return the numbers of a list, or the text itself if it names a data set."""
     try:
@@ -72,6 +96,10 @@ def _named(text: str) -> tuple[str, str]:
 WHOLE = Kind("N", parse_count, "a whole number, such as 512, 10k or 1e5")
 ROWS = Kind("N", _count_or_all, 'a whole number or "all"')
 WINDOW = Kind("LEFT,RIGHT", _window, 'two numbers or "all", such as 4095,0')
+SIZES = Kind("N,...", _sizes, "odd numbers, such as 3 or 1,5,5")
+RADII = Kind("R,...", _radii, "whole numbers or BEFORE:AFTER, such as 3 or 4:0,2,2")
+AXIS = Kind("AXIS", _axis, "the number or the name of an axis, such as 2 or lon")
+AXES = Kind("AXIS,...", _axes, "numbers or names of axes, such as 0,1 or lat,lon")
 NUMBER = Kind("X", float, "a number, such as 0.125 or 1e-3")
 TOLERANCE = Kind("X", _tolerance, "a number, at least 0, such as 1e-6")
 NUMBERS = Kind(

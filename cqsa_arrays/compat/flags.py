@@ -13,12 +13,13 @@ RELEASED_ABBREVIATIONS = {
     "cqsa plan": {"--memory": "--m", "--window": "--w"},
     "cqsa make": {"--key-tokens": "--k", "--layout": "--l"},
 }
+# These are newer than all other options with their prefixes, so they are meant only if nothing else matches.
+NEWEST_OPTIONS = ("--reads", "--patch", "--grid-window", "--grid-axes", "--wrap")
 
 
 def released_meaning(command: str, typed: str, options: list[str]) -> list[str]:
     """Return those of ``options``, which all begin with ``typed``, that it may stand for."""
-    # --reads is newer than all other options with its prefixes, so it is meant only if nothing else matches.
-    older = [option for option in options if option != "--reads"]
+    older = [option for option in options if option not in NEWEST_OPTIONS]
     if older:
         options = older
     # All commands have accepted --ke for --key-segments.

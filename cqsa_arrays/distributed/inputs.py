@@ -15,6 +15,8 @@ from ..calls.parts import takes_call_layout, with_parts_opened
 from ..calls.request import Request
 from ..storage import DiskArray, dataset, place_of
 from ..storage.flat import raw
+from ..storage.grids.patches import Patches, cells_of
+from ..storage.layout import TOKENS_FIRST, Layout
 from ..storage.libraries.host import base_memmap
 from ..storage.metadata.conventions import library_of
 from ..storage.opening.adapters import check_open, is_dataset
@@ -25,7 +27,9 @@ from .copies import Copies
 def in_files(request: Request, copies: Copies) -> Request:
     """Return ``request`` with DiskArrays as inputs. Raises ArgumentError for those that workers cannot reach."""
 
-    def open_array(array: Any, argument: str, layout: str | None = None) -> Any:
+    def open_array(array: Any, argument: str, layout: str | Layout | None = None) -> Any:
+        if isinstance(array, Patches):
+            return array.with_array(open_array(array.array, argument, TOKENS_FIRST))
         # A place is the name of an array in a file, such as "x.h5:/q". Dask and xarray arrays are copied to get one.
         place = copies.place_of(array, argument, request)
         if not place:
@@ -39,10 +43,10 @@ def in_files(request: Request, copies: Copies) -> Request:
             continue
         layout = request.layout if takes_call_layout(spec) else None
         array = open_array(request.arrays.get(spec.name), spec.name, layout)
-        if not isinstance(array, DiskArray):
+        if not isinstance(cells_of(array), DiskArray):
             if spec.made_by is not None:  # only attention_backward takes these from the caller
                 raise not_in_a_file("forward", "statistics in memory", "Pass the file that attention has written.")
-            raise not_in_a_file(spec.name, type(array).__name__)
+            raise not_in_a_file(spec.name, type(cells_of(array)).__name__)
         inputs[spec.name] = array
     mask = with_arrays(request.mask, lambda array: open_array(array, "mask"))
     return replace(request.with_arrays(inputs), mask=mask, bias=open_array(request.bias, "bias"))

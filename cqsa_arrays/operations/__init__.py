@@ -27,7 +27,8 @@ class Command:
     summary: str
     example: str
     options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    lacks: tuple[Literal["masks", "scores", "dtype"], ...] = ()  # the groups of ``cqsa attend``'s options that it omits
+    # The groups of ``cqsa attend``'s options that it omits.
+    lacks: tuple[Literal["masks", "grids", "scores", "dtype"], ...] = ()
     description: str = ""
 
 

@@ -70,6 +70,8 @@ class Core(ABC):
     accumulates_in_output: ClassVar[bool] = False
     # New results are arrays of the library of the first input, not always of NumPy or CuPy.
     keeps_library: ClassVar[bool] = True
+    # Inputs may be patches. If the rows are, the outputs have their grid.
+    takes_patches: ClassVar[bool] = False
 
     @property
     @abstractmethod

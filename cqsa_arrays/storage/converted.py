@@ -80,6 +80,9 @@ class ConvertedSource(TokenSource):
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         return self.original.prefetch(batch, heads, tokens)
 
+    def use_scratch(self, folder: str | None) -> None:
+        self.original.use_scratch(folder)
+
     def overlaps(self, array: np.ndarray) -> bool:
         return self.original.overlaps(array)
 
@@ -181,8 +184,13 @@ def decoded(source: TokenSource, encoding: Encoding | None, label: str) -> Token
 
 def _narrow(wide: np.ndarray, dtype: np.dtype) -> np.ndarray:
     """Prepare float64 values for a copy to ``dtype``: clip finite ones in place, or turn 0 and 1 into booleans."""
-    if dtype != np.bool_:
-        return np.clip(wide, np.finfo(dtype).min, np.finfo(dtype).max, out=wide, where=np.isfinite(wide))
+    if dtype == np.bool_:
+        return as_booleans(wide)
+    return np.clip(wide, np.finfo(dtype).min, np.finfo(dtype).max, out=wide, where=np.isfinite(wide))
+
+
+def as_booleans(wide: np.ndarray) -> np.ndarray:
+    """Return the numbers of a mask as booleans. Raises ArgumentError unless all are 0 or 1."""
     least = wide.min()
     if np.isnan(least):
         remedy = "Say whether they hide their keys: open it with xarray, and pass variable.fillna(0) != 0."

@@ -14,6 +14,7 @@ from ..system.errors import ArgumentError
 LOGICAL_AXES = "bhnd"
 LAYOUTS = ("bhnd", "bnhd", "hnd", "nhd", "nd")
 LSE_LAYOUTS = ("bhn", "hn", "n")
+MAX_FILE_RANK = len(LOGICAL_AXES)
 # A one-dimensional array of these arguments has a number for each key, which all queries share. For other arguments,
 # it has a number for each token.
 PAIR_INPUTS = ("mask", "bias")
@@ -116,6 +117,9 @@ class Layout:
 
 
 DEFAULT_LAYOUTS = {4: Layout("bhnd"), 3: Layout("hnd"), 2: Layout("nd")}
+# Asks for the tokens along the first axis, whatever the rank of an array.
+TOKENS_FIRST = Layout("n...")
+_TOKENS_FIRST_BY_RANK = {4: Layout("nbhd"), 3: Layout("nhd"), 2: Layout("nd"), 1: Layout("n")}
 
 
 @cache
@@ -138,6 +142,11 @@ def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
     """
     if text is None and rank in DEFAULT_LAYOUTS:
         return DEFAULT_LAYOUTS[rank]
+    if text is TOKENS_FIRST:
+        if rank not in _TOKENS_FIRST_BY_RANK:
+            remedy = "Store it with some of its axes merged."
+            raise ArgumentError(argument, f"{rank} dimensions", f"1 to {MAX_FILE_RANK} in a file", remedy)
+        return _TOKENS_FIRST_BY_RANK[rank]
     if isinstance(text, Layout):
         if len(text.name) == rank:
             return text

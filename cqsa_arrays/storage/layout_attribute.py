@@ -18,8 +18,10 @@ logger = logging.getLogger("cqsa_arrays")
 ORIGIN = "layout_origin"
 
 
-def layout_attributes(layout: str, dimensions: Sequence[str], shape: Sequence[int]) -> dict[str, str]:
-    """Return the attributes that state the ``layout`` of an output. Its ``dimensions`` may be empty."""
+def layout_attributes(layout: str | None, dimensions: Sequence[str], shape: Sequence[int]) -> dict[str, str]:
+    """Return the attributes that state the ``layout`` of an output, if it has one. ``dimensions`` may be empty."""
+    if layout is None:
+        return {}
     if not dimensions and not Layout(layout).tokens_outside_heads:
         return {"layout": layout}
     origin = {"layout": layout, "dimensions": list(dimensions), "shape": list(map(int, shape))}

@@ -89,6 +89,14 @@ class TokenSource(ABC):
         """Close files. Nothing can be read afterwards."""
 
 
+class SourceMaker(ABC):
+    """An input that is computed from an array, and opens its own source."""
+
+    @abstractmethod
+    def source(self, argument: str, layout: str | Layout | None) -> TokenSource:
+        """Open the source of the input ``argument``; the caller closes it."""
+
+
 class MemorySource(TokenSource):
     """A source over a NumPy or CuPy ``array`` of logical shape. Attributes that only plans and records use are lazy.
 

@@ -346,11 +346,19 @@ class StoredArray:
         return {"path": self.path, "size": self.file_size, "mtime_ns": self.file_mtime_ns, **facts}
 
 
+class GridAxes(NamedTuple):
+    """The axes of a result that keeps a grid: those of its ``cells``, and then those of each cell's ``vector``."""
+
+    cells: tuple[int, ...]
+    vector: tuple[int, ...]
+
+
 @dataclass(frozen=True)
 class Output:
     """An array of a result, of logical ``shape``. HDF5 and Zarr keep the names of its ``dimensions``.
 
-    One with a ``source`` is not computed: it is copied from there when its file is created.
+    One with a ``source`` is not computed: it is copied from there when its file is created. One with a ``grid`` has
+    those axes in place of the axes of its layout, with the same elements in the same order.
     """
 
     name: str
@@ -360,18 +368,27 @@ class Output:
     dimensions: tuple[str, ...] = ()
     source: TokenSource | None = None
     attributes: Mapping[str, object] = field(default_factory=dict, compare=False)  # in HDF5, beside the layout
+    grid: GridAxes | None = None
 
     @lazy_attribute
     def physical_shape(self) -> tuple[int, ...]:
+        if self.grid is not None:
+            return self.grid.cells + self.grid.vector
         return self.layout.physical_shape(self.shape)
+
+    def logical(self, array: Any) -> Any:
+        """Return a view of its ``array`` as (batch, heads, tokens, dim). With a grid, the array must be contiguous."""
+        return self.layout.logical(array) if self.grid is None else array.reshape(self.shape)
 
     @property
     def size_bytes(self) -> int:
         return math.prod(self.shape) * self.dtype.itemsize
 
     @property
-    def layout_name(self) -> str:
-        """The layout that files record. "bnd" is recorded as "hnd": users can name that, and it computes the same."""
+    def layout_name(self) -> str | None:
+        """The layout that files record; a grid has none. "bnd" is "hnd": users can name that, and it computes alike."""
+        if self.grid is not None:
+            return None
         return self.layout.name.replace("bnd", "hnd")
 
     @property

@@ -20,10 +20,12 @@ from ..planner.reduction import Reduction
 from ..scoring.attention import Attention
 from ..storage import DiskArray, Locking, dataset_in, describe
 from ..storage.dtypes import SUPPORTED
+from ..storage.grids.geometry import PatchGeometry
+from ..storage.grids.patches import Patches, cells_of
 from ..storage.inputs import PAIRS
 from ..system.errors import ArgumentError
 from ..system.untraced import untraced
-from .checks import Computation, sampled
+from .checks import Computation, StoredArrays, sampled
 from .in_memory import request_of, verify_result
 from .tolerance import Report
 from .verifiers import verifier_for
@@ -160,35 +162,52 @@ class StoredCall:
     by_numba: bool
     dtype: np.dtype  # the dtype of the inputs
     locking: Locking
-    arrays: Mapping[str, DiskArray] = field(default_factory=dict)
+    arrays: StoredArrays = field(default_factory=dict)
 
     def array(self, name: str) -> DiskArray:
         """Open an array of the file."""
         return dataset_in(self.path, f"/{name}", locking=self.locking, argument="path")
+
+    def rows(self, name: str) -> DiskArray | Patches:
+        """Open an array of the file with a row for each token, also if it has the axes of a grid."""
+        array = self.array(name)
+        queries = self.inputs[self.reduction.inputs[0].name].patches
+        if queries is None:
+            return array
+        rank = len(queries.grid)
+        if array.shape[:rank] != queries.grid:
+            found = f"{array.stored.label} of shape {array.shape}"
+            raise ArgumentError("path", found, f"the grid {queries.grid}", "It has changed: compute it again.")
+        return Patches(array, PatchGeometry.of_cells(array.shape, rank))
 
     def computation(self, stack: ExitStack) -> Computation:
         """Return what was computed, with open inputs that ``stack`` closes."""
         inputs = promoted(_sources(self.arrays, stack), self.reduction)
         return Computation(self.reduction, inputs, self.attention, self.device, self.by_numba)
 
-    def outputs(self, computation: Computation, stack: ExitStack) -> tuple[Inputs, dict[str, DiskArray]]:
+    def outputs(self, computation: Computation, stack: ExitStack) -> tuple[Inputs, StoredArrays]:
         """Open the arrays of the file, also as sources. Raises ArgumentError if they do not fit the inputs."""
         shapes = computation.output_shapes()
-        arrays = {name: self.array(name) for name in shapes}
+        arrays = {name: self.rows(name) for name in shapes}
+        sources = _sources(arrays, stack)
         for name, expected in shapes.items():
-            shape = arrays[name].stored.logical_shape
+            shape = sources[name].shape
             # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
             has_batch_as_heads = expected[1] == 1 and shape == (1, expected[0], *expected[2:])
             if shape != expected and not has_batch_as_heads:
-                found = f"{arrays[name].stored.label} of logical shape {shape}"
+                found = f"{cells_of(arrays[name]).stored.label} of logical shape {shape}"
                 raise ArgumentError(
                     "path", found, f"{expected}, as its inputs give", "It has changed: compute it again."
                 )
-        return _sources(arrays, stack), arrays
+        return sources, arrays
 
 
-def _sources(arrays: Mapping[str, DiskArray], stack: ExitStack) -> Inputs:
-    return Inputs(**{name: stack.enter_context(closing(array.source())) for name, array in arrays.items()})
+def _sources(arrays: StoredArrays, stack: ExitStack) -> Inputs:
+    sources = {}
+    for name, array in arrays.items():
+        source = array.source(name) if isinstance(array, Patches) else array.source()
+        sources[name] = stack.enter_context(closing(source))
+    return Inputs(**sources)
 
 
 def stored_call(path: str, locking: Locking = None) -> StoredCall:

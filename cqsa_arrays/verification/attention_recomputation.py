@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cache
 
@@ -12,9 +11,8 @@ import numpy as np
 from ..engine import Inputs
 from ..operations.attention.reference.rows import ReferenceRows
 from ..scoring.ranges import Range
-from ..storage import DiskArray
 from .attention_rows import attention_reference, compare_rows
-from .checks import Computation, tolerance_dtype
+from .checks import Computation, StoredArrays, tolerance_dtype
 from .error_report import ErrorReport, excused_text
 from .recomputed_rows import consecutive_rows, read_tokens, recompute
 from .tolerance import HEADINGS, Report, Verdict, worst_verdict
@@ -62,7 +60,7 @@ class PathComparison(Report):
 
 
 def compare_recomputed_attention(
-    computation: Computation, outputs: Inputs, arrays: Mapping[str, DiskArray], device: str, rows: int, seed: int
+    computation: Computation, outputs: Inputs, arrays: StoredArrays, device: str, rows: int, seed: int
 ) -> PathComparison:
     """Return the errors of ``rows`` consecutive rows as they are stored, and as ``device`` computes them."""
     dtype = outputs["out"].dtype

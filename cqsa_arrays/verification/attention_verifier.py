@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from ..calls.request import Request
 from ..engine import Inputs
 from ..planner.reduction import Reduction
-from ..storage import DiskArray
 from .attention_partial import PartialReport, check_saved_attention
 from .attention_recomputation import PathComparison, compare_recomputed_attention
 from .attention_rows import attention_reference, compare_rows
-from .checks import Computation, RowChoice, read_output_rows, tolerance_dtype
+from .checks import Computation, RowChoice, StoredArrays, read_output_rows, tolerance_dtype
 from .error_report import ErrorReport
 from .verifier import Verifier
 
@@ -21,7 +18,7 @@ class StatisticsVerifier(Verifier):
 
     def check_rows(
         self, computation: Computation, outputs: Inputs, rows: RowChoice, *, seed: int | None = None,
-        tolerance: float | None = None, progress: bool = False, arrays: Mapping[str, DiskArray] | None = None,
+        tolerance: float | None = None, progress: bool = False, arrays: StoredArrays | None = None,
     ) -> ErrorReport:  # fmt: skip
         reference = attention_reference(computation.expected(outputs, rows, progress))
         out = read_output_rows(outputs, arrays, "out", reference.rows)
@@ -50,7 +47,7 @@ class AttentionVerifier(StatisticsVerifier):
         return check_saved_attention(request, rows, seed, tolerance, progress)
 
     def compare_with_device(
-        self, computation: Computation, outputs: Inputs, arrays: Mapping[str, DiskArray], *, device: str, rows: int,
+        self, computation: Computation, outputs: Inputs, arrays: StoredArrays, *, device: str, rows: int,
         seed: int,
     ) -> PathComparison:  # fmt: skip
         return compare_recomputed_attention(computation, outputs, arrays, device, rows, seed)

@@ -24,6 +24,7 @@ from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray
 from ..storage.converted import RepeatedHeads
+from ..storage.grids.patches import Patches
 from ..system.blas import without_blas_threads
 from .outputs_report import OutputsReport, output_errors
 from .sources import exact_sources, read_exactly
@@ -32,6 +33,8 @@ from .sources import exact_sources, read_exactly
 RowChoice = Callable[[int], np.ndarray]
 # Takes R rows, and returns which of them count in each batch entry and head. It broadcasts to (batch, heads, R).
 RowFilter = Callable[[np.ndarray], Any]
+# The inputs and outputs of a file by name, each with a row for each token.
+StoredArrays = Mapping[str, DiskArray | Patches]
 _BY_PRECISION = ("bfloat16", "float16", "float32", "float64")
 
 
@@ -117,7 +120,7 @@ def computation_of(job: Job) -> Computation:
 
 def check_outputs(
     computation: Computation, outputs: Inputs, rows: RowChoice, *, tolerance: float | None = None,
-    progress: bool = False, arrays: Mapping[str, DiskArray] | None = None, only: Mapping[str, RowFilter] | None = None,
+    progress: bool = False, arrays: StoredArrays | None = None, only: Mapping[str, RowFilter] | None = None,
 ) -> OutputsReport:  # fmt: skip
     """Compare the chosen ``rows`` of ``outputs`` with the reference of ``computation``.
 
@@ -152,12 +155,10 @@ def coarsest(*dtypes: str) -> str:
     return min(dtypes, key=_BY_PRECISION.index)
 
 
-def read_output_rows(
-    outputs: Inputs, arrays: Mapping[str, DiskArray] | None, name: str, rows: np.ndarray
-) -> np.ndarray:
+def read_output_rows(outputs: Inputs, arrays: StoredArrays | None, name: str, rows: np.ndarray) -> np.ndarray:
     """Return ``rows`` of the output ``name``, (B, H, R, dim) in float64."""
     array = arrays.get(name) if arrays else None
-    if array is not None and array.stored.chunks is not None:
+    if isinstance(array, DiskArray) and array.stored.chunks is not None:
         key = tuple(rows if axis == "n" else slice(None) for axis in array.layout.name)
         return array.layout.logical(array[key]).astype(np.float64)  # one selection reads each chunk once
     return rows_of(outputs[name], rows)

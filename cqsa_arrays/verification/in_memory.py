@@ -25,6 +25,8 @@ from ..planner.kernel import NUMBA
 from ..planner.protocols import Compiled, StateOutputs, Verified
 from ..scoring.block_statistics import BlockStatistics
 from ..storage import DiskArray, MatchedArray, Output, TokenSource, as_array, as_source, is_on_gpu, is_sliced
+from ..storage.grids.geometry import PatchGeometry
+from ..storage.grids.patches import Patches
 from ..storage.libraries.sliced import NETCDF_LOCK, LazyArray, element_type, read_slice
 from ..storage.opening.adapters import check_open
 from ..system.errors import ArgumentError
@@ -137,6 +139,8 @@ def _source(array: Any, name: str, output: Output, request: Request) -> TokenSou
         found = f"{name} of shape {tuple(array.shape)}"
         remedy = "Pass the arguments of the call that computed it."
         raise ArgumentError("path", found, f"{output.physical_shape}, as these arguments give", remedy)
+    if output.grid is not None:
+        array = Patches(array, PatchGeometry.of_cells(output.physical_shape, len(output.grid.cells)))
     for axis, letter in enumerate(output.layout.name):
         positions = request.state.result_positions.get((name, letter))
         if positions is not None:

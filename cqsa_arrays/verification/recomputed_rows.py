@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -17,9 +16,9 @@ from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Verified
 from ..planner.reduction import Reduction
 from ..scoring.ranges import Range
-from ..storage import DiskArray, Layout, LazyArray, MatchedArray, TokenSource, as_source
+from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_source
 from ..storage.inputs import PAIRS
-from .checks import Computation, check_outputs, coarsest, every_row
+from .checks import Computation, StoredArrays, check_outputs, coarsest, every_row
 from .output_differences import OutputComparison, OutputPair
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import Patch, patched
@@ -42,7 +41,7 @@ def consecutive_rows(tokens: int, rows: int, seed: int) -> Range:
 
 
 def compare_recomputed_rows(
-    computation: Computation, outputs: Inputs, arrays: Mapping[str, DiskArray], device: str, rows: int, seed: int
+    computation: Computation, outputs: Inputs, arrays: StoredArrays, device: str, rows: int, seed: int
 ) -> OutputComparison:
     """Compare ``rows`` consecutive stored rows with those that ``device`` computes, and check both against float64.
 
@@ -84,7 +83,7 @@ def compare_recomputed_rows(
 
 
 def recompute(
-    computation: Computation, reduction: Reduction, rows: Range, arrays: Mapping[str, DiskArray], device: str,
+    computation: Computation, reduction: Reduction, rows: Range, arrays: StoredArrays, device: str,
     dtype: np.dtype,
 ) -> Recomputed:  # fmt: skip
     """Compute ``rows`` of the outputs of ``reduction`` on ``device``, as a call that has only these rows.
@@ -115,9 +114,7 @@ def _rows_are_keys(reduction: Reduction) -> bool:
     return reduction.inputs[0].name == "k"
 
 
-def _inputs_of_rows(
-    sources: Inputs, reduction: Reduction, rows: Range, arrays: Mapping[str, DiskArray]
-) -> dict[str, Any]:
+def _inputs_of_rows(sources: Inputs, reduction: Reduction, rows: Range, arrays: StoredArrays) -> dict[str, Any]:
     """Return the inputs of ``reduction`` by name. Those that lie along its rows are cut to ``rows``.
 
     The results of earlier passes are left out, so that they are computed again. Keys need those of all queries, and

@@ -11,7 +11,9 @@ from ..scoring.ranges import Range
 from ..storage import LazyArray, TokenSource, as_source
 from ..storage.converted import ConvertedSource
 from ..storage.dtypes import BFLOAT16, SUPPORTED
+from ..storage.grids.source import KEYS, patches_in
 from ..storage.inputs import Inputs
+from .patches import ReferencePatches
 
 
 def read_exactly(source: Any, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
@@ -35,7 +37,14 @@ class _ExactSource(ConvertedSource):
 
 def exact_sources(inputs: Inputs) -> Inputs:
     """Return ``inputs`` as sources that are read by ``read_exactly``."""
-    return Inputs(**{name: _ExactSource(source, source.dtype) for name, source in inputs.named.items()})
+    return Inputs(**{name: _exact_source(source) for name, source in inputs.named.items()})
+
+
+def _exact_source(source: TokenSource) -> TokenSource:
+    patches = patches_in(source)
+    if patches is not None and patches.layout != KEYS:
+        return ReferencePatches(patches, source.dtype)
+    return _ExactSource(source, source.dtype)
 
 
 class Patch(NamedTuple):

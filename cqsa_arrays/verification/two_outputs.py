@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from ..durable import require_finished
+from ..durable import KnownInput, require_finished
 from ..operations.attention.reference.rounding import DEVIATIONS
 from ..operations.attention.reference.rows import sample_rows
 from ..planner.protocols import Verified
@@ -142,7 +142,7 @@ def _output_pairs(
 
 
 def _source(call: StoredCall, name: str, stack: ExitStack) -> TokenSource:
-    return stack.enter_context(closing(call.array(name).source()))
+    return stack.enter_context(closing(call.rows(name).source()))
 
 
 def _statistics_pairs(result: StoredCall, reference: StoredCall, arithmetic: str, stack: ExitStack) -> list[OutputPair]:
@@ -181,9 +181,15 @@ def _max_tokens(call: StoredCall, output: TokenSource) -> int:
     max_tokens = MAX_ELEMENTS // (batch * heads * dim)
     if {"q", "k"} <= call.inputs.keys():  # a row of a layer needs no other tokens
         points = call.inputs["q"], call.inputs["k"]
-        partners = max(Layout(known.layout).logical_shape(known.shape)[2] for known in points)
+        partners = max(map(_token_count, points))
         max_tokens = min(max_tokens, MAX_PAIRS // (batch * heads * partners))
     return max(MIN_TOKENS, max_tokens)
+
+
+def _token_count(known: KnownInput) -> int:
+    if known.patches is not None:
+        return known.patches.cell_count
+    return Layout(known.layout).logical_shape(known.shape)[2]
 
 
 def _rows_to_check(differing: np.ndarray, seed: int, tokens: int) -> np.ndarray:

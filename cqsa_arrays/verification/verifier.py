@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from ..calls.request import Request
 from ..engine import Inputs
 from ..planner.reduction import Reduction
-from ..storage import DiskArray
-from .checks import Computation, RowChoice, check_outputs
+from .checks import Computation, RowChoice, StoredArrays, check_outputs
 from .error_report import ErrorReport
 from .finished_rows import check_finished_rows
 from .outputs_report import OutputsReport
@@ -28,7 +25,7 @@ class Verifier:
 
     def check_rows(
         self, computation: Computation, outputs: Inputs, rows: RowChoice, *, seed: int | None = None,
-        tolerance: float | None = None, progress: bool = False, arrays: Mapping[str, DiskArray] | None = None,
+        tolerance: float | None = None, progress: bool = False, arrays: StoredArrays | None = None,
     ) -> ErrorReport | OutputsReport:  # fmt: skip
         """Compare the chosen ``rows`` of finished ``outputs`` with float64.
 
@@ -44,7 +41,7 @@ class Verifier:
         return check_finished_rows(request, rows, seed, tolerance, progress)
 
     def compare_with_device(
-        self, computation: Computation, outputs: Inputs, arrays: Mapping[str, DiskArray], *, device: str, rows: int,
+        self, computation: Computation, outputs: Inputs, arrays: StoredArrays, *, device: str, rows: int,
         seed: int,
     ) -> Report:  # fmt: skip
         """Recompute ``rows`` consecutive rows on ``device``, and compare them and the stored rows with float64.

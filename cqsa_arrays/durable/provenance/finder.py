@@ -14,6 +14,7 @@ from typing import Literal
 
 from ...storage import DiskArray, Layout, Locking, dataset_in, describe, place_of
 from ...storage.flat import only_name
+from ...storage.grids.patches import Patches, cells_of
 from ...storage.opening.named import Opener, Place
 from ...storage.opening.references import Reference, parse_reference
 from ...storage.parts.patterns import is_pattern, matches
@@ -43,7 +44,16 @@ class Finder:
     # The inputs in parts that were found. Several inputs are often the same parts, which take long to open.
     _found_parts: dict[object, DiskArray] = field(default_factory=dict, compare=False)
 
-    def find(self, name: str, stored: KnownInput, named: object = None) -> DiskArray:
+    def find(self, name: str, stored: KnownInput, named: object = None) -> DiskArray | Patches:
+        """Return the input that matches ``stored``, as ``_find_array`` does. Patches are made of their array again."""
+        if stored.patches is None:
+            return self._find_array(name, stored, named)
+        array = self._find_array(name, replace(stored, patches=None), cells_of(named))
+        if array.shape != stored.patches.array_shape:
+            raise StorageError(f"{name}: {array.stored.label} does not have the {stored.patches} of {self.out}.")
+        return Patches(array, stored.patches)
+
+    def _find_array(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         """Return the array that matches ``stored``: the one that the user has ``named``, or the first that is found.
 
         Raises StorageError if no file is found, or none matches (the message names the first). Raises ArgumentError if

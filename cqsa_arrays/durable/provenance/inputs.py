@@ -20,6 +20,8 @@ from ...engine import Inputs
 from ...planner import INPUTS, MASKS
 from ...planner.reduction import Reduction
 from ...storage import INTEGERS, SUPPORTED, TokenSource, part_statuses, unconverted
+from ...storage.grids.geometry import PatchGeometry
+from ...storage.grids.source import geometry_of
 from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
 from ...storage.opening.references import parse_reference
 from ...storage.parts.files import HASH_DIGITS, PartContent, PartFiles, combined
@@ -104,6 +106,8 @@ class KnownInput:
     set. Its size and hashes are combined from theirs. A ``transposed`` input has its ``shape`` after the reversal.
 
     ``spread`` is the hash of further samples, which only some shapes of a single array have.
+
+    If the input is ``patches``, all other fields describe their array.
     """
 
     layout: str
@@ -121,14 +125,18 @@ class KnownInput:
     virtual: bool = False
     parts: tuple[KnownPart, ...] = ()
     spread: str | None = None
+    patches: PatchGeometry | None = None
 
     @property
     def content(self) -> dict[str, object]:
         """The fields that do not depend on location and time, for JSON."""
-        return {
+        content: dict[str, object] = {
             "layout": self.layout, "shape": list(self.shape), "dtype": self.dtype, "size": self.size,
             "sample": self.sample,
         }  # fmt: skip
+        if self.patches is not None:
+            content["patches"] = self.patches.to_dict()
+        return content
 
     @property
     def attributes(self) -> dict[str, object]:
@@ -153,6 +161,8 @@ def differences(stored: KnownInput, now: KnownInput) -> list[str]:
 
     If parts differ, return their names instead.
     """
+    if stored.patches != now.patches:
+        return ["patches"]
     different_parts = part_differences(stored, now)
     if different_parts:
         return different_parts
@@ -223,7 +233,7 @@ def describe_inputs(
         if given_path is not None and os.path.abspath(given_path) != path:
             given_path = None  # it leads to another file by now
         records[name] = replace(by_place[place], dataset=dataset, relative=relative, given=given_path, path=path)
-    return records
+    return {name: replace(record, patches=geometry_of(inputs[name])) for name, record in records.items()}
 
 
 def _with_location(known: KnownInput, source: TokenSource, folder: str) -> KnownInput:
@@ -389,6 +399,7 @@ class _InputFields(Fields):
             virtual="virtual" in stored and self.flag("virtual"),
             parts=self._parts() if "parts" in stored else (),
             spread=self.text("spread", _HASH) if "spread" in stored and "parts" not in stored else None,
+            patches=PatchGeometry.from_dict(stored["patches"]) if "patches" in stored else None,
             **places,
         )
 

@@ -71,7 +71,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
     """The mean of the values that each query sees, weighted by ``exp(score)``. A file also gets the log-sum-exp."""
 
     kind = "attention"
-    accumulates_in_output = calibrates = True
+    accumulates_in_output = calibrates = takes_patches = True
     relevance: ClassVar[Relevance] = WEIGHTED_SUMS
     # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.
     needs_panels: ClassVar[bool] = False
@@ -229,7 +229,7 @@ class Statistics(SoftmaxAttention):
     kind = "attention.statistics"
     returns: ClassVar[tuple[str, ...]] = "acc", "m", "l"
     returns_state = True
-    keeps_library = needs_pairs = calibrates = False
+    keeps_library = needs_pairs = calibrates = takes_patches = False
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
         return statistics_fields(inputs.v.shape[3], compute)

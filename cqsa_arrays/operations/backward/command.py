@@ -14,6 +14,7 @@ COMMANDS = (
         " of that loss with respect to the output of attention, and has the shape of that output.",
         example="qkv.h5 --grad-output grad.npy --causal -o grads.h5",
         options={"--forward": {"metavar": "FILE.h5", "help": _FORWARD}},
+        lacks=("grids",),
     ),
     Command(
         name="column-sums",
@@ -24,6 +25,6 @@ COMMANDS = (
         description="For each key, compute the sum of its softmax weights over all queries. These are the column sums"
         " of the attention matrix.",
         example="qkv.h5 --causal -o sums.h5",
-        lacks=("dtype",),
+        lacks=("dtype", "grids"),
     ),
 )

@@ -12,12 +12,14 @@ from typing import Any, NoReturn
 import numpy as np
 
 from ...calls.arguments import named_array
+from ...calls.grids import patches_refusal
 from ...calls.missing_values import filled_inputs, missing_places
 from ...calls.options import DEFAULTS, Options
 from ...calls.passes import check_call
 from ...calls.prepare import checked_request
 from ...calls.request import Pass, Request
 from ...scoring.scores.score import Distance
+from ...storage.grids.patches import Patches
 from ...storage.integrity.changes import ChangeWatch
 from ...storage.metadata.pairing import Axis
 from ...system.errors import ArgumentError
@@ -258,6 +260,9 @@ def kernel_matrix(
 
 def _checked_points(request: Request, stack: ExitStack) -> Pass:
     """Return the pass of two sets of points, which ``stack`` closes. Errors call them x and y."""
+    for name, own_name in _NAMES.items():
+        if isinstance(request.argument(name), Patches):
+            raise patches_refusal(own_name)
     try:
         [checked] = check_call(checked_request(request), stack)
     except ArgumentError as error:

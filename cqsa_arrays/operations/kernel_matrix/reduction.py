@@ -28,7 +28,7 @@ class KernelProduct(SoftmaxAttention):
 
     kind = "kernel_matrix"
     relevance = NORMALIZER  # one search serves all values
-    accumulates_in_output = needs_pairs = calibrates = False
+    accumulates_in_output = needs_pairs = calibrates = takes_patches = False
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         return cuda.DeviceProduct(problem, sizes, slots_of)

@@ -24,6 +24,6 @@ COMMANDS = (
             "--decay": {"type": "floats", "metavar": "X,...", "help": _DECAY},
             "--no-normalize": {"dest": "normalize", "action": "store_false", "help": _NORMALIZE},
         },
-        lacks=("scores",),
+        lacks=("scores", "grids"),
     ),
 )

@@ -43,6 +43,7 @@ class TopK(TiledReduction):
     cuda_family = TopKVariant
     returns = "scores", "indices"
     needs_pairs = False
+    takes_patches = True
     count: int
 
     def __post_init__(self) -> None:

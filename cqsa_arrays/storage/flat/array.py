@@ -94,9 +94,9 @@ def record_text(attributes: Mapping[str, object], arrays: Mapping[str, FlatArray
     return json.dumps({"attributes": plain, "layouts": {name: array.layout for name, array in arrays.items()}})
 
 
-def read_record(text: str | bytes) -> tuple[dict[str, object], dict[str, str]]:
+def read_record(text: str | bytes) -> tuple[dict[str, object], dict[str, str | None]]:
     """Return the attributes and the layout of each array. Raises ValueError for any other text."""
     match json.loads(text):
         case {"attributes": dict(attributes), "layouts": dict(layouts), **others} if not others:
-            return attributes, {name: layout for name, layout in layouts.items() if isinstance(layout, str)}
+            return attributes, {name: layout if isinstance(layout, str) else None for name, layout in layouts.items()}
     raise ValueError("not a record of an output")

@@ -54,11 +54,12 @@ host.at_fork(before=NETCDF_LOCK.acquire, after_in_parent=NETCDF_LOCK.release, af
 
 @dataclass(frozen=True, slots=True)
 class LazyArray:
-    """An array whose blocks ``read`` makes from a slice of each axis."""
+    """An array whose blocks ``read`` makes from a slice of each axis. It reads whole ``chunks``, if it has any."""
 
     shape: tuple[int, ...]
     dtype: np.dtype
     read: Callable[[tuple[slice, ...]], np.ndarray]
+    chunks: tuple[int, ...] | None = None
 
     def __getitem__(self, key: tuple[slice, ...]) -> np.ndarray:
         return self.read(key)

@@ -21,8 +21,8 @@ def completed_dimensions(
     dimensions = []
     for given, (layout, shape) in zip(named, forms, strict=True):
         defaults = []
-        for axis, length in zip(layout, shape, strict=True):
-            if not given:
+        if not given:
+            for axis, length in zip(layout, shape, strict=True):
                 name = _NAME_BY_AXIS[axis]
                 defaults.append(name if first_lengths.setdefault(name, length) == length else f"{name}_{length}")
         dimensions.append(tuple(given or defaults))

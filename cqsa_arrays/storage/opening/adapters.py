@@ -31,7 +31,7 @@ from ..libraries.wrappers import MEANINGS, mask_of, nested_arrays, unit_of
 from ..metadata.conventions import library_of, missing_marks
 from ..metadata.encoding import encoding_of
 from ..reading.array_reading import read_wanted
-from ..source import TokenSource
+from ..source import SourceMaker, TokenSource
 from ..stored_array import refuse_reversed_array
 from ..zarr.source import ZarrSource
 from .advice import conversion_advice
@@ -76,6 +76,8 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
         array = array.array
     if is_plain(array):
         return memory_source(as_array(array, argument), argument, layout)
+    if isinstance(array, SourceMaker):
+        return array.source(argument, layout)
     check_open(array, argument)
     if isinstance(array, DiskArray):
         element_dtype(array.dtype, argument)

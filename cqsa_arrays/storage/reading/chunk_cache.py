@@ -54,10 +54,15 @@ def is_tall(grid: ChunkGrid, shape: Shape4) -> bool:
 class ChunkCache:
     """Reads blocks of an array of logical ``shape`` in chunks of ``chunk``. ``decode`` returns the box of one chunk.
 
-    If the temporary file cannot be written, chunks are decoded for each block. Threads take turns to read.
+    If the temporary file cannot be written, chunks are decoded for each block. Threads take turns to read. A cache
+    that ``keeps_all`` chunks, as far as the disk allows, is for readers that do not advance along the tokens.
     """
 
-    def __init__(self, shape: Shape4, chunk: Shape4, dtype: np.dtype, decode: Callable[[Box], np.ndarray]) -> None:
+    def __init__(
+        self, shape: Shape4, chunk: Shape4, dtype: np.dtype, decode: Callable[[Box], np.ndarray], *,
+        keeps_all: bool = False,
+    ) -> None:  # fmt: skip
+        self._keeps_all = keeps_all
         self.folder: str | None = None
         self.threads = 1
         self._shape = shape
@@ -79,8 +84,8 @@ class ChunkCache:
             for slab in self._slabs(block):
                 wanted = tuple(map(Range.__and__, slab, block))
                 target = out[tuple(map(Range.within, wanted, block))]
-                is_whole = wanted[2] == slab[2]
-                if slab in self._slots or (not is_whole and self._store(slab)):
+                is_needed_again = self._keeps_all or wanted[2] != slab[2]
+                if slab in self._slots or (is_needed_again and self._store(slab)):
                     self._slots.move_to_end(slab)
                     self._read_stored(slab, wanted, target)
                 else:
@@ -159,7 +164,8 @@ class ChunkCache:
         batch_slabs, head_slabs, token_slabs = (
             ceil_div(n, step) for n, step in zip(self._shape[:3], self._chunk, strict=False)
         )
-        slots = batch_slabs * head_slabs * min(token_slabs, KEPT_POSITIONS)
+        kept_positions = token_slabs if self._keeps_all else min(token_slabs, KEPT_POSITIONS)
+        slots = batch_slabs * head_slabs * kept_positions
         with suppress(OSError), tempfile.TemporaryFile(dir=self.folder) as file:
             room_bytes = int(shutil.disk_usage(self.folder or tempfile.gettempdir()).free * DISK_SHARE)
             self._file = RawFile.of_descriptor(os.dup(file.fileno()), "the temporary file of decoded chunks")

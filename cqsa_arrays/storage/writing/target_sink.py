@@ -21,11 +21,13 @@ from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
 from ...system.errors import as_storage_error
 from ..dtypes import block_rows, copy_elements
+from ..grids.boxes import boxes_of
 from ..rawfile import RawFile
-from ..stored_array import Output
+from ..stored_array import GridAxes, Output
 from .targets import DiskTarget
 
-# Shapes and boxes have the axes (batch axes..., heads, tokens, features), whatever the layout.
+# Shapes and boxes have the axes (batch axes..., heads, tokens, features), whatever the layout. Those of an output with
+# a grid have its axes.
 Shape = tuple[int, ...]
 Box = tuple[Range, ...]
 # The size of a box, unless a chunk is larger.
@@ -56,9 +58,13 @@ def _batch_axes(target: DiskTarget, output: Output) -> Shape:
 
 def _grid_of(target: DiskTarget, output: Output) -> _Grid:
     assert target.chunks is not None
-    shape = (*_batch_axes(target, output), *output.shape[1:])
-    outer_rank = len(shape) - 4
-    chunk = (*target.chunks[:outer_rank], *output.layout.logical_shape(target.chunks[outer_rank:]))
+    if output.grid is None:
+        shape = (*_batch_axes(target, output), *output.shape[1:])
+        outer_rank = len(shape) - 4
+        chunk = (*target.chunks[:outer_rank], *output.layout.logical_shape(target.chunks[outer_rank:]))
+    else:
+        shape = output.physical_shape
+        chunk = target.chunks
     itemsize = output.dtype.itemsize
     box = _grown(chunk, shape, BOX_BYTES // (math.prod(chunk) * itemsize))
     return _Grid(shape, chunk, _grown(chunk, box, target.max_chunks), box, itemsize)
@@ -67,7 +73,7 @@ def _grid_of(target: DiskTarget, output: Output) -> _Grid:
 def _grown(chunk: Shape, shape: Shape, max_chunks: int) -> Shape:
     """Return the shape of up to ``max_chunks`` chunks, but at least one: first along the features, then the tokens."""
     lengths = list(chunk)
-    for axis in (-1, -2):
+    for axis in (-1, -2)[: len(shape)]:
         count = max(1, min(max_chunks, ceil_div(shape[axis], chunk[axis])))
         lengths[axis] *= count
         max_chunks //= count
@@ -101,11 +107,25 @@ class _Writer:
 
     def write(self, entry: int, heads: Range, tokens: Range, rows: np.ndarray) -> None:
         """Write ``rows``, (heads, tokens, features), of one batch ``entry``."""
+        if self._output.grid is not None:
+            self._write_cells(self._output.grid, tokens, rows[0])
+            return
         index = np.unravel_index(entry, _batch_axes(self._target, self._output))
         batch = [Range(int(i), int(i) + 1) for i in index]
         self._put((*batch, heads, tokens, Range(0, rows.shape[2])), rows)
 
+    def _write_cells(self, grid: GridAxes, cells: Range, rows: np.ndarray) -> None:
+        vector = [Range(0, length) for length in grid.vector]
+        for part, box in boxes_of(cells, grid.cells, self._output.rows(0).slice_tokens):
+            place = (*box, *vector)
+            block = _contiguous(rows[part.within(cells)], self._output.dtype)
+            self._put(place, block.reshape(tuple(map(len, place))))
+
     def _put(self, place: Box, rows: np.ndarray) -> None:
+        """Write ``rows``, which have the last axes of ``place``."""
+        if self._output.grid is not None:
+            self._store(place, rows)
+            return
         *batch, heads, tokens, features = place
         # As in an output file, the heads of a token are written together if they are stored together.
         stored_rows = self._output.rows(0)
@@ -116,11 +136,13 @@ class _Writer:
 
     def _store(self, place: Box, block: np.ndarray) -> None:
         """Write ``block``, the elements of ``place``, in the layout and the type of the target."""
-        *outer, batch, heads, tokens, features = place
-        layout = self._output.layout
-        ranges = (*outer, *layout.order((batch, heads, tokens, features)))
-        # Several batch axes come only with layouts that keep the order of the axes.
-        block = layout.physical(block.reshape(-1, len(heads), len(tokens), len(features)))
+        ranges = place
+        if self._output.grid is None:
+            *outer, batch, heads, tokens, features = place
+            layout = self._output.layout
+            ranges = (*outer, *layout.order((batch, heads, tokens, features)))
+            # Several batch axes come only with layouts that keep the order of the axes.
+            block = layout.physical(block.reshape(-1, len(heads), len(tokens), len(features)))
         block = _contiguous(block, self._output.dtype).reshape(tuple(map(len, ranges)))
         self.has_written = True
         with _write_errors(self._target):
@@ -139,9 +161,8 @@ class _ChunkWriter(_Writer):
         self._slot_count = 0
 
     def _put(self, place: Box, rows: np.ndarray) -> None:
-        *_, heads, tokens, features = place
         for part in product(*map(Range.split_at_multiples, place, self._grid.box)):
-            self._collect(part, rows[tuple(map(Range.within, part[-3:], (heads, tokens, features)))])
+            self._collect(part, rows[tuple(map(Range.within, part, place))[-rows.ndim :]])
 
     def _collect(self, part: Box, rows: np.ndarray) -> None:
         """Put ``rows``, a ``part`` of one box, into the slot of that box."""
@@ -157,11 +178,12 @@ class _ChunkWriter(_Writer):
             progress["slot"] = self._free_slot()
         slot = int(progress["slot"])
 
-        # The rows of one head are adjacent in the slot, because a part has all features of its box.
+        # The rows of one head are adjacent in the slot, because a part has all features of its box. So are consecutive
+        # cells of a grid.
         start = tuple(axis.start - whole.start for axis, whole in zip(part, box, strict=True))
         position = slot * grid.box_bytes + int(np.ravel_multi_index(start, shape)) * grid.itemsize
-        head_bytes = shape[-2] * shape[-1] * grid.itemsize
-        for head, head_rows in enumerate(rows):
+        head_bytes = math.prod(shape[-2:]) * grid.itemsize
+        for head, head_rows in enumerate(rows if self._output.grid is None else [rows]):
             self._file.write_from(_contiguous(head_rows, self._output.dtype), position + head * head_bytes)
 
         progress["elements"] += rows.size

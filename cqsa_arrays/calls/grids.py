@@ -1,0 +1,183 @@
+"""Check the patches among the inputs of a call, and give its results their grid."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from ..engine import Inputs
+from ..planner.reduction import Reduction
+from ..scoring.expressions.tree import nodes_of
+from ..scoring.masking.base import Mask
+from ..scoring.masking.condition import Condition
+from ..scoring.masking.grid import GridWindow
+from ..storage import DiskArray, Output, TokenSource
+from ..storage.grids.geometry import PatchGeometry, shape_text
+from ..storage.grids.patches import Patches
+from ..storage.grids.source import geometry_of, patches_in
+from ..storage.inputs import MASKS, PAIRS
+from ..storage.layout import MAX_FILE_RANK
+from ..storage.metadata.pairing import axes_of, warn_of_other_axes
+from ..storage.stored_array import GridAxes
+from ..system.errors import ArgumentError
+from .request import Request
+
+
+def has_patches(inputs: Inputs) -> bool:
+    """Whether any of the ``inputs`` is patches."""
+    return any(map(patches_in, inputs.named.values()))
+
+
+def check_patches(request: Request, inputs: Inputs) -> None:
+    """Raise ArgumentError for patches in an operation that takes none, or beside values that lack their grid."""
+    if not has_patches(inputs):
+        return
+    geometries = {name: geometry_of(source) for name, source in inputs.named.items()}
+    if not request.reduction.takes_patches:
+        name = next(name for name, geometry in geometries.items() if geometry)
+        raise patches_refusal("mask" if name in MASKS else name)
+    keys = geometries["k"]
+    if keys is None:
+        return
+    if "v" in geometries and geometries["v"] is None:
+        _check_plain_values(inputs.v, keys)
+    for name in ("v", *PAIRS):
+        geometry = geometries.get(name)
+        if geometry is not None and geometry.grid != keys.grid:
+            raise _other_grid_error("mask" if name in MASKS else name, geometry, keys)
+
+
+def patches_refusal(argument: str) -> ArgumentError:
+    """Return the error of an operation that takes no patches."""
+    remedy = f"Only attention, log_sum_exp and top_k take patches. If they fit in memory, pass np.asarray({argument})."
+    return ArgumentError(argument, "patches", "an array", remedy)
+
+
+def _check_plain_values(values: TokenSource, keys: PatchGeometry) -> None:
+    if values.shape[:3] != (1, 1, keys.cell_count):
+        found = f"an array of shape {values.layout.physical_shape(values.shape)}"
+        expected = f"a row for each cell of the grid of k, {shape_text(keys.grid)}"
+        raise ArgumentError("v", found, expected, f"Pass {_cells_call('v', keys)}.")
+
+
+def check_plain_pairs(source: TokenSource, argument: str, inputs: Inputs) -> None:
+    """Raise ArgumentError if a mask or bias that does not fit the pairs has the shape of the grid of the keys."""
+    keys = geometry_of(inputs.k)
+    if keys is None:
+        return
+    geometry = geometry_of(source)
+    if geometry is not None:
+        raise _other_grid_error(argument, geometry, keys)
+    if source.layout.physical_shape(source.shape) == keys.grid:
+        found = f"an array of the shape of the grid, {shape_text(keys.grid)}"
+        raise ArgumentError(argument, found, "an element for each key", f"Pass cqsa.patches({argument}, 1).")
+
+
+def _cells_call(argument: str, keys: PatchGeometry) -> str:
+    """Return the call that makes each cell of an array like that of the keys a row."""
+    axes = f", axes={keys.axes}" if keys.channels else ""
+    return f"cqsa.patches({argument}, 1{axes})"
+
+
+def _other_grid_error(argument: str, geometry: PatchGeometry, keys: PatchGeometry) -> ArgumentError:
+    remedy = f"Pass cqsa.patches(array, 1), with an array or axes= that give the grid {keys.grid}."
+    if len(geometry.grid) < len(keys.grid):
+        remedy += f" To repeat it along other axes, take np.broadcast_to(array, {keys.grid})."
+    found = f"patches of the grid {shape_text(geometry.grid)}"
+    return ArgumentError(argument, found, f"the grid of k, {shape_text(keys.grid)}", remedy)
+
+
+def check_windows(mask: Mask, inputs: Inputs) -> None:
+    """Raise ArgumentError if ``mask`` has the window of another grid than that of patches that are q or k."""
+    for name in ("q", "k"):
+        geometry = geometry_of(inputs[name])
+        if geometry is None:
+            continue
+        for window in _windows_in(mask):
+            if window.shape != geometry.grid:
+                found = f"a window in a grid of {shape_text(window.shape)}"
+                expected = f"the grid of {name}, {shape_text(geometry.grid)}"
+                raise ArgumentError("mask", found, expected, f"Pass cqsa.grid_window({geometry.grid}, radius).")
+
+
+def _windows_in(mask: Mask) -> list[GridWindow]:
+    parts = [mask]
+    if isinstance(mask, Condition):
+        parts = [mask.intervals, *(part for _, part, *_ in nodes_of(mask.node, "within"))]
+    return [part for part in parts if isinstance(part, GridWindow)]
+
+
+def warn_of_other_grids(arrays: Mapping[str, Any], mask: Mask) -> None:
+    """Warn if patches that are paired with the keys, cell by cell, have other dimensions or labels on their grid."""
+    keys = arrays["k"]
+    if not isinstance(keys, Patches):
+        return
+    for name, array in arrays.items():
+        if not isinstance(array, Patches) or (name == "q" and not _windows_in(mask)):
+            continue
+        if array_key(array.array) == array_key(keys.array) and array.geometry.axes == keys.geometry.axes:
+            continue
+        with ExitStack() as stack:
+            own, of_keys = _grid_axes(array, stack), _grid_axes(keys, stack)
+            warn_of_other_axes(own, of_keys, "mask" if name in MASKS else name, "k")
+
+
+def array_key(array: Any) -> object:
+    """Return what is equal for two inputs that are the same array, or the same array of a file."""
+    return array.stored if isinstance(array, DiskArray) else id(array)
+
+
+def _grid_axes(patches: Patches, stack: ExitStack) -> list[Any]:
+    axes = axes_of(patches.array, stack)
+    return [axes[axis] for axis in patches.geometry.axes] if axes else []
+
+
+def with_grid(output: Output, inputs: Inputs, reduction: Reduction) -> Output:
+    """Return an ``output`` whose rows are patches with the axes of their grid."""
+    row_input, feature_input = reduction.labelled_like(output.name)
+    geometry = geometry_of(inputs[row_input])
+    assert geometry is not None
+    vector: tuple[int, ...] = output.shape[3:] if "d" in output.layout.name else ()
+    features = geometry_of(inputs.named.get(feature_input))
+    if features is not None and features.is_single_cell:
+        vector = features.channels
+    return replace(output, grid=GridAxes(geometry.grid, vector))
+
+
+class AxisOrigin(NamedTuple):
+    """The axis ``number`` of the array of an ``input``, which is "" if no input has that axis.
+
+    ``letter`` is "n" for an axis of the grid, and else "d". One that ``is_of_cells`` belongs to the array of patches.
+    """
+
+    letter: str
+    input: str = ""
+    number: int = 0
+    is_of_cells: bool = False
+
+
+def axis_origins(output: Output, inputs: Inputs, reduction: Reduction) -> list[AxisOrigin]:
+    """Return where each axis of an ``output`` with a grid comes from."""
+    assert output.grid is not None
+    row_input, feature_input = reduction.labelled_like(output.name)
+    geometry = geometry_of(inputs[row_input])
+    assert geometry is not None
+    origins = [AxisOrigin("n", row_input, axis, is_of_cells=True) for axis in geometry.axes]
+    source = inputs.named.get(feature_input)
+    features = geometry_of(source)
+    if features is not None and features.is_single_cell:
+        return origins + [AxisOrigin("d", feature_input, axis, is_of_cells=True) for axis in features.channel_axes]
+    if source is not None and features is None and "d" in source.layout.name:
+        return [*origins, AxisOrigin("d", feature_input, source.layout.name.index("d"))]
+    return origins + [AxisOrigin("d")] * len(output.grid.vector)
+
+
+def check_file_rank(output: Output) -> None:
+    """Raise ArgumentError if an output with a grid has more axes than an array in a file may have."""
+    shape = output.physical_shape
+    if len(shape) > MAX_FILE_RANK:
+        found = f"a path for {output.name} of shape {shape}"
+        remedy = "Leave it out, or pass an array of that shape, such as a memory map or an h5py data set."
+        raise ArgumentError("out", found, f"at most {MAX_FILE_RANK} dimensions in a new file", remedy)

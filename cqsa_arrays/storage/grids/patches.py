@@ -1,0 +1,163 @@
+"""Patches as users see them: a lazy array with a row for each cell of a grid."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from ...scoring.masking.base import Mask
+from ...scoring.masking.condition import as_mask
+from ...scoring.ranges import Range
+from ...system.errors import ArgumentError
+from ..disk_array import DiskArray
+from ..dtypes import element_dtype
+from ..inputs import MASKS, PAIRS
+from ..layout import LOGICAL_AXES, Layout
+from ..libraries.sliced import NETCDF_LOCK, LazyArray, chunks_of, element_type, read_slice
+from ..opening.adapters import as_array, as_source, is_plain
+from ..parts.placement import Indices
+from ..reading.selection import select
+from ..source import SourceMaker, TokenSource
+from .cells import layout_for_boxes
+from .geometry import PatchGeometry
+from .source import KEYS, ROWS, PatchSource
+
+# The name of the array in errors: that of the argument of ``patches``.
+ARRAY = "array"
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Patches(SourceMaker):
+    """The patches of an array, returned by `patches`: one row for each cell of a grid, made only when it is read.
+
+    Pass it to `attention`, `log_sum_exp` or `top_k`. To look at some rows, index it like a 2-D NumPy array.
+    ``np.asarray`` makes all rows. It can be pickled if its array can. As a mask, it combines with others by ``&`` and
+    ``|``, and ``~`` inverts it.
+    """
+
+    array: Any
+    geometry: PatchGeometry
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        """The number of cells, and the length of a row."""
+        return self.geometry.cell_count, self.geometry.row_length
+
+    @property
+    def grid(self) -> tuple[int, ...]:
+        """The shape of the grid, as `grid_window` takes it."""
+        return self.geometry.grid
+
+    @property
+    def dtype(self) -> np.dtype:
+        """The dtype of the rows."""
+        with closing(self.source()) as source:
+            return source.dtype
+
+    @property
+    def ndim(self) -> int:
+        return 2
+
+    def __len__(self) -> int:
+        return self.geometry.cell_count
+
+    def __getitem__(self, key: Any) -> np.ndarray:
+        with closing(self.source()) as source:
+            return select(self.shape, source.dtype, key, lambda wanted: _read_wanted(source, wanted))
+
+    def __array__(self, dtype: np.dtype | None = None, copy: bool | None = None) -> np.ndarray:
+        if copy is False:
+            raise ValueError("patches are not stored, so they cannot be viewed without a copy")
+        return np.asarray(self[...], dtype)
+
+    def __invert__(self) -> Mask:
+        return ~as_mask(self)
+
+    def __and__(self, other: Any) -> Mask:
+        return as_mask(self) & other
+
+    def __or__(self, other: Any) -> Mask:
+        return as_mask(self) | other
+
+    def __repr__(self) -> str:
+        return f"<Patches {self.shape}: {self.geometry}>"
+
+    def with_array(self, array: Any) -> Patches:
+        """Return the same patches of another array with the same axes, such as a copy in a file."""
+        return Patches(array, replace(self.geometry, array_shape=tuple(array.shape)))
+
+    def source(self, argument: str = ARRAY, layout: str | Layout | None = None) -> PatchSource:
+        """Open the source of the input ``argument``; the caller closes it. Raises ArgumentError or StorageError.
+
+        A mask or bias lies along the keys, unless the ``layout`` of a transposed one says otherwise.
+        """
+        geometry = self.geometry
+        is_mask = argument in ("mask", *MASKS)
+        own_layout = ROWS
+        if is_mask or argument in PAIRS:
+            _require_one_element(geometry, argument)
+            own_layout = ROWS if layout == Layout("n") else KEYS
+        source = PatchSource(open_cells(self.array, geometry.array_shape), geometry, own_layout, is_mask=is_mask)
+        try:
+            element_dtype(source.dtype, argument)
+        except ArgumentError as error:  # booleans
+            source.close()
+            raise ArgumentError(argument, error.found, error.expected, 'Give patches a dtype="float32".') from None
+        return source
+
+
+def _require_one_element(geometry: PatchGeometry, argument: str) -> None:
+    if geometry.row_length > 1:
+        expected = "patches of size 1 without channels: one element for each key"
+        raise ArgumentError(argument, str(geometry), expected, "Pass cqsa.patches(array, 1), of the shape of the grid.")
+
+
+def _read_wanted(source: PatchSource, wanted: Sequence[Indices]) -> np.ndarray:
+    """Return the ``wanted`` columns of the wanted rows, which ascend."""
+    rows, columns = wanted
+    elements = np.empty((len(rows), source.shape[3]), source.dtype)
+    if isinstance(rows, range) and rows.step == 1:
+        source.read_rows(Range(rows.start, rows.stop), elements)
+    else:
+        for position, row in enumerate(map(int, rows)):
+            source.read_rows(Range(row, row + 1), elements[position : position + 1])
+    return elements if len(columns) == source.shape[3] else elements[:, columns]
+
+
+def open_cells(array: Any, shape: tuple[int, ...]) -> TokenSource:
+    """Open the source of an ``array`` of ``shape`` for a ``CellReader``. Raises as ``as_source``."""
+    if len(shape) > len(LOGICAL_AXES):
+        return as_source(_with_four_axes(array, shape), ARRAY)
+    if isinstance(array, DiskArray) and array.stored.has_parts:  # its layout says where the parts are joined
+        return as_source(array, ARRAY, array.layout)
+    return as_source(array, ARRAY, layout_for_boxes(shape))
+
+
+def _with_four_axes(array: Any, shape: tuple[int, ...]) -> Any:
+    """Return ``array`` with its first axes merged into one: as a view if it can be, and else as a lazy array."""
+    merged_axes = shape[:-3]
+    four = (math.prod(merged_axes), *shape[-3:])
+    if is_plain(array):
+        array = as_array(array, ARRAY)
+        if array.flags.c_contiguous:
+            return array.reshape(four)
+
+    def read(key: tuple[slice, ...]) -> np.ndarray:
+        batch, *inner = key
+        indices = np.transpose(np.unravel_index(np.arange(batch.start, batch.stop), merged_axes))
+        with NETCDF_LOCK:
+            blocks = [read_slice(array, (*index, *inner), ARRAY) for index in indices.tolist()]
+        return blocks[0][None] if len(blocks) == 1 else np.stack(blocks)  # a view shows whether ``out`` overlaps it
+
+    chunks = chunks_of(array)
+    return LazyArray(four, element_type(array, ARRAY), read, chunks and (1, *chunks[-3:]))
+
+
+def cells_of(array: Any) -> Any:
+    """Return the array of which ``array`` is the patches, or else ``array`` itself."""
+    return array.array if isinstance(array, Patches) else array

@@ -1,0 +1,215 @@
+"""The token source that makes patches, a box of cells at a time."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Hashable, Iterator
+from itertools import product
+
+import numpy as np
+
+from ...scoring.ranges import Range
+from ...system.caches import lazy_attribute
+from ..converted import ConvertedSource, DecodedSource, as_booleans
+from ..dtypes import SUPPORTED, check_widening, dtype_name
+from ..layout import Layout
+from ..source import TokenSource
+from .boxes import Box, boxes_of, largest_box
+from .cells import CellReader
+from .gather import gather_patches
+from .geometry import PatchGeometry
+
+ROWS = Layout("nd")
+# As a mask or bias, all cells are the elements of one vector.
+KEYS = Layout("d")
+# A box with its margins has at most this many elements, which stay in the processor's cache, unless one patch has more.
+BOX_ELEMENTS = 1 << 17
+# It also has at most this many lines or cells of one axis, each of which takes 8 bytes in a few tables of indices.
+MAX_INDICES = 1 << 14
+INDEX_TABLES = 6
+
+
+class PatchSource(ConvertedSource):
+    """A TokenSource with a row for each cell of the array that ``original`` reads.
+
+    With the ``layout`` KEYS, it has one vector instead. A mask of integers is read as booleans if it ``is_mask``.
+    """
+
+    def __init__(
+        self, original: TokenSource, geometry: PatchGeometry, layout: Layout = ROWS, *, is_mask: bool = False
+    ) -> None:
+        self.geometry = geometry
+        self._reader = CellReader(original, geometry.array_shape)
+        holds_integers = isinstance(original, DecodedSource) and original.encoding.holds_integers
+        if is_mask and geometry.dtype is None and (holds_integers or original.dtype.kind in "iu"):
+            dtype: np.dtype = np.dtype(bool)
+        elif geometry.dtype is not None:
+            dtype = SUPPORTED[geometry.dtype]
+        elif original.has_fill_values and original.dtype.kind in "iu":
+            dtype = SUPPORTED["float64"]
+        else:
+            dtype = self._reader.dtype
+        super().__init__(original, dtype)
+        self.layout = layout
+        cells = geometry.cell_count
+        self.shape = (1, 1, 1, cells) if layout == KEYS else (1, 1, cells, geometry.row_length)
+        self.cell = 1, 1, 1, self.shape[3]
+        self.token_major = False
+        self.has_cache = original.has_cache or self._reader.cache is not None
+        self.description = f"{geometry}, from {self._how_read}"
+        if self._reader.cache is not None:
+            self.description += ", copied once to a temporary file"
+        if dtype != original.dtype:
+            self.description += f", {dtype_name(original.dtype)} read as {dtype_name(dtype)}"
+        self._box_cells = self._cells_per_box()
+
+    @lazy_attribute
+    def content_key(self) -> Hashable | None:
+        key = self.original.content_key
+        return None if key is None else (key, self.geometry, self.layout, self.dtype)
+
+    @property
+    def reader(self) -> CellReader:
+        """Reads from ``original``, which ``mapped`` replaces in a copy of this source."""
+        return self._reader.through(self.original)
+
+    def _cells_per_box(self) -> int:
+        """Return the most cells of a box. Less than a line would not save memory if lines are read whole."""
+        geometry = self.geometry
+        cell_counts = range(1, min(geometry.cell_count, BOX_ELEMENTS) + 1)
+        limit = max(BOX_ELEMENTS, self._padded_elements(1))
+        return bisect_right(cell_counts, False, key=lambda cells: not self._fits(cells, limit))
+
+    def _fits(self, cells: int, max_elements: int) -> bool:
+        *outer, line = largest_box(self.geometry.grid, cells)
+        return max(math.prod(outer), line) <= MAX_INDICES and self._padded_elements(cells) <= max_elements
+
+    def _padded_elements(self, cells: int) -> int:
+        """Return how many elements are read for a box of up to this many ``cells``."""
+        geometry = self.geometry
+        lengths = list(geometry.array_shape)
+        for axis, length, size in zip(geometry.axes, largest_box(geometry.grid, cells), geometry.sizes, strict=True):
+            is_whole = axis == len(lengths) - 1 and self._reader.reads_last_axis_whole
+            lengths[axis] = (lengths[axis] if is_whole else length) + size - 1
+        return math.prod(lengths)
+
+    def staging_bytes(self, compute_dtype: np.dtype) -> int:
+        """That of the reader, a box in three stages of padding and one of conversion, and tables of indices."""
+        elements = self._padded_elements(self._box_cells)
+        box_bytes = elements * (3 * self._reader.dtype.itemsize + max(self.dtype.itemsize, compute_dtype.itemsize))
+        indices = min(MAX_INDICES, self._box_cells) + self.geometry.row_length
+        return self._reader.staging_bytes + box_bytes + INDEX_TABLES * 8 * indices
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        check_widening(self.dtype, out.dtype, "patches")
+        rows = out[0, 0]
+        if self.layout == KEYS:
+            tokens = Range(0, self.shape[3])
+            rows = rows.T
+        self.read_rows(tokens, rows)
+
+    def read_rows(self, cells: Range, out: np.ndarray) -> None:
+        """Write the patch of each of the ``cells`` to a row of ``out``."""
+        reader = self.reader
+        for part, box in boxes_of(cells, self.geometry.grid, self._box_cells):
+            padded = self.as_type(self._read_padded(reader, box), out.dtype)
+            gather_patches(padded, self.geometry.sizes, out[part.within(cells)])
+
+    def as_type(self, elements: np.ndarray, dtype: np.dtype) -> np.ndarray:
+        """Return the reader's ``elements`` as ``dtype``, in C order, after rounding them to the type of this source.
+
+        The axes of the grid come first, and the channels are joined into a last one.
+        """
+        geometry = self.geometry
+        elements = elements.transpose(*geometry.axes, *geometry.channel_axes)
+        if self.dtype == np.bool_ and elements.dtype != np.bool_:
+            elements = as_booleans(elements)
+        with np.errstate(over="ignore", invalid="ignore"):  # as in ``astype``, but other threads read too
+            if not np.can_cast(elements.dtype, self.dtype, "safe"):
+                elements = elements.astype(self.dtype)
+            elements = np.ascontiguousarray(elements, dtype)
+        return elements.reshape(*elements.shape[: len(geometry.axes)], -1)
+
+    def _read_padded(self, reader: CellReader, box: Box) -> np.ndarray:
+        """Return the elements of ``box`` and of its margins, with the axes of the array."""
+        geometry = self.geometry
+        runs = [[Range(0, length)] for length in geometry.array_shape]
+        orders = {}  # for each axis that passes an edge: where each of its elements is among those that are read
+        for axis, wanted, edge in zip(geometry.axes, self._with_margins(box), geometry.edges, strict=True):
+            length = geometry.array_shape[axis]
+            runs[axis] = [wanted]
+            if wanted.start < 0 or wanted.stop > length:
+                runs[axis], orders[axis] = _runs_and_order(_indices_inside(wanted, length, edge))
+        elements = _read_runs(reader, runs)
+        for axis, order in orders.items():
+            elements = elements.take(order, axis)
+        return elements
+
+    def _with_margins(self, box: Box) -> Box:
+        radii = (size // 2 for size in self.geometry.sizes)
+        return tuple(Range(axis.start - radius, axis.stop + radius) for axis, radius in zip(box, radii, strict=True))
+
+    def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
+        geometry = self.geometry
+        if self.layout == KEYS or self._reader.cache is not None:  # the array is read only once
+            return
+        for _, box in boxes_of(tokens, geometry.grid, len(tokens)):
+            stored = [Range(0, length) for length in geometry.array_shape]
+            for axis, wanted in zip(geometry.axes, self._with_margins(box), strict=True):
+                stored[axis] &= wanted
+            for block in self._reader.blocks_of(tuple(stored)):
+                yield from self.original.prefetch(*block)
+
+    def use_scratch(self, folder: str | None) -> None:
+        super().use_scratch(folder)
+        if self._reader.cache is not None:
+            self._reader.cache.folder = folder
+
+    def close(self) -> None:
+        self._reader.close()
+        super().close()
+
+
+def _indices_inside(wanted: Range, length: int, edge: str) -> np.ndarray:
+    """Return the indices that ``np.pad`` copies to the ``wanted`` ones, which may lie outside an axis of ``length``."""
+    indices = np.arange(wanted.start, wanted.stop)
+    if edge == "wrap":
+        return indices % length
+    period = max(1, 2 * (length - 1))
+    indices %= period
+    return np.minimum(indices, period - indices)
+
+
+def _runs_and_order(indices: np.ndarray) -> tuple[list[Range], np.ndarray]:
+    """Return the ranges that hold these indices, and the position of each index when the ranges are joined."""
+    distinct, order = np.unique(indices, return_inverse=True)
+    runs = np.split(distinct, np.flatnonzero(np.diff(distinct) > 1) + 1)
+    return [Range(int(run[0]), int(run[-1]) + 1) for run in runs], order
+
+
+def _read_runs(reader: CellReader, runs: list[list[Range]]) -> np.ndarray:
+    """Return the elements at the joined ``runs`` of each axis. An axis that wraps around may have two."""
+    if all(len(of_axis) == 1 for of_axis in runs):
+        return reader.read(tuple(of_axis[0] for of_axis in runs))
+    elements = np.empty([sum(map(len, of_axis)) for of_axis in runs], reader.dtype)
+    for box in product(*runs):
+        is_first = [run is of_axis[0] for run, of_axis in zip(box, runs, strict=True)]
+        key = (slice(len(run)) if first else slice(-len(run), None) for run, first in zip(box, is_first, strict=True))
+        elements[tuple(key)] = reader.read(box)
+    return elements
+
+
+def patches_in(source: TokenSource | None) -> PatchSource | None:
+    """Return the source of patches that ``source`` is or converts; None for other inputs."""
+    while isinstance(source, ConvertedSource):
+        if isinstance(source, PatchSource):
+            return source
+        source = source.original
+    return None
+
+
+def geometry_of(source: TokenSource | None) -> PatchGeometry | None:
+    """Return the geometry of an input that is patches; None for other inputs."""
+    patches = patches_in(source)
+    return None if patches is None else patches.geometry

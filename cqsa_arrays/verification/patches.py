@@ -1,0 +1,76 @@
+"""Patches as the reference makes them: cell by cell, without the boxes, padding and compiled loops of a call."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from ..scoring.ranges import Range
+from ..storage.converted import ConvertedSource
+from ..storage.grids.source import PatchSource
+
+# The number of elements that are gathered at once.
+MAX_ELEMENTS = 1 << 16
+
+
+class ReferencePatches(ConvertedSource):
+    """The rows of ``patches``, as ``dtype``. Only the reading and rounding of elements are shared with a call."""
+
+    def __init__(self, patches: PatchSource, dtype: np.dtype) -> None:
+        super().__init__(patches, dtype)
+        self._patches = patches
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        geometry = self._patches.geometry
+        line_length = geometry.grid[-1]
+        for line in tokens.split_at_multiples(line_length):
+            for cells in line.split(max(1, MAX_ELEMENTS // geometry.row_length)):
+                out[0, 0, cells.within(tokens)] = self._rows_in_line(cells)
+
+    def _rows_in_line(self, cells: Range) -> np.ndarray:
+        """Return the rows of ``cells`` that differ only in their last index."""
+        geometry = self._patches.geometry
+        centres = np.unravel_index(np.arange(cells.start, cells.stop), geometry.grid)
+        offsets = np.indices(geometry.sizes).reshape(len(geometry.sizes), -1)  # of each cell of a patch, in C order
+        indices = []
+        for centre, offset, size, length, edge in zip(
+            centres, offsets, geometry.sizes, geometry.grid, geometry.edges, strict=True
+        ):
+            indices.append(_inside(centre[:, None] + offset - size // 2, length, edge).ravel())
+        return self._elements_at(np.array(indices)).reshape(len(cells), -1)
+
+    def _elements_at(self, indices: np.ndarray) -> np.ndarray:
+        """Return the channels of the cells at ``indices``, (axes of the grid, cells), from one box around them.
+
+        Cells on both sides of an edge that wraps get a box for each side.
+        """
+        geometry = self._patches.geometry
+        for index in indices:
+            distinct = np.unique(index)
+            gaps = distinct[:-1][np.diff(distinct) > 1]
+            if len(gaps):
+                is_low = index <= gaps[0]
+                low = self._elements_at(indices[:, is_low])
+                elements = np.empty((len(index), low.shape[1]), low.dtype)
+                elements[is_low] = low
+                elements[~is_low] = self._elements_at(indices[:, ~is_low])
+                return elements
+        corner = indices.min(axis=1)
+        box = [Range(0, length) for length in geometry.array_shape]
+        for axis, start, last in zip(geometry.axes, corner.tolist(), indices.max(axis=1).tolist(), strict=True):
+            box[axis] = Range(start, last + 1)
+        elements = self._patches.as_type(self._patches.reader.read(tuple(box)), self._patches.dtype)
+        return elements[tuple(indices - corner[:, None])]
+
+
+def _inside(index: np.ndarray, length: int, edge: str) -> np.ndarray:
+    """Move indices that lie outside an axis of ``length`` onto it, a step at a time."""
+    if length == 1:
+        return np.zeros_like(index)
+    while ((index < 0) | (index >= length)).any():
+        if edge == "wrap":
+            index = np.where(index < 0, index + length, index)
+            index = np.where(index >= length, index - length, index)
+        else:
+            index = np.where(index < 0, -index, index)
+            index = np.where(index >= length, 2 * (length - 1) - index, index)
+    return index
