@@ -137,6 +137,7 @@ def nothing_measured(tmp_path_factory):
     (home / ".cache").mkdir()
     (home / ".cache" / "cqsa_arrays").touch()  # a file, so that nothing can be stored in it
     os.environ.update(PYTHONUSERBASE=site.getuserbase(), HOME=str(home), USERPROFILE=str(home))
+    os.environ.pop("XDG_CACHE_HOME", None)
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -1,4 +1,4 @@
-"""Measurements of this machine, kept in ``~/.cache/cqsa_arrays`` for each version of the package.
+"""Measurements of this machine, kept in the user's cache folder for each version of the package.
 
 ``cqsa doctor`` and each long run measure a speed: the machine's rate divided by the reference rate that the planner
 assumes. Speeds correct expected times, and never change which plan is chosen. ``cqsa tune`` tries the plans of one
@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import os
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cache
@@ -40,7 +41,7 @@ from ..system.devices import Gpu
 from ..system.gpu_models import model_key
 from ..version import __version__
 
-FOLDER = "~/.cache/cqsa_arrays"
+DEFAULT_FOLDER = "~/.cache/cqsa_arrays"
 # Shorter or smaller runs say little about a machine.
 MIN_BUSY_S = 3.0
 MIN_ROWS = 1000
@@ -56,15 +57,23 @@ DISK_WRITE = "disk write"
 FILE_S = 0.06
 
 
-def _file(name: str) -> CodeFile:
-    return CodeFile(home_folder(FOLDER), name, __version__.encode(), "")
+def cache_folder() -> str:
+    """Return the folder in which measurements are saved. A relative XDG_CACHE_HOME is invalid by its specification."""
+    cache_home = os.environ.get("XDG_CACHE_HOME", "")
+    return os.path.join(cache_home, "cqsa_arrays") if os.path.isabs(cache_home) else DEFAULT_FOLDER
+
+
+def _file(name: str, *folders: str) -> CodeFile:
+    paths = [path for folder in folders for path in home_folder(folder)]
+    return CodeFile(paths, name, __version__.encode(), "")
 
 
 @cache
 def stored(name: str) -> Mapping[str, Any]:
     """Return the entries of the file ``name``; none if it is missing or damaged."""
+    file = _file(name, cache_folder(), DEFAULT_FOLDER)  # the latter is read until the first measurement is saved
     try:
-        return dict(json.loads(_file(name).load() or b"{}"))
+        return dict(json.loads(file.load() or b"{}"))
     except ValueError:
         return {}
 
@@ -73,7 +82,7 @@ def _update(name: str, entries: Mapping[str, Any]) -> bool:
     """Store ``entries`` for this and later processes. A value of None removes its entry. Return success."""
     stored.cache_clear()  # other processes may have added some
     merged = {key: value for key, value in {**stored(name), **entries}.items() if value is not None}
-    is_saved = _file(name).save(json.dumps(merged).encode())
+    is_saved = _file(name, cache_folder()).save(json.dumps(merged).encode())
     stored.cache_clear()
     return is_saved
 

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from ..calls import arguments
-from ..calls.calibration import DISK_READ, DISK_WRITE, FOLDER, remember, speed_key, speed_of
+from ..calls.calibration import DISK_READ, DISK_WRITE, cache_folder, remember, speed_key, speed_of
 from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..calls.run import compute
@@ -150,7 +150,7 @@ def _rates() -> Iterator[Finding]:
     if remember(shares):
         yield Finding("rates", "kept: plans show the times that follow from them")
     else:
-        yield Finding("rates", f"not kept, because {FOLDER} cannot be written")
+        yield Finding("rates", f"not kept, because {cache_folder()} cannot be written")
 
 
 def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, str, float]:

@@ -20,11 +20,24 @@ from cqsa_arrays.system.gpu_health import NO_CUPY
 @pytest.fixture
 def home(tmp_path, monkeypatch):
     """An empty folder for what is measured."""
-    monkeypatch.setattr(calibration, "FOLDER", str(tmp_path))
+    monkeypatch.setattr(calibration, "DEFAULT_FOLDER", str(tmp_path))
     monkeypatch.setattr(arguments, "processors", lambda: 2)
     calibration.stored.cache_clear()
     yield tmp_path
     calibration.stored.cache_clear()
+
+
+@pytest.mark.parametrize("is_writable", [True, False])
+def test_speeds_follow_the_cache_home_and_those_at_the_old_place_are_read(home, monkeypatch, is_writable):
+    calibration.remember({"old": 2.0})
+    old_bytes = (home / "speeds.json").read_bytes()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(home / "xdg"))
+    if not is_writable:
+        (home / "xdg").touch()
+    assert calibration.remember({"new": 3.0}) == is_writable
+    assert calibration.speeds() == ({"old": 2.0, "new": 3.0} if is_writable else {"old": 2.0})
+    assert (home / "xdg" / "cqsa_arrays" / "speeds.json").exists() == is_writable
+    assert (home / "speeds.json").read_bytes() == old_bytes
 
 
 def runs_take(monkeypatch, busy_s: float, processors: float = 2) -> None:

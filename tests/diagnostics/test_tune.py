@@ -16,7 +16,7 @@ from cqsa_arrays.diagnostics import tuning
 
 @pytest.fixture
 def inputs(tmp_path, monkeypatch):
-    monkeypatch.setattr(calibration, "FOLDER", str(tmp_path / "cache"))
+    monkeypatch.setattr(calibration, "DEFAULT_FOLDER", str(tmp_path / "cache"))
     monkeypatch.setattr(calibration, "home_folder", lambda path: [tmp_path / "cache"])
     monkeypatch.setattr(arguments, "processors", lambda: 2)  # the plans that fit depend on it
     monkeypatch.setattr(tuning, "ENOUGH_S", 0.0)

@@ -23,7 +23,7 @@ H200 = Gpu(0, "NVIDIA H200", 139 * GIB, (9, 0))
 
 @pytest.fixture(autouse=True)
 def nothing_measured(tmp_path, monkeypatch):
-    monkeypatch.setattr(calibration, "FOLDER", str(tmp_path))
+    monkeypatch.setattr(calibration, "DEFAULT_FOLDER", str(tmp_path))
     calibration.stored.cache_clear()
     yield
     calibration.stored.cache_clear()
