@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .calls.options import DEFAULTS, Options
+from .calls.options import DEFAULTS, Options, with_option_advice
 from .calls.request import Request
 from .operations.attention.reduction import LogSumExp, SoftmaxAttention, Statistics
 from .operations.entry import Array, Call, operation
@@ -57,7 +57,7 @@ def attention(
         The keys. ``heads`` must be a multiple of ``key_heads``. Query head h uses key head
         ``h // (heads // key_heads)``.
     v : array_like, shape (batch, key_heads, Nk, Dv)
-        The values, one row for each key.
+        The values, one row for each key. Booleans count as 0 and 1, so one-hot columns give the share of each class.
     causal : bool, default False
         If True, query i sees only the keys ``j <= i``.
     mask : Mask or array of bool, optional
@@ -150,6 +150,7 @@ def attention(
 
 
 @untraced
+@with_option_advice
 def plan(
     q: Any,
     k: Any,

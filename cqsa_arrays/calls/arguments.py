@@ -189,6 +189,8 @@ def promoted(inputs: Inputs, reduction: Reduction, *min_dtypes: np.dtype) -> Inp
     present = [spec for spec in reduction.inputs if spec.name in inputs.named]
     to_convert = [spec for spec in present if spec.along or (spec.promoted and not spec.copied)]
     promoted_dtypes = {inputs[spec.name].dtype for spec in to_convert if spec.promoted}
+    if "v" in inputs.named and inputs.v.dtype == bool:  # boolean values take the type of q and k
+        promoted_dtypes.discard(inputs.v.dtype)
     common = common_dtype({*promoted_dtypes, *min_dtypes})
     sources = {}
     for spec in to_convert:

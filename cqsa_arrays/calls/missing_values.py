@@ -36,7 +36,7 @@ class FilledInput(NamedTuple):
 
 
 def filled_inputs(passes: Sequence[Pass]) -> list[FilledInput]:
-    """Return the inputs that may have missing values, each array once. A mask with any is refused."""
+    """Return the inputs that may have missing values, each array once. Masks are left out."""
     inputs: dict[object, FilledInput] = {}
     for checked in passes:
         request = checked.request
@@ -75,6 +75,11 @@ def missing_places(inputs: Iterable[FilledInput]) -> str:
         if place is not None:
             places.append(f"{', '.join(filled.names)}: {place}")
     return "; ".join(places)
+
+
+def is_finite(source: TokenSource) -> bool:
+    """Whether all elements of ``source`` are finite."""
+    return all(np.isfinite(block).all() for _, block in _blocks(source))
 
 
 def _has_nan(result: Any) -> bool:

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any
+from functools import wraps
+from inspect import signature
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from ..system.aliases import NAMES, with_field_aliases
 from ..system.pickles import listed_options
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 @with_field_aliases
@@ -132,3 +138,21 @@ class Options:
 
 
 DEFAULTS = Options()
+
+
+def with_option_advice(function: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a function that takes ``options``. Its TypeError for a keyword of ``Options`` says where that goes."""
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return function(*args, **kwargs)
+        except TypeError as error:
+            own_names = signature(function).parameters
+            misplaced = [name for name in kwargs if name in signature(Options).parameters and name not in own_names]
+            if not misplaced:
+                raise
+            settings = ", ".join(f"{name}=..." for name in misplaced)
+            raise TypeError(f"{error}. Pass options=cqsa.Options({settings}) instead.") from None
+
+    return call

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from argparse import Action, Namespace
 from collections.abc import Callable
+from contextlib import suppress
 
 from ..system.errors import ArgumentError, CqsaError, one_line
 from ..system.platforms import host
 from ..system.wording import Call, Choice, Named
+from .input_options import flag_of
 from .suggesting import Parser, nearest
 
 
@@ -16,6 +18,8 @@ def message_for(error: CqsaError, parser: Parser, arguments: Namespace) -> str:
     if isinstance(error, ArgumentError) and error.argument == "bandwidth":  # two options give this argument
         option = "gaussian" if getattr(arguments, "gaussian", None) is not None else "laplacian"
         error = ArgumentError(option, error.found, error.expected, error.remedy)
+    if isinstance(error, ArgumentError) and _comes_from_single_array(error.argument, arguments):
+        error = _single_array_error(arguments)
     message = one_line(error.phrase.spelled(spelling_of(parser, arguments.command)))
     if not isinstance(error, ArgumentError):
         return message
@@ -23,6 +27,27 @@ def message_for(error: CqsaError, parser: Parser, arguments: Namespace) -> str:
     usual_values = parser.commands[arguments.command].words.get(error.argument, ())
     suggestion = nearest(typed, usual_values) if isinstance(typed, str) else None
     return message if suggestion is None else f"{message} Did you mean {suggestion}?"
+
+
+def _comes_from_single_array(name: str, arguments: Namespace) -> bool:
+    """Whether the input ``name`` was looked for in an input file that is itself one array, such as an .npy file."""
+    if name not in getattr(arguments, "arrays", ()) or getattr(arguments, name) or not arguments.input:
+        return False
+    from .. import files  # slow to import
+    from ..storage import DiskArray
+
+    with suppress(CqsaError):
+        return isinstance(files.open(arguments.input), DiskArray)
+    return False
+
+
+def _single_array_error(arguments: Namespace) -> ArgumentError:
+    missing = [name for name in arguments.arrays if not getattr(arguments, name)]
+    array = host.quote(arguments.input)
+    options = " ".join(f"{flag_of(name)} {array if name in ('q', 'k', 'v') else 'FILE'}" for name in missing)
+    expected = f"a file with {', '.join(f'/{name}' for name in missing)}"
+    remedy = f"Name each input by its option instead, such as {options}"
+    return ArgumentError("input", f"{arguments.input}, which is a single array", expected, remedy)
 
 
 def spelling_of(parser: Parser, command: str) -> Callable[[Named], str]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
+from ..calls.options import with_option_advice
 from ..calls.request import Request
 from ..calls.resumable.control import returned
 from ..calls.run import plan_call, run_call
@@ -46,6 +47,7 @@ def operation(describe: Callable[Arguments, Call[Result] | Request]) -> Operatio
 
     If ``describe`` returns a ``Call[Array]``, that function returns an ``Array``. A ``Request`` stands for its call.
     """
+    describe = with_option_advice(describe)
 
     def call_of(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Call[Result]:
         described = describe(*args, **kwargs)

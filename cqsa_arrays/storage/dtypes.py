@@ -22,7 +22,10 @@ _HALF_CONVERSIONS = {(a, b) for a, b in permutations(SUPPORTED.values(), 2) if (
 INTEGERS = tuple(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64))
 
 VECTOR_INPUTS = ("q", "k", "v", "source")
-"""Arguments that cannot be boolean."""
+"""Arguments that hold the vectors of tokens."""
+
+NEVER_BOOLEAN = ("q", "k", "source")
+"""Arguments for which booleans are a mistake, such as a mask in the wrong place. Values may be one-hot columns."""
 
 SLICE_BYTES = 1 << 20
 """Maximum bytes converted at a time, so that a type conversion never needs a large temporary array."""
@@ -35,7 +38,7 @@ def dtype_name(dtype: np.dtype) -> str:
 
 
 def element_dtype(dtype: np.dtype, argument: str) -> np.dtype:
-    """Return ``dtype`` if ``argument`` may have it: floats or integers in either byte order, or booleans of a mask.
+    """Return ``dtype`` if ``argument`` may have it: floats or integers in either byte order, or booleans for some.
 
     Raises ArgumentError, naming ``argument``, for other types.
 
@@ -43,7 +46,7 @@ def element_dtype(dtype: np.dtype, argument: str) -> np.dtype:
     dtype('float32')
     """
     name = dtype_name(dtype)
-    if name in SUPPORTED or name in INTEGERS or (name == "bool" and argument not in VECTOR_INPUTS):
+    if name in SUPPORTED or name in INTEGERS or (name == "bool" and argument not in NEVER_BOOLEAN):
         return dtype
     raise ArgumentError(argument, f"dtype {dtype}", f"{NAMES} or integers", dtype_advice(dtype, argument))
 

@@ -9,6 +9,7 @@ import fractions
 import math
 import os
 import re
+import shlex
 from typing import Any, NamedTuple
 
 import h5py
@@ -22,14 +23,17 @@ import scipy.special
 import scipy.stats
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.cli import main
+from cqsa_arrays.storage import describe
 
 RNG = np.random.default_rng(0)
 X, Y = RNG.standard_normal((30, 3)), RNG.standard_normal(30)
 WIDTHS = RNG.uniform(0.5, 2, 30)
 LABELS = np.arange(30) % 3
+ONE_HOT = np.eye(3)[LABELS]
 SEEN = Y > 0
 SQUARES = np.square(X[:, None] - X).sum(axis=2)
-NAMES = {"np": np, "numpy": np, "pandas": pandas, "os": os, "cqsa": cqsa, "Nk": 30, "name": "x", "h": 2.0}
+NAMES = {"np": np, "numpy": np, "pandas": pandas, "os": os, "cqsa": cqsa, "Nk": 30, "name": "x", "h": 2.0, "label": "b"}
 TABLE = np.rec.fromarrays([*X.T, LABELS.astype(str)], names="a,b,c,label")
 
 
@@ -80,10 +84,14 @@ HABITS = [
     Habit("k", X.T, "k.T", X),
     Habit("v", Y[None], "v.T", Y),
     Habit("v", [None, *Y[1:]], "np.array(list(v), float)", [np.nan, *Y[1:]]),
-    Habit("v", np.array(list("abc"))[LABELS], "np.unique(v, return_inverse=True)[1]", LABELS),
-    Habit("v", pandas.Series(LABELS, dtype="category"), "v.cat.codes", LABELS),
-    Habit("v", pandas.Series(np.array(list("abc"))[LABELS]), "pandas.factorize(v)[0]", LABELS),
-    Habit("v", pandas.get_dummies(LABELS), "v.astype('float64')", np.eye(3)[LABELS]),
+    Habit("v", np.array(list("abc"))[LABELS], "np.asarray(v)[..., None] == np.unique(v)", ONE_HOT),
+    Habit("v", list(np.array(list("abc"))[LABELS]), "np.asarray(v)[..., None] == np.unique(v)", ONE_HOT),
+    Habit("v", np.array(list("abc"), object)[LABELS], "np.asarray(v)[..., None] == np.unique(v)", ONE_HOT),
+    Habit("q", np.array(list("abc"))[LABELS], "1.0 * (np.asarray(q)[..., None] == np.unique(q))", ONE_HOT),
+    Habit("mask", np.array(list("abc"))[LABELS], "np.asarray(mask) == label", LABELS == 1),
+    Habit("v", pandas.Series(LABELS, dtype="category"), "pandas.get_dummies(v, dtype=float)", ONE_HOT),
+    Habit("v", pandas.Series(np.array(list("abc"))[LABELS]), "pandas.get_dummies(v, dtype=float)", ONE_HOT),
+    Habit("k", pandas.get_dummies(LABELS), "k.astype('float64')", ONE_HOT),
     Habit("mask", SEEN * 1.0, "mask == 1", SEEN),
     Habit("mask", scipy.sparse.identity(30), "mask == 1", np.eye(30, dtype=bool)),
     Habit("mask", np.ma.masked_less(Y, 0), "~np.ma.getmaskarray(mask)", SEEN),
@@ -316,6 +324,31 @@ def test_the_cause_is_named(keywords, says):
     assert says in refusal(attend, **keywords)
 
 
+@pytest.mark.parametrize(
+    "function",
+    [cqsa.attention, cqsa.plan, cqsa.top_k, cqsa.top_k.plan, cqsa.linear, cqsa.map_rows, cqsa.kernel_matrix],
+    ids=lambda function: function.__name__,
+)
+def test_a_keyword_of_the_options_says_where_it_belongs(function):
+    with pytest.raises(TypeError, match=r"'progress'.*options=cqsa\.Options\(progress=\.\.\., max_time=\.\.\.\)"):
+        function(X, X, progress=True, memory="1GiB", max_time="1h")
+    with pytest.raises(TypeError, match="'colour'") as caught:
+        function(X, X, colour="red")
+    assert "Options" not in str(caught.value)
+
+
+@pytest.mark.parametrize("given", ["x.npy", "x.h5:/points", "x*.npy"])
+def test_a_single_array_as_the_input_file_of_a_command(given, capsys):
+    np.save("x.npy", X)
+    with h5py.File("x.h5", "w") as file:
+        file["points"] = X
+    rest = ["--count", "2", "--laplacian", "1", "-o", "near.h5"]
+    assert main(["top-k", given, *rest]) != 0
+    advised = shlex.split(capsys.readouterr().err.partition("such as ")[2])
+    assert main(["top-k", *advised, *rest]) == 0
+    np.testing.assert_array_equal(cqsa.open("near.h5:/indices")[:], SQUARES.argsort()[:, :2])
+
+
 def test_an_output_in_an_existing_file_is_not_advised_to_replace_it():
     h5py.File("data.h5", "w").close()
     assert refusal(attend, out="data.h5:/result").endswith("pass a new name, such as data-out.h5.")
@@ -324,3 +357,17 @@ def test_an_output_in_an_existing_file_is_not_advised_to_replace_it():
 def test_a_fault_of_the_function_itself_is_not_renamed():
     with pytest.raises(ZeroDivisionError):
         attend(score=lambda product: product + 1 / 0)
+
+
+def test_info_fits_a_terminal_and_gives_no_advice_on_names_and_tables():
+    with h5py.File("cells.h5", "w") as file:
+        file.update(names=np.array([b"cell"] * 30), table=np.zeros(30, "i4,f4"), phases=X + 0j)
+        file["elsewhere"] = h5py.ExternalLink("../other.h5", "/x")
+    np.savez("cells.npz", names=np.array(["cell"] * 30))
+    texts = [str(describe(path)) for path in ("cells.h5", "cells.npz")]
+    assert [text.count("no: unsupported dtype") for text in texts] == [3, 1]
+    assert "np." not in "".join(texts)
+    assert max(map(len, texts[0].splitlines())) <= 120
+    [link] = (row for row in describe("cells.h5").datasets if row.link)
+    assert len(link.note) > 100
+    assert f"/elsewhere: {link.note}" in " ".join(texts[0].split())

@@ -14,7 +14,7 @@ import numpy as np
 from ...calls.arguments import named_array
 from ...calls.grids import patches_refusal
 from ...calls.missing_values import filled_inputs, missing_places
-from ...calls.options import DEFAULTS, Options
+from ...calls.options import DEFAULTS, Options, with_option_advice
 from ...calls.passes import check_call
 from ...calls.prepare import checked_request
 from ...calls.request import Pass, Request
@@ -176,6 +176,7 @@ class KernelMatrix(Operator):
 
 
 @untraced
+@with_option_advice
 def kernel_matrix(
     x: Any,
     y: Any = None,
@@ -231,7 +232,8 @@ def kernel_matrix(
     Even then, entries below 2^-960 times the largest entry in their row (2^-100 in float32) are treated as 0.
 
     As with a sparse matrix, a NaN or an infinity in ``v`` may not affect the rows of distant points. An infinite entry
-    of the matrix makes its row of the product NaN.
+    of the matrix makes its row of the product NaN, with a warning. For a kernel such as 1/r, leave out the pairs at
+    distance 0: let the score return ``np.where(squared_distance > 0, -0.5 * np.log(squared_distance), -np.inf)``.
 
     Examples
     --------

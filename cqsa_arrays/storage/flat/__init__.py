@@ -66,7 +66,7 @@ def flat_array(path: str, name: str, argument: str) -> tuple[str, FlatArray] | N
     if name in header.arrays:
         return header.kind, header.arrays[name]
     if WHOLE_FILE in header.arrays:
-        remedy = f"Name the file alone, as q, k or v: {path}."
+        remedy = f"Name the file alone: {path}."
         raise ArgumentError(argument, f"{name} in {path}", "no name, because the file holds a single array", remedy)
     raise missing_array(path, name, header.arrays, argument)
 

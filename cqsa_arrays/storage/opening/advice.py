@@ -61,11 +61,11 @@ def dtype_advice(dtype: np.dtype, argument: str) -> str:
             "Join the fields that you need:"
             f" numpy.lib.recfunctions.structured_to_unstructured({argument}[:][{numeric}], float)."
         )
-    labels = f"number labels with np.unique({argument}, return_inverse=True)[1]"
+    labels = _label_advice(argument)
     if dtype.kind == "O":  # Python objects
-        return f"If it holds numbers or vectors, pass np.array(list({argument}), float). Otherwise {labels}."
+        return f"If it holds numbers or vectors, pass np.array(list({argument}), float).{labels}"
     if dtype.kind in "SUT":  # bytes and strings
-        return f"If the text spells numbers, pass np.asarray({argument}).astype(float). Otherwise {labels}."
+        return f"If the text spells numbers, pass np.asarray({argument}).astype(float).{labels}"
     if dtype.kind == "c":  # complex
         if argument in ("q", "k", "v"):
             return "Pass the real and imaginary parts as separate coordinates."
@@ -77,20 +77,32 @@ def dtype_advice(dtype: np.dtype, argument: str) -> str:
     return f"Convert it explicitly, for example {argument}.astype('float64')."
 
 
+def _label_advice(argument: str) -> str:
+    """Return a further sentence on what to pass for labels. Class numbers have no meaningful average or distance."""
+    one_hot = f"np.asarray({argument})[..., None] == np.unique({argument})"
+    if argument == "v":
+        return f" For labels, pass one-hot columns, which give the share of each class: {one_hot}."
+    if argument in ("q", "k", "x"):
+        return f" For labels, pass one-hot columns, with the same classes in all inputs: 1.0 * ({one_hot})."
+    if argument == "mask":
+        return " To show the keys that have a label, pass np.asarray(mask) == label."
+    if argument == "values":  # of a table, whose entries a formula compares
+        return " For labels that you only compare, pass np.unique(values, return_inverse=True)[1]."
+    return ""
+
+
 def column_advice(dtype: Any, column: str) -> str:
     """Return advice on how to convert a pandas column to numbers. ``column`` is the expression that selects it."""
+    one_hot = f"one-hot columns with pandas.get_dummies({column}, dtype=float)"
     if str(dtype) == "category":
-        return f"Use {column}.cat.codes for labels, or {column}.astype(float) if its categories are numbers."
+        return f"Convert it to {one_hot}, or with {column}.astype(float) if its categories are quantities."
     if dtype.kind == "M":
         return TIMES
     if dtype.kind == "m":
         return DURATIONS
     if dtype.kind == "c":
         return "Pass the real and imaginary parts as separate columns."
-    return (
-        f"Convert numbers with {column}.astype(float), vectors with np.stack({column}), and labels with"
-        f" pandas.factorize({column})[0]."
-    )
+    return f"Convert numbers with {column}.astype(float), vectors with np.stack({column}), and labels to {one_hot}."
 
 
 def number_advice(value: Any, argument: str, kind: type[int] | type[float]) -> str:

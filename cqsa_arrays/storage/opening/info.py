@@ -5,17 +5,19 @@ from __future__ import annotations
 import json
 import math
 import os
+import textwrap
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import numpy as np
 
-from ...system.errors import CqsaError, one_line
+from ...system.errors import ArgumentError, CqsaError, one_line
 from ...system.pickles import defaults_for_new_fields
 from ...system.tables import html_of_text
 from ...system.units import format_bytes
 from .. import flat
+from ..dtypes import NAMES
 from ..metadata.placeholders import DIMENSION_MARK
 from ..parts.joining import check_fit, parts_fit, token_spans
 from ..parts.patterns import is_pattern, matches
@@ -26,6 +28,9 @@ from .named import Opener
 from .references import Reference, parse_reference, split_reference
 
 SHOWN_CHARACTERS = 60
+# A longer note does not fit the table. It stands below it, in lines of NOTE_WIDTH characters.
+MAX_CELL_CHARACTERS = 32
+NOTE_WIDTH = 100
 
 
 @defaults_for_new_fields
@@ -68,15 +73,20 @@ class FileInfo:
 
     def __str__(self) -> str:
         rows = [("data set", "shape", "layout", "dtype", "storage", "offset", "size", "can be mapped")]
+        long_notes = []
         for info in self.datasets:
             shape = " x ".join(map(str, info.shape))
             offset = "-" if info.offset is None else str(info.offset)
             mapped = "yes" if info.note is None else f"no: {one_line(info.note)}"
+            if len(mapped) > MAX_CELL_CHARACTERS:
+                long_notes += _wrapped(one_line(f"{info.name}: {info.note}"))
+                mapped = "no: see below"
             size = format_bytes(info.stored_bytes)
             rows.append((one_line(info.name), shape, info.layout, info.dtype, info.kind, offset, size, mapped))
         widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
         lines = [f"{one_line(self.path)}, {format_bytes(self.size_bytes)}"]
         lines += ["  ".join(text.ljust(w) for text, w in zip(row, widths, strict=True)).rstrip() for row in rows]
+        lines += long_notes
         for info in self.datasets:
             if info.link is not None:
                 lines.append(one_line(f"{info.name} is an external link to {info.link}"))
@@ -97,6 +107,18 @@ class FileInfo:
 
     def _repr_html_(self) -> str:
         return html_of_text(str(self))
+
+
+def _wrapped(note: str) -> list[str]:
+    """Break ``note`` into lines, but only at spaces, so that paths and options can be copied."""
+    return textwrap.wrap(note, NOTE_WIDTH, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+
+
+def _note_of(error: CqsaError) -> str:
+    """Return why an array cannot be used. Names and tables are normal in a file, so they get no advice."""
+    if isinstance(error, ArgumentError) and error.expected.startswith(NAMES):
+        return "unsupported dtype"
+    return str(error)
 
 
 def describe(path: str | os.PathLike[str], *, locking: Locking = None, follow_links: bool = False) -> FileInfo:
@@ -143,7 +165,7 @@ def _describe_joined(text: str, parsed: Reference, opener: Opener) -> FileInfo:
             try:
                 rows.append(_describe_stored(row.name, opener.array(parsed._replace(name=row.name)).stored))
             except CqsaError as error:
-                rows.append(DatasetInfo(row.name, (), "-", "-", JOINED, None, 0, str(error), tuple(files)))
+                rows.append(DatasetInfo(row.name, (), "-", "-", JOINED, None, 0, _note_of(error), tuple(files)))
     return FileInfo(text, sum(row.stored_bytes for row in rows), tuple(rows), {})
 
 
@@ -208,7 +230,7 @@ def _describe_zarr(path: str) -> FileInfo | None:
             stored = zarr_store.stored(path, name, name, None)
             assert stored is not None
         except CqsaError as error:
-            rows.append(DatasetInfo(name, (), "-", "-", zarr_store.KIND, None, 0, str(error)))
+            rows.append(DatasetInfo(name, (), "-", "-", zarr_store.KIND, None, 0, _note_of(error)))
             continue
         size = math.prod(stored.shape) * stored.dtype.itemsize
         rows.append(
@@ -224,7 +246,7 @@ def _describe_array(path: str, name: str, kind: str, array: flat.FlatArray) -> D
         argument = "array" if name == WHOLE_FILE else name
         stored = flat.stored_from(path, name, kind, array, argument=argument, layout=None)
     except CqsaError as error:
-        return DatasetInfo(name, array.shape, "-", dtype, kind, array.offset, size, str(error))
+        return DatasetInfo(name, array.shape, "-", dtype, kind, array.offset, size, _note_of(error))
     if array.compressed_member:
         return DatasetInfo(name, array.shape, stored.layout.name, dtype, kind, None, size, "compressed")
     return DatasetInfo(name, array.shape, stored.layout.name, dtype, kind, array.offset, size, None)
@@ -252,7 +274,7 @@ def _describe_dataset(path: str, name: str, dataset: Any, locking: Locking, foll
             stored = inspect_array(path, name, locking=locking, argument=name, follow_links=follow_links)
             row = _describe_stored(name, stored)
         except CqsaError as error:
-            row = DatasetInfo(name, (), "-", "-", "link", None, 0, str(error))
+            row = DatasetInfo(name, (), "-", "-", "link", None, 0, _note_of(error))
         return replace(row, link=f"{dataset.file}:{dataset.name}")
     sources: tuple[str, ...] = ()
     shape: tuple[int, ...] = ()
@@ -268,7 +290,7 @@ def _describe_dataset(path: str, name: str, dataset: Any, locking: Locking, foll
                 sources = source_names(dataset, name)
         stored = with_sources(inspect(dataset, name, None), dataset, name, locking, follow_links=follow_links)
     except CqsaError as error:
-        return DatasetInfo(name, shape, "-", "-", kind, None, stored_bytes, str(error), sources)
+        return DatasetInfo(name, shape, "-", "-", kind, None, stored_bytes, _note_of(error), sources)
     return replace(_describe_stored(name, stored, None if kind == VIRTUAL else stored_bytes), parts=sources)
 
 
