@@ -23,7 +23,7 @@ from ..scoring.masking.intervals import Causal, Full, Window
 from ..scoring.recipes import recipe_of
 from ..scoring.scores.score import Distance
 from ..storage import SUPPORTED, Layout, MatchedArray, as_array
-from ..storage.libraries.host import base_memmap
+from ..storage.libraries.host import base_memmap, is_mapped
 from ..storage.opening.adapters import is_plain
 from ..system.addresses import address_of, address_range, ranges_overlap
 from ..system.gpu_scope import is_cupy
@@ -244,7 +244,7 @@ def _out_keys(out: Any, inputs: dict[str, Any]) -> tuple[OutKey, ...] | None:
     keys = []
     others = list(inputs.values())
     for target in out if type(out) is tuple else (out,):
-        if type(target) is np.ndarray:
+        if type(target) is np.ndarray and not is_mapped(target):  # the checks look for its file among the inputs
             key = OutKey(target.shape, target.strides, target.dtype, target.flags.num, None)
             overlaps = [np.may_share_memory(target, other) for other in others if type(other) is np.ndarray]
         elif is_cupy(target):

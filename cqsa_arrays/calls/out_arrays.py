@@ -27,7 +27,7 @@ from ..storage import (
 )
 from ..storage.dtypes import dtype_name
 from ..storage.libraries.backing import backing_arrays
-from ..storage.libraries.places import is_netcdf_variable, places_of_source
+from ..storage.libraries.places import Place, is_netcdf_variable, place_of_map, places_of_source
 from ..storage.metadata.conventions import library_of
 from ..storage.writing.output import copy_output
 from ..storage.writing.target_sink import target_sink
@@ -101,11 +101,19 @@ def check_arrays(given: tuple[Any, ...], outputs: list[Output], inputs: Inputs) 
 
 def _overlap(first: Any, second: Any) -> bool:
     """Whether two arrays of ``out`` have elements in common."""
-    if not isinstance(first, DiskTarget):
-        return share_elements(first, second)
-    if isinstance(first, ArrayTarget) and isinstance(second, ArrayTarget) and share_elements(first.array, second.array):
+    arrays = array_of(first), array_of(second)
+    if all(isinstance(array, np.ndarray) or is_cupy(array) for array in arrays) and share_elements(*arrays):
         return True
-    return second.place is not None and first.overlaps(second.place)
+    first_place, second_place = _place_of(first), _place_of(second)
+    return first_place is not None and second_place is not None and first_place.overlaps(second_place)
+
+
+def _place_of(out: Any) -> Place | None:
+    """Return the place in a file that writing to one of the ``given_arrays`` changes, if there is one."""
+    array = array_of(out)
+    if isinstance(array, np.ndarray):
+        return place_of_map(array, is_written=True)
+    return out.place if isinstance(out, DiskTarget) else None
 
 
 def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
@@ -125,8 +133,11 @@ def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
         raise ArgumentError("out", f"dtype {out.dtype}", expected, "Pass an array of that type.")
     if not is_target or isinstance(out, ArrayTarget):
         _check_memory(array_of(out), inputs)
+    place = _place_of(out)
+    if place is not None:
+        _check_place(place, inputs)
     if is_target:
-        _check_disk_target(out, inputs)
+        out.check()
 
 
 def _check_memory(out: Any, inputs: Inputs) -> None:
@@ -144,12 +155,12 @@ def _check_memory(out: Any, inputs: Inputs) -> None:
         )
 
 
-def _check_disk_target(target: DiskTarget, inputs: Inputs) -> None:
+def _check_place(place: Place, inputs: Inputs) -> None:
+    """Raise ArgumentError if an input is read from ``place``."""
     for name, source in inputs.named.items():
-        if any(map(target.overlaps, places_of_source(source))):
-            found = f"{target.label}, which holds the input {name}"
+        if any(map(place.overlaps, places_of_source(source))):
+            found = f"{place.label}, which holds the input {name}"
             raise ArgumentError("out", found, "an array of its own", "Inputs are never overwritten.")
-    target.check()
 
 
 def must_wait_for_inputs(targets: Sequence[DiskTarget], inputs: Inputs) -> bool:

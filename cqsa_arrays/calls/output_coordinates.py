@@ -11,7 +11,6 @@ from ..storage import DiskArray, Output, unconverted, zarr_output
 from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.joining import are_equal
 from ..storage.coordinates.variable import Variable, omitted_on_error, warn_of_omission
-from ..storage.libraries.sliced import SlicedSource
 from ..storage.writing.creation import has_named_dimensions, is_netcdf_name
 from ..storage.writing.names import is_storable_name
 from ..system.caches import lazy_attribute
@@ -107,8 +106,7 @@ def _donors(job: Job, outputs: Sequence[Output]) -> list[_Donor]:
                 donor.axes[axis.name] = axis
                 donor.file_names[axis.name] = file_name
                 donor.labellers[axis.name] = labeller
-                source = unconverted(job.inputs[name])
-                if isinstance(source, SlicedSource) and axis.letter in source.positions:
+                if axis.letter in unconverted(job.inputs[name]).positions:
                     donor.reordered.add(axis.name)
     return list(donors.values())
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -41,6 +41,7 @@ class TokenSource(ABC):
     held_bytes = 0  # memory that stays in use between reads, such as HDF5's cache of chunks
     touched_bytes = 0  # memory that HDF5 allocates during a read for the chunks that it touches
     has_cache = False  # whether it keeps open parts or decoded chunks, which inputs of the same elements should share
+    positions: Mapping[str, np.ndarray] = {}  # the indices of each axis, by its letter, that labels have reordered
     has_fill_values = False  # whether some stored numbers would be read as NaN
     chunk_cache: ChunkCache | None = None  # its decoded chunks, if they are much longer than a block
     chunks_note = ""  # the shape of its chunks, for the error about a budget that is too small

@@ -134,12 +134,22 @@ def test_hdf5_filters_byte_order_and_fill_value(settings, tmp_path):
         assert (file["out"][300:] == 7).all()
 
 
-def test_a_filter_without_a_twin_goes_through_the_cache(targets, monkeypatch):
-    out = targets.like("gzip", EXPECTED)
-    uncached_bytes = cqsa.plan(X, X, X, out=out).memory_bytes
-    monkeypatch.setattr("cqsa_arrays.storage.h5.uncached.has_twin", lambda dataset: False)
-    assert cqsa.plan(X, X, X, out=out).memory_bytes >= uncached_bytes + EXPECTED.nbytes
-    assert_holds(cqsa.attention(X, X, X, out=out), EXPECTED)
+@pytest.mark.parametrize("compression", [None, "gzip", "lzf", "szip", "Blosc", "Zstd"])
+@pytest.mark.parametrize("chunks", [(300, 8), (128, 8)])
+def test_a_result_reads_back_at_once_with_any_filter(compression, chunks, tmp_path):
+    """HDF5 skips a filter that cannot shrink a chunk, and notes that for each. Zeros shrink; noise does not."""
+    if compression in ("Blosc", "Zstd"):
+        compression = getattr(pytest.importorskip("hdf5plugin"), compression)()
+    elif compression and compression not in h5py.filters.encode:
+        pytest.skip("h5py lacks this filter")
+    with h5py.File(tmp_path / "run.h5", "w") as file:
+        out = file.create_dataset("out", X.shape, "f4", chunks=chunks, compression=compression)
+        for x in (X, 0 * X, X):
+            cqsa.map_rows(np.negative, x, out=out)
+            assert np.array_equal(out[-1], -x[-1])
+            assert np.array_equal(out, -x)
+    with h5py.File(tmp_path / "run.h5") as file:
+        assert np.array_equal(file["out"], -X)
 
 
 def test_16_bit_floats(targets, tmp_path):
@@ -165,6 +175,42 @@ def test_an_empty_unlimited_dimension_grows(file_format, tmp_path):
         assert_holds(file["smooth"], EXPECTED)
         with pytest.raises(cqsa.ArgumentError, match="read-only"):
             cqsa.attention(X, X, X, out=file["smooth"])
+
+
+@pytest.mark.parametrize("file_format", ["NETCDF4", "NETCDF3_64BIT_OFFSET"])
+def test_a_call_that_failed_while_a_dimension_grew_can_be_repeated(file_format, tmp_path, monkeypatch):
+    monkeypatch.setattr(target_sink, "BOX_BYTES", 64)
+    x = Q[0].swapaxes(0, 1)
+    write = NetcdfTarget.write
+    count = Counter()
+
+    def interrupt_once(self, key, block):
+        count["writes"] += 1
+        if count["writes"] == 3:
+            raise KeyboardInterrupt
+        write(self, key, block)
+
+    monkeypatch.setattr(NetcdfTarget, "write", interrupt_once)
+    with netCDF4.Dataset(tmp_path / "run.nc", "w", format=file_format) as file:
+        lengths = {"time": None, "site": None if file_format == "NETCDF4" else 2, "channel": 8}
+        out = file.createVariable("smooth", "f4", [file.createDimension(*item) for item in lengths.items()])
+        keywords = {"layout": "nhd", "options": cqsa.Options(cover="cqs", chunks=7, threads=1)}
+        with pytest.raises(KeyboardInterrupt):
+            cqsa.attention(x, x, x, out=out, **keywords)
+        assert out[...].mask.any()
+        assert_holds(cqsa.attention(x, x, x, out=out, **keywords), cqsa.attention(x, x, x, layout="nhd"))
+        with pytest.raises(cqsa.ArgumentError, match="shape"):
+            cqsa.attention(np.concatenate([x, x]), x, x, layout="nhd", out=out)
+
+
+@pytest.mark.parametrize("length", [None, 300])
+def test_a_netcdf_variable_that_has_the_name_of_a_dimension(length, tmp_path):
+    with netCDF4.Dataset(tmp_path / "run.nc", "w") as file:
+        dimensions = file.createDimension("time", length), file.createDimension("x", 8)
+        out = file.createVariable("x", "f4", dimensions, zlib=True)
+        assert_holds(cqsa.attention(X, X, X, out=out), EXPECTED)
+    with netCDF4.Dataset(tmp_path / "run.nc") as file:
+        assert_holds(file["x"], EXPECTED)
 
 
 def test_sorted_points_return_to_their_order(targets, monkeypatch):
@@ -441,7 +487,7 @@ def peak_and_plan(folder, kind, memory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["gzip", "netCDF", "shards", "map"])
+@pytest.mark.parametrize("kind", ["gzip", "lzf", "netCDF", "shards", "map"])
 def test_the_budget_holds(kind, tmp_path):
     peak_bytes, planned_bytes = in_fresh_process(peak_and_plan, tmp_path, kind, "16MiB", steady_heap=False)
     assert peak_bytes <= 16 << 20

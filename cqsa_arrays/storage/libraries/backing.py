@@ -1,4 +1,4 @@
-"""Trace the arrays of dask, xarray and h5netcdf to the arrays from which they read."""
+"""Trace the arrays of dask, xarray, pandas and other wrappers to the arrays from which they read."""
 
 from __future__ import annotations
 
@@ -34,8 +34,24 @@ def backing_arrays(array: Any) -> Iterator[Any]:
                 yield from backing_arrays(array.get_array() if hasattr(array, "get_array") else array.array)
             case "h5netcdf":
                 yield from backing_arrays(array._h5ds)
+            case "pandas":
+                yield from _arrays_of_pandas(array)
+            case "scipy" if hasattr(array, "indptr"):  # other sparse formats are copied
+                yield from (array.data, array.indices, array.indptr)
             case _:
                 yield array
+
+
+def _arrays_of_pandas(array: Any) -> Iterator[Any]:
+    """Yield the NumPy arrays in a table or a column. pandas has no public way to them that never makes a copy."""
+    if hasattr(type(array), "iloc"):
+        for block in array._mgr.blocks:
+            yield from backing_arrays(block.values)
+    elif hasattr(array, "__arrow_array__") and hasattr(array, "_pa_array"):
+        buffers = (buffer for chunk in array._pa_array.chunks for buffer in chunk.buffers())
+        yield from (np.frombuffer(buffer, np.uint8) for buffer in buffers if buffer is not None)
+    else:
+        yield array.sp_values if hasattr(array, "sp_values") else array._data  # sparse, or with a mask
 
 
 def _sliced_by_dask(array: Any) -> Iterator[Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import os
 from collections.abc import Hashable, Iterator
+from typing import Any
 
 import numpy as np
 
@@ -165,6 +166,26 @@ def base_memmap(array: np.ndarray) -> np.memmap | None:
             return base
         base = base.base
     return None
+
+
+def memory_owner(array: np.ndarray) -> object:
+    """Return what holds the memory of ``array``: an array, an np.memmap, an mmap, or an object of another library.
+
+    >>> x = np.zeros(3)
+    >>> memory_owner(np.lib.stride_tricks.sliding_window_view(np.frombuffer(x.data), 2)) is x
+    True
+    """
+    owner: Any = array
+    while True:
+        base = owner.obj if isinstance(owner, memoryview) else getattr(owner, "base", None)
+        if base is None or (isinstance(owner, np.memmap) and isinstance(base, mmap.mmap)):
+            return owner
+        owner = base
+
+
+def is_mapped(array: np.ndarray) -> bool:
+    """Whether ``array`` is known to be a view of a memory map."""
+    return array.base is not None and isinstance(memory_owner(array), (np.memmap, mmap.mmap))
 
 
 def _map_identity(array: np.ndarray, owner: np.memmap) -> dict[str, object]:

@@ -47,7 +47,11 @@ def _addresses(array: Any) -> np.ndarray:
     """``array``, or for a GPU array a NumPy array with the same addresses, whose elements must not be accessed."""
     if not hasattr(array, "__cuda_array_interface__"):
         return array.view(np.ndarray)
-    address = array.__cuda_array_interface__["data"][0]
+    return at_address(array, array.__cuda_array_interface__["data"][0])
+
+
+def at_address(array: Any, address: int) -> np.ndarray:
+    """Return the bytes that ``array`` would occupy if it began at ``address``. They must not be accessed."""
     # Bytes, on a last axis of their own: NumPy 2.1.0 would read elements of type void.
     shape = (*array.shape, array.itemsize)
     strides = (*array.strides, 1)

@@ -12,44 +12,102 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.errors import CqsaError
+from ...system.platforms import host
+from ...system.platforms.portable import MappedFile
 from ..converted import unconverted
+from ..disk_array import DiskArray
 from ..integrity.byte_samples import own_bytes
 from ..metadata.conventions import library_of
-from ..opening.adapters import is_dataset
+from ..opening.adapters import is_dataset, virtual_array
 from ..parts.sources import PartsSource
 from ..source import TokenSource
-from .backing import backing_arrays
-from .host import MemmapSource, base_memmap
-from .sliced import NETCDF_LOCK
+from ..stored_array import StoredArray
+from .host import MemmapSource, memory_owner
+from .overlap import at_address, share_elements
+from .sliced import NETCDF_LOCK, SlicedSource
 
 _ZARR_METADATA = ("zarr.json", ".zarray")
+_FILE_ADDRESS = 1 << 12  # stands for the first byte of a file; an array cannot be at the address 0
+
+
+class FileBytes(NamedTuple):
+    """The bytes of a file that an array with these ``strides`` occupies, if its first element is at ``offset``."""
+
+    offset: int
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    itemsize: int
+
+    @classmethod
+    def of_range(cls, span: Range) -> FileBytes:
+        return cls(span.start, (len(span),), (1,), 1)
+
+    @property
+    def span(self) -> Range:
+        """The range from the lowest byte to the highest."""
+        low, high = np.lib.array_utils.byte_bounds(self.as_addresses())
+        return Range(low - _FILE_ADDRESS, high - _FILE_ADDRESS)
+
+    def as_addresses(self) -> np.ndarray:
+        """Return an array whose addresses stand for these bytes, so that NumPy can compare them."""
+        return at_address(self, _FILE_ADDRESS + self.offset)
 
 
 class Place(NamedTuple):
-    """The ``file`` that holds an array, its ``name`` there, and the ``span`` of its bytes, as far as they are known.
+    """The ``file`` that holds an array, and its ``name`` there or its ``elements``, as far as they are known.
 
-    The file of a Zarr array is its folder, or its URL. ``owner`` is the memory map of which an array is a view.
+    The file of a Zarr array is its folder, or its URL. ``dataset`` is the open h5py data set, which knows its other
+    names.
     """
 
     file: str
     name: str | None = None
-    span: Range | None = None
-    owner: np.memmap | None = None
+    elements: FileBytes | None = None
+    dataset: Any = None
+
+    @property
+    def label(self) -> str:
+        """Its name in plans and errors."""
+        return ":".join(filter(None, (os.path.basename(self.file), self.name)))
 
     def is_in_file_of(self, other: Place) -> bool:
         with suppress(OSError, ValueError):  # a file in memory, or elsewhere, has only its name
             return os.path.samefile(self.file, other.file)
         return self.file == other.file
 
+    def overlaps(self, other: Place) -> bool:
+        """Whether writing to this array may change the ``other``. In doubt, it may."""
+        if not self.is_in_file_of(other):
+            return False
+        if self.name is not None and other.name is not None:
+            return self._has_name(other.name)
+        if self.elements is not None and other.elements is not None:
+            return share_elements(self.elements.as_addresses(), other.elements.as_addresses())
+        return True
+
+    def _has_name(self, name: str) -> bool:
+        if self.dataset is None:
+            return self.name == name
+        from ..h5.links import encoded
+
+        return bool(self.dataset.file.get(encoded(name)) == self.dataset)  # also through a link
+
 
 def place_of_array(array: Any) -> Place | None:
-    """Return the place of an array of h5py, netCDF4, Zarr or TensorStore, or of a memory map; None for any other."""
+    """Return the place of an array of h5py, netCDF4, PyTables, Zarr or TensorStore, or of mapped memory; else None."""
     if isinstance(array, np.ndarray):
-        return _place_of_map(array)
+        return place_of_map(array)
     if is_dataset(array):
         from ..h5.open_virtual import path_of
 
-        return Place(path_of(array.file), array.name)
+        size_bytes = array.id.get_storage_size() if array.chunks is None else 0
+        offset = array.id.get_offset() if size_bytes else None
+        elements = None if offset is None else FileBytes.of_range(Range(offset, offset + size_bytes))
+        return Place(path_of(array.file), array.name, elements, array)
+    if library_of(array) == "tables":
+        node = getattr(array, "table", array)  # of a column
+        return Place(os.path.abspath(node._v_file.filename), node._v_pathname)
     if is_netcdf_variable(array):
         with NETCDF_LOCK:
             group = array.group()
@@ -89,13 +147,24 @@ def is_zarr_array(array: object) -> bool:
     return zarr is not None and isinstance(array, zarr.Array)
 
 
-def _place_of_map(array: np.ndarray) -> Place | None:
-    owner = base_memmap(array)
-    if owner is None or owner.filename is None:
+def place_of_map(array: np.ndarray, *, is_written: bool = False) -> Place | None:
+    """Return the place of an array whose memory is mapped from a file; None for any other.
+
+    A map that ``is_written`` counts only if the writes reach its file. Linux tells this for any memory. Elsewhere, the
+    array must be a view of an np.memmap.
+    """
+    owner = memory_owner(array)
+    if isinstance(owner, np.ndarray) and owner.flags.owndata:
         return None
-    low, high = np.lib.array_utils.byte_bounds(array)
-    file_address = owner.ctypes.data - owner.offset  # where the first byte of the file would be mapped
-    return Place(os.fspath(owner.filename), span=Range(low - file_address, high - file_address), owner=owner)
+    address = array.ctypes.data
+    mapped = host.mapped_file(address)
+    if mapped is None:
+        if not isinstance(owner, np.memmap) or owner.filename is None:
+            return None
+        mapped = MappedFile(os.fspath(owner.filename), owner.offset + address - owner.ctypes.data, owner.mode != "c")
+    if is_written and not mapped.is_shared:
+        return None
+    return Place(mapped.path, elements=FileBytes(mapped.offset, array.shape, array.strides, array.itemsize))
 
 
 def places_of_source(source: TokenSource) -> Iterator[Place]:
@@ -103,15 +172,37 @@ def places_of_source(source: TokenSource) -> Iterator[Place]:
     source = unconverted(source)
     path = source.identity.get("path")
     if isinstance(source, PartsSource):
-        yield from (_named_place(file.path, file.name) for file in source.files.array.files)
+        yield from _places_of_stored(source.files.array)
     elif isinstance(path, str) and not isinstance(source, MemmapSource):
         yield _named_place(path, source.identity.get("dataset"), own_bytes(source))
-    else:  # an open data set whose name does not lead to its file, or an array of another library
-        array = getattr(source, "dataset" if "opened_as" in source.identity else "array", None)
-        yield from filter(None, map(place_of_array, backing_arrays(array)))
+    elif isinstance(source, SlicedSource):
+        for array in source.backing_arrays():
+            yield from _places_of_array(array)
+    else:  # an array in memory, or an open data set whose name does not lead to its file
+        yield from _places_of_array(getattr(source, "dataset" if "opened_as" in source.identity else "array", None))
 
 
-def _named_place(path: str, name: Any, span: Range | None = None) -> Place:
+def _places_of_array(array: Any) -> Iterator[Place]:
+    """Yield the place of ``array``, and those of its parts or sources."""
+    place = place_of_array(array)
+    if place is not None:
+        yield place
+    if is_dataset(array):
+        with suppress(CqsaError):  # the library that wraps it may read what we would refuse
+            array = virtual_array(array, "out")
+    if isinstance(array, DiskArray):
+        yield from _places_of_stored(array.stored)
+
+
+def _places_of_stored(stored: StoredArray) -> Iterator[Place]:
+    for file in stored.files:
+        span = None
+        if file.offset is not None and file.compressed_member is None:
+            span = Range(file.offset, file.offset + file.nbytes)
+        yield _named_place(file.path, file.name, span)
+
+
+def _named_place(path: str, name: Any, span: Range | None) -> Place:
     if os.path.basename(path) in _ZARR_METADATA:
         return Place(os.path.dirname(path))
-    return Place(path, name, span)
+    return Place(path, name, None if span is None else FileBytes.of_range(span))

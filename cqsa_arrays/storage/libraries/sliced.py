@@ -27,8 +27,10 @@ from ..opening.advice import column_advice, conversion_advice
 from ..opening.archives import READ_ERRORS
 from ..reading.chunk_grid import ChunkGrid
 from ..source import TokenSource
+from .backing import backing_arrays
 from .dlpack import DLPACK_ERRORS, host_view
 from .gpu_import import as_numpy, is_on_gpu
+from .overlap import share_elements
 from .tensors import refuse_unreadable
 from .views import RowSliced, viewed_dataset
 from .wrappers import mask_of, without_unit
@@ -352,14 +354,23 @@ class SlicedSource(TokenSource):
         return self.layout.logical(block)
 
     def overlaps(self, array: np.ndarray) -> bool:
-        """Whether slices are views of memory that ``array`` shares, as those of xarray over NumPy are."""
-        unmasked = self._array.data if isinstance(self._array, np.ma.MaskedArray) else self._array
+        if not isinstance(array, np.ndarray):
+            return False
+        return any(
+            share_elements(backing, array) for backing in self.backing_arrays() if isinstance(backing, np.ndarray)
+        )
+
+    def backing_arrays(self) -> list[Any]:
+        """Return the arrays from which it reads. If these cannot be traced, a slice may be a view of one."""
+        traced = list(backing_arrays(self.array))
+        if traced and not any(map(_is_foreign, traced)):
+            return traced
         key = (slice(0, 1),) * len(self._array.shape)
-        with read_errors(self._label, key):
-            owner = _stored_slice(unmasked, key, self._label)
-        while isinstance(owner.base, np.ndarray):
-            owner = owner.base
-        return np.may_share_memory(owner, array)
+        with read_errors(self._label, key), self._lock:
+            view = _stored_slice(self._array, key, self._label)
+        while isinstance(view.base, np.ndarray):
+            view = view.base
+        return [*traced, view]
 
 
 def chunks_of(array: Any) -> tuple[int, ...] | None:

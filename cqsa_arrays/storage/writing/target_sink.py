@@ -247,7 +247,7 @@ def target_sink(targets: Sequence[DiskTarget], outputs: Sequence[Output], scratc
                     file = stack.enter_context(closing(_temporary_file(scratch)))
                     writers[output.name] = _ChunkWriter(target, output, file)
                 with _write_errors(target):
-                    target.begin(stack)
+                    target.begin(stack, output.physical_shape)
             yield TargetSink(writers)
             for target in targets:
                 with _write_errors(target):

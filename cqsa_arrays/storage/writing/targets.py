@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from copy import copy
+from itertools import product
 from typing import Any, Self
 
 import numpy as np
@@ -16,7 +17,7 @@ from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ..dtypes import SLICE_BYTES
 from ..libraries.host import WINDOW_BYTES, MappedPages, base_memmap
-from ..libraries.places import Place, is_netcdf_variable, is_zarr_array, place_of_array
+from ..libraries.places import is_netcdf_variable, is_zarr_array, place_of_array
 from ..libraries.sliced import LIBRARY_BYTES, NETCDF_LOCK
 from ..opening.adapters import check_open, is_dataset
 from ..rawfile import RawFile
@@ -58,9 +59,7 @@ class DiskTarget(ABC):
     @property
     def label(self) -> str:
         """Its name in plans and errors."""
-        if self.place is None:
-            return "an array"
-        return ":".join(filter(None, (os.path.basename(self.place.file), self.place.name)))
+        return "an array" if self.place is None else self.place.label
 
     @property
     def folder(self) -> str | None:
@@ -84,23 +83,6 @@ class DiskTarget(ABC):
         """Whether it takes a result of ``shape``."""
         return self.shape == shape
 
-    def overlaps(self, other: Place) -> bool:
-        """Whether writing to it may change the array at ``other``."""
-        place = self.place
-        if place is None or not place.is_in_file_of(other):
-            return False
-        if place.owner is not None and place.owner is other.owner:  # their addresses tell
-            return False
-        if place.name is not None and other.name is not None:
-            return self._has_name(other.name)
-        if place.span is not None and other.span is not None:
-            return len(place.span & other.span) > 0
-        return True
-
-    def _has_name(self, name: str) -> bool:
-        """Whether ``name`` leads to this array in its file."""
-        return self.place is not None and self.place.name == name
-
     @abstractmethod
     def check(self) -> None:
         """Raise ArgumentError unless it can be written, and would be read back as written. Changes nothing."""
@@ -109,8 +91,8 @@ class DiskTarget(ABC):
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
         """The memory that its library takes to write ``chunk_count`` chunks in all, ``write_bytes`` at a time."""
 
-    def begin(self, stack: ExitStack) -> None:  # noqa: B027 - most libraries need nothing
-        """Prepare it for writes. ``stack`` undoes that."""
+    def begin(self, stack: ExitStack, shape: tuple[int, ...]) -> None:  # noqa: B027 - most libraries need nothing
+        """Prepare it for writes of a result of ``shape``. ``stack`` undoes that."""
 
     def flush(self) -> None:  # noqa: B027 - likewise
         """Have its library pass on to the system what it still holds."""
@@ -145,18 +127,21 @@ class ArrayTarget(DiskTarget):
         """The mapped pages of one slice, and a window on either side."""
         return 0 if self._owner is None else min(self._owner.nbytes, SLICE_BYTES + 2 * WINDOW_BYTES)
 
-    def begin(self, stack: ExitStack) -> None:
+    def begin(self, stack: ExitStack, shape: tuple[int, ...]) -> None:
         """Reserve its space: a new map has a sparse file, and a write to a full disk would end the process."""
         place = self.place
-        if place is None or place.span is None or not os.access(place.file, os.W_OK):  # its file may be removed
+        if place is None or place.elements is None or not os.path.isfile(place.file):  # its file may be removed
             return
+        if not os.access(place.file, os.W_OK):
+            return
+        span = place.elements.span
         with closing(RawFile(place.file, self.label, write=True)) as file:
-            if os.fstat(file.descriptor).st_size < place.span.stop:  # another file has taken the name
+            if os.fstat(file.descriptor).st_size < span.stop:  # another file has taken the name
                 return
             try:
-                host.reserve_space(file.descriptor, place.span.start, place.span.stop)
+                host.reserve_space(file.descriptor, span.start, span.stop)
             except OSError as error:
-                raise no_room_error(place.file, len(place.span), error) from error
+                raise no_room_error(place.file, len(span), error) from error
 
     def write(self, key: Key, block: np.ndarray) -> None:
         target = self.array.view(np.ndarray)[key]
@@ -172,19 +157,12 @@ class Hdf5Target(DiskTarget):
     def __init__(self, dataset: Any) -> None:
         from ..h5.filters import missing_filters
         from ..h5.stored import stored_dtype
-        from ..h5.uncached import has_twin
 
         if dataset.shape is None:
             raise ArgumentError("out", f"{dataset.name} without any elements", "an array", "Create it with a shape.")
         super().__init__(dataset, stored_dtype(dataset, "out"))
         self.chunks = dataset.chunks
         self._missing_filters = missing_filters(dataset)
-        self._is_uncached = self.chunks is not None and has_twin(dataset)
-
-    def _has_name(self, name: str) -> bool:
-        from ..h5.links import encoded
-
-        return bool(self.array.file.get(encoded(name)) == self.array)  # also through a link
 
     def check(self) -> None:
         dataset = self.array
@@ -198,25 +176,22 @@ class Hdf5Target(DiskTarget):
         self._refuse_packing(dataset.attrs)
 
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
-        size_bytes = _hdf5_bytes(write_bytes, chunk_count)
-        if self.chunks is not None and not self._is_uncached:
-            _, cache_bytes, _ = self.array.id.get_access_plist().get_chunk_cache()
-            size_bytes += min(cache_bytes, chunk_count * math.prod(self.chunks) * self.dtype.itemsize)
-        return size_bytes
+        return _hdf5_bytes(write_bytes, chunk_count)
 
     def flush(self) -> None:
         self.array.file.flush()
 
     def write(self, key: Key, block: np.ndarray) -> None:
-        from ..h5.uncached import write_chunks
-
         if block.dtype.name == "bfloat16":  # h5py shows its bits as integers or opaque values, or converts floats
             stored = self.array.dtype
             block = block.astype(stored) if stored.kind == "f" else block.view(stored)
-        if self._is_uncached:
-            write_chunks(self.array, key, block)
-        else:
-            self.array[key] = block
+        self.array[key] = block
+        if self.chunks is not None:
+            # HDF5 would keep the chunks in a cache of 8 MiB, which only the first opening of a data set can size.
+            # Reading the stored bytes of a chunk makes it encode the chunk, write it and drop it from that cache.
+            starts = (range(part.start, part.stop, step) for part, step in zip(key, self.chunks, strict=True))
+            for start in product(*starts):
+                self.array.id.read_direct_chunk(start)
 
 
 class NetcdfTarget(DiskTarget):
@@ -228,7 +203,11 @@ class NetcdfTarget(DiskTarget):
                 raise ArgumentError("out", f"the type {variable.datatype}", "numbers", "Pass a variable of floats.")
             super().__init__(variable, variable.dtype)
             chunking = variable.chunking()  # a list, "contiguous", or None in a classic file
-        self.chunks = tuple(chunking) if isinstance(chunking, list) else None
+            self.chunks = tuple(chunking) if isinstance(chunking, list) else None
+            # To change a cache, netCDF's library opens the data set again by the variable's name. If a dimension has
+            # that name, and the variable is not its coordinate, it opens the dimension instead.
+            is_namesake = variable.name in variable.group().dimensions and variable.dimensions[:1] != (variable.name,)
+            self._kept_cache_bytes = variable.get_var_chunk_cache()[0] if is_namesake and self.chunks else 0
 
     def fits(self, shape: tuple[int, ...]) -> bool:
         # Only unlimited dimensions can be empty.
@@ -248,14 +227,21 @@ class NetcdfTarget(DiskTarget):
                 self._refuse_packing(self.array.__dict__)
 
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
-        return _hdf5_bytes(write_bytes, chunk_count)
+        chunks_bytes = chunk_count * math.prod(self.chunks or ()) * self.dtype.itemsize
+        return _hdf5_bytes(write_bytes, chunk_count) + min(self._kept_cache_bytes, chunks_bytes)
 
-    def begin(self, stack: ExitStack) -> None:
-        """Turn off its chunk cache: that takes up to 64 MiB, and each chunk is written once."""
-        if self.chunks is not None:
+    def begin(self, stack: ExitStack, shape: tuple[int, ...]) -> None:
+        """Turn off its chunk cache: that takes up to 64 MiB, and each chunk is written once. Then give it ``shape``.
+
+        A dimension that had grown only part of the way when the call failed would not fit the repeated call.
+        """
+        if self.chunks is not None and not self._kept_cache_bytes:
             with NETCDF_LOCK:
                 stack.callback(self._set_cache, *self.array.get_var_chunk_cache())
             self._set_cache(1)  # one byte, which no chunk fits
+        if 0 in self.shape:
+            last = tuple(slice(length - 1, length) for length in (*self.batch_axes, *shape[bool(self.batch_axes) :]))
+            self.write(last, np.ma.array(np.zeros([1] * len(last), self.dtype), mask=True))
 
     def flush(self) -> None:
         with NETCDF_LOCK:

@@ -8,6 +8,7 @@ import fcntl
 import os
 import platform
 import struct
+from bisect import bisect_right
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -15,7 +16,7 @@ from pathlib import Path
 from . import posix
 from .linux_limits import available_bytes, memory_bytes, mount_point, own_limits, own_usage, processors, status_bytes
 from .linux_maps import can_copy_from_map, copy_from_map
-from .portable import NO_PROCESS, UNKNOWN_START
+from .portable import NO_PROCESS, UNKNOWN_START, MappedFile
 from .posix import (
     CUDA_DRIVER,
     ENDING_SIGNALS,
@@ -121,6 +122,20 @@ def descriptor_path(descriptor: int) -> str | None:
         return os.readlink(f"/proc/self/fd/{descriptor}")
     except OSError:
         return None
+
+
+def mapped_file(address: int) -> MappedFile | None:
+    try:
+        lines = Path("/proc/self/maps").read_bytes().splitlines()
+    except OSError:
+        return None
+    # The lines are sorted, and each begins with "start-stop".
+    number = bisect_right(lines, address, key=lambda line: int(line.partition(b"-")[0], 16)) - 1
+    bounds, permissions, offset, *_, path = os.fsdecode(lines[number]).split(maxsplit=5)
+    start, stop = (int(bound, 16) for bound in bounds.split("-"))
+    if not (start <= address < stop and os.path.isabs(path) and os.path.isfile(path)):
+        return None  # memory, a device, or a file that was removed
+    return MappedFile(path, int(offset, 16) + address - start, permissions.endswith("s"))
 
 
 def suits_maps(descriptor: int) -> bool:

@@ -5,10 +5,19 @@ from __future__ import annotations
 import os
 import platform
 from contextlib import suppress
+from typing import NamedTuple
 
 # Special results of ``process_start``.
 NO_PROCESS = 0
 UNKNOWN_START = -1
+
+
+class MappedFile(NamedTuple):
+    """The ``path`` of a mapped file, the ``offset`` of an address in it, and whether writes there reach the file."""
+
+    path: str
+    offset: int
+    is_shared: bool
 
 
 def memory_bytes() -> int:
@@ -99,6 +108,11 @@ def can_copy_from_map() -> bool:
 
 def descriptor_path(descriptor: int) -> str | None:
     """Return the present path of an open file; None if the system does not tell."""
+    return None
+
+
+def mapped_file(address: int) -> MappedFile | None:
+    """Return the file that is mapped at an ``address``; None if none is, or if the system does not tell."""
     return None
 
 

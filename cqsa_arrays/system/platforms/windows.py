@@ -34,6 +34,7 @@ from .portable import (
     descriptor_path,
     drop_from_cache,
     expect_read,
+    mapped_file,
     memory_bytes,
     move_to_processor,
     nvidia_driver_version,

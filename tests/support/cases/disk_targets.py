@@ -23,8 +23,8 @@ class Targets(ExitStack):
         self._count += 1
         path = str(self.folder / f"target{self._count}")
         chunks = chunks or tuple(length // 3 + 1 for length in shape)
-        if kind in ("gzip", "contiguous"):
-            settings = {"chunks": chunks, "compression": "gzip", "shuffle": True} if kind == "gzip" else {}
+        if kind in ("gzip", "lzf", "contiguous"):
+            settings = {"chunks": chunks, "compression": kind, "shuffle": True} if kind != "contiguous" else {}
             return self.enter_context(h5py.File(f"{path}.h5", "w")).create_dataset(
                 "day/result", shape, dtype, **settings
             )
