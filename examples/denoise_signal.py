@@ -15,7 +15,7 @@ import matplotlib.pyplot as plt
 import numpy as np
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.demo import load_recording
+from cqsa_arrays.demo import load_recording, show_or_save
 
 # %%
 # Load five minutes of record 208 of the MIT-BIH Arrhythmia Database (360 samples per second, in millivolts), and add
@@ -62,4 +62,5 @@ for axes in (left, right):
 
 if len(sys.argv) > 1:
     figure.savefig(sys.argv[1], dpi=130)
-plt.show()
+else:
+    show_or_save("denoise_signal.png")

@@ -10,6 +10,7 @@ import matplotlib.pyplot as plt
 import numpy as np
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.demo import show_or_save
 
 
 def formula(q, k, v):
@@ -41,4 +42,4 @@ for (name, found), color in zip(errors.items(), ("#1f2933", "#0f766e", "#c2703d"
 axes.set_xlabel("tokens")
 axes.set_ylabel("relative error")
 axes.legend(frameon=False, ncols=3)
-plt.show()
+show_or_save("exactness.png")

@@ -12,6 +12,7 @@ import numpy as np
 from scipy.optimize import minimize
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.demo import show_or_save
 
 # %%
 # The target changes quickly with the first feature and slowly with the second. It does not depend on the other two.
@@ -47,4 +48,4 @@ figure, axes = plt.subplots(figsize=(7, 4), layout="constrained")
 axes.semilogy(np.exp(steps), ".-", label=["quick", "slow", "unused", "unused"])
 axes.set(xlabel="iteration", ylabel="bandwidth")
 axes.legend(title="feature", frameon=False)
-plt.show()
+show_or_save("fit_bandwidths.png")

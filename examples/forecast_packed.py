@@ -12,7 +12,7 @@ import matplotlib.pyplot as plt
 import numpy as np
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.demo import load_recording
+from cqsa_arrays.demo import load_recording, show_or_save
 
 # %%
 # Three pieces of an electrocardiogram, at 90 samples per second, serve as three recordings.
@@ -67,4 +67,4 @@ for token in shown[ahead :: 2 * ahead]:
 axes.plot([], [], color="#0f766e", linewidth=1.2, label="forecasts of half a second")
 axes.set(xlabel="time in the second recording (s)", ylabel="lead II (mV)", ylim=(-1.2, 2.7))
 axes.legend(loc="upper right", ncols=2, frameon=False)
-plt.show()
+show_or_save("forecast_packed.png")

@@ -15,7 +15,7 @@ from scipy.sparse.linalg import cg, eigsh
 from scipy.spatial.distance import cdist
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.demo import load_recording
+from cqsa_arrays.demo import load_recording, show_or_save
 
 
 def dense_matrix(points, bandwidth):
@@ -79,4 +79,4 @@ for group, color in ((second < first, "#0f766e"), (second >= first, "#c2703d")):
     axes["beats"].plot(offsets / rate, beats[group].T, color=color, alpha=0.1, linewidth=0.6)
 axes["places"].set(xlabel="first eigenvector", ylabel="second eigenvector")
 axes["beats"].set(xlabel="time from the peak (s)", ylabel="mV", xticks=[-0.2, -0.1, 0, 0.1, 0.2])
-plt.show()
+show_or_save("kernel_matrix.png")

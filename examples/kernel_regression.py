@@ -12,6 +12,7 @@ import numpy as np
 from scipy.stats import gaussian_kde
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.demo import show_or_save
 
 # %%
 # Make noisy observations of a curve at unevenly spaced positions.
@@ -49,4 +50,4 @@ top.legend(frameon=False, ncols=3)
 bottom.fill_between(grid[:, 0], np.exp(log_density), color="#0f766e", alpha=0.3)
 bottom.set_ylabel("density")
 bottom.set_xlabel("position")
-plt.show()
+show_or_save("kernel_regression.png")

@@ -11,6 +11,7 @@ import matplotlib.pyplot as plt
 import numpy as np
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.demo import show_or_save
 
 # %%
 # Draw samples around five centers, some more widely spread than others.
@@ -40,4 +41,4 @@ axes.scatter(*samples.T, c=cluster, cmap="Set2", s=3, linewidths=0)
 axes.plot(*peaks.T, "x", color="#1f2933", markersize=9, markeredgewidth=2)
 axes.set_aspect("equal")
 axes.set_axis_off()
-plt.show()
+show_or_save("mean_shift.png")

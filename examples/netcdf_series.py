@@ -16,6 +16,7 @@ import pandas as pd
 import xarray as xr
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.demo import show_or_save
 
 # %%
 # Make up six months of hourly temperatures at three stations, with three outages of a few days.
@@ -75,4 +76,4 @@ axes.set(ylabel="temperature (K)")
 axes.set_title("Measurements with gaps (thin) and the output (thick)", loc="left")
 axes.legend(frameon=False)
 axes.spines[["top", "right"]].set_visible(False)
-plt.show()
+show_or_save("netcdf_series.png")

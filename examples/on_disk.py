@@ -15,6 +15,7 @@ import matplotlib.pyplot as plt
 import numpy as np
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.demo import show_or_save
 
 # %%
 # Write queries, keys and values with two heads of 16,384 tokens. Together they take 24 MiB.
@@ -61,5 +62,5 @@ axes.invert_yaxis()
 axes.set_ylabel("budget")
 axes.set_xlabel("memory of the largest buffers (MiB)")
 axes.legend(frameon=False)
-plt.show()
+show_or_save("on_disk.png")
 folder.cleanup()

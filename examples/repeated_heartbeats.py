@@ -11,7 +11,7 @@ import matplotlib.pyplot as plt
 import numpy as np
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.demo import load_recording
+from cqsa_arrays.demo import load_recording, show_or_save
 
 # %%
 # Take five minutes of record 208 of the MIT-BIH Arrhythmia Database, at 90 samples per second. Normalize each
@@ -48,4 +48,4 @@ for (name, start), color in zip(extremes.items(), ("#0f766e", "#c2703d"), strict
     axes[name].plot(seconds[:rate], shapes[indices[start]].T, color="#b8c0c8")
     axes[name].plot(seconds[:rate], shapes[start], color=color)
     axes[name].set(title=f"{name}, and its 5 neighbours", xlabel="time (s)", ylabel="standard deviations")
-plt.show()
+show_or_save("repeated_heartbeats.png")

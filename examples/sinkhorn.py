@@ -11,6 +11,7 @@ import matplotlib.pyplot as plt
 import numpy as np
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.demo import show_or_save
 
 # %%
 # The first cloud is a disc, and the second is a ring around it.
@@ -54,4 +55,4 @@ axes.plot(*y.T, ".", color="#b8c0c8", markersize=3)
 axes.quiver(*some.T, *move.T, np.arctan2(*some.T), cmap="hsv", angles="xy", scale_units="xy", scale=1, width=0.002)
 axes.set_aspect("equal")
 axes.set_axis_off()
-plt.show()
+show_or_save("sinkhorn.png")

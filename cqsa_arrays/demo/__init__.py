@@ -6,5 +6,6 @@
 from .recording import load_recording
 from .report import DemoReport, MemoryReport, SignalReport
 from .run import run_demo
+from .showing import show_or_save
 
-__all__ = ["DemoReport", "MemoryReport", "SignalReport", "load_recording", "run_demo"]
+__all__ = ["DemoReport", "MemoryReport", "SignalReport", "load_recording", "run_demo", "show_or_save"]

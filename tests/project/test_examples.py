@@ -12,6 +12,7 @@ import pytest
 from support.command_line import environment
 
 import cqsa_arrays
+from cqsa_arrays.demo import show_or_save
 
 EXAMPLES = sorted((Path(__file__).parents[2] / "examples").glob("*.py"))
 by_example = pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)
@@ -19,12 +20,23 @@ by_example = pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.nam
 
 @pytest.mark.slow
 @by_example
-def test_runs_in_an_empty_folder_and_leaves_it_so(path: Path, tmp_path: Path) -> None:
+def test_runs_without_a_screen_and_leaves_only_its_picture(path: Path, tmp_path: Path) -> None:
     command = [sys.executable, "-W", "error", str(path)]
     variables = environment(MPLBACKEND="agg")
     done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
-    assert os.listdir(tmp_path) == []
+    assert os.listdir(tmp_path) == [f"{path.stem}.png"]
+    assert f"saved as {tmp_path / path.stem}.png" in done.stdout
+
+
+def test_with_a_screen_a_picture_is_shown_and_not_saved(tmp_path: Path, monkeypatch) -> None:
+    import matplotlib.pyplot as plt
+
+    shown = []
+    monkeypatch.setattr(plt, "get_backend", lambda: "TkAgg")
+    monkeypatch.setattr(plt, "show", lambda: shown.append(True))
+    show_or_save(tmp_path / "picture.png")
+    assert (shown, os.listdir(tmp_path)) == ([True], [])
 
 
 @by_example
@@ -35,7 +47,7 @@ def test_imports_only_public_names(path: Path) -> None:
             names |= {f"{node.module}.{name.name}" for name in node.names}
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "cqsa":
             assert node.attr in cqsa_arrays.__all__
-    assert names <= {"cqsa_arrays.demo.load_recording"}
+    assert names <= {"cqsa_arrays.demo.load_recording", "cqsa_arrays.demo.show_or_save"}
 
 
 @pytest.mark.slow
