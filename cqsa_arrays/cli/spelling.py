@@ -35,8 +35,11 @@ def _comes_from_single_array(name: str, arguments: Namespace) -> bool:
         return False
     from .. import files  # slow to import
     from ..storage import DiskArray
+    from .grid_inputs import has_grid
 
     with suppress(CqsaError):
+        if has_grid(arguments):  # a grid is meant to be one array
+            return False
         return isinstance(files.open(arguments.input), DiskArray)
     return False
 
