@@ -50,13 +50,14 @@ draw_biases(
     },
 )
 
-sys.path.append(str(HERE.parent))
+sys.path += [str(HERE), str(HERE.parent)]
 from benchmarks.gpu import simulated_cluster  # noqa: E402
 
 RESULTS = HERE.parent / "benchmarks" / "results"
 simulated_cluster.draw(HERE / "_generated" / "scaling.svg", RESULTS / "scaling.json")
 
 extensions = [
+    "api_pages",
     "myst_parser",
     "numpydoc",
     "sphinx.ext.autodoc",
@@ -89,6 +90,7 @@ html_theme_options = {
 
 toc_object_entries_show_parents = "hide"
 default_role = "autolink"  # `attention` in a docstring links to that function
+autosummary_generate = False  # api_pages.py writes the pages
 autodoc_typehints = "none"
 autodoc_member_order = "bysource"
 numpydoc_show_class_members = False
@@ -105,6 +107,8 @@ sphinx_gallery_conf = {
     "show_memory": False,
     "min_reported_time": 1e9,
     "abort_on_example_error": True,
+    "reset_modules": ("matplotlib", "gallery_figures.keep_figures_open"),
+    "reset_modules_order": "both",
 }
 
 
