@@ -74,14 +74,14 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("line", "says"), REFUSED, ids=[case[0] for case in REFUSED])
-def test_it_speaks_of_its_own_options(line, says, command) -> None:
+def test_an_error_names_options_and_not_python_arguments(line, says, command) -> None:
     done = command(*line.split())
     assert is_one_line(done, line.split()[0]), done
     assert re.search(says, done.err), done.err
     assert not IN_PYTHON.search(done.err), done.err
 
 
-def test_what_is_not_a_name_for_it_is_said(command) -> None:
+def test_an_empty_value_is_reported(command) -> None:
     """A variable of the shell that is not set."""
     for words in (("attend", "in.h5", "-o", ""), ("plan", "in.h5", "--memory", ""), ("info", ""), ("plan", "")):
         done = command(*words)

@@ -47,15 +47,16 @@ def test_a_loop_is_ended(monkeypatch):
 
 
 @pytest.mark.parametrize("look", [complain, lambda: sys.exit(3), lambda: None])
-def test_what_a_look_finds_is_left_to_the_caller(look, capfd):
+def test_errors_of_a_trial_read_are_left_to_the_caller(look, capfd):
     trial.run_in_child("x.h5", look)
     assert capfd.readouterr() == ("", "")
 
 
 @pytest.mark.slow
-def test_a_slow_disk_is_waited_for(monkeypatch):
+def test_a_slow_disk_is_waited_for(monkeypatch, tmp_path):
     monkeypatch.setattr(trial, "CPU_SECONDS", 1)
-    trial.run_in_child("x.h5", lambda: time.sleep(1.5))
+    trial.run_in_child("x.h5", lambda: (time.sleep(1.5), (tmp_path / "read").touch()))
+    assert (tmp_path / "read").exists()
 
 
 @needs_posix("fork")

@@ -158,7 +158,7 @@ def test_a_million_tasks_are_computed_from_their_index() -> None:
 
 
 @pytest.mark.slow
-def test_of_many_tasks_only_those_with_something_to_do_are_made() -> None:
+def test_only_tasks_with_visible_pairs_are_made() -> None:
     """A window of a few chunks has a few pairs in each task; where few rows see a key, few tasks have any."""
     c, size = 1009**2 + 1009 + 1, 1 << 30
     window = CqsCover(Cut(size, c, 128), Cut(size, c, 128), Window(3000, 0))

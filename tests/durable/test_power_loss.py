@@ -83,7 +83,7 @@ def survives(recording: Recording, expected: str, cut: int, rng: random.Random, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", SOME, ids=lambda case: case.name)
-def test_whatever_was_not_synced_is_not_missed(here, case, monkeypatch) -> None:
+def test_a_job_survives_the_loss_of_all_unsynced_writes(here, case, monkeypatch) -> None:
     expected = prepare(case)
     recording = record(case, monkeypatch)
     assert digest() == expected
@@ -96,7 +96,7 @@ def test_whatever_was_not_synced_is_not_missed(here, case, monkeypatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", [LONG, CASES[1], CASES[5]], ids=lambda case: case.name)
-def test_what_a_killed_run_has_not_synced_is_not_missed(here, case, monkeypatch) -> None:
+def test_a_resumed_job_survives_the_loss_of_writes_of_the_killed_run(here, case, monkeypatch) -> None:
     """The run that goes on sees all of it, and the disk may lose it yet."""
     expected = prepare(case)
     rng = random.Random(case.name)

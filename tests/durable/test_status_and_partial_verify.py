@@ -191,7 +191,7 @@ def test_nothing_committed_is_nothing_to_verify(here) -> None:
         verify_partial("out.h5")
 
 
-def test_of_many_lanes_some_are_looked_at_and_that_is_said(here, monkeypatch) -> None:
+def test_a_partial_check_of_many_lanes_samples_some_and_says_so(here, monkeypatch) -> None:
     monkeypatch.setattr(lane_sampler, "MAX_LANES", 1)
     case = CASES[4]
     make(case)

@@ -41,7 +41,7 @@ def test_an_unfinished_job(dead) -> None:
         found.state = "finished"
 
 
-def test_it_goes_on_from_python(dead) -> None:
+def test_a_job_is_resumed_from_python(dead) -> None:
     before = cqsa.status("out.h5").done_pairs
     with pytest.raises(cqsa.JobStopped, match="time"):
         cqsa.resume("out.h5", max_time=0)
@@ -87,7 +87,7 @@ def test_an_output_of_a_call_that_was_not_durable_is_finished(here) -> None:
 
 
 @pytest.mark.parametrize("call", [cqsa.status, cqsa.resume])
-def test_what_is_no_job(here, call) -> None:
+def test_a_path_without_a_job_is_refused(here, call) -> None:
     make(CASE)
     with pytest.raises(cqsa.ArgumentError, match=r"^out: found qkv.h5, which no job has written"):
         call("qkv.h5")

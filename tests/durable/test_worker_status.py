@@ -28,7 +28,7 @@ from cqsa_arrays.durable.status import JobStatus, LaneStatus
 CASE = CASES[4]
 
 
-def test_who_computes_and_what_was_left(here) -> None:
+def test_status_names_the_workers_of_running_and_abandoned_lanes(here) -> None:
     make(CASE)
     assert run(command(CASE, "--prepare")) == 0
     with held(["lane", "out.h5", "--quiet", "--lane", "0"], at_commit(0)) as busy:

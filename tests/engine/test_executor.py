@@ -301,7 +301,7 @@ def test_blocks_of_the_next_step_are_read_ahead_before_they_are_read(make, tmp_p
 
 
 @pytest.mark.parametrize("name", ["cqs 7, a head at a time", "rectangular 4 x 3"])
-def test_so_are_blocks_that_the_step_before_drives_out(name, tmp_path, monkeypatch) -> None:
+def test_blocks_that_the_previous_step_evicts_are_read_ahead(name, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(ahead, "Pool", Immediately)
     one = case(queries=700, keys=570, batch=2, heads=2)
     assert unasked(one, PLANS[name](one, tmp_path)) == []

@@ -44,7 +44,7 @@ def test_pairs_add_up_to_those_of_the_problem(cover, mask, tmp_path) -> None:
 
 @given(st.integers(1, 300), st.integers(1, 300), st.one_of(st.none(), st.integers(-310, 310)), st.integers(1, 5))
 @examples(60)
-def test_so_they_do_for_any_lengths_and_offsets(queries, keys, offset, count) -> None:
+def test_pairs_add_up_for_any_lengths_and_offsets(queries, keys, offset, count) -> None:
     one = case(queries=queries, keys=keys, heads=1, mask=Full() if offset is None else Causal(offset), threads=1)
     for plan in (one.cqs(count), one.rectangular(count, TILE)):
         counter = Counter()

@@ -76,7 +76,7 @@ def test_the_budget_that_a_refusal_names_works_and_one_byte_less_does_not(one, c
 
 @given(problems(), st.integers(1, 200))
 @BRIEF
-def test_so_does_the_one_for_a_number_of_chunks(one, chunks) -> None:
+def test_the_budget_that_a_refusal_names_for_a_number_of_chunks_is_the_smallest(one, chunks) -> None:
     named = named_budget(one, "cqs", chunks)
     plan = plan_for(one, named, cover="cqs", chunks=chunks)
     assert (plan.memory_bytes, plan.chosen.query_parts, plan.chosen.key_parts) == (named, chunks, chunks)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from support.cases.planner_cases import MACHINE, calls_of, plan_for, problem
+from support.cases.planner_cases import MACHINE, calls_to_plan, problem
 
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.cost import _compute_and_launch_s, _disk_wait_s, evenness
@@ -43,7 +43,9 @@ def test_launches_grow_only_where_later_rows_see_more_keys(mask, even) -> None:
 
 
 def test_a_window_over_a_billion_tokens_is_planned_with_little_work() -> None:
-    assert calls_of(lambda: plan_for(problem(queries=1 << 30, mask=WINDOW), 1 << 32)) < 200_000
+    for_million = calls_to_plan(problem(queries=1 << 20, mask=WINDOW), 1 << 22)
+    for_billion = calls_to_plan(problem(queries=1 << 30, mask=WINDOW), 1 << 32)
+    assert for_billion < 5 * for_million
 
 
 @pytest.mark.parametrize("even", [0.0, 0.3, 1.0])

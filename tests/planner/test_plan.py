@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.cases.planner_cases import BRIEF, MACHINE, THOROUGH, budget, calls_of, plan_for, problem
+from support.cases.planner_cases import BRIEF, MACHINE, THOROUGH, budget, calls_to_plan, plan_for, problem
 
 from cqsa_arrays.compat.cover_check import check_cover
 from cqsa_arrays.cover import CqsCover, RectangularCover, set_size
@@ -21,6 +21,7 @@ from cqsa_arrays.scoring.masking.base import Mask
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.scoring.scores.score import DotProduct
+from cqsa_arrays.system.caches import clear_plan_caches
 from cqsa_arrays.system.units import format_bytes, format_seconds
 
 
@@ -269,7 +270,7 @@ def test_no_two_of_them_share_an_identity() -> None:
         "number",
     ],
 )
-def test_what_decides_no_bits_does_not(other) -> None:
+def test_settings_that_decide_no_bits_keep_the_identity(other) -> None:
     assert other != PLAIN
     assert other.identity == PLAIN.identity
 
@@ -322,12 +323,13 @@ def test_the_cover_holds_each_pair_once_in_chunks_that_fit_the_residency(count, 
 # What planning costs.
 
 
-BILLION = {
-    "file, causal": problem(heads=2, queries=1 << 30, dim=128, dtype="float16", mask=Causal()),
-    "file, full, many heads": problem(batch=8, heads=64, queries=1 << 30, dtype="bfloat16"),
-    "in place": problem(queries=1 << 30, in_place=True, place="array", holds_states=True),
-    "few queries": problem(queries=7, keys=1 << 30, mask=Causal((1 << 30) - 7)),
+PROBLEM_OF_TOKENS = {
+    "file, causal": lambda tokens: problem(heads=2, queries=tokens, dim=128, dtype="float16", mask=Causal()),
+    "file, full, many heads": lambda tokens: problem(batch=8, heads=64, queries=tokens, dtype="bfloat16"),
+    "in place": lambda tokens: problem(queries=tokens, in_place=True, place="array", holds_states=True),
+    "few queries": lambda tokens: problem(queries=7, keys=tokens, mask=Causal(tokens - 7)),
 }
+BILLION = {name: make(1 << 30) for name, make in PROBLEM_OF_TOKENS.items()}
 
 
 @pytest.mark.parametrize("name", BILLION)
@@ -335,11 +337,13 @@ def test_planning_a_billion_tokens_is_little_work_in_little_memory(name) -> None
     one = BILLION[name]
 
     def work() -> str:
+        clear_plan_caches()
         plan = choose(one, budget(64 << 30), MACHINE, cover="auto", chunks=None, device="cpu")
         return str(plan) + plan.to_json()
 
     assert "1,073,741,824" in work()
-    assert calls_of(work) < (500_000 if name == "file, full, many heads" else 200_000)
+    for_million = calls_to_plan(PROBLEM_OF_TOKENS[name](1 << 20), 64 << 20)
+    assert calls_to_plan(one, 64 << 30) < 5 * for_million
     tracemalloc.start()
     try:
         work()

@@ -2,13 +2,13 @@
 
 import copy
 import pickle
-import sys
 from collections import Counter
 from functools import reduce
 from operator import and_
 
 import numpy as np
 import pytest
+from support.python_calls import python_calls
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda import bounds
@@ -132,16 +132,6 @@ def test_huge_numbers():
     assert cqsa.lengths([1 << 31] * 8).total_work(tokens, tokens) == 1 << 65
     with pytest.raises(cqsa.ArgumentError, match="keys: found -2"):
         cqsa.lengths([3, -2, -1])
-
-
-def python_calls(call):
-    names = []
-    sys.setprofile(lambda frame, event, _: event == "call" and names.append(frame.f_code.co_name))
-    try:
-        call()
-    finally:
-        sys.setprofile(None)
-    return len(names)
 
 
 STEPS = {

@@ -232,7 +232,7 @@ def test_a_plan_for_a_model_that_is_not_here(device, monkeypatch):
     assert planned(device, memory="1GiB").budget.memory_bytes == 1 << 30
 
 
-def test_it_is_the_plan_of_that_gpu(monkeypatch):
+def test_a_plan_for_an_absent_model_equals_the_plan_on_that_gpu(monkeypatch):
     """But for its name: the same chunks, memory and price as where such a GPU is."""
     without_cupy(monkeypatch)
     here = planned("cuda:h100", memory="64MiB", options=cqsa.Options(host_memory="4GiB"))

@@ -62,15 +62,17 @@ def test_several_threads_begin_them_in_order() -> None:
 
 def test_as_many_threads_work_at_the_same_time() -> None:
     together = threading.Barrier(4)
+    arrivals = []
     with closing(Workers(4, "together")) as workers:
-        workers.run(range(4), lambda item: together.wait(LONG_S))
+        workers.run(range(4), lambda item: arrivals.append(together.wait(LONG_S)))
+    assert sorted(arrivals) == [0, 1, 2, 3]
 
 
 def test_work_is_done_in_threads_of_the_pool() -> None:
     names = []
     with closing(Workers(2, "named")) as workers:
         workers.run(range(4), lambda item: names.append(threading.current_thread().name))
-    assert all(name.startswith("cqsa-named") for name in names)
+    assert [name.startswith("cqsa-named") for name in names] == [True] * 4
 
 
 @pytest.mark.parametrize("error", [ValueError("bad item"), KeyboardInterrupt(), SystemExit(3)], ids=repr)
@@ -279,15 +281,17 @@ def test_a_copy_of_the_process_begins_threads_of_its_own() -> None:
 
 def test_two_pools_work_at_the_same_time() -> None:
     both = threading.Barrier(2)
+    arrivals = []
     with closing(Workers(1, "inner")) as inner, closing(Workers(1, "outer")) as outer:
 
         def work(item: int) -> None:
-            inner.run([item], lambda _: both.wait(LONG_S))
+            inner.run([item], lambda _: arrivals.append(both.wait(LONG_S)))
 
         other = threading.Thread(target=both.wait, args=(LONG_S,))
         other.start()
         outer.run([1], work)
         other.join()
+    assert len(arrivals) == 1
 
 
 INTERRUPTED = """
@@ -341,7 +345,7 @@ def test_an_interruption_of_the_main_thread_lets_items_in_hand_end_and_begins_no
     assert found.stdout.splitlines() == ["interrupted True True", "True", "['MainThread']"]
 
 
-def test_so_does_one_that_comes_while_the_threads_are_begun(monkeypatch) -> None:
+def test_an_interrupt_while_threads_start_begins_no_further_item(monkeypatch) -> None:
     workers, begun, go_on = Workers(2, "begun"), [], threading.Event()
     set_when_waited_for(go_on, monkeypatch)
     submit = workers._pool.submit
@@ -442,7 +446,7 @@ def test_calls_are_answered_when_the_main_thread_has_ended(thread, tmp_path) -> 
     assert found.stdout.splitlines() == [*(["behind True"] if thread else []), "at exit True"]
 
 
-def test_what_an_executor_refuses_a_thread_of_its_own_does_or_the_caller(monkeypatch) -> None:
+def test_work_that_an_executor_refuses_runs_in_a_new_thread_or_in_the_caller(monkeypatch) -> None:
     def refuse(*call) -> None:
         raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 

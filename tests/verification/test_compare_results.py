@@ -45,6 +45,7 @@ def test_labelled_results(library):
     labelled = module.DataFrame if library == "pandas" else lambda x: module.DataArray(x, dims=("point", "axis"))
     for call in (CALLS["top_k"], CALLS["log_sum_exp"]):
         assert cqsa.compare(call(labelled(X)), call(labelled(X.astype("float64")))).passed
+        assert cqsa.compare(call(labelled(X)), call(labelled(X[::-1].astype("float64")))).verdict == "failed"
 
 
 def test_each_array_has_the_tolerance_of_its_type():
@@ -58,6 +59,8 @@ def test_each_array_has_the_tolerance_of_its_type():
 
 def test_a_tuple_is_compared_with_a_stack_and_numbers_are_one_array():
     assert cqsa.compare((X, 2 * X), np.stack([X, 2 * X])).passed
+    assert cqsa.compare((X, 2 * X), np.stack([X, 3 * X])).verdict == "failed"
+    assert cqsa.compare((1.0, 2.0), (1.0, 3.0)).verdict == "failed"
     assert cqsa.compare((1.0, 2.0), (1.0, 2.0)).rows == 1
 
 

@@ -171,6 +171,9 @@ def test_gradients_from_a_forward_file_are_recomputed():
     cqsa.attention(Q, K, V, out="forward.h5", mask=cqsa.causal(-2))
     cqsa.attention_backward(Q, K, V, GRAD, forward="forward.h5", mask=cqsa.causal(-2), out="out.h5")
     assert compare_with_device("out.h5", "cpu", rows=600).passed
+    with h5py.File("out.h5", "r+") as file:
+        file["dq"][...] *= 1.1
+    assert not compare_with_device("out.h5", "cpu", rows=600).passed
 
 
 @pytest.mark.parametrize("name", ["log_sum_exp", "backward", "grouped sums", "top_k", "decay", "joined heads"])

@@ -109,7 +109,7 @@ def test_another_problem_is_not_it(finished, more) -> None:
     assert is_untouched(finished)
 
 
-def test_it_is_computed_again_where_that_is_asked_for(finished) -> None:
+def test_a_finished_output_is_computed_again_on_request(finished) -> None:
     assert run([*command(CASE), "--overwrite"]) == 0, log()
     assert digest() == finished[0]
     assert os.stat("out.h5").st_mtime_ns != finished[1]

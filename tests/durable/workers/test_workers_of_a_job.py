@@ -252,7 +252,7 @@ def test_looking_needs_no_writing(here) -> None:
         assert run(argv, read_only) == 0, log()
 
 
-def test_who_cleans_up_late_takes_no_later_job_away(here, monkeypatch) -> None:
+def test_a_late_cleanup_does_not_remove_a_newer_job(here, monkeypatch) -> None:
     """A cleaner that stood still after it saw no job, or another one: the one that is there now stays and goes on."""
     case = CASES[0]
     make(case)
@@ -313,7 +313,7 @@ def displaced_when_it_has_made(directory: str) -> bool:
 
 
 @pytest.mark.parametrize("which", [displaced_while_it_makes, displaced_when_it_has_made])
-def test_who_is_taken_for_gone_while_it_begins_begins_again(here, which) -> None:
+def test_a_worker_that_is_presumed_dead_while_it_begins_a_job_begins_again(here, which) -> None:
     case = CASES[0]
     make(case)
     expected = unbroken(case)
@@ -344,7 +344,7 @@ def test_who_is_taken_for_gone_while_it_begins_begins_again(here, which) -> None
     assert sorted(set(os.listdir()) - {"run.log"}) == ["out.h5", "qkv.h5"]
 
 
-def test_who_stands_still_until_the_folder_of_the_job_is_gone_ends_well(here) -> None:
+def test_a_worker_that_pauses_until_the_job_is_removed_ends_without_an_error(here) -> None:
     case = CASES[0]
     make(case)
     expected = unbroken(case)

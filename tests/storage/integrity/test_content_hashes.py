@@ -127,4 +127,4 @@ def test_blocks_of_one_chunk_are_read_together(tmp_path) -> None:
         usual, calls = source.read, []
         source.read = lambda *arguments: (calls.append(1), usual(*arguments))
         sampled_hash(source)
-    assert len(calls) <= 9  # five chunks, and blocks across their borders
+    assert 5 <= len(calls) <= 9  # five chunks, and blocks across their borders

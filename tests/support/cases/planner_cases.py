@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -17,7 +16,9 @@ from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.scoring.state_layout import Field
+from cqsa_arrays.system.caches import clear_plan_caches
 from support.effort import examples
+from support.python_calls import python_calls
 
 THOROUGH, BRIEF = examples(300), examples(100)
 MACHINE = Machine(2, 16 << 30, Rates())
@@ -81,21 +82,16 @@ def plan_for(one: Problem, size_bytes: int, *, cover="auto", chunks=None, machin
     return choose(one, budget(size_bytes), machine, cover=cover, chunks=chunks, device="cpu")
 
 
-def calls_of(work) -> int:
-    """Function calls, Python's and C's, while ``work`` runs."""
-    calls = 0
+def calls_to_plan(one: Problem, size_bytes: int) -> int:
+    """Return the calls of Python functions that find and describe the plan of ``one``, with empty caches."""
 
-    def count(_frame, event, _argument) -> None:
-        nonlocal calls
-        calls += event in ("call", "c_call")
+    def work() -> None:
+        plan = plan_for(one, size_bytes)
+        str(plan)
+        plan.to_json()
 
-    previous = sys.getprofile()
-    sys.setprofile(count)
-    try:
-        work()
-    finally:
-        sys.setprofile(previous)
-    return calls
+    clear_plan_caches()
+    return python_calls(work)
 
 
 # From one token to about 10,000 tiles, small numbers more often than large ones.
