@@ -14,6 +14,7 @@ from typing import Any
 
 from ..planner import Plan
 from ..storage import PART_SUFFIX, OutputFile, remove_leftover
+from ..storage.integrity.coordinate_hash import hash_attributes
 from ..storage.zarr import output as zarr_output
 from ..system.disks import sync_directory
 from ..system.errors import START_OVER, ArgumentError, StorageError
@@ -280,8 +281,9 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
         os.mkdir(new.directory)
     try:
         coordinates = spec.find_coordinates()
+        attributes = {**spec.attributes, **hash_attributes(job.coordinates_hash), "job": job.mark}
         OutputFile.create(
-            setup.out, spec.outputs, attributes={**spec.attributes, "job": job.mark}, coordinates=coordinates,
+            setup.out, spec.outputs, attributes=attributes, coordinates=coordinates,
             overwrite=setup.overwrite, inputs=spec.inputs, part=new.output,
         ).keep()  # fmt: skip
         if zarr_output.is_zarr_name(setup.out):
@@ -326,6 +328,7 @@ def _new_job_record(setup: Setup) -> JobRecord:
         cpu_lanes=plan.cpu_lanes,
         cpu_arithmetic=plan.cpu_arithmetic,
         deal=plan.deal,  # how tasks are assigned to lanes
+        coordinates_hash=setup.coordinates_hash(),
     )
 
 
@@ -359,6 +362,12 @@ def _check_same_inputs(setup: Setup, job: JobRecord) -> None:
     # The same goes for the pairs that are skipped. So these two are compared after the inputs.
     check_same_problem(_without_fingerprint(setup.problem), _without_fingerprint(job.problem), setup.name)
     setup.watch.require_same(read_known_inputs(job.inputs, setup.out, job.request), setup.name)
+    # Another release may choose or store the coordinates in another way.
+    if job.package == __version__ and setup.coordinates_hash() != job.coordinates_hash:
+        raise StorageError(
+            f"{setup.name}: the inputs have other coordinates than the unfinished job has copied from them. Restore"
+            " these, or start over with ", Choice("restart", True, rare=True), ".",
+        )  # fmt: skip
 
 
 def _without_skipping(problem: dict[str, Any]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from ..planner import Plan
 from ..storage import Layout, Output, OutputFile, check_target
 from ..storage.coordinates.variable import Variable
 from ..storage.dtypes import dtype_name
+from ..storage.integrity.coordinate_hash import coordinate_hash
 from ..system.errors import DeviceMemoryError
 from .provenance.watch import InputWatch
 from .records.call_record import PassesRecord
@@ -22,7 +23,7 @@ class OutputSpec:
     """The arrays and attributes of the output file.
 
     ``layout`` is that of the call. ``inputs`` are the paths of the input files, which must not be overwritten.
-    ``find_coordinates`` opens these files, so only the process that begins the job calls it.
+    ``find_coordinates`` opens these files, so it is called only to begin the job, and for a full check.
     """
 
     outputs: tuple[Output, ...]
@@ -127,6 +128,11 @@ class Setup:
             "layout": self.output.layout.name,
             **({"skipping": problem.skipping.to_dict()} if problem.skipping else {}),
         }
+
+    def coordinates_hash(self) -> str:
+        """Return the hash of the coordinates as the inputs have them now; "" unless the inputs are checked in full."""
+        is_full = any(known.full is not None for known in self.watch.known.values())
+        return coordinate_hash(self.output.find_coordinates()) if is_full else ""
 
     def check_target(self, *, overwrite: bool = False) -> None:
         """Raise ArgumentError if the output may not be created. ``overwrite`` allows an existing file in any case."""

@@ -7,7 +7,7 @@ import signal
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from ... import durable
@@ -139,7 +139,7 @@ def output_spec(job: Job, attributes: Mapping[str, object]) -> OutputSpec:
     layout = rows.layout.of_result
     outputs = file_outputs(job)
     inputs = tuple(input_paths(job.inputs))
-    return OutputSpec(outputs, layout, attributes, inputs, partial(file_coordinates, job, outputs))
+    return OutputSpec(outputs, layout, attributes, inputs, cache(partial(file_coordinates, job, outputs)))
 
 
 def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:

@@ -9,6 +9,7 @@ from typing import Any
 
 from ...scoring.attention import Attention
 from ...storage import describe
+from ...storage.integrity import coordinate_hash
 from ...storage.zarr import output as zarr_output
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
@@ -68,7 +69,7 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
     if not all(_is_in_place(stored[name], now, setup.out) for name, now in current.items()):
         return False
     if all(now.full is not None for now in current.values()):  # the full hashes agree, so times do not matter
-        return True
+        return output.attributes.get(coordinate_hash.ATTRIBUTE, "") == setup.coordinates_hash()
     # No input file may have changed since the output was written. An array in memory has no times to prove that.
     return all(now.hints is not None and now.hints.ctime_ns < written_ns for now in current.values())
 

@@ -33,7 +33,8 @@ class JobRecord:
     ``mark`` identifies the job in its output. ``key`` is the name of the job's directory, and part of the names of its
     state files, which are in the directory ``states`` ("": the job's own). ``moves`` counts the moves to another
     device. ``arithmetic`` and ``deal`` are those of the plan. The last ``cpu_lanes`` of the lanes are for processors
-    with the instruction set ``cpu_arithmetic``, beside a GPU.
+    with the instruction set ``cpu_arithmetic``, beside a GPU. A job with full hashes of its inputs also has the
+    ``coordinates_hash`` of the coordinates that it has copied from them.
     """
 
     mark: str
@@ -56,6 +57,7 @@ class JobRecord:
     cpu_lanes: int = 0
     cpu_arithmetic: str = ""
     deal: str = BALANCED
+    coordinates_hash: str = ""
 
     @property
     def is_of_another_release(self) -> bool:
@@ -164,6 +166,7 @@ def parse_job(fields: Fields) -> JobRecord:
         cpu_lanes=fields.integer("cpu_lanes", 0, fields.integer("lanes") - 1),
         cpu_arithmetic=fields.text("cpu_arithmetic", _ARITHMETIC),
         deal=fields.text("deal", f"{BALANCED}|{CYCLIC}"),
+        coordinates_hash=fields.text("coordinates_hash", "[0-9a-f]*") if "coordinates_hash" in fields.found else "",
         **_device_fields(fields),
     )
 
