@@ -16,6 +16,7 @@ from ..planner import Plan
 from ..scoring.recipes import has_labels
 from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
 from ..storage.integrity.changes import ChangeWatch
+from ..storage.integrity.coordinate_hash import coordinate_hash, hash_attributes
 from ..storage.writing.target_sink import target_sink
 from ..system.errors import DeviceMemoryError, StorageError
 from ..system.gpu_scope import gpu_scope
@@ -262,11 +263,15 @@ def compute(job: Job, watch: ChangeWatch | None = None) -> tuple[dict[str, Any],
 def _compute_file(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:
     request = job.request
     outputs = file_outputs(job)
+    coordinates = file_coordinates(job, outputs)
+    attributes = output_attributes(job, known_inputs(job))
+    if request.options.check_inputs == "full":
+        attributes |= hash_attributes(coordinate_hash(coordinates))
     file = OutputFile.create(
         request.out,
         outputs,
-        attributes=output_attributes(job, known_inputs(job)),
-        coordinates=file_coordinates(job, outputs),
+        attributes=attributes,
+        coordinates=coordinates,
         overwrite=request.options.overwrite,
         inputs=input_paths(job.inputs),
         sync=request.options.sync,
