@@ -10,7 +10,8 @@ import numpy as np
 from ..dtypes import element_dtype
 from ..layout import Layout, parse_layout
 from ..metadata.encoding import encoding_of
-from .host import HostSource, base_memmap
+from .backing import backing_arrays
+from .host import HostSource, is_mapped
 from .sliced import LIBRARY_BYTES, element_type, is_frame
 
 # A copy of this many elements takes no more memory than reading them by slices.
@@ -25,18 +26,26 @@ def labelled_source(
     An array that ``positions`` reorder, or whose columns are apart in memory, is copied if it is small.
     """
     values = _frame_values(array) if is_frame(array) else _xarray_values(array, argument)
-    if values is None or values.dtype != element_dtype(values.dtype, argument) or base_memmap(values) is not None:
+    if values is None:
         return None
+    originals = list(backing_arrays(array))
+    if not originals or any(map(is_mapped, originals)):
+        return None
+    element_dtype(values.dtype, argument)
     axes = parse_layout(layout, values.ndim, argument)
-    if not positions:
-        return HostSource(values, axes, argument)
-    if values.size > MAX_COPIED_ELEMENTS:
-        return None
-    for letter, indices in positions.items():
-        values = values.take(indices, axes.name.index(letter))
+    if positions:
+        if values.size > MAX_COPIED_ELEMENTS:
+            return None
+        for letter, indices in positions.items():
+            values = values.take(indices, axes.name.index(letter))
+
     source = HostSource(values, axes, argument)
-    source.description = f"{argument}, in memory, reordered by its labels"
-    source.held_bytes = values.nbytes
+    if not np.may_share_memory(values, originals[0]):
+        source.copied_from = originals
+        source.held_bytes = values.nbytes
+    if positions:
+        source.positions = positions
+        source.description = f"{argument}, in memory, reordered by its labels"
     return source
 
 
@@ -54,12 +63,6 @@ def _frame_values(frame: Any) -> np.ndarray | None:
     dtypes = set(frame.dtypes.to_numpy()) if frame.ndim == 2 else {frame.dtype}
     if not all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
         return None
-    if frame.size > MAX_COPIED_ELEMENTS and not _is_one_block(frame):
+    if frame.size > MAX_COPIED_ELEMENTS and len(list(backing_arrays(frame))) != 1:  # it would be copied
         return None
     return frame.to_numpy(np.result_type(bool, *dtypes))
-
-
-def _is_one_block(frame: Any) -> bool:
-    """Whether ``to_numpy`` returns a view. Two copies would share no memory."""
-
-    return np.may_share_memory(frame.iloc[:1].to_numpy(), frame.iloc[:1].to_numpy())
