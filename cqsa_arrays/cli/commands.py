@@ -40,6 +40,7 @@ from ..plotting.figures import use_agg_backend
 from ..storage import DiskArray, InputSpec, dataset, describe, make_inputs, open_file
 from ..storage.opening.inspection import input_names
 from ..storage.stored_array import JOINED
+from ..storage.writing.creation import is_netcdf_name
 from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.units import counted, format_bytes, format_seconds
 from ..verification.api import verify as verify_file
@@ -290,6 +291,8 @@ def convert(arguments: Namespace) -> None:
         dtype = None if arguments.dtype is None else resolve_dtype(arguments.dtype, np.dtype("f4"))
         inputs = [path for array in arrays.values() for path in array.stored.paths]
         units = {name: array.stored.units for name, array in arrays.items()}
+        if is_netcdf_name(arguments.out) and any(array.stored.dimensions for array in arrays.values()):
+            logger.warning("the copy has only the values, without the dimension names and coordinates of its source")
         copy_arrays(
             sources, arguments.out, inputs=inputs, dtype=dtype, units=units, overwrite=arguments.overwrite,
             progress=lambda done, _: bar.reach(done),

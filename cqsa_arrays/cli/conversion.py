@@ -12,6 +12,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from hashlib import sha256
 from itertools import product
 
@@ -33,7 +34,9 @@ from ..storage import (
     target_of,
     unconverted,
 )
+from ..storage.metadata.default_dimensions import completed_dimensions
 from ..storage.parts.outputs import COPY_OF, FIRST_PART
+from ..storage.writing.creation import is_netcdf_name
 from ..storage.writing.partfile import names_other_format
 from ..storage.zarr import output as zarr_output
 from ..system.disks import remove_if_present, sync_directory
@@ -84,6 +87,8 @@ def convert(
         _output_for(name, source, dtype or SUPPORTED.get(source.dtype.name, common), (units or {}).get(name))
         for name, source in sources.items()
     ]
+    if is_netcdf_name(out):
+        outputs = _with_dimensions(outputs)
     for source in sources.values():
         unconverted(source).use_scratch(os.path.dirname(os.path.abspath(out)))
     mark = _mark(sources, outputs)  # a resumed copy must have the same mark
@@ -124,6 +129,15 @@ def _block_dtype(source: TokenSource) -> np.dtype:
 def _output_for(name: str, source: TokenSource, dtype: np.dtype, unit: str | None) -> Output:
     layout = Layout(_BY_HEAD.get(source.layout.name, source.layout.name))
     return Output(name, source.shape, dtype, layout, attributes={} if unit is None else {"units": unit})
+
+
+def _with_dimensions(outputs: list[Output]) -> list[Output]:
+    """Give the axes default names, which netCDF needs, unless one of these is the name of an array."""
+    forms = [(output.layout_name, output.physical_shape) for output in outputs]
+    dimensions = completed_dimensions([()] * len(outputs), forms)
+    if any(output.name in names for output in outputs for names in dimensions):
+        return outputs
+    return [replace(output, dimensions=names) for output, names in zip(outputs, dimensions, strict=True)]
 
 
 def _mark(sources: Mapping[str, TokenSource], outputs: Sequence[Output]) -> str:

@@ -9,6 +9,7 @@ import netCDF4
 import numpy as np
 import pytest
 import xarray
+from support.command_line import run_command
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage.writing.amend import attribute_patch
@@ -77,6 +78,17 @@ def test_texts_are_characters_and_gaps_are_declared(sea):
     xarray.testing.assert_identical(load("out.nc", "h5netcdf").out, sea.out)
     assert cqsa.open("out.nc").out.stored.offset is not None  # it can still be mapped
     assert cqsa.verify("named.nc").passed
+
+
+def test_a_conversion_has_dimensions_and_says_that_it_lacks_the_labels(capsys):
+    data = field(time=np.arange(6))
+    assert (
+        "without the dimension names and coordinates" in run_command(capsys, "convert", by_name(data), "-o", "c.nc").err
+    )
+    for engine in ENGINES:
+        copy = load("c.nc", engine).x_in
+        assert copy.dims == ("head", "token", "value_dim")
+        np.testing.assert_array_equal(copy, data)
 
 
 def test_an_hdf5_output_keeps_the_types_of_its_attributes():
