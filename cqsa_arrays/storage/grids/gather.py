@@ -70,6 +70,6 @@ def load_gather_loops() -> dict[int, Callable[..., None]]:
     try:
         from .gather_loops import load_loops
 
-        return load_loops()
+        return load_loops(MOVE_BYTES, CELLS_AT_ONCE)
     except (ImportError, RuntimeError, MemoryError):  # as while the interpreter shuts down
         return {}
