@@ -10,11 +10,13 @@ VERSION = re.search(r'__version__ = "(.+?)"', (HERE / "cqsa_arrays" / "version.p
 PLOT = ["matplotlib>=3.8.4,<4"]
 # The compiler that the tests of CUDA code need; no GPU and no other part of CUDA.
 NVRTC = 'nvidia-cuda-nvrtc>=13; sys_platform != "darwin"'
+# The peer of examples/denoise_volume.py.
+SCIKIT_IMAGE = "scikit-image>=0.24"
 # joblib and distributed: what people send between processes must arrive.
 DOCS = [
     "sphinx>=8", "pydata-sphinx-theme>=0.16", "myst-parser>=4", "numpydoc>=1.8", "sphinx-gallery>=0.18",
     "sphinx-design>=0.6", "sphinx-copybutton>=0.5", "sphinxcontrib-programoutput>=0.18", "latex2mathml>=3.77",
-    "scipy>=1.13", "netCDF4>=1.7.2", "xarray>=2025.9", *PLOT,
+    "scipy>=1.13", "netCDF4>=1.7.2", "xarray>=2025.9", SCIKIT_IMAGE, *PLOT,
 ]  # fmt: skip
 ZARR = ["zarr>=3.0.8,<4"]
 # Formats that tests read, written by the libraries to which they belong.
@@ -26,7 +28,7 @@ DASK, RAY = ["distributed>=2024.8"], ["ray>=2.40,<3"]
 TOKENIZERS = "tokenizers>=0.20,<2"
 TEST = [
     "pytest>=8", "pytest-xdist>=3.5", "pytest-timeout>=2.3", "hypothesis>=6", "joblib>=1.4", "nbclient>=0.10",
-    "ipykernel>=6.29", "psutil>=5.9", "scipy>=1.13", NVRTC, TOKENIZERS, *PLOT, *FORMATS, *DASK,
+    "ipykernel>=6.29", "psutil>=5.9", "scipy>=1.13", NVRTC, SCIKIT_IMAGE, TOKENIZERS, *PLOT, *FORMATS, *DASK,
 ]  # fmt: skip
 
 # Older h5py: HDF5 crashes at the end of a process that has met a full disk. Older llvmlite: its LLVM spills registers.
@@ -69,7 +71,7 @@ setup(
         "test": TEST,
         "docs": DOCS,
         "lint": ["ruff>=0.8", "mypy>=1.13", *PLOT, *ZARR, *DASK],
-        "bench": ["faiss-cpu>=1.9", "scikit-learn>=1.5", "scipy>=1.13", "torch>=2.6", *PLOT],
+        "bench": ["faiss-cpu>=1.9", "scikit-learn>=1.5", "scipy>=1.13", "torch>=2.6", SCIKIT_IMAGE, *PLOT],
     },
     project_urls={"Method": "https://arxiv.org/abs/2604.20819"},
     entry_points={"console_scripts": ["cqsa = cqsa_arrays.cli:main"]},
