@@ -15,7 +15,7 @@ from ..storage.libraries.tensors import refuse_unreadable
 from ..storage.opening.adapters import check_open, is_plain
 from ..storage.writing.targets import DiskTarget
 from ..system.errors import ArgumentError
-from ..system.gpu_scope import scope_of, to_host
+from ..system.gpu_scope import is_cupy, scope_of, synchronize, to_host
 from .masks import checked_mask, with_arrays
 from .masks import given_arrays as given_mask_arrays
 from .out_arrays import array_of, given_arrays
@@ -42,6 +42,9 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
     _check_pair_axes(request, axes)
 
     def restore(results: dict[str, Any]) -> dict[str, Any]:
+        # The run saw only CuPy's views, and did not wait. Their owner may reuse the memory on its own stream.
+        if is_cupy(inputs[row_name]) and _has_foreign_gpu_array(request):
+            synchronize(inputs[row_name])
         if request.out is not None:  # the caller's own arrays have their axes; the arrays of a file stay as they are
             return results | dict(zip(results, map(array_of, targets), strict=False))
         shaped = {name: array.reshape((*axes, *array.shape[1:])) for name, array in results.items()}
@@ -51,6 +54,13 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
         return {name: like(array, models[name]) for name, array in shaped.items()}
 
     return replace(request.with_arrays(inputs), mask=mask, bias=bias, out=out), restore
+
+
+def _has_foreign_gpu_array(request: Request) -> bool:
+    """Whether a library other than CuPy owns an input, a mask array or an array of ``out`` on a GPU."""
+    mask_arrays = [part.array for part in given_mask_arrays(checked_mask(request.mask))]
+    arrays = *request.arrays.values(), *mask_arrays, *given_arrays(request.out)
+    return any(not is_cupy(array) and is_on_gpu(array) for array in arrays)
 
 
 def _check_pair_axes(request: Request, axes: tuple[int, ...]) -> None:

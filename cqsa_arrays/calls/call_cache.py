@@ -37,7 +37,7 @@ from .masks import resolve_mask
 from .request import Pass, Request
 from .scores import checked_bias
 from .skipping import possible_first_pass
-from .whole_call import InputKey, WholeCall, attention_kernel
+from .whole_call import InputKey, WholeCall, WholeStep, attention_kernel
 
 T = TypeVar("T")
 # The entries of one loop, and of all. A full cache is emptied.
@@ -73,6 +73,11 @@ class _CachedCall(NamedTuple):
     # Tells whether the elements of some arrays need another plan, if the reduction has such a check.
     needs_float64: Callable[[Mapping[str, Any]], bool] | None
 
+    def with_single_step(self, step: WholeStep) -> _CachedCall | None:
+        """Return the call with this one step instead of its own; None if that does not fit the host's budget."""
+        call = self.call.with_steps([step])
+        return None if call is None else self._replace(call=call)
+
 
 @dataclass(frozen=True, slots=True)
 class _AttentionLoop:
@@ -102,8 +107,7 @@ class _AttentionLoop:
         kernel = attention_kernel(checked)
         if kernel is None or kernel.size_bytes > self.checked.call.room_to_grow_bytes:
             return None
-        call = self.checked.call.with_single_step(kernel, {key.name: key for key in described}, self.outputs)
-        return self.checked._replace(call=call)
+        return self.checked.with_single_step(WholeStep.of(kernel, {key.name: key for key in described}, self.outputs))
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,12 +117,12 @@ class _SharedStep:
     checked: _CachedCall
     reduction: Reduction
 
-    def step_for(self, request: Request, description: CallDescription) -> _CachedCall:
+    def step_for(self, request: Request, description: CallDescription) -> _CachedCall | None:
         if request.reduction == self.reduction:
             return self.checked
         [step] = self.checked.call.steps
         kernel = cast("HostStep", step.kernel).with_reduction(request.reduction)
-        return self.checked._replace(call=self.checked.call.with_single_step(kernel, step.inputs, step.outputs))
+        return self.checked.with_single_step(WholeStep.of(kernel, step.inputs, step.outputs))
 
 
 class _Entry(NamedTuple):

@@ -20,6 +20,7 @@ from ..storage.grids.gather import load_gather_loops
 from ..storage.grids.patches import Patches
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError
+from ..system.gpu_capture import refuse_in_capture
 from ..system.gpu_scope import gpu_scope
 from . import arguments
 from .chunk_advice import with_chunk_advice
@@ -193,4 +194,5 @@ def wait_for_inputs(job: Pass) -> None:
         import cupy
 
         with gpu_scope(index):
+            refuse_in_capture("waits for the GPU")
             cupy.cuda.get_current_stream().synchronize()

@@ -28,7 +28,7 @@ from ..planner.whole_plan import (
 )
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
-from ..storage import SUPPORTED, HostSource, Output, TokenSource, like, unconverted
+from ..storage import SUPPORTED, HostSource, MatchedArray, Output, TokenSource, like, unconverted
 from ..storage.converted import RepeatedHeads
 from ..storage.dtypes import SLICE_BYTES
 from ..storage.halves import load_conversions
@@ -38,6 +38,7 @@ from ..system.caches import plan_cache
 from ..system.cupy_internals import is_out_of_memory
 from ..system.devices import Gpu
 from ..system.errors import DeviceError, DeviceMemoryError, KernelError
+from ..system.gpu_capture import is_capturing, refuse_in_capture, rehearsal
 from ..system.gpu_scope import gpu_scope, is_cupy, synchronize
 from ..system.lazy_loading import LazyModule
 from ..system.limits import processors, room_bytes
@@ -63,6 +64,11 @@ MAX_WORKSPACE_SHARE = 1 / 64
 UPLOAD_SLOTS = 3
 # Plans for a GPU count the host memory of its threads.
 MIN_HOST_BYTES = 16 << 20
+# While the host lists a table, such as the bounds of all rows, it needs up to this many times as much again: four for
+# NumPy's temporaries, one for the table of the previous call, and one for rounding up its page-locked copy.
+TABLE_TEMPORARIES = 6
+# An input that is uploaded may double while its call stays cached, and page-locked memory is rounded up to twice that.
+UPLOAD_HOST_FACTOR = 4
 MAX_SHORT_CALLS = 256
 _SHORT_CALLS: dict[Hashable, bool] = {}
 _BOOL = np.dtype(bool)
@@ -93,8 +99,27 @@ class WholeStep(NamedTuple):
     run: Callable[[Mapping[str, Any], Mapping[str, Any]], None]
 
     @classmethod
-    def of(cls, kernel: WholeKernel, inputs: dict[str, InputKey], outputs: list[Output], *, on_gpu: bool) -> WholeStep:
-        return cls(kernel, inputs, outputs, replays.Replayer(kernel).run if on_gpu else kernel.run)
+    def of(cls, kernel: WholeKernel, inputs: dict[str, InputKey], outputs: list[Output]) -> WholeStep:
+        return cls(kernel, inputs, outputs, kernel.run)
+
+
+def host_bytes_of(kernels: Sequence[WholeKernel]) -> int:
+    """Return the host memory of kernels that run on a GPU. The tables of all of them may be waiting for the stream."""
+    table_bytes = _table_bytes(kernels)
+    return sum(table_bytes) + TABLE_TEMPORARIES * max(table_bytes)
+
+
+def _table_bytes(kernels: Sequence[WholeKernel]) -> list[int]:
+    return [cast("DeviceKernel", kernel).table_bytes for kernel in kernels]
+
+
+def _with_replays(steps: list[WholeStep], host_room_bytes: int) -> list[WholeStep] | None:
+    """Return the ``steps`` of a GPU with recordings in the room that their tables leave; None if these do not fit."""
+    kernels = [step.kernel for step in steps]
+    if host_bytes_of(kernels) > host_room_bytes:
+        return None
+    recording_bytes = (host_room_bytes - sum(_table_bytes(kernels))) // len(steps)
+    return [step._replace(run=replays.Replayer(step.kernel, recording_bytes).run) for step in steps]
 
 
 @dataclass(slots=True)
@@ -114,10 +139,15 @@ class WholeCall:
     # The budget that is left for a kernel with up to twice the keys. It is negative if copies of twice the size would
     # not fit, or if launches might be too long.
     room_to_grow_bytes: float
+    # On a GPU, the host's budget that is left for tables and recordings.
+    host_room_bytes: int
 
-    def with_single_step(self, kernel: WholeKernel, inputs: dict[str, InputKey], outputs: list[Output]) -> WholeCall:
-        """Return the call with this one step instead of its own."""
-        return replace(self, steps=[WholeStep.of(kernel, inputs, outputs, on_gpu=self.gpu is not None)])
+    def with_steps(self, steps: list[WholeStep]) -> WholeCall | None:
+        """Return the call with these ``steps``; None if their tables do not fit the host's budget."""
+        if self.gpu is None:
+            return replace(self, steps=steps)
+        replayed = _with_replays(steps, self.host_room_bytes)
+        return None if replayed is None else replace(self, steps=replayed)
 
     def run(
         self, request: Request, arrays: dict[InputKey, Any], sources: Mapping[InputKey, TokenSource]
@@ -132,6 +162,8 @@ class WholeCall:
                     arrays |= _host_arrays(sources, self.compute_dtype)
                 return self._run_steps(request, arrays)
             with gpu_scope(self.gpu):
+                if is_capturing():
+                    self._require_capturable(request, dict(arrays), sources)
                 for key, source in sources.items():
                     arrays[key] = _on_gpu(source)
                 results = self._run_steps(request, arrays)
@@ -144,6 +176,24 @@ class WholeCall:
         if self.waits_for_gpu:  # another library owns an input, and may reuse its memory once the call returns
             synchronize(next(iter(arrays.values())))  # any array names the GPU
         return results
+
+    def _require_capturable(
+        self, request: Request, arrays: dict[InputKey, Any], sources: Mapping[InputKey, TokenSource]
+    ) -> None:
+        """Raise DeviceError if a step would upload or wait. Nothing is queued."""
+        if self.waits_for_gpu:
+            refuse_in_capture("waits for the arrays of another library")
+        if any(map(_is_on_host, sources.values())):
+            refuse_in_capture("uploads its mask or bias", "Pass them as CuPy arrays.")
+        with rehearsal():
+            for key, source in sources.items():
+                arrays[key] = device_steps.empty_like(source) if key.is_copy else _on_gpu(source)
+            for step in self.steps:
+                writes_out = step is self.steps[-1] and not self.earlier_results
+                unrecorded = step._replace(run=step.kernel.run)
+                results = self._run_step(unrecorded, arrays, request.out if writes_out else None, None)
+                for output in step.outputs:
+                    arrays[InputKey(output.name)] = output.layout.logical(results[output.name])
 
     def _run_steps(self, request: Request, arrays: dict[InputKey, Any]) -> dict[str, Any]:
         results: dict[str, Any] = {}
@@ -213,7 +263,7 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
         if getattr(kernel, "replaces_passes", False):  # it needs no results of earlier ones
             steps = []
             inputs = {name: key for name, key in inputs.items() if key in sources}  # only the caller's
-        steps.append(WholeStep.of(kernel, inputs, checked.outputs, on_gpu=bool(gpus)))
+        steps.append(WholeStep.of(kernel, inputs, checked.outputs))
         kernel_bytes = max(kernel_bytes, kernel.size_bytes)  # the passes run one after the other
 
     dtype = _compute_dtype(passes[0])
@@ -229,15 +279,24 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
     returned = request.reduction.returns
     earlier_outputs = [output for step in steps[:-1] for output in step.outputs]
     call = WholeCall(
-        steps,
+        [],
         library_of_result=_libraries_of_results(request),
         gpu=gpus[0].index if gpus else None,
         waits_for_gpu=bool(gpus) and _has_foreign_array(passes[-1]),
         compute_dtype=dtype,
         earlier_results={output.name: output for output in earlier_outputs if output.name in returned},
         room_to_grow_bytes=kernel_room_bytes - copied_bytes if may_grow else -1,
-    )
-    return call, sources
+        host_room_bytes=_host_room_bytes(passes[-1], copies) if gpus else 0,
+    ).with_steps(steps)
+    return None if call is None else (call, sources)
+
+
+def _host_room_bytes(checked: Pass, copies: Sequence[TokenSource]) -> int:
+    """Return what the uploads among the ``copies`` leave of the host's budget of a call on a GPU."""
+    request = checked.request
+    budget = resolve_budget(request.memory, request.options, None, checked.gpus)
+    uploaded_bytes = sum(math.prod(source.shape) * source.dtype.itemsize for source in copies if _is_on_host(source))
+    return (budget.host_bytes or 0) - UPLOAD_HOST_FACTOR * uploaded_bytes
 
 
 def _threads(request: Request) -> int:
@@ -281,7 +340,8 @@ def _has_foreign_array(last: Pass) -> bool:
     sources = last.inputs.named
     for name, given in last.request.arrays.items():
         is_uploaded = name in sources and _is_on_host(sources[name])
-        if not (type(given) is Pending or is_uploaded or is_cupy(getattr(given, "array", given))):
+        array = given.array if isinstance(given, MatchedArray) else given
+        if not (type(given) is Pending or is_uploaded or is_cupy(array)):
             return True
     return False
 
@@ -350,8 +410,7 @@ def _on_gpu(source: TokenSource) -> Any:
     """Return an input as an array on the current GPU: in place, with repeated heads, or uploaded."""
     if not _is_on_host(source):
         return cast("MemorySource", source).array
-    # The upload is only queued, so it needs a copy: the caller may change the array as soon as the call returns.
-    return device_steps.uploaded(_copied_to(np.empty(math.prod(source.shape), source.dtype), source))
+    return device_steps.uploaded(source)
 
 
 def _compute_dtype(checked: Pass) -> np.dtype:

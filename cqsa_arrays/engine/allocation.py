@@ -12,6 +12,7 @@ from ..planner import Plan
 from ..storage.halves import load_conversions
 from ..storage.inputs import Inputs
 from ..system import maps
+from ..system.gpu_capture import refuse_in_capture
 from ..system.gpu_scope import gpu_scope
 from ..system.lazy_loading import LazyModule
 from ..system.trace import span
@@ -56,6 +57,7 @@ def make_ready(plan: Plan) -> None:
         # The others are of the same model, so they can differ only by what has failed on them.
         for index in (first, *filter(failures_on, others)):
             with gpu_scope(index):
+                refuse_in_capture("computes block by block, and waits for the GPU")
                 cuda_arena.make_room(plan.memory_bytes)
                 problem.reduction.load(problem, sizes, gpu=True)
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from ..kernels.cuda.bounds import bounded_layers, slot_shape
 from ..kernels.cuda.capabilities import MAX_MULTIPROCESSORS
-from ..kernels.cuda.mask_tiling import MaskTiling, kernel_attention
+from ..kernels.cuda.mask_tiling import Extent, MaskTiling, kernel_attention, tile_table_bytes
 from ..kernels.cuda.parts import resident_pairs
 from ..kernels.cuda.score import layout_of
 from ..kernels.cuda.tiled.call import max_parts
@@ -93,6 +93,19 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
             Buffer("numbers", "numbers of the scores", MEMORY, (number_slots, 1, numbers), problem.compute_dtype),
             Buffer("room", room_term, MEMORY, (_STREAMS if room_bytes else 0, room_bytes), "uint8"),
         )
+
+    def table_bytes(self, problem: Problem, sizes: Residency) -> int:
+        attention = _attention(problem)
+        mask = attention.mask
+        heads = max(sizes.query_heads, sizes.key_heads)  # if keys own the rows, the plan swaps these names
+        entry_heads = max(problem.query_heads, problem.key_heads)
+        number_bytes = layout_of(attention, heads, problem.head_dim).ends[-1] * problem.compute_itemsize
+        if _tiling(problem, sizes) is None:
+            masks, bounds = slot_shape(mask, heads, entry_heads, problem.query_tokens)
+            return number_bytes + bounded_layers(mask) * masks * bounds * 8  # int64
+        whole = Extent(problem.batch, entry_heads, problem.query_tokens, problem.key_tokens)
+        group = whole._replace(batch=max(1, heads // entry_heads), heads=min(heads, entry_heads))
+        return number_bytes + tile_table_bytes(mask, whole, group)
 
     def _kept_bytes(self, problem: Problem, sizes: Residency) -> int:
         """Return the size of the weights that the first slice of long vectors stores for the other slices.

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from .cupy_internals import library_errors, pool_error, runtime_error
 from .errors import DeviceError, DeviceMemoryError
+from .gpu_capture import is_capturing, lasting_allocations, refuse_in_capture
 from .gpu_health import WRITABLE_CACHE, is_cache_error
 from .wording import Choice, Phrase
 
@@ -69,13 +70,17 @@ def is_cupy(array: object) -> bool:
 
 def to_host(array: Any) -> Any:
     """Return a CuPy array as a NumPy array in C order, and any other array unchanged."""
+    if not is_cupy(array):
+        return array
     with scope_of(array):  # ``get`` uses the stream of the current device, not that of the array's
-        return array.get() if is_cupy(array) else array
+        refuse_in_capture("reads an array on the host")
+        return array.get()
 
 
 def synchronize(array: Any) -> None:
     """Wait for the caller's stream on the GPU of a CuPy array, so that other threads can read the array."""
     with scope_of(array):
+        refuse_in_capture("waits for the GPU")
         sys.modules["cupy"].cuda.get_current_stream().synchronize()
 
 
@@ -88,7 +93,8 @@ def scope_of(array: Any) -> AbstractContextManager[Any]:
 def gpu_scope(index: int | None) -> Iterator[Any]:
     """Make GPU ``index`` the current one, and yield its ``cupy.cuda.Device``. Raises DeviceError for errors of CUDA.
 
-    None keeps the current GPU. If CuPy's memory pool cannot allocate, the error is DeviceMemoryError.
+    None keeps the current GPU. If CuPy's memory pool cannot allocate, the error is DeviceMemoryError. During the
+    capture of a graph, CuPy's allocations in this block are never given back, because the graph will use them.
     """
     import cupy
 
@@ -99,7 +105,11 @@ def gpu_scope(index: int | None) -> Iterator[Any]:
         device.__enter__()
         try:
             device.use()  # gives a new thread the context that calls of the driver need; entering a device may not
-            yield device
+            if is_capturing():
+                with lasting_allocations():
+                    yield device
+            else:
+                yield device
         except pool_error() as error:
             message = (
                 f"cuda:{index} has no room for the result: {error} Free memory there, or pass NumPy arrays: their"

@@ -33,6 +33,40 @@ def test_the_stream_of_another_library_is_waited_for(wrap, dtype):
     assert_close(out, exact(*arrays)[0], dtype)
 
 
+def foreign_calls(x, other):
+    """Calls in which ``other`` makes one array that of another library. ``x`` is (..., heads, tokens, dim)."""
+    pairs = x[..., : x.shape[-2]].copy()
+    return {
+        "q": lambda: cqsa.statistics(other(x), x, x),
+        "v": lambda: cqsa.statistics(x, x, other(x)),
+        "bias": lambda: cqsa.attention(x, x, x, bias=other(pairs)),
+        "mask": lambda: cqsa.attention(x, x, x, mask=other(pairs > 0)),
+        "part of a mask": lambda: cqsa.attention(x, x, x, mask=cqsa.causal() & other(pairs > 0)),
+        "grad_output": lambda: cqsa.attention_backward(x, x, x, other(x)),
+        "residual": lambda: cqsa.rms_norm(x, residual=other(x)),
+        "weight": lambda: cqsa.rms_norm(x, other(x.reshape(-1, x.shape[-1])[0])),
+        "out": lambda: cqsa.attention(x, x, x, out=other(cupy.empty_like(x))),
+    }
+
+
+@pytest.mark.parametrize("batch", [(2,), (2, 1)], ids=str)
+@pytest.mark.parametrize("name", foreign_calls(np.zeros((1, 1)), None))
+def test_a_call_waits_before_another_library_may_reuse_its_array(name, batch, monkeypatch):
+    if name == "out" and len(batch) == 1:
+        pytest.skip("such an out is refused")
+    x = cupy.asarray(qkv(2, 1, 3, 32, dtype="f2")[0]).reshape(*batch, 1, 3, 32)
+    with cupy.cuda.Stream(non_blocking=True) as stream:
+        cupy.cuda.Device().synchronize()
+        call = foreign_calls(x, ByDlpack)[name]
+        for _ in range(4):  # the last call is replayed
+            call()
+            assert stream.done
+        foreign_calls(x, lambda array: array)[name]()
+        monkeypatch.setattr(stream, "synchronize", pytest.fail)
+        foreign_calls(x, lambda array: array)[name]()  # CuPy's arrays are not waited for
+    cupy.cuda.Device().synchronize()
+
+
 @pytest.mark.parametrize("device", ["cuda:0", "cuda:0,cuda:0"])
 @pytest.mark.parametrize("place", ["device", "page-locked"])
 @pytest.mark.parametrize("durable", [False, True])

@@ -1,5 +1,7 @@
 """The mock and its emulator show the faults that the other tests rely on them to show."""
 
+from contextlib import suppress
+
 import numpy as np
 import pytest
 from support import mock_cuda
@@ -36,6 +38,36 @@ def test_work_that_is_not_waited_for_has_not_run():
     assert not array.get().any()
     cupy.cuda.get_current_stream().wait_event(stream.record())
     assert array.get().all()
+
+
+def test_a_queued_copy_reads_pageable_memory_when_it_runs():
+    source = np.zeros(128, "i4")
+    array = cupy.empty(128, "i4")
+    array.set(source)
+    source[:] = 1
+    assert array.get().all()
+
+    array.data.copy_from_host(source.ctypes.data, source.nbytes)  # this copy is synchronous
+    source[:] = 0
+    assert array.get().all()
+
+
+@pytest.mark.parametrize("forbidden", ["stream", "device", "event", "query", "other work"])
+def test_a_wait_invalidates_a_capture(forbidden):
+    earlier = cupy.cuda.Stream(non_blocking=True).record()
+    with cupy.cuda.Stream(non_blocking=True) as stream:
+        stream.begin_capture()
+        event = stream.record()
+        with suppress(*CUDA_ERRORS):
+            {
+                "stream": stream.synchronize,
+                "device": cupy.cuda.Device().synchronize,
+                "event": event.synchronize,
+                "query": lambda: event.done,
+                "other work": lambda: stream.wait_event(earlier),
+            }[forbidden]()
+        with pytest.raises(CUDA_ERRORS, match="Invalidated"):
+            stream.end_capture()
 
 
 def test_only_copies_reach_another_device(two_gpus, capsys):

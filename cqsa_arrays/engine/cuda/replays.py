@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ...kernels.cuda.recording import Recording, record
+from ...kernels.cuda.uploads import keep_until_copied
 from ...planner.whole_plan import WholeKernel
 from .self_test import are_still_cleared, cleared_kernels
-from .whole_step import keep_until_copied
 
 # Recordings keep their arguments and tables on the host. The large ones share a limit, and the oldest give way.
 MAX_SMALL_BYTES = 16 << 10
@@ -24,10 +24,14 @@ class _Kept(NamedTuple):
 
 
 class Replayer:
-    """Runs a ``kernel`` on the current GPU. It records the second run: many kernels, as in decoding, have only one."""
+    """Runs a ``kernel`` on the current GPU. It records the second run: many kernels, as in decoding, have only one.
 
-    def __init__(self, kernel: WholeKernel) -> None:
+    The recording may take ``max_bytes`` on the host.
+    """
+
+    def __init__(self, kernel: WholeKernel, max_bytes: int) -> None:
         self._kernel = kernel
+        self._max_bytes = min(max_bytes, MAX_LARGE_BYTES)
         self._has_run = False
         self._kept: _Kept | None = None
 
@@ -39,7 +43,7 @@ class Replayer:
                 kept.recording.replay(arrays)
             finally:
                 if kept.recording.has_uploads:
-                    keep_until_copied([kept.recording])
+                    keep_until_copied(kept.recording, kept.recording.size_bytes)
         elif self._has_run:
             self._keep(record(partial(self._kernel.run, inputs, outputs), arrays))
         else:
@@ -47,7 +51,9 @@ class Replayer:
             self._has_run = True
 
     def _keep(self, recording: Recording | None) -> None:
-        if recording is None or recording.size_bytes > MAX_LARGE_BYTES:
+        if recording is not None:
+            recording = recording.with_staged_uploads(self._max_bytes)
+        if recording is None:
             return
         self._kept = _Kept(recording, cleared_kernels())
         if recording.size_bytes <= MAX_SMALL_BYTES:

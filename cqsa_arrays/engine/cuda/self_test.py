@@ -27,13 +27,17 @@ from ...kernels.cuda.mask_tiling import kernel_attention
 from ...kernels.cuda.parts import kept_scores
 from ...kernels.cuda.probe import HEADS, SPAN_TILES, Probe, make_probe
 from ...kernels.cuda.score import layout_of
+from ...kernels.cuda.uploads import set_and_wait
 from ...kernels.cuda.variant import Variant
 from ...planner import Problem
 from ...planner.buffers import attention_tiling, keys_of_block
 from ...planner.sizes import Residency, aligned
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
+from ...system.blas import without_blas_threads
+from ...system.compile_time import compiling
 from ...system.cupy_internals import is_out_of_memory, library_errors
+from ...system.gpu_capture import refuse_in_capture
 from ...version import __version__
 from .arena import allocate_device
 
@@ -156,9 +160,11 @@ def _run_trial(name: str, code: object, dims: tuple[int, ...], options: Sequence
     passed = cache_file((code, dims, describe_machine(index), __version__), "passed")
     if passed.load() is not None:
         return True
+    refuse_in_capture(f"waits for the self-test of {name}", "Make the same call once before the capture.")
     cupy.cuda.get_current_stream().synchronize()  # a crash of earlier work must not be blamed on this kernel
     try:
-        mismatch, is_conclusive = trial()
+        with compiling(), without_blas_threads():  # the float64 reference calls BLAS
+            mismatch, is_conclusive = trial()
     except library_errors() as error:
         if is_out_of_memory(error):
             raise
@@ -252,6 +258,6 @@ def upload(*arrays: np.ndarray | None) -> list[Any]:
     for array, size_bytes in zip(arrays, sizes, strict=True):
         copies.append(None if array is None else cupy.ndarray(array.shape, array.dtype, memptr=memory))
         if size_bytes:
-            copies[-1].set(np.ascontiguousarray(array))
+            set_and_wait(copies[-1], array)
         memory = memory + size_bytes
     return copies

@@ -164,10 +164,10 @@ def pack_call(
             entry.lse = finish.lse.data.ptr
             arrays["lse"] = finish.lse
     if numbers is not None:
-        entry.numbers = numbers.heads.data.ptr
+        entry.numbers = _address_or_zero(numbers.heads)
         arrays["number"] = numbers.heads
-        entry.factors = numbers.factors.data.ptr
-        entry.tables = numbers.tables.data.ptr
+        entry.factors = _address_or_zero(numbers.factors)
+        entry.tables = _address_or_zero(numbers.tables)
         entry.table_length = numbers.tables.shape[1]
         entry.bias_first, entry.bias_last = numbers.bias_first, numbers.bias_last
         # The field has room for doubles, but the kernel reads it in its own arithmetic type.
@@ -196,6 +196,11 @@ def pack_call(
     entry.piece_count = len(blocks)
     entry.aligned = aligned
     return np.ndarray(1, CALL, entry)
+
+
+def _address_or_zero(view: Any) -> int:
+    """Return 0 for an empty view. It may begin after its array, where a recording could not place it."""
+    return view.data.ptr if view.size else 0
 
 
 def _lay_out(entry: Any, shape: Sequence[int], arrays: Mapping[str, Any], seen: Diagonals | Bounds) -> None:

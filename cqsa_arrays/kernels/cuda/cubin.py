@@ -13,6 +13,7 @@ from textwrap import shorten
 
 import cupy
 
+from ...system import compile_time
 from ...system.cupy_internals import architecture, compile_cubin, is_out_of_memory, library_errors, nvrtc_version
 from ...system.devices import describe_gpu
 from ...system.errors import CompilerError, DeviceError, KernelError
@@ -37,6 +38,7 @@ class LoadedKernel:
 
 
 @cache  # without a bound, because CuPy never unloads a RawModule
+@compile_time.compiling()
 def load(variant: Variant, device_index: int) -> LoadedKernel:
     """Return the kernel, loaded on the current device, whose number is ``device_index``. Raises GpuKernelError."""
 

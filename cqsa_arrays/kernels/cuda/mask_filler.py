@@ -1,4 +1,4 @@
-"""Fills tiles of a mask on the GPU, for kernels that read them as boolean arrays. The host never waits for a tile.
+"""Fills tiles of a mask on the GPU, for kernels that read them as boolean arrays. The host reads nothing back.
 
 The host sends only what describes a tile: the edges of its intervals, and the parts of tables that it can reach.
 """

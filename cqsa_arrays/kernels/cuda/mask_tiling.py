@@ -133,6 +133,14 @@ def mask_tiling(mask: Mask, arrays: Sequence[Extent], problem: Extent, launch: E
     return MaskTiling(rows, width, min(size_bytes, _MAX_SCRATCH_BYTES))
 
 
+def tile_table_bytes(mask: Mask, problem: Extent, launch: Extent) -> int:
+    """Estimate the edges and tables that the host sends for all tiles of a ``launch``, each counted once."""
+    intervals = intervals_of(mask)
+    masks = intervals.count(launch.batch, launch.heads)
+    edge_bytes = int(masks * launch.rows * _sample(intervals, problem).edge_bytes)
+    return edge_bytes + _operand_bytes(tree_within_intervals(mask), problem, launch)
+
+
 def lean_tiling(mask: Mask, launch: Extent, spare_bytes: int) -> MaskTiling:
     """Return the tiles of one mask in the least memory: a byte for each pair of a small tile, and ``spare_bytes``."""
     rows = min(launch.rows, _LEAN_ROWS)

@@ -5,7 +5,9 @@ and alignment of the arrays. A ``Recording`` keeps the result, with each address
 A CUDA graph would not serve: it is bound to the addresses with which it was captured.
 
 Code that may be recorded must allocate with ``empty``, and use ``launch``, ``upload``, ``submit`` or ``apply`` for all
-its work. That work may not depend on elements, and uploaded tables may not hold addresses.
+its work. That work may not depend on elements, and uploaded tables may not hold addresses. The address of an empty
+view may lie outside its array, so kernels get 0 for it. ``tests/gpu/test_gpu_replayed_work.py`` finds work that a
+replay would lose.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ import cupy
 import numpy as np
 
 from ...system.addresses import address_range, ranges_overlap
+from ...system.gpu_capture import is_rehearsal, refuse_in_capture
 from .records import address_words
+from .uploads import MAX_PAGEABLE_BYTES, copy_from_host, pooled_size, staging_bytes
 
 # Launches may depend on the remainders of addresses by this number, and on nothing else of them.
 ALIGNMENT_BYTES = 16
@@ -68,6 +72,29 @@ class Recording:
         for work in self.work:
             work(all_arrays, addresses)
 
+    def with_staged_uploads(self, max_bytes: int) -> Recording | None:
+        """Return a recording whose uploads do not wait for the stream; None if it would exceed ``max_bytes``."""
+        uploads = [work for work in self.work if isinstance(work, _Upload) and work.source.nbytes > MAX_PAGEABLE_BYTES]
+        tables = {id(work.source): work.source for work in uploads}  # the tiles of a mask share some
+        table_bytes = sum(table.nbytes for table in tables.values())
+        size_bytes = self.size_bytes - sum(work.source.nbytes for work in uploads) + pooled_size(table_bytes)
+        if size_bytes > max_bytes:
+            return None
+
+        free = staging_bytes(table_bytes)
+        staged = {}
+        for key, table in tables.items():
+            staged[key] = free[: table.nbytes]
+            staged[key][:] = table.reshape(-1).view(np.uint8)
+            free = free[table.nbytes :]
+        all_work: list[_Work] = []
+        for work in self.work:
+            if isinstance(work, _Upload) and id(work.source) in staged:
+                all_work.append(_Upload(staged[id(work.source)], work.target))
+            else:
+                all_work.append(work)
+        return replace(self, work=all_work, size_bytes=size_bytes)
+
     def with_stored_uploads(self, allocate: Callable[[int], cupy.cuda.MemoryPointer]) -> Recording:
         """Copy the uploaded tables to device memory from ``allocate``. Return a recording that reads them there."""
         if not self.has_uploads:
@@ -76,7 +103,7 @@ class Recording:
         all_work: list[_Work] = []
         for work in self.work:
             if isinstance(work, _Upload):
-                _copy_from_host(work.source, store.ptr)
+                copy_from_host(work.source, store.ptr)
                 all_work.append(_StoredUpload(store, work.source.nbytes, work.target))
                 store = store + work.source.nbytes  # ``+=`` would move the pointer that was just kept
             else:
@@ -108,8 +135,6 @@ class _Recorder:
     def place_of(self, address: int) -> _Place:
         """Return the place of ``address``. If it is in no known array, the recording is incomplete."""
         numbers = [number for number, occupied in enumerate(self._ranges) if address in occupied]
-        if not numbers:  # an empty view, which no kernel reads, may begin just after its array
-            numbers = [number for number, occupied in enumerate(self._ranges) if address == occupied.stop]
         if not numbers:
             self.is_complete = False
             return _Place(0, 0)
@@ -155,6 +180,8 @@ def launch(
     derived: Derived | None = None,
 ) -> None:  # fmt: skip
     """Launch a kernel. Each argument is an array of one record, whose fields of type uint64 are addresses or 0."""
+    if is_rehearsal():
+        return
     # Without fields: otherwise CuPy has NumPy describe every field at every launch.
     opaque = [argument.view((np.void, argument.itemsize)) for argument in arguments]
     if derived is not None:
@@ -209,6 +236,8 @@ class _Launch:
 
 def submit(function: Callable[..., None], *addresses: int) -> None:
     """Call ``function(*addresses)``, which queues work on this device memory and refers to no other."""
+    if is_rehearsal():
+        return
     function(*addresses)
     recorder = _RECORDER.get()
     if recorder is not None:
@@ -224,7 +253,8 @@ def _submit_again(
 
 def upload(address: int, source: np.ndarray) -> None:
     """Start copying a contiguous host array to ``address``. It must live until that is done, and never change."""
-    _copy_from_host(source, address)
+    refuse_in_capture("uploads tables of its mask, score, bias or positions")
+    copy_from_host(source, address)
     recorder = _RECORDER.get()
     if recorder is not None:
         recorder.recording.work.append(_Upload(source, recorder.place_of(address)))
@@ -238,7 +268,7 @@ class _Upload:
     target: _Place
 
     def __call__(self, arrays: Sequence[Any], addresses: np.ndarray) -> None:
-        _copy_from_host(self.source, arrays[self.target.number].data.ptr + self.target.offset)
+        copy_from_host(self.source, arrays[self.target.number].data.ptr + self.target.offset)
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,14 +282,8 @@ class _StoredUpload:
         target.copy_from_device_async(self.source, self.size_bytes)
 
 
-def _copy_from_host(source: np.ndarray, address: int) -> None:
-    runtime = cupy.cuda.runtime
-    stream = cupy.cuda.get_current_stream()
-    runtime.memcpyAsync(address, source.ctypes.data, source.nbytes, runtime.memcpyHostToDevice, stream.ptr)
-
-
 class _View(NamedTuple):
-    place: _Place
+    place: _Place | None  # None if it is empty
     shape: tuple[int, ...]
     dtype: np.dtype
     strides: tuple[int, ...]
@@ -267,10 +291,15 @@ class _View(NamedTuple):
 
 def apply(function: Callable[..., None], *arrays: Any) -> None:
     """Call ``function(*arrays)``, which queues CuPy's own operations on these arrays and refers to no others."""
+    if is_rehearsal():
+        return
     function(*arrays)
     recorder = _RECORDER.get()
     if recorder is not None:
-        views = [_View(recorder.place_of(array.data.ptr), array.shape, array.dtype, array.strides) for array in arrays]
+        views = []
+        for array in arrays:
+            place = recorder.place_of(array.data.ptr) if array.size else None
+            views.append(_View(place, array.shape, array.dtype, array.strides))
         recorder.recording.work.append(partial(_apply_again, function, views))
 
 
@@ -279,8 +308,11 @@ def _apply_again(
 ) -> None:
     arguments = []
     for view in views:
-        memory = arrays[view.place.number].data + view.place.offset
-        arguments.append(cupy.ndarray(view.shape, view.dtype, memory, view.strides))
+        if view.place is None:
+            arguments.append(cupy.empty(view.shape, view.dtype))
+        else:
+            memory = arrays[view.place.number].data + view.place.offset
+            arguments.append(cupy.ndarray(view.shape, view.dtype, memory, view.strides))
     function(*arguments)
 
 

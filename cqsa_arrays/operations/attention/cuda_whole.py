@@ -7,16 +7,16 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ...engine.cuda.self_test import ProbeSpec, require_sound
-from ...engine.cuda.whole_step import keep_until_copied
 from ...kernels.base import KeyBlock
 from ...kernels.cuda import recording
 from ...kernels.cuda.bounds import BOUND_SLOTS, bounded_layers, slot_shape
 from ...kernels.cuda.call import Finish
 from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.mask_filler import MaskScratch
-from ...kernels.cuda.mask_tiling import Extent, can_tile, kernel_attention, mask_tiling
+from ...kernels.cuda.mask_tiling import Extent, can_tile, kernel_attention, mask_tiling, tile_table_bytes
 from ...kernels.cuda.parts import VALUE_SLICE, kept_scores, part_keys
 from ...kernels.cuda.score import layout_of
+from ...kernels.cuda.uploads import keeping_sources
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
@@ -61,11 +61,13 @@ class DeviceWhole:
         self._keeps_state = keeps_state or len(mask.layers) > 1 or is_computed(mask)
         self._mask_names = [name for name in MASKS if name in inputs.named]
         self._tiling = None
+        self.table_bytes = 0
         if can_tile(mask):
             extent = Extent(batch, heads, rows, keys)
             arrays = [Extent(*inputs[name].shape) for name in self._mask_names]
             problem = Extent(batch, heads, self._section.rows, self._section.keys)
             self._tiling = mask_tiling(mask, arrays, problem, extent)
+            self.table_bytes = tile_table_bytes(mask, problem, extent)
         self._part_keys = part_keys(batch * key_heads, self._rows_per_key_head, keys)  # None: keys are not split
 
         # The sizes of the workspace, in elements.
@@ -89,6 +91,7 @@ class DeviceWhole:
         # ``run`` allocates one slot of each kind, and a state unless the outputs are the state.
         own_state_size = state_size if self._keeps_state and not returns_state else 0
         self.allocated_bytes = (slot_reals + self._numbers_size + own_state_size) * itemsize + bounds_bytes + tile_bytes
+        self.table_bytes += bounds_bytes + self._numbers_size * itemsize
         # The budget counts as many slots as a plan has.
         reals = 2 * slot_reals + BOUND_SLOTS * self._numbers_size
         if self._keeps_state:
@@ -113,13 +116,12 @@ class DeviceWhole:
             fields = [acc, *recording.empty((2, *q.shape[:3]), self._real)]
         state = BlockStatistics(*fields) if fields else None
         blocks = [KeyBlock(self._section.first_key, k, v)]
-        copied = kernel.accumulate(
-            q, self._section.first_row, blocks, state, attention=self.attention, bias=inputs.get("bias"),
-            masks=[inputs[name] for name in self._mask_names], fresh=True,
-            finish=None if fields else Finish(out, None),
-        )  # fmt: skip
-        if self._bounded_layers or self._numbers_size or self._tiling:  # the stream has yet to copy these from the host
-            keep_until_copied([copied])
+        with keeping_sources():
+            kernel.accumulate(
+                q, self._section.first_row, blocks, state, attention=self.attention, bias=inputs.get("bias"),
+                masks=[inputs[name] for name in self._mask_names], fresh=True,
+                finish=None if fields else Finish(out, None),
+            )  # fmt: skip
         if state is not None and out is not None:
             kernel.finish(state, Finish(out, lse), fresh=False)
 

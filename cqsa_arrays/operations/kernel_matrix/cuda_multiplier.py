@@ -13,11 +13,12 @@ import numpy as np
 
 from ...calls.prepare import problem_of
 from ...calls.request import Pass
-from ...calls.whole_call import max_workspace_bytes
+from ...calls.whole_call import host_bytes_of, max_workspace_bytes
 from ...engine.cuda.arena import make_room
 from ...engine.cuda.self_test import are_still_cleared, cleared_kernels
 from ...kernels.cuda.call import PART_UNIT
 from ...kernels.cuda.recording import Recording, record
+from ...kernels.cuda.uploads import set_and_wait
 from ...planner.launches import launch_load, with_short_launches
 from ...planner.symmetry import q_is_k
 from ...scoring.masking.base import Mask
@@ -28,6 +29,7 @@ from ...storage.inputs import Inputs
 from ...system.arithmetic import ceil_div, round_up
 from ...system.caches import clear_plan_caches
 from ...system.devices import Gpu
+from ...system.gpu_capture import keep_for_graphs, refuse_in_capture, rehearsal
 from ...system.gpu_scope import add_device_cache
 from ..attention.cuda_whole import DeviceWhole, Section
 from .points import blocks_of
@@ -64,6 +66,19 @@ class _Block:
     kernel: DeviceWhole
     recording: Recording | None = None
     cleared_kernels: frozenset[object] = frozenset()
+
+    def arrays_for(self, values: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the inputs of the kernel with these ``values`` of its keys, and new outputs."""
+        acc = cupy.empty((1, 1, len(self.rows), values.shape[1]), values.dtype)
+        maxima, sums = cupy.empty((2, *acc.shape[:3]), values.dtype)
+        return self.points | {"v": values.reshape(1, 1, *values.shape)}, {"acc": acc, "m": maxima, "l": sums}
+
+    def recording_for(self, arrays: list[Any]) -> Recording | None:
+        """Return the recording if it can be replayed with these inputs and outputs."""
+        recording = self.recording
+        if recording is not None and recording.suits(arrays) and are_still_cleared(self.cleared_kernels):
+            return recording
+        return None
 
 
 @dataclass(slots=True)
@@ -105,6 +120,7 @@ class DeviceMultiplier:
         self._checked = replace(checked, gpus=(gpu,))
         self._order = order
         self._gpu = gpu
+        self._host_bytes = host_bytes
         self._x_is_y = q_is_k(inputs) and (order is None or order.queries is order.keys)
         self._resident: _Resident | None = None
 
@@ -156,6 +172,27 @@ class DeviceMultiplier:
             product[resident.x.order] = sorted_product
         return True
 
+    def prepare_capture(self, columns: int, dtype: np.dtype) -> None:
+        """Keep what a captured product with so many ``columns`` reads. Raises DeviceError if it would upload or wait.
+
+        Nothing is queued.
+        """
+        resident = self._resident
+        if resident is None:
+            refuse_in_capture("uploads the points of its matrix", "Multiply once before the capture.")
+            return
+        with rehearsal():
+            values = cupy.empty((len(resident.y.coordinates), columns), dtype)
+            blocks = self._schedule(resident, values)
+            if blocks is None or (len(blocks) > 1 and sum(block.load for block in blocks) > 1):
+                refuse_in_capture("computes block by block, and waits for the GPU")
+                return
+            for block in blocks:
+                inputs, outputs = block.arrays_for(values[block.keys.slice])
+                if block.recording_for([*inputs.values(), *outputs.values()]) is None:
+                    block.kernel.run(inputs, outputs)
+        keep_for_graphs((resident.x, resident.y, [block.recording for block in blocks]))
+
     def _upload_points(self) -> _Resident:
         inputs = self._checked.inputs
         order = self._order
@@ -163,7 +200,6 @@ class DeviceMultiplier:
         x = y
         if not self._x_is_y:
             x = _uploaded(inputs.q, None if order is None else order.queries[0, 0])
-        cupy.cuda.get_current_stream().synchronize()  # later products may be on other streams
         resident = _Resident(x, y)
         self._resident = resident
         return resident
@@ -204,7 +240,7 @@ class DeviceMultiplier:
             kernel = DeviceWhole(inputs, attention, keeps_state=True, returns_state=True, section=section)
             load = pair_load * attention.mask.work(rows, keys)
             workspace_bytes = kernel.allocated_bytes + len(rows) * row_bytes + ROUNDING_BYTES
-            fits = workspace_bytes <= self._workspace_bytes
+            fits = workspace_bytes <= self._workspace_bytes and host_bytes_of([kernel]) <= self._host_bytes
             if not fits and max(len(rows), len(keys)) <= MIN_SIDE:
                 return None
             if len(keys) > max(max_keys, UNIT) or (not fits and len(keys) > len(rows)):
@@ -217,13 +253,11 @@ class DeviceMultiplier:
         return blocks
 
     def _block_product(self, resident: _Resident, block: _Block, values: Any) -> Any:
-        acc = cupy.empty((1, 1, len(block.rows), values.shape[1]), values.dtype)
-        maxima, sums = cupy.empty((2, *acc.shape[:3]), values.dtype)
-        inputs = block.points | {"v": values.reshape(1, 1, *values.shape)}
-        outputs = {"acc": acc, "m": maxima, "l": sums}
+        inputs, outputs = block.arrays_for(values)
         arrays = [*inputs.values(), *outputs.values()]
-        if block.recording is not None and block.recording.suits(arrays) and are_still_cleared(block.cleared_kernels):
-            block.recording.replay(arrays)
+        recording = block.recording_for(arrays)
+        if recording is not None:
+            recording.replay(arrays)
         else:
             block.recording = None
             recording = record(partial(block.kernel.run, inputs, outputs), arrays)
@@ -231,6 +265,8 @@ class DeviceMultiplier:
             if recording is not None and resident.make_room(self._mask_bytes - recording.size_bytes):
                 block.recording = recording.with_stored_uploads(_lasting_memory)
                 block.cleared_kernels = cleared_kernels()
+        acc = outputs["acc"]
+        maxima = outputs["m"]
         cupy.exp(maxima, out=maxima)
         acc *= maxima[..., None]
         return acc[0, 0]
@@ -252,13 +288,14 @@ def _inputs(x: Any, y: Any, values: Any) -> Inputs:
 
 
 def _uploaded(points: TokenSource, order: np.ndarray | None) -> _Points:
+    """Return the points on the device. The copies are done, so products on any stream may read them."""
     coordinates = _lasting_array(points.shape[2:], points.dtype)
     for rows, block in blocks_of(points, points.dtype):
-        coordinates[rows.slice].set(np.ascontiguousarray(block))
+        set_and_wait(coordinates[rows.slice], block)
     if order is None:
         return _Points(coordinates, None)
     indices = _lasting_array(order.shape, order.dtype)
-    indices.set(order)
+    set_and_wait(indices, order)
     return _Points(coordinates, indices)
 
 

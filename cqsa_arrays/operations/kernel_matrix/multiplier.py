@@ -19,6 +19,7 @@ from ...storage.dtypes import block_rows
 from ...system.caches import clear_plan_caches
 from ...system.devices import Gpu
 from ...system.errors import BudgetError
+from ...system.gpu_capture import is_capturing
 from ...system.lazy_loading import LazyModule
 from ...system.trace import recorded
 from .reduction import KernelProduct
@@ -118,8 +119,12 @@ class Multiplier:
         if gpu.index not in self._on_gpus:
             self._on_gpus[gpu.index] = self._device_multiplier(gpu, budget_share)
         multiplier = self._on_gpus[gpu.index]
+        slices = list(Range(0, v.shape[1]).split(min(multiplier.max_columns, MAX_COLUMNS)))
+        if is_capturing():
+            for columns in set(map(len, slices)):
+                multiplier.prepare_capture(columns, v.dtype)
         product = cupy.empty((self._checked.rows.shape[2], v.shape[1]), v.dtype)
-        for some in Range(0, v.shape[1]).split(min(multiplier.max_columns, MAX_COLUMNS)):
+        for some in slices:
             if not multiplier.multiply(v[:, some.slice], product[:, some.slice]):
                 return None
         return product

@@ -80,10 +80,11 @@ class Products:
             product = self._product_on_gpu(multiplier, v) if is_cupy(v) else None
             if product is not None:
                 return product
+            v = to_host(v)
             if self._checked.gpus:  # the executor may take the whole budget
                 for each in self._multipliers.values():
                     each.leave_gpus()
-            return multiplier.multiply(to_host(v))
+            return multiplier.multiply(v)
 
     def _product_on_gpu(self, multiplier: Multiplier, v: Any) -> Any | None:
         """Return None if the product needs the executor, which also works around a lack of memory or of a kernel."""

@@ -22,6 +22,7 @@ from ...planner.sizes import Residency
 from ...scoring.state_layout import State, rows_of_state
 from ...system.arithmetic import round_up
 from ...system.cupy_internals import Matrices, multiply_transposed, without_tf32
+from ...system.gpu_capture import refuse_in_capture
 from ..blocks import ALIGNMENT, BlockReduction, Scratch
 from .step import ITEMSIZES, Rotation, Rows, Shape, pack_step, step_variant
 
@@ -29,6 +30,7 @@ from .step import ITEMSIZES, Rotation, Rows, Shape, pack_step, step_variant
 MIN_MATRIX_ROWS = 128
 # cuBLAS counts the elements between two rows in 32 bits.
 MAX_PITCH = (1 << 31) - 1
+_USES_CUBLAS = "multiplies with cuBLAS, which CuPy does not capture"
 _NAMES = {np.dtype(name): name for name in ("float16", "bfloat16", "float32", "float64")}  # dtype.name is slow
 
 
@@ -211,6 +213,7 @@ class Launcher:
 
     def _multiply(self, x: Rows, name: str, out: Rows, *, adds: bool = False) -> Rows:
         """Write or add the product of ``x`` and a transposed weight to ``out``, as a batch of the fewest matrices."""
+        refuse_in_capture(_USES_CUBLAS)
         weight = self._whole[name]
         x_spacings = self._spacings(x)
         out_spacings = self._spacings(out)
@@ -294,6 +297,7 @@ def _readable_by_cublas(weight: Any) -> Any:
     pitch = weight.strides[2] // weight.itemsize
     if rows == 1 or width <= pitch <= MAX_PITCH:
         return weight
+    refuse_in_capture(_USES_CUBLAS)
     recording.give_up()
     return cupy.ascontiguousarray(weight)
 

@@ -110,6 +110,12 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
             Buffer("weights", "sums of weights", MEMORY, (1, weights), problem.compute_dtype),
         )
 
+    def table_bytes(self, problem: Problem, sizes: Residency) -> int:
+        """Count a run for each chunk of each batch entry that has its own mask."""
+        queries, keys, _, _ = self.shape
+        entries = max(1, sizes.query_heads // problem.query_heads) if problem.definition.mask.by_batch else 1
+        return entries * ceil_div(max(queries, keys), self.chunk) * RUN.itemsize
+
     def _keeps_partial_rows(self, problem: Problem) -> bool:
         """Whether a GPU adds the rows of this pass up from several slices of the keys' vectors."""
         _, _, dim, value_dim = self.shape

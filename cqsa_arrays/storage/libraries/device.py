@@ -8,6 +8,7 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
+from ...system.gpu_capture import refuse_in_capture
 from ...system.gpu_scope import is_cupy, scope_of, synchronize
 from ..dtypes import copy_elements
 from ..layout import Layout
@@ -49,6 +50,7 @@ class DeviceSource(MemorySource):
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         with scope_of(self.array):
+            refuse_in_capture("reads elements of its inputs on the host")
             for box, target in self._grid.targets(batch, heads, tokens, out):
                 bits = self.view(*box).view(f"u{self.dtype.itemsize}")  # CuPy cannot copy every element type
                 copy_elements(target, bits.get(order="C").view(self.dtype))

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from ...system.errors import ArgumentError
+from ...system.gpu_capture import refuse_in_capture
 from ...system.gpu_health import cupy_obstacle
 from ...system.gpu_scope import gpu_scope, is_cupy, to_host
 from ..metadata.conventions import library_of
@@ -59,6 +60,7 @@ def as_cupy(array: Any, argument: str) -> Any:
         raise ArgumentError(
             argument, kind, f"an array on the host, as {obstacle.cause}", f"{obstacle.remedy} Or {copy_it}"
         )
+    refuse_in_capture("waits for the stream of another library", f"Convert {argument} to CuPy before the capture.")
     errors = []
     converters = (_from_dlpack, _from_interface) if hasattr(array, "__dlpack__") else (_from_interface,)
     for convert in converters:

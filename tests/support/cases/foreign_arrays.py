@@ -9,6 +9,9 @@ class Foreign:
         self.array, self.stream = array, stream or sys.modules["cupy"].cuda.get_current_stream(array.device.id)
         self.shape, self.ndim = array.shape, array.ndim
 
+    def reshape(self, *shape):
+        return type(self)(self.array.reshape(*shape), self.stream)
+
 
 class ByDlpack(Foreign):
     def __dlpack_device__(self):

@@ -100,18 +100,14 @@ def cudaMemcpy2DAsync(to, to_pitch, source, pitch, width, height, kind: Int, str
     def owners():
         return _owner_of(source, pitch * (height - 1) + width), _owner_of(to, to_pitch * (height - 1) + width)
 
-    def read():
-        return [ctypes.string_at(_backing(source) + row * pitch, width) for row in range(height)]
-
     def copy():
         owners()  # neither side may have been freed
-        for row, data in enumerate(staged or read()):
-            ctypes.memmove(_backing(to) + row * to_pitch, data, width)
+        for row in range(height):
+            ctypes.memmove(_backing(to) + row * to_pitch, _backing(source) + row * pitch, width)
 
     sender, receiver = owners()
     require(kind in (_INFERRED, 2 * (sender >= 0) + (receiver >= 0)), Status.INVALID_VALUE, "wrong direction")
-    # Pageable memory is read, or written, before the call returns.
-    staged = read() if sender == _PAGEABLE else None
+    # CUDA says that a copy of pageable memory "might be synchronous". So the mock reads it as late as any other.
     work = enqueue(stream_of(stream), copy)
     if receiver == _PAGEABLE:
         try:
@@ -126,6 +122,11 @@ def cudaMemcpyAsync(to, source, size, kind: Int, stream):
 
 def cudaMemcpy(to, source, size, kind: Int):
     """The host waits only until it may use its own memory again."""
+    if size and _owner_of(source) == _PAGEABLE:
+        staged = ctypes.create_string_buffer(ctypes.string_at(source, size), size)
+        cudaMemcpyAsync(to, ctypes.addressof(staged), size, kind, 0)
+        enqueue(stream_of(0), lambda: staged)  # keeps it until then
+        return
     cudaMemcpyAsync(to, source, size, kind, 0)
     if size and _PINNED in (_owner_of(source), _owner_of(to)):
         finish(stream_of(0).last)

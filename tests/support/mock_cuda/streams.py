@@ -1,4 +1,7 @@
-"""Streams and events. Work runs only when the host waits for it, or for work that depends on it."""
+"""Streams, events and graphs. Work runs only when the host waits for it, or for work that depends on it.
+
+A capture has the rules of CuPy's default mode, "relaxed", for a single stream.
+"""
 
 import ctypes
 import itertools
@@ -11,7 +14,20 @@ from support.mock_cuda.abi import CudaError, Handles, Int, Status, put, require
 from support.mock_cuda.devices import current
 
 _NON_BLOCKING, _DISABLE_TIMING = 1, 2  # flags of a stream, of an event
+_NOT_CAPTURING, _CAPTURING, _INVALIDATED = 0, 1, 2  # cudaStreamCaptureStatus
 _PER_THREAD = 2  # the handle of a thread's default stream; 0 and 1 are the legacy default stream
+
+
+@dataclass(eq=False)
+class Capture:
+    """The actions of a graph. A forbidden call makes it invalid."""
+
+    actions: list = field(default_factory=list)
+    is_valid: bool = True
+
+    def refuse(self, status, reason):
+        self.is_valid = False
+        raise CudaError(status, f"{reason} in a capture")
 
 
 @dataclass(eq=False)
@@ -22,6 +38,7 @@ class Work:
     number: int = field(default_factory=itertools.count().__next__)
     finished_at: float | None = None
     polled: bool = False
+    capture: Capture | None = None  # it is a node of this graph, and does not run
 
 
 @dataclass(eq=False)
@@ -31,9 +48,11 @@ class Queue:
     device: int
     flags: int = 0
     last: Work | None = None
+    capture: Capture | None = None  # of a stream
 
 
 _streams, _events, _legacy = Handles(), Handles(), {}
+_graphs = Handles()
 _pending = defaultdict(set)  # by device
 
 
@@ -49,6 +68,12 @@ def stream_of(handle):
 
 def enqueue(stream, action=None, after=()):
     """Queue ``action``. The legacy default stream and the blocking streams of its device wait for each other."""
+    if stream.capture:
+        if any(work and work.capture is not stream.capture for work in after):
+            stream.capture.refuse(Status.STREAM_CAPTURE_ISOLATION, "a wait for other work")
+        if action:
+            stream.capture.actions.append(action)
+        return Work(stream.device, None, [], capture=stream.capture)
     legacy, dependencies = legacy_stream(stream.device), [stream.last, *after]
     if stream is legacy:
         blocking = (one for one in list(_streams.values()) if not one.flags & _NON_BLOCKING)
@@ -62,6 +87,9 @@ def enqueue(stream, action=None, after=()):
 
 def finish(*works):
     """Run ``works`` and what they wait for. Independent work runs in the reverse of the order in which it came."""
+    for work in works:
+        if work and work.capture:
+            work.capture.refuse(Status.STREAM_CAPTURE_UNSUPPORTED, "a wait of the host")
     stack = _unfinished(works)
     while stack:
         if missing := _unfinished(stack[-1].dependencies):
@@ -83,6 +111,8 @@ def _unfinished(works):
 
 def _poll(work):
     """Work is not ready when it is first polled."""
+    if work and work.capture:
+        work.capture.refuse(Status.CAPTURED_EVENT, "a query of an event that was recorded")
     if work and not work.finished_at and not work.polled:
         work.polled = True
         raise CudaError(Status.NOT_READY)
@@ -90,6 +120,9 @@ def _poll(work):
 
 
 def cudaDeviceSynchronize():
+    for stream in list(_streams.values()):
+        if stream.capture and stream.device == current.device:
+            stream.capture.refuse(Status.STREAM_CAPTURE_UNSUPPORTED, "a wait for the device")
     finish_device(current.device)
 
 
@@ -116,7 +149,37 @@ def cudaStreamGetDevice(stream, to):
 
 
 def cudaStreamIsCapturing(stream, to):
-    put(to, 0, Int)
+    capture = stream_of(stream).capture
+    if capture is None:
+        put(to, _NOT_CAPTURING, Int)
+    else:
+        put(to, _CAPTURING if capture.is_valid else _INVALIDATED, Int)
+
+
+def cudaStreamBeginCapture(stream):
+    require(stream_of(stream).capture is None, Status.ILLEGAL_STATE)
+    stream_of(stream).capture = Capture()
+
+
+def cudaStreamEndCapture(stream, to):
+    capture = stream_of(stream).capture
+    require(capture, Status.ILLEGAL_STATE)
+    stream_of(stream).capture = None
+    require(capture.is_valid, Status.STREAM_CAPTURE_INVALIDATED)
+    _graphs.create(to, capture)
+
+
+def cudaGraphInstantiate(to, graph):
+    _graphs.create(to, _graphs[graph])
+
+
+def cudaGraphLaunch(graph, stream):
+    for action in _graphs[graph].actions:
+        enqueue(stream_of(stream), action)
+
+
+def cudaGraphDestroy(graph):
+    _graphs.destroy(graph)
 
 
 def cudaStreamSynchronize(stream):
@@ -165,5 +228,6 @@ def cudaEventElapsedTime(to, start, end):
     put(to, 1000 * (end.last.finished_at - start.last.finished_at), ctypes.c_float)
 
 
+cudaGraphExecDestroy = cudaGraphDestroy
 cudaStreamCreateWithPriority = cudaStreamCreateWithFlags
 cuEventRecord, cuEventSynchronize, cuStreamWaitEvent = cudaEventRecord, cudaEventSynchronize, cudaStreamWaitEvent

@@ -476,6 +476,7 @@ def modules() -> dict[str, types.ModuleType]:
         "cupy.cuda",
         Device=Device, Event=Event, Memory=Memory, MemoryPointer=MemoryPointer, UnownedMemory=unowned_memory,
         PinnedMemory=PinnedMemory, PinnedMemoryPointer=lambda memory, offset: memory.bytes, Stream=Stream,
+        alloc_pinned_memory=lambda size_bytes: np.empty(size_bytes, np.uint8),
         get_current_stream=get_current_stream, runtime=runtime, nvrtc=Nvrtc(), memory=EmptyPool,
         MemoryPool=EmptyPool, MemoryAsyncPool=EmptyPool, get_allocator=lambda: None,
         driver=SimpleNamespace(CUDADriverError=type("CUDADriverError", (RuntimeError,), {})),
@@ -509,6 +510,7 @@ def simulated_gpu(seed: int):
         f"{here}.kernel",
         f"{here}.cubin",
         f"{here}.recording",
+        f"{here}.uploads",
         "cqsa_arrays.operations.attention.cuda",
     )
 

@@ -130,6 +130,9 @@ class Stream:
         event.record(self)
         return event
 
+    def is_capturing(self) -> bool:
+        return False
+
     def wait_event(self, event: Event) -> None:
         number = event.recorded
         self.put(lambda: None, lambda: event.reached >= number)

@@ -1,0 +1,69 @@
+"""Calls during the capture of a CUDA graph, which stores the work of a stream to run it later, any number of times.
+
+A wait would invalidate the capture, and an upload would read host memory that is gone by then. Code that does either
+calls ``refuse_in_capture`` first. A call begins with a ``rehearsal``, so that it is refused before it queues anything.
+All functions concern the current stream of the current GPU.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any
+
+from .errors import DeviceError
+
+_LEGACY_STREAMS = 0, 1  # the handles of the default stream, which cannot be captured
+# CUDA's graphs hold addresses, and CuPy does not tell when a graph ends. So these objects live as long as the process.
+_USED_BY_GRAPHS: list[object] = []
+_IS_REHEARSAL = ContextVar("is_rehearsal", default=False)
+
+
+def is_capturing() -> bool:
+    """Whether work on the stream goes into a graph."""
+    stream = sys.modules["cupy"].cuda.get_current_stream()
+    return stream.ptr not in _LEGACY_STREAMS and stream.is_capturing()
+
+
+def refuse_in_capture(reason: str, remedy: str = "Make this call outside the capture.") -> None:
+    """Raise DeviceError if the stream is being captured. ``reason`` says what the call does, such as "waits"."""
+    if is_capturing():
+        raise DeviceError(f"This call cannot be captured in a CUDA graph, because it {reason}. {remedy}")
+
+
+def keep_for_graphs(owner: object) -> None:
+    """Keep the ``owner`` of device memory that a graph uses."""
+    _USED_BY_GRAPHS.append(owner)
+
+
+def lasting_allocations() -> AbstractContextManager[None]:
+    """Return a context in which CuPy's allocations in this thread are never given back, except in a rehearsal."""
+    cuda = sys.modules["cupy"].cuda
+    return cuda.using_allocator(partial(_allocate_for_graph, cuda.get_allocator()))
+
+
+def _allocate_for_graph(allocate: Callable[[int], Any], size_bytes: int) -> Any:
+    pointer = allocate(size_bytes)
+    # A graph itself repeats the allocations of a stream-ordered pool, and can run again only if it also frees them.
+    belongs_to_graph = isinstance(pointer.mem, sys.modules["cupy"].cuda.MemoryAsync)
+    if not belongs_to_graph and not is_rehearsal():
+        keep_for_graphs(pointer)
+    return pointer
+
+
+@contextmanager
+def rehearsal() -> Iterator[None]:
+    """Within this block, the functions of ``kernels/cuda/recording.py`` queue nothing."""
+    token = _IS_REHEARSAL.set(True)
+    try:
+        yield
+    finally:
+        _IS_REHEARSAL.reset(token)
+
+
+def is_rehearsal() -> bool:
+    """Whether this thread is within a ``rehearsal``."""
+    return _IS_REHEARSAL.get()

@@ -1,0 +1,222 @@
+"""During the capture of a CUDA graph, a call is captured for good, or refused before it queues anything."""
+
+import gc
+import re
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+from support import mock_cuda
+from support.call_sequences import empty_caches
+from support.cases.foreign_arrays import ByDlpack, ByInterface
+from support.cases.gpu_cases import normal
+from support.whole_calls import described
+
+import cqsa_arrays as cqsa
+
+cupy = pytest.importorskip("cupy", reason="CuPy is not installed")
+pytestmark = pytest.mark.usefixtures("gpu")
+
+
+@pytest.fixture(autouse=True)
+def stream(gpu):
+    with empty_caches(), cupy.cuda.Stream(non_blocking=True) as current:
+        yield current
+        current.synchronize()
+
+
+@contextmanager
+def captured(stream):
+    """Yield a list that gets the graph. ``end_capture`` raises if the block has invalidated the capture."""
+    graphs = []
+    gc.collect()  # the garbage of other tests would free device memory in the capture
+    stream.begin_capture()
+    try:
+        yield graphs
+    finally:
+        graphs.append(stream.end_capture())
+
+
+class Arrays:
+    """The arguments of the calls below. All results depend on ``q``."""
+
+    def __init__(self):
+        self.q = cupy.asarray(normal(1, 2, 3, 32, dtype="f2"))
+        self.long = cupy.asarray(normal(1, 2, 1600, 32, dtype="f2"))
+        self.k = self.long[:, :, :40]
+        self.shown = cupy.asarray(np.arange(40) % 3 > 0)
+        self.weight = self.long[0, 0, :32]
+        self.points = np.random.default_rng(0).random((32, 2), "f4")
+
+
+def attend(x, **keywords):
+    return partial(cqsa.attention, x.q, x.k, x.k, **keywords)
+
+
+def merged_halves(x):
+    return lambda: cqsa.merge(*(cqsa.statistics(x.q, k, k) for k in (x.k, x.long[:, :, 40:80]))).output()
+
+
+def gradients_into_arrays(x):
+    out = tuple(cupy.empty(array.shape, "f2") for array in (x.q, x.k, x.k))
+    return partial(cqsa.attention_backward, x.q, x.k, x.k, x.q, out=out)
+
+
+def product(x):
+    matrix = cqsa.kernel_matrix(x.points, score=cqsa.gaussian(0.3))
+    return lambda: matrix @ x.q[0, 0].T
+
+
+CAPTURABLE = {
+    "decoding": lambda x: partial(cqsa.attention, x.q, x.long, x.long),
+    "out": lambda x: partial(cqsa.attention, x.q, x.long, x.long, out=cupy.empty_like(x.q)),
+    "causal": lambda x: attend(x, mask=cqsa.causal(30)),
+    "window": lambda x: attend(x, mask=cqsa.window(4, 0, offset=9)),
+    "mask array": lambda x: attend(x, mask=x.shown),
+    "batch axes": lambda x: partial(cqsa.attention, x.q[None], x.k[None], x.k[None]),
+    "merge": merged_halves,
+    "gradients": gradients_into_arrays,
+    "column sums": lambda x: partial(cqsa.column_sums, x.q, x.k[:, :1]),
+    "top_k": lambda x: partial(cqsa.top_k, x.q, x.k, 3),
+    "rms_norm": lambda x: partial(cqsa.rms_norm, x.q, x.weight[0]),
+    "kernel matrix": product,
+}
+
+
+@pytest.mark.mock_ci(cases="(decoding|gradients|kernel matrix)-2|(out|merge|rms_norm)-1")
+@pytest.mark.parametrize("earlier_calls", [1, 2])  # the captured call is recorded, or replayed
+@pytest.mark.parametrize("name", CAPTURABLE)
+def test_a_graph_repeats_the_call_and_writes_to_no_other_array(stream, name, earlier_calls):
+    x = Arrays()
+    call = CAPTURABLE[name](x)
+    for _ in range(earlier_calls + (name == "kernel matrix")):  # the self-test keeps its first run from being recorded
+        before = described(call())
+    sizes = []
+    allocate = cupy.cuda.get_allocator()
+
+    def noting(size_bytes):
+        sizes.append(size_bytes)
+        return allocate(size_bytes)
+
+    with captured(stream) as graphs, cupy.cuda.using_allocator(noting):
+        result = call()
+    others = [cupy.zeros(size_bytes, "u1") for size_bytes in sizes]  # these get any memory that was given back
+    x.q *= -2
+    graphs[0].launch(stream)
+    launched = described(result)
+    assert not any(array.get().any() for array in others)
+    assert launched == described(call())
+    assert launched != before
+
+
+@pytest.mark.mock_ci
+def test_a_graph_keeps_the_points_of_a_matrix_that_has_ended(stream):
+    x = Arrays()
+    call = product(x)
+    call()
+    expected = described(call())
+    with captured(stream) as graphs:
+        result = call()
+    del call
+    gc.collect()
+    graphs[0].launch(stream)
+    assert described(result) == expected
+
+
+@pytest.mark.mock_ci
+def test_a_new_step_of_decoding_is_captured_without_an_earlier_call_of_its_shape(stream):
+    x = Arrays()
+    cqsa.attention(x.q, x.long[:, :, :1599], x.long[:, :, :1599])
+    with captured(stream) as graphs:
+        result = cqsa.attention(x.q, x.long, x.long)
+    graphs[0].launch(stream)
+    assert described(result) == described(cqsa.attention(x.q, x.long, x.long))
+
+
+@pytest.mark.mock_ci
+def test_the_example_of_the_guide(stream):
+    guide = Path(__file__).parents[2] / "docs" / "guide" / "gpu.md"
+    [code] = re.findall(r"```py\n(.*?)```", guide.read_text(encoding="utf-8"), re.DOTALL)
+    x = Arrays()
+    names = {"cupy": cupy, "cqsa": cqsa, "q": x.q, "k": x.long, "v": x.long, "out": cupy.empty_like(x.q)}
+    stream.synchronize()
+    exec(code, names)
+    names["stream"].synchronize()
+    assert described(names["out"]) == described(cqsa.attention(x.q, x.long, x.long))
+
+
+def by_executor(x):
+    return attend(x, options=cqsa.Options(cover="rectangular"))
+
+
+def product_by_executor(x):
+    matrix = cqsa.kernel_matrix(x.points, score=cqsa.gaussian(0.3), options=cqsa.Options(cover="rectangular"))
+    return partial(matrix.dot, cupy.ones(32, "f4"))
+
+
+def foreign(wrap, x):
+    return partial(cqsa.attention, wrap(x.q, cupy.cuda.Stream(non_blocking=True)), x.k, x.k)
+
+
+# For each call, a word of the reason.
+REFUSED = {
+    "lengths": (lambda x: attend(x, mask=cqsa.lengths([39])), "uploads"),
+    "alibi": (lambda x: attend(x, bias=cqsa.alibi([0.5, 0.25])), "uploads"),
+    "condition": (lambda x: attend(x, mask=cqsa.visible(lambda query, key: key % 3 != query)), "uploads"),
+    "host mask": (lambda x: attend(x, mask=x.shown.get()), "uploads"),
+    # Heads are repeated before the first pass.
+    "column sums": (lambda x: partial(cqsa.column_sums, x.q, x.k[:, :1], mask=cqsa.lengths([39])), "uploads"),
+    "rotary": (lambda x: partial(cqsa.rotary, x.q), "uploads"),
+    "linear attention": (lambda x: partial(cqsa.linear_attention, x.k, x.k, x.k, causal=True), "uploads"),
+    "linear": (lambda x: partial(cqsa.linear, x.q, x.weight, x.weight[0]), "cuBLAS"),  # the bias is written first
+    "reversed weight": (lambda x: partial(cqsa.linear, x.q, x.weight[::-1]), "cuBLAS"),
+    "map_rows": (lambda x: partial(cqsa.map_rows, lambda rows: 2 * rows, x.q[0, 0]), "host"),
+    "top_k": (lambda x: partial(cqsa.top_k, x.q.astype("f4"), x.k.astype("f4"), 3), "host"),
+    "executor": (by_executor, "waits"),
+    "host arrays": (lambda x: partial(cqsa.attention, x.q.get(), x.k.get(), x.k.get(), device="cuda:0"), "waits"),
+    "dlpack": (partial(foreign, ByDlpack), "another library"),
+    "array interface": (partial(foreign, ByInterface), "another library"),
+    "product by the executor": (product_by_executor, "host"),
+}
+
+
+def assert_refused(call, reason, stream):
+    """The error leaves a valid capture, without work of the call."""
+    counter = cupy.zeros(1, "i4")
+    counter += 1  # compiles this kernel
+    with captured(stream) as graphs:
+        mock_cuda.calls.clear()
+        with pytest.raises(cqsa.DeviceError, match=f"cannot be captured in a CUDA graph, because .*{reason}"):
+            call()
+        queued = [name for name in mock_cuda.calls if any(word in name for word in ("Launch", "Memcpy", "Memset"))]
+        counter += 1
+    assert not queued
+    graphs[0].launch(stream)
+    assert counter.get() == 2
+
+
+@pytest.mark.mock_ci(cases="lengths|host mask|column sums|linear|map_rows|executor|dlpack")
+@pytest.mark.parametrize("name", REFUSED)
+def test_a_call_that_would_upload_or_wait_is_refused(stream, name):
+    make_call, reason = REFUSED[name]
+    call = make_call(Arrays())
+    stream.synchronize()
+    for _ in range(3):  # before the call is recorded, and after
+        call()
+        assert_refused(call, reason, stream)
+
+
+@pytest.mark.mock_ci
+def test_the_first_product_of_a_matrix_is_refused(stream):
+    matrix = cqsa.kernel_matrix(Arrays().points, score=cqsa.gaussian(0.3))
+    assert_refused(partial(matrix.dot, cupy.ones(32, "f4")), "uploads the points", stream)
+
+
+@pytest.mark.mock_ci
+def test_the_self_test_of_a_later_pass_is_refused_before_the_first_pass(stream, sabotage):
+    x = Arrays()
+    cqsa.statistics(x.q, x.k, x.k)
+    call = gradients_into_arrays(x)
+    assert_refused(call, "self-test of the kernel gradients.cu", stream)
