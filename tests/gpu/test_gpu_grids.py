@@ -1,11 +1,10 @@
 """The launches of calls at real sizes, and their thread blocks. The mock counts them, and runs no kernel."""
 
-import sys
-
 import numpy as np
 import pytest
 from support import mock_cuda
 from support.mock_cuda.linking import FUNCTIONS
+from support.python_calls import python_calls
 
 import cqsa_arrays as cqsa
 
@@ -131,16 +130,10 @@ PADDED = {
 def test_new_lengths_cost_no_python_for_each_entry(grids, workspace_of_an_h200, name):
     rng = np.random.default_rng(0)
 
-    def python_calls(batch):
+    def calls_for(batch):
         x = empty("bhnd", batch, 1, 1024, 64)
         counts = rng.integers(1, 1024, batch)
-        events = []
-        sys.setprofile(lambda frame, event, _: events.append(event))
-        try:
-            PADDED[name](x, cqsa.lengths(counts))
-        finally:
-            sys.setprofile(None)
-        return events.count("call")
+        return python_calls(lambda: PADDED[name](x, cqsa.lengths(counts)))
 
-    few, many = (min(python_calls(batch) for _ in range(3)) for batch in (16, 256))
+    few, many = (min(calls_for(batch) for _ in range(3)) for batch in (16, 256))
     assert many - few < 2 * 240

@@ -2,14 +2,15 @@
 
 import itertools
 import math
-import sys
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 import pytest
 from support import mock_cuda
 from support.mock_cuda import linking, memory
+from support.python_calls import python_calls
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import call_cache
@@ -213,17 +214,6 @@ def test_a_call_that_was_short_is_not_repeated_from_the_cache_when_its_keys_have
     pytest.fail("no call was long")
 
 
-def python_calls(call):
-    """Return how many functions of the package run in ``call``."""
-    modules = []
-    sys.setprofile(lambda frame, event, _: event == "call" and modules.append(frame.f_globals.get("__name__", "")))
-    try:
-        call()
-    finally:
-        sys.setprofile(None)
-    return sum(module.startswith("cqsa_arrays") for module in modules)
-
-
 def halves(*shape):
     return cupy.empty(shape, "f2")
 
@@ -244,33 +234,59 @@ def gradients(*shape, has_forward=False, **keywords):
     return partial(cqsa.attention_backward, x, x, x, x, forward=forward, **keywords)
 
 
-LONG = 1, 8, 32768, 128
-PADDED = 32, 12, 512, 64
-# For each call: a function that makes it, and the most launches, bytes from the host, and functions of Python.
+def documents(n):
+    return self_attention(1, 8, n, 128, mask=cqsa.segments(np.arange(n) // 2048))
+
+
+def sinks(n):
+    return self_attention(1, 8, n, 128, mask=cqsa.window(1024, 0) | cqsa.global_tokens(4))
+
+
+def linear_attention(n):
+    return self_attention(1, 8, n, 128, function=cqsa.linear_attention, causal=True)
+
+
+ENTRY = 12, 512, 64
+# For each call: a function that makes it for a batch or a length n, that n, and the most launches and uploaded bytes.
 REPEATED = {
-    "short": (lambda: self_attention(1, 8, 128, 64, causal=True), 1, 0, 100),
-    "out and memory": (lambda: self_attention(*PADDED, out=halves(*PADDED), memory="1GiB"), 1, 0, 120),
-    "decoding": (lambda: cross_attention((8, 32, 1, 128), (8, 8, 8192, 128)), 2, 0, 100),
-    "few rows": (lambda: cross_attention((1, 8, 128, 128), (1, 8, 1 << 20, 128)), 2, 0, 100),
-    "statistics": (lambda: self_attention(1, 8, 8192, 128, function=cqsa.statistics), 1, 0, 100),
-    "segments": (lambda: self_attention(*LONG, mask=cqsa.segments(np.arange(32768) // 2048)), 1, 16 * 32768, 120),
-    "sinks": (lambda: self_attention(*LONG, mask=cqsa.window(1024, 0) | cqsa.global_tokens(4)), 4, 32 * 32768, 140),
-    "alibi": (lambda: self_attention(*PADDED, bias=cqsa.alibi([0.01] * 12)), 1, 256, 120),
-    "host mask": (lambda: self_attention(*PADDED, mask=np.ones((32, 1, 1, 512), bool)), 1, 32 * 512, 140),
-    "gradients": (lambda: gradients(8, 16, 1024, 64, causal=True), 7, 0, 200),
-    "forward": (lambda: gradients(1, 8, 4096, 64, has_forward=True, causal=True), 6, 0, 220),
-    "column sums": (lambda: partial(cqsa.column_sums, halves(1, 8, 8192, 64), halves(1, 8, 8192, 64)), 3, 0, 130),
-    "top_k": (lambda: partial(cqsa.top_k, halves(100, 128), halves(1 << 20, 128), 10), 6, 0, 130),
-    "linear attention": (lambda: self_attention(*LONG, function=cqsa.linear_attention, causal=True), 3, 1 << 14, 200),
-    "rms_norm": (lambda: partial(cqsa.rms_norm, halves(131072, 1024), halves(1024)), 1, 0, 100),
-    "rotary": (lambda: partial(cqsa.rotary, halves(*PADDED), offset=7), 1, 32 * 8, 130),
+    "short": (lambda n: self_attention(1, 8, n, 64, causal=True), 512, 1, 0),
+    "out and memory": (lambda n: self_attention(n, *ENTRY, out=halves(n, *ENTRY), memory="1GiB"), 32, 1, 0),
+    "decoding": (lambda n: cross_attention((n, 32, 1, 128), (n, 8, 8192, 128)), 8, 2, 0),
+    "few rows": (lambda n: cross_attention((1, 8, 128, 128), (1, 8, n, 128)), 1 << 20, 2, 0),
+    "statistics": (lambda n: self_attention(1, 8, n, 128, function=cqsa.statistics), 8192, 1, 0),
+    "segments": (documents, 32768, 1, 16 * 32768),
+    "sinks": (sinks, 32768, 4, 32 * 32768),
+    "alibi": (lambda n: self_attention(n, *ENTRY, bias=cqsa.alibi([0.01] * 12)), 32, 1, 256),
+    "host mask": (lambda n: self_attention(n, *ENTRY, mask=np.ones((n, 1, 1, 512), bool)), 32, 1, 32 * 512),
+    "gradients": (lambda n: gradients(n, 16, 1024, 64, causal=True), 8, 7, 0),
+    "forward": (lambda n: gradients(1, 8, n, 64, has_forward=True, causal=True), 4096, 6, 0),
+    "column sums": (lambda n: partial(cqsa.column_sums, halves(1, 8, n, 64), halves(1, 8, n, 64)), 8192, 3, 0),
+    "top_k": (lambda n: partial(cqsa.top_k, halves(100, 128), halves(n, 128), 10), 1 << 20, 6, 0),
+    "linear attention": (linear_attention, 32768, 3, 1 << 14),
+    "rms_norm": (lambda n: partial(cqsa.rms_norm, halves(n, 1024), halves(1024)), 131072, 1, 0),
+    "rotary": (lambda n: partial(cqsa.rotary, halves(n, *ENTRY), offset=7), 32, 1, 32 * 8),
 }
+
+
+class Efforts(NamedTuple):
+    """The calls of Python functions in the second run of a call, and in a later one."""
+
+    recorded: int
+    replayed: int
+
+
+def efforts_of(call):
+    counts = []
+    for _ in range(5):
+        cupy.cuda.Device().synchronize()  # so that each run finds the same events done
+        counts.append(python_calls(call))
+    return Efforts(recorded=counts[1], replayed=min(counts[2:]))
 
 
 @pytest.mark.mock_ci(90)
 @pytest.mark.parametrize("name", REPEATED)
 def test_a_repeated_call_only_queues_its_kernels(card, monkeypatch, name):
-    make_call, max_launches, max_uploaded_bytes, max_python_calls = REPEATED[name]
+    make_call, size, max_launches, max_uploaded_bytes = REPEATED[name]
     uploads = []
 
     def copy(to, source, size_bytes, *_):
@@ -278,13 +294,17 @@ def test_a_repeated_call_only_queues_its_kernels(card, monkeypatch, name):
             uploads.append(size_bytes)
 
     card("fast")
-    call = make_call()
     monkeypatch.setitem(linking.FUNCTIONS, "cudaMemcpyAsync", copy)
+    small, large = (efforts_of(make_call(n)) for n in (size // 4, size))
+    assert large.replayed <= small.replayed
+    assert large.replayed < 0.8 * large.recorded
+
+    call = make_call(size)
     call()
     call()
     mock_cuda.calls.clear()
     uploads.clear()
-    assert python_calls(call) <= max_python_calls
+    call()
     assert 0 < mock_cuda.calls["cuLaunchKernel"] <= max_launches
     assert sum(uploads) <= max_uploaded_bytes
     slow_endings = "Synchronize", "Malloc", "Free", "Memcpy", "StreamCreateWithFlags"
@@ -301,11 +321,13 @@ def test_the_layers_of_a_decoder_share_each_step(card):
         k = cache[:, :, :keys]
         cqsa.attention(cqsa.rotary(token, offset=keys - 1), k, k, mask=cqsa.causal(keys - 1), memory="1GiB")
 
-    layer(caches[0], 4200)
+    layer(caches[0], 4100)  # loads the kernels
+    call_cache._CALLS.clear()
+    uncached = python_calls(partial(layer, caches[0], 4200))
     for keys in range(4201, 4204):
         first, _, *later = (python_calls(partial(layer, cache, keys)) for cache in caches)
-        assert first < 650  # it chooses and packs the launches, but neither checks nor plans
-        assert max(later) < 220
+        assert first < uncached / 2  # it chooses and packs the launches, but neither checks nor plans
+        assert max(later) < 0.8 * first
 
 
 @pytest.mark.mock_ci(90)
