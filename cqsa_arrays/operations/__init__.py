@@ -36,16 +36,18 @@ class Command:
 class Case:
     """A problem with which ``cqsa doctor --check`` tests a family of kernels; see ``check.py`` of each operation.
 
-    ``build`` gets random q, k and v of two heads, and returns a ``Request``.
+    ``build`` gets random q, k and v of two heads, and returns a ``Request``. On the ``route`` "matrix", its q and k are
+    the points of a kernel matrix, and v its columns. A call in memory is repeated with ``added_keys`` more keys.
     """
 
     name: str
     dtypes: tuple[str, ...]
     dim: int
     build: Callable[[Any, Any, Any], Any]
-    route: Literal["memory", "file", "resume"] = "memory"
+    route: Literal["memory", "file", "resume", "matrix"] = "memory"
     queries: int = 270
     keys: int = 270
+    added_keys: int = 0
 
 
 def collect(module: str, name: str) -> Iterator[Any]:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from typing import Any, cast
 
 import numpy as np
 
@@ -21,7 +22,10 @@ from ..calls.run import plan_call, run_call, work_on
 from ..diagnostics.doctor import MachineReport, examine
 from ..durable import Share, Stop
 from ..kernels.cuda.failures import REPORT, KernelFailure, failures_on, retry_advice
+from ..masks import lengths
 from ..operations import Case, collect
+from ..operations.kernel_matrix.api import kernel_matrix
+from ..scoring.scores.score import Distance
 from ..storage import as_numpy, is_on_gpu
 from ..system.devices import Gpu, usable_gpus
 from ..system.errors import BudgetError, CqsaError, DeviceMemoryError, JobStopped
@@ -30,15 +34,30 @@ from ..system.gpu_scope import gpu_scope, synchronize
 from .comparison import compare
 from .error_report import ErrorReport
 from .in_memory import verify_result
-from .outputs_report import OutputsReport
 
 logger = logging.getLogger("cqsa_arrays")
 # To measure a rate, the problem is doubled until it takes this long.
 RATE_S = 0.05
 # It stops growing before an input exceeds this size.
 MAX_INPUT_BYTES = 128 << 20
-CASES: tuple[Case, ...] = tuple(collect("check", "CASES"))
+# A GPU records the second of several like calls, and replays it from the third on.
+LOOP_CALLS = 3
+# The error that a product of a kernel matrix may have, in units of the last place of its type.
+MATRIX_ULPS = 50
 _LEGEND = "Errors are relative Frobenius norms against float64; GPU-CPU is that of one device against the other."
+
+
+def _padded_batch(q: Any, k: Any, v: Any) -> Request:
+    """Make the two heads two batch entries of different lengths. Operations cannot import this mask."""
+    keys = k.shape[2]
+    return Request(q=q.swapaxes(0, 1), k=k.swapaxes(0, 1), v=v.swapaxes(0, 1), mask=lengths([keys - 1, keys // 3]))
+
+
+CASES: tuple[Case, ...] = (
+    *collect("check", "CASES"),
+    # With so many rows, a replay uploads their bounds from page-locked memory.
+    Case("lengths", ("float16",), 64, _padded_batch, queries=2100, keys=40),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,13 +179,16 @@ def _measurement(case: Case, dtype: str, gpu: Gpu | None, measure: bool) -> tupl
     """Compute ``case`` on a device; also return its first output. Errors are reported, so that others still run."""
     device = "cpu" if gpu is None else gpu.name
     try:
-        run = _run(case, dtype, gpu)
+        if case.route == "matrix":
+            return _matrix_measurement(case, dtype, gpu)
         request = _request(case, dtype, gpu)
-        report = verify_result(run.outputs, request, np.arange)
-        error, allowed, failure = _summary(report, request.reduction.returns)
+        run = _run(case, request)
+        error, allowed, failure = _verified(run.outputs, request)
         out = run.outputs[0]
+        if case.route == "memory" and not failure:
+            failure = _failure_of_loop(case, dtype, gpu, request)
         if case.route == "resume":
-            uninterrupted = _run(replace(case, route="file"), dtype, gpu)
+            uninterrupted = _run(replace(case, route="file"), request)
             if not failure and (out != uninterrupted.outputs[0]).any():
                 failure = "the bits differ from those of a run without a stop"
         rate = None
@@ -177,11 +199,49 @@ def _measurement(case: Case, dtype: str, gpu: Gpu | None, measure: bool) -> tupl
     return Measurement(device, run.kernel, error, allowed, rate, failure), out
 
 
-def _summary(report: ErrorReport | OutputsReport, returned: tuple[str, ...]) -> tuple[float, float | None, str]:
+def _failure_of_loop(case: Case, dtype: str, gpu: Gpu | None, first: Request) -> str:
+    """Repeat the call ``first`` on other arrays until a GPU replays it. Return why the last result is wrong, or ""."""
+    repeats = LOOP_CALLS - 1
+    request = first
+    if case.added_keys:  # as in decoding: a new step of the same loop, which each layer of a model repeats
+        case = replace(case, keys=case.keys + case.added_keys)
+        request = _request(case, dtype, gpu)
+        repeats = LOOP_CALLS
+    earlier = []  # their arrays stay alive, so that each call has other addresses
+    for seed in range(1, repeats + 1):
+        request = request.with_arrays(_request(case, dtype, gpu, seed).arrays)
+        results = run_call(request)
+        earlier.append((request, results))
+    _, _, failure = _verified(tuple(as_numpy(array, "out") for array in results.values()), request)
+    return f"a repeated call on other arrays: {failure}" if failure else ""
+
+
+def _matrix_measurement(case: Case, dtype: str, gpu: Gpu | None) -> tuple[Measurement, np.ndarray]:
+    """Multiply a kernel matrix by several sets of columns, and compare each product with that of its entries."""
+    request = _request(case, dtype, gpu)
+    score = cast("Distance", request.score)
+    matrix = kernel_matrix(request.q, request.k, score=score, device=request.device)
+    x, y = (as_numpy(points, "x").astype(np.float64) for points in (request.q, request.k))
+    entries = np.exp(-np.square((x[:, None] - y) * score.factors(case.dim)).sum(axis=2))  # a Gaussian
+
+    all_columns = [_request(case, dtype, gpu, seed).v for seed in range(LOOP_CALLS)]
+    products = [as_numpy(matrix @ columns, "out") for columns in all_columns]
+    errors = [
+        compare(product, entries @ as_numpy(columns, "v")).frobenius
+        for product, columns in zip(products, all_columns, strict=True)
+    ]
+    error = float(np.max(errors))  # NaN if any is
+    allowed = MATRIX_ULPS * float(np.finfo(dtype).eps)
+    failure = "" if error <= allowed else "successive products have the errors " + ", ".join(f"{e:.1e}" for e in errors)
+    return Measurement(str(request.device), error=error, allowed_error=allowed, failure=failure), products[0]
+
+
+def _verified(outputs: tuple[np.ndarray, ...], request: Request) -> tuple[float, float | None, str]:
     """Return the relative error of a result, its limit if the report has a single one, and why it failed, or ""."""
+    report = verify_result(outputs, request, np.arange)
     if isinstance(report, ErrorReport):
         return report.frobenius, report.tolerance.frobenius + report.inherent, "" if report.passed else repr(report)
-    error = max(output.frobenius for output in report.outputs if output.name in returned)
+    error = max(output.frobenius for output in report.outputs if output.name in request.reduction.returns)
     return error, None, "" if report.passed else str(report)
 
 
@@ -201,17 +261,16 @@ def _rate(case: Case, dtype: str, gpu: Gpu | None, run: _Run) -> float:
     best = run.rate
     bytes_per_key = 2 * case.dim * np.dtype(dtype).itemsize  # in both heads
     with suppress(BudgetError, DeviceMemoryError):
-        run = _run(case, dtype, gpu)  # the first run has also loaded code
+        run = _run(case, _request(case, dtype, gpu))  # the first run has also loaded code
         while run.elapsed_s < RATE_S and 2 * case.keys * bytes_per_key <= MAX_INPUT_BYTES:
             queries = 2 * case.queries if case.queries == case.keys else case.queries
             case = replace(case, keys=2 * case.keys, queries=queries)
-            run = _run(case, dtype, gpu)
+            run = _run(case, _request(case, dtype, gpu))
             best = max(best, run.rate)
     return max(best, run.rate)
 
 
-def _run(case: Case, dtype: str, gpu: Gpu | None) -> _Run:
-    request = _request(case, dtype, gpu)
+def _run(case: Case, request: Request) -> _Run:
     if case.route == "memory":
         return _run_in_memory(request)
     with tempfile.TemporaryDirectory(prefix="cqsa-check-") as folder:
@@ -243,12 +302,12 @@ def _run_job(request: Request, *, with_stop: bool) -> _Run:
     return _Run(outputs, plan.arithmetic, ended.report.elapsed_s, ended.report.rate)
 
 
-def _request(case: Case, dtype: str, gpu: Gpu | None) -> Request:
+def _request(case: Case, dtype: str, gpu: Gpu | None, seed: int = 0) -> Request:
     """Return the request of ``case``. Its arrays are on ``gpu``, unless they are to be written to a file."""
-    rng = np.random.default_rng(0)
-    lengths = (case.queries, case.keys, case.keys)
-    request = case.build(*(rng.standard_normal((1, 2, tokens, case.dim), "f4").astype(dtype) for tokens in lengths))
-    if gpu is not None and case.route == "memory":
+    rng = np.random.default_rng(seed)
+    counts = (case.queries, case.keys, case.keys)
+    request = case.build(*(rng.standard_normal((1, 2, tokens, case.dim), "f4").astype(dtype) for tokens in counts))
+    if gpu is not None and case.route in ("memory", "matrix"):
         import cupy
 
         with gpu_scope(gpu.index):

@@ -1,8 +1,15 @@
 """The whole of ``cqsa doctor --check`` on a GPU."""
 
 import json
+from dataclasses import replace
 
+import pytest
+from support.call_sequences import empty_caches
 from support.command_line import run_command
+
+from cqsa_arrays.verification import device_check
+
+REPLAYED = {case.name: case for case in device_check.CASES if case.route in ("memory", "matrix")}
 
 
 def test_every_case_passes(gpu, capsys):
@@ -11,3 +18,37 @@ def test_every_case_passes(gpu, capsys):
     assert [one for one in results if one["gpu"]["failure"] or one["cpu"]["failure"]] == []
     assert all(one["gpu"]["error"] <= (one["gpu"]["allowed_error"] or 0.01) for one in results)
     assert outcome.code == 0
+
+
+@pytest.mark.mock_ci(cases="growing keys-.*|(lengths|kernel matrix)-old addresses|feed-forward-lost work")
+@pytest.mark.parametrize("fault", ["old addresses", "lost work"])
+@pytest.mark.parametrize("name", REPLAYED)
+def test_a_faulty_replay_fails(gpu, capsys, monkeypatch, name, fault):
+    from cqsa_arrays.kernels.cuda import recording
+
+    case = REPLAYED[name]
+    monkeypatch.setattr(device_check, "CASES", [replace(case, dtypes=case.dtypes[:1])])
+    first_inputs = {}
+    replay = recording.Recording.replay
+
+    def replay_with_fault(self, arrays):
+        if fault == "lost work":
+            replay(replace(self, work=self.work[:-1]), arrays)
+        else:  # the second and third array are still those of the recorded call
+            replay(self, [arrays[0], *first_inputs[id(self.layouts)], *arrays[3:]])
+
+    def record(function, arrays):
+        recorded = recording.record(function, arrays)
+        if recorded is not None:
+            first_inputs[id(recorded.layouts)] = arrays[1:3]
+        return recorded
+
+    monkeypatch.setattr(recording.Recording, "replay", replay_with_fault)
+    monkeypatch.setattr("cqsa_arrays.engine.cuda.replays.record", record)
+    monkeypatch.setattr("cqsa_arrays.operations.kernel_matrix.cuda_multiplier.record", record)
+    with empty_caches():
+        outcome = run_command(capsys, "doctor", "--check", "--quick", "--json")
+    [result] = json.loads(outcome.out)["results"]
+    assert outcome.code == 1
+    assert result["gpu"]["failure"].startswith(("a repeated call", "successive products"))
+    assert not result["cpu"]["failure"]

@@ -67,10 +67,11 @@ def all_calls():
     }
 
 
+CALL_NAMES = *operation_calls(), "tensor maps", "divided keys", "two layers", "alibi", "host mask", "labels", "blocks"
+
+
 @pytest.mark.mock_ci(cases="backward, out|top_k|feed_forward|tensor maps|divided keys|host mask|labels|blocks")
-@pytest.mark.parametrize(
-    "name", [*operation_calls(), "tensor maps", "divided keys", "two layers", "alibi", "host mask", "labels", "blocks"]
-)
+@pytest.mark.parametrize("name", CALL_NAMES)
 def test_a_replay_on_other_arrays_has_the_bits_of_the_executor(name, replays) -> None:
     function, arguments, keywords = all_calls()[name]
 

@@ -167,9 +167,8 @@ def test_an_inconclusive_probe_warns_once_and_clears_no_other_numbers(probes, ca
 
 
 def test_the_doctor_reports_a_broken_kernel_and_checks_the_others(probes, sabotage, monkeypatch, capsys):
-    cases = [
-        replace(case, dtypes=("float16",)) for case in device_check.CASES if case.dim == 3 or case.route != "memory"
-    ]
+    names = "distances, 3-D", "streamed file", "resumed job"
+    cases = [replace(case, dtypes=("float16",)) for case in device_check.CASES if case.name in names]
     monkeypatch.setattr(device_check, "CASES", cases)
     sabotage("call.fresh", "true", "rows.cu")
     outcome = run_command(capsys, "doctor", "--check", "--quick", "--json")

@@ -17,9 +17,13 @@ from cqsa_arrays.verification import device_check
 from cqsa_arrays.verification.device_check import CASES
 
 
+def named(name):
+    return next(case for case in CASES if case.name == name)
+
+
 @pytest.fixture(autouse=True)
 def _two_cases_without_a_gpu(monkeypatch):
-    monkeypatch.setattr(device_check, "CASES", [replace(CASES[0], dtypes=("float32",)), CASES[9]])
+    monkeypatch.setattr(device_check, "CASES", [replace(CASES[0], dtypes=("float32",)), named("resumed job")])
     monkeypatch.setattr(device_check, "usable_gpus", list)
     monkeypatch.setattr(device_check, "cupy_obstacle", lambda: NO_CUPY)
 
@@ -54,7 +58,7 @@ def test_a_wrong_result_fails(capsys, monkeypatch, factor):
 
 @pytest.mark.parametrize("code", [0, 1])
 def test_other_reductions_are_verified(capsys, monkeypatch, code):
-    monkeypatch.setattr(device_check, "CASES", [replace(CASES[11], dtypes=("float32",))])
+    monkeypatch.setattr(device_check, "CASES", [replace(named("column sums"), dtypes=("float32",))])
     run = WholeSums.run
 
     def run_with_error(self, inputs, outputs):

@@ -40,6 +40,11 @@ def _strided(q: Any, k: Any, v: Any) -> Request:
     return _request(q, k, v, mask=as_mask(lambda query, key: (query - key) % 3 == 0))
 
 
+def _decoding(q: Any, k: Any, v: Any) -> Request:
+    """Align the last query with the last key."""
+    return _request(q, k, v, mask=Causal(k.shape[2] - q.shape[2]))
+
+
 CASES = (
     Case("causal", FLOATS, 64, _request),
     Case("long vectors", FLOATS, 192, _request),
@@ -49,6 +54,7 @@ CASES = (
     Case("additive mask", FLOATS, 64, _padded),
     Case("scattered blocks", ("float16", "float32"), 64, _blocks),
     Case("condition", ("float16",), 64, _strided),
+    Case("growing keys", ("float16",), 64, _decoding, queries=3, keys=1600, added_keys=1),
     Case("streamed file", ("float16",), 64, _request, "file", queries=400, keys=400),
     Case("resumed job", ("float32",), 64, _request, "resume", queries=400, keys=400),
 )
