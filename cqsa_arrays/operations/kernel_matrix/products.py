@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 from contextlib import suppress
@@ -11,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...calls.arguments import compute_dtype, resolve_budget
+from ...calls.missing_values import is_finite
 from ...calls.placement import may_leave_gpu
 from ...calls.prepare import wait_for_inputs
 from ...calls.request import Pass
@@ -21,11 +23,13 @@ from ...storage.inputs import Inputs
 from ...system.cupy_internals import is_out_of_memory
 from ...system.devices import Gpu, resolve_device
 from ...system.errors import BudgetError, DeviceError, DeviceMemoryError, GpuKernelError, KernelError
-from ...system.gpu_scope import gpu_scope, is_cupy, to_host
+from ...system.gpu_capture import is_capturing
+from ...system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
 from ...system.wording import Choice
 from .multiplier import Multiplier
 from .points import are_equal, copy_of
 
+logger = logging.getLogger("cqsa_arrays")
 # The share of the host's budget for the copy of each set of points. A larger set is copied to a file.
 POINTS_SHARE = 1 / 16
 MIB = 1 << 20
@@ -66,6 +70,9 @@ class Products:
         # If more than one variant can occur, the two that were used last share the budget.
         self._max_multipliers = 1 if self.is_symmetric and dtype == "float64" else 2
         self._multipliers: dict[_Variant, Multiplier] = {}
+        # Only a formula can make entries infinite. They show in any product, so one of each variant is inspected.
+        self._may_have_infinite_entries = checked.attention.score.formula is not None
+        self._inspected: set[_Variant] = set()
         self._lock = threading.Lock()
         self._multiplier(_Variant(False, self.dtype))
 
@@ -75,16 +82,40 @@ class Products:
         ``v`` is a NumPy array, or a CuPy array of that ``dtype``. The product is on the host, unless the GPU of
         ``v`` has computed it without the executor.
         """
+        variant = _Variant(transposed and not self.is_symmetric, dtype)
         with self._lock:
-            multiplier = self._multiplier(_Variant(transposed and not self.is_symmetric, dtype))
-            product = self._product_on_gpu(multiplier, v) if is_cupy(v) else None
-            if product is not None:
-                return product
-            v = to_host(v)
-            if self._checked.gpus:  # the executor may take the whole budget
-                for each in self._multipliers.values():
-                    each.leave_gpus()
-            return multiplier.multiply(v)
+            product = self._product(self._multiplier(variant), v)
+            if self._may_have_infinite_entries and variant not in self._inspected:
+                self._inspect(variant, v, product)
+            return product
+
+    def _product(self, multiplier: Multiplier, v: Any) -> Any:
+        product = self._product_on_gpu(multiplier, v) if is_cupy(v) else None
+        if product is not None:
+            return product
+        v = to_host(v)
+        if self._checked.gpus:  # the executor may take the whole budget
+            for each in self._multipliers.values():
+                each.leave_gpus()
+        return multiplier.multiply(v)
+
+    def _inspect(self, variant: _Variant, v: Any, product: Any) -> None:
+        """Warn once if the kernel has made the product of finite points and vectors NaN."""
+        with scope_of(product):
+            if is_cupy(product) and is_capturing():  # the product has not been computed
+                return
+        is_nan = np.isnan(to_host(product)).any(axis=1)
+        if is_nan.any() and not np.isfinite(to_host(v)).all():  # this product tells nothing about the kernel
+            return
+        if product.size:
+            self._inspected.add(variant)
+        if is_nan.any() and all(map(is_finite, self._checked.inputs.named.values())):
+            self._may_have_infinite_entries = False
+            logger.warning(
+                "%d of the %d rows of the product are NaN, although the points and the vector are finite: the kernel is"
+                " infinite or NaN for some pair, as 1/r is for a point and itself. To leave out pairs at distance 0,"
+                " let the score return np.where(squared_distance > 0, score, -np.inf)", is_nan.sum(), len(is_nan),
+            )  # fmt: skip
 
     def _product_on_gpu(self, multiplier: Multiplier, v: Any) -> Any | None:
         """Return None if the product needs the executor, which also works around a lack of memory or of a kernel."""
