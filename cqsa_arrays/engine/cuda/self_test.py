@@ -257,7 +257,7 @@ def upload(*arrays: np.ndarray | None) -> list[Any]:
     copies: list[Any] = []
     for array, size_bytes in zip(arrays, sizes, strict=True):
         copies.append(None if array is None else cupy.ndarray(array.shape, array.dtype, memptr=memory))
-        if size_bytes:
+        if array is not None and size_bytes:
             set_and_wait(copies[-1], array)
         memory = memory + size_bytes
     return copies
