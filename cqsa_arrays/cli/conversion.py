@@ -133,7 +133,7 @@ def _output_for(name: str, source: TokenSource, dtype: np.dtype, unit: str | Non
 
 def _with_dimensions(outputs: list[Output]) -> list[Output]:
     """Give the axes default names, which netCDF needs, unless one of these is the name of an array."""
-    forms = [(output.layout_name, output.physical_shape) for output in outputs]
+    forms = [(output.layout.name, output.physical_shape) for output in outputs]
     dimensions = completed_dimensions([()] * len(outputs), forms)
     if any(output.name in names for output in outputs for names in dimensions):
         return outputs

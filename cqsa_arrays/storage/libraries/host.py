@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import mmap
 import os
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -31,6 +31,8 @@ _KERNEL_DTYPES = frozenset(map(np.dtype, ("float32", "float64", "bool")))
 
 class HostSource(MemorySource):
     """A TokenSource over a NumPy ``array`` in memory, in ``layout``. Only the blocks that are read are copied."""
+
+    copied_from: Sequence[np.ndarray] = ()  # the caller's arrays, if ``array`` is a copy of them
 
     def __init__(self, array: np.ndarray, layout: Layout, label: str) -> None:
         view = layout.logical(array)
@@ -72,7 +74,8 @@ class HostSource(MemorySource):
         self.bytes_read += size_bytes
 
     def overlaps(self, array: np.ndarray) -> bool:
-        return isinstance(array, np.ndarray) and share_elements(self.array, array)
+        owned = self.array, *self.copied_from
+        return isinstance(array, np.ndarray) and any(share_elements(own, array) for own in owned)
 
 
 class MemmapSource(TokenSource):
