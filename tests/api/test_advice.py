@@ -337,6 +337,36 @@ def test_a_keyword_of_the_options_says_where_it_belongs(function):
     assert "Options" not in str(caught.value)
 
 
+def inverse_distance(squared_distance):
+    return -0.5 * np.log(squared_distance)
+
+
+@pytest.mark.parametrize("multiply", [lambda K, v: K @ v, lambda K, v: v @ K, lambda K, v: K @ np.c_[v, v]])
+@pytest.mark.parametrize("points", [(X,), (X.astype("f4"),), (X, X[::-1])], ids=["f8", "f4", "two sets"])
+def test_a_kernel_that_is_infinite_at_distance_zero(points, multiply, caplog):
+    matrix = cqsa.kernel_matrix(*points, score=inverse_distance)
+    assert np.isnan(multiply(matrix, Y * np.nan)).all()
+    assert not caplog.records
+    for _ in range(2):
+        assert np.isnan(multiply(matrix, Y)).all()
+    [message] = caplog.messages
+
+    def advised(squared_distance):
+        code = "np.where(squared_distance > 0, score, -np.inf)"
+        return followed(message, code, squared_distance=squared_distance, score=inverse_distance(squared_distance))
+
+    squares = np.square(points[0][:, None] - points[-1]).sum(axis=2)
+    expected = multiply(np.where(squares > 0, squares, np.inf) ** -0.5, Y)
+    np.testing.assert_allclose(multiply(cqsa.kernel_matrix(*points, score=advised), Y), expected, atol=1e-5)
+    assert len(caplog.records) == 1
+
+
+def test_a_kernel_is_not_blamed_for_a_point_that_is_nan(caplog):
+    matrix = cqsa.kernel_matrix(np.r_[X, [[np.nan] * 3]], X + 1, score=inverse_distance)
+    assert np.isnan(matrix @ Y).sum() == 1
+    assert not caplog.records
+
+
 @pytest.mark.parametrize("given", ["x.npy", "x.h5:/points", "x*.npy"])
 def test_a_single_array_as_the_input_file_of_a_command(given, capsys):
     np.save("x.npy", X)
