@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from ..kernels.cuda.variant import Variant
 from ..scoring.attention import Attention
+from ..scoring.masking.diagonals import Diagonals
 from ..scoring.ranges import Range
 from ..scoring.scores.score import Score
 from ..scoring.state_layout import Field, State
@@ -63,6 +64,10 @@ class Compiled(Ability):
     def require_vector_kernel(self, problem: Problem) -> None:
         """Raise KernelError unless the vector kernel compiles and passes its self-test."""
         raise NotImplementedError
+
+    def diagonals(self, problem: Problem) -> Diagonals | None:
+        """Return the diagonals of the mask, if the kernel runs along them."""
+        return None
 
     def with_numba(self) -> Reduction:
         """Return the same reduction with the Numba kernel."""

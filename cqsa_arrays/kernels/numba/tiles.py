@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from ...scoring.attention import Attention
 from ...scoring.expressions.integers import pair_bytes
 from ...scoring.expressions.tree import depth_of
-from ...scoring.masking.condition import Condition
+from ...scoring.masking.base import Mask
+from ...scoring.masking.condition import Condition, intervals_of
+from ...scoring.masking.diagonals import diagonals_of
+from ...scoring.masking.grid import GridWindow
 from ...system.arithmetic import ceil_div
 
 # Each side of a tile has at most this many elements, unless that leaves too few tokens to be worth merging.
@@ -17,6 +22,20 @@ MAX_TILE_KEYS = 1024
 # Bytes for each pair: its score, weight and boolean with the temporaries of a bias array; and those of a distance bias.
 _PAIR_BYTES = 36
 _DISTANCE_BIAS_BYTES = 56
+# Under a window in a grid, a tile has only the keys of each row, unless its lines are wider than this.
+MAX_GRID_WIDTH = 256
+MAX_GRID_ROWS = 2048
+GRID_TILE_PAIRS = 1 << 15
+# Such a pair also has its key as a token and as an index in its block, with a temporary array.
+_INDEX_BYTES = 24
+
+
+class GridTile(NamedTuple):
+    """A tile has ``rows`` rows, each with ``width`` keys in each of so many ``layers`` of the mask."""
+
+    rows: int
+    layers: int
+    width: int
 
 
 def tile_shape(head_dim: int, value_dim: int) -> tuple[int, int]:
@@ -25,10 +44,27 @@ def tile_shape(head_dim: int, value_dim: int) -> tuple[int, int]:
     return min(MAX_TILE_ROWS, max(MIN_TILE_ROWS, tokens)), min(MAX_TILE_KEYS, max(MIN_TILE_KEYS, tokens))
 
 
+def grid_tile_shape(mask: Mask, head_dim: int, value_dim: int) -> GridTile | None:
+    """Return the tile in which each row has its own keys, for a narrow window in a grid; None for other masks."""
+    grid = intervals_of(mask)
+    if not isinstance(grid, GridWindow) or diagonals_of(mask) is None:
+        return None
+    width = max(map(len, grid.reaches[-1].differences))
+    if width > MAX_GRID_WIDTH:
+        return None
+    layers = min(len(grid.layers), MAX_TILE_KEYS // width)
+    rows = min(GRID_TILE_PAIRS // (layers * width), MAX_TILE_ELEMENTS // (head_dim + value_dim), MAX_GRID_ROWS)
+    return GridTile(max(1, rows), layers, width)
+
+
 def thread_bytes(attention: Attention, rows: int, head_dim: int, value_dim: int) -> int:
     """Return a bound on the memory that a thread allocates for query chunks of ``rows`` rows."""
     tile_rows, keys = tile_shape(head_dim, value_dim)
     mask = attention.mask
+    grid_tile = grid_tile_shape(mask, head_dim, value_dim)
+    if grid_tile:
+        tile_rows = grid_tile.rows
+        keys = grid_tile.layers * grid_tile.width
     rows = min(rows, tile_rows)
     per_pair = _PAIR_BYTES + 16 * depth_of(attention.score.node)
     if attention.bias is not None:
@@ -41,4 +77,6 @@ def thread_bytes(attention: Attention, rows: int, head_dim: int, value_dim: int)
     # Queries; means and their temporaries, and the sums of the spans.
     spans = ceil_div(keys, 256)
     row_elements = rows * (2 * head_dim + (6 + spans) * value_dim)
+    if grid_tile:  # keys are read in place
+        return rows * keys * (per_pair + _INDEX_BYTES) + 8 * row_elements + 128 * rows * grid_tile.layers
     return rows * keys * per_pair + 8 * (key_elements + row_elements) + 64 * rows * len(mask.layers)

@@ -1,30 +1,39 @@
 """The Numba kernel: threads compute tiles of scores with the plain loops, and merge them into running totals.
 
-Tiles begin at fixed keys of a block, so the bits of a row do not depend on the rows that are computed with it.
+Tiles begin at fixed keys of a block, so the bits of a row do not depend on the rows that are computed with it. Under a
+window in a grid, a tile has fixed lines of the window instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import product
+from typing import NamedTuple, cast
 
 import numpy as np
 
-from ...kernels.numba import loops
-from ...kernels.numba.tiles import tile_shape
+from ...kernels.base import KeyBlock
+from ...kernels.numba import loops, paired_loops
+from ...kernels.numba.tiles import GridTile, grid_tile_shape, tile_shape
 from ...kernels.selection import live_tiles, part_of
+from ...planner import Problem
 from ...planner.kernel import Part
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.expressions.integers import values as condition_values
 from ...scoring.expressions.tree import FUNCTIONS, Array, Node
 from ...scoring.masking.base import Mask
-from ...scoring.masking.condition import Condition
+from ...scoring.masking.condition import Condition, intervals_of
+from ...scoring.masking.diagonals import ALL_BANDS, Diagonals, diagonals_of
+from ...scoring.masking.grid import GridWindow
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
 from ...scoring.state_layout import State, part_of_state
 from ...system.arithmetic import ceil_div
 from ...system.workers import Workers
+
+_ALL = slice(None)
 
 
 class NumbaKernel:
@@ -36,11 +45,17 @@ class NumbaKernel:
 
     def accumulate(self, part: Part, state: State) -> None:
         batches, heads, _, head_dim = part.rows["q"].shape
-        tile_rows, tile_keys = tile_shape(head_dim, state["acc"].shape[3])
+        dims = head_dim, state["acc"].shape[3]
+        tile_rows, tile_keys = tile_shape(*dims)
+        tiles_of: _Tiles = partial(_tiles, tile_keys)
+        grid_tile = grid_tile_shape(part.attention.mask, *dims)
+        if grid_tile:
+            tile_rows = grid_tile.rows
+            tiles_of = partial(_grid_tiles, grid_tile)
 
         def work(item: tuple[Range, int, int]) -> None:
             rows, b, h = item
-            _accumulate_rows(part, state, rows, b, h, tile_keys)
+            _accumulate_rows(part, state, rows, b, h, tiles_of)
             part.done(rows)
 
         # Last rows first: under a causal mask they take longest.
@@ -51,37 +66,133 @@ class NumbaKernel:
         self._workers.close()
 
 
+def load(problem: Problem) -> None:
+    """Compile the loops that ``problem`` needs, or load them from disk. Raises MemoryError."""
+    loops.load()
+    if grid_tile_shape(problem.attention.mask, problem.head_dim, problem.value_dim):
+        paired_loops.load(problem.compute_dtype)
+
+
+class _Head(NamedTuple):
+    """Some ``rows`` of one head, with their ``queries`` in float64 and their rows of the ``masks`` and the ``bias``."""
+
+    attention: Attention
+    rows: Range
+    queries: np.ndarray
+    masks: Sequence[np.ndarray]
+    bias: np.ndarray | None
+
+
+class _Tile(NamedTuple):
+    """The products or squared distances (R, n) of some rows and the tokens ``keys``, which are (n,) or (R, n).
+
+    ``weighted_sums(weights, visible, acc)`` sums their values; see ``loops``.
+    """
+
+    keys: np.ndarray
+    base: np.ndarray
+    visible: np.ndarray
+    bias: np.ndarray | None
+    weighted_sums: Callable[[np.ndarray, np.ndarray, np.ndarray], None]
+
+
+# Yields the tiles of some rows and the blocks of keys of their head.
+_Tiles = Callable[[_Head, Sequence[KeyBlock]], Iterator[_Tile]]
+
+
 @np.errstate(all="ignore")  # NaN and infinities follow the formula
-def _accumulate_rows(part: Part, state: State, rows: Range, b: int, h: int, tile_keys: int) -> None:
+def _accumulate_rows(part: Part, state: State, rows: Range, b: int, h: int, tiles_of: _Tiles) -> None:
     """Merge all keys of a part into the state of some ``rows`` of batch entry ``b`` and head ``h``."""
     batches, heads = part.rows["q"].shape[:2]
+    row_slice = rows.within(part.rows.tokens)
 
     def of_head(array: np.ndarray) -> np.ndarray:
         """Select the head in an array that may be broadcast, or have fewer heads."""
         return array[b * len(array) // batches, h * array.shape[1] // heads]
 
-    row_slice = rows.within(part.rows.tokens)
-    attention = part.attention.of(b, Range(h, h + 1))
-    mask = attention.mask
     bias = part.rows.arrays.get("bias")
+    head = _Head(
+        attention=part.attention.of(b, Range(h, h + 1)),
+        rows=rows,
+        queries=_float64(part.rows["q"][b, h, row_slice]),
+        masks=[part_of(of_head(array), row_slice) for array in part.rows.masks],
+        bias=None if bias is None else part_of(of_head(bias), row_slice),
+    )
+    key_blocks = (block.key_block for block in part.columns)
+    blocks = [KeyBlock(start, of_head(k)[None, None], of_head(v)[None, None]) for start, k, v in key_blocks]
     statistics = BlockStatistics(**part_of_state(state, b, h, row_slice))
     totals = _Totals(statistics)
-    queries = _float64(part.rows["q"][b, h, row_slice])
+    for tile in tiles_of(head, blocks):
+        scores = _scores(head, tile)
+        visible = tile.visible
+        if tile.bias is not None:
+            scores += tile.bias
+            visible &= tile.bias != -np.inf  # such a bias hides its key, even one with a NaN score
+        scores[~visible] = -np.inf
+        totals.add(scores, visible, tile)
+    totals.store(statistics)
+
+
+def _tiles(tile_keys: int, head: _Head, blocks: Sequence[KeyBlock]) -> Iterator[_Tile]:
+    """Yield tiles of consecutive keys, which all rows share."""
+    mask = head.attention.mask
+    score = head.attention.score
+    rows = head.rows
     runs = mask.runs(rows)  # the ranges of keys that any of the rows may see
     bounds = np.stack([layer.bounds(rows) for layer in mask.layers], axis=1)  # the first and stop key of each row
-    for block in part.columns:
+    for block in blocks:
         for keys, _ in live_tiles(block.tokens, runs, tile_keys):
-            mask_arrays = [part_of(of_head(array), row_slice, keys.slice) for array in part.rows.masks]
-            visible = _visible(mask, bounds, rows, keys, mask_arrays)
-            tile = block.key_block.part(keys)
-            scores = _scores(attention, rows, keys, queries, _float64(of_head(tile.keys)))
-            if bias is not None:
-                tile_bias = part_of(of_head(bias), row_slice, keys.slice)
-                scores += tile_bias
-                visible &= tile_bias != -np.inf  # such a bias hides its key, even one with a NaN score
-            scores[~visible] = -np.inf
-            totals.add(scores, visible, _float64(of_head(tile.values)))
-    totals.store(statistics)
+            visible = _visible(mask, bounds, rows, keys, [part_of(array, _ALL, keys.slice) for array in head.masks])
+            tile = block.part(keys)
+            k = _float64(tile.keys[0, 0])
+            base = np.empty(visible.shape)
+            if isinstance(score, DotProduct):
+                loops.products(score.scale * head.queries, k, base)
+            else:
+                loops.squared_distances(head.queries, k, cast("Distance", score).factors(k.shape[1]), base)
+            bias = None if head.bias is None else part_of(head.bias, _ALL, keys.slice)
+            sums = partial(_shared_sums, _float64(tile.values[0, 0]))
+            yield _Tile(np.arange(keys.start, keys.stop), base, visible, bias, sums)
+
+
+def _shared_sums(values: np.ndarray, weights: np.ndarray, visible: np.ndarray, acc: np.ndarray) -> None:
+    loops.weighted_sums(weights, visible, values, acc)
+
+
+def _grid_tiles(shape: GridTile, head: _Head, blocks: Sequence[KeyBlock]) -> Iterator[_Tile]:
+    """Yield tiles in which each row has its own keys: a few lines of its window in a grid."""
+    grid = cast("GridWindow", intervals_of(head.attention.mask))
+    diagonals = cast("Diagonals", diagonals_of(head.attention.mask))
+    score = head.attention.score
+    rows = np.arange(head.rows.start, head.rows.stop)
+    for block, layers in product(blocks, Range(0, len(grid.layers)).split(shape.layers)):
+        bounds = grid.bounds_at(grid.layers[layers.slice], rows).clip(block.tokens.start, block.tokens.stop)
+        low, high = bounds.swapaxes(1, 2)[..., None]
+        if (low >= high).all():
+            continue
+        keys = np.ascontiguousarray(low + np.arange(shape.width))
+        visible = (keys < high).reshape(len(rows), -1)
+        keys = keys.reshape(visible.shape)
+        if diagonals.bands != ALL_BANDS:
+            edges = [edge for band in diagonals.bands for edge in (band.start, band.stop)]
+            visible &= np.searchsorted(edges, keys - rows[:, None], "right") % 2 == 1
+        for number, is_inverted in diagonals.flags:
+            visible &= _entries(head.masks[number], keys) != is_inverted
+        k = block.keys[0, 0]
+        indices = keys - block.start
+        base = np.empty(visible.shape)
+        if isinstance(score, DotProduct):
+            paired_loops.products(score.scale * head.queries, k, indices, visible, base)
+        else:
+            factors = cast("Distance", score).factors(k.shape[1])
+            paired_loops.squared_distances(head.queries, k, factors, indices, visible, base)
+        bias = None if head.bias is None else _entries(head.bias, keys)
+        yield _Tile(keys, base, visible, bias, partial(paired_loops.weighted_sums, block.values[0, 0], indices))
+
+
+def _entries(array: np.ndarray, keys: np.ndarray) -> np.ndarray:
+    """Return the entries of an ``array`` (rows, all keys) at the ``keys`` of each row. Its axes may be broadcast."""
+    return np.take_along_axis(array, np.minimum(keys, array.shape[1] - 1), axis=1)
 
 
 class _Totals:
@@ -93,7 +204,7 @@ class _Totals:
         self.mean = np.where(state.saw_no_key[:, None], 0.0, state.acc / self.l[:, None])
         self.saw_keys = np.zeros(len(self.m), bool)
 
-    def add(self, scores: np.ndarray, visible: np.ndarray, values: np.ndarray) -> None:
+    def add(self, scores: np.ndarray, visible: np.ndarray, tile: _Tile) -> None:
         """Merge a tile, whose ``scores`` are -inf where they are not ``visible``."""
         largest = np.fmax.reduce(scores, axis=1, initial=-np.inf)  # skips NaN, which reaches l through its weight
         m = np.maximum(self.m, largest)
@@ -104,12 +215,17 @@ class _Totals:
         weights = np.empty_like(scores)
         loops.exponentials(scores, shift, weights, self.l)
         divisor = np.where(self.l == 0, 1.0, self.l)[:, None]
-        mean = _weighted_sum(weights, visible, values) / divisor
+        mean = self._weighted_sum(weights, visible, tile) / divisor
         is_finite = np.isfinite(mean)
         if not is_finite.all():  # perhaps only the sum has overflowed, so divide first
-            mean = np.where(is_finite, mean, _weighted_sum(weights / divisor, visible, values))
+            mean = np.where(is_finite, mean, self._weighted_sum(weights / divisor, visible, tile))
         self.mean = self.mean * (earlier_l[:, None] / divisor) + mean
         self.saw_keys |= (largest != -np.inf) | np.isnan(self.l)
+
+    def _weighted_sum(self, weights: np.ndarray, visible: np.ndarray, tile: _Tile) -> np.ndarray:
+        acc = np.empty((ceil_div(weights.shape[1], loops.SPAN), *self.mean.shape))
+        tile.weighted_sums(weights, visible, acc)
+        return acc.sum(axis=0)
 
     def store(self, state: BlockStatistics) -> None:
         """Round the rows that saw keys, and write them to ``state``. l is near 1 and compensates the rounding of m."""
@@ -125,12 +241,6 @@ class _Totals:
         state.l[rows] = l[rows]
 
 
-def _weighted_sum(weights: np.ndarray, visible: np.ndarray, values: np.ndarray) -> np.ndarray:
-    acc = np.empty((ceil_div(len(values), loops.SPAN), len(weights), values.shape[1]))
-    loops.weighted_sums(weights, visible, values, acc)
-    return acc.sum(axis=0)
-
-
 def _visible(mask: Mask, bounds: np.ndarray, rows: Range, keys: Range, arrays: Sequence[np.ndarray]) -> np.ndarray:
     """Return which pairs of a tile the ``mask`` shows. ``bounds`` (2, layers, rows) are those of its intervals."""
     low, high = (bounds - keys.start).clip(0, len(keys))
@@ -144,17 +254,13 @@ def _visible(mask: Mask, bounds: np.ndarray, rows: Range, keys: Range, arrays: S
     return visible
 
 
-def _scores(attention: Attention, rows: Range, keys: Range, q: np.ndarray, k: np.ndarray) -> np.ndarray:
-    """Return the scores of one head for the vectors ``q`` of ``rows`` and ``k`` of ``keys``."""
+def _scores(head: _Head, tile: _Tile) -> np.ndarray:
+    """Return the scores of a tile, without a bias array. They overwrite its base."""
+    attention = head.attention
     score = attention.score
-    scores = np.empty((len(rows), len(keys)))
-    if isinstance(score, DotProduct):
-        loops.products(score.scale * q, k, scores)
-    else:
-        assert isinstance(score, Distance)
-        loops.squared_distances(q, k, score.factors(k.shape[1]), scores)
-    query = np.arange(rows.start, rows.stop)[:, None]
-    key = np.arange(keys.start, keys.stop)
+    scores = tile.base
+    query = np.arange(head.rows.start, head.rows.stop)[:, None]
+    key = tile.keys
     if not score.is_product:
         scores[...] = _value(score.node, {score.variable: scores, "query": query, "key": key, "head": score.first_head})
     if attention.bias is not None:

@@ -42,12 +42,10 @@ from .diagonals import diagonals_for
 
 if TYPE_CHECKING:
     from ...kernels.cpu import finalize as cpu_finalize
-    from ...kernels.numba import loops as numba_loops
     from . import cpu, cuda, cuda_whole, numba_kernel
     from .reference import rows as exact_rows
 else:
     cpu_finalize = LazyModule("...kernels.cpu.finalize", __package__)
-    numba_loops = LazyModule("...kernels.numba.loops", __package__)
     cpu = LazyModule(".cpu", __package__)
     cuda = LazyModule(".cuda", __package__)
     cuda_whole = LazyModule(".cuda_whole", __package__)
@@ -82,15 +80,14 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
         return replace(self, uses_numba=True)
 
     def require_vector_kernel(self, problem: Problem) -> None:
-        diagonals = self._diagonals(problem)
+        diagonals = self.diagonals(problem)
         if diagonals:
             cpu.load_diagonals(problem, diagonals)
         else:
             cpu.require_vector_kernel(problem, self.needs_panels)
 
-    def _diagonals(self, problem: Problem) -> Diagonals | None:
-        """Return the diagonals of the mask, if the vector kernel runs along them."""
-        if self.needs_panels:
+    def diagonals(self, problem: Problem) -> Diagonals | None:
+        if self.needs_panels or self.uses_numba:
             return None
         shapes = {name: operand.shape for name, operand in problem.inputs}
         return diagonals_for(problem.attention, shapes, _shape_of(problem))
@@ -128,7 +125,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
                 Buffer("totals", "sums in float64", MEMORY, (1, *shape), "float64"),
             )
         size_bytes = largest_scratch_bytes(dtype, sizes.query_chunk, *dims, sizes.lean_scratch)
-        diagonals = self._diagonals(problem)
+        diagonals = self.diagonals(problem)
         if diagonals:
             shape = _shape_of(problem)
             if sizes.lean_scratch:
@@ -143,10 +140,10 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
         if gpu:
             cuda.check_ahead(problem, sizes)
         elif self.uses_numba:
-            numba_loops.load()
+            numba_kernel.load(problem)
         elif is_symmetric(problem, sizes):
             cpu.load_symmetric(problem)
-        elif diagonals := self._diagonals(problem):
+        elif diagonals := self.diagonals(problem):
             cpu.load_diagonals(problem, diagonals)
         else:
             cpu.load_kernel(problem, self.needs_panels)
@@ -156,7 +153,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
             return numba_kernel.NumbaKernel(sizes.threads)
         if is_symmetric(problem, sizes):
             return cpu.SymmetricAttention(problem, slots_of)
-        diagonals = self._diagonals(problem)
+        diagonals = self.diagonals(problem)
         if diagonals:
             return cpu.DiagonalAttention(problem, diagonals, slots_of("scratch"))
         shape = sizes.query_chunk, problem.head_dim, problem.value_dim
