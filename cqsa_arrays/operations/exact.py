@@ -12,6 +12,8 @@ import numpy as np
 from ..planner.sample import Expected, Sample
 from ..scoring.definitions import base_of, in_intervals, key_intervals, meets_condition, scores_of
 from ..scoring.masking.base import Mask, joined
+from ..scoring.masking.condition import intervals_of
+from ..scoring.masking.grid import GridWindow
 from ..scoring.ranges import Range
 from ..scoring.scores.score import DotProduct
 from ..storage import TokenSource
@@ -69,6 +71,19 @@ def read_rows(source: Any, batch: int, heads: Range, rows: np.ndarray) -> np.nda
     return blocks[0] if len(blocks) == 1 else np.concatenate(blocks, axis=1)
 
 
+def as_run(tokens: np.ndarray) -> Range | None:
+    """Return ascending ``tokens`` as a range; None if they have gaps."""
+    run = Range(int(tokens[0]), int(tokens[-1]) + 1)
+    return run if len(run) == len(tokens) else None
+
+
+def read_keys(source: Any, batch: int, head: int, keys: np.ndarray) -> np.ndarray:
+    """Return ``read_tokens`` of keys. Patches are made from one box around them, so they must lie close together."""
+    if hasattr(source, "rows_in_box"):
+        return source.rows_in_box(keys).astype(np.float64)
+    return read_tokens(source, batch, head, keys)
+
+
 def read_tokens(source: TokenSource, batch: int, head: int, tokens: np.ndarray) -> np.ndarray:
     """Return some tokens of one head in float64, (tokens, dim). Axes of length 1 are broadcast."""
     return np.broadcast_to(read_rows(source, batch, Range(head, head + 1), tokens)[0], (len(tokens), source.shape[3]))
@@ -100,7 +115,7 @@ def score_tile(sample: Sample, batch: int, head: int, queries: np.ndarray, keys:
     attention = sample.attention
     score = attention.score
     q = read_tokens(inputs.q, batch, head, queries)
-    k = read_tokens(inputs.k, batch, head // (inputs.q.shape[1] // inputs.k.shape[1]), keys)
+    k = read_keys(inputs.k, batch, head // (inputs.q.shape[1] // inputs.k.shape[1]), keys)
 
     def pairs(source: TokenSource) -> np.ndarray:
         rows = read_tokens(source, batch, head, queries)
@@ -160,14 +175,31 @@ class VisibleKeys:
         for wanted in keys:
             self.key_counts += self._overlaps(wanted).sum(axis=0)
         self.pairs = int(self.key_counts.sum())
+        self._keys = keys
+        # Scattered cells of a grid share no keys, and each has many short runs.
+        self._takes_boxes = isinstance(intervals_of(mask), GridWindow) and len(self.runs) > len(rows)
 
-    def blocks(self, block_tokens: int) -> Iterator[tuple[Range, np.ndarray, int]]:
-        """Yield the runs in blocks: the keys, the indices of the rows that see any of them, and the number of pairs."""
+    def blocks(self, block_tokens: int) -> Iterator[tuple[np.ndarray, np.ndarray, int]]:
+        """Yield blocks: their ascending keys, the indices of the rows that they count for, and the number of pairs.
+
+        A block is a part of a run, with all rows that see any of it; or a part of one cell's box, with only that cell.
+        """
+        if self._takes_boxes:
+            yield from self._boxes(block_tokens)
+            return
         for run in self.runs:
             for start in range(run.start, run.stop, block_tokens):
                 tokens = Range(start, min(start + block_tokens, run.stop))
                 overlaps = self._overlaps(tokens)
-                yield tokens, np.flatnonzero(overlaps.any(axis=0)), int(overlaps.sum())
+                yield np.arange(tokens.start, tokens.stop), np.flatnonzero(overlaps.any(axis=0)), int(overlaps.sum())
+
+    def _boxes(self, block_tokens: int) -> Iterator[tuple[np.ndarray, np.ndarray, int]]:
+        for row in np.flatnonzero(self.key_counts).tolist():
+            lines = (Range(*line) for line in self.intervals[:, :, row].T.tolist())
+            runs = joined(line & wanted for line in lines for wanted in self._keys)
+            keys = np.concatenate([np.arange(run.start, run.stop) for run in runs])
+            for part in Range(0, len(keys)).split(block_tokens):
+                yield keys[part.slice], np.array([row]), len(part)
 
     def _overlaps(self, keys: Range) -> np.ndarray:
         """Return how many of the ``keys`` lie in each interval, (layers, rows)."""
@@ -182,7 +214,7 @@ def tiles_of_queries(sample: Sample, batch: int, head: int, queries: np.ndarray)
         seen = VisibleKeys(sample.attention.mask, batch, head, queries[part.slice], [all_keys])
         for keys, rows, _ in seen.blocks(min(max_tokens(sample), TILE_PAIRS // max(16, len(part)))):
             indices = part.start + rows
-            yield indices, score_tile(sample, batch, head, queries[indices], np.arange(keys.start, keys.stop))
+            yield indices, score_tile(sample, batch, head, queries[indices], keys)
 
 
 @np.errstate(all="ignore")

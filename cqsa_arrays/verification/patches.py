@@ -23,13 +23,16 @@ class ReferencePatches(ConvertedSource):
         geometry = self._patches.geometry
         line_length = geometry.grid[-1]
         for line in tokens.split_at_multiples(line_length):
-            for cells in line.split(max(1, MAX_ELEMENTS // geometry.row_length)):
-                out[0, 0, cells.within(tokens)] = self._rows_in_line(cells)
+            out[0, 0, line.within(tokens)] = self.rows_in_box(np.arange(line.start, line.stop))
 
-    def _rows_in_line(self, cells: Range) -> np.ndarray:
-        """Return the rows of ``cells`` that differ only in their last index."""
+    def rows_in_box(self, cells: np.ndarray) -> np.ndarray:
+        """Return the rows of ``cells`` that lie close together in the grid."""
+        parts = Range(0, len(cells)).split(max(1, MAX_ELEMENTS // self._patches.geometry.row_length))
+        return np.concatenate([self._rows_of(cells[part.slice]) for part in parts])
+
+    def _rows_of(self, cells: np.ndarray) -> np.ndarray:
         geometry = self._patches.geometry
-        centres = np.unravel_index(np.arange(cells.start, cells.stop), geometry.grid)
+        centres = np.unravel_index(cells, geometry.grid)
         offsets = np.indices(geometry.sizes).reshape(len(geometry.sizes), -1)  # of each cell of a patch, in C order
         indices = []
         for centre, offset, size, length, edge in zip(

@@ -15,11 +15,14 @@ import numpy as np
 
 from ...planner.sample import Expected, Sample
 from ...scoring.definitions import key_intervals
+from ...scoring.masking.condition import intervals_of
+from ...scoring.masking.grid import GridWindow
 from ...scoring.ranges import Range
 from ...scoring.state_layout import State
 from ...storage import TokenSource
 from ..exact import (
     ScoreTile,
+    VisibleKeys,
     limits_of,
     max_queries,
     max_tokens,
@@ -149,6 +152,15 @@ def _add_head(
 
 def _tiles_of_keys(sample: Sample, batch: int, head: int, keys: np.ndarray) -> Iterator[tuple[Any, ScoreTile]]:
     """Yield tiles that cover all queries that see the ``keys``, each after the indices of its columns in ``keys``."""
+    grid = intervals_of(sample.attention.mask)
+    if isinstance(grid, GridWindow) and grid.origins is None:  # the cells that see a key lie in its mirrored window
+        mirrored = replace(grid, before=grid.after, after=grid.before)
+        for part in Range(0, len(keys)).split(min(256, max_tokens(sample))):
+            seeing = VisibleKeys(mirrored, batch, head, keys[part.slice], [Range(0, grid.cells)])
+            for queries, columns, _ in seeing.blocks(min(1024, max_queries(sample))):
+                indices = part.start + columns
+                yield indices, score_tile(sample, batch, head, queries, keys[indices])
+        return
     for rows in Range(0, sample.inputs.q.shape[2]).split(min(1024, max_queries(sample))):
         intervals = key_intervals(sample.attention.mask, batch, head, np.arange(rows.start, rows.stop))
         first, stop = np.searchsorted(keys, intervals[:, intervals[0] < intervals[1]])

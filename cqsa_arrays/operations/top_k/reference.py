@@ -68,10 +68,10 @@ def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> _Lis
     best_unlisted = np.full(len(rows), -np.inf)  # a lower bound; NaN spreads through maxima, as it ranks first
     lists_overflow = np.zeros(len(rows), bool)
     best_dropped = np.full(len(rows), -np.inf)  # an upper bound, for the keys that overflow may drop
-    # Find the exact score of each listed key, and the best of all other keys. A tile's keys are consecutive.
+    # Find the exact score of each listed key, and the best of all other keys. A tile's keys ascend.
     for tile_rows, tile in tiles_of_queries(sample, batch, head, rows):
-        columns = listed[tile_rows] - tile.keys[0]
-        row, place = np.nonzero((columns >= 0) & (columns < len(tile.keys)))
+        columns = np.searchsorted(tile.keys, listed[tile_rows]).clip(max=len(tile.keys) - 1)
+        row, place = np.nonzero(tile.keys[columns] == listed[tile_rows])
         listed_pairs = row, columns[row, place]
         scores[tile_rows[row], place] = tile.scores[listed_pairs]
         errors[tile_rows[row], place] = tile.errors[listed_pairs]

@@ -32,7 +32,7 @@ from ....system.errors import ArgumentError
 from ....system.lazy_loading import LazyModule
 from ....system.limits import has_room_for_compiler
 from ....system.ordered import threads_for
-from ...exact import VisibleKeys, read_rows
+from ...exact import VisibleKeys, as_run, read_keys, read_rows
 from ...float_limits import FloatLimits, float_limits, truncation_error
 from .block_sums import BlockSums
 from .infinities import Infinities
@@ -244,11 +244,15 @@ def reference_rows(
             return BlockSums()
         return _steps(attention.score, lse.size * sum(map(len, keys)) * dims, compiles_bounds)
 
-    def read(steps: BlockSums, b: int, head: int, name: str, tokens: Range) -> np.ndarray:
+    def read(steps: BlockSums, b: int, head: int, name: str, tokens: np.ndarray) -> np.ndarray:
         source = k if name == "k" else v
+        run = as_run(tokens)
+        if run is None:  # the box around a cell of a grid
+            with lock:
+                return np.array(read_keys(source, b, head, tokens))
         vectors = steps.buffer(name, len(tokens), source.shape[3])
         with lock:
-            source.read(Range(b, b + 1), Range(head, head + 1), tokens, vectors[None, None])
+            source.read(Range(b, b + 1), Range(head, head + 1), run, vectors[None, None])
         return vectors
 
     for number, (b, heads, part) in enumerate(tasks, 1):
@@ -299,7 +303,7 @@ def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:
 
 def _task_rows(pair_arrays: Sequence[TokenBlocks], dim: int, heads_per_key: int) -> int:
     """Return the number of rows in a task. It reads their entire rows of the mask and bias arrays."""
-    row_elements = max(1, sum(array.shape[3] for array in pair_arrays))
+    row_elements = max(1, sum(array.shape[3] for array in pair_arrays if array.shape[2] > 1))
     rows_of_all_heads = min(_BIASES_AT_ONCE // row_elements, _ROWS_AT_ONCE, _MAX_ROW_ELEMENTS // dim)
     return max(1, rows_of_all_heads // heads_per_key)
 

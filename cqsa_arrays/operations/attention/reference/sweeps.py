@@ -18,7 +18,7 @@ from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
 from ....system.blas import single_threaded_blas_here
 from ....system.ordered import in_order
-from ...exact import VisibleKeys, finite
+from ...exact import VisibleKeys, as_run, finite
 from ...float_limits import FloatLimits, score_overflows
 from .block_sums import REPEAT_TOKENS, BlockSums, Scores
 from .infinities import Infinities
@@ -53,7 +53,7 @@ class HeadResults(NamedTuple):
 class KeyBlock(NamedTuple):
     """Keys, and the indices of the ``rows`` that see any. ``visible`` is (rows, tokens), or None if they see all."""
 
-    tokens: Range
+    tokens: np.ndarray  # ascending
     rows: np.ndarray
     visible: np.ndarray | None
 
@@ -69,7 +69,7 @@ class HeadReference:
     queries: np.ndarray
     batch: int
     heads: Range
-    read: Callable[[str, Range], np.ndarray]
+    read: Callable[[str, np.ndarray], np.ndarray]
     value_dim: int
     seen: VisibleKeys
     attention: Attention
@@ -192,15 +192,14 @@ class HeadReference:
                     yield KeyBlock(tokens, rows[sees_keys], visible[sees_keys])
             self.advance((0.25 if first_sweep else 0.75) * pairs / self.seen.pairs)
 
-    def _visible(self, rows: np.ndarray, tokens: Range) -> np.ndarray:
+    def _visible(self, rows: np.ndarray, keys: np.ndarray) -> np.ndarray:
         mask = self.attention.mask
-        keys = np.arange(tokens.start, tokens.stop)
         visible = in_intervals(self.seen.intervals[..., rows], keys)
         if isinstance(mask, Condition):
-            for part in Range(0, len(rows)).split(max(1, _CONDITION_PAIRS // len(tokens))):
+            for part in Range(0, len(rows)).split(max(1, _CONDITION_PAIRS // len(keys))):
                 part_rows = rows[part.slice]
                 queries = self.seen.rows[part_rows]
-                arrays = [_pairs_of(array, part_rows, tokens) for array in self.masks]
+                arrays = [_pairs_of(array, part_rows, keys) for array in self.masks]
                 visible[part.slice] &= meets_condition(mask, self.batch, self.heads.start, queries, keys, arrays)
         return visible
 
@@ -210,7 +209,7 @@ class HeadReference:
         Rounding may move a score by ``unit`` times its size. If ``unit`` is 0, sizes are not computed.
         """
         score = self.attention.score
-        tokens = np.arange(block.tokens.start, block.tokens.stop)
+        tokens = block.tokens
         for part in Range(0, len(block.rows)).split(max(1, self.steps.rows_at_once // len(self.queries))):
             rows = block.rows[part.slice]
             queries = self.queries[:, rows]
@@ -242,7 +241,9 @@ class HeadReference:
         return ScoreRounding(shift, self.value_dim, self.arithmetic, repeats=repeats) if self.arithmetic else None
 
 
-def _pairs_of(array: np.ndarray, rows: np.ndarray, tokens: Range) -> np.ndarray:
+def _pairs_of(array: np.ndarray, rows: np.ndarray, keys: np.ndarray) -> np.ndarray:
     """Return a part of an array (..., R, keys). An axis of length 1 is broadcast, so it keeps that length."""
-    array = array[..., tokens.slice] if array.shape[-1] > 1 else array
+    if array.shape[-1] > 1:
+        run = as_run(keys)
+        array = array[..., keys if run is None else run.slice]
     return array[..., rows, :] if array.shape[-2] > 1 else array
