@@ -31,6 +31,7 @@ def assert_shows(mask, shown, rng):
     queries, keys = shown.shape
     assert np.array_equal(pairs_of(mask, queries, keys), shown)  # each pair in exactly one layer
     assert np.array_equal(in_intervals(key_intervals(mask, 0, 0, np.arange(queries)), np.arange(keys)), shown)
+    assert np.array_equal(mask.shows(*np.ogrid[:queries, :keys]), shown)
     assert (pairs_of(mask.outline, queries, keys) >= shown).all()
     assert Mask.from_dict(json.loads(json.dumps(mask.to_dict()))) == mask == pickle.loads(pickle.dumps(mask))
     for _ in range(4):

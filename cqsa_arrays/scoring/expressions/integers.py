@@ -145,6 +145,8 @@ def _within(mask: Any, query: Array, key: Array, batch: Array, head: Array) -> A
 
     ``query`` and ``key`` are consecutive indices: a column and a row, or the reverse for a transposed mask.
     """
+    if hasattr(mask, "shows"):  # a window in a grid has many layers, but few axes
+        return mask.shows(query, key)
     rows = Range(int(query.min()), int(query.max()) + 1)
     layers = mask.of(int(batch), int(head)).layers
     shown = np.zeros(query.size * key.size, bool)
@@ -163,7 +165,7 @@ def pair_bytes(node: Node) -> tuple[int, int]:
     if not isinstance(node, tuple) or node[0] == "array" or is_of_difference(node):
         return 0, 0
     if node[0] == "within":
-        return 1, 2
+        return 1, 4 if hasattr(node[1], "shows") else 2
     held = peak = 0
     for argument in node[1:]:
         argument_bytes, argument_peak = pair_bytes(argument)

@@ -177,6 +177,14 @@ def intervals_of(mask: Mask) -> Mask:
     return mask.intervals if isinstance(mask, Condition) else mask
 
 
+def windows_in(mask: Mask) -> list[GridWindow]:
+    """Return the windows in a grid that ``mask`` is made of."""
+    parts = [intervals_of(mask)]
+    if isinstance(mask, Condition):
+        parts += [part for _, part, *_ in nodes_of(mask.node, "within")]
+    return [part for part in parts if isinstance(part, GridWindow)]
+
+
 def as_mask(given: Any) -> Mask:
     """Return the mask of a function, an array or the name of a data set. Raises ArgumentError for other things."""
     if isinstance(given, Mask):

@@ -9,10 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from itertools import product
+from itertools import pairwise, product
 from typing import Any, ClassVar, Self
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ...system.caches import lazy_attribute
 from ..ranges import Range
@@ -106,6 +107,23 @@ class GridWindow(Mask):
         low, high = line_starts + (along_line + differences.swapaxes(0, 1)).clip(0, last_axis.length)
         exists = exists & (low < high)
         return np.stack([np.where(exists, low, END), np.where(exists, high, -END)])
+
+    def shows(self, queries: Integers, keys: Integers) -> NDArray[np.bool_]:
+        """Return which pairs are visible, for arrays of tokens in the grid that broadcast against each other."""
+        shown = np.ones(np.broadcast_shapes(queries.shape, keys.shape), bool)
+        queries = queries + self.first_query
+        keys = keys + self.first_key
+        for length, differences in reversed(self.reaches):
+            queries, query = np.divmod(queries, length)
+            keys, key = np.divmod(keys, length)
+            narrow = np.min_scalar_type(-2 * length - 1)  # short integers are compared faster
+            query = query.astype(narrow)
+            key = key.astype(narrow)
+            shown &= key >= query + differences[0].start
+            shown &= key < query + differences[-1].stop
+            for before, after in pairwise(differences):
+                shown &= (key < query + before.stop) | (key >= query + after.start)
+        return shown
 
     def tables(self, rows: Range) -> Table:
         """Return a table for each layer, (layers, 5, pieces), that holds for these ``rows``; see ``tables``."""
