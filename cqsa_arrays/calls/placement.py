@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import sys
 from functools import lru_cache
-from math import prod
+from math import inf, prod
 from typing import Any, NamedTuple
 
 from ..durable.records.call_record import unfinished_passes
+from ..planner import Problem
 from ..planner.protocols import OnGpu
 from ..planner.whole_plan import HasWholeKernel
+from ..scoring.masking.condition import windows_in
 from ..storage import is_on_gpu
 from ..system import devices
-from ..system.errors import ArgumentError, DeviceError
+from ..system.devices import Gpu
+from ..system.errors import ArgumentError, BudgetError, DeviceError
 from ..system.gpu_health import cublas_obstacle, has_cupy
 from ..system.gpu_scope import USE_THE_CPU
+from ..system.units import format_seconds
 from . import arguments
 from .destinations import describe_result
 from .out_arrays import given_arrays
+from .plans import plan_for
 from .request import Pass, Request, unfinished_job
 
 
@@ -74,7 +79,10 @@ def _device_by_work(first: Pass) -> Placement:
     flops = problem.pairs * problem.flops_per_pair
     copied_bytes = problem.output_bytes + sum(prod(operand.shape) * operand.itemsize for operand in problem.operands)
     if devices.gpu_pays(flops, copied_bytes):
-        return Placement("auto" if devices.resolve_device("auto", None) else "cpu")
+        gpu = devices.resolve_device("auto", None)
+        if gpu is not None and windows_in(first.attention.mask):
+            return _faster_device(first, problem, gpu)
+        return Placement("auto" if gpu else "cpu")
     if flops < devices.MIN_GPU_FLOPS:
         reason = f"a GPU pays from {devices.MIN_GPU_FLOPS:.0e} operations on, and this call has {flops:.2g}"
     else:
@@ -83,6 +91,27 @@ def _device_by_work(first: Pass) -> Placement:
             f" {flops / copied_bytes:.2g}"
         )
     return Placement("cpu", reason, gpu_would_not_pay=True)
+
+
+def _faster_device(first: Pass, on_cpu: Problem, gpu: Gpu) -> Placement:
+    """Compare the plans of both devices. The tiles of a GPU waste most of a narrow window in a grid."""
+    request = first.request
+    on_gpu = arguments.build_problem(request.reduction, first.inputs, on_cpu.result, first.attention, gpu)
+    cpu_s = _expected_s(request, on_cpu, None)
+    gpu_s = _expected_s(request, on_gpu, gpu)
+    if cpu_s == inf or gpu_s < cpu_s:
+        return Placement("auto")
+    on_that_gpu = "does not fit the budget" if gpu_s == inf else f"would take {format_seconds(gpu_s)}"
+    return Placement("cpu", f"on {gpu.name} this window in a grid {on_that_gpu}", gpu_would_not_pay=True)
+
+
+def _expected_s(request: Request, problem: Problem, gpu: Gpu | None) -> float:
+    """Return the time of the plan for one device; infinity if none fits the budget."""
+    try:
+        budget = arguments.resolve_budget(request.memory, request.options, request.out, (gpu,) if gpu else ())
+        return plan_for(problem, budget, request.options, gpu, request.options.lanes).expected_s
+    except BudgetError:
+        return inf
 
 
 def _first_target(request: Request) -> Any:

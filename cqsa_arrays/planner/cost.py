@@ -10,6 +10,8 @@ import math
 from dataclasses import dataclass
 
 from ..kernels.cpu.tiles import MAX_ITEMS, PROBLEM_KEYS_PER_SEGMENT, SYMMETRIC_TILE_TOKENS
+from ..scoring.masking.condition import intervals_of
+from ..scoring.masking.grid import GridWindow
 from ..scoring.ranges import Range
 from ..storage.inputs import PAIRS
 from ..system.arithmetic import ceil_div
@@ -19,6 +21,7 @@ from .problem import Problem
 from .protocols import Compiled
 from .sizes import DISK, HOST, Residency
 from .symmetry import TIME_SHARE, is_symmetric
+from .window_cost import PAIRED_SLOWDOWN, diagonal_flops, panel_slowdown
 
 # On a CPU, fetching a key takes as long as computing it for this many rows.
 KEY_FETCH_ROWS = 6
@@ -98,9 +101,9 @@ def estimate_s(
     Arithmetic overlaps with the disk. Copies, the first loads and the overhead of calls add to that.
     """
     rates = machine.rates
-    input_bytes = problem.distinct_bytes(ROWS, COLUMNS, WHOLE)
+    input_bytes = problem.distinct_bytes(ROWS, COLUMNS, WHOLE) * problem.stored_share
     state_bytes = moved.state_read_bytes + moved.state_written_bytes
-    disk_read_bytes = moved.input_read_bytes
+    disk_read_bytes = moved.input_read_bytes * problem.stored_share
     if input_bytes <= machine.cache_bytes:  # inputs that fit the page cache are read from disk once
         disk_read_bytes = min(input_bytes, disk_read_bytes)
     disk_s = disk_read_bytes / rates.disk_read_bytes + moved.output_written_bytes / rates.disk_write_bytes
@@ -112,8 +115,9 @@ def estimate_s(
     compute_s += moved.output_written_bytes / rates.finished_bytes / residency.threads  # finalizes the output
 
     copies_s = (moved.input_read_bytes + state_bytes) / rates.cached_bytes  # from and to the page cache
+    copies_s += moved.input_read_bytes * (1 - problem.stored_share) / rates.made_bytes
     resident_keys = residency.key_heads * residency.key_chunk * residency.key_slots
-    first_load_bytes = resident_keys * problem.compute_itemsize * problem.column_dim
+    first_load_bytes = resident_keys * problem.compute_itemsize * problem.column_dim * problem.stored_share
     first_load_s = first_load_bytes / rates.disk_read_bytes if input_bytes else 0.0
     return max(compute_s, disk_s) + copies_s + first_load_s + access.steps * rates.step_s + rates.run_s
 
@@ -138,8 +142,23 @@ def _host_compute_s(problem: Problem, residency: Residency, access: AccessPatter
 
     rows_of_steps = access.steps * residency.query_heads * min(access.rows_per_step, problem.query_tokens)
     all_rows = problem.batch * problem.query_heads * problem.query_tokens
-    merged_rows = min(rows_of_steps, all_rows + problem.pairs // residency.key_chunk)
+    merged_rows = all_rows + problem.pairs // residency.key_chunk
+    grid = intervals_of(problem.attention.mask)
+    if isinstance(grid, GridWindow):  # the keys of a row are scattered over many blocks
+        merged_rows = all_rows * _blocks_of_cell(grid, residency.key_chunk)
+    merged_rows = min(rows_of_steps, merged_rows)
     return kernel_s(problem, rates, residency.threads, merged_rows) * imbalance * time_share
+
+
+def _blocks_of_cell(grid: GridWindow, block_keys: int) -> int:
+    """Return in about how many blocks of ``block_keys`` keys a cell sees any."""
+    blocks = 1
+    stride = 1
+    for axis in reversed(grid.axes):
+        steps = len(axis.offsets) - 1
+        blocks += min(steps * blocks, steps * stride // block_keys)
+        stride *= axis.length
+    return blocks
 
 
 def kernel_s(problem: Problem, rates: Rates, threads: int, merged_rows: int) -> float:
@@ -147,6 +166,13 @@ def kernel_s(problem: Problem, rates: Rates, threads: int, merged_rows: int) -> 
     pairs = problem.pairs * (1 + KEY_FETCH_ROWS / problem.query_tokens)
     merge_s = merged_rows * (problem.state.row_bytes + ROW_OVERHEAD_BYTES) / rates.merged_bytes / threads
     compiled = Compiled.of(problem.reduction)
+    diagonals = compiled.diagonals(problem)
+    if diagonals:
+        flops = diagonal_flops(diagonals, problem.head_dim, problem.value_dim)
+        return problem.pairs * flops / rates.flops_per_thread(problem.compute_dtype) / threads + merge_s
+    grid = intervals_of(problem.definition.mask)
+    if isinstance(grid, GridWindow):
+        pairs *= PAIRED_SLOWDOWN if compiled.uses_numba else panel_slowdown(grid)
     if compiled.uses_numba:
         return NUMBA_SLOWDOWN * pairs * rates.cpu_s("float64", problem.flops_per_pair, threads) + merge_s
     is_wide = (problem.head_dim + problem.value_dim) * problem.compute_itemsize > WIDE_ROW_BYTES

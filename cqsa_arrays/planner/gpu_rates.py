@@ -14,6 +14,7 @@ from ..kernels.cuda.variant import FEW, FEW_PLAIN, ROWS, Variant
 from ..scoring.masking.base import Mask, joined
 from ..scoring.masking.condition import Condition, intervals_of, is_computed
 from ..scoring.masking.edges import edges_of, is_scattered
+from ..scoring.masking.grid import GridWindow
 from ..scoring.masking.patterns import TILE
 from ..scoring.ranges import Range
 from ..system.arithmetic import ceil_div, round_up
@@ -55,6 +56,8 @@ MASKED_PAIR_S = 1.0e-12
 FILLED_PAIR_S = 1.0e-12
 # The time that the host takes to fill and launch one tile of a mask.
 TILE_LAUNCH_S = 4e-4
+# The time that the host takes for the bounds of one row in one line of a window in a grid.
+GRID_BOUNDS_S = 5e-8
 # The tiles of a mask of scattered blocks are counted in about this many thread blocks.
 SAMPLED_BLOCKS = 16
 # Kernels rescale this many rows together, so a part is a multiple of it.
@@ -129,9 +132,12 @@ def visible_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     pair_s = gpu_pair_s(problem, candidate, gpu)
     mask = problem.attention.mask
     selects = isinstance(problem.definition.mask, Condition)
+    slowdown = _peak_flops(REFERENCE, "loads") / _peak_flops(gpu.rates, "loads")
+    grid = intervals_of(mask)
+    if isinstance(grid, GridWindow):
+        return _grid_pair_s(problem, candidate, gpu, grid, pair_s + MASKED_PAIR_S * slowdown)
     if not selects and not is_scattered(mask):
         return pair_s
-    slowdown = _peak_flops(REFERENCE, "loads") / _peak_flops(gpu.rates, "loads")
     is_condition = is_computed(problem.definition.mask)
     shares = _TileShares(computed=1.0, masked=1.0, mask_bytes=0.0)
     if is_scattered(intervals_of(mask)):
@@ -148,6 +154,19 @@ def visible_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu) -> float:
     heads = candidate.residency.query_heads
     host_s = TILE_LAUNCH_S / (heads * candidate.buffer("mask tiles").size_bytes)
     return max(seconds + FILLED_PAIR_S * slowdown / heads, host_s)
+
+
+def _grid_pair_s(problem: Problem, candidate: Candidate, gpu: Gpu, grid: GridWindow, tile_pair_s: float) -> float:
+    """Return ``visible_pair_s`` under a window in a grid. A pair of a masked tile takes ``tile_pair_s``.
+
+    Each line of the window is a launch, in which a thread block computes whole tiles around a narrow band. The host
+    meanwhile computes the bounds of the rows, which the heads of a group share.
+    """
+    block_rows = kernel_of(problem, candidate, gpu).block_rows
+    computed_keys = round_up(block_rows + len(grid.axes[-1].offsets), TILE) + TILE // 2
+    device_s = computed_keys * tile_pair_s + Rates().row_launch_s
+    host_s = GRID_BOUNDS_S / candidate.residency.query_heads
+    return len(grid.layers) * max(device_s, host_s) / max(1.0, mean_visible_keys(problem))
 
 
 class _TileShares(NamedTuple):

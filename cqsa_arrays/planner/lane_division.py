@@ -80,7 +80,7 @@ def lanes_read_bytes(problem: Problem, chosen: Candidate, lanes: int) -> int:
     keys_are_resident = chosen.cover == "rectangular" and (chosen.keys_stay or chosen.key_parts == 1)
     extra_loads = min(lanes, chosen.query_parts) - 1 if keys_are_resident else 0
     key_bytes = sum(operand.file_bytes for operand in problem.along(COLUMNS).values())
-    return chosen.traffic.input_read_bytes + extra_loads * key_bytes
+    return round((chosen.traffic.input_read_bytes + extra_loads * key_bytes) * problem.stored_share)
 
 
 def shared_s(problem: Problem, chosen: Candidate, lanes: int, machine: Machine) -> float:
@@ -94,7 +94,7 @@ def shared_s(problem: Problem, chosen: Candidate, lanes: int, machine: Machine) 
     rates = machine.rates
     workers = max(1, lanes // LANES_OF_WORKER)
     compute_s = chosen.estimated_s * longest_lane(problem, chosen, lanes) / workers
-    cached = problem.file_bytes <= machine.cache_bytes
+    cached = problem.file_bytes * problem.stored_share <= machine.cache_bytes
     read_rate = workers * rates.cached_bytes if cached else rates.disk_read_bytes
     read_s = lanes_read_bytes(problem, chosen, lanes) / read_rate
     state_bytes = shared_rows(problem, chosen, lanes) * chosen.residency.state_row_bytes

@@ -26,6 +26,8 @@ class Rates:
     disk_read_bytes: float = 1.9e9
     disk_write_bytes: float = 1.2e9
     cached_bytes: float = 8e9
+    # Inputs that are made from a smaller array, as patches are. This adds to the time of copying them.
+    made_bytes: float = 16e9
     # States of a job: written, read back, checked and flushed to disk.
     saved_bytes: float = 0.7e9
     # Overhead of a run on the CPU, and of one call of its kernel.
@@ -68,6 +70,10 @@ class Rates:
             merged_bytes=self.merged_bytes * share,
             finished_bytes=self.finished_bytes * share,
         )
+
+    def flops_per_thread(self, dtype: str) -> float:
+        """Return the rate of the arithmetic in ``dtype``."""
+        return self.float32_flops_per_thread if dtype == "float32" else self.float64_flops_per_thread
 
     def cpu_s(self, dtype: str, flops_per_pair: int, threads: int) -> float:
         """Return the seconds that ``threads`` threads take for one (query, key) pair."""

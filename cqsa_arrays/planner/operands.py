@@ -33,6 +33,8 @@ class Operand:
     window_bytes: int = 0
     # For such data: the reason against a memory map, if there is one.
     map_obstacle: str = ""
+    # The bytes that are read for each byte of the input. Patches are made from a smaller array.
+    stored_share: float = 1.0
 
     @property
     def file_bytes(self) -> int:

@@ -239,7 +239,13 @@ class Problem:
     @property
     def on_disk_bytes(self) -> int:
         """The part of ``file_bytes`` that comes from files and memory maps."""
-        return sum(operand.file_bytes for operand in self.operands if operand.on_disk)
+        return sum(round(operand.file_bytes * operand.stored_share) for operand in self.operands if operand.on_disk)
+
+    @lazy_attribute
+    def stored_share(self) -> float:
+        """The bytes that are read for each of ``file_bytes``; less than 1 for patches."""
+        stored_bytes = sum(operand.file_bytes * operand.stored_share for operand in self.operands)
+        return stored_bytes / self.file_bytes if self.file_bytes else 1.0
 
     @property
     def output_bytes(self) -> int:

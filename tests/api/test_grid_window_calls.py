@@ -3,6 +3,7 @@
 import re
 from contextlib import nullcontext
 
+import h5py
 import numpy as np
 import pytest
 from support.cases.dense import assert_close, assert_job, dense
@@ -11,6 +12,8 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
+from cqsa_arrays.system import devices
+from cqsa_arrays.verification.patches import ReferencePatches
 
 VOLUME = Grid((5, 9, 21), [(1, 0), (2, 2), (1, 3)], ["clip", "wrap", "wrap"])
 
@@ -109,3 +112,73 @@ def test_a_job_is_resumed_from_its_record_and_verified(combination, tmp_path, mo
     for name, array in zip("qkv", (q, k, v), strict=True):
         np.save(f"{name}.npy", array)
     assert_job(dense(q, k, v, shown), "q.npy", "k.npy", "v.npy", mask=mask)
+
+
+def test_the_numba_kernel_takes_masks_and_biases_and_has_the_same_bits_for_any_threads():
+    rng = np.random.default_rng(6)
+    q, k, v = arrays(rng, VOLUME)
+    query, key = np.ogrid[: VOLUME.cells, : VOLUME.cells]
+    sea = rng.random(VOLUME.cells) < 0.7
+    bias = rng.standard_normal((VOLUME.cells, VOLUME.cells), "f4")
+    expected = dense(q, k, v, VOLUME.shown & sea & (key != query), bias)
+    k[:, ~sea] = v[:, ~sea] = np.nan
+    mask = VOLUME.mask & sea & ~cqsa.window(0, 0)
+    one, two = (
+        cqsa.attention(q, k, v, mask=mask, bias=bias, options=Options(kernel="numba", threads=threads, chunks=3))
+        for threads in (1, 2)
+    )
+    assert_close(one, expected, 1e-6)
+    assert np.array_equal(one, two)
+
+
+def test_the_reference_reads_one_box_around_each_cell(monkeypatch):
+    rng = np.random.default_rng(7)
+    volume = rng.standard_normal((30, 40, 50))
+    rows, values = cqsa.patches(volume, 3), cqsa.patches(volume, 1)
+    how = {"mask": cqsa.grid_window(volume.shape, 2, edges=["clip", "clip", "wrap"]), "score": cqsa.gaussian(4)}
+    out = cqsa.attention(rows, rows, values, **how)
+    boxes = []
+    rows_in_box = ReferencePatches.rows_in_box
+    monkeypatch.setattr(ReferencePatches, "rows_in_box", lambda *call: boxes.append(call[1]) or rows_in_box(*call))
+    assert cqsa.verify(out, rows, rows, values, rows=10, **how).passed
+    assert len(boxes) == 4 * 10  # a query, its keys in two sweeps, and its values
+    assert max(map(len, boxes)) == 5**3
+    wrong = how | {"mask": cqsa.grid_window(volume.shape, 2)}
+    assert not cqsa.verify(out, rows, rows, values, rows=10, **wrong).passed
+
+
+def test_the_other_operations_are_verified_by_boxes():
+    rng = np.random.default_rng(8)
+    q, k, v, gradient = arrays(rng, VOLUME, 4)
+    narrower = VOLUME._replace(radius=[(1, 0), (2, 2), (0, 3)])
+    for function, inputs in (
+        (cqsa.attention_backward, (q, k, v, gradient)),
+        (cqsa.column_sums, (q, k)),
+        (cqsa.log_sum_exp, (q, k)),
+        (cqsa.top_k, (q, k, 20)),
+    ):
+        for grid in (VOLUME, narrower):
+            result = function(*inputs, mask=grid.mask)
+            assert cqsa.verify(result, function, *inputs, mask=VOLUME.mask, rows=6).passed == (grid is VOLUME)
+
+
+def test_a_billion_cells_are_planned_without_needless_reads(tmp_path):
+    with h5py.File(tmp_path / "rows.h5", "w") as file:
+        file.create_dataset("x", (1024**3, 27), "f4", chunks=(4096, 27))
+    x = f"{tmp_path}/rows.h5:/x"
+    how = {"mask": cqsa.grid_window((1024,) * 3, 3), "memory": "1GiB", "out": tmp_path / "out.h5", "device": "cpu"}
+    plan = cqsa.plan(x, x, cqsa.patches(np.broadcast_to(np.float32(0), (1024,) * 3), 1), **how)
+    assert plan.chosen.cover == "rectangular"
+    # A tile has about seven planes, and needs the keys of six more.
+    assert plan.chosen.traffic.input_read_bytes < 3.1 * plan.problem.q.file_bytes
+
+
+@pytest.mark.parametrize(("radius", "dim", "device"), [(3, 27, "cpu"), ((3, 500), 256, "cuda:0")])
+def test_auto_takes_the_gpu_only_if_its_plan_is_faster(radius, dim, device, monkeypatch):
+    x = np.broadcast_to(np.float32(0), (2048 * 2048, dim))
+    mask = cqsa.grid_window((2048, 2048), radius)
+    monkeypatch.setattr(devices, "gpu_pays", lambda flops, copied_bytes: True)
+    with simulated_gpu(1):
+        plans = {name: cqsa.plan(x, x, x[:, :1], mask=mask, device=name) for name in ("auto", "cpu", "cuda:0")}
+    assert plans["auto"].device == device == min(("cpu", "cuda:0"), key=lambda name: plans[name].expected_s)
+    assert ("window in a grid would take" in str(plans["auto"])) == (device == "cpu")
