@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections import Counter
@@ -33,6 +34,7 @@ from ..storage import (
     unconverted,
 )
 from ..storage.dtypes import dtype_name
+from ..storage.grids.source import patches_in
 from ..storage.layout import PAIR_INPUTS, Layout
 from ..storage.libraries.tensors import refuse_unreadable
 from ..storage.opening.adapters import check_open, is_plain
@@ -481,7 +483,17 @@ def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
         touched_bytes=source.touched_bytes,
         window_bytes=window_bytes,
         map_obstacle=map_obstacle,
+        stored_share=_stored_share(source),
     )
+
+
+def _stored_share(source: TokenSource) -> float:
+    """Return the bytes that are read for each byte of an input: fewer for patches, which repeat their array."""
+    patches = patches_in(source)
+    if patches is None:
+        return 1.0
+    element_share = patches.original.dtype.itemsize / source.dtype.itemsize
+    return min(1.0, element_share / math.prod(patches.geometry.sizes))
 
 
 def check_out_path(out: object) -> None:

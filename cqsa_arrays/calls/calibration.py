@@ -145,7 +145,9 @@ def speed_of(plan: Plan, gpu: Gpu | None, report: RunReport) -> float:
 def speed_key(problem: Problem, candidate: Candidate, gpu: Gpu | None) -> str:
     """Return the name under which a speed is kept. On a GPU it holds for one kernel with one hook."""
     if gpu is None:
-        return name_of(None, "numba" if Compiled.of(problem.reduction).uses_numba else problem.compute_dtype)
+        compiled = Compiled.of(problem.reduction)
+        name = name_of(None, "numba" if compiled.uses_numba else problem.compute_dtype)
+        return f"{name} diagonals" if compiled.diagonals(problem) else name  # loads limit that kernel, not arithmetic
     kernel = kernel_of(problem, candidate, gpu)
     if isinstance(kernel, GpuCode):
         return f"{name_of(gpu, problem.rows.dtype)} {kernel.source}"
