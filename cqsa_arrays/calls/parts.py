@@ -7,18 +7,23 @@ from typing import Any
 
 import numpy as np
 
+from ..durable.provenance.finder import as_before
 from ..durable.records.call_record import unfinished_passes
-from ..durable.records.earlier_records import ignored_labels_of_parts
+from ..durable.records.earlier_records import ignored_labels_of_parts, read_netcdf_as_hdf5
 from ..planner.groups import WHOLE
 from ..planner.reduction import Input
 from ..storage import DiskArray, MatchedArray, dataset
 from ..storage.grids.patches import Patches
-from ..storage.opening.adapters import is_dataset, is_plain, virtual_array
+from ..storage.metadata.conventions import library_of
+from ..storage.metadata.dimensions import own_dimensions
+from ..storage.opening.adapters import EarlierInput, check_open, is_dataset, is_plain, virtual_array
 from ..storage.opening.named import Opener, refuse_parts
 from ..storage.opening.references import split_reference
 from ..storage.parts.patterns import is_pattern, matches
 from ..system.errors import CqsaError
 from .request import Request, unfinished_job
+
+_FILE_LIBRARIES = ("h5py", "h5netcdf", "netCDF4", "zarr")
 
 
 def takes_call_layout(spec: Input) -> bool:
@@ -27,60 +32,77 @@ def takes_call_layout(spec: Input) -> bool:
 
 
 def with_parts_opened(request: Request) -> Request:
-    """Return ``request`` with a DiskArray for each pattern and virtual data set. Raises as ``dataset``."""
+    """Return ``request`` with a DiskArray for each pattern and virtual data set. Raises as ``dataset``.
+
+    If it continues the job of an earlier release, all its files are read as that release read them.
+    """
     given = request.arrays
     if all(map(_cannot_have_parts, given.values())):
         return request
-    arrays = {}
-    opened: dict[object, DiskArray | None] = {}  # q, k and v are often the same
+    version = _version_of_job(request)
+    is_earlier_job = version is not None and read_netcdf_as_hdf5(version)
+    arrays: dict[str, Any] = {}
+    opened: dict[object, Any] = {}  # q, k and v are often the same
     for spec in request.reduction.all_inputs:
         array = given.get(spec.name)
         layout = request.layout if takes_call_layout(spec) else None
         key = (os.fspath(array) if isinstance(array, (str, os.PathLike)) else id(array)), layout
         if key not in opened:
-            opened[key] = _in_parts(array, spec.name, layout, request)
-        parts = opened[key]
-        if parts is not None:
-            if spec.along == WHOLE:
-                refuse_parts(parts.stored, spec.name)
-            arrays[spec.name] = parts
+            opened[key] = _opened(array, spec.name, layout, request)
+            if is_earlier_job:
+                opened[key] = _as_begun(opened[key], spec.name, str(version), request)
+        array = opened[key]
+        has_parts = isinstance(array, DiskArray) and array.stored.has_parts
+        if has_parts and spec.along == WHOLE:
+            refuse_parts(array.stored, spec.name)
+        if has_parts or is_earlier_job:
+            arrays[spec.name] = array
     for name, array in given.items():
         if isinstance(array, Patches) and isinstance(array.array, DiskArray) and array.array.stored.has_parts:
-            parts = _in_parts(array.array, name, None, request)
+            parts = _opened(array.array, name, None, request)
             if parts is not array.array:
-                request = request.with_arrays({name: array.with_array(parts)})
-    if not arrays:
-        return request
-    if _continues_unchecked_job(request):
-        arrays = {name: array.as_recorded() for name, array in arrays.items()}
-    return request.with_arrays(arrays)
+                arrays[name] = array.with_array(parts)
+    return request.with_arrays(arrays) if arrays else request
 
 
-def _continues_unchecked_job(request: Request) -> bool:
-    """Whether the request continues a job over parts that was begun before 0.6.0, which accepted more of them."""
+def _version_of_job(request: Request) -> str | None:
+    """Return the version that began the job which the request continues; None if there is no such job."""
     if not request.options.durable or request.options.restart:
-        return False
+        return None
     record = unfinished_passes(os.fspath(request.out)) or unfinished_job(request)
-    return record is not None and ignored_labels_of_parts(record.package)
+    return None if record is None else record.package
+
+
+def _as_begun(array: Any, argument: str, version: str, request: Request) -> Any:
+    """Return ``array`` as ``version`` read it, which accepted more inputs, and knew less of netCDF."""
+    if isinstance(array, DiskArray):
+        if ignored_labels_of_parts(version):
+            array = array.as_recorded()
+        return as_before(array, argument, os.fspath(request.out))
+    if library_of(array) not in _FILE_LIBRARIES:
+        return array
+    check_open(array, argument)
+    return EarlierInput(array, own_dimensions(array))
 
 
 def _cannot_have_parts(array: Any) -> bool:
     return type(array) in (np.ndarray, MatchedArray) or is_plain(array)
 
 
-def _in_parts(array: Any, argument: str, layout: str | None, request: Request) -> DiskArray | None:
-    """Return the array that ``array`` is or names, if it has parts."""
+def _opened(array: Any, argument: str, layout: str | None, request: Request) -> Any:
+    """Return the DiskArray that ``array`` names, or that has its sources. Otherwise return ``array``."""
     options = request.options
     output = os.fspath(request.out) if isinstance(request.out, (str, os.PathLike)) else None
     if isinstance(array, DiskArray):
-        return Opener(argument=argument, output=output).without_output(array) if array.stored.has_parts else None
+        return Opener(argument=argument, output=output).without_output(array)
     if is_dataset(array):
-        return virtual_array(array, argument, layout, follow_links=options.follow_links)
+        virtual = virtual_array(array, argument, layout, follow_links=options.follow_links)
+        return array if virtual is None else virtual
     if not isinstance(array, (str, os.PathLike)) or not isinstance(os.fspath(array), str):
-        return None
+        return array
     reference = os.fspath(array)
     try:
-        opened = dataset(
+        return dataset(
             reference, layout=layout, locking=options.locking, argument=argument, follow_links=options.follow_links,
             output=output,
         )  # fmt: skip
@@ -88,5 +110,4 @@ def _in_parts(array: Any, argument: str, layout: str | None, request: Request) -
         path, _ = split_reference(reference)
         if is_pattern(path) and matches(path).files:
             raise
-        return None  # the error is raised when the name is opened again, in the order of the other checks
-    return opened if opened.stored.has_parts else None
+        return array  # the error is raised when the name is opened again, in the order of the other checks

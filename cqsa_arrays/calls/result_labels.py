@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
 from typing import Any
 
 from ..planner.protocols import Reshaping
@@ -17,24 +16,23 @@ def warn_of_result_labels(passes: Sequence[Pass], arrays: Mapping[str, Any], arg
     """Warn of the first of the ``arrays``, by the name of its output, whose dimensions or labels differ."""
     producers = {output.name: (checked, output) for checked in passes for output in checked.outputs}
     for name in filter(producers.__contains__, arrays):
-        with ExitStack() as stack:
-            axes = axes_of(arrays[name], stack)
-            if axes and warn_of_other_axes(axes, _result_axes(*producers[name], stack), argument, "the input"):
-                return
+        axes = axes_of(arrays[name])
+        if axes and warn_of_other_axes(axes, _result_axes(*producers[name]), argument, "the input"):
+            return
 
 
-def _result_axes(checked: Pass, output: Output, stack: ExitStack) -> list[Axis]:
+def _result_axes(checked: Pass, output: Output) -> list[Axis]:
     """Return the axes that a labelled result has: those of the input of its rows, and of that of its features."""
     reduction = checked.request.reduction
     row_input, feature_input = reduction.labelled_like(output.name)
-    axes = _input_axes(checked, row_input, stack)
-    axes["d"] = _input_axes(checked, feature_input, stack).get("d", Axis()) if feature_input else Axis()
+    axes = _input_axes(checked, row_input)
+    axes["d"] = _input_axes(checked, feature_input).get("d", Axis()) if feature_input else Axis()
     if Reshaping.of(reduction).mixed_heads:
         axes["h"] = Axis()
     return [axes.get(letter, Axis()) for letter in output.layout.name]
 
 
-def _input_axes(checked: Pass, name: str, stack: ExitStack) -> dict[str, Axis]:
+def _input_axes(checked: Pass, name: str) -> dict[str, Axis]:
     """Return the axes of an input by their letters."""
     request = checked.request
     layout = checked.inputs[name].layout
@@ -42,4 +40,4 @@ def _input_axes(checked: Pass, name: str, stack: ExitStack) -> dict[str, Axis]:
     array = given.array if isinstance(given, MatchedArray) else named_array(given, name, None, request.options)
     if isinstance(array, DiskArray):  # parts are joined along its tokens
         array = array.in_layout(layout)
-    return dict(zip(layout.name, axes_of(array, stack), strict=False))
+    return dict(zip(layout.name, axes_of(array), strict=False))

@@ -21,7 +21,7 @@ from ..storage.coordinates.variable import TEXT, Variable, omitted_on_error
 from ..storage.dtypes import BFLOAT16
 from ..storage.metadata.conventions import library_of, missing_marks
 from ..storage.metadata.dimensions import is_file_name
-from ..storage.metadata.file_coordinates import LEVELS
+from ..storage.metadata.stored_labels import LEVELS
 from ..storage.zarr.store import metadata_file
 from ..system.errors import ArgumentError, as_storage_error
 from ..system.platforms import host

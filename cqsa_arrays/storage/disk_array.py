@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -16,7 +15,7 @@ from ..system.tables import grid_drawing, html_table
 from ..system.units import format_bytes
 from .layout import Layout
 from .metadata.encoding import Encoding, MissingIntegersError
-from .metadata.file_coordinates import StoredLabels, coordinates_in_file
+from .metadata.stored_labels import StoredLabels, labels_in_file
 from .opening.inspection import Locking, input_names, inspect_array, opened
 from .parts.agreement import PartLabels
 from .parts.joining import check_fit, parts_fit, with_encodings
@@ -137,7 +136,7 @@ class DiskArray:
         from .h5.links import encoded
 
         with opened(self.stored.path, self.locking) as file:
-            elements = read_selection(file[encoded(self.stored.name)], key, self.stored.dtype)
+            elements = read_selection(file[encoded(self.stored.name)], key, self.stored.dtype, self.stored.shape)
         return self._decoded(elements)
 
     def _mapped_values(self, key: Any) -> np.ndarray:
@@ -213,6 +212,10 @@ class DiskArray:
         """The same array as the input of a stored job or output, which is not refused for its parts."""
         return self._viewed_as(replace(self.stored, is_recorded=True)) if self.stored.has_parts else self
 
+    def as_before(self) -> DiskArray:
+        """The same array as the input of a job or an output that a release before 0.7.0 began."""
+        return self._viewed_as(self.stored.as_before())
+
     def _viewed_as(self, stored: StoredArray) -> DiskArray:
         view = DiskArray(stored, self.locking, self._is_from_pickle)
         view._part_labels = self._part_labels
@@ -232,14 +235,16 @@ class DiskArray:
         part = stored.oriented((named or parts)[0])
         return DiskArray(replace(part, reversed_by=stored.reversed_by), self.locking).as_recorded()
 
-    def coordinates(self, stack: ExitStack) -> list[StoredLabels | None]:
-        """The labels of each axis, whose files ``stack`` closes. Parts that do not fit the layout have none."""
+    def labels(self) -> list[StoredLabels | None]:
+        """The labels of each axis. Parts that do not fit the layout have none."""
+        if self.stored.is_read_as_before:
+            return [None] * self.ndim
         if not self.stored.has_parts:
-            return list(coordinates_in_file(self.stored, self.locking, stack))
+            return labels_in_file(self.stored, self.locking)
         if not parts_fit(self.stored):
             return [None] * self.ndim
-        coordinates = self._part_labels.coordinates(self.stored, stack)
-        return coordinates[::-1] if self.stored.transposed else coordinates
+        labels = self._part_labels.labels(self.stored)
+        return labels[::-1] if self.stored.transposed else labels
 
     def check_axes(self, argument: str) -> None:
         """Raise ArgumentError if the order of its axes is in doubt, or if its parts do not fit that order.

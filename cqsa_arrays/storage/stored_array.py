@@ -117,6 +117,10 @@ class StoredArray:
     """Why it would be misread as a part, or as a virtual data set. The first read raises this as an error."""
     is_recorded: bool = field(default=False, compare=False)
     """Whether a stored job or output has it as an input. It is then read whatever its flaws and labels are."""
+    written_shape: tuple[int, ...] | None = None
+    """The shape that HDF5 stores, if it is a netCDF variable that ends before its unlimited dimension does."""
+    is_read_as_before: bool = field(default=False, compare=False)
+    """Whether it is the input of a job or an output that a release before 0.7.0 began; see ``as_before``."""
 
     @property
     def has_parts(self) -> bool:
@@ -129,9 +133,22 @@ class StoredArray:
         fortran = self.offset is not None and len(self.shape) > 1 and not self.fortran
         array = replace(
             self, shape=self.shape[::-1], chunks=chunks, dimensions=dimensions, fortran=fortran,
-            transposed=not self.transposed,
+            transposed=not self.transposed, written_shape=self.written_shape and self.written_shape[::-1],
         )  # fmt: skip
         return array._joined_again()
+
+    def as_written(self) -> StoredArray:
+        """Return the array without the records that a short netCDF variable lacks."""
+        return self if self.written_shape is None else replace(self, shape=self.written_shape, written_shape=None)
+
+    def as_before(self) -> StoredArray:
+        """Return the array as releases before 0.7.0 read it: only its written records, with fewer missing values.
+
+        Its labels are not checked again.
+        """
+        encoding = self.encoding and self.encoding.as_before()
+        parts = tuple(part.as_before() for part in self.parts)
+        return replace(self.as_written(), encoding=encoding, parts=parts, is_read_as_before=True)._joined_again()
 
     def in_layout(self, layout: Layout) -> StoredArray:
         """Return the array with its axes interpreted as ``layout``, which leaves no doubt about their order."""
@@ -337,6 +354,8 @@ class StoredArray:
         }
         if self.transposed:
             facts["transposed"] = True
+        if self.is_read_as_before:
+            facts["as_before"] = True
         if self.ignored_encoding:
             facts["undecoded"] = True
         if self.encoding is not None and self.encoding.fingerprint:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from textwrap import indent
 from typing import Any
@@ -72,9 +71,8 @@ def compare_results(out: Any, reference: Any, tolerance: Tolerance | float | Non
 def warn_of_labels(pairs: Iterable[tuple[Any, Any]]) -> None:
     """Warn of the first of the ``pairs`` of a result and its reference whose dimensions or labels differ."""
     for out, reference in pairs:
-        with ExitStack() as stack:
-            if warn_of_other_axes(axes_of(out, stack), axes_of(reference, stack), "out", "reference"):
-                return
+        if warn_of_other_axes(axes_of(out), axes_of(reference), "out", "reference"):
+            return
 
 
 def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None) -> TupleReport:

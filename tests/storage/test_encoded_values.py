@@ -74,8 +74,8 @@ def test_undecoded_netcdf_variables_are_decoded_or_refused(encoding):
     xarray.Dataset({"v": (("t", "f"), GAP)}).to_netcdf("x.nc", encoding={"v": encoding})
     with h5netcdf.File("x.nc") as first, netCDF4.Dataset("x.nc") as second:
         second.set_auto_maskandscale(False)
-        for file in (first, second):
-            assert_decoded_or_refused(file["v"], encoding)
+        assert_close(cqsa.attention(Q, K, first["v"]), dense(Q, K, GAP))
+        assert_decoded_or_refused(second["v"], encoding)
 
 
 @pytest.mark.parametrize("zlib", [False, True])

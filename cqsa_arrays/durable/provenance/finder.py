@@ -19,10 +19,13 @@ from ...storage.opening.named import Opener, Place
 from ...storage.opening.references import Reference, parse_reference
 from ...storage.parts.patterns import is_pattern, matches
 from ...storage.zarr.store import is_store
+from ...system.caches import lazy_attribute
 from ...system.errors import ArgumentError, CqsaError, StorageError
 from ...system.wording import Call, Phrase
+from ...version import __version__
 from ..opening import read_job
-from ..records.earlier_records import ignored_encodings
+from ..records.call_record import unfinished_passes
+from ..records.earlier_records import ignored_encodings, read_netcdf_as_hdf5
 from ..records.folder import JobFolder
 from .inputs import KnownInput, describe_input, differences, naming_argument
 from .watch import other_input_error, samples_only_error
@@ -33,7 +36,7 @@ Depth = Literal["structure", "sampled", "full"]
 """How much of an input is compared with its record: nothing but the structure, sampled blocks, or everything."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class Finder:
     """Finds the inputs of ``out``. Error messages show how to name an input in a call of ``command``."""
 
@@ -133,9 +136,9 @@ class Finder:
             follow_links=stored.virtual,
         )  # fmt: skip
         array = open_array(undecoded=True)
-        if array.stored.ignored_encoding and not self._begun_without_decoding():
+        if array.stored.ignored_encoding and not ignored_encodings(self._first_version):
             array = open_array()
-        return _as_recorded(array, stored)
+        return self._as_recorded(name, array, stored)
 
     def _open_parts(self, name: str, folder: str, stored: KnownInput) -> DiskArray:
         """Open the recorded parts in ``folder``, whatever other files are there now."""
@@ -147,7 +150,7 @@ class Finder:
                 f"{name}: the part {missing[0]} of {self.out} is missing{others}. Put it back, or name the folder or a"
                 " pattern of the parts: ", self._how_to_name(name, stored),
             )  # fmt: skip
-        return _as_recorded(self._opener(name, stored).parts(places, folder), stored)
+        return self._as_recorded(name, self._opener(name, stored).parts(places, folder), stored)
 
     def _opener(self, name: str, stored: KnownInput) -> Opener:
         return Opener(Layout(stored.layout), self.locking, name, follow_links=True, output=self.out)
@@ -162,24 +165,35 @@ class Finder:
             if recorded and has_same_names and recorded <= set(map(os.path.normpath, files)):
                 return self._open_parts(name, folder, stored)  # newer files are no parts of this input
             dataset = dataset or (stored.parts[0].dataset if stored.parts else stored.dataset)
-            return _as_recorded(self._opener(name, stored).array(Reference(path, dataset, False)), stored)
+            return self._as_recorded(name, self._opener(name, stored).array(Reference(path, dataset, False)), stored)
         if stored.parts and os.path.isdir(path) and not is_store(path):
             return self._open_parts(name, path, stored)
         single = replace(stored, virtual=True) if stored.parts else stored  # a virtual data set may join the parts now
         return self._open(name, path, dataset or stored.dataset or only_name(path) or f"/{name}", single)
 
-    def _begun_without_decoding(self) -> bool:
+    @lazy_attribute
+    def _first_version(self) -> str:
+        """The version that began the job or the output, or a text that begins with it."""
         if self.command == "verify":
             attributes = describe(self.out, locking=self.locking).attributes
-            return ignored_encodings(str(attributes.get("versions", attributes.get("creator"))))
-        job = read_job(JobFolder(self.out))
-        return job is not None and ignored_encodings(job.package)
+            return str(attributes.get("versions", attributes.get("creator")))
+        record = unfinished_passes(self.out) or read_job(JobFolder(self.out))
+        return __version__ if record is None else record.package
+
+    def _as_recorded(self, name: str, array: DiskArray, stored: KnownInput) -> DiskArray:
+        """Return ``array`` with its axes as the record has them, and with the values that it had then."""
+        array = array.as_recorded()
+        if stored.as_before or read_netcdf_as_hdf5(self._first_version):
+            array = as_before(array, name, self.out)
+        if array.stored.transposed != stored.transposed:
+            array = array.T
+        return array.in_layout(Layout(stored.layout)) if array.ndim == len(stored.layout) else array
 
     def _open_named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
         """Open the array that the user has named; a file without a data set is opened at the recorded data set."""
         if isinstance(named, DiskArray) and named.stored.has_parts:
             named.stored.check_unchanged()
-            array = _as_recorded(named, stored)
+            array = self._as_recorded(name, named, stored)
         elif isinstance(named, DiskArray):
             array = self._open(name, named.stored.path, named.stored.name, replace(stored, parts=()))
         elif isinstance(named, (str, os.PathLike)):
@@ -220,9 +234,12 @@ def _is_listed(stored: KnownInput) -> bool:
     return bool(stored.parts) and not stored.virtual
 
 
-def _as_recorded(array: DiskArray, stored: KnownInput) -> DiskArray:
-    """Return ``array`` with its axes as the record has them."""
-    array = array.as_recorded()
-    if array.stored.transposed != stored.transposed:
-        array = array.T
-    return array.in_layout(Layout(stored.layout)) if array.ndim == len(stored.layout) else array
+def as_before(array: DiskArray, name: str, out: str) -> DiskArray:
+    """Return the input ``name`` as a release before 0.7.0 read it for ``out``. Warns if that has left out records."""
+    short = next((file for file in array.stored.files if file.written_shape is not None), None)
+    if short is not None:
+        logger.warning(
+            "%s is read as the release that began %s read it: without the unwritten records of %s, so later rows have"
+            " moved up. A new call reads them as missing", name, out, short.place,
+        )  # fmt: skip
+    return array.as_before()

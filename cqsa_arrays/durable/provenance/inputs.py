@@ -105,7 +105,8 @@ class KnownInput:
     The paths of an input with ``parts`` are those of the folder that contains them, unless it is a ``virtual`` data
     set. Its size and hashes are combined from theirs. A ``transposed`` input has its ``shape`` after the reversal.
 
-    ``spread`` is the hash of further samples, which only some shapes of a single array have.
+    ``spread`` is the hash of further samples, which only some shapes of a single array have. An input is read
+    ``as_before`` in a pass that this version has begun for a call of a release before 0.7.0.
 
     If the input is ``patches``, all other fields describe their array.
     """
@@ -126,6 +127,7 @@ class KnownInput:
     parts: tuple[KnownPart, ...] = ()
     spread: str | None = None
     patches: PatchGeometry | None = None
+    as_before: bool = False
 
     @property
     def content(self) -> dict[str, object]:
@@ -142,7 +144,7 @@ class KnownInput:
     def attributes(self) -> dict[str, object]:
         """The fields that an output stores, for JSON: the same for any run of the same job with the same file names."""
         rest = {name: getattr(self, name) for name in ("full", "spread", "dataset", "relative", "given")}
-        rest |= {name: True for name in ("transposed", "virtual") if getattr(self, name)}
+        rest |= {name: True for name in ("transposed", "virtual", "as_before") if getattr(self, name)}
         if self.parts:
             rest["parts"] = [part.row for part in self.parts]
         if self.parts and all(part.spread is not None for part in self.parts):
@@ -268,7 +270,7 @@ def _describe_parts(files: PartFiles, full: bool, check: Check) -> KnownInput:
     size, sample, whole_hash, _ = combined(contents, files.arrangement())
     return KnownInput(
         array.layout.name, array.shape, array.dtype.name, size, sample, whole_hash, hints=hints,
-        transposed=array.transposed, virtual=array.kind != JOINED, parts=parts,
+        transposed=array.transposed, virtual=array.kind != JOINED, parts=parts, as_before=array.is_read_as_before,
     )  # fmt: skip
 
 
@@ -308,6 +310,7 @@ def describe_input(source: TokenSource, *, full: bool = False, check: Check = ne
         hints=hints,
         transposed="transposed" in identity,
         spread=spread_hash(source, check) or None,
+        as_before="as_before" in identity,
     )
 
 
@@ -397,6 +400,7 @@ class _InputFields(Fields):
             hints=hints,
             transposed="transposed" in stored and self.flag("transposed"),
             virtual="virtual" in stored and self.flag("virtual"),
+            as_before="as_before" in stored and self.flag("as_before"),
             parts=self._parts() if "parts" in stored else (),
             spread=self.text("spread", _HASH) if "spread" in stored and "parts" not in stored else None,
             patches=PatchGeometry.from_dict(stored["patches"]) if "patches" in stored else None,

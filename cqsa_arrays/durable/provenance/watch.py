@@ -146,6 +146,8 @@ class InputWatch:
                 path, dataset, layout=source.layout, locking=self.locking, argument=name,
                 undecoded="undecoded" in source.identity,
             )  # fmt: skip
+            if known.as_before:
+                array = array.as_before()
             if known.transposed:
                 array = array.T
             with closing(array.source()) as replacement:

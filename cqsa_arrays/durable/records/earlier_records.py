@@ -21,6 +21,14 @@ def ignored_labels_of_parts(version: str) -> bool:
     return not version or bool(re.match(r"0\.[1-5]\.", version))
 
 
+def read_netcdf_as_hdf5(version: str) -> bool:
+    """Whether ``version`` read inputs as ``StoredArray.as_before`` says. It may be the text of an output's attribute.
+
+    "" is any version before 0.6.0.
+    """
+    return not version or bool(re.match(r'(cqsa_arrays |\[")?0\.[1-6]\.', version))
+
+
 def implied_fields(job_format: int) -> dict[str, Any]:
     """The fields of a job's record that ``job_format`` did not store."""
     return {"deal": CYCLIC, "cpu_lanes": 0, "cpu_arithmetic": ""} if job_format < 4 else {}

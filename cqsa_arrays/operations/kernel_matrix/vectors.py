@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from contextlib import ExitStack, closing
+from contextlib import closing
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,8 +12,8 @@ from ...calls.arguments import compute_dtype
 from ...scoring.ranges import Range
 from ...storage import DeviceSource, HostSource, as_source, common_dtype, converted, like, unconverted
 from ...storage.dtypes import BFLOAT16
-from ...storage.metadata.file_coordinates import StoredLabels
 from ...storage.metadata.pairing import Axis, axes_of, warn_of_other_labels
+from ...storage.metadata.stored_labels import StoredLabels
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import gpu_scope, is_cupy, scope_of
 
@@ -34,10 +34,9 @@ class Vectors(NamedTuple):
         """Warn if ``axis`` has other labels than the ``points`` that it is paired with."""
         if points.labels is None:
             return
-        with ExitStack() as stack:
-            axes = axes_of(self.given, stack)
-            if axes:
-                warn_of_other_labels(axes[axis], points, self.name, "the kernel matrix")
+        axes = axes_of(self.given)
+        if axes:
+            warn_of_other_labels(axes[axis], points, self.name, "the kernel matrix")
 
     def for_caller(self, product: Any) -> Any:
         """Return the ``product`` as an array of the caller's library, on the device of the vectors."""
@@ -100,12 +99,11 @@ def _as_dtype(array: Any, dtype: np.dtype) -> Any:
 
 def axis_of_points(points: Any) -> Axis:
     """Return the first axis of ``points``. Labels in a file are copied, because the file may change or be closed."""
-    with ExitStack() as stack:
-        axes = axes_of(points, stack)
-        if not axes:
-            return Axis()
-        name, labels = axes[0]
-        return Axis(name, _CopiedLabels(labels) if isinstance(labels, StoredLabels) else labels)
+    axes = axes_of(points)
+    if not axes:
+        return Axis()
+    name, labels = axes[0]
+    return Axis(name, _CopiedLabels(labels) if isinstance(labels, StoredLabels) else labels)
 
 
 class _CopiedLabels(StoredLabels):

@@ -12,14 +12,12 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.errors import CqsaError
+from ..metadata.labels import labels_agree
 from ..metadata.quantities import Agreement, agreement
-from ..metadata.times import longest_step_ns, time_unit
+from ..metadata.stored_labels import as_labels
+from ..metadata.times import NOT_A_TIME, counts_time, longest_step_ns, time_unit
 from .storable import rebased
 from .variable import TEXT, Key, UnfitCoordinateError, Variable, omitted_on_error, warn_of_omission
-
-# Floats that differ by at most this share of the largest in their block differ only by rounding.
-_ROUNDING_FLOAT32 = 2.0**-22
-_ROUNDING_FLOAT64 = 2.0**-44
 
 
 def joined_coordinates(parts: Iterable[tuple[str, Mapping[str, Variable]]], tokens: str) -> dict[str, Variable]:
@@ -51,26 +49,20 @@ def joined_coordinates(parts: Iterable[tuple[str, Mapping[str, Variable]]], toke
 
 
 def are_equal(first: Variable, second: Variable) -> bool:
-    """Whether two coordinates have the same labels, apart from the origin of times and the rounding of floats."""
+    """Whether two coordinates have the same dimensions, units that can be converted, and labels that agree."""
     if first is second:
         return True
     if (first.dimensions, first.shape) != (second.dimensions, second.shape):
         return False
-    rounding = _ROUNDING_FLOAT32 if np.float32 in (first.dtype, second.dtype) else _ROUNDING_FLOAT64
     try:
-        first, second = _in_one_unit([first, second])
-        if first.dtype.kind != "f" or " since " in str(first.attributes.get("units")):
-            rounding = 0
-        return all(_are_close(first.read(key), second.read(key), rounding) for key in first.blocks())
+        _in_one_unit([first, second])
+        return all(labels_agree(_labels(first, key), _labels(second, key)).all() for key in first.blocks())
     except CqsaError:
         return False
 
 
-def _are_close(first: np.ndarray, second: np.ndarray, rounding: float) -> bool:
-    if not rounding:
-        return np.array_equal(first, second, equal_nan=first.dtype.kind == "f")
-    largest = np.abs(first[np.isfinite(first)]).max(initial=0)
-    return np.allclose(first, second, rtol=0, atol=rounding * largest, equal_nan=True)
+def _labels(variable: Variable, key: Key) -> np.ndarray:
+    return as_labels(variable.read(key), variable.attributes)
 
 
 def _in_one_unit(variables: Sequence[Variable]) -> list[Variable]:
@@ -97,7 +89,13 @@ def _in_one_unit(variables: Sequence[Variable]) -> list[Variable]:
             if is_date or agreement(first[0], other[0]) is Agreement.DIFFERENT:
                 found = " and ".join(repr(", ".join(filter(None, pair))) for pair in (first, other))
                 raise UnfitCoordinateError(f"its parts have the units {found}, which cannot be converted")
+    if dtype.kind == "f" and counts_time(variables[0].attributes):
+        return [variable.mapped(_with_nan_for_missing_times, dtype) for variable in variables]
     return [variable.mapped(np.asarray, dtype) for variable in variables]
+
+
+def _with_nan_for_missing_times(times: np.ndarray) -> np.ndarray:
+    return np.where(times == NOT_A_TIME, np.nan, times) if times.dtype == np.int64 else times
 
 
 def _concatenated(pieces: Sequence[Variable], dimension: str) -> Variable:

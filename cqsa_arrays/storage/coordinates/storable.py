@@ -12,12 +12,14 @@ import numpy as np
 
 from ..metadata.conventions import changes_values
 from ..metadata.times import DAY_NS, STEPS_NS, TimeUnit, longest_step_ns, time_unit
-from .variable import NOT_A_TIME, TEXT, UnfitCoordinateError, Variable
+from .variable import NOT_A_TIME, TEXT, UnfitCoordinateError, Variable, plain_value
 
 # Attributes that belong to the input's file, or that name variables which the output lacks.
 _NOT_COPIED = {
     "CLASS", "NAME", "DIMENSION_LIST", "DIMENSION_LABELS", "REFERENCE_LIST", "coordinates", "bounds", "climatology",
-    "formula_terms", "ancillary_variables", "grid_mapping", "actual_range",
+    "formula_terms", "ancillary_variables", "grid_mapping", "actual_range", "compress", "sample_dimension",
+    "instance_dimension", "cell_measures", "geometry", "nodes", "coordinate_interpolation", "quantization", "mesh",
+    "location_index_set", "layout", "layout_origin",
 }  # fmt: skip
 _TICKS_NS = dict(zip(("D", "h", "m", "s", "ms", "us", "ns"), STEPS_NS.values(), strict=True))
 _EPOCH = "1970-01-01"
@@ -83,13 +85,6 @@ def _plain_attributes(attributes: Mapping[str, Any]) -> dict[str, Any]:
             if is_portable and numbers.size and np.isfinite(numbers).all():
                 plain[name] = numbers
     return plain
-
-
-def plain_value(attribute: Any) -> Any:
-    """Return the value of an attribute as netCDF's library does. HDF5 may hold a text as bytes, or in an array."""
-    if isinstance(attribute, np.ndarray) and attribute.size == 1:
-        attribute = attribute.flat[0]
-    return attribute.decode(errors="replace") if isinstance(attribute, bytes) else attribute
 
 
 def _items(value: object) -> Any:

@@ -1,4 +1,4 @@
-"""A coordinate on its way from an input to an output file."""
+"""A decoded coordinate of an input, which is compared with others and copied to output files."""
 
 from __future__ import annotations
 
@@ -13,14 +13,13 @@ from typing import Any
 import numpy as np
 
 from ...system.errors import CqsaError
+from ..metadata.times import NOT_A_TIME as NOT_A_TIME
+from ..metadata.times import counts_time
 
 logger = logging.getLogger("cqsa_arrays")
 
 TEXT = np.dtype(object)
 """The type of a variable whose elements are ``str``."""
-
-NOT_A_TIME = np.iinfo(np.int64).min
-"""Stands for a missing time, as in NumPy and in the files of xarray."""
 
 # Elements that are copied at a time. A text or a date of cftime is an object of about 100 bytes.
 BLOCK_NUMBERS = 1 << 15
@@ -33,11 +32,17 @@ class UnfitCoordinateError(CqsaError):
     """A coordinate cannot be stored. The message says why."""
 
 
+class ExternalLabelsError(UnfitCoordinateError):
+    """A coordinate is a virtual data set, or has external storage."""
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Variable:
     """A coordinate, whose elements ``read`` returns for a slice of each axis. It raises CqsaError if it cannot.
 
     Blocks have ``block_elements``: more than usual if the chunks of the input have, so that each is decoded once.
+    Missing floats are NaN. Missing integers are masked, until ``without_masks`` has found a type that holds them.
+    ``place`` names the variable of a file from which it is read.
     """
 
     name: str
@@ -47,6 +52,8 @@ class Variable:
     attributes: Mapping[str, Any]
     read: Callable[[Key], np.ndarray]
     block_elements: int
+    place: str = ""
+    is_in_output: bool = False  # whether this package wrote its file
 
     def blocks(self) -> Iterator[Key]:
         return blocks_of(self.shape, self.block_elements)
@@ -59,6 +66,26 @@ class Variable:
                 return np.asarray(change(self.read(key)), dtype)
 
         return replace(self, dtype=np.dtype(dtype), attributes={**self.attributes, **attributes}, read=read)
+
+
+def without_masks(variable: Variable) -> Variable:
+    """Return ``variable`` with NOT_A_TIME for missing times, and as floats if other integers are missing."""
+    if variable.dtype.kind not in "iu":
+        return variable
+    first = variable.read(tuple(slice(0, 1) for _ in variable.shape))
+    may_have_gaps = isinstance(first, np.ma.MaskedArray)
+    if not may_have_gaps or not any(np.ma.is_masked(variable.read(key)) for key in variable.blocks()):
+        return variable.mapped(np.asarray, variable.dtype)
+    if counts_time(variable.attributes):
+        return variable.mapped(lambda block: np.ma.filled(block.astype(np.int64), NOT_A_TIME), np.int64)
+    return variable.mapped(lambda block: np.ma.filled(block.astype(np.float64), np.nan), np.float64)
+
+
+def plain_value(attribute: Any) -> Any:
+    """Return the value of an attribute as netCDF's library does. HDF5 may hold a text as bytes, or in an array."""
+    if isinstance(attribute, np.ndarray) and attribute.size == 1:
+        attribute = attribute.flat[0]
+    return attribute.decode(errors="replace") if isinstance(attribute, bytes) else attribute
 
 
 def block_elements(dtype: np.dtype, chunks: Sequence[int] | None) -> int:

@@ -174,6 +174,8 @@ class ChunkedSource(TokenSource):
             return iter(())
         if self.chunk_cache is not None:  # each block would read its chunks again
             return iter(())
+        if self._stored.written_shape is not None:  # the map of chunks ends before the array does
+            return iter(())
         return self._file.read_ahead(self._spans(batch, heads, tokens))
 
     def close(self) -> None:

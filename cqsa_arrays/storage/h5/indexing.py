@@ -14,9 +14,9 @@ from ..reading.selection import select
 from .slabs import read_slab
 
 
-def read_selection(dataset: h5py.Dataset, key: Any, dtype: np.dtype) -> np.ndarray:
-    """Return ``array[key]``, as NumPy does, for the array in ``dataset``. Its stored bits are elements of ``dtype``."""
-    return select(dataset.shape, dtype, key, lambda wanted: read_indices(dataset, wanted, dtype))
+def read_selection(dataset: h5py.Dataset, key: Any, dtype: np.dtype, shape: tuple[int, ...]) -> np.ndarray:
+    """Return ``array[key]``, as NumPy does, for the array of ``shape`` in ``dataset``, whose bits are ``dtype``."""
+    return select(shape, dtype, key, lambda wanted: read_indices(dataset, wanted, dtype))
 
 
 def read_indices(dataset: h5py.Dataset, wanted: Sequence[Indices], dtype: np.dtype) -> np.ndarray:

@@ -12,6 +12,7 @@ from h5py import h5s
 from ...system.errors import StorageError
 from ...system.wording import Choice, Phrase
 from ..flat import raw
+from ..metadata.netcdf import is_variable, unwritten_element
 from ..opening.signatures import refuse_other_format
 
 METADATA_CACHE_BYTES = 96 << 10
@@ -83,12 +84,21 @@ def read_slab(
     """Fill C-contiguous ``out`` with the elements of ``dataset`` from ``start`` on, every ``step``-th of each axis.
 
     The stored bits are copied without conversion. ``out`` has as many axes as ``dataset``. Raises OSError as HDF5 does.
+    A netCDF variable may end before ``out`` does.
     """
     step = (1,) * len(start) if step is None else tuple(step)
     file_space = dataset.id.get_space()
     memory_space = h5s.create_simple(out.shape)
     memory_type = dataset.id.get_type()
-    for box in itertools.product(*_split_axes(dataset.chunks, start, out.shape, step)):
+    axes = zip(start, file_space.shape, step, out.shape, strict=True)
+    lengths = tuple(min(wanted, len(range(first, end, stride))) for first, end, stride, wanted in axes)
+    if lengths != out.shape:
+        if not is_variable(dataset):
+            raise OSError(f"the data set ends at {file_space.shape}")
+        out.view(dataset.dtype)[...] = unwritten_element(dataset)
+        if 0 in lengths:
+            return
+    for box in itertools.product(*_split_axes(dataset.chunks, start, lengths, step)):
         count = tuple(len(indices) for indices in box)
         in_memory = tuple(indices.start for indices in box)
         in_file = tuple(first + index * stride for first, index, stride in zip(start, in_memory, step, strict=True))

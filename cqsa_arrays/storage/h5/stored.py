@@ -24,12 +24,13 @@ from ..metadata.conventions import (
     shown,
 )
 from ..metadata.encoding import encoding_of
+from ..metadata.netcdf import netcdf_shape, scales_of
 from ..metadata.placeholders import refuse_placeholder
 from ..metadata.quantities import stated_unit
 from ..opening.advice import dtype_advice
 from ..stored_array import StoredArray
 from .filters import missing_filters
-from .links import H5PY_ERRORS, decoded, storage_errors
+from .links import decoded, storage_errors
 
 _KINDS = {h5d.COMPACT: "compact", h5d.CONTIGUOUS: "contiguous", h5d.CHUNKED: "chunked", h5d.VIRTUAL: "virtual"}
 _CLASSES = {
@@ -73,7 +74,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         dtype = stored_dtype(dataset, argument)
         encoding = None if ignored_encoding else encoding_of(dataset, dtype, argument, location, is_hdf5_input=True)
         reversed_by = reversing_program(dataset) if layout is None else ""
-        shape = dataset.shape
+        shape = netcdf_shape(dataset)
         chunks = dataset.chunks
         pipeline = (properties.get_filter(i) for i in range(properties.get_nfilters()))
         filters = tuple(filter_name.decode() for _, _, _, filter_name in pipeline)
@@ -113,19 +114,15 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         ignored_encoding=ignored_encoding,
         units=units,
         reversed_by=reversed_by,
+        written_shape=None if shape == dataset.shape else dataset.shape,
     )
 
 
 def dimensions(dataset: h5py.Dataset) -> tuple[str, ...] | None:
     """Return the names of the dimension scales of ``dataset``, as netCDF-4 uses them; None unless each axis has one."""
-    if "DIMENSION_LIST" not in dataset.attrs:
-        return None
-    try:
-        paths = [scales[0].name for scales in dataset.dims if len(scales)]
-    except H5PY_ERRORS:  # a copied data set refers to scales that are in another file
-        return None
-    names = [decoded(name).rpartition("/")[2] for name in paths if name is not None]
-    return tuple(names) if len(names) == len(dataset.dims) else None
+    scales = scales_of(dataset) if "DIMENSION_LIST" in dataset.attrs else None
+    paths = [scale.name for scale in scales or ()]
+    return tuple(decoded(path).rpartition("/")[2] for path in paths) if paths and None not in paths else None
 
 
 def _file_on_disk(file: h5py.File) -> os.stat_result | None:

@@ -43,7 +43,7 @@ def as_dates(since_1970: np.ndarray, calendar: str) -> np.ndarray:
 
 def with_numpy_dates(labels: np.ndarray) -> np.ndarray:
     """Return ``labels``, as ``as_dates`` gives them if they are dates of the package cftime."""
-    first: Any = labels[0] if labels.dtype == object and len(labels) else None
+    first: Any = labels[0] if labels.dtype == object and labels.ndim == 1 and len(labels) else None
     if not type(first).__module__.startswith("cftime") or any(type(label) is not type(first) for label in labels):
         return labels
     origin = first.replace(year=1970, month=1, day=1, hour=0, minute=0, second=0, microsecond=0)

@@ -19,6 +19,7 @@ from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..layout import DEFAULT_LAYOUTS, transposing_advice
 from ..libraries.views import viewed_dataset
+from .netcdf import DEFAULT_FILLS, prefilled_default
 
 if TYPE_CHECKING:
     import h5py
@@ -43,12 +44,6 @@ _OTHER_PACKING = {"offset": 0, "intercept": 0, "scale": 1, "slope": 1, "gain": 1
 _HDF4_CALIBRATION = "calibrated_nt"
 _EOS_GROUP = "HDFEOS INFORMATION"
 _EOS_ATTRIBUTES = ("HDFEOSVersion", "StructMetadata")
-
-# What netCDF writes for missing elements of a variable without a _FillValue. Bytes have no such value.
-_NETCDF_FILLS = {
-    "float32": 15 * 2.0**119, "float64": 15 * 2.0**119, "int16": 1 - 2**15, "int32": 1 - 2**31, "int64": 2 - 2**63,
-    "uint16": 2**16 - 1, "uint32": 2**32 - 1, "uint64": 2**64 - 2,
-}  # fmt: skip
 
 SHOWN_CHARACTERS = 40
 
@@ -89,7 +84,7 @@ def _value_attributes(array: Any) -> dict[str, Any]:
     """Return ``unapplied_attributes``, with netCDF's default fill value if an HDF5 data set has it."""
     array = owner_of_attributes(array)
     attributes = unapplied_attributes(array)
-    fill = netcdf_fill(array)
+    fill = prefilled_default(array) if dataset_behind(array) is array else None
     return attributes if fill is None else {"_FillValue": fill, **attributes}
 
 
@@ -99,21 +94,27 @@ def owner_of_attributes(array: Any) -> Any:
     return array if dataset is None else dataset
 
 
+def dataset_behind(array: Any) -> Any:
+    """Return the h5py data set that ``array`` is, or of which it is a view or a variable of h5netcdf; else None."""
+    dataset = getattr(array, "_h5ds", None) if library_of(array) == "h5netcdf" else owner_of_attributes(array)
+    return dataset if library_of(dataset) == "h5py" and hasattr(dataset, "attrs") else None
+
+
+def joined_variables(variable: Any) -> list[Any]:
+    """Return the variable of each file of a netCDF4.MFDataset, and any other ``variable`` of netCDF4 alone."""
+    return [variable] if hasattr(type(variable), "group") else variable._recVar  # netCDF4 has no public name for them
+
+
 def _format_attributes(attributes: Mapping[str, Any]) -> str:
     return " and ".join(f"{name} = {shown(value)}" for name, value in attributes.items())
-
-
-def netcdf_fill(dataset: Any) -> float | None:
-    """Return netCDF's default fill value if ``dataset`` is an h5py data set that has it. No attribute names it."""
-    if library_of(dataset) != "h5py" or not hasattr(dataset, "attrs"):
-        return None
-    fill = _NETCDF_FILLS.get(dataset.dtype.name) if "DIMENSION_LIST" in dataset.attrs else None
-    return fill if fill is not None and dataset.fillvalue == fill else None
 
 
 def refuse_other_packing(array: Any, attributes: Mapping[str, Any], location: str, argument: str) -> None:
     """Raise ArgumentError if ``array``, whose unapplied ``attributes`` these are, may follow other rules than CF's."""
     doubtful = {name: attributes[name] for name in attributes if name not in CF_SCALING + _CF_MISSING + _CF_LIMITS}
+    if all(is_mark(name, value) for name, value in attributes.items()):
+        # Without packing, a valid range has one meaning, however it is spelled. ISTP has VALIDMIN and VALIDMAX.
+        doubtful = {name: value for name, value in doubtful.items() if normalize(name) in FILLS}
     for name in array.attrs:
         neutral = _OTHER_PACKING.get(normalize(name))
         if neutral is not None and not np.all(np.asarray(array.attrs[name]) == neutral):
@@ -133,9 +134,10 @@ def refuse_other_packing(array: Any, attributes: Mapping[str, Any], location: st
 def _is_of_hdf_eos(array: Any) -> bool:
     if _HDF4_CALIBRATION in array.attrs:
         return True
-    if library_of(array) != "h5py":
+    dataset = dataset_behind(array)
+    if dataset is None:
         return False
-    root = array.file["/"]
+    root = dataset.file["/"]
     return root.id.links.exists(_EOS_GROUP.encode()) or any(
         str(name).startswith(_EOS_ATTRIBUTES) for name in root.attrs
     )
@@ -175,7 +177,7 @@ def refuse_attributes(attributes: Mapping[str, Any], location: str, argument: st
             "Pass the variable that xarray or netCDF4 opens: these decode the values. If no value is missing, or they"
             " are decoded already, delete the attribute."
         )
-        has_default_fill = shown(attributes.get("_FillValue")) in map(repr, _NETCDF_FILLS.values())
+        has_default_fill = shown(attributes.get("_FillValue")) in map(repr, DEFAULT_FILLS.values())
         if has_default_fill or any(normalize(name).startswith("valid") for name in attributes):
             remedy += " xarray ignores valid ranges and netCDF's default fill values: apply them with .where()."
         found = f"{location} with the attribute {_format_attributes(attributes)}, which is not applied here"
@@ -190,10 +192,11 @@ def unapplied_attributes(array: Any) -> dict[str, Any]:
     if library == "xarray":
         attributes = {name: array.attrs[name] for name in CF_SCALING + _CF_MISSING if name in array.attrs}
     elif library == "netCDF4":
+        first = joined_variables(array)[0]
         unapplied: list[str] = []
-        if not array.scale:
+        if not first.scale:
             unapplied += CF_SCALING
-        if not array.mask:
+        if not first.mask:
             unapplied += _CF_MISSING
         attributes = {name: getattr(array, name) for name in unapplied if hasattr(array, name)}
     if not isinstance(attributes, Mapping):

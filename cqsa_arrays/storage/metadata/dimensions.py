@@ -6,6 +6,7 @@ import re
 import sys
 from typing import Any
 
+from ..coordinates.file_variables import file_variable
 from ..disk_array import DiskArray
 from ..layout import Layout
 from ..libraries.sliced import is_frame
@@ -16,6 +17,7 @@ from ..source import TokenSource
 from ..stored_array import HDF5_KINDS
 from ..zarr import store as zarr_store
 from .conventions import library_of
+from .stored_labels import StoredLabels, labels_of_variable
 
 # Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
 _GENERATED = re.compile(r"(phony_)?dim_\d+")
@@ -74,6 +76,19 @@ def indexes_of(array: Any) -> list[Any]:
     if library_of(array) == "xarray" and hasattr(array, "indexes"):
         return [array.indexes.get(name) for name in dimension_names(array) or ()]
     return list(array.axes) if is_frame(array) else []
+
+
+def stored_labels_of(array: Any) -> list[StoredLabels | None]:
+    """Return the labels that the files of ``array`` have for each axis; an empty list if it is in no such file.
+
+    Parts are joined in the present layout of ``array``.
+    """
+    if isinstance(array, DiskArray):
+        return array.labels()
+    variable = file_variable(array)
+    if variable is None:
+        return []
+    return labels_of_variable(variable, variable.shape if is_dataset(array) else tuple(array.shape))
 
 
 def is_file_name(name: object) -> bool:

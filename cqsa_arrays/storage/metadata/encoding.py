@@ -16,10 +16,10 @@ from ...system.errors import ArgumentError
 from .conventions import (
     CF_SCALING,
     FILLS,
+    dataset_behind,
     has_zero_fill,
     is_mark,
     library_of,
-    netcdf_fill,
     normalize,
     owner_of_attributes,
     refuse_attributes,
@@ -28,8 +28,13 @@ from .conventions import (
     stated_attributes,
     unapplied_attributes,
 )
+from .netcdf import DEFAULT_FILLS, default_fill, prefilled_default
+from .times import NOT_A_TIME, counts_time
 
 DEFAULT_FILL = "netCDF's default _FillValue"
+MISSING_TIME = "xarray's missing time"
+# The libraries that return the stored elements, whatever attributes say.
+_STORING_LIBRARIES = ("h5py", "h5netcdf", "zarr")
 _FLOAT32 = np.dtype("float32")
 _FLOAT64 = np.dtype("float64")
 _SCAN_ELEMENTS = 1 << 16
@@ -44,9 +49,17 @@ class Fill(NamedTuple):
 
     attribute: str
     number: float
+    is_new: bool = False  # whether releases before 0.7.0 read it as data
 
     def __str__(self) -> str:
         return f"{self.attribute} = {self.number if isinstance(self.number, int) else format(self.number, '.7g')}"
+
+
+class Undecoded(NamedTuple):
+    """The attributes and the type of a netCDF variable whose stored elements are read."""
+
+    attrs: Mapping[str, Any]
+    dtype: np.dtype
 
 
 class Limits(NamedTuple):
@@ -110,6 +123,10 @@ class Encoding:
         """Return it with values of a type that has NaN."""
         return replace(self, dtype=_float_dtype(self.dtype)) if self.dtype.kind in "iu" else self
 
+    def as_before(self) -> Encoding:
+        """Return it as releases before 0.7.0 applied it."""
+        return replace(self, fills=tuple(fill for fill in self.fills if not fill.is_new))
+
     def __str__(self) -> str:
         steps = []
         if self.number_dtype != self.stored_dtype:
@@ -144,6 +161,17 @@ class Encoding:
             values = numbers.astype(self.dtype)
         self.decode(np.asarray(numbers), np.asarray(values), label)
         return values
+
+    def with_gaps(self, stored: np.ndarray) -> np.ndarray:
+        """Like ``decoded``, but numbers outside a valid range are missing too, and missing integers are masked."""
+        numbers = self.numbers(stored)
+        missing = np.zeros(numbers.shape, bool)
+        for fill in self.fills:
+            missing |= numbers == fill.number
+        for limits in self.limits:
+            missing |= (numbers < np.float64(limits.low)) | (numbers > np.float64(limits.high))
+        values = np.ma.MaskedArray(replace(self, fills=(), limits=()).decoded(stored, ""), missing)
+        return values if self.dtype.kind in "iu" else np.asarray(values.filled(np.nan))
 
     def decode(self, numbers: np.ndarray, values: np.ndarray, label: str) -> None:
         """Decode ``values``, which is a copy of the stored ``numbers``, or the same array. It may be wider than dtype.
@@ -204,12 +232,13 @@ def encoding_of(
     """
     dataset = owner_of_attributes(array)
     attributes = unapplied_attributes(dataset)
-    default_fill = netcdf_fill(dataset)
-    if not attributes and default_fill is None:
+    implied_fills = _implied_fills(dataset, dtype)
+    if not attributes and not implied_fills:
         return None
     marks = {name: value for name, value in attributes.items() if is_mark(name, value)}
     packing = {name: value for name, value in attributes.items() if name not in marks}
-    if dataset is not array or library_of(array) not in ("h5py", "zarr"):  # the caller may have decoded it already
+    is_stored = isinstance(array, Undecoded) or (dataset is array and library_of(array) in _STORING_LIBRARIES)
+    if not is_stored:  # the caller may have decoded it already
         refuse_attributes(packing, location, argument)
     is_as_xarray = bool(packing) or (is_hdf5_input and bool(attributes))
     if not is_as_xarray:
@@ -222,14 +251,32 @@ def encoding_of(
         encoding = _unpacking(stated_attributes(array), dtype, marks, is_packed=bool(packing.keys() - {"_Unsigned"}))
     fills = _fills(marks, encoding)
     # Under another sign, the default fill value lies in the middle of the range. netCDF4 takes it for data, too.
-    if default_fill is not None and encoding.number_dtype == dtype and default_fill not in dict(fills).values():
-        fills.append(Fill(DEFAULT_FILL, default_fill))
+    if encoding.number_dtype == dtype:
+        stated_numbers = {fill.number for fill in fills}
+        fills += [fill for fill in implied_fills if fill.number not in stated_numbers]
     limits = [_limits(name, value, encoding) for name, value in marks.items() if normalize(name) not in FILLS]
     encoding = replace(encoding, fills=tuple(fills), limits=tuple(limits))
     if not is_as_xarray:
         return encoding
-    numbers = [encoding.scale, encoding.offset, *sorted(fill.number for fill in fills)]
+    numbers = [encoding.scale, encoding.offset, *sorted(fill.number for fill in fills if not fill.is_new)]
     return replace(encoding, fingerprint=f"{encoding.number_dtype.name} {encoding.dtype.name} {numbers}")
+
+
+def _implied_fills(array: Any, dtype: np.dtype) -> list[Fill]:
+    """Return the numbers that mark missing elements of ``array``, although no attribute names them."""
+    fills = []
+    dataset = dataset_behind(array)
+    number = None if dataset is None else default_fill(dataset)
+    if isinstance(array, Undecoded) and "_FillValue" not in array.attrs:
+        number = DEFAULT_FILLS.get(dtype.name)
+    if number is not None:
+        is_new = dataset is not array or prefilled_default(dataset) is None
+        fills.append(Fill(DEFAULT_FILL, number, is_new))
+    if dtype.name == "int64":
+        attributes = array.__dict__ if library_of(array) == "netCDF4" else getattr(array, "attrs", None)
+        if isinstance(attributes, Mapping) and counts_time(attributes):
+            fills.append(Fill(MISSING_TIME, NOT_A_TIME, is_new=True))
+    return fills
 
 
 def _invalid(packing: Mapping[str, Any], dtype: np.dtype) -> dict[str, Any]:
@@ -331,6 +378,9 @@ def _limits(name: str, value: Any, encoding: Encoding) -> Limits:
     numbers = np.ravel(value).tolist() if is_unpacked else _as_stored(value, encoding)
     low = -math.inf if normalize(name) == "validmax" else numbers[0]
     high = math.inf if normalize(name) == "validmin" else numbers[-1]
+    if normalize(name) != "validrange":  # ISTP gives a limit for each component of a vector
+        low = min(low, *numbers)
+        high = max(high, *numbers)
     if is_unpacked:  # floats beside packed integers are in the unit of the values. Packing rounds by half a step
         low, high = sorted((limit - (encoding.offset or 0)) / (encoding.scale or 1) for limit in (low, high))
         low -= 0.5

@@ -12,7 +12,7 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
 from .calendar_dates import with_numpy_dates
-from .file_coordinates import StoredLabels
+from .stored_labels import StoredLabels, as_labels
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -25,8 +25,9 @@ PREVIEW = 5
 ROUNDING_OF_STEP = 1e-2
 ROUNDING_OF_TIME_STEP = 1e-3
 ROUNDING_OF_SIZE = 1e-4
-# The same for a single number, which has no neighbours.
+# The same for a single number, and for a coordinate of several axes, whose neighbours may be equal.
 ROUNDING_OF_NUMBER = 1e-12
+ROUNDING_OF_FLOAT32 = 2.0**-22
 
 
 def permutation(labels: Any, wanted: Any) -> np.ndarray | None:
@@ -84,7 +85,7 @@ def first_difference(labels: Any, wanted: Any) -> Range | None:
     if not places and are_equal(labels, wanted):
         return None
     for window in _windows(labels, wanted, Range(0, len(labels))):
-        if not _agree(*_read(labels, wanted, [window])).all():
+        if not labels_agree(*_read(labels, wanted, [window])).all():
             return window
     return None
 
@@ -100,31 +101,34 @@ def _windows(labels: Any, wanted: Any, indices: Range) -> Iterator[Range]:
         start = max(start, gap.stop)
 
 
-def _agree(actual: np.ndarray, expected: np.ndarray) -> np.ndarray:
-    """Return for each pair of labels whether they are the same, apart from rounding."""
+def labels_agree(actual: np.ndarray, expected: np.ndarray) -> np.ndarray:
+    """Return for each pair of labels whether they are the same, apart from rounding. Missing labels are the same.
+
+    This is the only rule of equality: for the axes of inputs, for their parts, and for the coordinates of outputs.
+    """
+    actual, expected = _in_one_type(actual, expected)
     try:
         is_equal = (actual == expected) | ((actual != actual) & (expected != expected))
     except TypeError:  # pandas.NA is neither equal nor unequal
-        return np.zeros(len(actual), bool)
+        return np.zeros(actual.shape, bool)
     kinds = {actual.dtype.kind, expected.dtype.kind}
     are_numbers = "f" in kinds and kinds <= set("iuf")
-    if is_equal.all() or not (are_numbers or kinds == {"M"}):
-        return is_equal
-    return is_equal | _differ_by_rounding(actual, expected)
-
-
-def _differ_by_rounding(actual: np.ndarray, expected: np.ndarray) -> np.ndarray:
+    if np.all(is_equal) or not (are_numbers or kinds == {"M"}):
+        return np.asarray(is_equal)
     with np.errstate(invalid="ignore", over="ignore"):
-        distinct = np.unique(expected[np.isfinite(expected)])
-        if expected.dtype.kind == "M":
-            tolerance = np.diff(distinct).min() * ROUNDING_OF_TIME_STEP if len(distinct) > 1 else np.timedelta64(0, "s")
-        else:
-            distinct = distinct.astype(np.float64)
-            largest = np.abs(distinct).max(initial=0)
-            tolerance = largest * ROUNDING_OF_NUMBER
-            if len(distinct) > 1:
-                tolerance = min(np.diff(distinct).min() * ROUNDING_OF_STEP, largest * ROUNDING_OF_SIZE)
-        return np.abs(actual - expected) <= tolerance
+        return np.asarray(is_equal | (np.abs(actual - expected) <= _rounding_of(expected)))
+
+
+def _rounding_of(labels: np.ndarray) -> Any:
+    """Return the largest difference from these numbers or dates that counts as rounding."""
+    distinct = np.unique(labels[np.isfinite(labels)])
+    if labels.dtype.kind == "M":
+        return np.diff(distinct).min() * ROUNDING_OF_TIME_STEP if len(distinct) > 1 else np.timedelta64(0, "s")
+    distinct = distinct.astype(np.float64)
+    largest = np.abs(distinct).max(initial=0)
+    if len(distinct) > 1 and labels.ndim == 1:
+        return min(np.diff(distinct).min() * ROUNDING_OF_STEP, largest * ROUNDING_OF_SIZE)
+    return largest * (ROUNDING_OF_FLOAT32 if labels.dtype.name == "float32" else ROUNDING_OF_NUMBER)
 
 
 def first_unequal_labels(labels: Any, wanted: Any) -> tuple[str, str] | None:
@@ -173,6 +177,8 @@ def position_warning(labels: Any, wanted: Any, argument: str, partner: str, *, o
     last = Range(max(window.stop, len(labels) - WINDOW), len(labels))
     sample, wanted_sample = _read(labels, wanted, [window, *_windows(labels, wanted, last)])
     position = {label: i for i, label in enumerate(sample.tolist())}
+    for missing in (None, ""):  # NaT, and a text that was never written, may be anywhere
+        position.pop(missing, None)
     # For each label that both samples have: how far apart its two places are.
     shifts = {position[label] - i for i, label in enumerate(wanted_sample.tolist()) if label in position}
     start = _first_unequal(sample, wanted_sample)
@@ -189,8 +195,10 @@ def position_warning(labels: Any, wanted: Any, argument: str, partner: str, *, o
     if are_in_output(labels) or are_in_output(wanted):
         return warning
     remedy = f"Align the two first, as with reindex(), or pass {argument}.values to pair them by position."
-    if isinstance(labels, StoredLabels) or isinstance(wanted, StoredLabels):
-        remedy = "Files are not reordered. Pass the variables that xarray opens, or save them in one order."
+    for axis in (wanted, labels):
+        if isinstance(axis, StoredLabels):
+            order = f"one order of {axis.dimension!r}"
+            remedy = f"Files are not reordered. Pass the variables that xarray opens, or save them in {order}."
     # Functions may rename the argument of an error, so its text names the part in any case.
     found = _preview(sample, start) + _in_part(labels, window.start + start, "")
     raise ArgumentError(argument, f"the labels {found}", f"those of {partner}, each once: {expected}", remedy)
@@ -203,7 +211,7 @@ def _in_part(labels: Any, index: int, subject: str) -> str:
 
 
 def _first_unequal(labels: np.ndarray, wanted: np.ndarray) -> int:
-    unequal = np.flatnonzero(~_agree(labels, wanted)).tolist()
+    unequal = np.flatnonzero(~labels_agree(labels, wanted)).tolist()
     return next((i for i in unequal if str(labels[i]) != str(wanted[i])), 0)
 
 
@@ -242,6 +250,16 @@ def _read(labels: Any, wanted: Any, windows: list[Range]) -> tuple[np.ndarray, n
     labels = _in_level_order(labels, wanted)
     actual = concatenated([np.asarray(labels[window.slice]) for window in windows])
     expected = concatenated([np.asarray(wanted[window.slice]) for window in windows])
+    return _in_one_type(_with_text(actual), _with_text(expected))
+
+
+def _with_text(labels: np.ndarray) -> np.ndarray:
+    """Return the bytes that xarray makes of characters as text, which ``StoredLabels`` have."""
+    has_bytes = labels.dtype == object and len(labels) and isinstance(labels[0], bytes)
+    return as_labels(labels, {}) if has_bytes else labels
+
+
+def _in_one_type(actual: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     if actual.dtype.kind == "M" or expected.dtype.kind == "M":
         actual = with_numpy_dates(actual)
         expected = with_numpy_dates(expected)

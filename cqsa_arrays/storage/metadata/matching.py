@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
@@ -23,8 +23,7 @@ from ..layout import PAIR_INPUTS, Layout
 from ..libraries.sliced import is_frame
 from ..opening.adapters import MatchedArray, as_source, check_open
 from ..opening.parameters import read_whole
-from .coordinates import stored_coordinates
-from .dimensions import dimension_names, indexes_of, is_generated
+from .dimensions import dimension_names, indexes_of, is_generated, stored_labels_of
 from .labels import (
     are_equal,
     are_in_output,
@@ -94,13 +93,7 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any
     or if labels contradict each other.
     """
     layouts = dict.fromkeys(arrays.keys() - PAIR_INPUTS, layout)
-    with ExitStack() as stack:
-        axes = {name: _axes_of(array, name, layouts.get(name), stack) for name, array in arrays.items()}
-        return _matched(arrays, axes, layout)
-
-
-def _matched(arrays: Mapping[str, Any], axes: Mapping[str, _Axes], layout: str | None) -> dict[str, Any]:
-    """Do the work of ``match_arrays`` while the files with the labels are open. Updates ``axes``."""
+    axes = {name: _axes_of(array, name, layouts.get(name)) for name, array in arrays.items()}
     matched = dict(arrays)
     named = [name for name in axes if axes[name].letters]
     if named:
@@ -129,32 +122,31 @@ def match_rows(
     the same feature, it is reordered to match that axis. Letters are those of layouts: "d" is the last axis of the
     features, and "n" the one before it.
     """
-    with ExitStack() as stack:
-        axes_by_name = {name: _axes_of(array, name, layouts[name], stack) for name, array in arrays.items()}
-        first_name, first_axes = next(iter(axes_by_name.items()))
-        if layouts[first_name] is None:  # choose its axes by their names; there are no keys to compare with
-            _choose_query_axes(first_axes, first_axes)
-        matched = {}
-        earlier_axes: dict[str, list[tuple[str, Any]]] = defaultdict(list)  # (array name, labels), by feature
-        for name, axes in axes_by_name.items():
-            letters = labelled.get(name, "")
-            # A dimension that has the same name in the first array gets the same letter.
-            shared = {dimension: letter for dimension, letter in first_axes.letter_by_name.items() if letter in letters}
-            axes.letters = axes.letters_for(shared)
-            # By letter: the indices that put an axis into the order of the first array, or None to leave it.
-            orders = {
-                letter: _reordering(axes.labels_of(letter), first_axes.labels_of(letter), name, first_name + letter)
-                for letter in letters
-            }
-            for letter, feature in zip("dn", reversed(features[name]), strict=False):
-                labels = axes.labels_of(letter)
-                if labels is not None and orders.get(letter) is None:
-                    orders[letter] = _feature_order(labels, name, earlier_axes[feature])
-                    earlier_axes[feature].append((name, labels))
-            if axes.letters:  # an array without names or labels has none
-                positions = {letter: order for letter, order in orders.items() if order is not None}
-                matched[name] = MatchedArray(arrays[name], Layout(axes.letters), positions)
-        return matched
+    axes_by_name = {name: _axes_of(array, name, layouts[name]) for name, array in arrays.items()}
+    first_name, first_axes = next(iter(axes_by_name.items()))
+    if layouts[first_name] is None:  # choose its axes by their names; there are no keys to compare with
+        _choose_query_axes(first_axes, first_axes)
+    matched = {}
+    earlier_axes: dict[str, list[tuple[str, Any]]] = defaultdict(list)  # (array name, labels), by feature
+    for name, axes in axes_by_name.items():
+        letters = labelled.get(name, "")
+        # A dimension that has the same name in the first array gets the same letter.
+        shared = {dimension: letter for dimension, letter in first_axes.letter_by_name.items() if letter in letters}
+        axes.letters = axes.letters_for(shared)
+        # By letter: the indices that put an axis into the order of the first array, or None to leave it.
+        orders = {
+            letter: _reordering(axes.labels_of(letter), first_axes.labels_of(letter), name, first_name + letter)
+            for letter in letters
+        }
+        for letter, feature in zip("dn", reversed(features[name]), strict=False):
+            labels = axes.labels_of(letter)
+            if labels is not None and orders.get(letter) is None:
+                orders[letter] = _feature_order(labels, name, earlier_axes[feature])
+                earlier_axes[feature].append((name, labels))
+        if axes.letters:  # an array without names or labels has none
+            positions = {letter: order for letter, order in orders.items() if order is not None}
+            matched[name] = MatchedArray(arrays[name], Layout(axes.letters), positions)
+    return matched
 
 
 def _feature_order(labels: Any, argument: str, earlier: list[tuple[str, Any]]) -> np.ndarray | None:
@@ -174,19 +166,17 @@ def _feature_order(labels: Any, argument: str, earlier: list[tuple[str, Any]]) -
 
 def match_parameters(mask_or_score: Any, q: Any, k: Any, layout: str | None) -> Any:
     """Rebuild a mask or score with its labelled ids, lengths or bandwidths in the order of q and k."""
-    with ExitStack() as stack:
-        return _rebuild(mask_or_score, _axes_of_both(q, k, layout, stack))
+    return _rebuild(mask_or_score, _axes_of_both(q, k, layout))
 
 
 def compare_head_labels(array: Any, argument: str, q: Any, k: Any, layout: str | None) -> None:
     """Warn if a vector with a value for each head, which is used by position, has other labels than q and k."""
-    with ExitStack() as stack:
-        _compared(array, argument, ("qh",), _axes_of_both(q, k, layout, stack))
+    _compared(array, argument, ("qh",), _axes_of_both(q, k, layout))
 
 
-def _axes_of_both(q: Any, k: Any, layout: str | None, stack: ExitStack) -> dict[str, _Axes]:
+def _axes_of_both(q: Any, k: Any, layout: str | None) -> dict[str, _Axes]:
     """Return the axes of q and k by name, with the letters that a call gives them."""
-    axes = {"q": _axes_of(q, "q", layout, stack), "k": _axes_of(k, "k", layout, stack)}
+    axes = {"q": _axes_of(q, "q", layout), "k": _axes_of(k, "k", layout)}
     if layout is None:
         _choose_query_axes(axes["q"], axes["k"])
     axes["k"].letters = axes["k"].letters_for(axes["q"].letter_by_name)
@@ -247,20 +237,20 @@ def _aligned(array: Any, argument: str, partners: tuple[str, ...], axes: Mapping
     return values
 
 
-def _axes_of(array: Any, argument: str, layout: str | Layout | None, stack: ExitStack) -> _Axes:
-    """Return the axes of an input; empty ones if it has no names or labels. ``stack`` closes files with labels."""
+def _axes_of(array: Any, argument: str, layout: str | Layout | None) -> _Axes:
+    """Return the axes of an input; empty ones if it has no names or labels."""
     check_open(array, argument)
     if isinstance(array, DiskArray) and array.stored.has_parts:
-        return _axes_of_parts(array, argument, layout, stack)
+        return _axes_of_parts(array, argument, layout)
     names = dimension_names(array) or ()
     labels = indexes_of(array)
     if not (names or labels):
         return _Axes()
     with closing(as_source(array, argument, layout)) as source:
-        return _Axes(source.layout.name, names, labels or stored_coordinates(array, names, stack))
+        return _Axes(source.layout.name, names, labels or stored_labels_of(array))
 
 
-def _axes_of_parts(array: DiskArray, argument: str, layout: str | Layout | None, stack: ExitStack) -> _Axes:
+def _axes_of_parts(array: DiskArray, argument: str, layout: str | Layout | None) -> _Axes:
     """Like ``_axes_of``. The parts can be joined only when the names have chosen the token axis."""
     first = array.first_part()
     names = first.stored.dimensions or ()
@@ -275,7 +265,7 @@ def _axes_of_parts(array: DiskArray, argument: str, layout: str | Layout | None,
         joined = array.in_layout(Layout(final_letters))
         if argument not in PAIR_INPUTS:  # these refuse patterns, with a better message
             joined.check_axes(argument)  # a part that is at odds with the others explains any further difference
-        return joined.coordinates(stack)
+        return joined.labels()
 
     return _Axes(letters, names, joined_labels=cache(joined_labels))
 

@@ -6,32 +6,30 @@
 from __future__ import annotations
 
 import logging
-from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 from ..libraries.sliced import is_frame
-from .coordinates import stored_coordinates
-from .dimensions import dimension_names, indexes_of, is_generated
+from .dimensions import dimension_names, indexes_of, is_generated, stored_labels_of
 from .labels import are_positions, first_unequal_labels
 
 logger = logging.getLogger("cqsa_arrays")
 
 
 class Axis(NamedTuple):
-    """The ``name`` of a dimension, and its ``labels``: a pandas index or a ``Coordinate``. Either may be None."""
+    """The ``name`` of a dimension, and its ``labels``: a pandas index or ``StoredLabels``. Either may be None."""
 
     name: Any = None
     labels: Any = None
 
 
-def axes_of(array: Any, stack: ExitStack) -> list[Axis]:
-    """Return each axis of ``array``; no axes if it has neither names nor labels. ``stack`` closes files with labels."""
+def axes_of(array: Any) -> list[Axis]:
+    """Return each axis of ``array``; no axes if it has neither names nor labels."""
     if is_frame(array):
         return [Axis(None, labels) for labels in indexes_of(array)]
     names = dimension_names(array)
     if not names:
         return []
-    labels = indexes_of(array) or stored_coordinates(array, names, stack) or [None] * len(names)
+    labels = indexes_of(array) or stored_labels_of(array) or [None] * len(names)
     return [Axis(*pair) for pair in zip(names, labels, strict=True)]
 
 

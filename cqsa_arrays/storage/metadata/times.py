@@ -16,6 +16,9 @@ STEPS_NS = {
 }  # fmt: skip
 """The steps that every reader of netCDF knows, longest first."""
 
+NOT_A_TIME = -(2**63)
+"""Stands for a missing time in 64-bit integers, as in NumPy and in the files of xarray."""
+
 GREGORIAN = "gregorian"
 """Stands for the calendars "standard" and "proleptic_gregorian". They name the same days, and alike since 1582."""
 
@@ -64,6 +67,11 @@ def time_unit(attributes: Mapping[str, Any]) -> TimeUnit | None:
         return None
     is_gregorian = calendar in ("standard", "proleptic_gregorian")
     return TimeUnit(step_ns, origin_ns, origin, GREGORIAN if is_gregorian else calendar)
+
+
+def counts_time(attributes: Mapping[str, Any]) -> bool:
+    """Whether the attribute ``units`` is that of dates, in any calendar and step, or of durations."""
+    return " since " in _text(attributes.get("units", "")) or time_unit(attributes) is not None
 
 
 def longest_step_ns(divisor_ns: int) -> int:

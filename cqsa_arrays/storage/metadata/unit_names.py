@@ -98,7 +98,7 @@ _BY_SYMBOL, _BY_NAME = _spellings()
 _FACTOR = re.compile(r"\s*(?P<operator>[/*.]?)\s*(?P<word>[^\s\d/*.^+-]+)(?:\s*(?:\^|\*\*)\s*)?(?P<power>-?\d)?")
 _DATE = re.compile(
     r"(\d{1,4})-(\d\d?)-(\d\d?)(?:[ T]+(\d\d?)(?::(\d\d?)(?::(\d\d?(?:\.\d*)?))?)?)?"
-    r"\s*(?:Z|UTC|GMT|([+-])(\d\d?):?(\d\d)?)?"
+    r"\s*(?:Z|UTC|GMT|([+-]|\s(?=\d\d?:|0+$))(\d\d?):?(\d\d)?)?"  # a zone without a sign is east of Greenwich
 )
 
 

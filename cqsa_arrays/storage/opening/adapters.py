@@ -28,8 +28,9 @@ from ..libraries.sliced import SlicedSource, as_block, element_type, is_sliced, 
 from ..libraries.tensors import refuse_unreadable
 from ..libraries.views import viewed_dataset
 from ..libraries.wrappers import MEANINGS, mask_of, nested_arrays, unit_of
-from ..metadata.conventions import library_of, missing_marks
+from ..metadata.conventions import dataset_behind, library_of, missing_marks
 from ..metadata.encoding import encoding_of
+from ..metadata.netcdf import is_short
 from ..reading.array_reading import read_wanted
 from ..source import SourceMaker, TokenSource
 from ..stored_array import refuse_reversed_array
@@ -60,6 +61,18 @@ class MatchedArray:
     positions: Mapping[str, np.ndarray]
 
 
+@dataclass(frozen=True, slots=True)
+class EarlierInput:
+    """An open ``array`` in a job that a release before 0.7.0 began, which is read as ``StoredArray.as_before`` says."""
+
+    array: Any
+    dimensions: tuple[Any, ...] | None
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return tuple(self.array.shape)
+
+
 def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> TokenSource:
     """Return a token source for ``array``. ``layout`` defaults to the array's own, or to the usual one for its rank.
 
@@ -73,6 +86,9 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
     if isinstance(array, MatchedArray):
         layout = array.layout
         positions = array.positions
+        array = array.array
+    as_before = isinstance(array, EarlierInput)
+    if as_before:
         array = array.array
     if is_plain(array):
         return memory_source(as_array(array, argument), argument, layout)
@@ -90,14 +106,21 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
         array.check_axes(argument)
         return array.source()
     if is_dataset(array):
-        return _dataset_source(array, argument, layout)
+        return _dataset_source(array, argument, layout, as_before)
+    if not as_before and _is_short_in_h5netcdf(array):  # that would copy all of it for each slice, and may add zeros
+        return _dataset_source(dataset_behind(array), argument, parse_layout(layout, array.ndim, argument), as_before)
     if is_sliced(array):
-        return _sliced_source(array, argument, layout, positions)
+        return _sliced_source(array, argument, layout, positions, as_before)
     return memory_source(as_array(array, argument), argument, layout)
 
 
+def _is_short_in_h5netcdf(array: Any) -> bool:
+    dataset = dataset_behind(array) if library_of(array) == "h5netcdf" else None
+    return dataset is not None and is_short(dataset)
+
+
 def _sliced_source(
-    array: Any, argument: str, layout: str | Layout | None, positions: Mapping[str, np.ndarray] | None
+    array: Any, argument: str, layout: str | Layout | None, positions: Mapping[str, np.ndarray] | None, as_before: bool
 ) -> TokenSource:
     rank = len(array.shape if is_sparse(array) else sliceable(array, argument).shape)
     dataset = viewed_dataset(array)
@@ -105,6 +128,9 @@ def _sliced_source(
         from ..h5.stored import view_layout
 
         layout = view_layout(dataset, rank, argument, layout)
+        if is_short(dataset):
+            text = "%s is a view of %s, which lacks the last records of its netCDF dimension. Pass the data set itself"
+            logger.warning(text, argument, dataset.name)
     for backing in backing_datasets(array):
         flaw = flaw_of_sources(backing)
         if flaw is not None:  # no error, because nothing tells here whether the call continues a job
@@ -115,7 +141,10 @@ def _sliced_source(
         source: TokenSource = ZarrSource(array, dtype, axes, argument)
     else:
         source = SlicedSource(array, dtype, axes, argument, positions=positions)
-    return decoded(source, encoding_of(array, dtype, argument), argument)
+    encoding = encoding_of(array, dtype, argument)
+    if encoding is not None and as_before:
+        encoding = encoding.as_before()
+    return decoded(source, encoding, argument)
 
 
 def memory_source(array: Any, argument: str, layout: str | Layout | None) -> TokenSource:
@@ -186,7 +215,7 @@ def check_comparable(array: object, argument: str) -> None:
 
         check_meaning(dataset, argument)
         require_sources(dataset, argument)
-    if library_of(array) == "zarr":
+    if library_of(array) in ("zarr", "h5netcdf"):
         missing_marks(array, argument)  # raises if it is packed: its dtype is not that of its values
     if isinstance(array, DiskArray):
         array.check_axes(argument)
@@ -268,7 +297,7 @@ def _has_masked_elements(array: object, argument: str) -> bool:
     return mask is not None and bool(np.count_nonzero(as_numpy(mask, argument)))
 
 
-def _dataset_source(dataset: object, argument: str, layout: str | Layout | None) -> TokenSource:
+def _dataset_source(dataset: object, argument: str, layout: str | Layout | None, as_before: bool) -> TokenSource:
     """Return a token source for an open h5py data set.
 
     Contiguous data in a file that is open read-only are read by position. All others are read through h5py, which may
@@ -282,6 +311,8 @@ def _dataset_source(dataset: object, argument: str, layout: str | Layout | None)
         virtual.check_axes(argument)
         return virtual.source()
     stored = inspect(dataset, argument, layout)
+    if as_before:
+        stored = stored.as_before()
     refuse_reversed_array(stored, argument)
     if stored.offset is not None:
         return DiskArray(stored).source()

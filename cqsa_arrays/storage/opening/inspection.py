@@ -151,7 +151,7 @@ def with_sources(
             path = search.find(source)
             numbers[source] = len(parts)
             with naming_file(path, "source"):
-                part = inspect_part(path, source.name)
+                part = inspect_part(path, source.name).as_written()  # mappings follow HDF5's rules
             parts.append(replace(part, reversed_by="") if part.reversed_by else part)  # the mapping orders its axes
         placed += placements(mapping, numbers[source], parts[numbers[source]].shape, stored.place)
     shapes = {source: parts[number].shape for source, number in numbers.items()}

@@ -18,9 +18,11 @@ from .. import flat
 from ..disk_array import DiskArray
 from ..layout import Layout
 from ..libraries.gpu_import import is_on_gpu
-from ..libraries.sliced import NETCDF_LOCK, is_sliced, read_slice, read_values
+from ..libraries.sliced import NETCDF_LOCK, is_sliced, read_errors, read_slice, read_values
 from ..libraries.views import viewed_dataset
 from ..libraries.wrappers import mask_of, nested_arrays, unit_of
+from ..metadata.encoding import encoding_of
+from ..metadata.netcdf import netcdf_shape, read_padded
 from ..parts.patterns import is_pattern
 from ..stored_array import JOINED
 from ..zarr import store as zarr_store
@@ -106,7 +108,7 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
             if array is not None:
                 return array
         with _hdf5_dataset(path, name, argument) as dataset:
-            return read_slice(dataset, (), argument)
+            return _read_dataset(dataset, argument)
     check_open(values, argument)
     refuse_file_names(values, argument)
     if isinstance(values, DiskArray):
@@ -116,12 +118,25 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
         require_sources(dataset_of_values, argument)
     if getattr(values, "shape", None) == () and mask_of(values) is not None and values.mask:
         raise ArgumentError(argument, "a masked number", "a value", "Pass the number that it stands for.")
-    if is_dataset(values) or is_sliced(values):
+    if is_dataset(values):
+        return _read_dataset(values, argument)
+    if is_sliced(values):
         return read_slice(values, (slice(None),) * len(values.shape or ()), argument)
     # These are copied to a NumPy array. ``as_array`` would leave the first on its GPU, and may refuse the second.
     if is_on_gpu(values) or (hasattr(values, "__array__") and not hasattr(values, "__dlpack__")):
         return read_values(values, argument)
     return as_array(values, argument)
+
+
+def _read_dataset(dataset: Any, argument: str) -> np.ndarray:
+    """Return the values of an h5py data set, with any records that a short netCDF variable lacks."""
+    with read_errors(argument, ...):
+        shape = netcdf_shape(dataset)
+        if shape == dataset.shape:
+            return read_slice(dataset, (), argument)
+        elements = read_padded(dataset, tuple(slice(0, length) for length in shape))
+    encoding = encoding_of(dataset, elements.dtype, argument)
+    return elements if encoding is None else encoding.decoded(elements, argument)
 
 
 @contextmanager

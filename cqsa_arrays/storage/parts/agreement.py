@@ -5,13 +5,12 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
 from itertools import pairwise
 
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
-from ..metadata.file_coordinates import StoredLabels, coordinates_in_file
 from ..metadata.labels import position_warning
+from ..metadata.stored_labels import StoredLabels, labels_in_file
 from ..opening.inspection import Locking
 from ..stored_array import JOINED, StoredArray
 from .coordinates import JoinedCoordinate, Piece, joined_coordinate, numbering_restarts, pieces_by_axis
@@ -34,22 +33,19 @@ class PartLabels:
         self._pieces: dict[int, list[list[Piece]]] = {}
         self._checked_axes = set(checked_axes)
 
-    def coordinates(self, array: StoredArray, stack: ExitStack) -> list[StoredLabels | None]:
+    def labels(self, array: StoredArray) -> list[StoredLabels | None]:
         """Return the labels of each axis as it is stored. Those of a virtual data set precede those of its sources."""
         stored = array.as_stored
-        own = [None] * len(stored.shape) if array.kind == JOINED else coordinates_in_file(stored, self._locking, stack)
-        coordinates: list[StoredLabels | None] = []
-        for coordinate, pieces, length in zip(own, self._pieces_of(array), stored.shape, strict=True):
-            joined = joined_coordinate(pieces, length) if coordinate is None else None
-            coordinates.append(coordinate if joined is None else stack.enter_context(closing(joined)))
-        return coordinates
+        own = [None] * len(stored.shape) if array.kind == JOINED else labels_in_file(stored, self._locking)
+        axes = zip(own, self._pieces_of(array), stored.shape, strict=True)
+        return [joined_coordinate(pieces, length) if labels is None else labels for labels, pieces, length in axes]
 
     def check(self, array: StoredArray, argument: str) -> None:
         """Raise ArgumentError, naming the part, if ``array`` has a flaw or labels that contradict each other.
 
         Other differences between the labels give a warning. The parts must fit the layout of ``array``.
         """
-        if array.is_recorded or array.token_axis in self._checked_axes:
+        if array.is_recorded or array.is_read_as_before or array.token_axis in self._checked_axes:
             return
         flaw = array.first_flaw
         if flaw is not None:
@@ -116,19 +112,15 @@ def _disagreement(pieces: Sequence[Piece], argument: str) -> str:
         first_by_key.setdefault(piece.summary.key, piece)
     first_warning = ""
     variants: list[tuple[Piece, JoinedCoordinate]] = []
-    with ExitStack() as stack:
-        for piece in first_by_key.values():
-            labels = stack.enter_context(closing(JoinedCoordinate([piece], piece.target)))
-            subject = f"{argument}, part {piece.part.place}"
-            warnings = [
-                position_warning(labels, wanted, subject, other.part.place, of_features=True)
-                for other, wanted in variants
-            ]
-            if all(warnings) and len(variants) < MAX_VARIANTS:
-                variants.append((piece, labels))
-            else:
-                labels.close()
-            first_warning = first_warning or next(filter(None, warnings), "")
+    for piece in first_by_key.values():
+        labels = JoinedCoordinate([piece], piece.target)
+        subject = f"{argument}, part {piece.part.place}"
+        warnings = [
+            position_warning(labels, wanted, subject, other.part.place, of_features=True) for other, wanted in variants
+        ]
+        if all(warnings) and len(variants) < MAX_VARIANTS:
+            variants.append((piece, labels))
+        first_warning = first_warning or next(filter(None, warnings), "")
     return first_warning
 
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import pairwise
@@ -13,8 +12,9 @@ from typing import NamedTuple
 import numpy as np
 
 from ...scoring.ranges import Range
-from ..metadata.file_coordinates import Coordinate, StoredLabels, coordinates_in_file
+from ..coordinates.file_variables import opened_variable
 from ..metadata.labels import WINDOW, concatenated
+from ..metadata.stored_labels import StoredLabels, labels_of_variable
 from ..opening.inspection import Locking
 from ..stored_array import StoredArray
 from .joining import placements_of
@@ -33,49 +33,33 @@ class Summary(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Piece:
-    """The labels ``origin`` of the ``axis`` of a ``part``, which are the labels ``target`` of an axis of the whole."""
+    """The range ``origin`` of the ``labels`` of a ``part``, which is the range ``target`` of an axis of the whole."""
 
     part: StoredArray
-    axis: int
     origin: Range
     target: Range
-    locking: Locking
-    place: str
+    labels: StoredLabels
     summary: Summary
-    is_in_output: bool
 
     @property
     def ends(self) -> np.ndarray:
         return self.summary.ends
 
-    @contextmanager
-    def opened(self) -> Iterator[Coordinate]:
-        """Yield the coordinate in the file of the part. Raises StorageError if that file has changed."""
-        self.part.check_unchanged()
-        with ExitStack() as stack:
-            coordinate = coordinates_in_file(self.part, self.locking, stack)[self.axis]
-            assert coordinate is not None
-            yield coordinate
-
 
 class JoinedCoordinate(StoredLabels):
-    """The labels ``span`` of an axis, from ``pieces`` that follow one another. The caller closes it.
-
-    Its indices count from the start of ``span``. The file of the piece that was read last stays open.
-    """
+    """The labels ``span`` of an axis, from ``pieces`` in their order. Its indices count from the start of ``span``."""
 
     def __init__(self, pieces: Sequence[Piece], span: Range) -> None:
         self.pieces = pieces
         self._span = span
         self._starts = [piece.target.start - span.start for piece in pieces]
-        self._stack = ExitStack()
-        self._open: tuple[Piece, Coordinate] | None = None
-        self.place = " ".join(f"{piece.place}[{piece.origin}] at {piece.target}" for piece in pieces)
+        self.place = " ".join(f"{piece.labels.place}[{piece.origin}] at {piece.target}" for piece in pieces)
         borders = [span.start, *(end for piece in pieces for end in (piece.target.start, piece.target.stop)), span.stop]
         between = zip(borders[::2], borders[1::2], strict=True)
         self.gaps = tuple(Range(low - span.start, high - span.start) for low, high in between if low < high)
         self.restarts = tuple(self._starts[1:]) if numbering_restarts(pieces) else ()
-        self.is_in_output = any(piece.is_in_output for piece in pieces)
+        self.dimension = pieces[0].labels.dimension
+        self.is_in_output = any(piece.labels.is_in_output for piece in pieces)
 
     def __len__(self) -> int:
         return len(self._span)
@@ -88,24 +72,15 @@ class JoinedCoordinate(StoredLabels):
             common = wanted & piece.target
             shift = piece.origin.start - piece.target.start
             if len(common):
-                labels.append(self._coordinate_of(piece)[common.start + shift : common.stop + shift])
+                piece.part.check_unchanged()
+                labels.append(piece.labels[common.start + shift : common.stop + shift])
         return concatenated(labels)
 
     def part_at(self, index: int) -> str:
         return self.pieces[self._number_at(index)].part.place
 
-    def close(self) -> None:
-        self._open = None
-        self._stack.close()
-
     def _number_at(self, index: int) -> int:
         return max(0, bisect_right(self._starts, index) - 1)
-
-    def _coordinate_of(self, piece: Piece) -> Coordinate:
-        if self._open is None or self._open[0] is not piece:
-            self.close()
-            self._open = piece, self._stack.enter_context(piece.opened())
-        return self._open[1]
 
 
 def numbering_restarts(pieces: Sequence[Piece]) -> bool:
@@ -134,21 +109,20 @@ def pieces_by_axis(array: StoredArray, locking: Locking) -> list[list[Piece]]:
         if not part.dimensions:
             continue
         part.check_unchanged()
-        with ExitStack() as stack:
-            coordinates = coordinates_in_file(part, locking, stack)
+        with opened_variable(part, locking) as variable:  # the summaries are read while the file is open
+            labels_by_axis = labels_of_variable(variable, part.shape)
             for axis, part_axis in placement.paired_axes():
-                coordinate = coordinates[part_axis]
+                labels = labels_by_axis[part_axis]
                 target = placement.target[axis]
                 origin = placement.origin[part_axis]
-                if coordinate is not None and target.is_consecutive and origin.is_consecutive:
-                    ranges = Range(origin.start, origin.stop), Range(target.start, target.stop)
-                    summary = _summary(coordinate, ranges[0])
-                    piece = Piece(part, part_axis, *ranges, locking, coordinate.place, summary, coordinate.is_in_output)
-                    pieces[axis].append(piece)
+                if labels is not None and target.is_consecutive and origin.is_consecutive:
+                    in_part = Range(origin.start, origin.stop)
+                    in_whole = Range(target.start, target.stop)
+                    pieces[axis].append(Piece(part, in_part, in_whole, labels, _summary(labels, in_part)))
     return pieces
 
 
-def _summary(coordinate: Coordinate, origin: Range) -> Summary:
+def _summary(coordinate: StoredLabels, origin: Range) -> Summary:
     """Summarize the labels ``origin``. Of very many, only the first window and the last label are read."""
     labels = coordinate[origin.start : min(origin.stop, origin.start + WINDOW)]
     key: object
@@ -158,5 +132,7 @@ def _summary(coordinate: Coordinate, origin: Range) -> Summary:
     else:
         content = repr(labels.tolist()).encode() if labels.dtype == object else labels.tobytes()
         key = labels.dtype.str, sha256(content).digest()
+    if labels.dtype.kind in "fMm" and not np.isnan(labels).all():  # missing labels have no order
+        labels = labels[~np.isnan(labels)]
     is_monotonic = labels.dtype != object and ((labels[1:] >= labels[:-1]).all() or (labels[1:] <= labels[:-1]).all())
     return Summary(labels[[0, -1]], bool(is_monotonic), key)

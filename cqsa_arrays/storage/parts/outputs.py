@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from ...system.errors import CqsaError
 from .. import flat
+from ..coordinates.variable import plain_value
 from ..opening.inspection import Locking, opened
 from ..opening.signatures import is_hdf5
 from ..stored_array import Flaw, StoredArray
@@ -117,7 +118,7 @@ def _attributes(path: str, locking: Locking) -> Mapping[str, Any]:
     if zarr_store.is_store(path):
         return zarr_store.root_attributes(path)
     with opened(path, locking) as file:
-        return {name: file.attrs[name] for name in _ATTRIBUTES if name in file.attrs}
+        return {name: plain_value(file.attrs[name]) for name in _ATTRIBUTES if name in file.attrs}
 
 
 def _recorded_paths(attributes: Mapping[str, Any]) -> tuple[list[str], list[str]]:

@@ -209,16 +209,6 @@ def _locate(path: str, name: str, argument: str) -> tuple[str, str] | None:
     return path, name
 
 
-def sibling(file: str, name: str, other: str) -> tuple[str, str] | None:
-    """Return the file and name of the array ``other`` in the group of the array ``name`` of ``file``, if it exists."""
-    if os.path.basename(file) not in _METADATA:
-        other = posixpath.join(posixpath.dirname(name), other)
-        return (file, other) if other in _zipped_arrays(file) else None
-    group = os.path.dirname(os.path.dirname(file))
-    metadata = metadata_file(group, other) if "/" not in other and is_group(group) else None
-    return None if metadata is None else (metadata, WHOLE_FILE)
-
-
 def stored(
     path: str, name: str, argument: str, layout: str | Layout | None, undecoded: bool = False
 ) -> StoredArray | None:

@@ -12,7 +12,7 @@ from support.cases.part_files import join_virtually
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
-from cqsa_arrays.storage.metadata import file_coordinates, labels
+from cqsa_arrays.storage.metadata import labels, stored_labels
 from cqsa_arrays.storage.parts import coordinates
 
 VALUES = np.random.default_rng(0).standard_normal((24, 3))
@@ -50,9 +50,9 @@ def test_token_labels_are_compared_in_windows_over_all_parts(place, monkeypatch,
         )
 
     lengths = []
-    read = file_coordinates.Coordinate.__getitem__
+    read = stored_labels.VariableLabels.__getitem__
     monkeypatch.setattr(
-        file_coordinates.Coordinate, "__getitem__", lambda *both: (lengths.append(len(read(*both))), read(*both))[1]
+        stored_labels.VariableLabels, "__getitem__", lambda *both: (lengths.append(len(read(*both))), read(*both))[1]
     )
     for module in (labels, coordinates):
         monkeypatch.setattr(module, "WINDOW", 4)
@@ -69,8 +69,8 @@ def test_token_labels_are_compared_in_windows_over_all_parts(place, monkeypatch,
 def test_opening_reads_no_labels_and_a_call_reads_each_part_once(monkeypatch):
     name = save(cut(X, 8, 15))
     opened = []
-    in_file = coordinates.coordinates_in_file
-    monkeypatch.setattr(coordinates, "coordinates_in_file", lambda *given: opened.append(given) or in_file(*given))
+    in_file = coordinates.opened_variable
+    monkeypatch.setattr(coordinates, "opened_variable", lambda *given: opened.append(given) or in_file(*given))
     array = cqsa.open(name)
     assert array.shape == X.shape
     assert not opened
@@ -179,7 +179,7 @@ def test_the_sources_of_a_virtual_data_set_have_labels_too():
 
 def test_an_unpickled_array_does_not_read_the_labels_again(monkeypatch):
     sent = pickle.dumps(cqsa.open(save(cut(X, 8, 16))))
-    monkeypatch.setattr(coordinates, "coordinates_in_file", pytest.fail)
+    monkeypatch.setattr(coordinates, "opened_variable", pytest.fail)
     assert np.array_equal(pickle.loads(sent)[:2], VALUES[:2])
 
 

@@ -1,0 +1,144 @@
+"""The reader of the coordinates in a file. The checks of labels, arrays in parts and outputs all get them from here.
+
+Coordinates are found as section 2.7 of the CF conventions says, and decoded like any other variable.
+"""
+
+from __future__ import annotations
+
+import math
+import posixpath
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from ..libraries.sliced import NETCDF_LOCK, read_errors
+from ..metadata.encoding import Encoding
+from .file_variables import Dimension, FileVariable, enclosing_groups
+from .variable import ExternalLabelsError, Key, Variable, block_elements, plain_value
+
+# A coordinate of at most this many numbers is kept in memory, so that each of many parts is not opened again for it.
+MAX_KEPT_NUMBERS = 128
+
+
+class Coordinates:
+    """Reads the coordinates of the variable ``owner``, whose axes have this ``shape``, while its file is open.
+
+    Each ``Variable`` that is returned can be read later too.
+    """
+
+    def __init__(self, owner: FileVariable, shape: tuple[int, ...]) -> None:
+        self._owner = owner
+        with NETCDF_LOCK:
+            self.dimensions = owner.dimensions()
+        self._lengths = dict(zip(self.dimensions, shape, strict=False))
+
+    def references(self) -> list[str]:
+        """Return the names of the dimensions, and the names or paths that the attribute ``coordinates`` lists."""
+        with NETCDF_LOCK:
+            listed = plain_value(self._owner.attributes().get("coordinates", ""))
+        words = listed if isinstance(listed, (list, np.ndarray)) else [listed]
+        auxiliary = [reference for text in words for reference in str(plain_value(text)).split()]
+        return list(dict.fromkeys([*(dimension.name for dimension in self.dimensions), *auxiliary]))
+
+    def read(self, reference: str) -> Variable | None:
+        """Return the coordinate of this name or path; None if there is none along the dimensions of the owner.
+
+        Raises CqsaError if it cannot be read or decoded.
+        """
+        name = posixpath.basename(reference)
+        with read_errors(name, ...), NETCDF_LOCK:
+            for path in self._search_paths(reference):
+                stored = self._owner.at(path)
+                variable = None if stored is None else self._described(name, stored)
+                if variable is not None:
+                    return variable
+        return None
+
+    def _search_paths(self, reference: str) -> Iterator[str]:
+        """Yield where the coordinate may be, nearest first. A scale of plain HDF5 may be in any group."""
+        if "/" in reference:
+            yield posixpath.normpath(posixpath.join(posixpath.dirname(self._owner.path), reference))
+            return
+        if reference in ("", ".", ".."):
+            return
+        scale_groups = [dimension.group for dimension in self.dimensions if dimension.name == reference]
+        for group in dict.fromkeys([*enclosing_groups(self._owner.path), *filter(None, scale_groups)]):
+            yield posixpath.join(group, reference)
+
+    def _described(self, name: str, stored: FileVariable) -> Variable | None:
+        """Return ``stored`` with decoded elements; None if it has other dimensions than the owner."""
+        dimensions = stored.dimensions()
+        shape = stored.shape
+        if len(dimensions) != len(shape):
+            return None
+        # netCDF stores a text of a fixed length as characters along a further dimension.
+        characters = None
+        if stored.array.dtype == "S1" and shape and dimensions[-1] not in self._lengths:
+            characters = shape[-1]
+            dimensions = dimensions[:-1]
+            shape = shape[:-1]
+        if tuple(map(self._lengths.get, dimensions)) != shape or len(set(dimensions)) != len(dimensions):
+            return None
+        if stored.is_external:  # HDF5 would open other files, and fill in for those that are missing
+            raise ExternalLabelsError("its labels are in other files")
+
+        attributes = stored.attributes()
+        read_stored = stored.reader()
+        is_numeric = np.dtype(stored.array.dtype).kind in "iuf"
+        if is_numeric:
+            encoding = _encoding(stored, name, dimensions)
+            read_values = partial(_read_numbers, read_stored, encoding)
+        else:
+            read_values = partial(_read_texts, read_stored, characters, attributes)
+        place = f"{stored.file}:{stored.path}"
+        read = partial(_read_or_raise, read_values, place)
+
+        if is_numeric and math.prod(shape) <= MAX_KEPT_NUMBERS:
+            sample = read(tuple(slice(0, length) for length in shape))
+            read = partial(_read_kept, sample)
+        else:
+            sample = read(tuple(slice(0, min(1, length)) for length in shape))
+        return Variable(
+            name, tuple(dimension.name for dimension in dimensions), shape, sample.dtype, attributes, read,
+            block_elements(sample.dtype, stored.chunks), place, stored.is_in_output,
+        )  # fmt: skip
+
+
+def _encoding(stored: FileVariable, name: str, dimensions: tuple[Dimension, ...]) -> Encoding | None:
+    """CF allows no gaps in the coordinate of a dimension, so a label outside its valid range shows a wrong range."""
+    encoding = stored.encoding(name)
+    is_of_dimension = [dimension.name for dimension in dimensions] == [name]
+    return replace(encoding, limits=()) if encoding is not None and is_of_dimension else encoding
+
+
+def _read_or_raise(read: Callable[[Key], np.ndarray], place: str, key: Key) -> np.ndarray:
+    with read_errors(place, key):
+        return read(key)
+
+
+def _read_kept(labels: np.ndarray, key: Key) -> np.ndarray:
+    return labels[(*key, ...)]
+
+
+def _read_numbers(read_stored: Callable[[Key], np.ndarray], encoding: Encoding | None, key: Key) -> np.ndarray:
+    block = read_stored(key)
+    return block if encoding is None else encoding.with_gaps(block)
+
+
+def _read_texts(
+    read_stored: Callable[[Key], np.ndarray], characters: int | None, attributes: Mapping[str, Any], key: Key
+) -> np.ndarray:
+    """Read labels that are no numbers. Texts stay bytes unless the file names their encoding."""
+    if characters is None:
+        block = read_stored(key)
+        return block if block.dtype.kind in "bmM" else block.astype(object)
+    block = np.ascontiguousarray(read_stored((*key, slice(0, characters))))
+    texts = block.view(f"S{characters}")[..., 0] if characters else np.zeros(block.shape[:-1], "S1")
+    if "_Encoding" in attributes:
+        with suppress(LookupError):  # Python does not know it
+            texts = np.char.decode(texts, str(plain_value(attributes["_Encoding"])), "surrogateescape")
+    return np.asarray(texts).astype(object)
