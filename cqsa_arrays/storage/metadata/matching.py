@@ -19,7 +19,7 @@ from ...scoring.recipes import has_labels, recipe_of
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..disk_array import DiskArray
-from ..layout import PAIR_INPUTS, Layout
+from ..layout import PAIR_INPUTS, Layout, parse_layout
 from ..libraries.sliced import is_frame
 from ..opening.adapters import MatchedArray, as_source, check_open
 from ..opening.parameters import read_whole
@@ -246,6 +246,8 @@ def _axes_of(array: Any, argument: str, layout: str | Layout | None) -> _Axes:
     labels = indexes_of(array)
     if not (names or labels):
         return _Axes()
+    if has_labels(array):  # only its rank decides its layout, so it need not be opened
+        return _Axes(parse_layout(layout, array.ndim, argument).name, names, labels)
     with closing(as_source(array, argument, layout)) as source:
         return _Axes(source.layout.name, names, labels or stored_labels_of(array))
 

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import numpy.ma  # NumPy imports it only on first use
 
+from ...scoring.recipes import has_labels
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import is_cupy
 from ..converted import decoded
@@ -24,6 +25,7 @@ from ..libraries.device import DeviceSource
 from ..libraries.dlpack import DLPACK_ERRORS, host_view, import_tensor
 from ..libraries.gpu_import import as_cupy, as_numpy, is_on_gpu
 from ..libraries.host import HostSource, MemmapSource, base_memmap
+from ..libraries.labelled import labelled_source
 from ..libraries.sliced import SlicedSource, as_block, element_type, is_sliced, is_sparse, sliceable
 from ..libraries.tensors import refuse_unreadable
 from ..libraries.views import viewed_dataset
@@ -94,6 +96,10 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
         return memory_source(as_array(array, argument), argument, layout)
     if isinstance(array, SourceMaker):
         return array.source(argument, layout)
+    if has_labels(array):
+        source = labelled_source(array, argument, layout, positions)
+        if source is not None:
+            return source
     check_open(array, argument)
     if isinstance(array, DiskArray):
         element_dtype(array.dtype, argument)
