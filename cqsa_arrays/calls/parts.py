@@ -55,7 +55,7 @@ def with_parts_opened(request: Request) -> Request:
         has_parts = isinstance(array, DiskArray) and array.stored.has_parts
         if has_parts and spec.along == WHOLE:
             refuse_parts(array.stored, spec.name)
-        if has_parts or is_earlier_job:
+        if has_parts or (is_earlier_job and array is not None):
             arrays[spec.name] = array
     for name, array in given.items():
         if isinstance(array, Patches) and isinstance(array.array, DiskArray) and array.array.stored.has_parts:
