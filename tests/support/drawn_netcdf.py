@@ -1,6 +1,6 @@
 """Seeded netCDF files whose structure varies, written by netCDF4, h5netcdf or xarray.
 
-Each has the variable x of (time, station). Its coordinates are time, station, depth of (time) and lat of (time, station).
+Each has the variable x(time, station), with the coordinates time, station, depth(time) and lat(time, station).
 """
 
 from typing import NamedTuple

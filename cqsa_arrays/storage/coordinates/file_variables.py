@@ -17,15 +17,13 @@ from ..libraries.sliced import NETCDF_LOCK, chunks_of
 from ..metadata import netcdf
 from ..metadata.conventions import dataset_behind, joined_variables, library_of
 from ..metadata.encoding import Encoding, Undecoded, encoding_of
-from ..metadata.placeholders import is_placeholder
+from ..metadata.placeholders import NAMESAKE_PREFIX, is_placeholder
 from ..opening.archives import READ_ERRORS
 from ..opening.inspection import Locking, opened
 from ..stored_array import StoredArray
 from ..zarr import store as zarr_store
 from .variable import Key, plain_value
 
-# netCDF-4 gives this prefix to a variable that has the name of a dimension, but is not its coordinate.
-_NOT_A_SCALE = "_nc4_non_coord_"
 # These list references to other data sets, and take long to read.
 _LINKS = ("DIMENSION_LIST", "REFERENCE_LIST")
 
@@ -188,7 +186,7 @@ class _Hdf5Variable(FileVariable):
         import h5py
 
         group, name = posixpath.split(path)
-        for node_path in (path, posixpath.join(group, _NOT_A_SCALE + name)):
+        for node_path in (path, posixpath.join(group, NAMESAKE_PREFIX + name)):
             node = self._node(node_path)
             if isinstance(node, h5py.Dataset) and not is_placeholder(node):
                 return _Hdf5Variable(node, self._reopen)
@@ -272,7 +270,7 @@ class _NetcdfVariable(FileVariable):
             group = group.groups.get(group_name)
             if group is None:
                 return None
-        return _NetcdfVariable(group.variables[name]) if name in group.variables else None
+        return file_variable(group.variables[name]) if name in group.variables else None
 
     def encoding(self, name: str) -> Encoding | None:
         dtype = np.dtype(self.array.dtype)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import h5py
 import numpy as np
@@ -120,7 +120,7 @@ class ChunkedSource(TokenSource):
         layout = self._stored.layout
         wanted = layout.order(box)
         chunk = np.empty(tuple(map(len, wanted)), self.dtype)
-        if self._inflater is not None:
+        if self._inflater is not None and self._is_written(wanted):
             index = tuple(axis.start // size for axis, size in zip(wanted, layout.order(self._grid.chunk), strict=True))
             if self._inflater.copy(index, wanted, chunk):
                 return layout.logical(chunk)
@@ -133,6 +133,8 @@ class ChunkedSource(TokenSource):
         """
         # The range of each axis, and ``out``, in the order of the axes of the data set.
         wanted = self._stored.layout.order((*block, Range(0, self.shape[3])))
+        if not self._is_written(wanted):
+            return False
         physical_out = self._stored.layout.physical(out)
         failed: list[tuple[int, ...]] = []  # shared by the threads: after one failure, they skip the other chunks
 
@@ -152,6 +154,11 @@ class ChunkedSource(TokenSource):
             return False
         self.bytes_read += out.size * self.dtype.itemsize
         return True
+
+    def _is_written(self, wanted: Sequence[Range]) -> bool:
+        """Whether the data set reaches to the end of these ranges. Beyond that, a chunk may hold anything."""
+        ends = self._stored.written_shape or self._stored.shape
+        return all(indices.stop <= end for indices, end in zip(wanted, ends, strict=True))
 
     def _read_box(self, box: Box, stage: np.ndarray) -> np.ndarray:
         """Read one box into ``stage`` without conversion; return it as a view with logical axes."""

@@ -30,7 +30,6 @@ class ChunkInflater:
     def __init__(self, dataset: h5py.Dataset, dtype: np.dtype, *, shuffled: bool) -> None:
         self._id = dataset.id
         self._shape = dataset.chunks
-        self._ends = dataset.shape
         self._dtype = dtype
         self._shuffled = shuffled
         self._chunk_bytes: int = math.prod(self._shape) * dtype.itemsize
@@ -41,13 +40,10 @@ class ChunkInflater:
     def copy(self, index: tuple[int, ...], wanted: tuple[Range, ...], block: np.ndarray) -> bool:
         """Copy the chunk ``index`` to its place in ``block``, which holds the ``wanted`` range of each axis.
 
-        ``index`` counts chunks on each axis. Return False if the chunk is unwritten, damaged, or has skipped a filter,
-        or if it is wanted beyond the end of a short netCDF variable.
+        ``index`` counts chunks on each axis. Return False if the chunk is unwritten, damaged, or has skipped a filter.
         """
         chunk_ranges = [Range(i * size, (i + 1) * size) for i, size in zip(index, self._shape, strict=True)]
         overlap = [chunk_range & wanted_range for chunk_range, wanted_range in zip(chunk_ranges, wanted, strict=True)]
-        if any(indices.stop > end for indices, end in zip(overlap, self._ends, strict=True)):
-            return False
         in_chunk = tuple(map(Range.within, overlap, chunk_ranges))
         in_block = tuple(map(Range.within, overlap, wanted))
         out = block[in_block]

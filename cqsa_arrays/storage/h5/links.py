@@ -14,6 +14,7 @@ from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.wording import Choice
 from ..metadata.conventions import refuse_group
+from ..metadata.placeholders import NAMESAKE_PREFIX, is_placeholder
 from ..opening.signatures import WRITE_AGAIN
 
 MAX_LINKS = 64
@@ -69,7 +70,7 @@ def find(file: h5py.File, name: str, argument: str) -> h5py.Dataset | External:
                 raise _missing(file, name, argument)
             kind = node.id.links.get_info(link_name).type
             if kind == h5l.TYPE_HARD:
-                node = node[link_name]
+                node = _variable_or_node(node, link_name)
                 continue
             target = node.id.links.get_val(link_name)
         if kind == h5l.TYPE_EXTERNAL:
@@ -90,6 +91,15 @@ def find(file: h5py.File, name: str, argument: str) -> h5py.Dataset | External:
     if not isinstance(node, h5py.Dataset):
         raise _missing(file, name, argument, "a group" if isinstance(node, h5py.Group) else "a data type")
     return node
+
+
+def _variable_or_node(group: h5py.Group, name: bytes) -> h5py.HLObject:
+    """Return the node ``name``, or the netCDF variable of that name if the node only stands for a dimension."""
+    node = group[name]
+    stored_name = NAMESAKE_PREFIX.encode() + name
+    links = group.id.links
+    has_namesake = links.exists(stored_name) and links.get_info(stored_name).type == h5l.TYPE_HARD
+    return group[stored_name] if has_namesake and is_placeholder(node) else node
 
 
 def _link_names(path: bytes) -> list[bytes]:

@@ -7,6 +7,8 @@ from typing import Any
 from ...system.errors import ArgumentError
 
 DIMENSION_MARK = "This is a netCDF dimension but not a netCDF variable."
+# A variable that has the name of such a dimension, but other dimensions, is stored with this prefix.
+NAMESAKE_PREFIX = "_nc4_non_coord_"
 
 
 def is_placeholder(dataset: Any) -> bool:

@@ -79,6 +79,7 @@ def test_values_labels_and_coordinates_are_those_of_netcdf4(seed, caplog):
                     cqsa.plan(expected[:, ::-1], x, expected, device="cpu")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_parts_are_joined_by_their_true_lengths_and_keep_their_coordinates(seed, caplog):
     structure = drawn(seed)
