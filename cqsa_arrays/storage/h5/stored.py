@@ -12,7 +12,7 @@ from h5py import h5d, h5t
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError
 from ...system.wording import Choice, Phrase
-from ..dtypes import BFLOAT16, INTEGERS, NAMES, VECTOR_INPUTS, element_dtype
+from ..dtypes import BFLOAT16, INTEGERS, NAMES, NEVER_BOOLEAN, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, Layout, parse_layout
 from ..layout_attribute import stated_layout
 from ..metadata.conventions import (
@@ -183,8 +183,8 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     stores ml_dtypes arrays so), the tag bfloat16, or the attribute.
     """
     stored = dataset.id.get_type()
-    # Masks may be booleans. For q, k and v, they are refused below.
-    if stored == h5t.py_create(np.dtype(bool)) and argument not in VECTOR_INPUTS:
+    # Masks and values may be booleans. For q and k, they are refused below.
+    if stored == h5t.py_create(np.dtype(bool)) and argument not in NEVER_BOOLEAN:
         return np.dtype(bool)
     kind = stored.get_class()
     size = stored.get_size()
