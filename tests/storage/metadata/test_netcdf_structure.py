@@ -38,7 +38,7 @@ def coordinates_of_output(x):
 
 
 def short_file(values, shape, path="x.nc", dtype="f8", **settings):
-    """Both dimensions are unlimited. A variable in another group gives them their lengths, and x has only ``values``."""
+    """A variable in another group gives two unlimited dimensions their lengths, and x has only ``values``."""
     with netCDF4.Dataset(path, "w") as file:
         dimensions = file.createDimension("time", None), file.createDimension("level", None)
         file.createGroup("other").createVariable("y", "i1", ("time", "level"))[: shape[0], : shape[1]] = 0
