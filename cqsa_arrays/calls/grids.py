@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -119,9 +118,7 @@ def warn_of_other_grids(arrays: Mapping[str, Any], mask: Mask) -> None:
             continue
         if array_key(array.array) == array_key(keys.array) and array.geometry.axes == keys.geometry.axes:
             continue
-        with ExitStack() as stack:
-            own, of_keys = _grid_axes(array, stack), _grid_axes(keys, stack)
-            warn_of_other_axes(own, of_keys, "mask" if name in MASKS else name, "k")
+        warn_of_other_axes(_grid_axes(array), _grid_axes(keys), "mask" if name in MASKS else name, "k")
 
 
 def array_key(array: Any) -> object:
@@ -129,8 +126,8 @@ def array_key(array: Any) -> object:
     return array.stored if isinstance(array, DiskArray) else id(array)
 
 
-def _grid_axes(patches: Patches, stack: ExitStack) -> list[Any]:
-    axes = axes_of(patches.array, stack)
+def _grid_axes(patches: Patches) -> list[Any]:
+    axes = axes_of(patches.array)
     return [axes[axis] for axis in patches.geometry.axes] if axes else []
 
 
