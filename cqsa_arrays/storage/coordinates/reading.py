@@ -121,7 +121,7 @@ def _read_or_raise(read: Callable[[Key], np.ndarray], place: str, key: Key) -> n
 
 
 def _read_kept(labels: np.ndarray, key: Key) -> np.ndarray:
-    return labels[(*key, ...)]
+    return labels[key] if key else labels
 
 
 def _read_numbers(read_stored: Callable[[Key], np.ndarray], encoding: Encoding | None, key: Key) -> np.ndarray:

@@ -84,7 +84,7 @@ def as_labels(block: np.ndarray, attributes: Mapping[str, Any]) -> np.ndarray:
         return _as_dates(block, unit)
     if unit is not None and "timedelta64" in str(attributes.get("dtype")):
         return _as_durations(block, unit.step_ns, "ns")
-    return block.astype(np.float64).filled(np.nan) if np.ma.is_masked(block) else np.asarray(block)
+    return np.ma.filled(block.astype(np.float64), np.nan) if np.ma.is_masked(block) else np.asarray(block)
 
 
 def _as_dates(times: np.ndarray, unit: TimeUnit) -> np.ndarray:
@@ -99,13 +99,14 @@ def _as_durations(times: np.ndarray, step_ns: int, tick: str) -> np.ndarray:
     """Return numbers of steps as durations in ticks of "ns" or "us". Whole numbers of ticks are exact."""
     tick_ns = 1000 if tick == "us" else 1
     numbers = np.asarray(times)
+    ticks: np.ndarray
     with np.errstate(invalid="ignore", over="ignore"):
         if numbers.dtype.kind == "f" or step_ns % tick_ns:
             ticks = (numbers.astype(np.float64) * (step_ns / tick_ns)).round()
         else:
             ticks = numbers.astype(np.int64) * (step_ns // tick_ns)
         is_missing = np.ma.getmaskarray(times) | (numbers == NOT_A_TIME)
-        return np.where(is_missing, np.timedelta64("NaT", tick), np.asarray(ticks).astype(f"m8[{tick}]"))
+        return np.where(is_missing, np.array("NaT", f"m8[{tick}]"), np.asarray(ticks).astype(f"m8[{tick}]"))
 
 
 def labels_of_variable(owner: FileVariable, shape: tuple[int, ...]) -> list[StoredLabels | None]:
