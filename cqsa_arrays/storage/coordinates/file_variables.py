@@ -50,6 +50,11 @@ class FileVariable(ABC):
         return tuple(self.array.shape)
 
     @property
+    def written_shape(self) -> tuple[int, ...]:
+        """Its shape without unwritten records, if that is quicker to find."""
+        return self.shape
+
+    @property
     def chunks(self) -> tuple[int, ...] | None:
         return chunks_of(self.array)
 
@@ -143,6 +148,10 @@ class _Hdf5Variable(FileVariable):
     @property
     def shape(self) -> tuple[int, ...]:
         return netcdf.netcdf_shape(self.array) or ()
+
+    @property
+    def written_shape(self) -> tuple[int, ...]:
+        return self.array.shape or ()
 
     @property
     def is_external(self) -> bool:

@@ -72,9 +72,11 @@ class Coordinates:
     def _described(self, name: str, stored: FileVariable) -> Variable | None:
         """Return ``stored`` with decoded elements; None if it has other dimensions than the owner."""
         dimensions = stored.dimensions()
-        shape = stored.shape
+        shape = stored.written_shape
         if len(dimensions) != len(shape):
             return None
+        if any(length < self._lengths.get(dimension, 0) for dimension, length in zip(dimensions, shape, strict=True)):
+            shape = stored.shape  # this visits all variables of an unlimited dimension
         # netCDF stores a text of a fixed length as characters along a further dimension.
         characters = None
         if stored.array.dtype == "S1" and shape and dimensions[-1] not in self._lengths:
