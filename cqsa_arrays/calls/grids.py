@@ -8,10 +8,8 @@ from typing import Any, NamedTuple
 
 from ..engine import Inputs
 from ..planner.reduction import Reduction
-from ..scoring.expressions.tree import nodes_of
 from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import Condition
-from ..scoring.masking.grid import GridWindow
+from ..scoring.masking.condition import windows_in
 from ..storage import DiskArray, Output, TokenSource
 from ..storage.grids.geometry import PatchGeometry, shape_text
 from ..storage.grids.patches import Patches
@@ -94,18 +92,11 @@ def check_windows(mask: Mask, inputs: Inputs) -> None:
         geometry = geometry_of(inputs[name])
         if geometry is None:
             continue
-        for window in _windows_in(mask):
+        for window in windows_in(mask):
             if window.shape != geometry.grid:
                 found = f"a window in a grid of {shape_text(window.shape)}"
                 expected = f"the grid of {name}, {shape_text(geometry.grid)}"
                 raise ArgumentError("mask", found, expected, f"Pass cqsa.grid_window({geometry.grid}, radius).")
-
-
-def _windows_in(mask: Mask) -> list[GridWindow]:
-    parts = [mask]
-    if isinstance(mask, Condition):
-        parts = [mask.intervals, *(part for _, part, *_ in nodes_of(mask.node, "within"))]
-    return [part for part in parts if isinstance(part, GridWindow)]
 
 
 def warn_of_other_grids(arrays: Mapping[str, Any], mask: Mask) -> None:
@@ -114,7 +105,7 @@ def warn_of_other_grids(arrays: Mapping[str, Any], mask: Mask) -> None:
     if not isinstance(keys, Patches):
         return
     for name, array in arrays.items():
-        if not isinstance(array, Patches) or (name == "q" and not _windows_in(mask)):
+        if not isinstance(array, Patches) or (name == "q" and not windows_in(mask)):
             continue
         if array_key(array.array) == array_key(keys.array) and array.geometry.axes == keys.geometry.axes:
             continue
