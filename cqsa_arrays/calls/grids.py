@@ -16,7 +16,9 @@ from ..storage.grids.patches import Patches
 from ..storage.grids.source import geometry_of, patches_in
 from ..storage.inputs import MASKS, PAIRS
 from ..storage.layout import MAX_FILE_RANK
-from ..storage.metadata.pairing import axes_of, warn_of_other_axes
+from ..storage.metadata.dimensions import is_generated
+from ..storage.metadata.labels import check_positions
+from ..storage.metadata.pairing import Axis, axes_of, warn_of_other_axes
 from ..storage.stored_array import GridAxes
 from ..system.errors import ArgumentError
 from .request import Request
@@ -99,27 +101,50 @@ def check_windows(mask: Mask, inputs: Inputs) -> None:
                 raise ArgumentError("mask", found, expected, f"Pass cqsa.grid_window({geometry.grid}, radius).")
 
 
-def warn_of_other_grids(arrays: Mapping[str, Any], mask: Mask) -> None:
-    """Warn if patches that are paired with the keys, cell by cell, have other dimensions or labels on their grid."""
+def check_grid_labels(arrays: Mapping[str, Any], mask: Mask) -> None:
+    """Raise ArgumentError if the names or labels of patches contradict those of the keys, with which they are paired.
+
+    The queries may be other cells, such as those of a later time, so they get only a warning, and only in a window.
+    """
     keys = arrays["k"]
     if not isinstance(keys, Patches):
         return
     for name, array in arrays.items():
-        if not isinstance(array, Patches) or (name == "q" and not windows_in(mask)):
+        if not isinstance(array, Patches) or _has_same_cells(array, keys):
             continue
-        if array_key(array.array) == array_key(keys.array) and array.geometry.axes == keys.geometry.axes:
-            continue
-        warn_of_other_axes(_grid_axes(array), _grid_axes(keys), "mask" if name in MASKS else name, "k")
+        if name != "q":
+            _check_axes(_grid_axes(array), _grid_axes(keys), "mask" if name in MASKS else name)
+        elif windows_in(mask):
+            warn_of_other_axes(_grid_axes(array), _grid_axes(keys), name, "k")
 
 
-def array_key(array: Any) -> object:
-    """Return what is equal for two inputs that are the same array, or the same array of a file."""
-    return array.stored if isinstance(array, DiskArray) else id(array)
+def _has_same_cells(patches: Patches, other: Patches) -> bool:
+    if patches.geometry.axes != other.geometry.axes:
+        return False
+    if isinstance(patches.array, DiskArray) and isinstance(other.array, DiskArray):
+        return patches.array.stored == other.array.stored
+    return patches.array is other.array
 
 
-def _grid_axes(patches: Patches) -> list[Any]:
+def _grid_axes(patches: Patches) -> list[Axis]:
+    """Return the names and labels of the axes of the grid; nothing if its array has none."""
     axes = axes_of(patches.array)
     return [axes[axis] for axis in patches.geometry.axes] if axes else []
+
+
+def _check_axes(axes: list[Axis], key_axes: list[Axis], argument: str) -> None:
+    remedy = "Patches are paired cell by cell. Transpose or reindex the array like that of k first."
+    names = tuple(axis.name for axis in axes)
+    key_names = tuple(axis.name for axis in key_axes)
+    for axis, key_axis in zip(axes, key_axes, strict=False):
+        if axis.name != key_axis.name and axis.name in key_names and not is_generated(axis.name):
+            raise ArgumentError(argument, f"a grid of {names}", f"the order of k, {key_names}", remedy)
+        if axis.name is None or key_axis.name is None or axis.labels is None or key_axis.labels is None:
+            continue
+        try:
+            check_positions(axis.labels, key_axis.labels, argument, "k")
+        except ArgumentError as error:
+            raise ArgumentError(argument, error.found, error.expected, remedy) from None
 
 
 def with_grid(output: Output, inputs: Inputs, reduction: Reduction) -> Output:

@@ -36,7 +36,7 @@ from ..storage.opening.adapters import check_open, is_plain, memory_source
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
 from .earlier_masks import adopt_mask
-from .grids import check_patches, check_windows, warn_of_other_grids
+from .grids import check_grid_labels, check_patches, check_windows
 from .parts import takes_call_layout
 from .request import Pending, Request, earlier_job
 
@@ -198,7 +198,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     if stored:
         return request, inputs, stored
     if request.needs_matching and matched is not given:
-        warn_of_other_grids(request.arrays, mask)
+        check_grid_labels(request.arrays, mask)
     distance_bias = scores.checked_bias(request.distance_bias, heads=inputs.q.shape[1])
     return request, inputs, Attention(mask, score, distance_bias)
 

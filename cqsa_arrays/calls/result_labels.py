@@ -9,6 +9,7 @@ from ..planner.protocols import Reshaping
 from ..storage import DiskArray, MatchedArray, Output
 from ..storage.metadata.pairing import Axis, axes_of, warn_of_other_axes
 from .arguments import named_array
+from .grids import AxisOrigin, axis_origins
 from .request import Pass
 
 
@@ -24,12 +25,24 @@ def warn_of_result_labels(passes: Sequence[Pass], arrays: Mapping[str, Any], arg
 def _result_axes(checked: Pass, output: Output) -> list[Axis]:
     """Return the axes that a labelled result has: those of the input of its rows, and of that of its features."""
     reduction = checked.request.reduction
+    if output.grid is not None:
+        return [_origin_axis(checked, origin) for origin in axis_origins(output, checked.inputs, reduction)]
     row_input, feature_input = reduction.labelled_like(output.name)
     axes = _input_axes(checked, row_input)
     axes["d"] = _input_axes(checked, feature_input).get("d", Axis()) if feature_input else Axis()
     if Reshaping.of(reduction).mixed_heads:
         axes["h"] = Axis()
     return [axes.get(letter, Axis()) for letter in output.layout.name]
+
+
+def _origin_axis(checked: Pass, origin: AxisOrigin) -> Axis:
+    """Return the axis of an input that an output with a grid has."""
+    if not origin.input:
+        return Axis()
+    if not origin.is_of_cells:
+        return _input_axes(checked, origin.input).get("d", Axis())
+    axes = axes_of(checked.request.argument(origin.input).array)
+    return axes[origin.number] if axes else Axis()
 
 
 def _input_axes(checked: Pass, name: str) -> dict[str, Axis]:

@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import dask.array as da
 import h5py
 import netCDF4
 import numpy as np
@@ -215,6 +216,9 @@ def test_out_takes_the_grid(kind, axes):
 def test_out_is_never_the_array_of_the_patches():
     volume = volume_of(5, 6)
     with h5py.File("x.h5", "w") as file:
+        film = file.create_dataset("film", data=volume_of(2, 3, 2, 2, 3))
+        with pytest.raises(cqsa.ArgumentError, match="never overwritten"):
+            denoise(da.from_array(film), out=film)
         for array in (volume, file.create_dataset("x", data=volume), volume_of(2, 3, 2, 2, 3).T):
             with pytest.raises(cqsa.ArgumentError, match="never overwritten"):
                 denoise(array, out=array)
@@ -285,13 +289,21 @@ def test_other_operations_refuse_patches(call):
         call()
 
 
-def test_grids_with_other_labels_give_a_warning(caplog):
+def test_grids_are_compared_by_their_labels(caplog):
     field = labelled_field()
     rows = cqsa.patches(field, 3)
     cqsa.attention(rows, rows, cqsa.patches(field + 1, 1))
     assert not caplog.messages
-    cqsa.attention(rows, rows, cqsa.patches(field[:, ::-1], 1))
-    assert "v has the labels [20.0" in caplog.text
+    with pytest.raises(cqsa.ArgumentError, match=r"v: .*labels \[20.0.*reindex"):
+        cqsa.attention(rows, rows, cqsa.patches(field[:, ::-1], 1))
+    square = field[0, :, :4]
+    pixels = cqsa.patches(square, 1)
+    with pytest.raises(cqsa.ArgumentError, match=r"mask: .*\('lon', 'lat'\).*Transpose"):
+        cqsa.attention(pixels, pixels, pixels, mask=cqsa.patches(square.T > 0, 1))
+    field[:, ::-1].to_netcdf("reversed.nc")
+    with netCDF4.Dataset("reversed.nc", "a") as file:
+        denoise(field, out=file["t"])
+    assert "out has the labels [20.0" in caplog.text
 
 
 def test_missing_values_are_explained(caplog):

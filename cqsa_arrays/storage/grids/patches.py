@@ -151,11 +151,10 @@ def _with_four_axes(array: Any, shape: tuple[int, ...]) -> Any:
         batch, *inner = key
         indices = np.transpose(np.unravel_index(np.arange(batch.start, batch.stop), merged_axes))
         with NETCDF_LOCK:
-            blocks = [read_slice(array, (*index, *inner), ARRAY) for index in indices.tolist()]
-        return blocks[0][None] if len(blocks) == 1 else np.stack(blocks)  # a view shows whether ``out`` overlaps it
+            return np.stack([read_slice(array, (*index, *inner), ARRAY) for index in indices.tolist()])
 
     chunks = chunks_of(array)
-    return LazyArray(four, element_type(array, ARRAY), read, chunks and (1, *chunks[-3:]))
+    return LazyArray(four, element_type(array, ARRAY), read, chunks and (1, *chunks[-3:]), base=array)
 
 
 def cells_of(array: Any) -> Any:

@@ -34,6 +34,8 @@ def backing_arrays(array: Any) -> Iterator[Any]:
                 yield from backing_arrays(array.get_array() if hasattr(array, "get_array") else array.array)
             case "h5netcdf":
                 yield from backing_arrays(array._h5ds)
+            case "cqsa_arrays" if getattr(array, "base", None) is not None:
+                yield from backing_arrays(array.base)
             case "pandas":
                 yield from _arrays_of_pandas(array)
             case "scipy" if hasattr(array, "indptr"):  # other sparse formats are copied

@@ -56,12 +56,16 @@ host.at_fork(before=NETCDF_LOCK.acquire, after_in_parent=NETCDF_LOCK.release, af
 
 @dataclass(frozen=True, slots=True)
 class LazyArray:
-    """An array whose blocks ``read`` makes from a slice of each axis. It reads whole ``chunks``, if it has any."""
+    """An array whose blocks ``read`` makes from a slice of each axis.
+
+    It may read them from another array, its ``base``, in whole ``chunks``.
+    """
 
     shape: tuple[int, ...]
     dtype: np.dtype
     read: Callable[[tuple[slice, ...]], np.ndarray]
     chunks: tuple[int, ...] | None = None
+    base: Any = None
 
     def __getitem__(self, key: tuple[slice, ...]) -> np.ndarray:
         return self.read(key)
