@@ -1,0 +1,116 @@
+"""Arrays of xarray and pandas in memory take the route of NumPy's arrays, and give their bits."""
+
+import tracemalloc
+from collections import Counter
+
+import numpy as np
+import pandas as pd
+import pytest
+import xarray as xr
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.calls import run
+from cqsa_arrays.storage import HostSource, as_source
+from cqsa_arrays.storage.libraries import labelled
+
+WEIGHT = np.random.default_rng(0).normal(size=(5, 6)).astype("f4")
+CALLS = {
+    "attention": lambda q, k, **settings: cqsa.attention(q, k, k, causal=True, **settings),
+    "distances": lambda q, k, **settings: cqsa.attention(q, k, k, score=cqsa.gaussian(2.0), **settings),
+    "log_sum_exp": lambda q, k, **settings: cqsa.log_sum_exp(q, k, **settings),
+    "top_k": lambda q, k, **settings: cqsa.top_k(q, k, 3, **settings),
+    "column_sums": lambda q, k, **settings: cqsa.column_sums(q, k, **settings),
+    "backward": lambda q, k, **settings: cqsa.attention_backward(q, k, k, q, **settings),
+    "linear_attention": lambda q, k, **settings: cqsa.linear_attention(q, k, k, **settings),
+    "linear": lambda q, k, **settings: cqsa.linear(q, WEIGHT, **settings),
+    "rms_norm": lambda q, k, **settings: cqsa.rms_norm(q, **settings),
+}
+
+
+def arrays_of(result):
+    return list(result) if isinstance(result, tuple) else [result]
+
+
+def data_array(values, tokens="time"):
+    dims = ("head", tokens, "feature")[-values.ndim :]
+    return xr.DataArray(values, {tokens: 10 * np.arange(values.shape[-2]), "feature": list("abcdef")}, dims)
+
+
+def data_frame(values, tokens="time"):
+    return pd.DataFrame(values, columns=list("abcdef"))
+
+
+@pytest.fixture
+def executor_runs(monkeypatch):
+    runs = []
+    execute = run.execute
+    monkeypatch.setattr(run, "execute", lambda *arguments: (runs.append(1), execute(*arguments))[1])
+    return runs
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_small_calls_skip_the_executor_and_keep_bits_and_labels(name, executor_runs, monkeypatch):
+    rng = np.random.default_rng(list(CALLS).index(name))
+    reached = Counter()
+    for _ in range(12):
+        label, heads = [(data_array, (3,)), (data_array, ()), (data_frame, ())][rng.integers(3)]
+        dtype = rng.choice(["f2", "f4", "f8", "i2"])
+        q, k = ((3 * rng.normal(size=(*heads, rng.integers(4, 90), 6))).astype(dtype) for _ in "qk")
+        labelled_q, labelled_k = label(q), label(k, "key")
+        is_reordered = name not in ("backward", "linear", "rms_norm") and rng.random() < 0.4
+        if is_reordered:  # the labels of q put the features of k back
+            order = list("fedcba")
+            labelled_k = labelled_k.sel(feature=order) if label is data_array else labelled_k[order]
+        reached[label] += 1
+
+        executor_runs.clear()
+        plain = arrays_of(CALLS[name](q, k))
+        plain_runs = len(executor_runs)
+        results = arrays_of(CALLS[name](labelled_q, labelled_k))
+        assert len(executor_runs) == 2 * plain_runs
+        reached["whole"] += not plain_runs
+        with monkeypatch.context() as patch:
+            patch.setattr(labelled, "_frame_values", lambda *_: None)
+            patch.setattr(labelled, "_xarray_values", lambda *_: None)
+            sliced = arrays_of(CALLS[name](labelled_q, labelled_k))
+        assert len(executor_runs) > 2 * plain_runs
+
+        for result, of_plain, of_slices in zip(results, plain, sliced, strict=True):
+            assert type(result) is type(of_slices)
+            assert np.asarray(result).tobytes() == np.asarray(of_slices).tobytes()
+            if isinstance(result, xr.DataArray):
+                xr.testing.assert_identical(result, of_slices)
+            if not is_reordered:  # v keeps its own order of features
+                assert np.asarray(result).tobytes() == of_plain.tobytes()
+    assert min(reached[data_array], reached[data_frame], reached["whole"]) > 0
+
+
+def test_large_arrays_are_never_copied_whole():
+    values = np.ones((labelled.MAX_COPIED_ELEMENTS, 6), "f4")
+    columns_apart = pd.concat([data_frame(values), pd.DataFrame({"g": values[:, 0].astype("f8")})], axis=1)
+    arrays = [data_array(values), data_frame(values), pd.Series(values.ravel()), columns_apart]
+    tracemalloc.start()
+    sources = [as_source(array, "q") for array in arrays]
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert [type(source) is HostSource for source in sources] == [True, True, True, False]
+    assert peak_bytes < values.nbytes / 10
+
+
+def test_a_memory_map_and_a_lazy_file_are_still_read_in_blocks(tmp_path):
+    values = np.ones((9, 6), "f4")
+    np.save(tmp_path / "x.npy", values)
+    mapped = np.load(tmp_path / "x.npy", mmap_mode="r").view(np.ndarray)
+    data_array(values).to_netcdf(tmp_path / "x.nc")
+    with xr.open_dataarray(tmp_path / "x.nc") as lazy:
+        for array in (data_array(mapped), pd.DataFrame(mapped, copy=False), lazy):
+            assert type(as_source(array, "q")) is not HostSource
+        assert not lazy.variable._in_memory
+
+
+def test_an_input_that_is_copied_to_reorder_it_is_not_overwritten():
+    values = np.ones((9, 6), "f4")
+    k = data_array(np.ones((9, 6), "f4"))
+    v = data_array(values).assign_coords(time=k.time.values[::-1])
+    with pytest.raises(cqsa.ArgumentError, match="never overwritten"):
+        cqsa.attention(k, k, v, out=values)
