@@ -21,6 +21,8 @@ from .storage.grids.patches import ARRAY
 from .storage.grids.patches import Patches as Patches
 from .storage.layout import MAX_FILE_RANK, TOKENS_FIRST
 from .storage.metadata.dimensions import own_dimensions
+from .storage.metadata.netcdf import netcdf_shape
+from .storage.opening.adapters import is_dataset
 from .storage.writing.targets import is_on_disk
 from .system.errors import ArgumentError
 from .system.units import counted
@@ -213,7 +215,7 @@ def _shape_of_cells(array: Any) -> tuple[int, ...]:
     if not all(isinstance(length, Integral) for length in array.shape):
         remedy = "For a Dask array, call compute_chunk_sizes() first."
         raise ArgumentError(ARRAY, f"shape {array.shape}", "known lengths", remedy)
-    shape = tuple(map(int, array.shape))
+    shape = netcdf_shape(array) if is_dataset(array) else tuple(map(int, array.shape))
     if not shape or 0 in shape:
         raise ArgumentError(ARRAY, f"shape {shape}", "at least one axis, and none that is empty", "Pass a grid.")
     if len(shape) > MAX_FILE_RANK and is_on_disk(array) and not isinstance(array, np.ndarray):
