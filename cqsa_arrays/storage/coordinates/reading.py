@@ -15,8 +15,10 @@ from typing import Any
 
 import numpy as np
 
+from ...system.errors import ArgumentError
 from ..libraries.sliced import NETCDF_LOCK, read_errors
-from ..metadata.encoding import Encoding
+from ..metadata.conventions import MARKS, changes_values, is_mark, normalize
+from ..metadata.encoding import Encoding, Undecoded, encoding_of
 from .file_variables import Dimension, FileVariable, enclosing_groups
 from .variable import ExternalLabelsError, Key, Variable, block_elements, plain_value
 
@@ -111,8 +113,16 @@ class Coordinates:
 
 
 def _encoding(stored: FileVariable, name: str, dimensions: tuple[Dimension, ...]) -> Encoding | None:
-    """CF allows no gaps in the coordinate of a dimension, so a label outside its valid range shows a wrong range."""
-    encoding = stored.encoding(name)
+    try:
+        encoding = stored.encoding(name)
+    except ArgumentError:  # a fill value or a range that is no number hides no label, and netCDF4 ignores it too
+        attributes = stored.attributes()
+        if any(changes_values(key) and normalize(key) not in MARKS for key in attributes):
+            raise
+        dtype = np.dtype(stored.array.dtype)
+        marks = {key: value for key, value in attributes.items() if is_mark(key, value)}
+        encoding = encoding_of(Undecoded(marks, dtype), dtype, name)
+    # CF allows no gaps in the coordinate of a dimension, so a label outside its valid range shows a wrong range.
     is_of_dimension = [dimension.name for dimension in dimensions] == [name]
     return replace(encoding, limits=()) if encoding is not None and is_of_dimension else encoding
 

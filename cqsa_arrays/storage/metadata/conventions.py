@@ -33,7 +33,7 @@ _VALUE_ATTRIBUTES = {
 underscores."""
 
 FILLS = ("fillvalue", "missingvalue")
-_MARKS = (*FILLS, "validmin", "validmax", "validrange")  # these only mark elements as missing
+MARKS = (*FILLS, "validmin", "validmax", "validrange")  # these only mark elements as missing
 
 CF_SCALING = ("scale_factor", "add_offset", "_Unsigned")
 _CF_MISSING = ("_FillValue", "missing_value")
@@ -146,7 +146,7 @@ def _is_of_hdf_eos(array: Any) -> bool:
 def is_mark(name: str, value: Any) -> bool:
     """Whether this attribute only marks elements as missing, and holds numbers."""
     try:
-        return normalize(name) in _MARKS and np.asarray(value, np.float64).size > 0
+        return normalize(name) in MARKS and np.asarray(value, np.float64).size > 0
     except (TypeError, ValueError):
         return False
 

@@ -41,7 +41,7 @@ def scales_of(dataset: Any) -> list[Any] | None:
 def is_variable(dataset: Any) -> bool:
     """Whether ``dataset`` is a variable of netCDF. Plain HDF5 has dimension scales too, without netCDF's rules."""
     attributes = dataset.attrs
-    if "DIMENSION_LIST" not in attributes and not dataset.is_scale:
+    if dataset.shape and "DIMENSION_LIST" not in attributes and not dataset.is_scale:
         return False
     if any(mark in attributes for mark in _VARIABLE_MARKS):
         return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from fractions import Fraction
 from typing import Any, NamedTuple
@@ -53,7 +54,8 @@ def time_unit(attributes: Mapping[str, Any]) -> TimeUnit | None:
     >>> time_unit({"units": "days since 1971-01-01", "calendar": "360_day"}).origin_ns // DAY_NS
     360
     """
-    step, _, origin = " ".join(_text(attributes.get("units", "")).split()).partition(" since ")
+    text = " ".join(_text(attributes.get("units", "")).split())
+    step, _, origin = re.sub(" since ", " since ", text, flags=re.IGNORECASE).partition(" since ")
     measure = measure_of(step)
     if measure is None or measure.powers != {("s", 1)} or not 1e-9 <= measure.size <= _LONGEST_STEP_S:
         return None

@@ -201,8 +201,10 @@ def check_open(array: object, argument: str) -> None:
     if library_of(array) == "tables" and not getattr(array, "_v_isopen", True):
         raise ArgumentError(argument, "an array of a closed file", "an open one", remedy)
     if library_of(array) in ("netCDF4", "h5netcdf"):
+        if hasattr(type(array), "groups"):
+            raise ArgumentError(argument, type_name(array), "one of its variables", f'Pass {argument}["name"].')
         try:
-            if hasattr(type(array), "shape"):
+            if hasattr(type(array), "__getitem__"):
                 len(array.shape)  # type: ignore[attr-defined]
         except (*READ_ERRORS, AttributeError, KeyError) as error:
             raise ArgumentError(argument, "an array of a closed file", "an open one", remedy) from error

@@ -108,9 +108,12 @@ def test_without_prefilling_only_floats_have_the_default_fill_value():
         file.set_fill_off()
         dimensions = (file.createDimension("time", 2),)
         file.createVariable("time", "f8", dimensions)[:] = [1, DEFAULT]
+        file.createVariable("height", "f8", ())[...] = DEFAULT
+        file["time"].coordinates = "height"
         file.createVariable("pixels", "u2", dimensions)[:] = [1, 65535]
         file.createVariable("stated", "f8", dimensions, fill_value=np.nan)[:] = [1, DEFAULT]
     np.testing.assert_array_equal(cqsa.open("x.nc:/time")[...], [1, np.nan])
+    assert np.isnan(coordinates_of_output("x.nc:/time")["height"])
     np.testing.assert_array_equal(cqsa.open("x.nc:/pixels")[...], np.uint16([1, 65535]), strict=True)
     np.testing.assert_array_equal(cqsa.open("x.nc:/stated")[...], [1, DEFAULT])
 
@@ -155,6 +158,11 @@ def test_a_variable_of_mfdataset_is_read_with_the_coordinates_of_all_files(forma
         series["x"].set_auto_maskandscale(decodes)
         np.testing.assert_array_equal(as_read(series["x"], X.shape), np.where(X > 1, np.nan, X))
         coordinates = coordinates_of_output(series["x"])
+        variable = series["x"]
+        with pytest.raises(cqsa.ArgumentError, match="one of its variables"):
+            as_read(series, X.shape)
+    with pytest.raises(cqsa.ArgumentError, match="closed file"):
+        as_read(variable, X.shape)
     hours = np.array([0, 1, 24, 25, 26, 27], "m8[h]")
     np.testing.assert_array_equal(coordinates["time"], np.datetime64("2024-01-01") + hours)
     np.testing.assert_array_equal(coordinates["station"], [4, 5, 6])
@@ -259,3 +267,11 @@ def test_times_that_differ_by_nanoseconds_are_different_labels():
         xarray.DataArray(X, {"time": labels}, ("time", "d"), "x").to_netcdf(f"{name}.nc")
     with pytest.raises(cqsa.ArgumentError, match="one order of 'time'"):
         cqsa.plan(X, "k.nc:/x", "v.nc:/x")
+
+
+def test_a_range_that_is_text_does_not_hide_the_labels(caplog):
+    time = "time", np.arange(6.0), {"units": "Days Since 2024-01-01", "ValidMin": "2024-01-01", "missing_value": 5.0}
+    xarray.DataArray(X, {"time": time}, ("time", "d"), "x").to_netcdf("x.nc")
+    dates = np.datetime64("2024-01-01", "ns") + np.array([0, 1, 2, 3, 4, "NaT"], "m8[D]")
+    cqsa.plan(X, "x.nc:/x", xarray.DataArray(X, {"time": dates}, ("time", "d")))
+    assert not caplog.text
