@@ -6,7 +6,7 @@ import h5py
 import numpy as np
 
 from ...system.errors import CqsaError
-from ..coordinates.variable import TEXT, Variable, warn_of_omission
+from ..coordinates.variable import NOT_A_TIME, TEXT, Variable, warn_of_omission
 from .attributes import write_attributes
 
 # HDF5 keeps the texts that it writes in its cache of metadata, which would otherwise grow to 32 MiB.
@@ -28,15 +28,21 @@ def write_coordinate(file: h5py.File, variable: Variable, *, is_netcdf: bool) ->
         for key in variable.blocks():
             block = variable.read(key)
             dataset[key] = block
-            has_gaps = has_gaps or (dtype.kind == "f" and bool(np.isnan(block).any()))
+            has_gaps = has_gaps or _has_gaps(block, variable)
     except CqsaError as error:
         del file[variable.name]
         warn_of_omission(variable.name, error)
         return False
     if is_netcdf and has_gaps:
-        dataset.attrs["_FillValue"] = np.full(1, np.nan, dtype)
+        dataset.attrs["_FillValue"] = np.full(1, np.nan if dtype.kind == "f" else NOT_A_TIME, dtype)
     write_attributes(dataset, variable.attributes, is_netcdf=is_netcdf)
     return True
+
+
+def _has_gaps(block: np.ndarray, variable: Variable) -> bool:
+    if block.dtype.kind == "f":
+        return bool(np.isnan(block).any())
+    return block.dtype == np.int64 and "units" in variable.attributes and bool((block == NOT_A_TIME).any())
 
 
 def _limit_cache(file: h5py.File) -> None:

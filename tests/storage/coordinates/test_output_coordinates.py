@@ -28,7 +28,7 @@ from cqsa_arrays.distributed.copies import Copies
 from cqsa_arrays.durable import running
 from cqsa_arrays.durable.records.record_file import link_once
 from cqsa_arrays.storage import describe
-from cqsa_arrays.storage.coordinates import finding, variable
+from cqsa_arrays.storage.coordinates import reading, variable
 from cqsa_arrays.storage.zarr import output as zarr_output
 
 pytestmark = pytest.mark.filterwarnings("ignore::zarr.errors.ZarrUserWarning", "ignore:.*Zarr V3 specification")
@@ -43,7 +43,7 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(variable, "BLOCK_NUMBERS", 3)
     monkeypatch.setattr(variable, "BLOCK_OBJECTS", 2)
-    monkeypatch.setattr(finding, "MAX_KEPT_NUMBERS", 5)
+    monkeypatch.setattr(reading, "MAX_KEPT_NUMBERS", 5)
     monkeypatch.setattr(zarr_output, "MAX_CHUNK_BYTES", 200)
 
 

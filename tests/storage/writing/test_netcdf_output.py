@@ -80,6 +80,29 @@ def test_texts_are_characters_and_gaps_are_declared(sea):
     assert cqsa.verify("named.nc").passed
 
 
+@pytest.mark.parametrize("engine", ENGINES)
+def test_missing_times_are_declared(engine):
+    times = np.array(["2021-01-01T00:00:00.000000001", "NaT", "1900-01-01"], "M8[ns]")
+    smooth(field(("obs", "x"), (3, 2), time=("obs", times)), "out.nc")
+    with netCDF4.Dataset("out.nc") as file:
+        assert file["time"][:].mask.tolist() == [False, True, False]
+    np.testing.assert_array_equal(load("out.nc", engine).time, times)
+
+
+def test_a_gathered_coordinate_names_no_dimension_that_the_output_lacks():
+    land = "land", [3, 7, 8], {"compress": "lat lon", "long_name": "land points"}
+    smooth(by_name(field(("time", "land"), (6, 3), land=land)), "out.nc")
+    assert load("out.nc").land.attrs == {"long_name": "land points"}
+
+
+def test_a_pattern_recognises_a_result_among_its_matches():
+    for number in range(2):
+        by_name(field(("time", "x"), (6, 3)).rename("out"), f"part-{number}.nc")
+    smooth("part-*.nc:/out", "part-result.nc")
+    with pytest.raises(cqsa.ArgumentError, match="a result that was computed from other parts"):
+        smooth("part-*.nc:/out")
+
+
 def test_a_conversion_has_dimensions_and_says_that_it_lacks_the_labels(capsys):
     data = field(time=np.arange(6))
     assert (
