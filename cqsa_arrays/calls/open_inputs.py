@@ -37,7 +37,7 @@ from ..system.errors import ArgumentError
 from . import arguments, masks, scores
 from .earlier_masks import adopt_mask
 from .grids import check_grid_labels, check_patches, check_windows
-from .parts import takes_call_layout
+from .parts import pairs_as_begun, takes_call_layout
 from .request import Pending, Request, earlier_job
 
 # A reduction with these inputs takes a mask and a score.
@@ -162,6 +162,8 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
 
     # Find the files of the arrays, and match their dimensions and labels. Those of the mask follow in ``_open_pairs``.
     given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
+    if request.bias is not None:
+        given["bias"] = pairs_as_begun(request.bias, "bias", request)
     given |= {spec.name: request.others.get(spec.name) for spec in reduction.inputs if spec.like_result}
     matched = given
     if request.needs_matching:
@@ -232,9 +234,10 @@ def _open_pairs(
         return masks.usable_pairs(source, name, inputs)
 
     def open_mask_array(part: GivenArray) -> TokenSource:
+        array = pairs_as_begun(part.array, "mask", request)
         if part.is_transposed:  # do not match it by labels, which belong to the other axis
-            return open_array(arguments.named_array(part.array, "mask", None, options), "mask", transposed=True)
-        matched = arguments.matched_arguments(given | {"mask": part.array}, request.layout, options)
+            return open_array(arguments.named_array(array, "mask", None, options), "mask", transposed=True)
+        matched = arguments.matched_arguments(given | {"mask": array}, request.layout, options)
         return open_array(matched["mask"], "mask")
 
     mask = masks.checked_mask(request.mask)

@@ -65,6 +65,16 @@ def with_parts_opened(request: Request) -> Request:
     return request.with_arrays(arrays) if arrays else request
 
 
+def pairs_as_begun(array: Any, argument: str, request: Request) -> Any:
+    """Return the array of a mask or a bias as an earlier release read it, if the request continues its job."""
+    if _cannot_have_parts(array):
+        return array
+    version = _version_of_job(request)
+    if version is None or not read_netcdf_as_hdf5(version):
+        return array
+    return _as_begun(_opened(array, argument, None, request), argument, version, request)
+
+
 def _version_of_job(request: Request) -> str | None:
     """Return the version that began the job which the request continues; None if there is no such job."""
     if not request.options.durable or request.options.restart:

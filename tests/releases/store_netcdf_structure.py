@@ -41,6 +41,14 @@ def short():
     netcdf("x.nc", X, unwritten=7)
 
 
+def short_pairs():
+    short()
+    with netCDF4.Dataset("x.nc", "a") as file:
+        file.createDimension("key", 1)
+        file.createVariable("bias", "f8", ("time", "key"))[: len(X)] = X[:, :1]
+        file.createVariable("mask", "i1", ("time", "key"))[: len(X)] = X[:, 1:] < 1
+
+
 def short_parts():
     netcdf("x-0.nc", X[:300], unwritten=7)
     netcdf("x-1.nc", X[300:], first=307)
@@ -81,6 +89,7 @@ def by_name(name, stack):
 # For each job: what writes its files, the names of its inputs, and how the call gets them. Four inputs are gradients.
 JOBS = {
     "short": (short, ["x.nc:/x"] * 3, by_name),
+    "short-pairs": (short_pairs, ["x.nc:/x"] * 3, by_name),
     "short-parts": (short_parts, ["x-*.nc:/x"] * 3, by_name),
     "short-in-passes": (short, ["x.nc:/x"] * 4, by_name),
     "short-h5py": (short, ["x.nc:/x"] * 3, in_netcdf(h5py.File)),
@@ -99,9 +108,10 @@ def run_job(name, out):
     _, names, get = JOBS[name]
     operation = cqsa.attention if len(names) == 3 else cqsa.attention_backward
     options = cqsa.Options(durable=True, threads=1, chunks=7, checkpoint_s=0)
+    pairs = {"mask": "x.nc:/mask", "bias": "x.nc:/bias"} if name == "short-pairs" else {}
     with ExitStack() as stack:
         arrays = {text: get(text, stack) for text in dict.fromkeys(names)}
-        return operation(*map(arrays.get, names), causal=True, device="cpu", out=out, options=options)
+        return operation(*map(arrays.get, names), causal=True, device="cpu", out=out, options=options, **pairs)
 
 
 if __name__ == "__main__":

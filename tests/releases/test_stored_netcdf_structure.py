@@ -45,6 +45,9 @@ def test_the_released_call_continues_its_job_and_a_new_one_differs(unpack, name)
     if "stations" in name:
         with pytest.raises(cqsa.ArgumentError, match="one order of 'station'"):
             run_job(name, "new.h5")
+    elif name == "short-pairs":
+        with pytest.raises(cqsa.ArgumentError, match="-127"):
+            run_job(name, "new.h5")
     else:
         run_job(name, "new.h5")
         assert np.isnan(results("new.h5")).any()
