@@ -31,7 +31,7 @@ from cqsa_arrays.plotting.figures import PlotError
 from cqsa_arrays.scoring.masking.intervals import Full
 from cqsa_arrays.scoring.ranges import Cut, Range
 from cqsa_arrays.storage import DiskArray, InputSpec, Layout, OpenedFile, dataset, describe
-from cqsa_arrays.storage.coordinates.variable import UnfitCoordinateError
+from cqsa_arrays.storage.coordinates.variable import ExternalLabelsError, UnfitCoordinateError
 from cqsa_arrays.storage.metadata.encoding import MissingIntegersError
 from cqsa_arrays.system import errors
 from cqsa_arrays.verification.attention_partial import PartialReport, PlaceReport
@@ -68,6 +68,7 @@ def errors_of_all_kinds() -> list[errors.CqsaError]:
         PlotError("no plot"),
         MissingIntegersError("ids", "missing integers", "a value for each", "Fill them in."),
         UnfitCoordinateError("a part does not have it"),
+        ExternalLabelsError("its labels are in other files"),
     ]
 
 
