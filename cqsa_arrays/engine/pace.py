@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 
+from ..kernels.cuda.bounds import BOUND_SLOTS
 from ..planner import DEVICE_PART_S, HOST_PART_S, Plan, Rates
 from ..planner.protocols import Blocked
 from .schedule import Work
@@ -25,6 +26,10 @@ DEVICE_FIRST_SHARE = 1 / 2
 MAX_QUEUED_S = 0.1
 # A CPU's speed is measured over at least this time: a step at the edge of a window has rows, but hardly any pairs.
 MIN_MEASURED_S = 0.02
+# While the host lists the bounds of some rows, NumPy's temporaries take this many times as much.
+BOUNDS_TEMPORARIES = 4
+# The bounds of parts may take this much even if the plan leaves nothing of the host's budget.
+MIN_BOUNDS_BYTES = 2 << 20
 
 
 class Pace:
@@ -40,6 +45,9 @@ class Pace:
         self._attention = problem.attention
         self._max_rows = plan.part_rows
         self._unit = min(chosen.part_unit, plan.part_rows)  # parts are multiples of this many rows
+        rows_with_bounds = _max_rows_with_bounds(plan)
+        if rows_with_bounds is not None and rows_with_bounds < self._max_rows:
+            self._max_rows = self._rounded(rows_with_bounds)
         # A GPU cannot interrupt a launch, so no measurement lets a part exceed what its estimate allows. ``pair_s`` is
         # that estimate for one pair; it is 0 on the CPU.
         self._max_pairs = DEVICE_PART_S / chosen.pair_s if chosen.pair_s else math.inf
@@ -145,6 +153,19 @@ class Pace:
 
     def _rounded(self, rows: int) -> int:
         return max(self._unit, rows // self._unit * self._unit)
+
+
+def _max_rows_with_bounds(plan: Plan) -> int | None:
+    """Return the most rows of a part whose bounds fit what a plan for a GPU leaves of the host's budget.
+
+    Return None if there are no such bounds, or if the plan counts them, as it does for launches with several masks.
+    """
+    slots = [buffer for buffer in plan.chosen.buffers if buffer.name == "bounds" and buffer.size_bytes]
+    if plan.budget.host_bytes is None or not slots or slots[0].shape[1] > 1:
+        return None
+    spare_bytes = max(MIN_BOUNDS_BYTES, plan.budget.host_bytes - plan.chosen.host_bytes)
+    tables = (BOUND_SLOTS + 1) * len(plan.problem.attention.mask.layers) + BOUNDS_TEMPORARIES
+    return spare_bytes // (tables * 2 * 8)  # two int64 for each row
 
 
 def parts(

@@ -3,6 +3,7 @@
 import tracemalloc
 import weakref
 from contextlib import suppress
+from functools import partial
 
 import numpy as np
 import pytest
@@ -95,6 +96,20 @@ def test_the_largest_whole_call_stays_within_the_budget_of_the_host(large_device
             peaks.append(peak_bytes_of_loop(call_of(name, batch, rows), options))
         pytest.fail("no call was left to the executor")
     assert budget_bytes / 10 < max(peaks) <= budget_bytes
+
+
+@on_the_mock
+@pytest.mark.whole_gpu
+@pytest.mark.parametrize("name", ["one mask", "transposed"])
+def test_the_executor_lists_the_bounds_of_one_long_sequence_in_parts(large_device, pageable_copies, name):
+    with by_executor():
+        call_of(name, batch=1, rows=200)()  # loads the code
+    rows = 1 << 22
+    q = cupy.empty((rows, 16), "f2")
+    mask = cqsa.segments(np.arange(rows) // 4096)
+    function = cqsa.log_sum_exp if name == "one mask" else cqsa.column_sums
+    options = cqsa.Options(host_memory=32 * MIB)
+    assert peak_bytes_of_loop(partial(function, q, q, mask=mask), options) <= 32 * MIB
 
 
 def peak_bytes_of_loop(call, options):
