@@ -10,6 +10,7 @@ from support.command_line import run_command
 from cqsa_arrays.verification import device_check
 
 REPLAYED = {case.name: case for case in device_check.CASES if case.route in ("memory", "matrix")}
+del REPLAYED["grid window"]  # the executor computes it
 
 
 def test_every_case_passes(gpu, capsys):

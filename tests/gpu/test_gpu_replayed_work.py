@@ -13,6 +13,7 @@ from support.call_sequences import OPERATIONS, ROWS, Loop, empty_caches
 from support.mock_cuda import kernels, memory
 from support.mock_cuda.abi import Word
 from support.mock_cuda.linking import FUNCTIONS
+from support.whole_calls import as_whole
 from test_gpu_replays import CALL_NAMES, all_calls
 
 import cqsa_arrays as cqsa
@@ -33,8 +34,8 @@ BOOKKEEPING = (
 )  # fmt: skip
 # The positions of the addresses of alpha and beta among the arguments.
 FACTORS = {"cublasGemmEx": (6, 13), "cublasGemmStridedBatchedEx": (6, 15)}
-# Every operation has such cases, also one that is added later.
-CASES = {case.name: case for case in device_check.CASES if case.route == "memory"}
+# Every operation has such cases, also one that is added later. The executor computes attention in a grid.
+CASES = {case.name: case for case in device_check.CASES if case.route == "memory" and case.name != "grid window"}
 
 
 @pytest.fixture(autouse=True)
@@ -62,7 +63,7 @@ class WorkLog:
         self._requests.clear()
         self._work = []
         functions = {name: partial(self._note, name) for name in FUNCTIONS if not name.startswith(BOOKKEEPING)}
-        with mock.patch.dict(FUNCTIONS, functions), cupy.cuda.using_allocator(self._allocate):
+        with as_whole(), mock.patch.dict(FUNCTIONS, functions), cupy.cuda.using_allocator(self._allocate):
             call()
         return self._work
 
@@ -143,6 +144,13 @@ def test_the_cases_of_the_doctor(gpu, name):
 @pytest.mark.parametrize("name", CALL_NAMES)
 def test_every_operation(name):
     assert_same_work_on_copies(*all_calls()[name])
+
+
+@pytest.mark.mock_ci
+def test_top_k_in_a_grid():
+    function, arguments, _ = all_calls()["top_k"]
+    q, _, count = arguments
+    assert_same_work_on_copies(function, (q, q, count), {"mask": cqsa.grid_window((4, 5), 1, edges="wrap")})
 
 
 @pytest.mark.mock_ci

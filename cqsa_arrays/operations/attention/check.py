@@ -7,6 +7,7 @@ import numpy as np
 from ...calls.arguments import FLOATS
 from ...calls.request import Request
 from ...scoring.masking.condition import as_mask
+from ...scoring.masking.grid import GridWindow
 from ...scoring.masking.intervals import Causal
 from ...scoring.masking.patterns import visible_blocks
 from ...scoring.scores.score import Distance
@@ -45,6 +46,11 @@ def _decoding(q: Any, k: Any, v: Any) -> Request:
     return _request(q, k, v, mask=Causal(k.shape[2] - q.shape[2]))
 
 
+def _grid(q: Any, k: Any, v: Any) -> Request:
+    """Show 3 x 5 cells of an image with 18 columns, which wrap around."""
+    return _request(q, k, v, mask=GridWindow((k.shape[2] // 18, 18), (1, 2), (1, 2), (False, True)))
+
+
 CASES = (
     Case("causal", FLOATS, 64, _request),
     Case("long vectors", FLOATS, 192, _request),
@@ -54,6 +60,7 @@ CASES = (
     Case("additive mask", FLOATS, 64, _padded),
     Case("scattered blocks", ("float16", "float32"), 64, _blocks),
     Case("condition", ("float16",), 64, _strided),
+    Case("grid window", ("float32",), 64, _grid),
     Case("growing keys", ("float16",), 64, _decoding, queries=3, keys=1600, added_keys=1),
     Case("streamed file", ("float16",), 64, _request, "file", queries=400, keys=400),
     Case("resumed job", ("float32",), 64, _request, "resume", queries=400, keys=400),
