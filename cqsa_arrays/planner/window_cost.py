@@ -9,6 +9,7 @@ from ..kernels.cpu.diagonal_tiles import RUN_DIAGONALS
 from ..scoring.masking.diagonals import Diagonals
 from ..scoring.masking.grid import GridWindow
 from ..system.arithmetic import ceil_div, round_up
+from .machine import Rates
 
 # The diagonal kernel loads an unaligned vector for each coordinate of a key or value, which limits its speed.
 KEY_FLOPS = 6.5
@@ -22,6 +23,8 @@ TRANSPOSE_FLOPS = 60.0
 LANES = 8
 # For each line of a window, a panel takes as long as if it were this many keys wider.
 PANEL_HIDDEN_KEYS = 48
+# The reference rates are those of AVX-512. With narrower vectors, panels lose this factor beside the diagonal kernel.
+NARROW_VECTORS_SLOWDOWN = 1.9
 # The Numba kernel takes this many times as long for a pair if each row has its own keys.
 PAIRED_SLOWDOWN = 3.5
 
@@ -42,3 +45,8 @@ def diagonal_flops(diagonals: Diagonals, head_dim: int, value_dim: int) -> float
 def panel_slowdown(grid: GridWindow) -> float:
     """Return how many pairs a panel kernel computes for each visible pair of a window in a grid."""
     return 1 + PANEL_HIDDEN_KEYS / len(grid.axes[-1].offsets)
+
+
+def panel_flops(grid: GridWindow, pair_flops: int) -> float:
+    """Return the cost of a visible pair in the panel kernel of attention, to compare with ``diagonal_flops``."""
+    return NARROW_VECTORS_SLOWDOWN * (pair_flops + Rates().float32_softmax_flops) * panel_slowdown(grid)

@@ -29,6 +29,7 @@ from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import intervals_of, is_computed
 from ...scoring.masking.diagonals import Diagonals
 from ...scoring.masking.entry_bands import EntryBands
+from ...scoring.masking.grid import GridWindow
 from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Causal, Full, Layers, Pieces, Window
 from ...scoring.state_layout import Field, State
@@ -38,7 +39,7 @@ from ...system.devices import Gpu
 from ...system.lazy_loading import LazyModule
 from ..exact import exact_lse
 from . import workspace
-from .diagonals import diagonals_for
+from .diagonals import MIN_LINE_ROWS, diagonals_for
 
 if TYPE_CHECKING:
     from ...kernels.cpu import finalize as cpu_finalize
@@ -90,7 +91,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
         if self.needs_panels or self.uses_numba:
             return None
         shapes = {name: operand.shape for name, operand in problem.inputs}
-        return diagonals_for(problem.attention, shapes, _shape_of(problem))
+        return diagonals_for(problem.attention, shapes, problem.value_dim)
 
     @property
     def inputs(self) -> tuple[Input, ...]:
@@ -126,8 +127,8 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
             )
         size_bytes = largest_scratch_bytes(dtype, sizes.query_chunk, *dims, sizes.lean_scratch)
         diagonals = self.diagonals(problem)
-        if diagonals:
-            shape = _shape_of(problem)
+        if diagonals and isinstance(intervals_of(problem.attention.mask), GridWindow):  # a line fits that of panels
+            shape = Shape(problem.compute_itemsize, *dims)
             if sizes.lean_scratch:
                 tiling = least_tiling(diagonals, shape)
             else:
@@ -179,6 +180,10 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
         prefers_symmetric_plan = gains_by_symmetry(attention, q.shape, value_dim) and q_is_k(inputs)
         if prefers_symmetric_plan or max(q.shape[3], value_dim) > MAX_DIM:
             return None
+        if q.shape[2] >= MIN_LINE_ROWS and not self.needs_panels:  # tested first, to keep small calls fast
+            shapes = {name: source.shape for name, source in inputs.named.items()}
+            if diagonals_for(attention, shapes, value_dim):
+                return None
         size_bytes = overhead_bytes("float64" if q.dtype.itemsize == 8 else "float32", q.shape, value_dim, threads)
         return cpu.HostWhole(attention, threads, self.needs_panels, size_bytes)
 
@@ -256,10 +261,6 @@ class LogSumExp(SoftmaxAttention):
 
     def reference(self, sample: Sample) -> dict[str, Expected]:
         return {"lse": exact_lse(sample)}
-
-
-def _shape_of(problem: Problem) -> Shape:
-    return Shape(problem.compute_itemsize, problem.head_dim, problem.value_dim)
 
 
 def _shows_pairs(mask: Mask, shape: tuple[int, ...], keys: int) -> bool:

@@ -8,7 +8,14 @@ from support.cases.grid_windows import Grid, random_grid
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.diagonal_tiles import Shape, best_tiling, least_tiling
 from cqsa_arrays.kernels.cpu.diagonals import DiagonalKernel
-from cqsa_arrays.operations.attention.diagonals import diagonals_for
+from cqsa_arrays.kernels.cpu.tiles import largest_scratch_bytes
+from cqsa_arrays.operations.attention.diagonals import (
+    MAX_LINE_DIM,
+    MAX_LINE_KEYS,
+    MIN_LINE_ROWS,
+    VALUE_WEIGHT,
+    diagonals_for,
+)
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.block_statistics import BlockStatistics
 from cqsa_arrays.scoring.masking.condition import as_mask
@@ -97,7 +104,7 @@ def test_a_table_that_a_diagonal_would_read_backwards_takes_the_panels():
     """No function of a user has such an index, but a record may."""
     for index, is_taken in (("key", True), (("subtract", 9.0, "key"), False), (("add", "query", "key"), False)):
         score = DotProduct(1.0, formula=("table", index, cqsa.table([1, 2])))
-        assert bool(diagonals_for(Attention(IMAGE.mask, score), {}, Shape(4, 1, 1))) == is_taken
+        assert bool(diagonals_for(Attention(IMAGE.mask, score), {"q": (1, 1, IMAGE.cells, 1)}, 1)) == is_taken
 
 
 @pytest.mark.parametrize("dtype", ["f4", pytest.param("f8", marks=pytest.mark.slow)])
@@ -182,3 +189,46 @@ def test_the_bits_depend_neither_on_parts_nor_on_tiles_nor_on_threads(dtype):
                     kernel.compute(q[:, :, rows.slice], rows.start, blocks, attention, None, [], targets, scratch)
             states.append([np.nan_to_num(array).tobytes() for array in (state.acc, state.m, state.l)])
         assert states[0] == states[1] == states[2]
+
+
+@pytest.mark.parametrize(
+    ("mask", "differences"),
+    [
+        (cqsa.window(4, 2, offset=-3), range(-7, 0)),
+        (cqsa.window(9, 9) & cqsa.causal(), range(-9, 1)),
+        (cqsa.window(2, 2) & ~cqsa.window(0, 0), [-2, -1, 1, 2]),
+        (cqsa.visible(lambda query, key: (abs(key - query) == 100) | (key == query)), [-100, 0, 100]),
+    ],
+)
+def test_narrow_windows_in_a_line(mask, differences, launches):
+    rng = np.random.default_rng(5)
+    q = rng.standard_normal((MIN_LINE_ROWS + 50, 2))
+    k, v = rng.standard_normal((2, MIN_LINE_ROWS - 20, 2))  # the last rows see no key
+    keys = np.arange(len(q))[:, None] + np.array(differences)
+    exists = (keys >= 0) & (keys < len(k))
+    keys = keys.clip(0, len(k) - 1)
+    scores = np.einsum("qd,qkd->qk", q, k[keys]) / 2**0.5
+    expected, _ = softmax_mean(scores[:, None], exists[:, None], v[keys])
+    whole = cqsa.attention(q, k, v, mask=mask)
+    assert launches
+    assert_close(whole, expected[:, 0], 1e-13)
+    assert np.array_equal(whole, cqsa.attention(q, k, v, mask=mask, options=cqsa.Options(chunks=1)))
+    assert_close(cqsa.attention(q, k, v, mask=mask, options=cqsa.Options(chunks=7)), expected[:, 0], 1e-13)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_a_line_needs_no_more_scratch_than_panels(dtype):
+    """So budgets and unfinished jobs of earlier releases still fit."""
+    diagonals = diagonals_of(cqsa.window(MAX_LINE_KEYS - 1, 0))
+    for value_dim in range(MAX_LINE_DIM // VALUE_WEIGHT):
+        for head_dim in range(1, MAX_LINE_DIM - VALUE_WEIGHT * value_dim + 1):
+            shape = Shape(np.dtype(dtype).itemsize, head_dim, value_dim)
+            of_panels = largest_scratch_bytes(dtype, 1, head_dim, value_dim, lean=True)
+            assert least_tiling(diagonals, shape).scratch_bytes(shape) <= of_panels
+
+
+def test_wide_windows_of_long_vectors_take_the_panels():
+    shapes = {"q": (1, 1, 500 * 500, 128)}
+    for radius, is_taken in ((3, True), (100, False)):
+        attention = Attention(cqsa.grid_window((500, 500), radius), DotProduct(1.0))
+        assert bool(diagonals_for(attention, shapes, 128)) == is_taken
