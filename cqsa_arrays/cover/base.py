@@ -7,7 +7,7 @@ that there may be millions of them.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Protocol, Self
 
 from ..scoring.masking.base import Mask
@@ -21,11 +21,12 @@ class Step:
     """One query range and the key ranges that it attends to in this task.
 
     Every key range holds at least one key that a row of ``queries`` sees. The mask does not clip key ranges, so that
-    equal ranges mean the same resident block.
+    equal ranges mean the same resident block. If the step ``has_all_keys``, its rows see no key outside these ranges.
     """
 
     queries: Range
     keys: tuple[Range, ...]
+    has_all_keys: bool = field(default=False, compare=False, repr=False)
 
 
 class Task(Protocol):

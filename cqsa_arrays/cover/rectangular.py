@@ -29,7 +29,7 @@ class TileTask:
         if not self.at_once:
             return (Step(self.queries, (block,)) for block in self._live_blocks())
         blocks = self.key_ranges()
-        return iter((Step(self.queries, blocks),) if blocks else ())
+        return iter((Step(self.queries, blocks, has_all_keys=True),) if blocks else ())
 
     def query_ranges(self) -> tuple[Range, ...]:
         return (self.queries,) if any(True for _ in self._live_blocks()) else ()

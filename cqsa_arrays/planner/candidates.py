@@ -22,7 +22,7 @@ from .memory_table import MemoryTerm, host_terms, terms_of, total_bytes
 from .problem import Problem
 from .protocols import Blocked, OnGpu
 from .sizes import CHUNK_TABLE_BYTES, DISK, MEMORY, Buffer, Residency
-from .streaming import SAMPLED_TILES, key_passes, sampled_tiles, writes_behind
+from .streaming import SAMPLED_TILES, key_passes, sampled_tiles, sliding_slots, writes_behind
 
 # State slots on a GPU that keeps its other states elsewhere: one is copied in, one is updated, one is copied out.
 STREAMED_STATE_SLOTS = 3
@@ -60,8 +60,8 @@ class Candidate:
     computing device; ``host_terms`` do so for the host of a GPU.
 
     A step runs in parts of at most ``part_rows`` query rows, each of which should take at most ``part_s`` seconds. A
-    run that is slower than planned makes parts shorter, in multiples of ``part_unit`` rows. ``keys_stay``: all key
-    blocks of a group are resident together. The first and the last group are cut into ``edge_tiles`` query tiles.
+    run that is slower than planned makes parts shorter, in multiples of ``part_unit`` rows. ``keys_stay``: a key
+    block is resident until no tile needs it. The first and the last group are cut into ``edge_tiles`` query tiles.
 
     A step has at most ``step_keys`` keys. ``pair_s`` is the estimated time of a pair on the GPU in use, or 0.
     """
@@ -238,7 +238,8 @@ def rectangular_residency(
 ) -> Residency:
     """Return the block sizes for a query tile with its states and a key block; a GPU has more slots of each.
 
-    ``key_block`` is the length of a key block in tokens. With ``keys_stay``, all key blocks of a group are resident.
+    ``key_block`` is the length of a key block in tokens. With ``keys_stay``, all key blocks of a group are resident,
+    or those that a window in a grid has not yet passed.
     """
     key_parts = ceil_div(problem.key_tokens, key_block)
     queries = Cut(problem.query_tokens, query_parts, machine.tile_tokens)
@@ -246,8 +247,9 @@ def rectangular_residency(
     group_heads = _query_heads(group)
     groups = problem.batch * problem.query_heads / group_heads
 
+    sliding = sliding_slots(problem, machine, queries, keys) if keys_stay else None
     if not machine.gpu:
-        key_slots = key_parts if keys_stay else 1
+        key_slots = sliding or (key_parts if keys_stay else 1)
         query_slots = 1
     elif keys_stay:
         next_group_slots = min(key_parts, TILES_IN_FLIGHT) if groups > 1 else 0
@@ -256,7 +258,7 @@ def rectangular_residency(
     else:  # during compute, the next blocks are copied in and finished rows are copied out
         key_slots = min(STREAMED_KEY_SLOTS, int(key_parts * groups))
         query_slots = min(STREAMED_QUERY_SLOTS, int(query_parts * groups))
-    has_spare_state = writes_behind(problem, machine, group_heads, query_parts)
+    has_spare_state = writes_behind(problem, machine, group_heads, query_parts, slides=sliding is not None)
     if has_spare_state and Blocked.of(problem.reduction).queues_parts:
         query_slots = 2  # a layer on the CPU reads the next tile while it computes one
 
@@ -347,7 +349,7 @@ def _build_candidate(
     if cover == "cqs":
         key_chunks_per_step = set_size(query_parts)
     elif access.keys_stay:
-        key_chunks_per_step = key_parts
+        key_chunks_per_step = min(key_parts, residency.key_slots)
     else:
         key_chunks_per_step = 1
     step_keys = min(residency.key_chunk * key_chunks_per_step, problem.key_tokens)

@@ -15,7 +15,8 @@ from math import gcd
 from typing import NamedTuple
 
 from ..cover import perfect_sizes, set_size
-from ..scoring.masking.condition import is_computed
+from ..scoring.masking.condition import intervals_of, is_computed
+from ..scoring.masking.grid import GridWindow
 from ..system.arithmetic import ceil_div, round_up
 from .candidates import Candidate, cqs_candidate, cqs_residency, rectangular_candidate, rectangular_residency
 from .lane_division import group_count
@@ -24,7 +25,7 @@ from .memory_table import needed_bytes
 from .problem import Problem
 from .protocols import Blocked, Reshaping
 from .sizes import DISK, HOST, MEMORY
-from .streaming import has_few_keys, short_tiles
+from .streaming import has_few_keys, short_tiles, sliding_parts
 
 # More chunks than this never pay on one machine, and larger difference sets take longer to find than to use.
 MAX_CHUNKS = 1 << 20
@@ -257,6 +258,12 @@ def _short_tile_candidate(
     if Blocked.of(problem.reduction).tile_rows and not problem.keys_in_place and lanes == 1:
         return _equal_blocks(problem, machine, budget_bytes, group)
     batches, heads = group
+    # Lanes take the tiles in turn, so each would load all keys of a sliding window.
+    for parts in sliding_parts(problem, batches * heads) if lanes == 1 and not machine.gpu else ():
+        key_block = ceil_div(problem.key_tokens, parts)
+        candidate = rectangular_candidate(problem, machine, group, key_block, parts, keys_stay=True)
+        if candidate.memory_bytes <= budget_bytes:
+            return candidate
     query_parts = short_tiles(problem, machine, batches * heads)
     if query_parts is None or (lanes > 1 and query_parts < MIN_SHORT_TILES_PER_LANE * lanes):
         return None
@@ -299,6 +306,9 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
     max_block_tokens = 2 * KEY_BLOCK_TOKENS if has_little_work_per_key else KEY_BLOCK_TOKENS
     affordable_tiles = max(1, budget_bytes // 8 // tile_bytes)
     longest = min(tiles, max_step_tiles, affordable_tiles, max_block_tokens // machine.tile_tokens)
+    if not machine.gpu and isinstance(intervals_of(problem.attention.mask), GridWindow):
+        # A row has few keys in each block that it sees, so reading it and merging its state take a large share.
+        longest = min(tiles, max(1, budget_bytes // 3 // tile_bytes))
     # Layers and linear attention compute short chunks of rows. Their key blocks need not be longer than such a chunk.
     has_short_chunks = Blocked.of(problem.reduction).block_rows(problem, gpu=machine.gpu)
     if has_short_chunks:

@@ -165,6 +165,8 @@ class Plan:
             share = f"{size / chosen.query_parts:.1%} of the tokens"
             return f"cqs: {counted(chosen.query_parts, 'task')} of {counted(size, 'chunk')} ({share})"
         stay = ", which stay resident" if chosen.keys_stay else ""
+        if chosen.keys_stay and chosen.residency.key_slots < chosen.key_parts:
+            stay = f", of which the last {chosen.residency.key_slots:,} stay resident"
         tiles = counted(chosen.query_parts, "query tile")
         blocks = counted(chosen.key_parts, "key block")
         return f"rectangular: {tiles}, each against {blocks}{stay}"

@@ -69,9 +69,9 @@ def _mapping_share(problem: Problem, chosen: Candidate, mappable: dict[str, Oper
         _, heads, tokens, dim = operand.shape
         block_tokens = min(tokens, chunk_tokens.get(problem.axes[name], tokens))
         contiguous_heads = heads if operand.token_major else 1
-        contiguous_bytes = max(1, block_tokens * dim * operand.itemsize * contiguous_heads)
+        contiguous_bytes = max(1, block_tokens * dim * operand.itemsize * contiguous_heads * operand.stored_share)
         # The input's share of all reads of the run.
-        operand_bytes = chosen.traffic.input_read_bytes * operand.file_bytes / total_bytes
+        operand_bytes = chosen.traffic.input_read_bytes * operand.file_bytes * operand.stored_share / total_bytes
         read_bytes += operand_bytes
         mapped_s += operand_bytes * (1 / MAPPED_BYTES_PER_S + WINDOW_S / min(contiguous_bytes, operand.window_bytes))
 

@@ -6,7 +6,10 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 
 from ..scoring.masking.base import Mask
+from ..scoring.masking.condition import intervals_of
+from ..scoring.masking.grid import GridWindow
 from ..scoring.ranges import Cut, Range
+from ..system.arithmetic import ceil_div
 from ..system.caches import plan_cache
 from .groups import COLUMNS, ROWS
 from .machine import Machine
@@ -21,6 +24,9 @@ SAMPLED_TILES = 5
 # leave the cache.
 TILE_BYTES = 32 << 20
 MIN_TILE_TOKENS = 1 << 13
+# The sizes of tiles that slide through a grid, relative to TILE_BYTES. A step has many blocks, each of which takes time
+# in Python, so the largest that fits is taken.
+SLIDING_TILE_FACTORS = (2, 1, 1 / 2, 1 / 4)
 # Short tiles may read the keys this many times.
 MAX_KEY_PASSES = 1.5
 
@@ -80,13 +86,52 @@ def short_tiles(problem: Problem, machine: Machine, heads: int) -> int | None:
         return None
     if not problem.file_bytes and problem.result.place != "file":
         return None
-    elements = problem.column_dim + sum(operand.shape[3] for operand in problem.along(ROWS).values())
-    token_bytes = heads * (elements * problem.compute_itemsize + problem.state.row_bytes)
-    parts = problem.query_tokens // max(MIN_TILE_TOKENS, TILE_BYTES // token_bytes)
+    parts = problem.query_tokens // max(MIN_TILE_TOKENS, TILE_BYTES // _token_bytes(problem, heads))
     if parts < 2:
         return None
     is_narrow = has_few_keys(problem, parts) or key_passes(problem, machine, parts, parts) <= MAX_KEY_PASSES
     return parts if is_narrow else None
+
+
+def sliding_slots(problem: Problem, machine: Machine, queries: Cut, keys: Cut) -> int | None:
+    """Return how many key blocks a CPU keeps while its tiles slide through a grid; None for other masks and devices.
+
+    A tile then has all its keys in one step, and no key is loaded twice. The least recently used block is evicted. A
+    block is used once for each slice along the first axis that sees it, so it must outlast the tiles of a whole slice.
+    """
+    grid = intervals_of(problem.attention.mask)
+    if machine.gpu or not isinstance(grid, GridWindow):
+        return None
+    first_axis, *inner_axes = grid.axes
+    stride = 1
+    within_slice = 0  # the most tokens between the first and the last key that a cell sees in one slice
+    for axis in reversed(inner_axes):
+        differences = axis.reach.differences
+        within_slice += (differences[-1].stop - 1 - differences[0].start) * stride
+        stride *= axis.length
+    tokens = queries.longest + (len(first_axis.offsets) - 1) * stride + max(within_slice, stride + within_slice // 2)
+    shortest_block = max(keys.tile, keys.longest - keys.tile)
+    ranges = 2 if first_axis.wraps else 1  # each may begin and end inside a block
+    return min(keys.parts, tokens // shortest_block + 2 * ranges)
+
+
+def sliding_parts(problem: Problem, heads: int) -> list[int]:
+    """Return the numbers of tiles to try for a window that slides through a grid, the fewest first."""
+    if not isinstance(intervals_of(problem.attention.mask), GridWindow):
+        return []
+    if problem.keys_in_place or problem.result.column_outputs:
+        return []
+    tokens = TILE_BYTES // _token_bytes(problem, heads)
+    lengths = (max(MIN_TILE_TOKENS, int(tokens * factor)) for factor in SLIDING_TILE_FACTORS)
+    counts = dict.fromkeys(ceil_div(problem.query_tokens, length) for length in lengths)
+    return [parts for parts in counts if parts > 2]
+
+
+def _token_bytes(problem: Problem, heads: int) -> int:
+    """Return the size of the inputs and the state of one token in a tile, without any mask or bias of the keys."""
+    of_rows = (operand for operand in problem.along(ROWS).values() if operand.shape[2] > 1)
+    elements = problem.column_dim + sum(operand.shape[3] for operand in of_rows)
+    return heads * (elements * problem.compute_itemsize + problem.state.row_bytes)
 
 
 def has_few_keys(problem: Problem, query_parts: int) -> bool:
@@ -94,10 +139,10 @@ def has_few_keys(problem: Problem, query_parts: int) -> bool:
     return problem.key_tokens * query_parts <= problem.query_tokens
 
 
-def writes_behind(problem: Problem, machine: Machine, heads: int, query_parts: int) -> bool:
+def writes_behind(problem: Problem, machine: Machine, heads: int, query_parts: int, *, slides: bool = False) -> bool:
     """Whether writing a tile takes long enough, relative to computing it, to be worth the memory of a second state."""
     if machine.gpu or machine.lean_scratch or query_parts == 1:
         return False
     if Blocked.of(problem.reduction).block_rows(problem, gpu=False):
         return problem.result.place == "file"
-    return query_parts == short_tiles(problem, machine, heads)
+    return slides or query_parts == short_tiles(problem, machine, heads)

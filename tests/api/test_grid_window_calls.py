@@ -12,7 +12,10 @@ from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
+from cqsa_arrays.planner import streaming, whole_plan
+from cqsa_arrays.storage.grids.source import PatchSource
 from cqsa_arrays.system import devices
+from cqsa_arrays.system.caches import clear_plan_caches
 from cqsa_arrays.verification.patches import ReferencePatches
 
 VOLUME = Grid((5, 9, 21), [(1, 0), (2, 2), (1, 3)], ["clip", "wrap", "wrap"])
@@ -167,10 +170,67 @@ def test_a_billion_cells_are_planned_without_needless_reads(tmp_path):
         file.create_dataset("x", (1024**3, 27), "f4", chunks=(4096, 27))
     x = f"{tmp_path}/rows.h5:/x"
     how = {"mask": cqsa.grid_window((1024,) * 3, 3), "memory": "1GiB", "out": tmp_path / "out.h5", "device": "cpu"}
-    plan = cqsa.plan(x, x, cqsa.patches(np.broadcast_to(np.float32(0), (1024,) * 3), 1), **how)
+    values = cqsa.patches(np.broadcast_to(np.float32(0), (1024,) * 3), 1)
+    plan = cqsa.plan(x, x, values, **how)
     assert plan.chosen.cover == "rectangular"
-    # A tile has about seven planes, and needs the keys of six more.
-    assert plan.chosen.traffic.input_read_bytes < 3.1 * plan.problem.q.file_bytes
+    assert plan.chosen.traffic.input_read_bytes < 1.1 * plan.problem.q.file_bytes  # seven planes stay resident
+    # Lanes have their own tiles, of about five planes. Each needs the keys of six more.
+    plan = cqsa.plan(x, x, values, **how, options=Options(durable=True, lanes=8))
+    assert plan.lanes == 8
+    assert plan.chosen.traffic.input_read_bytes < 3.4 * plan.problem.q.file_bytes
+
+
+@pytest.fixture
+def small_tiles(monkeypatch):
+    monkeypatch.setattr(streaming, "MIN_TILE_TOKENS", 96)
+    monkeypatch.setattr(streaming, "TILE_BYTES", 1)
+    monkeypatch.setattr(whole_plan, "MAX_COPIED_ELEMENTS", 0)
+    yield
+    clear_plan_caches()
+
+
+@pytest.mark.parametrize("kernel", ["auto", "numba"])
+def test_a_sliding_window_makes_each_row_once(kernel, small_tiles, monkeypatch):
+    made = []
+    read = PatchSource.read
+
+    def counted(source, batch, heads, tokens, out):
+        if source.geometry.row_length > 1:
+            made.append(len(tokens))
+        read(source, batch, heads, tokens, out)
+
+    monkeypatch.setattr(PatchSource, "read", counted)
+    rng = np.random.default_rng(9)
+    evicting = 0
+    for _ in range(12 if kernel == "auto" else 3):
+        shape = (int(rng.integers(20, 40)), *rng.integers(3, 28, rng.integers(1, 3)).tolist())
+        edges = rng.choice(["clip", "wrap"], len(shape)).tolist()
+        mask = cqsa.grid_window(shape, rng.integers(0, 4, (len(shape), 2)), edges=edges)
+        array = rng.standard_normal(shape)
+        rows, values = cqsa.patches(array, 3), cqsa.patches(array, 1)
+        how = {"mask": mask, "score": cqsa.gaussian(5), "device": "cpu"}
+        chosen = cqsa.plan(rows, rows, values, **how).chosen
+        evicting += chosen.keys_stay and chosen.residency.key_slots < chosen.key_parts
+        expected = cqsa.attention(rows, rows, values, **how, options=Options(chunks=1))
+        made.clear()
+        assert_close(cqsa.attention(rows, rows, values, **how, options=Options(kernel=kernel)), expected, 1e-13)
+        # A first axis that wraps sees up to three slices at its other end.
+        again = (6 * array[0].size + 4 * chosen.residency.key_chunk) * (edges[0] == "wrap")
+        assert not chosen.keys_stay or array.size <= sum(made) <= array.size + again
+    assert evicting >= (8 if kernel == "auto" else 2)
+
+
+def test_a_sliding_job_resumes_with_the_same_bits(small_tiles, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    np.save("volume.npy", np.random.default_rng(10).standard_normal((16, 9, 11), "f4"))
+    arguments = cqsa.patches("volume.npy", 3), cqsa.patches("volume.npy", 3), cqsa.patches("volume.npy", 1)
+    how = {"mask": cqsa.grid_window((16, 9, 11), 1, edges="wrap"), "score": cqsa.gaussian(5), "device": "cpu"}
+    expected = cqsa.attention(*arguments, **how, out="whole.h5", options=Options(durable=True, threads=1))
+    assert "of which the last" in str(cqsa.plan(*arguments, **how, out="out.h5", options=Options(durable=True)))
+    for _ in range(3):
+        with pytest.raises(cqsa.JobStopped):
+            cqsa.attention(*arguments, **how, out="out.h5", options=Options(durable=True, max_time_s=1e-6))
+    assert np.array_equal(cqsa.resume("out.h5"), expected)
 
 
 @pytest.mark.parametrize(("radius", "dim", "device"), [(3, 27, "cpu"), ((3, 500), 256, "cuda:0")])
@@ -182,3 +242,15 @@ def test_auto_takes_the_gpu_only_if_its_plan_is_faster(radius, dim, device, monk
         plans = {name: cqsa.plan(x, x, x[:, :1], mask=mask, device=name) for name in ("auto", "cpu", "cuda:0")}
     assert plans["auto"].device == device == min(("cpu", "cuda:0"), key=lambda name: plans[name].expected_s)
     assert ("window in a grid would take" in str(plans["auto"])) == (device == "cpu")
+
+
+def test_the_other_operations_slide_too(small_tiles, tmp_path):
+    grid = Grid((30, 6, 7), [(1, 2), (1, 1), (2, 0)], ["wrap", "clip", "wrap"])
+    q, k, v, gradient = arrays(np.random.default_rng(11), grid, 4, "f8")
+    for name, array in (("q", q), ("k", k)):
+        np.save(tmp_path / f"{name}.npy", array)
+    stored = tmp_path / "q.npy", tmp_path / "k.npy"
+    for function, more in ((cqsa.top_k, (3,)), (cqsa.attention_backward, (v, gradient)), (cqsa.column_sums, ())):
+        assert any("of which the last" in str(plan) for plan in function.plan(*stored, *more, mask=grid.mask))
+        results = function(*stored, *more, mask=grid.mask)
+        assert_close(results, np.array(function(q, k, *more, mask=grid.shown), "f8"), 1e-12)

@@ -52,7 +52,9 @@ def grid_tile_shape(mask: Mask, head_dim: int, value_dim: int) -> GridTile | Non
     width = max(map(len, grid.reaches[-1].differences))
     if width > MAX_GRID_WIDTH:
         return None
-    layers = min(len(grid.layers), MAX_TILE_KEYS // width)
+    # At most one plane of the window, because a block of keys often has no other.
+    plane_layers = len(grid.reaches[-1].differences) * (len(grid.axes[-2].offsets) if len(grid.axes) > 1 else 1)
+    layers = min(plane_layers, MAX_TILE_KEYS // width)
     rows = min(GRID_TILE_PAIRS // (layers * width), MAX_TILE_ELEMENTS // (head_dim + value_dim), MAX_GRID_ROWS)
     return GridTile(max(1, rows), layers, width)
 

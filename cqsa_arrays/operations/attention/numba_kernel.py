@@ -165,11 +165,8 @@ def _grid_tiles(shape: GridTile, head: _Head, blocks: Sequence[KeyBlock]) -> Ite
     diagonals = cast("Diagonals", diagonals_of(head.attention.mask))
     score = head.attention.score
     rows = np.arange(head.rows.start, head.rows.stop)
-    for block, layers in product(blocks, Range(0, len(grid.layers)).split(shape.layers)):
-        bounds = grid.bounds_at(grid.layers[layers.slice], rows).clip(block.tokens.start, block.tokens.stop)
+    for block, bounds in _bounds_in_blocks(grid, shape.layers, rows, blocks):
         low, high = bounds.swapaxes(1, 2)[..., None]
-        if (low >= high).all():
-            continue
         keys = np.ascontiguousarray(low + np.arange(shape.width))
         visible = (keys < high).reshape(len(rows), -1)
         keys = keys.reshape(visible.shape)
@@ -188,6 +185,18 @@ def _grid_tiles(shape: GridTile, head: _Head, blocks: Sequence[KeyBlock]) -> Ite
             paired_loops.squared_distances(head.queries, k, factors, indices, visible, base)
         bias = None if head.bias is None else _entries(head.bias, keys)
         yield _Tile(keys, base, visible, bias, partial(paired_loops.weighted_sums, block.values[0, 0], indices))
+
+
+def _bounds_in_blocks(
+    grid: GridWindow, layers_at_once: int, rows: np.ndarray, blocks: Sequence[KeyBlock]
+) -> Iterator[tuple[KeyBlock, np.ndarray]]:
+    """Yield the bounds (2, layers, rows) of a few layers at a time, cut to each block that they reach."""
+    for layers in Range(0, len(grid.layers)).split(layers_at_once):
+        low, high = bounds = grid.bounds_at(grid.layers[layers.slice], rows)
+        keys = Range(int(low.min()), int(high.max()))
+        for block in blocks:
+            if len(block.tokens & keys):
+                yield block, bounds.clip(block.tokens.start, block.tokens.stop)
 
 
 def _entries(array: np.ndarray, keys: np.ndarray) -> np.ndarray:

@@ -203,7 +203,7 @@ class GridWindow(Mask):
             values = stored.get(name)
             if not isinstance(values, list) or len(values) != length:
                 return False
-            return all(type(value) is kind and least <= value <= MAX_TOKENS for value in values)
+            return all(type(value) is kind for value in values) and least <= min(values) <= max(values) <= MAX_TOKENS
 
         rank = len(stored["shape"]) if isinstance(stored.get("shape"), list) else 0
         is_valid = (

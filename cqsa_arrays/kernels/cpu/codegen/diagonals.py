@@ -3,7 +3,7 @@
 A work item is divided into *tiles*: the same cells of a few lines of one plane. Each line of keys that a tile sees is
 transposed once for each *sweep*, a range of diagonals. It then serves all lines of queries that see it:
 
-    for each block of keys, plane of the window, line of keys and sweep:
+    for each plane of the window, block of keys, line of keys and sweep:
         for each line of queries that sees these keys, and each run of the sweep:
             add_run
 
@@ -189,6 +189,17 @@ def _key_planes(e: Emitter, call: DiagonalCall, plane: Value) -> Iterator[Value]
             yield key_plane.value
 
 
+@contextmanager
+def _blocks_in_plane(e: Emitter, call: DiagonalCall, plane: Value) -> Iterator[Keys]:
+    """Emit a loop over the blocks that have keys of a ``plane``."""
+    cells = call.line_axis.length * call.line_cells
+    first_key = plane * cells - call.first_key
+    with e.range(0, call.key_block_count) as number:
+        block = Keys(call.key_blocks)[number]
+        with e.when((block.start < first_key + cells) & (block.start + block.tokens > first_key)):
+            yield block
+
+
 @subroutine
 def _add_keys(e: Emitter, call: DiagonalCall, item: Item, tile: QueryTile) -> None:
     """Emit code that adds all keys of the call to the totals of a tile."""
@@ -196,11 +207,10 @@ def _add_keys(e: Emitter, call: DiagonalCall, item: Item, tile: QueryTile) -> No
     keys = KeyLine.on_stack(e)
     _hide(e, call, tile.keys)
     with (
-        e.range(0, call.key_block_count) as block_number,
         _key_planes(e, call, tile.plane) as plane,
+        _blocks_in_plane(e, call, plane) as block,
         e.loop(tile.line_count + axis.count - 1) as key_line,  # counted from the first that the tile's first line sees
     ):
-        block = Keys(call.key_blocks)[block_number]
         y, is_line = _neighbour(e, axis, tile.y + axis.first + key_line)
         keys.origin = (plane * axis.length + y) * call.line_cells - call.first_key
         block_x = e.maximum(block.start - keys.origin, 0)
