@@ -75,6 +75,7 @@ CAPTURABLE = {
     "causal": lambda x: attend(x, mask=cqsa.causal(30)),
     "window": lambda x: attend(x, mask=cqsa.window(4, 0, offset=9)),
     "mask array": lambda x: attend(x, mask=x.shown),
+    "bias array": lambda x: attend(x, bias=x.long[0, 0, :40, 0].copy()),
     "batch axes": lambda x: partial(cqsa.attention, x.q[None], x.k[None], x.k[None]),
     "merge": merged_halves,
     "gradients": gradients_into_arrays,
