@@ -29,6 +29,7 @@ PARTS = {
     "skipping_beside_trees": cpu_tables.skipping_beside_trees,
     "skipping_beside_all_pairs": cpu_tables.skipping_beside_all_pairs,
     "kernel_matrix": cpu_tables.kernel_matrix,
+    "grids": cpu_tables.grids,
     "operations": cpu_tables.operations,
     "billion": file_tables.billion,
     "file_rates": file_tables.rates,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from benchmarks.pages.markup import Row, cell, duration, speed, table
-from benchmarks.pages.stored import find
+from benchmarks.pages.stored import find, select
 
 BESIDE_PYTORCH = ("Task", "cqsa_arrays", "PyTorch", "Relative speed")
 BESIDE_OTHERS = ("Task", "cqsa_arrays", "Other library", "Its time", "Relative speed")
@@ -74,6 +74,14 @@ def masks_and_scores() -> str:
     for score, label in scores.items():
         rows.append(Row("scores_cpu", label, speed(find("scores_cpu", score=score)["ratio"])))
     return table(("Call of cqsa_arrays", "Speed per visible pair, relative to plain causal attention"), rows)
+
+
+def grids() -> str:
+    rows = []
+    for found in select("grids"):
+        times = (duration(found[column]) for column in ("ours, s", "peer, s"))
+        rows.append(Row("grids", found["call"], *times, speed(found["ratio"])))
+    return table(("Grid", "cqsa_arrays", "scikit-image", "Relative speed"), rows)
 
 
 def compared(result: str, comparison: str, labels: dict[str, str]) -> Iterator[Row]:

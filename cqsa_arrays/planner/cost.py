@@ -21,7 +21,7 @@ from .problem import Problem
 from .protocols import Compiled
 from .sizes import DISK, HOST, Residency
 from .symmetry import TIME_SHARE, is_symmetric
-from .window_cost import PAIRED_SLOWDOWN, diagonal_flops, panel_slowdown
+from .window_cost import STEP_SLOWDOWN, diagonal_flops, grid_slowdown
 
 # On a CPU, fetching a key takes as long as computing it for this many rows.
 KEY_FETCH_ROWS = 6
@@ -119,7 +119,9 @@ def estimate_s(
     resident_keys = residency.key_heads * residency.key_chunk * residency.key_slots
     first_load_bytes = resident_keys * problem.compute_itemsize * problem.column_dim * problem.stored_share
     first_load_s = first_load_bytes / rates.disk_read_bytes if input_bytes else 0.0
-    return max(compute_s, disk_s) + copies_s + first_load_s + access.steps * rates.step_s + rates.run_s
+    is_grid = isinstance(intervals_of(problem.attention.mask), GridWindow)
+    steps_s = access.steps * rates.step_s * (STEP_SLOWDOWN if is_grid else 1)
+    return max(compute_s, disk_s) + copies_s + first_load_s + steps_s + rates.run_s
 
 
 def _state_file_s(moved: Traffic, rates: Rates) -> float:
@@ -170,9 +172,7 @@ def kernel_s(problem: Problem, rates: Rates, threads: int, merged_rows: int) -> 
     if diagonals:
         flops = diagonal_flops(diagonals, problem.head_dim, problem.value_dim)
         return problem.pairs * flops / rates.flops_per_thread(problem.compute_dtype) / threads + merge_s
-    grid = intervals_of(problem.definition.mask)
-    if isinstance(grid, GridWindow):
-        pairs *= PAIRED_SLOWDOWN if compiled.uses_numba else panel_slowdown(grid)
+    pairs *= grid_slowdown(problem.definition.mask, uses_numba=compiled.uses_numba)
     if compiled.uses_numba:
         return NUMBA_SLOWDOWN * pairs * rates.cpu_s("float64", problem.flops_per_pair, threads) + merge_s
     is_wide = (problem.head_dim + problem.value_dim) * problem.compute_itemsize > WIDE_ROW_BYTES

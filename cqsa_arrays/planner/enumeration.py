@@ -212,6 +212,8 @@ def rectangular_candidates(
             if fewest_parts is not None:
                 for_lanes = filter(fits_parts, _parts_of_lanes(problem, machine, group, lanes, fewest_parts))
                 streamed_keys += [_Tiling(key_block, count) for count in dict.fromkeys((fewest_parts, *for_lanes))]
+                if _is_grid_on_cpu(problem, machine):  # a long block may leave too little for the tile
+                    continue
                 if not machine.gpu:
                     break  # a CPU takes the longest key block that fits
                 if square_parts > fewest_parts:
@@ -225,6 +227,10 @@ def rectangular_candidates(
             yield rectangular_candidate(problem, machine, group, tiling.key_block, tiling.query_parts)
         for tiling in resident_keys:
             yield rectangular_candidate(problem, machine, group, tiling.key_block, tiling.query_parts, keys_stay=True)
+
+
+def _is_grid_on_cpu(problem: Problem, machine: Machine) -> bool:
+    return not machine.gpu and isinstance(intervals_of(problem.attention.mask), GridWindow)
 
 
 def min_parts(problem: Problem, machine: Machine, group: tuple[int, int]) -> int:
@@ -306,7 +312,7 @@ def _key_blocks(problem: Problem, machine: Machine, budget_bytes: int) -> list[i
     max_block_tokens = 2 * KEY_BLOCK_TOKENS if has_little_work_per_key else KEY_BLOCK_TOKENS
     affordable_tiles = max(1, budget_bytes // 8 // tile_bytes)
     longest = min(tiles, max_step_tiles, affordable_tiles, max_block_tokens // machine.tile_tokens)
-    if not machine.gpu and isinstance(intervals_of(problem.attention.mask), GridWindow):
+    if _is_grid_on_cpu(problem, machine):
         # A row has few keys in each block that it sees, so reading it and merging its state take a large share.
         longest = min(tiles, max(1, budget_bytes // 3 // tile_bytes))
     # Layers and linear attention compute short chunks of rows. Their key blocks need not be longer than such a chunk.

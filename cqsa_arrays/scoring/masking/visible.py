@@ -15,7 +15,7 @@ from ..expressions.tree import Node, nodes_of, substituted, variables_of
 from ..ranges import Range
 from . import algebra
 from .base import Mask
-from .condition import Condition, joined_by, true_runs
+from .condition import Condition, joined_by, true_runs, windows_in
 from .grid import GridWindow
 from .intervals import Full, layered, piecewise
 from .patterns import FEW_LAYERS, MAX_LAYERS, NEAR_KEYS, TILE, Integers, Outline, common_segments, runs_of
@@ -54,8 +54,8 @@ def resolved(mask: Condition, lengths: Mapping[str, int]) -> Mask:
     batch_count = lengths["batch"] if "batch" in variables else 1
     head_count = lengths["head"] if "head" in variables else 1
     intervals, is_exact = algebra.per_head(of_head, batch_count, head_count)
-    if isinstance(mask.intervals, GridWindow) and not is_exact:  # inexact intervals would only be tested in addition
-        return mask
+    if not is_exact and windows_in(mask) and not isinstance(mask.intervals, Full):
+        return mask  # its intervals are those of a grid, and the tree would have to test the new ones in addition
     # Exact intervals replace all parts but the arrays.
     remaining = [part for part in parts if part in arrays or not is_exact]
     if remaining:

@@ -62,7 +62,6 @@ class PatchSource(ConvertedSource):
             self.description += ", copied once to a temporary file"
         if dtype != original.dtype:
             self.description += f", {dtype_name(original.dtype)} read as {dtype_name(dtype)}"
-        self._box_cells = self._cells_per_box()
 
     @lazy_attribute
     def content_key(self) -> Hashable | None:
@@ -74,11 +73,14 @@ class PatchSource(ConvertedSource):
         """Reads from ``original``, which ``mapped`` replaces in a copy of this source."""
         return self._reader.through(self.original)
 
-    def _cells_per_box(self) -> int:
-        """Return the most cells of a box. Less than a line would not save memory if lines are read whole."""
+    @lazy_attribute
+    def _box_cells(self) -> int:
+        """The most cells of a box. Less than a line would not save memory if lines are read whole."""
         geometry = self.geometry
         cell_counts = range(1, min(geometry.cell_count, BOX_ELEMENTS) + 1)
         limit = max(BOX_ELEMENTS, self._padded_elements(1))
+        if self._fits(len(cell_counts), limit):  # the search would take a third of a small call
+            return len(cell_counts)
         return bisect_right(cell_counts, False, key=lambda cells: not self._fits(cells, limit))
 
     def _fits(self, cells: int, max_elements: int) -> bool:
