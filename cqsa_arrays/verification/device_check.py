@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -24,16 +24,21 @@ from ..durable import Share, Stop
 from ..kernels.cuda.failures import REPORT, KernelFailure, failures_on, retry_advice
 from ..masks import lengths
 from ..operations import Case, collect
-from ..operations.kernel_matrix.api import kernel_matrix
 from ..scoring.scores.score import Distance
 from ..storage import as_numpy, is_on_gpu
 from ..system.devices import Gpu, usable_gpus
 from ..system.errors import BudgetError, CqsaError, DeviceMemoryError, JobStopped
 from ..system.gpu_health import NO_CUPY, cupy_obstacle
 from ..system.gpu_scope import gpu_scope, synchronize
+from ..system.lazy_loading import LazyModule
 from .comparison import compare
 from .error_report import ErrorReport
 from .in_memory import verify_result
+
+if TYPE_CHECKING:
+    from ..operations.kernel_matrix import api as matrices
+else:  # it imports SciPy, and every command imports this module
+    matrices = LazyModule("..operations.kernel_matrix.api", __package__)
 
 logger = logging.getLogger("cqsa_arrays")
 # To measure a rate, the problem is doubled until it takes this long.
@@ -220,7 +225,7 @@ def _matrix_measurement(case: Case, dtype: str, gpu: Gpu | None) -> tuple[Measur
     """Multiply a kernel matrix by several sets of columns, and compare each product with that of its entries."""
     request = _request(case, dtype, gpu)
     score = cast("Distance", request.score)
-    matrix = kernel_matrix(request.q, request.k, score=score, device=request.device)
+    matrix = matrices.kernel_matrix(request.q, request.k, score=score, device=request.device)
     x, y = (as_numpy(points, "x").astype(np.float64) for points in (request.q, request.k))
     entries = np.exp(-np.square((x[:, None] - y) * score.factors(case.dim)).sum(axis=2))  # a Gaussian
 

@@ -1,6 +1,8 @@
 """``cqsa doctor --check`` without a GPU. tests/gpu has it with one."""
 
 import json
+import subprocess
+import sys
 from dataclasses import replace
 from itertools import product
 
@@ -12,6 +14,7 @@ from support.command_line import run_command
 from cqsa_arrays.calls.run import plan_call
 from cqsa_arrays.kernels.cuda.source import CSRC
 from cqsa_arrays.operations.backward.cpu import WholeSums
+from cqsa_arrays.operations.kernel_matrix.products import Products
 from cqsa_arrays.system.gpu_health import NO_CUPY, Obstacle
 from cqsa_arrays.verification import device_check
 from cqsa_arrays.verification.device_check import CASES
@@ -68,6 +71,20 @@ def test_other_reductions_are_verified(capsys, monkeypatch, code):
     monkeypatch.setattr(WholeSums, "run", run_with_error)
     with empty_caches():  # a cached call keeps the method that it found
         assert run_command(capsys, "doctor", "--check", "--quick").code == code
+
+
+def test_the_commands_do_not_import_scipy_for_the_case_of_a_kernel_matrix():
+    code = "import sys, cqsa_arrays.cli.commands; sys.exit('scipy' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+@pytest.mark.parametrize(("factor", "code"), [(1, 0), (1.0001, 1), (np.nan, 1)])
+def test_the_last_product_of_a_kernel_matrix_is_verified(capsys, monkeypatch, factor, code):
+    monkeypatch.setattr(device_check, "CASES", [replace(named("kernel matrix"), dtypes=("float32",))])
+    factors = iter([1, 1, factor])
+    multiply = Products.multiply
+    monkeypatch.setattr(Products, "multiply", lambda *args, **kwargs: multiply(*args, **kwargs) * next(factors))
+    assert run_command(capsys, "doctor", "--check", "--quick").code == code
 
 
 def test_a_gpu_that_cannot_be_used_fails(capsys, monkeypatch):
