@@ -21,7 +21,8 @@ pytestmark = pytest.mark.usefixtures("gpu")
 
 
 @pytest.fixture(autouse=True)
-def stream(gpu):
+def stream(gpu, monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.system.gpu_capture._USED_BY_GRAPHS", [])  # other tests measure the pool
     with empty_caches(), cupy.cuda.Stream(non_blocking=True) as current:
         yield current
         current.synchronize()
