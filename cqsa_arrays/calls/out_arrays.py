@@ -218,7 +218,8 @@ def _copy_to_gpu(array: Any, out: Any) -> None:
         out[...] = array
     elif array.nbytes <= STAGING_BYTES:
         if out.flags.c_contiguous and not is_cupy(array):
-            out.set(np.asarray(array, order="C"))
+            contiguous = np.asarray(array, order="C")  # CUDA may read it until the copy is awaited
+            out.set(contiguous)
         else:
             out[...] = cupy.asarray(array)
         synchronize(out)  # so that the next slice can reuse the memory
