@@ -5,6 +5,7 @@ import os
 from collections import Counter
 
 import h5py
+import netCDF4
 import numpy as np
 import pandas as pd
 import pytest
@@ -182,3 +183,17 @@ def test_a_data_set_is_recognised_behind_pytables():
         offset = file["x"].id.get_offset()
     with tables.open_file("run.h5") as file:
         assert_refused(file.root.x, np.memmap("run.h5", "f4", "r+", offset, X.shape))
+
+
+@pytest.mark.parametrize("reader", ["MFDataset", "scipy"])
+def test_a_classic_netcdf_file_may_be_open_twice(reader):
+    for number in range(2):
+        data = xarray.Dataset(dict.fromkeys("xy", (("time", "site"), X)))
+        data.to_netcdf(f"x-{number}.nc", format="NETCDF3_CLASSIC", unlimited_dims=["time"])
+    opened = netCDF4.MFDataset("x-*.nc") if reader == "MFDataset" else xarray.open_dataset("x-1.nc", engine="scipy")
+    with opened, netCDF4.Dataset("x-1.nc", "a") as file:
+        with pytest.raises(cqsa.ArgumentError, match=REFUSAL):
+            cqsa.attention(X, opened["x"], opened["x"], out=file["x"])
+        cqsa.attention(X, opened["x"], opened["x"], out=file["y"])
+        np.testing.assert_array_equal(file["x"][:], X)
+        np.testing.assert_allclose(file["y"][:], cqsa.attention(X, X, X), atol=1e-5)

@@ -30,6 +30,8 @@ def backing_arrays(array: Any) -> Iterator[Any]:
                     yield from backing_arrays(sliced)
             case "xarray" if hasattr(array, "variable"):
                 yield from backing_arrays(array.variable._data)
+            case "xarray" if is_of_scipy_engine(array):
+                yield array
             case "xarray":  # lazy indexers around the array of a backend
                 yield from backing_arrays(array.get_array() if hasattr(array, "get_array") else array.array)
             case "h5netcdf":
@@ -42,6 +44,11 @@ def backing_arrays(array: Any) -> Iterator[Any]:
                 yield from (array.data, array.indices, array.indptr)
             case _:
                 yield array
+
+
+def is_of_scipy_engine(array: Any) -> bool:
+    """Whether ``array`` is xarray's handle of a variable in a classic netCDF file that SciPy has opened."""
+    return type(array).__name__ == "ScipyArrayWrapper"
 
 
 def _arrays_of_pandas(array: Any) -> Iterator[Any]:

@@ -18,11 +18,12 @@ from ...system.platforms.portable import MappedFile
 from ..converted import unconverted
 from ..disk_array import DiskArray
 from ..integrity.byte_samples import own_bytes
-from ..metadata.conventions import library_of
+from ..metadata.conventions import joined_variables, library_of
 from ..opening.adapters import is_dataset, virtual_array
 from ..parts.sources import PartsSource
 from ..source import TokenSource
 from ..stored_array import StoredArray
+from .backing import is_of_scipy_engine
 from .host import MemmapSource, memory_owner
 from .overlap import at_address, share_elements
 from .sliced import NETCDF_LOCK, SlicedSource
@@ -112,6 +113,9 @@ def place_of_array(array: Any) -> Place | None:
         with NETCDF_LOCK:
             group = array.group()
             return Place(os.path.abspath(group.filepath()), posixpath.join(group.path, array.name))
+    if is_of_scipy_engine(array):
+        file = array.datastore.ds  # without a map, SciPy has read all of it
+        return Place(os.path.abspath(file.filename), f"/{array.variable_name}") if file.use_mmap else None
     if library_of(array) == "tensorstore":
         return _place_of_tensorstore(array)
     if not is_zarr_array(array):
@@ -184,9 +188,8 @@ def places_of_source(source: TokenSource) -> Iterator[Place]:
 
 def _places_of_array(array: Any) -> Iterator[Place]:
     """Yield the place of ``array``, and those of its parts or sources."""
-    place = place_of_array(array)
-    if place is not None:
-        yield place
+    arrays = joined_variables(array) if library_of(array) == "netCDF4" else [array]
+    yield from filter(None, map(place_of_array, arrays))
     if is_dataset(array):
         with suppress(CqsaError):  # the library that wraps it may read what we would refuse
             array = virtual_array(array, "out")
