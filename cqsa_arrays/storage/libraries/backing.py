@@ -26,7 +26,7 @@ def backing_arrays(array: Any) -> Iterator[Any]:
                 if dataset and hasattr(type(dataset), "is_virtual"):
                     yield dataset
             case "dask":
-                for sliced in _sliced_by_dask(array):
+                for sliced in sliced_by_dask(array):
                     yield from backing_arrays(sliced)
             case "xarray" if hasattr(array, "variable"):
                 yield from backing_arrays(array.variable._data)
@@ -63,14 +63,15 @@ def _arrays_of_pandas(array: Any) -> Iterator[Any]:
         yield array.sp_values if hasattr(array, "sp_values") else array._data  # sparse, or with a mask
 
 
-def _sliced_by_dask(array: Any) -> Iterator[Any]:
+def sliced_by_dask(array: Any) -> Iterator[Any]:
     """Yield the arrays that a Dask array slices. Each has a key of its own, or is an argument of a layer if inlined."""
-    for key, layer in array.dask.layers.items():
-        if key.startswith("original-"):
-            yield array.dask[key]
-        for argument, _ in getattr(layer, "indices", ()):
-            if hasattr(argument, "shape") and not isinstance(argument, (np.ndarray, np.generic)):
-                yield argument
+    with suppress(*_UNTRACEABLE):
+        for key, layer in array.dask.layers.items():
+            if key.startswith("original-"):
+                yield array.dask[key]
+            for argument, _ in getattr(layer, "indices", ()):
+                if hasattr(argument, "shape") and not isinstance(argument, (np.ndarray, np.generic)):
+                    yield argument
 
 
 def backing_datasets(array: Any) -> Iterator[Any]:

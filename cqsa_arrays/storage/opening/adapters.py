@@ -20,7 +20,7 @@ from ..converted import decoded
 from ..disk_array import DiskArray
 from ..dtypes import element_dtype
 from ..layout import PAIR_INPUTS, Layout, parse_layout
-from ..libraries.backing import backing_datasets
+from ..libraries.backing import backing_datasets, sliced_by_dask
 from ..libraries.device import DeviceSource
 from ..libraries.dlpack import DLPACK_ERRORS, host_view, import_tensor
 from ..libraries.gpu_import import as_cupy, as_numpy, is_on_gpu
@@ -134,9 +134,7 @@ def _sliced_source(
         from ..h5.stored import view_layout
 
         layout = view_layout(dataset, rank, argument, layout)
-        if is_short(dataset):
-            text = "%s is a view of %s, which lacks the last records of its netCDF dimension. Pass the data set itself"
-            logger.warning(text, argument, dataset.name)
+    _warn_of_lost_records(array, argument)
     for backing in backing_datasets(array):
         flaw = flaw_of_sources(backing)
         if flaw is not None:  # no error, because nothing tells here whether the call continues a job
@@ -151,6 +149,15 @@ def _sliced_source(
     if encoding is not None and as_before:
         encoding = encoding.as_before()
     return decoded(source, encoding, argument)
+
+
+def _warn_of_lost_records(array: Any, argument: str) -> None:
+    """Warn if ``array`` is a view of h5py or Dask, and so has only the written records of a short netCDF variable."""
+    wrapped = sliced_by_dask(array) if library_of(array) == "dask" else [viewed_dataset(array)]
+    for dataset in filter(is_dataset, wrapped):
+        if dataset and is_short(dataset):
+            text = "%s is a view of %s, which lacks the last records of its netCDF dimension. Pass the data set itself"
+            logger.warning(text, argument, dataset.name)
 
 
 def memory_source(array: Any, argument: str, layout: str | Layout | None) -> TokenSource:

@@ -3,6 +3,7 @@
 import os
 import pickle
 
+import dask.array
 import h5netcdf
 import h5py
 import netCDF4
@@ -275,3 +276,13 @@ def test_a_range_that_is_text_does_not_hide_the_labels(caplog):
     dates = np.datetime64("2024-01-01", "ns") + np.array([0, 1, 2, 3, 4, "NaT"], "m8[D]")
     cqsa.plan(X, "x.nc:/x", xarray.DataArray(X, {"time": dates}, ("time", "d")))
     assert not caplog.text
+
+
+def test_dask_sees_only_the_written_records_of_h5py_with_a_warning(caplog):
+    short_file(X[:4], X.shape, fill_value=-9.0)
+    with xarray.open_dataset("x.nc", engine="h5netcdf", chunks={}) as data:
+        assert as_read(data["x"].data, X.shape).shape == X.shape
+    assert "lacks the last records" not in caplog.text
+    with h5py.File("x.nc") as file:
+        np.testing.assert_array_equal(as_read(2 * dask.array.from_array(file["x"]), (4, 3)), 2 * X[:4])
+    assert "lacks the last records" in caplog.text
