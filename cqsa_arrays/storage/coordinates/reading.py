@@ -34,6 +34,7 @@ class Coordinates:
 
     def __init__(self, owner: FileVariable, shape: tuple[int, ...]) -> None:
         self._owner = owner
+        self.file = owner.file
         with NETCDF_LOCK:
             self.dimensions = owner.dimensions()
         self._lengths = dict(zip(self.dimensions, shape, strict=False))
@@ -53,12 +54,22 @@ class Coordinates:
         """
         name = posixpath.basename(reference)
         with read_errors(name, ...), NETCDF_LOCK:
-            for path in self._search_paths(reference):
-                stored = self._owner.at(path)
-                variable = None if stored is None else self._described(name, stored)
+            for stored in self._candidates(reference):
+                variable = self._described(name, stored)
                 if variable is not None:
                     return variable
         return None
+
+    def may_identify(self, reference: str) -> bool:
+        """Whether this coordinate holds texts, or has CF's mark of identifiers. Reads no elements. Raises CqsaError."""
+        with read_errors(reference, ...), NETCDF_LOCK:
+            return any(
+                np.dtype(stored.array.dtype).kind in "OSUT" or "cf_role" in stored.attributes()
+                for stored in self._candidates(reference)
+            )
+
+    def _candidates(self, reference: str) -> Iterator[FileVariable]:
+        return filter(None, map(self._owner.at, self._search_paths(reference)))
 
     def _search_paths(self, reference: str) -> Iterator[str]:
         """Yield where the coordinate may be, nearest first. A scale of plain HDF5 may be in any group."""

@@ -9,6 +9,7 @@ import logging
 import posixpath
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,7 @@ from ...scoring.ranges import Range
 from ...system.errors import CqsaError
 from ..coordinates.file_variables import FileVariable, opened_variable
 from ..coordinates.reading import Coordinates
-from ..coordinates.variable import ExternalLabelsError, Variable, plain_value
+from ..coordinates.variable import BLOCK_OBJECTS, ExternalLabelsError, Variable, plain_value
 from ..opening.inspection import Locking
 from ..stored_array import StoredArray
 from .calendar_dates import as_dates
@@ -112,19 +113,39 @@ def _as_durations(times: np.ndarray, step_ns: int, tick: str) -> np.ndarray:
 def labels_of_variable(owner: FileVariable, shape: tuple[int, ...]) -> list[StoredLabels | None]:
     """Return the labels of each axis of ``owner``, which is read with this ``shape``."""
     coordinates = Coordinates(owner, shape)
-    labels: list[StoredLabels | None] = [None] * len(shape)
-    for axis, dimension in enumerate(coordinates.dimensions[: len(shape)]):
-        try:
-            variable = coordinates.read(dimension.name)
-        except ExternalLabelsError:  # a virtual data set takes the labels of its sources instead
-            continue
-        except CqsaError as error:
-            path = posixpath.join(dimension.group, dimension.name)
-            logger.warning("the labels %s:%s are ignored, because %s", owner.file, path, error)
-            continue
-        if variable is not None and variable.dimensions == (dimension.name,):
-            labels[axis] = VariableLabels(variable)
-    return labels
+    return [labels_of_axis(coordinates, axis) for axis in range(len(shape))]
+
+
+def labels_of_axis(coordinates: Coordinates, axis: int) -> StoredLabels | None:
+    """Return the coordinate that has the name of the dimension ``axis``, if there is one."""
+    if axis >= len(coordinates.dimensions):
+        return None
+    name, group = coordinates.dimensions[axis]
+    try:
+        variable = coordinates.read(name)
+    except ExternalLabelsError:  # a virtual data set takes the labels of its sources instead
+        return None
+    except CqsaError as error:
+        logger.warning("the labels %s:%s are ignored, because %s", coordinates.file, posixpath.join(group, name), error)
+        return None
+    return VariableLabels(variable) if variable is not None and variable.dimensions == (name,) else None
+
+
+def identifiers_of_axis(coordinates: Coordinates, axis: int) -> StoredLabels | None:
+    """Return the first auxiliary coordinate that tells the indices of ``axis`` apart, as the names of stations do."""
+    names = tuple(dimension.name for dimension in coordinates.dimensions)
+    for reference in coordinates.references():
+        with suppress(CqsaError):  # an output that lacks the coordinate says why
+            if reference in names or not coordinates.may_identify(reference):
+                continue
+            variable = coordinates.read(reference)
+            if variable is None or not variable.dimensions or variable.dimensions != names[axis : axis + 1]:
+                continue
+            labels = VariableLabels(variable)
+            sample = labels[:BLOCK_OBJECTS].tolist()
+            if len(set(sample)) == len(sample):
+                return labels
+    return None
 
 
 def labels_in_file(stored: StoredArray, locking: Locking) -> list[StoredLabels | None]:

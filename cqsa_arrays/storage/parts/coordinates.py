@@ -13,8 +13,9 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ..coordinates.file_variables import opened_variable
+from ..coordinates.reading import Coordinates
 from ..metadata.labels import WINDOW, concatenated
-from ..metadata.stored_labels import StoredLabels, labels_of_variable
+from ..metadata.stored_labels import StoredLabels, identifiers_of_axis, labels_of_axis
 from ..opening.inspection import Locking
 from ..stored_array import StoredArray
 from .joining import placements_of
@@ -33,13 +34,17 @@ class Summary(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Piece:
-    """The range ``origin`` of the ``labels`` of a ``part``, which is the range ``target`` of an axis of the whole."""
+    """The range ``origin`` of the ``labels`` of a ``part``, which is the range ``target`` of an axis of the whole.
+
+    Those of an auxiliary coordinate are compared only between the parts, and not with other inputs.
+    """
 
     part: StoredArray
     origin: Range
     target: Range
     labels: StoredLabels
     summary: Summary
+    is_auxiliary: bool
 
     @property
     def ends(self) -> np.ndarray:
@@ -92,7 +97,7 @@ def numbering_restarts(pieces: Sequence[Piece]) -> bool:
 
 def joined_coordinate(pieces: Sequence[Piece], length: int) -> JoinedCoordinate | None:
     """Return the labels of an axis; None if it has none. Of the ``pieces`` for the same indices, the first counts."""
-    by_target = {piece.target: piece for piece in reversed(pieces)}
+    by_target = {piece.target: piece for piece in reversed(pieces) if not piece.is_auxiliary}
     ordered = sorted(by_target.values(), key=lambda piece: piece.target.start)
     if not ordered or any(before.target.stop > after.target.start for before, after in pairwise(ordered)):
         return None
@@ -110,15 +115,19 @@ def pieces_by_axis(array: StoredArray, locking: Locking) -> list[list[Piece]]:
             continue
         part.check_unchanged()
         with opened_variable(part, locking) as variable:  # the summaries are read while the file is open
-            labels_by_axis = labels_of_variable(variable, part.shape)
+            coordinates = Coordinates(variable, part.shape)
             for axis, part_axis in placement.paired_axes():
-                labels = labels_by_axis[part_axis]
+                labels = labels_of_axis(coordinates, part_axis)
+                is_auxiliary = labels is None and axis != array.token_axis
+                if is_auxiliary:
+                    labels = identifiers_of_axis(coordinates, part_axis)
                 target = placement.target[axis]
                 origin = placement.origin[part_axis]
                 if labels is not None and target.is_consecutive and origin.is_consecutive:
                     in_part = Range(origin.start, origin.stop)
                     in_whole = Range(target.start, target.stop)
-                    pieces[axis].append(Piece(part, in_part, in_whole, labels, _summary(labels, in_part)))
+                    summary = _summary(labels, in_part)
+                    pieces[axis].append(Piece(part, in_part, in_whole, labels, summary, is_auxiliary))
     return pieces
 
 

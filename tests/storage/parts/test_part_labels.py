@@ -216,3 +216,31 @@ def test_a_repeated_call_continues_its_job_if_the_first_part_has_no_names(functi
         function(pattern, pattern, out="out.h5", options=replace(options, max_time=1e-9))
     result = function(pattern, pattern, out="out.h5", options=options)
     np.testing.assert_allclose(result[...], function(whole.values, whole.values, layout="nhd"), rtol=1e-12)
+
+
+def stations(names, attributes, order):
+    """Two parts of a time series as CF lays it out: the dimension of the stations has no coordinate of its own."""
+    auxiliary = {"height": ("channel", [1.0, 2.0, 3.0]), "name": ("channel", names, attributes)}
+    first, second = cut(X.drop_vars("channel").assign_coords(auxiliary), 8)
+    return save([first, second[:, order]])
+
+
+@pytest.mark.parametrize(
+    ("names", "attributes"),
+    [(["a", "bb", "c"], {}), (np.array(["a", "bb", "c"], "S2"), {}), ([7, 3, 5], {"cf_role": "timeseries_id"})],
+    ids=["strings", "characters", "numbers"],
+)
+def test_an_auxiliary_coordinate_may_identify_the_columns_of_parts(names, attributes, caplog):
+    name = stations(names, attributes, [0, 1, 2])
+    assert cqsa.attention(X, name, name).values == pytest.approx(cqsa.attention(VALUES, VALUES, VALUES))
+    assert not caplog.text
+    name = stations(names, attributes, [2, 1, 0])
+    with pytest.raises(ArgumentError, match=r"part-1\.nc.*one order of 'name'"):
+        cqsa.attention(name, name, name)
+
+
+@pytest.mark.parametrize("names", [["good", "good", "bad"], [7, 3, 5]], ids=["flags", "numbers"])
+def test_other_auxiliary_coordinates_may_vary_between_parts(names, caplog):
+    name = stations(names, {}, [2, 1, 0])
+    assert cqsa.attention(name, name, name).shape == X.shape
+    assert not caplog.text
