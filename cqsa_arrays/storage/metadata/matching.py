@@ -23,6 +23,8 @@ from ..layout import PAIR_INPUTS, Layout, parse_layout
 from ..libraries.sliced import is_frame
 from ..opening.adapters import MatchedArray, as_source, check_open
 from ..opening.parameters import read_whole
+from ..parts.agreement import check_joined_variables
+from .conventions import joined_variables, library_of
 from .dimensions import dimension_names, indexes_of, is_generated, stored_labels_of
 from .labels import (
     are_equal,
@@ -242,6 +244,8 @@ def _axes_of(array: Any, argument: str, layout: str | Layout | None) -> _Axes:
     check_open(array, argument)
     if isinstance(array, DiskArray) and array.stored.has_parts:
         return _axes_of_parts(array, argument, layout)
+    if library_of(array) == "netCDF4" and len(joined_variables(array)) > 1:
+        check_joined_variables(joined_variables(array), argument)
     names = dimension_names(array) or ()
     labels = indexes_of(array)
     if not (names or labels):

@@ -6,11 +6,14 @@ import logging
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import Any
 
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
-from ..metadata.labels import position_warning
-from ..metadata.stored_labels import StoredLabels, labels_in_file
+from ..coordinates.file_variables import file_variable
+from ..coordinates.reading import Coordinates
+from ..metadata.labels import check_positions, position_warning
+from ..metadata.stored_labels import StoredLabels, identifiers_of_axis, labels_in_file, labels_of_axis
 from ..opening.inspection import Locking
 from ..stored_array import JOINED, StoredArray
 from .coordinates import JoinedCoordinate, Piece, joined_coordinate, numbering_restarts, pieces_by_axis
@@ -62,6 +65,22 @@ class PartLabels:
         if array.token_axis not in self._pieces:
             self._pieces[array.token_axis] = pieces_by_axis(array, self._locking)
         return self._pieces[array.token_axis]
+
+
+def check_joined_variables(variables: Sequence[Any], argument: str) -> None:
+    """Compare the labels of the ``variables`` of a netCDF4.MFDataset, which joins them along their first axis.
+
+    Raises ArgumentError if they contradict each other.
+    """
+    first_by_axis: dict[int, tuple[StoredLabels, str]] = {}
+    for variable in filter(None, map(file_variable, variables)):
+        shape = variable.shape
+        coordinates = Coordinates(variable, shape)
+        for axis in range(1, len(shape)):
+            labels = labels_of_axis(coordinates, axis) or identifiers_of_axis(coordinates, axis)
+            if labels is not None:
+                wanted, first_file = first_by_axis.setdefault(axis, (labels, variable.file))
+                check_positions(labels, wanted, f"{argument}, part {variable.file}", first_file, of_features=True)
 
 
 def _check_dimensions(parts: Sequence[StoredArray], argument: str) -> None:

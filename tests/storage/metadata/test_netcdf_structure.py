@@ -286,3 +286,11 @@ def test_dask_sees_only_the_written_records_of_h5py_with_a_warning(caplog):
     with h5py.File("x.nc") as file:
         np.testing.assert_array_equal(as_read(2 * dask.array.from_array(file["x"]), (4, 3)), 2 * X[:4])
     assert "lacks the last records" in caplog.text
+
+
+def test_the_files_of_mfdataset_must_have_one_order_of_stations():
+    for number, stations in enumerate(([4, 5, 6], [6, 5, 4])):
+        part = xarray.DataArray(X, {"station": np.int32(stations)}, ("time", "station"), "x")
+        part.to_netcdf(f"x-{number}.nc", format="NETCDF4_CLASSIC", unlimited_dims=["time"])
+    with netCDF4.MFDataset("x-*.nc") as series, pytest.raises(cqsa.ArgumentError, match=r"x-1\.nc.*order of 'station'"):
+        as_read(series["x"], (12, 3))
