@@ -123,7 +123,7 @@ def result_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSour
 def with_dimensions(array: Any, q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> Any:
     """Return ``array``, a result of ``q`` and ``v``, as an xarray.DataArray if ``q`` is one; otherwise unchanged.
 
-    It has the dimensions and coordinates of ``q``, and those of ``v`` along the last axis.
+    It has the dimensions of ``q`` and the last one of ``v``, and the coordinates of both that apply to them.
     """
     xarray = sys.modules.get("xarray")
     if xarray is None or not isinstance(q, xarray.DataArray):
@@ -134,7 +134,32 @@ def with_dimensions(array: Any, q: Any, v: Any, q_source: TokenSource, v_source:
     last_axis_owner = v if _name_by_axis(v, v_source).get("d") == names[-1] else q
     if isinstance(last_axis_owner, xarray.DataArray):
         coords |= {key: coord for key, coord in last_axis_owner.coords.items() if coord.dims == names[-1:]}
-    return xarray.DataArray(array, coords=coords, dims=names)
+    result = xarray.DataArray(array, coords=coords, dims=names)
+    tokens = names[q_source.layout.of_result.name.index("n")]
+    _add_spanning_coordinates(result, q, None)
+    if isinstance(v, xarray.DataArray):
+        _add_spanning_coordinates(result, v, tokens)
+    return result
+
+
+def _add_spanning_coordinates(result: Any, owner: Any, tokens: Any) -> None:
+    """Give ``result`` the coordinates of ``owner`` that span its last axis and others, unless their labels differ.
+
+    Only labels can show that the keys are the queries, so both must have labels on the dimension ``tokens``.
+    """
+
+    def is_shared(dimension: Any) -> bool:
+        if owner.sizes[dimension] != result.sizes.get(dimension):
+            return False
+        if dimension in owner.indexes and dimension in result.indexes:
+            return bool(owner.indexes[dimension].equals(result.indexes[dimension]))
+        return bool(dimension != tokens)
+
+    for name, coordinate in owner.coords.variables.items():
+        is_spanning = coordinate.ndim > 1 and result.dims[-1] in coordinate.dims
+        is_new = name not in result.dims and name not in result.coords
+        if is_spanning and is_new and all(map(is_shared, coordinate.dims)):
+            result.coords[name] = coordinate
 
 
 def with_row_labels(array: Any, layout: Layout, q: Any, q_source: TokenSource, new_axes: dict[str, str]) -> Any:

@@ -294,3 +294,12 @@ def test_the_files_of_mfdataset_must_have_one_order_of_stations():
         part.to_netcdf(f"x-{number}.nc", format="NETCDF4_CLASSIC", unlimited_dims=["time"])
     with netCDF4.MFDataset("x-*.nc") as series, pytest.raises(cqsa.ArgumentError, match=r"x-1\.nc.*order of 'station'"):
         as_read(series["x"], (12, 3))
+
+
+def test_a_result_in_memory_has_the_coordinates_of_an_output_file():
+    cell = ("time", "station"), X
+    x = xarray.DataArray(X, {"time": np.arange(6), "station": [4, 5, 6], "cell": cell}, ("time", "station"))
+    assert cqsa.attention(x, x, x).coords.equals(coordinates_of_output(x))
+    assert "cell" in cqsa.attention(x, x, x).coords
+    assert "cell" not in cqsa.attention(x, x, x.drop_vars("cell").assign_coords(station=[7, 8, 9])).coords
+    assert "cell" not in cqsa.attention(x, x, x[:, :2].drop_vars("cell")).coords
