@@ -19,7 +19,7 @@ _NOT_COPIED = {
     "CLASS", "NAME", "DIMENSION_LIST", "DIMENSION_LABELS", "REFERENCE_LIST", "coordinates", "bounds", "climatology",
     "formula_terms", "ancillary_variables", "grid_mapping", "actual_range", "compress", "sample_dimension",
     "instance_dimension", "cell_measures", "geometry", "nodes", "coordinate_interpolation", "quantization", "mesh",
-    "location_index_set", "layout", "layout_origin",
+    "location_index_set", "layout", "cqsa_layout",
 }  # fmt: skip
 _TICKS_NS = dict(zip(("D", "h", "m", "s", "ms", "us", "ns"), STEPS_NS.values(), strict=True))
 _EPOCH = "1970-01-01"

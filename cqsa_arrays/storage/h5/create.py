@@ -70,15 +70,15 @@ def read_structure(path: str, outputs: Sequence[Output], attribute_names: Iterab
         return FlatFile("HDF5", arrays, {name: read_text(file, name) for name in attribute_names})
 
 
-def stored_form(output: Output) -> tuple[np.dtype, dict[str, object]]:
+def stored_form(output: Output, *, is_netcdf: bool = False) -> tuple[np.dtype, dict[str, object]]:
     """Return the type in which HDF5 stores ``output``, and the attributes that tell its layout and original type.
 
     bfloat16 is stored as uint16 bits, which every version of HDF5 can read.
     """
-    attributes = {
-        **layout_attributes(output.layout_name, output.dimensions, output.physical_shape),
-        **output.attributes,
-    }
+    layout = layout_attributes(
+        output.layout_name, output.dimensions, output.physical_shape, is_plain_hdf5=not is_netcdf
+    )
+    attributes = {**layout, **output.attributes}
     if output.dtype == BFLOAT16:
         return np.dtype("u2"), {"dtype": "bfloat16", **attributes}
     return output.dtype, attributes
@@ -101,7 +101,7 @@ def _open_empty(path: str, is_netcdf: bool) -> h5py.File:
 
 def _create_dataset(file: h5py.File, output: Output, is_netcdf: bool) -> int:
     """Create a contiguous data set without writing elements; return its byte offset in the file."""
-    dtype, attributes = stored_form(output)
+    dtype, attributes = stored_form(output, is_netcdf=is_netcdf)
     properties = h5p.create(h5p.DATASET_CREATE)
     properties.set_layout(h5d.CONTIGUOUS)
     properties.set_alloc_time(h5d.ALLOC_TIME_EARLY)

@@ -204,7 +204,7 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
                         _copy_chunk(source, array, chunk, index, target)
                     check()
             auxiliary = auxiliary_names(coordinates, dimensions[name])
-            own_attributes = layout_attributes(array.layout, dimensions[name], array.shape)
+            own_attributes = layout_attributes(array.layout, dimensions[name], array.shape, is_plain_hdf5=False)
             if auxiliary:
                 own_attributes["coordinates"] = auxiliary
             members[name] = _array_metadata(array.shape, array.dtype, chunk, dimensions[name], own_attributes)

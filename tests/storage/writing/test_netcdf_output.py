@@ -205,7 +205,7 @@ CHANGES = {
     "one axis more": (lambda out: out.expand_dims("run"), "bhnd", False),
     "set by the user": (lambda out: out.expand_dims("run").assign_attrs(layout="bnhd"), "bnhd", False),
     "all set by the user": (lambda out: out.T.drop_attrs().assign_attrs(layout="nhd"), "nhd", False),
-    "a foreign record": (lambda out: out.T.assign_attrs(layout_origin="survey"), "nhd", False),
+    "a foreign record": (lambda out: out.T.assign_attrs(layout="nhd", cqsa_layout="survey"), "nhd", False),
 }
 
 
@@ -217,6 +217,14 @@ def test_our_layout_holds_only_for_the_axes_that_it_was_written_for(out, change,
     name = by_name(edit(load(out).out).drop_encoding(), "copy.zarr" if out.endswith(".zarr") else "copy.nc")
     assert cqsa.open(name).layout.name == layout
     assert ("was transposed after" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("out", ["out.nc", "out.zarr"])
+def test_a_user_may_set_the_same_layout_for_other_axes(out, caplog):
+    smooth(field(), out, layout="nhd")
+    turned = load(out).out.transpose("time", "x", "y").assign_attrs(layout="nhd")
+    assert cqsa.open(by_name(turned.drop_encoding())).layout.name == "nhd"
+    assert not caplog.text
 
 
 def test_the_layout_of_an_unnamed_output_lapses_too():
