@@ -23,9 +23,11 @@ from ..storage.dtypes import SUPPORTED
 from ..storage.grids.geometry import PatchGeometry
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.inputs import PAIRS
+from ..storage.integrity import coordinate_hash
 from ..system.errors import ArgumentError
 from ..system.untraced import untraced
 from .checks import Computation, StoredArrays, sampled
+from .coordinates import all_coordinates, check_coordinates
 from .in_memory import request_of, verify_result
 from .tolerance import Report
 from .verifiers import verifier_for
@@ -79,7 +81,8 @@ def verify(
         Pass False on file systems that do not support locks. By default the inputs are opened as in the original call.
     check_inputs : {"sampled", "full"}, default "sampled"
         How to check that the input files are unchanged. "sampled" detects a change in the size of a file or in a sample
-        of its blocks. "full" compares a hash of all the data, if the original call stored one (see `Options`).
+        of its blocks. "full" compares a hash of all the data, if the original call stored one (see `Options`), and
+        also the coordinates that the output has copied.
     q, k, v, bias : str or DiskArray, optional
         For an output file, the new location of an input that has moved, such as "file.h5:/q". By default each input is
         looked for first at its old location relative to the output, and then at the path that was originally given.
@@ -140,6 +143,8 @@ def verify(
     with ExitStack() as stack:
         computation = call.computation(stack)
         outputs, arrays = call.outputs(computation, stack)
+        if check_inputs == "full":
+            call.check_coordinates(arrays)
         return verifier_for(call.reduction).check_rows(
             computation, outputs, chosen, seed=reported_seed, tolerance=tolerance, progress=progress, arrays=arrays
         )
@@ -200,6 +205,16 @@ class StoredCall:
                     "path", found, f"{expected}, as its inputs give", "It has changed: compute it again."
                 )
         return sources, arrays
+
+    def check_coordinates(self, outputs: StoredArrays) -> None:
+        """Raise StorageError if the inputs no longer have the coordinates that ``outputs`` have copied from them."""
+        if coordinate_hash.ATTRIBUTE not in describe(self.path, locking=self.locking).attributes:
+            return  # it has none, or a release that decoded them in another way has copied them
+        labellers = {name: self.reduction.labelled_like(name) for name in outputs}
+        owners = {owner for pair in labellers.values() for owner in pair if owner}
+        originals = {owner: all_coordinates(cells_of(self.arrays[owner])) for owner in owners}
+        for name, output in outputs.items():
+            check_coordinates(cells_of(output), *labellers[name], originals)
 
 
 def _sources(arrays: StoredArrays, stack: ExitStack) -> Inputs:

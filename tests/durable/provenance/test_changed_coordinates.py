@@ -1,6 +1,7 @@
 """``check_inputs="full"`` also covers the coordinates that a job copies."""
 
 import os
+import shutil
 
 import netCDF4
 import numpy as np
@@ -109,3 +110,23 @@ def test_arrays_in_memory(monkeypatch):
     with pytest.raises(cqsa.StorageError, match="the inputs have other coordinates"):
         attend(x.assign_coords(site=["a", "c"]), "out.nc")
     assert list(xarray.load_dataset(attend(x, "out.nc").stored.path).site) == ["a", "b"]
+
+
+@pytest.mark.parametrize(("call", "x", "out", "name"), CASES)
+def test_verify_checks_the_coordinates_in_full(call, x, out, name):
+    call(x, out)
+    assert cqsa.verify(out, check_inputs="full").passed
+    edit(name, 100)
+    assert cqsa.verify(out).passed
+    with pytest.raises(cqsa.StorageError, match=f"another coordinate '{name}'"):
+        cqsa.verify(out, check_inputs="full")
+
+
+def test_verify_compares_each_coordinate_with_the_input_that_it_came_from():
+    shutil.copy("in-1.nc", "same.nc")
+    cqsa.attention("in-0.nc:/x", "in-1.nc:/x", "in-1.nc:/x", out="other.nc", options=FULL)
+    cqsa.attention("in-1.nc:/x", "same.nc:/x", "same.nc:/x", out="out.nc", options=FULL)
+    edit("time", 100)
+    assert cqsa.verify("other.nc", check_inputs="full").passed  # the times of the keys were not copied
+    with pytest.raises(cqsa.StorageError, match="another coordinate 'time'"):
+        cqsa.verify("out.nc", check_inputs="full")
