@@ -24,8 +24,8 @@ from ..stored_array import StoredArray
 from ..zarr import store as zarr_store
 from .variable import Key, plain_value
 
-# These list references to other data sets, and take long to read.
-_LINKS = ("DIMENSION_LIST", "REFERENCE_LIST")
+# HDF5 and netCDF keep the structure of a file in these attributes. They take longer to read than most coordinates.
+_STRUCTURE = ("CLASS", "NAME", "DIMENSION_LIST", "REFERENCE_LIST", "_Netcdf4Dimid", "_Netcdf4Coordinates")
 
 
 class Dimension(NamedTuple):
@@ -136,11 +136,11 @@ def _opened_dataset(file_path: str, locking: Locking, path: str) -> Iterator[Any
 class _Hdf5Variable(FileVariable):
     """A data set of h5py. ``reopen`` opens one by its path; it is None if the caller keeps the file open."""
 
-    def __init__(self, dataset: Any, reopen: Callable[[str], Any] | None) -> None:
+    def __init__(self, dataset: Any, reopen: Callable[[str], Any] | None, file: Any = None) -> None:
         from ..h5.links import decoded
 
         self.array = dataset
-        self._file = dataset.file
+        self._file = dataset.file if file is None else file
         self.file = self._file.filename
         self.path = decoded(dataset.name)
         self._reopen = reopen
@@ -183,7 +183,7 @@ class _Hdf5Variable(FileVariable):
         attributes = {}
         stored = self.array.attrs
         for name in stored:
-            if name not in _LINKS:
+            if name not in _STRUCTURE:
                 with suppress(OSError, TypeError):  # a type that h5py cannot read
                     attributes[name] = stored[name]
         return attributes
@@ -198,7 +198,7 @@ class _Hdf5Variable(FileVariable):
         for node_path in (path, posixpath.join(group, NAMESAKE_PREFIX + name)):
             node = self._node(node_path)
             if isinstance(node, h5py.Dataset) and not is_placeholder(node):
-                return _Hdf5Variable(node, self._reopen)
+                return _Hdf5Variable(node, self._reopen, self._file)
         return None
 
     def _node(self, path: str) -> Any:

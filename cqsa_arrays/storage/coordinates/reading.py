@@ -37,6 +37,7 @@ class Coordinates:
         self.file = owner.file
         with NETCDF_LOCK:
             self.dimensions = owner.dimensions()
+            self._is_in_output = owner.is_in_output
         self._lengths = dict(zip(self.dimensions, shape, strict=False))
 
     def references(self) -> list[str]:
@@ -119,7 +120,7 @@ class Coordinates:
             sample = read(tuple(slice(0, min(1, length)) for length in shape))
         return Variable(
             name, tuple(dimension.name for dimension in dimensions), shape, sample.dtype, attributes, read,
-            block_elements(sample.dtype, stored.chunks), place, stored.is_in_output,
+            block_elements(sample.dtype, stored.chunks), place, self._is_in_output,
         )  # fmt: skip
 
 
