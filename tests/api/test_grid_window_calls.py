@@ -201,21 +201,23 @@ def test_a_sliding_window_makes_each_row_once(kernel, small_tiles, monkeypatch):
 
     monkeypatch.setattr(PatchSource, "read", counted)
     rng = np.random.default_rng(9)
-    evicting = 0
-    for _ in range(12 if kernel == "auto" else 3):
+    grids = [Grid((8, 45, 40), [(1, 1)] * 3, ["clip"] * 3)]  # a tile sees a small part of each plane
+    for _ in range(11 if kernel == "auto" else 2):
         shape = (int(rng.integers(20, 40)), *rng.integers(3, 28, rng.integers(1, 3)).tolist())
         edges = rng.choice(["clip", "wrap"], len(shape)).tolist()
-        mask = cqsa.grid_window(shape, rng.integers(0, 4, (len(shape), 2)), edges=edges)
-        array = rng.standard_normal(shape)
+        grids.append(Grid(shape, rng.integers(0, 4, (len(shape), 2)), edges))
+    evicting = 0
+    for grid in grids:
+        array = rng.standard_normal(grid.shape)
         rows, values = cqsa.patches(array, 3), cqsa.patches(array, 1)
-        how = {"mask": mask, "score": cqsa.gaussian(5), "device": "cpu"}
+        how = {"mask": grid.mask, "score": cqsa.gaussian(5), "device": "cpu"}
         chosen = cqsa.plan(rows, rows, values, **how).chosen
         evicting += chosen.keys_stay and chosen.residency.key_slots < chosen.key_parts
         expected = cqsa.attention(rows, rows, values, **how, options=Options(chunks=1))
         made.clear()
         assert_close(cqsa.attention(rows, rows, values, **how, options=Options(kernel=kernel)), expected, 1e-13)
         # A first axis that wraps sees up to three slices at its other end.
-        again = (6 * array[0].size + 4 * chosen.residency.key_chunk) * (edges[0] == "wrap")
+        again = (6 * array[0].size + 4 * chosen.residency.key_chunk) * (grid.edges[0] == "wrap")
         assert not chosen.keys_stay or array.size <= sum(made) <= array.size + again
     assert evicting >= (8 if kernel == "auto" else 2)
 
