@@ -1,5 +1,6 @@
 """Calls on patches agree with plain NumPy, and their results keep the grid."""
 
+import operator
 from collections import Counter
 
 import dask.array as da
@@ -240,6 +241,20 @@ def test_an_inverted_mask_of_patches():
     out = cqsa.attention(rows, rows, cqsa.patches(image, 1), score=SCORE, mask=~cqsa.patches(land, 1))
     expected = weighted_means(gaussian_scores(rows_by_numpy(image, 3), 1.5, ~land.ravel()), image.reshape(-1, 1))
     np.testing.assert_allclose(out.reshape(-1, 1), expected, atol=1e-12)
+
+
+@pytest.mark.parametrize("combine", [operator.and_, operator.or_])
+@pytest.mark.parametrize("kind", [np.asarray, list])
+def test_patches_hide_keys_on_both_sides_of_an_operator(combine, kind):
+    image = volume_of(6, 7)
+    sea = cqsa.patches(image < 0.6, 1)
+    is_even = np.arange(42) % 2 == 0
+    rows = cqsa.patches(image, 3)
+    scores = gaussian_scores(rows_by_numpy(image, 3), 1.5, combine(is_even, image.ravel() < 0.6))
+    for mask in (combine(kind(is_even), sea), combine(sea, kind(is_even))):
+        out = cqsa.log_sum_exp(rows, rows, score=SCORE, mask=mask)
+        np.testing.assert_allclose(out.ravel(), logsumexp(scores, axis=1), atol=1e-12)
+    np.testing.assert_array_equal(np.ones(9) - np.sqrt(rows), 1 - np.sqrt(rows_by_numpy(image, 3)))
 
 
 IMAGE = np.ones((6, 4))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -29,6 +30,7 @@ from .source import KEYS, ROWS, PatchSource
 
 # The name of the array in errors: that of the argument of ``patches``.
 ARRAY = "array"
+_MASK_OPERATORS = {np.bitwise_and: operator.and_, np.bitwise_or: operator.or_}
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -83,6 +85,24 @@ class Patches(SourceMaker):
 
     def __or__(self, other: Any) -> Mask:
         return as_mask(self) | other
+
+    def __rand__(self, other: Any) -> Mask:
+        return as_mask(other) & as_mask(self)
+
+    def __ror__(self, other: Any) -> Mask:
+        return as_mask(other) | as_mask(self)
+
+    def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **keywords: Any) -> Any:
+        """Apply ``ufunc`` to the rows, except in ``array & patches``: as one column, they would hide queries."""
+        combine = _MASK_OPERATORS.get(ufunc)
+        if combine is not None and method == "__call__":
+            if keywords:  # as in ``array &= patches``
+                return NotImplemented
+            return combine(*map(as_mask, inputs))
+        if any(isinstance(value, Patches) for value in (*keywords.get("out", ()), keywords.get("where"))):
+            return NotImplemented
+        arrays = (np.asarray(value) if isinstance(value, Patches) else value for value in inputs)
+        return getattr(ufunc, method)(*arrays, **keywords)
 
     def __repr__(self) -> str:
         return f"<Patches {self.shape}: {self.geometry}>"
