@@ -122,7 +122,9 @@ class Patches(SourceMaker):
         if is_mask or argument in PAIRS:
             _require_one_element(geometry, argument)
             own_layout = ROWS if layout == Layout("n") else KEYS
-        source = PatchSource(open_cells(self.array, geometry.array_shape), geometry, own_layout, is_mask=is_mask)
+        cells = open_cells(self.array, geometry.array_shape)
+        array_key = cells.content_key or (self.array.stored if isinstance(self.array, DiskArray) else id(self.array))
+        source = PatchSource(cells, geometry, own_layout, array_key=array_key, is_mask=is_mask)
         try:
             element_dtype(source.dtype, argument)
         except ArgumentError as error:  # booleans

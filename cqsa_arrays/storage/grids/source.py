@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from itertools import product
 
 import numpy as np
@@ -34,12 +34,14 @@ class PatchSource(ConvertedSource):
     """A TokenSource with a row for each cell of the array that ``original`` reads.
 
     With the ``layout`` KEYS, it has one vector instead. A mask of integers is read as booleans if it ``is_mask``.
+    Open sources with the same ``array_key`` read the same array.
     """
 
     def __init__(
-        self, original: TokenSource, geometry: PatchGeometry, layout: Layout = ROWS, *, is_mask: bool = False
+        self, original: TokenSource, geometry: PatchGeometry, layout: Layout, *, array_key: object, is_mask: bool
     ) -> None:
         self.geometry = geometry
+        self.array_key = array_key
         self._reader = CellReader(original, geometry.array_shape)
         holds_integers = isinstance(original, DecodedSource) and original.encoding.holds_integers
         if is_mask and geometry.dtype is None and (holds_integers or original.dtype.kind in "iu"):
@@ -209,6 +211,14 @@ def patches_in(source: TokenSource | None) -> PatchSource | None:
             return source
         source = source.original
     return None
+
+
+def share_decoded_chunks(sources: Iterable[TokenSource]) -> None:
+    """Give all patches of one array among ``sources`` the same temporary file. They must be closed together."""
+    all_patches = list(filter(None, map(patches_in, sources)))
+    for patches in all_patches:
+        first = next(other for other in all_patches if other.array_key == patches.array_key)
+        patches._reader.cache = first._reader.cache
 
 
 def geometry_of(source: TokenSource | None) -> PatchGeometry | None:

@@ -168,6 +168,34 @@ def test_indexing_pickling_lists_and_frames(tmp_path):
     assert repr(rows) == "<Patches (20, 9): patches of 3 x 3 in a grid of 4 x 5>"
 
 
+@pytest.mark.parametrize("kind", ["hdf5", "pattern", "zarr", "dask"])
+def test_all_patches_of_an_array_share_its_decoded_chunks(tmp_path, kind):
+    volumes = np.random.default_rng(0).random((2, 12, 20, 30), "f4")
+    chunks = (4, 8, 16)
+    arrays = []
+    for number, volume in enumerate(volumes):
+        if kind == "hdf5":
+            arrays.append(in_hdf5(tmp_path / f"{number}.h5", volume, chunks=chunks, compression="gzip"))
+        elif kind == "pattern":
+            for index, part in enumerate(np.split(volume, 3)):
+                in_hdf5(tmp_path / f"{number}-{index}.h5", part, chunks=chunks, compression="gzip")
+            arrays.append(f"{tmp_path}/{number}-*.h5:/x")
+        elif kind == "zarr":
+            arrays.append(str(tmp_path / f"{number}.zarr"))
+            zarr.create_array(arrays[-1], data=volume, chunks=chunks)
+        else:
+            arrays.append(da.from_array(volume, chunks))
+    cases = [(0, 3), (1, 3), (0, 1), (1, 1)]
+    with ExitStack() as stack:
+        sources = [stack.enter_context(closing(cqsa.patches(arrays[number], size).source())) for number, size in cases]
+        source.share_decoded_chunks(sources)
+        for made, (number, size) in zip(sources, cases, strict=True):
+            rows = np.empty(made.shape, "f4")
+            made.read(ONE, ONE, Range(0, made.shape[2]), rows)
+            np.testing.assert_array_equal(rows[0, 0], rows_by_numpy(volumes[number], size))
+        assert sum(made.bytes_read for made in sources) == volumes.nbytes
+
+
 def test_each_chunk_is_decoded_once(tmp_path):
     volume = np.random.default_rng(0).random((12, 40, 50), "f4")
     rows = cqsa.patches(in_hdf5(tmp_path / "x.h5", volume, chunks=(8, 16, 16), compression="gzip"), 3)
