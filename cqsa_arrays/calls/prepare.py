@@ -18,6 +18,7 @@ from ..planner.protocols import Scored
 from ..storage import TokenSource, check_name, target_of, unconverted
 from ..storage.grids.gather import load_gather_loops
 from ..storage.grids.patches import Patches
+from ..storage.grids.source import share_decoded_chunks
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError
 from ..system.gpu_capture import refuse_in_capture
@@ -90,6 +91,7 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
         arguments.check_durable_inputs(inputs)
     if has_patches(inputs):
         load_gather_loops()
+        share_decoded_chunks(inputs.named.values())
     outputs = checked_outputs(request, inputs, rows)
     return Pass(request, inputs, rows, attention, outputs, began)
 

@@ -19,6 +19,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import distributed
 from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
 from cqsa_arrays.storage.grids import source
+from cqsa_arrays.storage.grids.cells import CellReader
 from cqsa_arrays.verification.partial import verify_partial
 
 SHAPE = (9, 12, 16)
@@ -137,6 +138,24 @@ def test_a_damaged_record_of_patches_is_refused():
             file.attrs["inputs"] = json.dumps(inputs)
         with pytest.raises(cqsa.CqsaError, match="patches"):
             cqsa.verify("out.h5")
+
+
+def test_a_job_and_its_check_each_decode_a_chunk_once(monkeypatch):
+    with h5py.File("scan.h5", "a") as file:
+        file.create_dataset("chunked", data=VOLUME, chunks=(4, 5, 8), compression="gzip")
+    read_source = CellReader._read_source
+    decodes = np.zeros(SHAPE, int)
+
+    def counted_read(reader, box):
+        if reader.cache is not None:
+            decodes[tuple(axis.slice for axis in box[1:])] += 1
+        return read_source(reader, box)
+
+    monkeypatch.setattr(CellReader, "_read_source", counted_read)
+    attend("out.h5", "scan.h5:/chunked")
+    assert (decodes == 1).all()
+    assert cqsa.verify("out.h5")
+    assert (decodes == 2).all()
 
 
 def test_the_command_computes_what_the_call_does(capsys):
