@@ -50,7 +50,9 @@ def check_patches(request: Request, inputs: Inputs) -> None:
 
 def patches_refusal(argument: str) -> ArgumentError:
     """Return the error of an operation that takes no patches."""
-    remedy = f"Only attention, log_sum_exp and top_k take patches. If they fit in memory, pass np.asarray({argument})."
+    conversion = "np.ravel" if argument in ("mask", "bias") else "np.asarray"  # a column would apply to the queries
+    remedy = "Only attention, log_sum_exp and top_k take patches."
+    remedy += f" If they fit in memory, pass {conversion}({argument})."
     return ArgumentError(argument, "patches", "an array", remedy)
 
 

@@ -304,6 +304,16 @@ def test_other_operations_refuse_patches(call):
         call()
 
 
+@pytest.mark.parametrize("argument", ["mask", "bias"])
+def test_the_remedy_for_refused_patches_still_applies_to_the_keys(argument):
+    rows = rows_by_numpy(volume_of(6, 4), 3)
+    cells = volume_of(6, 4) < 0.5 if argument == "mask" else volume_of(6, 4)
+    of_keys = cqsa.patches(cells, 1)
+    with pytest.raises(cqsa.ArgumentError, match=rf"pass np\.ravel\({argument}\)"):
+        cqsa.column_sums(rows, rows, **{argument: of_keys})
+    np.testing.assert_array_equal(np.ravel(of_keys), cells.ravel(), strict=True)
+
+
 def test_grids_are_compared_by_their_labels(caplog):
     field = labelled_field()
     rows = cqsa.patches(field, 3)
