@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from .. import grids
@@ -10,6 +11,7 @@ from ..calls.arguments import compute_dtype, named_array, resolve_dtype
 from ..calls.options import Options
 from ..scoring.masking.base import Mask
 from ..storage import SUPPORTED, DiskArray
+from ..storage.grids.geometry import Shape, shape_text
 from ..storage.grids.patches import Patches
 from ..storage.layout import TOKENS_FIRST
 from ..system.errors import ArgumentError
@@ -50,35 +52,56 @@ def grid_inputs(arguments: Namespace, options: Options) -> GridInputs:
     dtype = None  # the patches have the type of the arithmetic, even if the output has 16 bits
     if arguments.dtype is not None:
         dtype = compute_dtype(resolve_dtype(arguments.dtype, SUPPORTED["float32"]))
-    size = 1 if arguments.size is None else _one_or_each(arguments.size)
-    cells = {name: open_array(getattr(arguments, name) or arguments.input, name) for name in arguments.arrays}
-    edges = _edges(cells["k"], arguments)
-    patch_edges = [edge if edge == "wrap" else "reflect" for edge in edges]
-    arrays = {
-        name: grids.patches(array, 1 if name == "v" else size, axes=arguments.axes, edges=patch_edges, dtype=dtype)
-        for name, array in cells.items()
-    }
+    arrays = {}
+    for name in arguments.arrays:
+        array = open_array(getattr(arguments, name) or arguments.input, name)
+        arrays[name] = grids.patches(array, 1, axes=arguments.axes, dtype=dtype)
     mask = None if arguments.mask is None else grids.patches(open_array(arguments.mask, "mask"), 1)
     bias = None if arguments.bias is None else grids.patches(open_array(arguments.bias, "bias"), 1, dtype=dtype)
+    _check_grids({**arrays, "mask": mask, "bias": bias}, arrays["k"].grid, has_window=arguments.radius is not None)
+
+    grid = arrays["k"].grid
+    edges = _edges(arrays["k"], arguments.edges or [])
+    sizes = _for_each_axis(arguments.size or [1], "size", len(grid))
+    patch_edges = [edge if edge == "wrap" else "reflect" for edge in edges]
+    for name in ("q", "k"):
+        arrays[name] = grids.patches(arrays[name].array, sizes, axes=arguments.axes, edges=patch_edges, dtype=dtype)
     window = None
     if arguments.radius is not None:
-        grid = arrays["k"].grid
-        radius = arguments.radius * len(grid) if len(arguments.radius) == 1 else arguments.radius
-        window = grids.grid_window(grid, radius, edges=edges)
+        window = grids.grid_window(grid, _for_each_axis(arguments.radius, "radius", len(grid)), edges=edges)
     return GridInputs(arrays, mask, bias, window)
 
 
-def _one_or_each(values: list[Any]) -> Any:
-    return values[0] if len(values) == 1 else values
+def _check_grids(inputs: Mapping[str, Patches | None], key_grid: Shape, *, has_window: bool) -> None:
+    """Raise ArgumentError for an input whose grid does not fit that of the keys. A call would advise Python code."""
+    for name, patches in inputs.items():
+        if patches is None or patches.grid == key_grid:
+            continue
+        if name == "q" and not has_window and len(patches.grid) == len(key_grid):
+            continue
+        expected = f"the grid of the keys, {shape_text(key_grid)}"
+        remedy = "Name an array with an element for each of these cells."
+        raise ArgumentError(name, f"a grid of {shape_text(patches.grid)}", expected, remedy)
 
 
-def _edges(array: DiskArray, arguments: Namespace) -> list[str]:
+def _for_each_axis(values: list[Any], argument: str, rank: int) -> list[Any]:
+    """Return the value of an option for each axis of the grid. Raises ArgumentError."""
+    if len(values) == 1:
+        return values * rank
+    if len(values) != rank:
+        expected = "one" if rank == 1 else f"one, or one for each of the {rank} axes of the grid"
+        remedy = "All axes belong to the grid, unless --grid-axes names some."
+        raise ArgumentError(argument, f"{len(values)} values", expected, remedy)
+    return values
+
+
+def _edges(keys: Patches, wrapped_axes: list[int | str]) -> list[str]:
     """Return "wrap" or "clip" for each axis of the grid. Raises ArgumentError if --wrap names another axis."""
-    axes = grids.patches(array, 1, axes=arguments.axes).geometry.axes
-    wrapped: tuple[int, ...] = ()
-    if arguments.edges is not None:
-        wrapped = grids.axis_numbers(array, array.ndim, list(dict.fromkeys(arguments.edges)), "edges")
-    for axis in set(wrapped) - set(axes):
+    axes = keys.geometry.axes
+    wrapped: set[int] = set()
+    for given in wrapped_axes:
+        wrapped.update(grids.axis_numbers(keys.array, keys.array.ndim, given, "edges"))
+    for axis in wrapped - set(axes):
         remedy = "Leave it out, or add it to --grid-axes."
         raise ArgumentError("edges", f"the axis {axis}", f"one of the axes of the grid, {axes}", remedy)
     return ["wrap" if axis in wrapped else "clip" for axis in axes]

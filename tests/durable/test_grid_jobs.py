@@ -173,7 +173,7 @@ def test_the_command_computes_what_the_call_does(capsys):
 def test_the_command_takes_axes_by_name(capsys):
     field = xr.DataArray(VOLUME.astype("f4"), {"lon": np.arange(16) * 22.5}, ("time", "lat", "lon"), name="t")
     field.to_netcdf("field.nc")
-    assert run_command(capsys, *f"attend field.nc:/t {FLAGS} --wrap lon -o all.nc".split()).code == 0
+    assert run_command(capsys, *f"attend field.nc:/t {FLAGS} --wrap lon --wrap 2 -o all.nc".split()).code == 0
     with xr.open_dataset("all.nc") as file:
         expected = field.copy(data=expected_volume(shown=True, wraps=[False, False, True]))
         xr.testing.assert_allclose(file["out"], expected, rtol=2e-6)
@@ -189,7 +189,11 @@ def test_the_command_takes_axes_by_name(capsys):
     ("flags", "message"),
     [
         ("--patch 4", "--patch: .*odd"),
-        ("--patch 3 --grid-window 1,2", "--grid-window: .*each of the 3 axes"),
+        ("--patch 3 --grid-window 1,2", "--grid-window: found 2 values; .*each of the 3 axes.*--grid-axes"),
+        ("--patch 3,3", "--patch: found 2 values; .*--grid-axes"),
+        ("--patch 3 --mask plane.npy", "--mask: found a grid of 12 x 16; .* 9 x 12 x 16. Name an array"),
+        ("--patch 3 --v plane.npy", "--v: found a grid of 12 x 16; .* 9 x 12 x 16. Name an array"),
+        ("--patch 3 --q plane.npy", "--q: found a grid of 12 x 16"),
         ("--patch 3 --grid-axes lat", "--grid-axes: .*no names"),
         ("--patch 3 --grid-axes 1,2 --wrap 0", "--wrap: .*axes of the grid"),
         ("--wrap 0", "--wrap: .*--patch or --grid-window"),
@@ -197,6 +201,7 @@ def test_the_command_takes_axes_by_name(capsys):
     ],
 )
 def test_mistakes_name_the_option(capsys, flags, message):
+    np.save("plane.npy", VOLUME[0])
     outcome = run_command(capsys, "attend", "scan.h5:/volume", "-o", "out.h5", *flags.split())
     assert outcome.code == 2
     assert re.search(message, outcome.err), outcome.err
