@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -12,13 +12,10 @@ from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.joining import are_equal
 from ..storage.coordinates.variable import Variable, omitted_on_error, warn_of_omission
 from ..storage.writing.creation import has_named_dimensions, is_netcdf_name
-from ..storage.writing.names import is_storable_name
+from ..storage.writing.names import RESERVED_NAMES, is_storable_name
 from ..system.caches import lazy_attribute
 from .output_dimensions import OutputAxis, labelling_arrays, output_axes
 from .request import Job
-
-# Programs take arrays of these names for the inputs or the results of attention.
-_RESERVED_NAMES = ("out", "lse", "q", "k", "v")
 
 
 @dataclass(eq=False)
@@ -111,14 +108,14 @@ def _donors(job: Job, outputs: Sequence[Output]) -> list[_Donor]:
     return list(donors.values())
 
 
-def _variants(donors: Sequence[_Donor], dimensions: set[str]) -> dict[str, Mapping[str, Variable]]:
+def _variants(donors: Sequence[_Donor], dimensions: set[str]) -> dict[str, dict[str, Variable]]:
     """Return, for each name, the distinct coordinates that apply, by the first input that has each.
 
     On an axis that another input labels, an input only adds coordinates with new names.
     """
     candidates = [(donor, variable) for donor in donors for variable in donor.coordinates.values()]
-    candidates.sort(key=lambda pair: not pair[0].labels(pair[1]))
-    variants: dict[str, Any] = {}
+    candidates.sort(key=lambda pair: not pair[0].labels(pair[1]))  # those of the labelling inputs come first
+    variants: dict[str, dict[str, Variable]] = {}
     for donor, own in candidates:
         variable = donor.in_file(own, dimensions)
         if not own.dimensions and not _gives_scalars(donor, donors):
@@ -148,7 +145,6 @@ def _has_usable_name(variable: Variable, outputs: Sequence[Output], out: str) ->
         return False
     if variable.dimensions == (name,):
         return True
-    is_taken = name in _RESERVED_NAMES or any(
-        name.lower() == output.name or name in output.dimensions for output in outputs
-    )
-    return not is_taken and name.split() == [name]  # the attribute ``coordinates`` separates names by spaces
+    if name in RESERVED_NAMES or name.split() != [name]:  # the attribute ``coordinates`` separates names by spaces
+        return False
+    return not any(name.lower() == output.name or name in output.dimensions for output in outputs)

@@ -39,8 +39,7 @@ def with_parts_opened(request: Request) -> Request:
     given = request.arrays
     if all(map(_cannot_have_parts, given.values())):
         return request
-    version = _version_of_job(request)
-    is_earlier_job = version is not None and read_netcdf_as_hdf5(version)
+    version = _earlier_version(request)
     arrays: dict[str, Any] = {}
     opened: dict[object, Any] = {}  # q, k and v are often the same
     for spec in request.reduction.all_inputs:
@@ -49,13 +48,13 @@ def with_parts_opened(request: Request) -> Request:
         key = (os.fspath(array) if isinstance(array, (str, os.PathLike)) else id(array)), layout
         if key not in opened:
             opened[key] = _opened(array, spec.name, layout, request)
-            if is_earlier_job:
-                opened[key] = _as_begun(opened[key], spec.name, str(version), request)
+            if version is not None:
+                opened[key] = _as_begun(opened[key], spec.name, version, request)
         array = opened[key]
         has_parts = isinstance(array, DiskArray) and array.stored.has_parts
         if has_parts and spec.along == WHOLE:
             refuse_parts(array.stored, spec.name)
-        if has_parts or (is_earlier_job and array is not None):
+        if has_parts or (version is not None and array is not None):
             arrays[spec.name] = array
     for name, array in given.items():
         if isinstance(array, Patches) and isinstance(array.array, DiskArray) and array.array.stored.has_parts:
@@ -69,18 +68,18 @@ def pairs_as_begun(array: Any, argument: str, request: Request) -> Any:
     """Return the array of a mask or a bias as an earlier release read it, if the request continues its job."""
     if _cannot_have_parts(array):
         return array
-    version = _version_of_job(request)
-    if version is None or not read_netcdf_as_hdf5(version):
+    version = _earlier_version(request)
+    if version is None:
         return array
     return _as_begun(_opened(array, argument, None, request), argument, version, request)
 
 
-def _version_of_job(request: Request) -> str | None:
-    """Return the version that began the job which the request continues; None if there is no such job."""
+def _earlier_version(request: Request) -> str | None:
+    """Return the version before 0.7.0 that began the job which the request continues; None if there is no such job."""
     if not request.options.durable or request.options.restart:
         return None
     record = unfinished_passes(os.fspath(request.out)) or unfinished_job(request)
-    return None if record is None else record.package
+    return record.package if record is not None and read_netcdf_as_hdf5(record.package) else None
 
 
 def _as_begun(array: Any, argument: str, version: str, request: Request) -> Any:

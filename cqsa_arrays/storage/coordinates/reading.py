@@ -99,9 +99,15 @@ class Coordinates:
             shape = shape[:-1]
         if tuple(map(self._lengths.get, dimensions)) != shape or len(set(dimensions)) != len(dimensions):
             return None
+        return self._decoded(name, stored, dimensions, characters)
+
+    def _decoded(
+        self, name: str, stored: FileVariable, dimensions: tuple[Dimension, ...], characters: int | None
+    ) -> Variable:
+        """Return ``stored`` as a coordinate along ``dimensions``. Its texts may have a number of ``characters``."""
         if stored.is_external:  # HDF5 would open other files, and fill in for those that are missing
             raise ExternalLabelsError("its labels are in other files")
-
+        shape = tuple(self._lengths[dimension] for dimension in dimensions)
         attributes = stored.attributes()
         read_stored = stored.reader()
         is_numeric = np.dtype(stored.array.dtype).kind in "iuf"
@@ -118,10 +124,9 @@ class Coordinates:
             read = partial(_read_kept, sample)
         else:
             sample = read(tuple(slice(0, min(1, length)) for length in shape))
-        return Variable(
-            name, tuple(dimension.name for dimension in dimensions), shape, sample.dtype, attributes, read,
-            block_elements(sample.dtype, stored.chunks), place, self._is_in_output,
-        )  # fmt: skip
+        names = tuple(dimension.name for dimension in dimensions)
+        elements = block_elements(sample.dtype, stored.chunks)
+        return Variable(name, names, shape, sample.dtype, attributes, read, elements, place, self._is_in_output)
 
 
 def _encoding(stored: FileVariable, name: str, dimensions: tuple[Dimension, ...]) -> Encoding | None:

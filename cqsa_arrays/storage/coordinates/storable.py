@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from ..metadata.conventions import changes_values
-from ..metadata.times import DAY_NS, STEPS_NS, TimeUnit, longest_step_ns, time_unit
-from .variable import NOT_A_TIME, TEXT, UnfitCoordinateError, Variable, plain_value
+from ..metadata.times import DAY_NS, NOT_A_TIME, STEPS_NS, TimeUnit, longest_step_ns, time_unit
+from .variable import TEXT, UnfitCoordinateError, Variable, plain_value
 
 # Attributes that belong to the input's file, or that name variables which the output lacks.
 _NOT_COPIED = {

@@ -13,8 +13,7 @@ from typing import Any
 import numpy as np
 
 from ...system.errors import CqsaError
-from ..metadata.times import NOT_A_TIME as NOT_A_TIME
-from ..metadata.times import counts_time
+from ..metadata.times import NOT_A_TIME, counts_time
 
 logger = logging.getLogger("cqsa_arrays")
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any
 
 import h5py
 import numpy as np
@@ -27,12 +26,6 @@ def write_attributes(target: h5py.HLObject, attributes: Mapping[str, object], *,
             _write_characters(target, name, value)
         else:
             target.attrs[name] = value
-
-
-def read_text(target: h5py.HLObject, name: str) -> Any:
-    """Return the attribute ``name``, or None. A text is a ``str`` in either form."""
-    value = target.attrs.get(name)
-    return value.decode(errors="replace") if isinstance(value, bytes) else value
 
 
 def _write_characters(target: h5py.HLObject, name: str, text: str) -> None:

@@ -6,7 +6,8 @@ import h5py
 import numpy as np
 
 from ...system.errors import CqsaError
-from ..coordinates.variable import NOT_A_TIME, TEXT, Variable, warn_of_omission
+from ..coordinates.variable import TEXT, Variable, warn_of_omission
+from ..metadata.times import NOT_A_TIME
 from .attributes import write_attributes
 
 # HDF5 keeps the texts that it writes in its cache of metadata, which would otherwise grow to 32 MiB.

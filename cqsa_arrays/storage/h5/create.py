@@ -10,13 +10,13 @@ import numpy as np
 from h5py import h5d, h5f, h5p, h5s, h5t
 
 from ...system.errors import as_storage_error
-from ..coordinates.variable import Variable, auxiliary_names
+from ..coordinates.variable import Variable, auxiliary_names, plain_value
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, FlatFile
 from ..layout_attribute import layout_attributes
 from ..metadata.placeholders import DIMENSION_MARK
 from ..stored_array import Output
-from .attributes import read_text, write_attributes
+from .attributes import write_attributes
 from .coordinates import write_coordinate
 from .links import H5PY_ERRORS
 from .stored import stored_dtype
@@ -67,7 +67,7 @@ def read_structure(path: str, outputs: Sequence[Output], attribute_names: Iterab
             offset = dataset.id.get_offset()
             if offset is not None:
                 arrays[output.name] = FlatArray(dataset.shape, stored_dtype(dataset, "out"), offset)
-        return FlatFile("HDF5", arrays, {name: read_text(file, name) for name in attribute_names})
+        return FlatFile("HDF5", arrays, {name: plain_value(file.attrs.get(name)) for name in attribute_names})
 
 
 def stored_form(output: Output, *, is_netcdf: bool = False) -> tuple[np.dtype, dict[str, object]]:

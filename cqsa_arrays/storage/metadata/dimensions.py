@@ -15,16 +15,13 @@ from ..opening.adapters import is_dataset
 from ..opening.inspection import opened
 from ..source import TokenSource
 from ..stored_array import HDF5_KINDS
+from ..writing.names import RESERVED_NAMES, is_storable_name
 from ..zarr import store as zarr_store
 from .conventions import library_of
 from .stored_labels import StoredLabels, labels_of_variable
 
 # Names that xarray and netCDF give to unnamed dimensions: equal ones need not be the same axis.
 _GENERATED = re.compile(r"(phony_)?dim_\d+")
-# Names of data sets: no slashes, which separate groups, no surrogates, and not "." and "..".
-_NAME = re.compile(r"(?!\.+$)[^/\x00-\x1f\ud800-\udfff]+")
-# Names that a dimension cannot have: the data sets of an output, and the inputs that are looked up in every file.
-_RESERVED_NAMES = ("out", "lse", "q", "k", "v")
 
 
 def dimension_names(array: Any) -> tuple[Any, ...] | None:
@@ -93,7 +90,7 @@ def stored_labels_of(array: Any) -> list[StoredLabels | None]:
 
 def is_file_name(name: object) -> bool:
     """Whether a dimension or a coordinate can have this name. It becomes a data set, or a folder of a Zarr store."""
-    return isinstance(name, str) and bool(_NAME.fullmatch(name)) and name not in _RESERVED_NAMES
+    return is_storable_name(name) and name not in RESERVED_NAMES
 
 
 def file_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> tuple[str, ...]:

@@ -113,7 +113,7 @@ def as_source(array: Any, argument: str, layout: str | Layout | None = None) -> 
         return array.source()
     if is_dataset(array):
         return _dataset_source(array, argument, layout, as_before)
-    if not as_before and _is_short_in_h5netcdf(array):  # that would copy all of it for each slice, and may add zeros
+    if not as_before and _is_short_in_h5netcdf(array):  # h5netcdf would copy all of it for each slice
         return _dataset_source(dataset_behind(array), argument, parse_layout(layout, array.ndim, argument), as_before)
     if is_sliced(array):
         return _sliced_source(array, argument, layout, positions, as_before)

@@ -7,6 +7,8 @@ import unicodedata
 
 # The limit of most file systems for the name of a folder, which a Zarr array is. That of netCDF is 256.
 MAX_NAME_BYTES = 255
+# Programs take arrays of these names for the inputs or the results of attention.
+RESERVED_NAMES = ("out", "lse", "q", "k", "v")
 # No slashes, which separate groups, no control characters or surrogates, and not "." and "..".
 _NAME = re.compile(r"(?!\.+$)[^/\x00-\x1f\ud800-\udfff]+")
 # netCDF's tools refuse to copy or change a file with other names. See "Permitted characters" in its users' guide.
