@@ -45,6 +45,8 @@ DEFAULT_FOLDER = "~/.cache/cqsa_arrays"
 # Shorter or smaller runs say little about a machine.
 MIN_BUSY_S = 3.0
 MIN_ROWS = 1000
+# Under a narrow window, shorter chunks spend their time in Python.
+MIN_WINDOW_CHUNK = 1 << 15
 # A stored speed is replaced only if it has changed by more than this fraction.
 MIN_CHANGE = 0.1
 # Threads that ran for a smaller share of the time have waited for other programs.
@@ -126,6 +128,9 @@ def _is_representative(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: fl
         return not problem.on_disk_bytes
     # The speed of a processor is that of ordinary attention.
     if not Compiled.of(problem.reduction).calibrates or is_symmetric(problem, plan.chosen.residency):
+        return False
+    sizes = plan.chosen.residency
+    if Compiled.of(problem.reduction).diagonals(problem) and min(sizes.query_chunk, sizes.key_chunk) < MIN_WINDOW_CHUNK:
         return False
     return cpu_s >= MIN_CPU_SHARE * plan.chosen.residency.threads * report.busy_s
 
