@@ -63,6 +63,9 @@ def _frame_values(frame: Any) -> np.ndarray | None:
     dtypes = set(frame.dtypes.to_numpy()) if frame.ndim == 2 else {frame.dtype}
     if not all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
         return None
-    if frame.size > MAX_COPIED_ELEMENTS and len(list(backing_arrays(frame))) != 1:  # it would be copied
-        return None
-    return frame.to_numpy(np.result_type(bool, *dtypes))
+    common = np.result_type(bool, *dtypes)  # in this machine's byte order
+    if frame.size > MAX_COPIED_ELEMENTS:
+        is_view = dtypes == {common} and len(list(backing_arrays(frame))) == 1
+        if not is_view:
+            return None
+    return frame.to_numpy(common)

@@ -89,11 +89,12 @@ def test_large_arrays_are_never_copied_whole():
     values = np.ones((labelled.MAX_COPIED_ELEMENTS, 6), "f4")
     columns_apart = pd.concat([data_frame(values), pd.DataFrame({"g": values[:, 0].astype("f8")})], axis=1)
     arrays = [data_array(values), data_frame(values), pd.Series(values.ravel()), columns_apart]
+    arrays += [data_frame(values.astype(">f4")), pd.Series(values.ravel().astype(">f4"))]  # as in FITS tables
     tracemalloc.start()
     sources = [as_source(array, "q") for array in arrays]
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert [type(source) is HostSource for source in sources] == [True, True, True, False]
+    assert [type(source) is HostSource for source in sources] == [True, True, True, False, False, False]
     assert peak_bytes < values.nbytes / 10
 
 
