@@ -34,6 +34,7 @@ ONE_HOT = np.eye(3)[LABELS]
 SEEN = Y > 0
 SQUARES = np.square(X[:, None] - X).sum(axis=2)
 NAMES = {"np": np, "numpy": np, "pandas": pandas, "os": os, "cqsa": cqsa, "Nk": 30, "name": "x", "h": 2.0, "label": "b"}
+NAMES["classes"] = list("abc")
 TABLE = np.rec.fromarrays([*X.T, LABELS.astype(str)], names="a,b,c,label")
 
 
@@ -84,10 +85,12 @@ HABITS = [
     Habit("k", X.T, "k.T", X),
     Habit("v", Y[None], "v.T", Y),
     Habit("v", [None, *Y[1:]], "np.array(list(v), float)", [np.nan, *Y[1:]]),
-    Habit("v", np.array(list("abc"))[LABELS], "np.asarray(v)[..., None] == np.unique(v)", ONE_HOT),
-    Habit("v", list(np.array(list("abc"))[LABELS]), "np.asarray(v)[..., None] == np.unique(v)", ONE_HOT),
-    Habit("v", np.array(list("abc"), object)[LABELS], "np.asarray(v)[..., None] == np.unique(v)", ONE_HOT),
-    Habit("q", np.array(list("abc"))[LABELS], "1.0 * (np.asarray(q)[..., None] == np.unique(q))", ONE_HOT),
+    Habit("v", np.array(list("abc"))[LABELS], "np.ravel(v)[:, None] == np.unique(v)", ONE_HOT),
+    Habit("v", list(np.array(list("abc"))[LABELS]), "np.ravel(v)[:, None] == np.unique(v)", ONE_HOT),
+    Habit("v", np.array(list("abc"), object)[LABELS], "np.ravel(v)[:, None] == np.unique(v)", ONE_HOT),
+    Habit("v", np.array(list("abc"))[LABELS, None], "np.ravel(v)[:, None] == np.unique(v)", ONE_HOT),
+    Habit("q", np.array(list("abc"))[LABELS], "1.0 * (np.ravel(q)[:, None] == classes)", ONE_HOT),
+    Habit("k", np.array(list("abc"))[LABELS % 2], "1.0 * (np.ravel(k)[:, None] == classes)", np.eye(3)[LABELS % 2]),
     Habit("mask", np.array(list("abc"))[LABELS], "np.asarray(mask) == label", LABELS == 1),
     Habit("v", pandas.Series(LABELS, dtype="category"), "pandas.get_dummies(v, dtype=float)", ONE_HOT),
     Habit("v", pandas.Series(np.array(list("abc"))[LABELS]), "pandas.get_dummies(v, dtype=float)", ONE_HOT),

@@ -79,11 +79,11 @@ def dtype_advice(dtype: np.dtype, argument: str) -> str:
 
 def _label_advice(argument: str) -> str:
     """Return a further sentence on what to pass for labels. Class numbers have no meaningful average or distance."""
-    one_hot = f"np.asarray({argument})[..., None] == np.unique({argument})"
+    column = f"np.ravel({argument})[:, None]"  # the labels may be a column already
     if argument == "v":
-        return f" For labels, pass one-hot columns, which give the share of each class: {one_hot}."
-    if argument in ("q", "k", "x"):
-        return f" For labels, pass one-hot columns, with the same classes in all inputs: 1.0 * ({one_hot})."
+        return f" For labels, pass one-hot columns, which give the share of each class: {column} == np.unique(v)."
+    if argument in ("q", "k", "x"):  # with the classes of each input alone, a column could mean two things
+        return f" For labels, pass one-hot columns, with the same classes for all inputs: 1.0 * ({column} == classes)."
     if argument == "mask":
         return " To show the keys that have a label, pass np.asarray(mask) == label."
     if argument == "values":  # of a table, whose entries a formula compares
