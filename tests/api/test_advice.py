@@ -340,6 +340,21 @@ def test_a_keyword_of_the_options_says_where_it_belongs(function):
     assert "Options" not in str(caught.value)
 
 
+@pytest.mark.parametrize(
+    ("given", "code"),
+    [
+        (ONE_HOT > 0, "{}.astype('float64')"),
+        (ONE_HOT.astype(str), "np.asarray({}).astype(float)"),
+        ({"x": ONE_HOT}, "{}[name]"),
+    ],
+)
+@pytest.mark.parametrize("name", ["x", "y"])
+def test_advice_on_the_points_of_a_kernel_matrix_uses_their_names(name, given, code):
+    points = {"x": X, "y": X, name: given}
+    message = refusal(cqsa.kernel_matrix, **points, score=cqsa.gaussian(1))
+    np.testing.assert_array_equal(followed(message, code.format(name), **points), ONE_HOT)
+
+
 def inverse_distance(squared_distance):
     return -0.5 * np.log(squared_distance)
 

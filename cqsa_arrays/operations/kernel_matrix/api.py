@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -260,6 +261,13 @@ def kernel_matrix(
     return KernelMatrix(products, rows, columns)
 
 
+def _with_own_name(error: ArgumentError) -> ArgumentError:
+    """Return an error about q or k as one about x or y, also in the code that it advises."""
+    name = _NAMES[error.argument]
+    in_code = rf"(?<=[ (]){error.argument}(?=\)|\[|\.\w+\()"  # f(q), q[...] and q.f(), but no file "q.h5"
+    return type(error)(name, error.found, error.expected, re.sub(in_code, name, error.remedy))
+
+
 def _checked_points(request: Request, stack: ExitStack) -> Pass:
     """Return the pass of two sets of points, which ``stack`` closes. Errors call them x and y."""
     for name, own_name in _NAMES.items():
@@ -273,7 +281,7 @@ def _checked_points(request: Request, stack: ExitStack) -> Pass:
         arrays = [named_array(request.argument(name), _NAMES[name], None, request.options) for name in _NAMES]
         if all(hasattr(array, "shape") for array in arrays):
             _check_shapes(*(tuple(array.shape) for array in arrays))
-        raise error.renamed(_NAMES[error.argument]) from None
+        raise _with_own_name(error) from None
     _check_shapes(*(tuple(checked.inputs[name].layout.order(checked.inputs[name].shape)) for name in _NAMES))
     if not isinstance(checked.attention.score, Distance):
         found = "None" if request.score is None else "a function that does not use squared_distance"
