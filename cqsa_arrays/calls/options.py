@@ -153,6 +153,12 @@ def with_option_advice(function: Callable[P, T]) -> Callable[P, T]:
             if not misplaced:
                 raise
             settings = ", ".join(f"{name}=..." for name in misplaced)
-            raise TypeError(f"{error}. Pass options=cqsa.Options({settings}) instead.") from None
+            advice = f"Pass options=cqsa.Options({settings}) instead."
+            if "kernel" in misplaced and "score" in own_names:  # as in scikit-learn, where it gives the weights
+                advice = (
+                    "To choose the weights, pass a score, such as score=cqsa.gaussian(1.0)."
+                    f" To choose the code that the CPU runs, pass options=cqsa.Options({settings})."
+                )
+            raise TypeError(f"{error}. {advice}") from None
 
     return call

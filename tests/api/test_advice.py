@@ -279,6 +279,12 @@ def test_an_array_that_a_formula_indexes(array):
     np.testing.assert_allclose(out, with_scores(-SQUARES / WIDTHS))
 
 
+@pytest.mark.parametrize("function", [cqsa.log_sum_exp, cqsa.kernel_matrix])
+def test_the_keyword_kernel_is_directed_to_the_score_first(function):
+    with pytest.raises(TypeError, match=r"'kernel'.*score=cqsa\.gaussian.*Options\(kernel="):
+        function(X, X, kernel="rbf")
+
+
 def test_advice_that_moves_an_argument():
     assert "as the bias, with a scale of 0" in refusal(attend, score=-SQUARES)
     np.testing.assert_allclose(attend(bias=-SQUARES, scale=0), with_scores(-SQUARES))
