@@ -15,7 +15,29 @@ from ..system.pickles import listed_options
 P = ParamSpec("P")
 T = TypeVar("T")
 
+# Settings that users look for among the options, but that the operations take themselves.
+_CALL_KEYWORDS = ("memory", "device", "out", "dtype", "layout", "score", "scale", "mask", "causal")
 
+
+def _with_call_advice(cls: type[T]) -> type[T]:
+    """Decorate ``Options``. Its TypeError for a keyword of the operations says where that goes."""
+    set_fields = vars(cls)["__init__"]
+
+    @wraps(set_fields)
+    def init(self: T, *args: Any, **kwargs: Any) -> None:
+        try:
+            set_fields(self, *args, **kwargs)
+        except TypeError as error:
+            settings = ", ".join(f"{name}=..." for name in kwargs if name in _CALL_KEYWORDS)
+            if not settings:
+                raise
+            raise TypeError(f"{error}. Pass {settings} to the operation itself, beside options.") from None
+
+    cls.__init__ = init  # type: ignore[assignment, method-assign]
+    return cls
+
+
+@_with_call_advice
 @with_field_aliases
 @dataclass(frozen=True, kw_only=True)
 class Options:

@@ -285,6 +285,14 @@ def test_the_keyword_kernel_is_directed_to_the_score_first(function):
         function(X, X, kernel="rbf")
 
 
+def test_a_keyword_of_the_operations_in_the_options_says_where_it_belongs():
+    with pytest.raises(TypeError, match=r"'memory'\. Pass memory=\.\.\., device=\.\.\. to the operation"):
+        cqsa.Options(threads=1, memory="1GiB", device="cpu")
+    with pytest.raises(TypeError, match="'colour'") as caught:
+        cqsa.Options(colour="red")
+    assert "operation" not in str(caught.value)
+
+
 def test_advice_that_moves_an_argument():
     assert "as the bias, with a scale of 0" in refusal(attend, score=-SQUARES)
     np.testing.assert_allclose(attend(bias=-SQUARES, scale=0), with_scores(-SQUARES))
