@@ -1,7 +1,7 @@
-"""Say where the NaN of a result comes from, if an input has missing values. A fill value is easy to overlook.
+"""Say where the NaN of a result comes from: a missing value or an infinite score. Both are easy to overlook.
 
 This looks at the finished result, and not at what a run reads, because a job may take many runs and processes. It reads
-the result once if an input has a fill value, and the inputs only if the result has NaN.
+the result once if an input has a fill value or the score is a formula, and the inputs only if the result has NaN.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..scoring.ranges import Range
-from ..storage import DiskArray, Layout, MatchedArray, TokenSource, as_source, unconverted
+from ..scoring.scores.score import Distance
+from ..storage import DiskArray, Layout, MatchedArray, TokenSource, as_source, is_on_gpu, unconverted
 from ..storage.converted import DecodedSource
 from ..storage.grids.patches import Patches, open_cells
 from ..storage.inputs import MASKS
@@ -25,6 +26,10 @@ from .arguments import named_array
 from .request import Pass
 
 logger = logging.getLogger("cqsa_arrays")
+
+INFINITE_SCORE_ADVICE = (
+    "To leave out pairs at distance 0, let the score return np.where(squared_distance > 0, score, -np.inf)"
+)
 
 
 class FilledInput(NamedTuple):
@@ -65,6 +70,24 @@ def explain_nan(results: Mapping[str, Any], inputs: Sequence[FilledInput]) -> No
                 "the result has NaN, and missing values were read as NaN (%s). To leave them out, hide their keys with"
                 " a mask", places,
             )  # fmt: skip
+
+
+def explain_infinite_scores(results: Mapping[str, Any], passes: Sequence[Pass]) -> None:
+    """Log a warning if a formula has made NaN of finite inputs. The inputs of the ``passes`` must be open."""
+    checked = passes[0]
+    score = checked.attention.score
+    if score.formula is None or len(passes) > 1:  # several passes have closed their inputs
+        return
+    sources = checked.inputs.named.values()
+    if any(source.device_index is not None for source in sources) or any(map(is_on_gpu, results.values())):
+        return  # the call would have to wait for the GPU
+    with suppress(CqsaError):
+        if not any(map(_has_nan, results.values())) or not all(map(is_finite, sources)):
+            return
+        advice = INFINITE_SCORE_ADVICE if isinstance(score, Distance) else "Hide such pairs with a mask"
+        logger.warning(
+            "the result has NaN, although the inputs are finite: the score is +inf or NaN for some pair. %s", advice
+        )
 
 
 def missing_places(inputs: Iterable[FilledInput]) -> str:

@@ -27,7 +27,7 @@ from .call_cache import detached, remember, run_cached
 from .call_key import CallDescription, describe_call
 from .destinations import result_arrays, result_for_caller, stored_results, upload_result
 from .grids import has_patches
-from .missing_values import explain_nan, filled_inputs
+from .missing_values import explain_infinite_scores, explain_nan, filled_inputs
 from .origins import input_paths, known_inputs, output_attributes
 from .out_arrays import array_of, copy_result, disk_targets, given_arrays, must_wait_for_inputs
 from .output_coordinates import file_coordinates
@@ -68,6 +68,7 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
         else:
             results = _try_whole(request, passes, description)
             if results is not None:
+                explain_infinite_scores(results, passes)
                 return results
 
         jobs = plan_passes(request, passes, opened)
@@ -75,10 +76,13 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
         if request.options.durable:
             ended, _ = _run_durable(jobs, opened, Share(), None)
             require_ended(request.out, ended)
-            return stored_results(request.out, request.reduction, request.locking)
+            results = stored_results(request.out, request.reduction, request.locking)
+            explain_infinite_scores(results, jobs)
+            return results
         filled = filled_inputs(jobs)
         results = _run_jobs(jobs, opened)
         explain_nan({name: results[name] for name in request.reduction.returns}, filled)
+        explain_infinite_scores(results, jobs)
         if not given_arrays(request.out) and jobs[0].request.state.earlier_place == "host":
             return _with_earlier_on_gpu(request, jobs, results)
         return _with_given_arrays(request, jobs, results)

@@ -393,6 +393,34 @@ def test_a_kernel_that_is_infinite_at_distance_zero(points, multiply, caplog):
     assert len(caplog.records) == 1
 
 
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"options": cqsa.Options(chunks=7)},
+        {"out": "out.h5"},
+        {"out": "out.h5", "options": cqsa.Options(durable=True)},
+    ],
+    ids=["whole", "executor", "file", "durable"],
+)
+@pytest.mark.parametrize("operation", [attend, cqsa.log_sum_exp])
+def test_a_score_that_is_infinite_at_distance_zero(operation, settings, caplog):
+    arrays = (X, X) if operation is cqsa.log_sum_exp else (X, X, Y)
+    operation(X * np.nan, *arrays[1:], score=inverse_distance)
+    operation(*arrays, score=inverse_distance, mask=~cqsa.window(0, 0))
+    assert not caplog.records
+    np.save("x.npy", X)
+    operation("x.npy" if settings else X, *arrays[1:], score=inverse_distance, **settings)
+    [message] = caplog.messages
+    assert "np.where(squared_distance > 0, score, -np.inf)" in message
+
+
+def test_a_score_of_products_that_is_nan(caplog):
+    cqsa.statistics(X, X, Y, score=lambda product: np.log(product))
+    [message] = caplog.messages
+    assert "mask" in message
+
+
 def test_a_kernel_is_not_blamed_for_a_point_that_is_nan(caplog):
     matrix = cqsa.kernel_matrix(np.r_[X, [[np.nan] * 3]], X + 1, score=inverse_distance)
     assert np.isnan(matrix @ Y).sum() == 1
