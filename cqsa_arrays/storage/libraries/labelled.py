@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from ..dtypes import element_dtype
+from ..dtypes import SUPPORTED, element_dtype
 from ..layout import Layout, parse_layout
 from ..metadata.encoding import encoding_of
 from .backing import backing_arrays
@@ -16,6 +16,7 @@ from .sliced import LIBRARY_BYTES, element_type, is_frame
 
 # A copy of this many elements takes no more memory than reading them by slices.
 MAX_COPIED_ELEMENTS = LIBRARY_BYTES // 8
+_USUAL_DTYPES = frozenset(SUPPORTED.values())
 
 
 def labelled_source(
@@ -25,11 +26,13 @@ def labelled_source(
 
     An array that ``positions`` reorder, or whose columns are apart in memory, is copied if it is small.
     """
-    values = _frame_values(array) if is_frame(array) else _xarray_values(array, argument)
-    if values is None:
-        return None
-    originals = list(backing_arrays(array))
-    if not originals or any(map(is_mapped, originals)):
+    if is_frame(array):
+        originals = list(backing_arrays(array))
+        values = _frame_values(array, originals)
+    else:
+        values = _xarray_values(array, argument)
+        originals = [values]
+    if values is None or not originals or any(map(is_mapped, originals)):
         return None
     element_dtype(values.dtype, argument)
     axes = parse_layout(layout, values.ndim, argument)
@@ -53,19 +56,26 @@ def _xarray_values(array: Any, argument: str) -> np.ndarray | None:
     """Return the NumPy array in a DataArray; None if it holds another kind, or if attributes change its values."""
     variable = getattr(array, "variable", None)
     values = getattr(variable, "_data", None)  # the public ``data`` would load a file
-    if type(values) is not np.ndarray or values.ndim == 0 or element_type(array, argument) != values.dtype:
+    if type(values) is not np.ndarray or values.ndim == 0:
+        return None
+    if values.dtype not in _USUAL_DTYPES and element_type(array, argument) != values.dtype:
         return None
     return values if encoding_of(array, values.dtype, argument) is None else None
 
 
-def _frame_values(frame: Any) -> np.ndarray | None:
+def _frame_values(frame: Any, originals: list[Any]) -> np.ndarray | None:
     """Return the values of a DataFrame or Series; None unless all its columns hold plain numbers."""
-    dtypes = set(frame.dtypes.to_numpy()) if frame.ndim == 2 else {frame.dtype}
+    is_one_array = len(originals) == 1 and originals[0].shape == frame.shape[::-1]
+    if frame.ndim == 1:
+        dtypes = {frame.dtype}
+    elif is_one_array:  # listing the types of the columns takes as long as a small call
+        dtypes = {originals[0].dtype}
+    else:
+        dtypes = set(frame.dtypes.to_numpy())
     if not all(isinstance(dtype, np.dtype) and dtype.kind in "biuf" for dtype in dtypes):
         return None
     common = np.result_type(bool, *dtypes)  # in this machine's byte order
-    if frame.size > MAX_COPIED_ELEMENTS:
-        is_view = dtypes == {common} and len(list(backing_arrays(frame))) == 1
-        if not is_view:
-            return None
+    is_view = is_one_array and dtypes == {common}
+    if not is_view and frame.size > MAX_COPIED_ELEMENTS:
+        return None
     return frame.to_numpy(common)

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from ...scoring.recipes import has_labels
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import scope_of
 from ...system.maps import allocate
@@ -22,7 +23,7 @@ def dlpack_importer(model: Any) -> Callable[[Any], Any] | None:
     >>> dlpack_importer(np.zeros(3)) is None, dlpack_importer("in.h5:/q") is None
     (True, True)
     """
-    if isinstance(model, np.ndarray) or not hasattr(model, "__dlpack__"):
+    if isinstance(model, np.ndarray) or has_labels(model) or not hasattr(model, "__dlpack__"):
         return None
     names = [base.__module__.partition(".")[0] for base in type(model).__mro__]
     libraries = [sys.modules.get(name) for name in names]

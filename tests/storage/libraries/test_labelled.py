@@ -85,6 +85,13 @@ def test_small_calls_skip_the_executor_and_keep_bits_and_labels(name, executor_r
     assert min(reached[data_array], reached[data_frame], reached["whole"]) > 0
 
 
+@pytest.mark.parametrize("dtype", ["Float32", "category", pd.SparseDtype("f4"), "m8[s]", "datetime64[s, UTC]"], ids=str)
+@pytest.mark.parametrize("rows", [1, 3])
+def test_a_single_column_of_a_special_type_is_not_taken_for_the_array_in_it(dtype, rows):
+    frame = pd.DataFrame({"a": np.arange(1, rows + 1)}).astype(dtype)
+    assert labelled.labelled_source(frame, "q", None, None) is None
+
+
 def test_large_arrays_are_never_copied_whole():
     values = np.ones((labelled.MAX_COPIED_ELEMENTS, 6), "f4")
     columns_apart = pd.concat([data_frame(values), pd.DataFrame({"g": values[:, 0].astype("f8")})], axis=1)
