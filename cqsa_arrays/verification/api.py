@@ -214,7 +214,7 @@ class StoredCall:
         owners = {owner for pair in labellers.values() for owner in pair if owner}
         originals = {owner: all_coordinates(cells_of(self.arrays[owner])) for owner in owners}
         for name, output in outputs.items():
-            check_coordinates(cells_of(output), *labellers[name], originals)
+            check_coordinates(output, *labellers[name], originals)
 
 
 def _sources(arrays: StoredArrays, stack: ExitStack) -> Inputs:

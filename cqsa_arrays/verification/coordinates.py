@@ -9,6 +9,7 @@ from ..storage import DiskArray
 from ..storage.coordinates.finding import coordinates_of
 from ..storage.coordinates.joining import are_equal
 from ..storage.coordinates.variable import Variable
+from ..storage.grids.patches import Patches, cells_of
 from ..storage.metadata.dimensions import own_dimensions
 from ..system.errors import StorageError
 
@@ -19,26 +20,28 @@ def all_coordinates(array: DiskArray) -> dict[str, Variable]:
 
 
 def check_coordinates(
-    output: DiskArray, row_input: str, feature_input: str, originals: Mapping[str, Mapping[str, Variable]]
+    output: DiskArray | Patches, row_input: str, feature_input: str, originals: Mapping[str, Mapping[str, Variable]]
 ) -> None:
     """Raise StorageError if a coordinate of ``output`` differs from that of the input which gave it.
 
-    ``originals`` has the coordinates of the input that labels the rows, and of any that labels the last axis.
+    ``originals`` has the coordinates of the input that labels the rows, and of any that labels the features.
     """
-    last_dimension = (output.stored.dimensions or ())[-1:]
-    for name, copy in all_coordinates(output).items():
+    array = cells_of(output)
+    row_rank = len(output.geometry.grid) if isinstance(output, Patches) else array.ndim - 1
+    feature_dimensions = set((array.stored.dimensions or ())[row_rank:]) if feature_input else set()
+    for name, copy in all_coordinates(array).items():
         candidates = {}
         for owner in filter(None, (row_input, feature_input)):
             original = originals[owner].get(name) or originals[owner].get(name.removesuffix(f"_{owner}"))
             if original is not None and original.shape == copy.shape:
                 candidates[owner] = replace(original, dimensions=copy.dimensions)  # the output may have renamed them
-        # If both inputs have it, only one that spans the last axis and another may be from either.
-        owner = feature_input if copy.dimensions == last_dimension and feature_input else row_input
-        is_spanning = len(copy.dimensions) > 1 and last_dimension[0] in copy.dimensions
-        if owner in candidates and not is_spanning:
-            candidates = {owner: candidates[owner]}
+        if len(candidates) > 1:  # only a coordinate that spans rows and features may be from either
+            if feature_dimensions.isdisjoint(copy.dimensions):
+                del candidates[feature_input]
+            elif feature_dimensions.issuperset(copy.dimensions):
+                del candidates[row_input]
         if candidates and not any(are_equal(original, copy) for original in candidates.values()):
             raise StorageError(
-                f"{next(iter(candidates))} has another coordinate {name!r} than {output.stored.label}, so one of them"
+                f"{next(iter(candidates))} has another coordinate {name!r} than {array.stored.label}, so one of them"
                 " has changed since the output was computed. To check only the values, leave out the full check."
             )

@@ -130,3 +130,13 @@ def test_verify_compares_each_coordinate_with_the_input_that_it_came_from():
     assert cqsa.verify("other.nc", check_inputs="full").passed  # the times of the keys were not copied
     with pytest.raises(cqsa.StorageError, match="another coordinate 'time'"):
         cqsa.verify("out.nc", check_inputs="full")
+
+
+def test_verify_takes_all_labels_of_a_grid_from_the_queries():
+    xarray.load_dataarray("in-0.nc").assign_coords(site=["c", "d"]).to_netcdf("keys.nc")
+    keys = cqsa.patches("keys.nc:/x", 1)
+    cqsa.attention(cqsa.patches("in-1.nc:/x", 1), keys, keys, out="out.nc", options=FULL)
+    assert cqsa.verify("out.nc", check_inputs="full").passed
+    edit("time", 100)
+    with pytest.raises(cqsa.StorageError, match="another coordinate 'time'"):
+        cqsa.verify("out.nc", check_inputs="full")
