@@ -70,8 +70,9 @@ def is_generated(name: Any) -> bool:
 
 def indexes_of(array: Any) -> list[Any]:
     """Return the labels of each axis of an xarray or pandas array; an empty list for other arrays."""
-    if library_of(array) == "xarray" and hasattr(array, "indexes"):
-        return [array.indexes.get(name) for name in dimension_names(array) or ()]
+    if library_of(array) == "xarray" and hasattr(type(array), "indexes"):
+        indexes = array.indexes
+        return [indexes.get(name) for name in dimension_names(array) or ()]
     return list(array.axes) if is_frame(array) else []
 
 
@@ -127,8 +128,14 @@ def with_dimensions(array: Any, q: Any, v: Any, q_source: TokenSource, v_source:
         return array
     names = result_dimensions(q, v, q_source, v_source)
     assert names is not None
-    coords = {key: coord for key, coord in q.coords.items() if set(coord.dims) <= set(names[:-1])}
     last_axis_owner = v if _name_by_axis(v, v_source).get("d") == names[-1] else q
+    if (names, array.shape) == (q.dims, q.shape) and _has_indexes_of(q, last_axis_owner):
+        result = q.copy(deep=False, data=array)  # several times faster than building the indexes again
+        result.name = None
+        result.attrs = {}
+        result.encoding = {}
+        return result
+    coords = {key: coord for key, coord in q.coords.items() if set(coord.dims) <= set(names[:-1])}
     if isinstance(last_axis_owner, xarray.DataArray):
         coords |= {key: coord for key, coord in last_axis_owner.coords.items() if coord.dims == names[-1:]}
     result = xarray.DataArray(array, coords=coords, dims=names)
@@ -157,6 +164,23 @@ def _add_spanning_coordinates(result: Any, owner: Any, tokens: Any) -> None:
         is_new = name not in result.dims and name not in result.coords
         if is_spanning and is_new and all(map(is_shared, coordinate.dims)):
             result.coords[name] = coordinate
+
+
+def _has_indexes_of(q: Any, last_axis_owner: Any) -> bool:
+    """Whether both DataArrays have no coordinates but the indexes of their dimensions, with the same last one of ``q``.
+
+    A result can share such coordinates with ``q``, because they are immutable.
+    """
+    if not type(q) is type(last_axis_owner) is sys.modules["xarray"].DataArray:
+        return False
+    for array in (q, last_axis_owner):
+        if not set(array.coords) == set(array.xindexes) <= set(array.dims):
+            return False
+    own = q.coords.variables.get(q.dims[-1])
+    other = last_axis_owner.coords.variables.get(q.dims[-1])
+    if own is None or other is None:
+        return own is other
+    return own.dtype == other.dtype and own.identical(other) and own.encoding == other.encoding
 
 
 def with_row_labels(array: Any, layout: Layout, q: Any, q_source: TokenSource, new_axes: dict[str, str]) -> Any:
