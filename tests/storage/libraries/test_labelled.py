@@ -12,6 +12,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls import run
 from cqsa_arrays.storage import HostSource, as_source
 from cqsa_arrays.storage.libraries import labelled
+from cqsa_arrays.storage.metadata import dimensions
 
 WEIGHT = np.random.default_rng(0).normal(size=(5, 6)).astype("f4")
 CALLS = {
@@ -83,6 +84,35 @@ def test_small_calls_skip_the_executor_and_keep_bits_and_labels(name, executor_r
             if not is_reordered:  # v keeps its own order of features
                 assert np.asarray(result).tobytes() == of_plain.tobytes()
     assert min(reached[data_array], reached[data_frame], reached["whole"]) > 0
+
+
+def test_a_result_that_shares_the_indexes_of_q_has_the_labels_of_any_other(monkeypatch):
+    rng = np.random.default_rng(0)
+    plain = data_array(np.ones((2, 5, 6), "f4")).rename("x").assign_attrs(units="K")
+    plain.encoding["dtype"] = "i2"
+    plain.time.attrs["units"] = "s"
+    changes = [
+        *4 * [lambda x: x],
+        lambda x: x.drop_vars("feature"),
+        lambda x: x.assign_coords(run=rng.integers(9)),
+        lambda x: x.assign_coords(depth=("time", np.arange(5))),
+        lambda x: x.assign_coords(feature=x.feature.assign_attrs(long_name="other")),
+        lambda x: x.isel(feature=slice(None, None, -1)),
+        lambda x: x.transpose("time", "head", "feature"),
+    ]
+    reached = Counter()
+    has_indexes_of = dimensions._has_indexes_of
+    for _ in range(60):
+        q, v = (changes[rng.integers(len(changes))](plain) for _ in "qv")
+        result = cqsa.attention(q, plain, v)
+        reached[has_indexes_of(q, v)] += 1
+        with monkeypatch.context() as patch:
+            patch.setattr(dimensions, "_has_indexes_of", lambda *_: False)
+            xr.testing.assert_identical(result, cqsa.attention(q, plain, v))
+        assert not result.encoding
+        result.time.attrs["units"] = "changed"
+        assert (q.name, q.attrs, q.time.attrs, q.encoding) == ("x", {"units": "K"}, {"units": "s"}, {"dtype": "i2"})
+    assert min(reached[True], reached[False]) > 5
 
 
 @pytest.mark.parametrize("dtype", ["Float32", "category", pd.SparseDtype("f4"), "m8[s]", "datetime64[s, UTC]"], ids=str)
