@@ -139,12 +139,18 @@ class PatchSource(ConvertedSource):
         """Return the elements of ``box`` and of its margins, with the axes of the array."""
         geometry = self.geometry
         runs = [[Range(0, length)] for length in geometry.array_shape]
-        orders = {}  # for each axis that passes an edge: where each of its elements is among those that are read
+        orders = {}  # for each axis that repeats elements: where each of them is among those that are read
         for axis, wanted, edge in zip(geometry.axes, self._with_margins(box), geometry.edges, strict=True):
             length = geometry.array_shape[axis]
-            runs[axis] = [wanted]
-            if wanted.start < 0 or wanted.stop > length:
-                runs[axis], orders[axis] = _runs_and_order(_indices_inside(wanted, length, edge))
+            if wanted.start >= 0 and wanted.stop <= length:
+                runs[axis] = [wanted]
+            elif edge == "wrap" and len(wanted) < length:
+                runs[axis] = [Range(wanted.start % length, length), Range(0, wanted.stop % length)]
+            else:
+                indices = _indices_inside(wanted, length, edge)
+                run = Range(int(indices.min()), int(indices.max()) + 1)
+                runs[axis] = [run]
+                orders[axis] = indices - run.start
         elements = _read_runs(reader, runs)
         for axis, order in orders.items():
             elements = elements.take(order, axis)
@@ -183,13 +189,6 @@ def _indices_inside(wanted: Range, length: int, edge: str) -> np.ndarray:
     period = max(1, 2 * (length - 1))
     indices %= period
     return np.minimum(indices, period - indices)
-
-
-def _runs_and_order(indices: np.ndarray) -> tuple[list[Range], np.ndarray]:
-    """Return the ranges that hold these indices, and the position of each index when the ranges are joined."""
-    distinct, order = np.unique(indices, return_inverse=True)
-    runs = np.split(distinct, np.flatnonzero(np.diff(distinct) > 1) + 1)
-    return [Range(int(run[0]), int(run[-1]) + 1) for run in runs], order
 
 
 def _read_runs(reader: CellReader, runs: list[list[Range]]) -> np.ndarray:
