@@ -21,6 +21,7 @@ from support.cases.patch_cases import (
 )
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.scoring.masking.diagonals import diagonals_of
 
 SCORE = cqsa.gaussian(1.5)
 
@@ -232,6 +233,21 @@ def test_a_result_of_five_axes_needs_an_array():
     np.testing.assert_allclose(denoise(film), nonlocal_means(film, 3, 2, 1.5), atol=1e-12)
     with pytest.raises(cqsa.ArgumentError, match="at most 4 dimensions"):
         denoise(film, out="out.h5")
+
+
+@pytest.mark.parametrize("chunks", [None, 7])
+@pytest.mark.parametrize("edges", ["clip", "wrap"])
+@pytest.mark.parametrize(("shape", "inner_radius"), [((5, 9, 20), 0), ((700,), 1)])
+def test_a_window_without_its_centre_runs_along_the_diagonals(shape, inner_radius, edges, chunks):
+    volume = volume_of(*shape)
+    rows = cqsa.patches(volume, 3)
+    mask = cqsa.grid_window(shape, 3, edges=edges) & ~cqsa.grid_window(shape, inner_radius, edges=edges)
+    assert diagonals_of(mask) is not None
+    out = cqsa.log_sum_exp(rows, rows, score=SCORE, mask=mask, options=cqsa.Options(chunks=chunks))
+    wraps = edges == "wrap"
+    shown = near_pairs(shape, 3, wraps) & ~near_pairs(shape, inner_radius, wraps)
+    expected = logsumexp(gaussian_scores(rows_by_numpy(volume, 3), 1.5, shown), axis=1)
+    np.testing.assert_allclose(out.ravel(), expected, atol=1e-12)
 
 
 def test_an_inverted_mask_of_patches():

@@ -10,7 +10,7 @@ from ..ranges import Range
 from .base import Mask, joined
 from .condition import Condition, intervals_of
 from .grid import GridWindow
-from .grid_axes import Axis, Reach
+from .grid_axes import Axis, Reach, moved
 from .intervals import PiecewiseMask
 from .tables import END, MAX_TOKENS
 from .visible import parts_of
@@ -78,8 +78,13 @@ def diagonals_of(mask: Mask) -> Diagonals | None:
 
 def _bands_of(mask: Mask) -> tuple[Range, ...] | None:
     """Return the visible values of key - query; None if a mask of intervals depends on more than that."""
-    if mask.by_batch or mask.by_head or isinstance(mask, GridWindow):
+    if mask.by_batch or mask.by_head:
         return None
+    if isinstance(mask, GridWindow):
+        if len(mask.axes) > 1:
+            return None
+        shift = mask.first_query - mask.first_key
+        return tuple(moved(differences, shift) for differences in mask.reaches[0].differences)
     bands = []
     for layer in mask.layers:
         if not isinstance(layer, PiecewiseMask) or layer.table.shape[1] > 1:
