@@ -16,7 +16,7 @@ from .scoring.masking.grid import GridWindow
 from .scoring.masking.tables import MAX_TOKENS
 from .scoring.ranges import Range
 from .storage import as_array, as_whole
-from .storage.grids.geometry import EDGES, PatchGeometry
+from .storage.grids.geometry import EDGES, PatchGeometry, shape_text
 from .storage.grids.patches import ARRAY
 from .storage.grids.patches import Patches as Patches
 from .storage.layout import MAX_FILE_RANK, TOKENS_FIRST
@@ -168,7 +168,7 @@ def patches(
     ------
     ArgumentError
         If a size is not odd, if an axis does not exist, if a sequence does not have one entry for each axis of the
-        grid, or if ``array`` does not hold real numbers.
+        grid, if a row would have more than 32,768 elements, or if ``array`` does not hold real numbers.
     StorageError
         If its file cannot be read.
 
@@ -204,10 +204,18 @@ def patches(
     dtype_name = None if dtype is None else resolve_dtype(dtype, np.dtype(float)).name
     rows = Patches(array, PatchGeometry(shape, grid_axes, sizes, tuple(map(str, all_edges)), dtype_name))
     if rows.shape[1] > MAX_HEAD_DIM:
-        remedy = "Choose a smaller size, or make more of the axes part of the grid."
-        raise ArgumentError("size", f"rows of {rows.shape[1]} elements", f"at most {MAX_HEAD_DIM}", remedy)
+        raise _long_rows_error(rows.geometry)
     rows.source().close()  # raises now what would otherwise be raised in a call
     return rows
+
+
+def _long_rows_error(geometry: PatchGeometry) -> ArgumentError:
+    found = f"rows of {geometry.row_length} elements"
+    expected = f"at most {MAX_HEAD_DIM}"
+    if math.prod(geometry.channels) > MAX_HEAD_DIM:
+        remedy = "Make more of the axes part of the grid, or crop or coarsen the others."
+        return ArgumentError("axes", f"{found}, with {shape_text(geometry.channels)} channels", expected, remedy)
+    return ArgumentError("size", found, expected, "Choose a smaller size.")
 
 
 def _shape_of_cells(array: Any) -> tuple[int, ...]:
