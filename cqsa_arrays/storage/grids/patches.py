@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Any
@@ -30,7 +30,10 @@ from .source import KEYS, ROWS, PatchSource
 
 # The name of the array in errors: that of the argument of ``patches``.
 ARRAY = "array"
-_MASK_OPERATORS = {np.bitwise_and: operator.and_, np.bitwise_or: operator.or_}
+_MASK_OPERATORS: dict[np.ufunc, Callable[[Mask, Mask], Mask]] = {
+    np.bitwise_and: operator.and_,
+    np.bitwise_or: operator.or_,
+}
 
 
 @dataclass(frozen=True, eq=False, repr=False)
