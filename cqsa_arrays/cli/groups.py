@@ -17,7 +17,7 @@ class Group(Enum):
     OWN = "options of this command"
     RESOURCES = "memory and devices"
     MASKS = "masks (a query sees a key only if every given mask allows it)"
-    GRIDS = "images, volumes and fields (the input names one array, whose cells are the tokens)"
+    GRIDS = "grids (the input names one image, volume or field, whose cells are tokens)"
     SCORES = "scores and biases"
     JOB = "stopping and resuming"
     WORKERS = "sharing a job between processes"
