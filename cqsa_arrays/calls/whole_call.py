@@ -272,6 +272,7 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
     kernel_room_bytes = _room_bytes(passes[-1], threads) - copied_bytes
     if not gpus:  # on a GPU, the results are outside the budget
         kernel_room_bytes -= _new_output_bytes(passes)
+        kernel_room_bytes -= sum(source.held_bytes for source in sources.values())  # copies that labels have reordered
     if kernel_bytes > kernel_room_bytes:
         return None
     may_grow = stays_short_if_doubled and _may_copy(copies, passes[-1].gpu, growth=2)

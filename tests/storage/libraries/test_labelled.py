@@ -135,6 +135,16 @@ def test_large_arrays_are_never_copied_whole():
     assert peak_bytes < values.nbytes / 10
 
 
+def test_copies_that_labels_reorder_count_against_the_budget():
+    values = np.ones((labelled.MAX_COPIED_ELEMENTS // 6, 6))
+    q = data_array(values[:8])
+    k = data_array(values, "key").isel(feature=slice(None, None, -1))
+    v = k.isel(key=slice(None, None, -1))
+    with pytest.raises(cqsa.BudgetError) as caught:
+        cqsa.attention(q, k, v, memory=2 * values.nbytes)
+    cqsa.attention(q, k, v, memory=caught.value.needed_bytes)
+
+
 def test_a_memory_map_and_a_lazy_file_are_still_read_in_blocks(tmp_path):
     values = np.ones((9, 6), "f4")
     np.save(tmp_path / "x.npy", values)
