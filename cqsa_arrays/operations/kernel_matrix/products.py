@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...calls.arguments import compute_dtype, resolve_budget
-from ...calls.missing_values import is_finite
+from ...calls.missing_values import INFINITE_SCORE_ADVICE, is_finite
 from ...calls.placement import may_leave_gpu
 from ...calls.prepare import wait_for_inputs
 from ...calls.request import Pass
@@ -113,8 +113,8 @@ class Products:
             self._may_have_infinite_entries = False
             logger.warning(
                 "%d of the %d rows of the product are NaN, although the points and the vector are finite: the kernel is"
-                " infinite or NaN for some pair, as 1/r is for a point and itself. To leave out pairs at distance 0,"
-                " let the score return np.where(squared_distance > 0, score, -np.inf)", is_nan.sum(), len(is_nan),
+                " infinite or NaN for some pair, as 1/r is for a point and itself. %s",
+                is_nan.sum(), len(is_nan), INFINITE_SCORE_ADVICE,
             )  # fmt: skip
 
     def _product_on_gpu(self, multiplier: Multiplier, v: Any) -> Any | None:
