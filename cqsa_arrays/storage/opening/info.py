@@ -31,6 +31,8 @@ SHOWN_CHARACTERS = 60
 # A longer note does not fit the table. It stands below it, in lines of NOTE_WIDTH characters.
 MAX_CELL_CHARACTERS = 32
 NOTE_WIDTH = 100
+# The table shows only this beginning of a note.
+UNSUPPORTED = "unsupported dtype"
 
 
 @defaults_for_new_fields
@@ -78,6 +80,8 @@ class FileInfo:
             shape = " x ".join(map(str, info.shape))
             offset = "-" if info.offset is None else str(info.offset)
             mapped = "yes" if info.note is None else f"no: {one_line(info.note)}"
+            if mapped.startswith(f"no: {UNSUPPORTED}"):
+                mapped = f"no: {UNSUPPORTED}"
             if len(mapped) > MAX_CELL_CHARACTERS:
                 long_notes += _wrapped(one_line(f"{info.name}: {info.note}"))
                 mapped = "no: see below"
@@ -117,7 +121,7 @@ def _wrapped(note: str) -> list[str]:
 def _note_of(error: CqsaError) -> str:
     """Return why an array cannot be used. Names and tables are normal in a file, so they get no advice."""
     if isinstance(error, ArgumentError) and error.expected.startswith(NAMES):
-        return "unsupported dtype"
+        return f"{UNSUPPORTED}: {error.found}"
     return str(error)
 
 
