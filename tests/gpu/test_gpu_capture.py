@@ -141,12 +141,14 @@ def test_a_new_step_of_decoding_is_captured_without_an_earlier_call_of_its_shape
 def test_the_example_of_the_guide(stream):
     guide = Path(__file__).parents[2] / "docs" / "guide" / "gpu.md"
     [code] = re.findall(r"```py\n(.*?)```", guide.read_text(encoding="utf-8"), re.DOTALL)
-    x = Arrays()
-    names = {"cupy": cupy, "cqsa": cqsa, "q": x.q, "k": x.long, "v": x.long, "out": cupy.empty_like(x.q)}
-    stream.synchronize()
-    exec(code, names)
-    names["stream"].synchronize()
-    assert described(names["out"]) == described(cqsa.attention(x.q, x.long, x.long))
+    with cupy.cuda.Stream.null:  # like a reader of the guide, this test never waits for a stream
+        x = Arrays()
+        names = {"cupy": cupy, "cqsa": cqsa, "q": x.q, "k": x.long, "v": x.long, "out": cupy.empty_like(x.q)}
+        exec(code, names)
+        assert described(names["out"]) == described(cqsa.attention(x.q, x.long, x.long))
+        x.q *= -2
+        names["graph"].launch()
+        assert described(names["out"]) == described(cqsa.attention(x.q, x.long, x.long))
 
 
 def by_executor(x):
