@@ -14,9 +14,11 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from typing import Any, NamedTuple
 
 from .errors import CompilerError, KernelError
+from .platforms import host
 
 _OUT_OF_MEMORY = 2  # the status, in both the runtime and the driver
 # The statuses that a kernel can cause, in both the runtime and the driver. Others come from the GPU, the driver or the
@@ -145,6 +147,12 @@ def without_tf32() -> Iterator[None]:
 def runtime_error() -> Any:
     """Return the exception class for a status of CUDA's runtime; instances have it as ``status``."""
     return _cuda().runtime.CUDARuntimeError
+
+
+@cache
+def driver_library() -> ctypes.CDLL:
+    """Return CUDA's driver, for functions that CuPy does not bind. They return a status for ``driver_error``."""
+    return ctypes.CDLL(host.CUDA_DRIVER)
 
 
 def driver_error() -> Any:

@@ -7,16 +7,19 @@ All functions concern the current stream of the current GPU.
 
 from __future__ import annotations
 
+import ctypes
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
+from .cupy_internals import driver_error, driver_library
 from .errors import DeviceError
 
 _LEGACY_STREAMS = 0, 1  # the handles of the default stream, which cannot be captured
+_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 # CUDA's graphs hold addresses, and CuPy does not tell when a graph ends. So these objects live as long as the process.
 _USED_BY_GRAPHS: list[object] = []
 _IS_REHEARSAL = ContextVar("is_rehearsal", default=False)
@@ -39,10 +42,29 @@ def keep_for_graphs(owner: object) -> None:
     _USED_BY_GRAPHS.append(owner)
 
 
-def lasting_allocations() -> AbstractContextManager[None]:
-    """Return a context in which CuPy's allocations in this thread are never given back, except in a rehearsal."""
+@contextmanager
+def lasting_allocations() -> Iterator[None]:
+    """Within this block, CuPy's allocations in this thread are never given back, except in a rehearsal.
+
+    CUDA's stricter modes of capture forbid allocations, because the graph might outlive them. These ones are safe, so
+    the thread is put into the relaxed mode.
+    """
     cuda = sys.modules["cupy"].cuda
-    return cuda.using_allocator(partial(_allocate_for_graph, cuda.get_allocator()))
+    previous_mode = _exchange_mode(_RELAXED)
+    try:
+        with cuda.using_allocator(partial(_allocate_for_graph, cuda.get_allocator())):
+            yield
+    finally:
+        _exchange_mode(previous_mode)
+
+
+def _exchange_mode(mode: int) -> int:
+    """Set this thread's mode of capture, and return the previous one."""
+    exchanged = ctypes.c_int(mode)
+    status = driver_library().cuThreadExchangeStreamCaptureMode(ctypes.byref(exchanged))
+    if status:
+        raise driver_error()(status)
+    return exchanged.value
 
 
 def _allocate_for_graph(allocate: Callable[[int], Any], size_bytes: int) -> Any:

@@ -2,7 +2,7 @@
 
 import gc
 import re
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -29,11 +29,11 @@ def stream(gpu, monkeypatch):
 
 
 @contextmanager
-def captured(stream):
+def captured(stream, mode=None):
     """Yield a list that gets the graph. ``end_capture`` raises if the block has invalidated the capture."""
     graphs = []
     gc.collect()  # the garbage of other tests would free device memory in the capture
-    stream.begin_capture()
+    stream.begin_capture(mode)
     try:
         yield graphs
     finally:
@@ -111,6 +111,34 @@ def test_a_graph_repeats_the_call_and_writes_to_no_other_array(stream, name, ear
     assert not any(array.get().any() for array in others)
     assert launched == described(call())
     assert launched != before
+
+
+@pytest.mark.mock_ci(cases="Global-(decoding|kernel matrix)")
+@pytest.mark.parametrize("name", CAPTURABLE)
+@pytest.mark.parametrize("mode", ["Global", "ThreadLocal"])
+def test_a_call_may_allocate_in_a_strict_capture(name, mode):
+    x = Arrays()
+    call = CAPTURABLE[name](x)
+    call()
+    expected = described(call())
+    with cupy.cuda.Stream() as blocking:  # the pool has no memory for a new stream
+        with captured(blocking, getattr(cupy.cuda.runtime, f"streamCaptureMode{mode}")) as graphs:
+            result = call()
+        graphs[0].launch(blocking)
+        assert described(result) == expected
+
+
+@pytest.mark.mock_ci
+@pytest.mark.skipif(not mock_cuda.enabled(), reason="it breaks a capture on purpose")
+def test_a_call_leaves_a_strict_capture_strict(stream):
+    call = attend(Arrays())
+    call()
+    stream.begin_capture(cupy.cuda.runtime.streamCaptureModeThreadLocal)
+    call()
+    with suppress(cupy.cuda.runtime.CUDARuntimeError):
+        cupy.cuda.Memory(1)
+    with pytest.raises(cupy.cuda.runtime.CUDARuntimeError, match="Invalidated"):
+        stream.end_capture()
 
 
 @pytest.mark.mock_ci

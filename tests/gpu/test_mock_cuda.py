@@ -70,6 +70,20 @@ def test_a_wait_invalidates_a_capture(forbidden):
             stream.end_capture()
 
 
+@pytest.mark.parametrize("forbidden", ["allocation", "default stream", "query"])
+def test_a_strict_capture_of_a_blocking_stream_forbids_more(forbidden):
+    with cupy.cuda.Stream() as stream:
+        stream.begin_capture(cupy.cuda.runtime.streamCaptureModeGlobal)
+        with suppress(*CUDA_ERRORS):
+            {
+                "allocation": lambda: cupy.cuda.Memory(1),
+                "default stream": cupy.cuda.Stream.null.record,
+                "query": lambda: stream.done,
+            }[forbidden]()
+        with pytest.raises(CUDA_ERRORS, match="Invalidated"):
+            stream.end_capture()
+
+
 def test_only_copies_reach_another_device(two_gpus, capsys):
     array = cupy.asarray(np.arange(128, dtype="i4"))
     cupy.cuda.Device().synchronize()

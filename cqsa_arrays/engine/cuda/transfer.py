@@ -15,7 +15,7 @@ import numpy as np
 from cupy.cuda import Event
 
 from ...system.arithmetic import ceil_div
-from ...system.cupy_internals import driver_error
+from ...system.cupy_internals import driver_error, driver_library
 from ...system.platforms import host
 from .arena import StagingBuffer
 from .strided import Axis, joined_axes
@@ -151,19 +151,14 @@ def open_transfers() -> Transfers:
 def _driver(names: tuple[str, ...]) -> list[int]:
     """Return the current context and the addresses of the driver functions ``names``."""
     context = ctypes.c_void_p()
-    _check(_library().cuCtxGetCurrent(ctypes.byref(context)))
+    _check(driver_library().cuCtxGetCurrent(ctypes.byref(context)))
     assert context.value is not None, "this thread has no CUDA context"
     return [context.value, *_addresses(names)]
 
 
 @lru_cache
-def _library() -> ctypes.CDLL:
-    return ctypes.CDLL(host.CUDA_DRIVER)
-
-
-@lru_cache
 def _addresses(names: tuple[str, ...]) -> tuple[int, ...]:
-    return tuple(ctypes.cast(getattr(_library(), name), ctypes.c_void_p).value or 0 for name in names)
+    return tuple(ctypes.cast(getattr(driver_library(), name), ctypes.c_void_p).value or 0 for name in names)
 
 
 def _check(status: int) -> None:

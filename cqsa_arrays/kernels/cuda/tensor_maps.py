@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import ctypes
 import struct
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 
-from ...system.cupy_internals import driver_error
-from ...system.platforms import host
+from ...system.cupy_internals import driver_error, driver_library
 from .variant import Variant
 
 _ATOM = 64  # the columns of one copy
@@ -95,15 +94,10 @@ def encode(address: int, shape: tuple[int, int, int], strides: tuple[int, int], 
     uint64x3 = ctypes.c_uint64 * 3
     uint32x3 = ctypes.c_uint32 * 3
     start = -ctypes.addressof(memory) % 64  # the descriptor must be aligned to 64 bytes
-    status = _driver().cuTensorMapEncodeTiled(
+    status = driver_library().cuTensorMapEncodeTiled(
         ctypes.byref(memory, start), _UINT16, 3, ctypes.c_void_p(address), uint64x3(*shape), uint64x3(*strides),
         uint32x3(_ATOM, tile_tokens, 1), uint32x3(1, 1, 1), 0, _SWIZZLE_128, _PROMOTE_128, 0,
     )  # fmt: skip
     if status:
         raise driver_error()(status)
     return memory.raw[start : start + 128]
-
-
-@cache
-def _driver() -> ctypes.CDLL:
-    return ctypes.CDLL(host.CUDA_DRIVER)

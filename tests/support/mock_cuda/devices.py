@@ -33,6 +33,7 @@ class Device:
 
 class _Thread(threading.local):
     device, has_context = 0, False
+    capture_mode = 0  # "global"
 
 
 current = _Thread()

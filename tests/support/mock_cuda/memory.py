@@ -7,7 +7,7 @@ import struct
 from support.mock_cuda import peak_bytes
 from support.mock_cuda.abi import Int, Status, libc, put, require
 from support.mock_cuda.devices import current, device_at, visible_devices
-from support.mock_cuda.streams import enqueue, finish, finish_device, legacy_stream, stream_of
+from support.mock_cuda.streams import enqueue, finish, finish_device, forbid_in_strict_capture, legacy_stream, stream_of
 
 # Device addresses lie in a range that the host cannot access. Their bytes lie this much further on.
 BACKING_OFFSET = 1 << 38
@@ -48,6 +48,7 @@ def _owner_of(address, size=1):
 
 def _allocate(to, size, owner):
     global _next_address
+    forbid_in_strict_capture("an allocation")
     address = _backing(_next_address) if owner == _PINNED else _next_address
     _next_address += (size // mmap.PAGESIZE + 2) * mmap.PAGESIZE
     assert _next_address < _BASE + BACKING_OFFSET, "all addresses are used up"
@@ -70,6 +71,7 @@ def cudaHostAlloc(to, size):
 def cudaFree(address):
     if not address:
         return
+    forbid_in_strict_capture("freeing memory")
     require(address in _allocations, Status.INVALID_VALUE, "no allocation begins there")
     size, owner = _allocations[address]
     for device in range(len(visible_devices())) if owner == _PINNED else [owner]:

@@ -1,6 +1,6 @@
 """Streams, events and graphs. Work runs only when the host waits for it, or for work that depends on it.
 
-A capture has the rules of CuPy's default mode, "relaxed", for a single stream.
+A capture covers a single stream.
 """
 
 import ctypes
@@ -15,6 +15,7 @@ from support.mock_cuda.devices import current
 
 _NON_BLOCKING, _DISABLE_TIMING = 1, 2  # flags of a stream, of an event
 _NOT_CAPTURING, _CAPTURING, _INVALIDATED = 0, 1, 2  # cudaStreamCaptureStatus
+_GLOBAL, _RELAXED = 0, 2  # cudaStreamCaptureMode; 1 is "thread local"
 _PER_THREAD = 2  # the handle of a thread's default stream; 0 and 1 are the legacy default stream
 
 
@@ -22,6 +23,8 @@ _PER_THREAD = 2  # the handle of a thread's default stream; 0 and 1 are the lega
 class Capture:
     """The actions of a graph. A forbidden call makes it invalid."""
 
+    mode: int
+    thread: int = field(default_factory=threading.get_ident)
     actions: list = field(default_factory=list)
     is_valid: bool = True
 
@@ -66,6 +69,16 @@ def stream_of(handle):
     return legacy_stream(current.device) if handle < _PER_THREAD else _streams[handle]
 
 
+def forbid_in_strict_capture(reason):
+    """Refuse what CUDA calls "potentially unsafe", unless the capture or this thread is in relaxed mode."""
+    if current.capture_mode == _RELAXED:
+        return
+    for capture in [stream.capture for stream in list(_streams.values()) if stream.capture]:
+        is_own = capture.thread == threading.get_ident()
+        if (is_own and capture.mode != _RELAXED) or capture.mode == current.capture_mode == _GLOBAL:
+            capture.refuse(Status.STREAM_CAPTURE_UNSUPPORTED, reason)
+
+
 def enqueue(stream, action=None, after=()):
     """Queue ``action``. The legacy default stream and the blocking streams of its device wait for each other."""
     if stream.capture:
@@ -77,7 +90,11 @@ def enqueue(stream, action=None, after=()):
     legacy, dependencies = legacy_stream(stream.device), [stream.last, *after]
     if stream is legacy:
         blocking = (one for one in list(_streams.values()) if not one.flags & _NON_BLOCKING)
-        dependencies += [one.last for one in blocking if one.device == stream.device]
+        for one in blocking:
+            if one.device == stream.device:
+                if one.capture:
+                    one.capture.refuse(Status.STREAM_CAPTURE_IMPLICIT, "work on the default stream")
+                dependencies.append(one.last)
     elif not stream.flags & _NON_BLOCKING:
         dependencies.append(legacy.last)
     stream.last = work = Work(stream.device, action, dependencies)
@@ -156,9 +173,15 @@ def cudaStreamIsCapturing(stream, to):
         put(to, _CAPTURING if capture.is_valid else _INVALIDATED, Int)
 
 
-def cudaStreamBeginCapture(stream):
+def cuThreadExchangeStreamCaptureMode(mode):
+    previous = current.capture_mode
+    current.capture_mode = Int.from_address(mode).value
+    put(mode, previous, Int)
+
+
+def cudaStreamBeginCapture(stream, mode: Int):
     require(stream_of(stream).capture is None, Status.ILLEGAL_STATE)
-    stream_of(stream).capture = Capture()
+    stream_of(stream).capture = Capture(mode)
 
 
 def cudaStreamEndCapture(stream, to):
@@ -187,6 +210,8 @@ def cudaStreamSynchronize(stream):
 
 
 def cudaStreamQuery(stream):
+    if capture := stream_of(stream).capture:
+        capture.refuse(Status.STREAM_CAPTURE_UNSUPPORTED, "a query of the stream")
     _poll(stream_of(stream).last)
 
 
@@ -213,6 +238,7 @@ def cudaEventRecord(event, stream):
 
 
 def cudaEventQuery(event):
+    forbid_in_strict_capture("a query of an event")
     _poll(_events[event].last)
 
 
