@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import ctypes
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
 from typing import Any
 
 from .cupy_internals import driver_error, driver_library
@@ -52,7 +51,7 @@ def lasting_allocations() -> Iterator[None]:
     cuda = sys.modules["cupy"].cuda
     previous_mode = _exchange_mode(_RELAXED)
     try:
-        with cuda.using_allocator(partial(_allocate_for_graph, cuda.get_allocator())):
+        with cuda.using_allocator(_allocate_for_graph):
             yield
     finally:
         _exchange_mode(previous_mode)
@@ -67,11 +66,11 @@ def _exchange_mode(mode: int) -> int:
     return exchanged.value
 
 
-def _allocate_for_graph(allocate: Callable[[int], Any], size_bytes: int) -> Any:
-    pointer = allocate(size_bytes)
-    # A graph itself repeats the allocations of a stream-ordered pool, and can run again only if it also frees them.
-    belongs_to_graph = isinstance(pointer.mem, sys.modules["cupy"].cuda.MemoryAsync)
-    if not belongs_to_graph and not is_rehearsal():
+def _allocate_for_graph(size_bytes: int) -> Any:
+    # The caller's allocator may be stream-ordered. Its allocations would be nodes of the graph, even in a rehearsal,
+    # and a graph that does not free them all can run only once.
+    pointer = sys.modules["cupy"].get_default_memory_pool().malloc(size_bytes)
+    if not is_rehearsal():
         keep_for_graphs(pointer)
     return pointer
 

@@ -96,14 +96,14 @@ def test_a_graph_repeats_the_call_and_writes_to_no_other_array(stream, name, ear
     for _ in range(earlier_calls + (name == "kernel matrix")):  # the self-test keeps its first run from being recorded
         before = described(call())
     sizes = []
-    allocate = cupy.cuda.get_allocator()
 
-    def noting(size_bytes):
-        sizes.append(size_bytes)
-        return allocate(size_bytes)
+    class Noting(cupy.cuda.MemoryHook):
+        def malloc_preprocess(self, size, **_):
+            sizes.append(size)
 
-    with captured(stream) as graphs, cupy.cuda.using_allocator(noting):
+    with captured(stream) as graphs, Noting():
         result = call()
+    assert sizes
     others = [cupy.zeros(size_bytes, "u1") for size_bytes in sizes]  # these get any memory that was given back
     x.q *= -2
     graphs[0].launch(stream)
@@ -139,6 +139,20 @@ def test_a_call_leaves_a_strict_capture_strict(stream):
         cupy.cuda.Memory(1)
     with pytest.raises(cupy.cuda.runtime.CUDARuntimeError, match="Invalidated"):
         stream.end_capture()
+
+
+@pytest.mark.mock_ci
+@pytest.mark.filterwarnings("ignore:.*experimental:FutureWarning")
+def test_a_graph_runs_again_and_again_beside_a_stream_ordered_allocator(stream):
+    x = Arrays()
+    call = CAPTURABLE["decoding"](x)
+    call()
+    with captured(stream) as graphs, cupy.cuda.using_allocator(cupy.cuda.malloc_async):
+        result = call()
+    for _ in range(2):
+        x.q *= -2
+        graphs[0].launch(stream)
+        assert described(result) == described(call())
 
 
 @pytest.mark.mock_ci

@@ -108,6 +108,7 @@ def cudaDeviceGetAttribute(to, attribute: Int, index: Int):
         76: device.architecture % 10,
         87: {75: 32, 80: 2, 90: 2, 100: 2}.get(device.architecture, 64),  # speed of float32 over float64
         97: device.shared_bytes,
+        115: 1,  # stream-ordered allocation
     }
     put(to, values.get(attribute, 0), Int)
 

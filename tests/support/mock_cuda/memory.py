@@ -3,9 +3,10 @@
 import ctypes
 import mmap
 import struct
+from functools import partial
 
 from support.mock_cuda import peak_bytes
-from support.mock_cuda.abi import Int, Status, libc, put, require
+from support.mock_cuda.abi import Int, Status, Word, libc, put, require
 from support.mock_cuda.devices import current, device_at, visible_devices
 from support.mock_cuda.streams import enqueue, finish, finish_device, forbid_in_strict_capture, legacy_stream, stream_of
 
@@ -18,6 +19,7 @@ _PINNED, _PAGEABLE = -1, -2  # owners other than a device
 _TO_DEVICE, _TO_HOST, _ON_DEVICE, _INFERRED = 1, 2, 3, 4  # cudaMemcpyKind
 
 _allocations = {}  # size and owner by address
+_stream_ordered = set()  # the addresses from cudaMallocAsync that are in use
 
 
 def ranges_of(device):
@@ -79,6 +81,23 @@ def cudaFree(address):
     del _allocations[address]
     libc.madvise(_backing(address), size, mmap.MADV_DONTNEED)
     libc.mprotect(_backing(address), size, 0)
+
+
+def cudaMallocAsync(to, size, stream):
+    """In a capture, the allocation is a node of the graph. It cannot be repeated before it has been freed."""
+    cudaMalloc(to, size)
+    address = Word.from_address(to).value
+    enqueue(stream_of(stream), partial(_begin_lifetime, address))
+
+
+def _begin_lifetime(address):
+    require(address not in _stream_ordered, Status.INVALID_VALUE, "a graph has not freed its allocation")
+    _stream_ordered.add(address)
+
+
+def cudaFreeAsync(address, stream):
+    """The memory is not released, because a graph may allocate it again."""
+    enqueue(stream_of(stream), partial(_stream_ordered.discard, address))
 
 
 def cudaMemGetInfo(free, total):
