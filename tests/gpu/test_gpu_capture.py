@@ -12,6 +12,7 @@ from support import mock_cuda
 from support.call_sequences import empty_caches
 from support.cases.foreign_arrays import ByDlpack, ByInterface
 from support.cases.gpu_cases import normal
+from support.cases.skipping_cases import verdicts  # noqa: F401
 from support.whole_calls import described
 
 import cqsa_arrays as cqsa
@@ -199,7 +200,7 @@ def by_executor(x):
 
 def product_by_executor(x):
     matrix = cqsa.kernel_matrix(x.points, score=cqsa.gaussian(0.3), options=cqsa.Options(cover="rectangular"))
-    return partial(matrix.dot, cupy.ones(32, "f4"))
+    return partial(matrix.dot, cupy.ones(32, "f2"))
 
 
 def foreign(wrap, x):
@@ -224,7 +225,7 @@ REFUSED = {
     "host arrays": (lambda x: partial(cqsa.attention, x.q.get(), x.k.get(), x.k.get(), device="cuda:0"), "waits"),
     "dlpack": (partial(foreign, ByDlpack), "another library"),
     "array interface": (partial(foreign, ByInterface), "another library"),
-    "product by the executor": (product_by_executor, "host"),
+    "product by the executor": (product_by_executor, "waits"),
 }
 
 
@@ -254,10 +255,34 @@ def test_a_call_that_would_upload_or_wait_is_refused(stream, name):
         assert_refused(call, reason, stream)
 
 
+VECTORS = {
+    "as they are": lambda: cupy.ones(32, "f4"),
+    "converted": lambda: cupy.ones(32, "f2"),
+    "by columns": lambda: cupy.ones((3, 32), "f4").T,
+    "stacked": lambda: cupy.ones((2, 32, 3), "f4"),
+}
+
+
 @pytest.mark.mock_ci
-def test_the_first_product_of_a_matrix_is_refused(stream):
+@pytest.mark.parametrize("name", VECTORS)
+def test_the_first_product_of_a_matrix_is_refused(stream, name):
     matrix = cqsa.kernel_matrix(Arrays().points, score=cqsa.gaussian(0.3))
-    assert_refused(partial(matrix.dot, cupy.ones(32, "f4")), "uploads the points", stream)
+    assert_refused(partial(matrix.dot, VECTORS[name]()), "uploads the points", stream)
+
+
+@pytest.mark.mock_ci
+def test_a_product_that_skips_pairs_is_captured(stream, verdicts):  # noqa: F811
+    rng = np.random.default_rng(0)
+    matrix = cqsa.kernel_matrix(rng.random(300, "f4"), score=cqsa.gaussian(0.003))
+    v = cupy.asarray(rng.random(300, "f4"))
+    matrix @ v
+    matrix @ v
+    assert [method for method, _ in verdicts] == ["sorted"]
+    with captured(stream) as graphs:
+        result = matrix @ v
+    v *= -2
+    graphs[0].launch(stream)
+    assert described(result) == described(matrix @ v)
 
 
 @pytest.mark.mock_ci

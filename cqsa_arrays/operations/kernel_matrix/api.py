@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import re
 import warnings
 from collections.abc import Callable, Sequence
@@ -24,7 +23,6 @@ from ...storage.grids.patches import Patches
 from ...storage.integrity.changes import ChangeWatch
 from ...storage.metadata.pairing import Axis
 from ...system.errors import ArgumentError
-from ...system.gpu_scope import scope_of
 from ...system.untraced import untraced
 from ..attention.reduction import LogSumExp
 from ..entry import Array
@@ -167,13 +165,10 @@ class KernelMatrix(Operator):
 
     def _multiply(self, vectors: Vectors, axis: int) -> Array:
         """Multiply each of the ``vectors``, which lie along ``axis``."""
-        rows, length = self.shape
         vectors.check_labels(axis, self._columns)
-        stack = vectors.array.swapaxes(0, axis)
-        with scope_of(stack):
-            columns = stack.reshape(length, math.prod(stack.shape[1:]))
-        product = self._products.multiply(columns, vectors.dtype, transposed=self._is_transposed)
-        return vectors.for_caller(product.reshape(rows, *stack.shape[1:]).swapaxes(0, axis))
+        product = self._products.multiply(vectors, axis, transposed=self._is_transposed)
+        _, *other_axes = vectors.array.swapaxes(0, axis).shape
+        return vectors.for_caller(product.reshape(self.shape[0], *other_axes).swapaxes(0, axis))
 
 
 @untraced

@@ -19,7 +19,6 @@ from ...storage.dtypes import block_rows
 from ...system.caches import clear_plan_caches
 from ...system.devices import Gpu
 from ...system.errors import BudgetError
-from ...system.gpu_capture import is_capturing
 from ...system.lazy_loading import LazyModule
 from ...system.trace import recorded
 from .reduction import KernelProduct
@@ -116,18 +115,27 @@ class Multiplier:
         """
         import cupy
 
-        if gpu.index not in self._on_gpus:
-            self._on_gpus[gpu.index] = self._device_multiplier(gpu, budget_share)
-        multiplier = self._on_gpus[gpu.index]
-        slices = list(Range(0, v.shape[1]).split(min(multiplier.max_columns, MAX_COLUMNS)))
-        if is_capturing():
-            for columns in set(map(len, slices)):
-                multiplier.prepare_capture(columns, v.dtype)
+        multiplier, slices = self._slices_on_gpu(v.shape[1], gpu, budget_share)
         product = cupy.empty((self._checked.rows.shape[2], v.shape[1]), v.dtype)
         for some in slices:
             if not multiplier.multiply(v[:, some.slice], product[:, some.slice]):
                 return None
         return product
+
+    def prepare_capture(self, columns: int, dtype: np.dtype, gpu: Gpu, budget_share: float) -> None:
+        """Call this before ``multiply_on_gpu`` in a capture. Raises DeviceError if it would upload or wait."""
+        multiplier, slices = self._slices_on_gpu(columns, gpu, budget_share)
+        for count in set(map(len, slices)):
+            multiplier.prepare_capture(count, dtype)
+
+    def _slices_on_gpu(
+        self, columns: int, gpu: Gpu, budget_share: float
+    ) -> tuple[cuda_multiplier.DeviceMultiplier, list[Range]]:
+        """Return the multiplier of ``gpu``, and the slices in which it takes so many ``columns``."""
+        if gpu.index not in self._on_gpus:
+            self._on_gpus[gpu.index] = self._device_multiplier(gpu, budget_share)
+        multiplier = self._on_gpus[gpu.index]
+        return multiplier, list(Range(0, columns).split(min(multiplier.max_columns, MAX_COLUMNS)))
 
     def leave_gpus(self) -> None:
         """Free what ``multiply_on_gpu`` keeps on a GPU."""

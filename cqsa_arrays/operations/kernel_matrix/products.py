@@ -23,11 +23,12 @@ from ...storage.inputs import Inputs
 from ...system.cupy_internals import is_out_of_memory
 from ...system.devices import Gpu, resolve_device
 from ...system.errors import BudgetError, DeviceError, DeviceMemoryError, GpuKernelError, KernelError
-from ...system.gpu_capture import is_capturing
+from ...system.gpu_capture import is_capturing, refuse_in_capture
 from ...system.gpu_scope import gpu_scope, is_cupy, scope_of, to_host
 from ...system.wording import Choice
 from .multiplier import Multiplier
 from .points import are_equal, copy_of
+from .vectors import Vectors
 
 logger = logging.getLogger("cqsa_arrays")
 # The share of the host's budget for the copy of each set of points. A larger set is copied to a file.
@@ -76,18 +77,31 @@ class Products:
         self._lock = threading.Lock()
         self._multiplier(_Variant(False, self.dtype))
 
-    def multiply(self, v: Any, dtype: np.dtype, *, transposed: bool) -> Any:
-        """Return the product of the matrix, or of its transpose, with the columns ``v``, computed in ``dtype``.
+    def multiply(self, vectors: Vectors, axis: int, *, transposed: bool) -> Any:
+        """Return the product of the matrix, or of its transpose, with ``vectors.columns(axis)``.
 
-        ``v`` is a NumPy array, or a CuPy array of that ``dtype``. The product is on the host, unless the GPU of
-        ``v`` has computed it without the executor.
+        The product is on the host, unless the GPU of the vectors has computed it without the executor.
         """
-        variant = _Variant(transposed and not self.is_symmetric, dtype)
+        variant = _Variant(transposed and not self.is_symmetric, vectors.dtype)
         with self._lock:
-            product = self._product(self._multiplier(variant), v)
+            multiplier = self._multiplier(variant)
+            with scope_of(vectors.array):
+                if is_cupy(vectors.array) and is_capturing():
+                    self._prepare_capture(multiplier, vectors, axis)
+                v = vectors.columns(axis)
+            product = self._product(multiplier, v)
             if self._may_have_infinite_entries and variant not in self._inspected:
                 self._inspect(variant, v, product)
             return product
+
+    def _prepare_capture(self, multiplier: Multiplier, vectors: Vectors, axis: int) -> None:
+        """Keep what the captured product reads. Raises DeviceError if it would upload or wait. Nothing is queued."""
+        gpu = self._gpu_for(vectors.array.data.device_id, multiplier)
+        if gpu is None:
+            refuse_in_capture("computes block by block, and waits for the GPU")
+        else:
+            columns = vectors.array.size // vectors.array.shape[axis]
+            multiplier.prepare_capture(columns, vectors.dtype, gpu, 1 / self._max_multipliers)
 
     def _product(self, multiplier: Multiplier, v: Any) -> Any:
         product = self._product_on_gpu(multiplier, v) if is_cupy(v) else None

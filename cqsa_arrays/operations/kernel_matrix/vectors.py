@@ -11,17 +11,18 @@ import numpy as np
 from ...calls.arguments import compute_dtype
 from ...scoring.ranges import Range
 from ...storage import DeviceSource, HostSource, as_source, common_dtype, converted, like, unconverted
-from ...storage.dtypes import BFLOAT16
+from ...storage.dtypes import BFLOAT16, element_dtype
 from ...storage.metadata.pairing import Axis, axes_of, warn_of_other_labels
 from ...storage.metadata.stored_labels import StoredLabels
 from ...system.errors import ArgumentError
-from ...system.gpu_scope import gpu_scope, is_cupy, scope_of
+from ...system.gpu_scope import gpu_scope, is_cupy
 
 
 class Vectors(NamedTuple):
     """What the caller has ``given`` as the argument ``name``, as an ``array`` of NumPy, or of CuPy on its ``gpu``.
 
-    ``dtype`` is that of its product. An array on a GPU has been converted to it.
+    ``dtype`` is that of its product. An array on a GPU is converted only by ``columns``, so that a product can be
+    refused in a capture before anything is queued.
     """
 
     given: Any
@@ -37,6 +38,12 @@ class Vectors(NamedTuple):
         axes = axes_of(self.given)
         if axes:
             warn_of_other_labels(axes[axis], points, self.name, "the kernel matrix")
+
+    def columns(self, axis: int) -> Any:
+        """Return the vectors, which lie along ``axis``, as the columns of a matrix. Call it on the array's GPU."""
+        array = _as_dtype(self.array, self.dtype) if is_cupy(self.array) else self.array
+        stack = array.swapaxes(0, axis)
+        return stack.reshape(len(stack), math.prod(stack.shape[1:]))
 
     def for_caller(self, product: Any) -> Any:
         """Return the ``product`` as an array of the caller's library, on the device of the vectors."""
@@ -55,24 +62,24 @@ def read_vectors(given: Any, name: str, matrix_dtype: np.dtype) -> Vectors:
     if getattr(getattr(given, "dtype", None), "kind", "") == "c":
         remedy = f"Multiply {name}.real and {name}.imag separately."
         raise ArgumentError(name, f"dtype {given.dtype}", "real numbers", remedy)
-    if getattr(given, "ndim", 0) > 2 and hasattr(given, "reshape"):
+    if getattr(given, "ndim", 0) > 2 and hasattr(given, "reshape") and not is_cupy(given):
         shape = tuple(given.shape)
-        with scope_of(given):
-            rows = read_vectors(given.reshape(math.prod(shape[:-1]), shape[-1]), name, matrix_dtype)
+        rows = read_vectors(given.reshape(math.prod(shape[:-1]), shape[-1]), name, matrix_dtype)
         return rows._replace(given=given, array=rows.array.reshape(shape))
     try:
-        source = as_source(_with_contiguous_rows(given), "v")
+        if is_cupy(given) and given.ndim:  # it may have any strides: solvers store their bases by columns
+            dtype = _product_dtype(matrix_dtype, element_dtype(given.dtype, "v"))
+            return Vectors(given, name, given, dtype, given.data.device_id)
+        source = as_source(given, "v")
     except ArgumentError as error:
         raise error.renamed(name) from None
     with closing(source):
         if source.layout.name not in ("n", "nd"):
             found = f"shape {tuple(source.layout.order(source.shape))}"
             raise ArgumentError(name, found, "a vector or a matrix", "Pass a stack of matrices as a NumPy array.")
-        dtype = np.dtype(compute_dtype(common_dtype({matrix_dtype, source.dtype})))
-        if isinstance(source, HostSource):
+        dtype = _product_dtype(matrix_dtype, source.dtype)
+        if isinstance(source, (HostSource, DeviceSource)):
             block = source.array
-        elif isinstance(source, DeviceSource):
-            block = _as_dtype(source.array, dtype)
         else:
             block = np.empty(source.shape, dtype)
             reader = converted(source, dtype, name) if source.dtype.kind in "iu" else source
@@ -81,20 +88,15 @@ def read_vectors(given: Any, name: str, matrix_dtype: np.dtype) -> Vectors:
     return Vectors(given, name, array, dtype, unconverted(source).device_index)
 
 
-def _with_contiguous_rows(given: Any) -> Any:
-    """Copy a CuPy matrix that is stored by columns, as solvers store their bases. Return anything else as it is."""
-    if not (is_cupy(given) and given.ndim == 2 and given.strides[1] != given.itemsize):
-        return given
-    with scope_of(given):
-        return given.view(f"u{given.itemsize}").copy(order="C").view(given.dtype)  # CuPy cannot copy every type
+def _product_dtype(matrix_dtype: np.dtype, vector_dtype: np.dtype) -> np.dtype:
+    return np.dtype(compute_dtype(common_dtype({matrix_dtype, vector_dtype})))
 
 
 def _as_dtype(array: Any, dtype: np.dtype) -> Any:
     """Return a CuPy ``array`` as ``dtype``."""
-    with scope_of(array):
-        if array.dtype == BFLOAT16:  # CuPy cannot convert it with every version of CUDA
-            array = (array.view("u2").astype("u4") << 16).view("f4")
-        return array.astype(dtype, copy=False)
+    if array.dtype == BFLOAT16:  # CuPy cannot convert it with every version of CUDA
+        array = (array.view("u2").astype("u4") << 16).view("f4")
+    return array.astype(dtype, copy=False)
 
 
 def axis_of_points(points: Any) -> Axis:
