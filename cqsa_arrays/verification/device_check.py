@@ -225,7 +225,7 @@ def _matrix_measurement(case: Case, dtype: str, gpu: Gpu | None) -> tuple[Measur
     """Multiply a kernel matrix by several sets of columns, and compare each product with that of its entries."""
     request = _request(case, dtype, gpu)
     score = cast("Distance", request.score)
-    matrix = matrices.kernel_matrix(request.q, request.k, score=score, device=request.device)
+    matrix = matrices.matrix_of(replace(request, v=None))
     x, y = (as_numpy(points, "x").astype(np.float64) for points in (request.q, request.k))
     entries = np.exp(-np.square((x[:, None] - y) * score.factors(case.dim)).sum(axis=2))  # a Gaussian
 

@@ -53,3 +53,23 @@ def test_a_faulty_replay_fails(gpu, capsys, monkeypatch, name, fault):
     assert outcome.code == 1
     assert result["gpu"]["failure"].startswith(("a repeated call", "successive products"))
     assert not result["cpu"]["failure"]
+
+
+@pytest.mark.mock_ci
+def test_the_narrow_kernel_is_sorted_and_keeps_its_mask_on_the_gpu(gpu, monkeypatch):
+    from cqsa_arrays.operations.kernel_matrix.cuda_multiplier import DeviceMultiplier
+
+    multipliers = []
+    multiply = DeviceMultiplier.multiply
+
+    def noting(self, v, product):
+        multipliers.append(self)
+        return multiply(self, v, product)
+
+    monkeypatch.setattr(DeviceMultiplier, "multiply", noting)
+    measurement, _ = device_check._measurement(REPLAYED["narrow kernel"], "float32", gpu, measure=False)
+    assert not measurement.failure
+    resident = multipliers[-1]._resident
+    assert resident.x.order is not None
+    [[block]] = resident.schedules.values()
+    assert any(type(work).__name__ == "_StoredUpload" for work in block.recording.work)

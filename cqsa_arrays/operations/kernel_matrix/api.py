@@ -7,6 +7,7 @@ import re
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any, NoReturn
 
 import numpy as np
@@ -241,9 +242,13 @@ def kernel_matrix(
     """
     if isinstance(options, Options) and options.durable:
         raise ArgumentError("durable", True, "False for a kernel matrix", "Leave it out.")
-    request = Request(
-        q=x, k=x if y is None else y, score=score, memory=memory, device=device, options=options, reduction=LogSumExp()
-    )
+    return matrix_of(Request(q=x, k=y, score=score, memory=memory, device=device, options=options))
+
+
+def matrix_of(request: Request) -> KernelMatrix:
+    """Return the matrix of the points q and k. Without k, it is that of q with itself."""
+    x, y, options = request.q, request.k, request.options
+    request = replace(request, k=x if y is None else y, reduction=LogSumExp())
     with ExitStack() as stack:
         checked = _checked_points(request, stack)
         watch = ChangeWatch(stack)

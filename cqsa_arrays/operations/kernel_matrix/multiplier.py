@@ -77,7 +77,8 @@ class Multiplier:
         dtype = checked.rows.dtype
         # Plans need only the kind and the type of the result. Each product has an array of its own.
         request = replace(checked.request, reduction=KernelProduct(), out=np.empty((0, 1), dtype), dtype=None)
-        self._checked = replace(checked, request=request.with_state(expected_runs=EXPECTED_PRODUCTS))
+        expected_runs = max(request.state.expected_runs, EXPECTED_PRODUCTS)
+        self._checked = replace(checked, request=request.with_state(expected_runs=expected_runs))
         self._planned: dict[int, _Planned] = {}
         self._max_columns = MAX_COLUMNS
         self._on_gpus: dict[int | None, cuda_multiplier.DeviceMultiplier] = {}
