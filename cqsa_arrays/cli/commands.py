@@ -38,6 +38,7 @@ from ..engine import ProgressBar, RunReport
 from ..planner import INPUTS, Plan
 from ..plotting.figures import use_agg_backend
 from ..storage import DiskArray, InputSpec, dataset, describe, make_inputs, open_file
+from ..storage.grids.patches import Patches
 from ..storage.opening.inspection import input_names
 from ..storage.stored_array import JOINED
 from ..storage.writing.creation import is_netcdf_name
@@ -51,7 +52,6 @@ from ..verification.tolerance import Verdict
 from ..verification.two_outputs import compare_files
 from .completion import script
 from .conversion import convert as copy_arrays
-from .grid_inputs import has_grid
 from .parser import build_parser
 from .process import REASONS
 from .requests import request_of
@@ -163,7 +163,8 @@ def _run(request: Request, arguments: Namespace) -> None:
     elif not arguments.quiet:
         out = one_line(arguments.out)
         arrays = stored_results(arguments.out, request.reduction, request.locking)
-        layouts = {name: "" if has_grid(arguments) else array.layout for name, array in arrays.items()}
+        has_grid = isinstance(request.q, Patches)
+        layouts = {name: "" if has_grid else array.layout for name, array in arrays.items()}
         shown = [f"/{name} {layouts[name]}{array.shape} {array.dtype.name}" for name, array in arrays.items()]
         shown += [f"and /{output.name}" for output in last_plan.problem.result.outputs if output.name not in arrays]
         print(f"{out}: {', '.join(shown)}")

@@ -170,6 +170,13 @@ def test_the_command_computes_what_the_call_does(capsys):
     assert "patches of 3 x 3 x 3" in run_command(capsys, "plan", "scan.h5:/volume", *FLAGS.split()[:-1]).out
 
 
+def test_the_summary_shows_a_grid_without_a_layout(capsys):
+    attend = ["attend", "scan.h5:/volume", *FLAGS.split()[:-1]]
+    assert "/out (9, 12, 16) float32" in run_command(capsys, *attend, "-o", "whole.h5").out
+    assert run_command(capsys, *attend, "-o", "out.h5", "--prepare").code == 0
+    assert "/out (9, 12, 16) float32" in run_command(capsys, "resume", "out.h5").out
+
+
 def test_the_command_takes_axes_by_name(capsys):
     field = xr.DataArray(VOLUME.astype("f4"), {"lon": np.arange(16) * 22.5}, ("time", "lat", "lon"), name="t")
     field.to_netcdf("field.nc")
