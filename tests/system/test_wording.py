@@ -81,7 +81,12 @@ PYTHON_ALONE = (
     "Pass Options(durable=True) and out=.", "the array given as out=", ", given as out=",
     "Store floats, or bfloat16 bits as uint16 with the attribute dtype='bfloat16'.", "Options(",
     "Store floats; if the values are bfloat16, add the attribute dtype='bfloat16'.",
-    "Pass out=numpy.empty(shape, ",
+    "Pass out=numpy.empty(shape, ", "Pass options=cqsa.Options(", ", dtype=float)", ", axes=",
+    "To choose the weights, pass a score, such as score=cqsa.gaussian(1.0)."
+    " To choose the code that the CPU runs, pass options=cqsa.Options(",
+    # The command checks its grids first, and has its own messages for these.
+    "Pass cqsa.patches(array, 1), with an array or axes= that give the grid ",
+    "Channels, such as the colours of an image, have no entry: name the other axes with axes=.",
 )  # fmt: skip
 COMMAND_ALONE = (
     "Please report this with the output of cqsa doctor --check --json.",

@@ -15,6 +15,7 @@ from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import as_mask
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
+from ...system.wording import Choice, Phrase
 from ..disk_array import DiskArray
 from ..dtypes import element_dtype
 from ..inputs import MASKS, PAIRS
@@ -132,7 +133,8 @@ class Patches(SourceMaker):
             element_dtype(source.dtype, argument)
         except ArgumentError as error:  # booleans
             source.close()
-            raise ArgumentError(argument, error.found, error.expected, 'Give patches a dtype="float32".') from None
+            remedy = Phrase.of("Give patches a ", Choice("dtype", "float32"), ".")
+            raise ArgumentError(argument, error.found, error.expected, remedy) from None
         return source
 
 
