@@ -26,7 +26,10 @@ _IS_REHEARSAL = ContextVar("is_rehearsal", default=False)
 
 def is_capturing() -> bool:
     """Whether work on the stream goes into a graph."""
-    stream = sys.modules["cupy"].cuda.get_current_stream()
+    cupy = sys.modules.get("cupy")
+    if cupy is None:
+        return False
+    stream = cupy.cuda.get_current_stream()
     return stream.ptr not in _LEGACY_STREAMS and stream.is_capturing()
 
 
