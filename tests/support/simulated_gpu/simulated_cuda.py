@@ -500,6 +500,15 @@ def forget_devices() -> None:
         cached.cache_clear()
 
 
+def _forget_module(name: str) -> types.ModuleType:
+    """Take a module out of ``sys.modules``, and out of its package, where ``from package import`` looks first."""
+    module = sys.modules.pop(name)
+    package, _, attribute = name.rpartition(".")
+    if package in sys.modules and vars(sys.modules[package]).get(attribute) is module:
+        delattr(sys.modules[package], attribute)
+    return module
+
+
 @contextmanager
 def simulated_gpu(seed: int):
     """``cupy`` is the simulator meanwhile, and what was imported with it is forgotten afterwards."""
@@ -509,6 +518,7 @@ def simulated_gpu(seed: int):
         "cqsa_arrays.engine.cuda",
         f"{here}.kernel",
         f"{here}.cubin",
+        f"{here}.mask_filler",
         f"{here}.recording",
         f"{here}.uploads",
         "cqsa_arrays.operations.attention.cuda",
@@ -518,7 +528,7 @@ def simulated_gpu(seed: int):
         kept = "cqsa_arrays.engine.cuda.native"  # compiled once; it knows nothing of CuPy
         return [name for name in sys.modules if name.startswith(ours) and name != kept]
 
-    before = {name: sys.modules.pop(name) for name in concerned()}
+    before = {name: _forget_module(name) for name in concerned()}
     begin(seed)
     sys.modules.update(modules())
     from cqsa_arrays.engine.cuda import self_test, transfer
@@ -536,6 +546,10 @@ def simulated_gpu(seed: int):
             yield simulator()
     finally:
         for name in concerned():
-            del sys.modules[name]
+            _forget_module(name)
         sys.modules.update(before)
+        for name, module in before.items():
+            package, _, attribute = name.rpartition(".")
+            if package in sys.modules:
+                setattr(sys.modules[package], attribute, module)
         forget_devices()
