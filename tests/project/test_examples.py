@@ -47,7 +47,7 @@ def test_imports_only_public_names(path: Path) -> None:
             names |= {f"{node.module}.{name.name}" for name in node.names}
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "cqsa":
             assert node.attr in cqsa_arrays.__all__
-    assert names <= {"cqsa_arrays.demo.load_recording", "cqsa_arrays.demo.show_or_save"}
+    assert names <= {f"cqsa_arrays.demo.{name}" for name in ("load_brain", "load_recording", "show_or_save")}
 
 
 @pytest.mark.slow

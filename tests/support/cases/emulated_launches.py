@@ -45,7 +45,7 @@ def device_array(array: np.ndarray) -> SimpleNamespace:
     """What ``pack_call`` asks of a CuPy array."""
     return SimpleNamespace(
         data=SimpleNamespace(ptr=array.ctypes.data), shape=array.shape, strides=array.strides, dtype=array.dtype,
-        itemsize=array.itemsize,
+        itemsize=array.itemsize, size=array.size,
     )  # fmt: skip
 
 
