@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from benchmarks.pages.markup import Row, cell, duration, speed, table
-from benchmarks.pages.stored import find, select
+from benchmarks.pages.stored import find, load, select
 
 BESIDE_ITSELF = ("Job", "Baseline, also cqsa_arrays", "Relative speed")
 
@@ -35,7 +35,13 @@ def billion() -> str:
 
     tokens = "2<sup>30</sup> tokens"
     reading_time = duration(find("billion_finished", step="plain reading of x.h5")["s"], 2)
+    errors = load("billion_voxels")["errors"]
+    denoising = (
+        "Non-local means of 1024³ voxels, patches of 3³ within 7³, killed and resumed;"
+        f" the root mean square error falls from {errors['before']:.1f} to {errors['after']:.1f}"
+    )
     rows = [
+        commands_row("billion_voxels", "clean.h5", denoising),
         commands_row("billion_finished", "window.h5", f"Window of 128 over {tokens}, killed and resumed"),
         commands_row("billion_finished", "few.h5", "16 queries against 2<sup>30</sup> keys"),
         row("linear_attention_job", f"Causal linear attention over {tokens}, killed and resumed", linear_job),

@@ -45,7 +45,7 @@ def estimates() -> str:
 def headline() -> str:
     """Return the table of the README. Each row states its own conditions."""
     density = find("skipping", call="density of 200,000 points, D = 2, h = 0.001")
-    window = finished_job("billion_finished", "window.h5")
+    volume = finished_job("billion_voxels", "clean.h5")
     cpu = find("large_calls_cpu", call="4096 tokens, causal, float32")
     gpu = read_dense_job()
 
@@ -63,10 +63,10 @@ def headline() -> str:
             f"with all arrays on the GPU: {duration(gpu.resident_s)}",
         ),
         row(
-            "billion_finished",
-            "Attention with a window of 128 over a billion tokens (dimension 8, float16, 16 GiB), killed and resumed",
-            duration(window.seconds, 2),
-            f"{window.peak_mib} MiB of RAM",
+            "billion_voxels",
+            "Denoising a billion voxels (1024³, patches of 3³ within 7³, float32) from HDF5, killed and resumed",
+            duration(volume.seconds, 2),
+            f"{volume.peak_mib} MiB of RAM",
         ),
         row(
             "skipping",
