@@ -32,9 +32,9 @@ def products(monkeypatch):
     counts = []
     multiply = Products.multiply
 
-    def counting(self, v, *arguments, **options):
-        counts.append(v.shape[1])
-        return multiply(self, v, *arguments, **options)
+    def counting(self, vectors, axis, **options):
+        counts.append(vectors.columns(axis).shape[1])
+        return multiply(self, vectors, axis, **options)
 
     monkeypatch.setattr(Products, "multiply", counting)
     return counts
