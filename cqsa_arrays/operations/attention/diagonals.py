@@ -44,7 +44,9 @@ def diagonals_for(attention: Attention, shapes: Mapping[str, tuple[int, ...]], v
 def _reads_tables_in_order(attention: Attention) -> bool:
     """Whether a diagonal reads each table of the score's formula at one place, or forwards; see ``Program``."""
     formula = attention.score.formula
-    for _, index, _ in [] if formula is None else nodes_of(formula, "table"):
+    if formula is None:
+        return True
+    for _, index, _ in nodes_of(formula, "table"):
         of_query, of_key, _ = of_tokens(index) or (0, 0, 0)
         rise = -(of_query + of_key) if of_query < 0 else of_query + of_key
         if rise not in (0, 1):

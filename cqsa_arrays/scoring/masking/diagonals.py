@@ -62,7 +62,9 @@ def diagonals_of(mask: Mask) -> Diagonals | None:
         if not differences or differences[0].start <= -MAX_TOKENS or differences[-1].stop >= MAX_TOKENS:
             return None
         diagonals = Diagonals((_SINGLE_LINE,), Reach(MAX_TOKENS, differences))
-    for part in parts_of("and", mask.node) if isinstance(mask, Condition) else ():
+    if not isinstance(mask, Condition):
+        return diagonals
+    for part in parts_of("and", mask.node):
         match part:
             case ("array", int() as number):
                 diagonals = diagonals._replace(flags=(*diagonals.flags, KeyFlags(number, is_inverted=False)))
