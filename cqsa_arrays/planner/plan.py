@@ -118,7 +118,7 @@ class Plan:
 
     @property
     def window_obstacle(self) -> str:
-        """Why the fast kernel does not compute a window in a grid; empty if it does, or if the mask has none."""
+        """Why the window kernel does not compute a window in a grid; empty if it does, or if the mask has none."""
         problem = self.problem
         if not windows_in(problem.definition.mask):
             return ""
@@ -347,7 +347,7 @@ class Plan:
         if self.kernel:
             lines.append(f"  kernel       {self.kernel}")
         if self.window_obstacle:
-            lines.append(f"  window       leaves the fast kernel: {self.window_obstacle}")
+            lines.append(f"  window       runs without the window kernel: {self.window_obstacle}")
         methods = self.read_methods
         for name, operand in problem.named.items():
             method = f", {methods[name]}" if name in methods else ""

@@ -160,7 +160,7 @@ def test_a_job_in_the_smallest_budget_has_the_bits_of_a_resumed_one(name, launch
 
 
 @pytest.mark.parametrize("kind", ["sorted", "runs", "scattered"])
-def test_segments_stay_on_the_fast_kernel_in_any_order_of_masks(kind, launches):
+def test_segments_stay_on_the_window_kernel_in_any_order_of_masks(kind, launches):
     rng = np.random.default_rng(4)
     grid = Grid((9, 20), [(2, 2), (1, 3)], ["clip", "wrap"])
     x = rng.standard_normal((grid.cells, 2))
@@ -196,7 +196,7 @@ def test_the_plan_and_the_record_are_about_those_of_the_window_alone(name):
     x = np.zeros((IMAGE.cells, 3), "f4")
     alone = cqsa.plan(x, x, x, mask=IMAGE.mask, device="cpu")
     plan = cqsa.plan(x, x, x, mask=IMAGE.mask & image_masks()[name][0], device="cpu")
-    assert "leaves the fast kernel" not in str(plan)
+    assert "runs without the window kernel" not in str(plan)
     assert plan.chosen.estimated_s < 1.5 * alone.chosen.estimated_s
     assert all(min(operand.shape[2:]) == 1 for operand in plan.problem.masks)
     assert len(json.dumps(plan.problem.facts)) < 4 * IMAGE.cells
@@ -265,10 +265,10 @@ PAIRS = np.broadcast_to(True, (IMAGE.cells, IMAGE.cells))
         ({"mask": NEAR, "device": "cuda:a100"}, "its rows have more than"),
     ],
 )
-def test_the_plan_says_why_a_window_leaves_the_fast_kernel(arguments, reason):
+def test_the_plan_says_why_a_window_runs_without_the_window_kernel(arguments, reason):
     x = np.zeros((IMAGE.cells, 512), "f4")
     plan = cqsa.plan(x, x, x, **{"device": "cpu"} | arguments)
-    (line,) = (line for line in str(plan).splitlines() if "leaves the fast kernel" in line)
+    (line,) = (line for line in str(plan).splitlines() if "runs without the window kernel" in line)
     assert reason in line
     assert reason in json.loads(plan.to_json())["window_obstacle"]
 
@@ -277,7 +277,7 @@ def test_the_plan_of_an_operation_without_a_kernel_for_windows_says_so():
     x = np.zeros((IMAGE.cells, 3), "f4")
     plans = *cqsa.top_k.plan(x, x, 2, mask=NEAR), *cqsa.attention_backward.plan(x, x, x, x, mask=NEAR)
     assert all("this operation has no kernel for windows" in str(plan) for plan in plans)
-    assert not any("fast kernel" in str(plan) for plan in cqsa.top_k.plan(x, x, 2, causal=True))
+    assert not any("window kernel" in str(plan) for plan in cqsa.top_k.plan(x, x, 2, causal=True))
 
 
 def test_a_new_fit_of_the_costs_changes_no_choice_of_kernel(monkeypatch):

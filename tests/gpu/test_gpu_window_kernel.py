@@ -376,6 +376,6 @@ def test_a_mask_of_the_queries_is_walked_and_lengths_and_segments_are_tiled():
         (cqsa.segments(ids), ids[:, None, :, None] == ids[:, None, None]),
     ):
         mask = IMAGE.mask & inside & other
-        assert "leaves the fast kernel" in str(cqsa.plan(x, x, x, mask=mask, device="cuda"))
+        assert "runs without the window kernel" in str(cqsa.plan(x, x, x, mask=mask, device="cuda"))
         out = host(cqsa.attention(x, x, x, mask=mask, device="cuda"))
         assert_accurate(out, weighted_means(products(x, x), IMAGE.shown & inside & shown, x))
