@@ -55,7 +55,7 @@ from ..verification.two_outputs import compare_files
 from .completion import script
 from .conversion import convert as copy_arrays
 from .conversion import source_to_copy
-from .image_conversion import ARRAY_NAME, ImageFiles, convert_image, image_files
+from .image_conversion import ARRAY_NAME, ImageFiles, check_series, convert_image, image_files
 from .parser import build_parser
 from .process import REASONS
 from .requests import request_of
@@ -292,6 +292,7 @@ def convert(arguments: Namespace) -> None:
         found = "both a file and arrays" if has_file else "nothing to copy"
         raise ArgumentError("source", found, "a file, or arrays", "Name the arrays with --q, --k and --v.")
     images = image_files(arguments.source, arguments.out) if has_file else None
+    check_series(images, arguments.series)
     if images is not None:
         _convert_image(images, arguments)
         return
@@ -326,7 +327,8 @@ def _convert_image(images: ImageFiles, arguments: Namespace) -> None:
         raise ArgumentError("layout", repr(arguments.layout), "none for an image", "Leave it out.")
     out = arguments.out
     dtype = _copy_dtype(arguments)
-    shape = convert_image(images, out, dtype=None if isinstance(dtype, str) else dtype, overwrite=arguments.overwrite)
+    new_dtype = None if isinstance(dtype, str) else dtype
+    shape = convert_image(images, out, dtype=new_dtype, series=arguments.series, overwrite=arguments.overwrite)
     print(_text(arguments, describe(out, locking=arguments.locking)))
     if len(shape) > max_file_rank(out):
         text = "the copy has %d axes, but a grid in such a file may have %d. Open it in Python, and pass a slice"

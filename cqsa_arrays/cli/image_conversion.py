@@ -16,15 +16,15 @@ import numpy as np
 from ..engine import ProgressBar
 from ..scoring.ranges import Range
 from ..storage import PART_SUFFIX, Layout, Output, OutputFile
-from ..storage.images.formats import format_of_file
-from ..storage.images.image import ElementRun, Image
+from ..storage.images.formats import TIFF, format_of_file
+from ..storage.images.image import ElementRun, Image, SeriesChoice
 from ..storage.images.opening import format_to_read, open_image, open_stack
 from ..storage.images.reordering import Reordering
 from ..storage.opening.references import parse_reference
 from ..storage.parts.patterns import is_pattern, matches, other_order
 from ..storage.stored_array import GridAxes
 from ..storage.writing.creation import is_netcdf_name
-from ..system.errors import as_storage_error
+from ..system.errors import ArgumentError, as_storage_error
 from .conversion import checked_copy_path
 
 logger = logging.getLogger("cqsa_arrays")
@@ -53,7 +53,15 @@ def image_files(source: str, out: str) -> ImageFiles | None:
     return None
 
 
-def convert_image(files: ImageFiles, out: str, *, dtype: np.dtype | None, overwrite: bool) -> tuple[int, ...]:
+def check_series(files: ImageFiles | None, series: SeriesChoice) -> None:
+    """Raise ArgumentError if a series is chosen, but the source is not a TIFF file."""
+    if series is not None and (files is None or format_to_read(files.paths[0]) != TIFF):
+        raise ArgumentError("series", str(series), "none, because only TIFF files have series", "Leave it out.")
+
+
+def convert_image(
+    files: ImageFiles, out: str, *, dtype: np.dtype | None, series: SeriesChoice = None, overwrite: bool
+) -> tuple[int, ...]:
     """Copy an image to the array ``ARRAY_NAME`` of the new file ``out``, in ``dtype`` or else in its own type.
 
     Return its shape. Raises ArgumentError or StorageError, and leaves no file then.

@@ -186,11 +186,16 @@ _COPY_DTYPE = option(
     f"dtype of the output: {listed(values.DTYPE.words)}",
     'the dtype of the inputs, but integers become floats, except in an image; "same" keeps them, as suits a grid',
 )  # fmt: skip
+_SERIES = option(
+    OptionGroup.OWN, "--series", values.SERIES,
+    'copy series N of a TIFF file, counted from 0, or stack "all" series, which must have the same shape',
+    "the first series in the named file",
+)  # fmt: skip
 _CONVERT = (
     positional(
         "source", "FILE", "input file with /q, /k and /v, a single array such as store.zarr/q, or an image", nargs="?"
     ),
-    _OUT, *map(inputs.input_array, "qkv"), inputs.LAYOUT, _COPY_DTYPE, inputs.OVERWRITE,
+    _OUT, *map(inputs.input_array, "qkv"), inputs.LAYOUT, _COPY_DTYPE, inputs.OVERWRITE, _SERIES,
     run.FOLLOW_LINKS, run.LOCKING, run.JSON,
 )  # fmt: skip
 

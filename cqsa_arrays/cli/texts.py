@@ -168,7 +168,9 @@ The arrays may be larger than memory. After an interruption, repeat the command 
 cqsa convert 'part-*.h5' -o joined.h5
 cqsa convert --q q.npy --k k.npy --v v.npy -o half.h5 --dtype float16
 # Copy a single array whose tokens are the last axis.
-cqsa convert qkv.mat:/q.T -o queries.npy""",
+cqsa convert qkv.mat:/q.T -o queries.npy
+# Stack the slices of a TIFF file that was saved in a loop.
+cqsa convert stack.tif --series all -o stack.h5""",
     ),
     "status": CommandText(
         "OUT.h5 [options]",

@@ -41,6 +41,14 @@ def _count_or_all(text: str) -> int | None:
     return None if text == "all" else parse_count(text)
 
 
+def _series(text: str) -> int | str:
+    if text == "all":
+        return text
+    if not text.isdecimal():
+        raise ValueError(text)
+    return int(text)
+
+
 def _window(text: str) -> tuple[int | None, int | None]:
     left, right = map(_count_or_all, text.split(","))
     return left, right
@@ -95,6 +103,7 @@ def _named(text: str) -> tuple[str, str]:
 
 WHOLE = Kind("N", parse_count, "a whole number, such as 512, 10k or 1e5")
 ROWS = Kind("N", _count_or_all, 'a whole number or "all"')
+SERIES = Kind("N", _series, 'a number, counted from 0, or "all"', ("all",))
 WINDOW = Kind("LEFT,RIGHT", _window, 'two numbers or "all", such as 4095,0')
 SIZES = Kind("N,...", _sizes, "odd numbers, such as 3 or 1,5,5")
 RADII = Kind("R,...", _radii, "whole numbers or BEFORE:AFTER, such as 3 or 4:0,2,2")

@@ -6,7 +6,7 @@ import gzip
 import os
 from collections.abc import Iterator, Sequence
 from io import BufferedIOBase
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import numpy as np
 
@@ -15,6 +15,9 @@ from ..boxes.tiles import Box, Shape, split, tile_shape, whole
 
 PIECE_BYTES = 32 << 20
 """The size of the pieces in which an image is read. A conversion holds a few of them at a time."""
+
+SeriesChoice = int | Literal["all"] | None
+"""The series of a TIFF file to read: one by its number, all of them, or the first that the file itself holds."""
 
 # No stream of DEFLATE expands by more than this factor.
 _MAX_GZIP_RATIO = 1032
