@@ -13,6 +13,9 @@ from .calls.resumable.control import run_lane as run_lane
 from .calls.resumable.control import status as status
 from .distances import gaussian as gaussian
 from .distances import laplacian as laplacian
+from .division import Division as Division
+from .division import Task as Task
+from .division import divide as divide
 from .durable.status import JobStatus as JobStatus
 from .durable.status import LaneStatus as LaneStatus
 from .files import open as open

@@ -24,7 +24,7 @@ LAYERS = (
     ("calls",),
     ("diagnostics", "plotting"),
     ("operations",),
-    ("api", "biases", "distances", "distributed", "files", "formulas", "grids", "masks", "errors"),
+    ("api", "biases", "distances", "distributed", "division", "files", "formulas", "grids", "masks", "errors"),
     ("verification",),
     ("testing", "compat"),
     ("demo",),
