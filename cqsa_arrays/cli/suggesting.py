@@ -72,11 +72,16 @@ def nearest(typed: str, known: Sequence[str]) -> str | None:
 
     >>> nearest("atend", ["attend", "plan"]), nearest("plan", ["attend", "plan"]), nearest("xyz", ["attend", "plan"])
     ('attend', None, None)
+    >>> nearest("attention", ["attend", "linear-attention"])
+    'attend'
     """
     if typed in known:
         return None
-    matches = get_close_matches(typed.lower(), known, n=1)
-    return matches[0] if matches else None
+    word = typed.lower()
+    matches = get_close_matches(word, known)
+    # People seldom get the first letter wrong. Similarity alone favours a longer word that contains the typed one.
+    best = [match for match in matches if match[0] == word[0]] or matches
+    return best[0] if best else None
 
 
 def _suggestion(typed: str, known: Sequence[str]) -> str:

@@ -97,6 +97,8 @@ def test_plurals(count, text) -> None:
 MISTYPED = [
     ("atend in.h5", "invalid choice: 'atend'; .*did you mean attend"),
     ("verfy out.h5", "did you mean verify"),
+    ("attention in.h5", "did you mean attend"),
+    ("linear-atention in.h5", "did you mean linear-attention"),
     ("attend in.h5 -o x.h5 --memroy 1G", "unknown option --memroy; did you mean --memory"),
     ("attend in.h5 --ouput x.h5", "unknown option --ouput; did you mean --out"),
     ("plan in.h5 --hostmemory=1G", "unknown option --hostmemory; did you mean --host-memory"),
