@@ -14,7 +14,7 @@ import sys
 import time
 from argparse import Namespace
 from contextlib import ExitStack, closing, suppress
-from dataclasses import asdict, fields
+from dataclasses import asdict
 from typing import Any, Literal
 
 import numpy as np
@@ -38,7 +38,7 @@ from ..durable.setup import BEGIN
 from ..engine import ProgressBar, RunReport
 from ..planner import INPUTS, Plan
 from ..plotting.figures import use_agg_backend
-from ..storage import DiskArray, InputSpec, dataset, describe, make_inputs, open_file
+from ..storage import DiskArray, dataset, describe, make_inputs, open_file
 from ..storage.flat.array import listed_names
 from ..storage.grids.patches import Patches
 from ..storage.opening.inspection import input_names
@@ -59,6 +59,7 @@ from .image_conversion import ARRAY_NAME, ImageFiles, check_series, convert_imag
 from .parser import build_parser
 from .process import REASONS
 from .requests import request_of
+from .synthetic_inputs import spec_to_make
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -279,7 +280,7 @@ def compare(arguments: Namespace) -> Verdict:
 
 def make(arguments: Namespace) -> None:
     """Write synthetic inputs, and print what the file holds."""
-    spec = InputSpec(**{field.name: getattr(arguments, field.name) for field in fields(InputSpec)})
+    spec = spec_to_make(arguments)
     with closing(ProgressBar(spec.size_bytes, spec.size_bytes, what="make", unit="B")) as bar:
         make_inputs(arguments.path, spec, overwrite=arguments.overwrite, progress=lambda done, _: bar.reach(done))
     print(_text(arguments, describe(arguments.path, locking=arguments.locking)))

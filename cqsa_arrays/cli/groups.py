@@ -14,6 +14,7 @@ class OptionGroup(Enum):
     """The groups of options and their titles, in the order of the help: the common ones first."""
 
     FILES = "input and output"
+    SHAPES = "shapes of generated inputs"
     OWN = "options of this command"
     RESOURCES = "memory and devices"
     MASKS = "masks (a query sees a key only if every given mask allows it)"

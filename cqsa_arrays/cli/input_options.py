@@ -53,6 +53,31 @@ def dtype(default_text: str, **settings: object) -> Option:
 LAYOUT = layout('the attribute "layout" of the array, or else bhnd, hnd or nd by its number of axes')
 DTYPE = dtype("the dtype of the inputs")
 
+# ---- shapes
+
+SHAPE_NAMES = ("tokens", "heads", "head_dim", "batch", "key_tokens", "key_heads", "value_dim")
+
+
+def shapes(tokens_default: str = "") -> tuple[Option, ...]:
+    """Return the options for ``SHAPE_NAMES``. Without the text ``tokens_default``, --tokens is required."""
+    group = OptionGroup.SHAPES
+    return (
+        option(
+            group, "--tokens", values.WHOLE, "number of queries, such as 5000, 100k or 1e9", tokens_default,
+            required=not tokens_default,
+        ),
+        option(group, "--heads", values.WHOLE, "number of query heads", "1"),
+        option(group, "--head-dim", values.WHOLE, "number of elements in each query and key", "64"),
+        option(group, "--batch", values.WHOLE, "batch size", "1"),
+        option(group, "--key-tokens", values.WHOLE, "number of keys and of values", "the same as --tokens"),
+        option(
+            group, "--key-heads", values.WHOLE, "number of key and value heads, which must divide --heads",
+            "the same as --heads",
+        ),
+        option(group, "--value-dim", values.WHOLE, "number of elements in each value", "the same as --head-dim"),
+    )  # fmt: skip
+
+
 # ---- masks
 
 CAUSAL = flag(OptionGroup.MASKS, "--causal", "query i sees only the keys j <= i")

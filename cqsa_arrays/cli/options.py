@@ -80,7 +80,10 @@ _NEW_JOB = (
     inputs.OVERWRITE, *run.resources(), run.MAX_TIME, run.CHECKPOINT, run.RESTART, *run.WORKERS, run.PREPARE,
     *run.DIVISION, run.CHECK_INPUTS, run.QUIET, run.TRACE,
 )  # fmt: skip
-_PLAN = (*run.resources(run.DEVICES + run.GPU_MODELS), run.CHECKPOINT, *run.WORKERS, *run.DIVISION)
+_PLAN = (
+    *inputs.shapes("those of the input file"), *run.resources(run.DEVICES + run.GPU_MODELS), run.CHECKPOINT,
+    *run.WORKERS, *run.DIVISION,
+)  # fmt: skip
 
 _UNFINISHED_JOB = (
     run.device("the device of the job", values.DEVICE.words), run.MAX_TIME,
@@ -154,16 +157,7 @@ _MAKE = (
     inputs.layout("bhnd", default="bhnd"),
     inputs.dtype("float32", default="float32"),
     inputs.OVERWRITE,
-    option(OptionGroup.OWN, "--tokens", values.WHOLE, "number of queries, such as 5000, 100k or 1e9", required=True),
-    option(OptionGroup.OWN, "--heads", values.WHOLE, "number of query heads", default=1),
-    option(OptionGroup.OWN, "--head-dim", values.WHOLE, "number of elements in each query and key", default=64),
-    option(OptionGroup.OWN, "--batch", values.WHOLE, "batch size", default=1),
-    option(OptionGroup.OWN, "--key-tokens", values.WHOLE, "number of keys and of values", "the same as --tokens"),
-    option(
-        OptionGroup.OWN, "--key-heads", values.WHOLE, "number of key and value heads, which must divide --heads",
-        "the same as --heads",
-    ),
-    option(OptionGroup.OWN, "--value-dim", values.WHOLE, "number of elements in each value", "the same as --head-dim"),
+    *inputs.shapes(),
     option(OptionGroup.OWN, "--seed", values.WHOLE, "seed of the random numbers", default=0),
     option(OptionGroup.OWN, "--scale", values.NUMBER, "standard deviation of the random numbers", "1", default=1.0),
     flag(OptionGroup.OWN, "--shared", "store a single array under the three names /q, /k and /v"),

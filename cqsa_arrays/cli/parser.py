@@ -14,7 +14,7 @@ from ..system.errors import ArgumentError
 from ..version import __version__
 from . import options, texts
 from .groups import OptionGroup, flag
-from .input_options import flag_of
+from .input_options import SHAPE_NAMES, flag_of
 from .run_options import HELP
 from .suggesting import Parser
 
@@ -89,12 +89,29 @@ def parsed(parser: Parser, argv: Sequence[str] | None) -> Namespace:
     if unknown:
         has_files = any(os.path.lexists(word) for word in unknown)
         parser.error(f"unrecognized arguments: {' '.join(unknown)}" + (f". {_QUOTE_PATTERNS}" if has_files else ""))
-    missing = [flag_of(name) for name in getattr(arguments, "arrays", ()) if getattr(arguments, name, None) is None]
-    lacks_input_file = hasattr(arguments, "input") and arguments.input is None
-    if lacks_input_file and missing:
-        message = f"the following arguments are required: QKV.h5, or {' and '.join(missing)}"
-        parser.commands[arguments.command].error(message)
+    if hasattr(arguments, "arrays"):
+        _check_inputs_are_given(parser.commands[arguments.command], arguments)
     return arguments
+
+
+def _check_inputs_are_given(command: Parser, arguments: Namespace) -> None:
+    """Exit with the usage unless the inputs are either named or, for a plan, described by their shapes."""
+    missing = [flag_of(name) for name in arguments.arrays if getattr(arguments, name) is None]
+    if has_declared_inputs(arguments):
+        if arguments.input is not None or len(missing) < len(arguments.arrays):
+            command.error("--tokens plans for inputs that do not exist yet; leave out either it or the input files")
+        return
+    for name in SHAPE_NAMES:
+        if getattr(arguments, name, None) is not None:
+            command.error(f"{flag_of(name)} requires --tokens; an input file has its own shapes")
+    if arguments.input is None and missing:
+        or_tokens = ", or --tokens" if hasattr(arguments, "tokens") else ""
+        command.error(f"the following arguments are required: QKV.h5, or {' and '.join(missing)}{or_tokens}")
+
+
+def has_declared_inputs(arguments: Namespace) -> bool:
+    """Whether a command with input ``arrays`` was given their shapes in place of files."""
+    return getattr(arguments, "tokens", None) is not None
 
 
 def check_not_empty(parser: Parser, arguments: Namespace) -> None:

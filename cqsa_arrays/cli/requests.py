@@ -22,7 +22,8 @@ from ..scoring.scores.score import Distance
 from ..system.errors import ArgumentError
 from .grid_inputs import grid_inputs, has_grid
 from .options import OPERATIONS
-from .parser import input_references
+from .parser import has_declared_inputs, input_references
+from .synthetic_inputs import declared_inputs
 
 
 def request_of(arguments: Namespace, *, progress: bool = False) -> Request:
@@ -32,14 +33,18 @@ def request_of(arguments: Namespace, *, progress: bool = False) -> Request:
     function = getattr(sys.modules["cqsa_arrays"], command.function if command else "attention")
     # Where the command has --offset, --causal becomes a part of the mask. Otherwise it sets the argument ``causal``.
     has_offset = command is None or "scores" not in command.lacks
-    arrays: Mapping[str, object] = input_references(arguments)
+    arrays: Mapping[str, object]
     mask_parts = [] if arguments.mask is None else [arguments.mask]
     bias = arguments.bias
-    if has_grid(arguments):
+    if has_declared_inputs(arguments):
+        arrays = declared_inputs(arguments)
+    elif has_grid(arguments):
         grid = grid_inputs(arguments, options)
         arrays = grid.arrays
         mask_parts = [part for part in (grid.window, grid.mask) if part is not None]
         bias = grid.bias
+    else:
+        arrays = input_references(arguments)
     given = {
         **vars(arguments),
         **arrays,

@@ -84,18 +84,23 @@ cqsa attend qkv.h5 -o long.h5 --max-time 8h""",
         exit_codes=(3,),
     ),
     "plan": CommandText(
-        "[QKV.h5] [options]",
+        "[QKV.h5 | --tokens N] [options]",
         "show the memory and time that attend would need",
         """\
 Show how "cqsa attend" would run with the same options: how it would divide the work, how much memory it would use and
 how long it would take. The result is not computed, and the output file is not written.
+
+With --tokens, no input file is needed. The plan is then for the file qkv.h5 that "cqsa make" would write with the same
+shapes, --layout and --dtype, which is also the dtype of the inputs.
 
 --device also accepts a GPU model that this machine does not have, such as cuda:h200 or cuda:a100. With --workers, the
 plan ends with the expected speed-up.""",
         """\
 cqsa plan qkv.h5 --memory 64MiB --causal
 cqsa plan qkv.h5 --memory 4G --device cuda:h200
-cqsa plan qkv.h5 --json > plan.json""",
+cqsa plan qkv.h5 --json > plan.json
+# Plan for inputs that do not exist yet.
+cqsa plan --tokens 1e9 --dtype float16 --causal --device cuda:rtx4090""",
     ),
     "verify": CommandText(
         "OUT.h5 [options]",

@@ -16,7 +16,7 @@ from ..storage import dataset, describe, split_reference
 from ..system.errors import StorageError
 from ..system.platforms import host
 from ..verification.api import opened_inputs
-from .parser import input_references
+from .parser import has_declared_inputs, input_references
 
 CPU_SECONDS = 60
 """Limit on processor time, without waits for the disk. Reading the structure of 100,000 data sets takes a quarter."""
@@ -36,7 +36,7 @@ def try_inputs(arguments: Namespace) -> None:
         run_in_child(
             described, lambda: describe(split_reference(described)[0], locking=locking, follow_links=follow_links)
         )
-    if "arrays" in given:
+    if "arrays" in given and not has_declared_inputs(arguments):
         named |= input_references(arguments)
     masks = arguments.mask if isinstance(given.get("mask"), list) else [given.get("mask")]
     compared = [given[name] for name in ("result", "reference") if given.get(name)]

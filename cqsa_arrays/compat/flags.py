@@ -10,7 +10,7 @@ RELEASED_ABBREVIATIONS = {
         "--window": "--w",
     },
     "cqsa resume": {"--max-time": "--ma"},
-    "cqsa plan": {"--memory": "--m", "--window": "--w"},
+    "cqsa plan": {"--memory": "--m", "--window": "--w", "--threads": "--t", "--bias": "--b", "--help": "--he"},
     "cqsa make": {"--key-tokens": "--k", "--layout": "--l"},
 }
 # These are newer than all other options with their prefixes, so they are meant only if nothing else matches.

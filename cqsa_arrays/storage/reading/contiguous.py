@@ -33,6 +33,21 @@ MIN_WINDOW_BYTES = 128 << 10
 S = TypeVar("S", bound=Source)
 
 
+def map_support(file: int | str, window_bytes: int) -> MapSupport:
+    """Return whether a map suits ``file``, which is a descriptor, or the path of a file or its folder."""
+    if not host.can_copy_from_map():
+        return MapSupport(0, "this system cannot copy from a map without the risk of SIGBUS")
+    if not host.suits_maps(file):
+        return MapSupport(window_bytes, "on a network or unknown file system")
+    return MapSupport(window_bytes)
+
+
+def row_window_bytes(rows: Rows) -> int:
+    """Return the window of a map of ``rows``: what the buffer for conversions leaves of their staging memory."""
+    stage_bytes = max(STAGE_BYTES, rows.row_bytes)
+    return max(MIN_WINDOW_BYTES, rows.slice_tokens * rows.row_bytes - stage_bytes)
+
+
 class ContiguousInput(Source):
     """The open file of a ``stored`` array that has an offset. Subclasses read its tokens or its boxes."""
 
@@ -57,11 +72,7 @@ class ContiguousInput(Source):
         """Return the ``mapping`` of a subclass that has memory for a window of ``window_bytes``."""
         if type(self._file) is not RawFile:
             return MapSupport(0, "unpacked while it is read")
-        if not host.can_copy_from_map():
-            return MapSupport(0, "this system cannot copy from a map without the risk of SIGBUS")
-        if not host.suits_maps(self._file.descriptor):
-            return MapSupport(window_bytes, "on a network or unknown file system")
-        return MapSupport(window_bytes)
+        return map_support(self._file.descriptor, window_bytes)
 
     def with_map(self) -> Self:
         clone = copy(self)
@@ -105,8 +116,7 @@ class ContiguousSource(ContiguousInput, TokenSource):
         return self._rows.slice_tokens * self._rows.row_bytes
 
     def mapping(self) -> MapSupport:
-        stage_bytes = max(STAGE_BYTES, self._rows.row_bytes)
-        return self._mapping_by(max(MIN_WINDOW_BYTES, self.staging_bytes(self.dtype) - stage_bytes))
+        return self._mapping_by(row_window_bytes(self._rows))
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._file.label)

@@ -109,21 +109,22 @@ class InputSpec:
             self._check_chunk_bytes()
 
     def _check_chunk_bytes(self) -> None:
-        for array in self._arrays:
+        for array in self.arrays:
             chunk_bytes = math.prod(_chunk_of(array, self)) * array.dtype.itemsize
             if chunk_bytes > MAX_CHUNK_BYTES:
                 found = f"{self.chunk_tokens}, which makes chunks of {format_bytes(chunk_bytes)}"
                 raise ArgumentError("chunk_tokens", found, "less than 4 GiB a chunk", "Make chunks of fewer tokens.")
 
     @property
-    def _arrays(self) -> list[Output]:
+    def arrays(self) -> list[Output]:
+        """The data sets that are stored."""
         names = "q" if self.shared else "qkv"
         return [Output(name, self.shapes[name], SUPPORTED[self.dtype], Layout(self.layout)) for name in names]
 
     @property
     def size_bytes(self) -> int:
         """Bytes of all data sets, before compression."""
-        return sum(array.size_bytes for array in self._arrays)
+        return sum(array.size_bytes for array in self.arrays)
 
     @property
     def shapes(self) -> dict[str, Shape4]:
@@ -165,12 +166,12 @@ def make_inputs(
             progress(written_bytes, total_bytes)
 
     # Chunked data sets are added to an empty file; contiguous ones are allocated with it.
-    file = create([]) if spec.chunk_tokens else create(spec._arrays, links=links)
+    file = create([]) if spec.chunk_tokens else create(spec.arrays, links=links)
     with file:
         if spec.chunk_tokens:
             _write_chunked(file.part, links, spec, report)
         else:
-            for array in spec._arrays:
+            for array in spec.arrays:
                 _write_contiguous(file, array, spec, report)
         file.finish()
 
@@ -274,7 +275,7 @@ def _write_chunked(path: str, links: dict[str, str], spec: InputSpec, report: _R
 
     errors = as_storage_error(f"{path}: cannot be written", kinds=(OSError, RuntimeError))
     with errors, h5py.File(path, "r+", locking=False) as file:  # no other process uses it yet
-        for array in spec._arrays:
+        for array in spec.arrays:
             dtype, attributes = stored_form(array)
             chunk = array.layout.order(_chunk_of(array, spec))
             dataset = file.create_dataset(

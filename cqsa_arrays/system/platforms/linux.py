@@ -143,8 +143,9 @@ def mapped_file(address: int) -> MappedFile | None:
     return MappedFile(path, int(offset, 16) + address - start, permissions.endswith("s"))
 
 
-def suits_maps(descriptor: int) -> bool:
-    return file_system(f"/proc/self/fd/{descriptor}") in MAP_FILE_SYSTEMS
+def suits_maps(file: int | str) -> bool:
+    path = file if isinstance(file, str) else f"/proc/self/fd/{file}"
+    return file_system(path) in MAP_FILE_SYSTEMS
 
 
 def lock_until_closed(descriptor: int) -> bool:

@@ -120,8 +120,8 @@ def mapped_file(address: int) -> MappedFile | None:
     return None
 
 
-def suits_maps(descriptor: int) -> bool:
-    """Whether an open file is on a file system that is known to page well."""
+def suits_maps(file: int | str) -> bool:
+    """Whether a descriptor or a path is on a file system that is known to page well."""
     return False
 
 
