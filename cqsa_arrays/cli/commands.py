@@ -375,7 +375,9 @@ def _warn_of_uncopied(arrays: dict[str, DiskArray]) -> None:
 def info(arguments: Namespace) -> None:
     """Print the data sets of a file, and what it costs to read them."""
     file_info = describe(arguments.path, locking=arguments.locking, follow_links=arguments.follow_links)
-    cost = reading_cost(file_info, arguments.locking, arguments.follow_links)
+    cost = None
+    if arguments.json or not file_info.grid:  # a reader would take the cost for that of the patches that they plan
+        cost = reading_cost(file_info, arguments.locking, arguments.follow_links)
     if arguments.json:
         reading = None if cost is None else asdict(cost)
         print(json.dumps({**asdict(file_info), "reading": reading}, indent=2))
