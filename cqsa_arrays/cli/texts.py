@@ -282,8 +282,8 @@ then deleted.""",
         "FILE.json -o PICTURE",
         "draw the timeline of a run, or a plan",
         """\
-Draw the timeline that a job wrote with --trace, or the memory and the mask of a plan. The picture is an SVG, PNG or PDF
-file. This command requires Matplotlib.""",
+Draw the timeline that a job wrote with --trace, or a plan: its buffers, which task computes which pairs, and its mask.
+The picture is an SVG, PNG or PDF file. This command requires Matplotlib.""",
         """\
 cqsa attend qkv.h5 -o traced.h5 --trace trace.json
 cqsa plot trace.json -o trace.png

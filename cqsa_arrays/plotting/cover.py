@@ -13,7 +13,7 @@ from ..cover import Cover, CqsCover, RectangularCover
 from ..scoring.masking.base import Mask
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Cut
-from .figures import ACCENT, INK, SUFFIXES, PlotError, fill, new_figure, save, use_agg_backend
+from .figures import ACCENT, INK, SUFFIXES, PlotError, fill, new_figure, pale, save, use_agg_backend
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -58,7 +58,7 @@ def _draw_grid(axes: Axes, cover: Cover, task: int) -> None:
     """Draw each pair with the colour and number of its task, and mark the chunks of ``task`` along the edges."""
     grid = owners(cover)
     for owner in range(cover.task_count):
-        fill(axes, np.argwhere(grid == owner), INK if owner == task else _pale(owner / cover.task_count))
+        fill(axes, np.argwhere(grid == owner), INK if owner == task else pale(owner / cover.task_count))
     for (row, column), owner in np.ndenumerate(grid):
         if owner >= 0:
             color, weight = ("white", "bold") if owner == task else ("#6b7680", "normal")
@@ -89,13 +89,6 @@ def _label_grid(axes: Axes, cover: Cover, title: str) -> None:
     axes.spines[:].set_visible(False)
     axes.set_xlabel("key chunk", color=INK, fontsize=11)
     axes.set_ylabel("query chunk", color=INK, fontsize=11)
-
-
-def _pale(share: float) -> tuple[float, float, float]:
-    """Return a light colour, ``share`` (0 to 1) of the way round the colour circle."""
-    from colorsys import hls_to_rgb
-
-    return hls_to_rgb(share, 0.86, 0.55)
 
 
 def main(arguments: list[str]) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from colorsys import hls_to_rgb
 from typing import TYPE_CHECKING, Any
 
 from ..system.errors import CqsaError, one_line
@@ -52,6 +53,11 @@ def save(figure: Figure, path: str | os.PathLike[str]) -> None:
     metadata = {"Date": None} if os.fspath(path).endswith(".svg") else None
     with matplotlib.rc_context({"svg.hashsalt": "cqsa_arrays"}):
         figure.savefig(path, dpi=150, bbox_inches="tight", pad_inches=0.1, metadata=metadata)
+
+
+def pale(share: float) -> tuple[float, float, float]:
+    """Return a light colour, ``share`` (0 to 1) of the way round the colour circle."""
+    return hls_to_rgb(share, 0.86, 0.55)
 
 
 def fill(axes: Axes, places: Any, color: Any, *, width: float = 0.92, height: float = 0.92) -> None:
