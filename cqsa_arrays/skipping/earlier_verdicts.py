@@ -35,7 +35,8 @@ from .near_masks import near_mask
 from .points import PointPass
 from .reading import IS_SPECIAL, Head, Resources, Side, key_head_of, read_block
 from .verdict import WINDOW, Verdict
-from .window import UNBOUNDED, WindowPass, blocks_of
+from .window import WindowPass, blocks_of
+from .window_masks import UNBOUNDED
 
 # The values in version 1. They must not follow the constants of the same names in other modules.
 PROBES = 3
@@ -213,8 +214,13 @@ class _FirstPoints(PointPass):
 
     @lazy_attribute
     def _own_key_suffices(self) -> bool:
-        """Whether each query needs one key, and sees itself at distance 0."""
-        return self._sorting.is_square and self.relevance.rank == 1 and self._hidden_counts(Window(0, 0)) == {0}
+        """Whether the key at the query itself is all that its anchor needs, so that no other has to be measured."""
+        if not self._sorting.is_square:  # the queries are not the keys
+            return False
+        if self.relevance.rank != 1:  # top_k needs further keys
+            return False
+        diagonal = Window(0, 0)
+        return self._hidden_counts(diagonal) == {0}
 
     def _hidden_counts(self, among: Mask) -> set[int]:
         """Return how many of the pairs of ``among`` each head's mask hides, as a set over all heads."""

@@ -1,4 +1,9 @@
-"""The first pass for distances: sorts the points, finds the keys near each leaf of queries, and makes a mask."""
+"""The first pass for distances: sorts the points, finds the keys near each leaf of queries, and makes a mask.
+
+A *leaf* is a group of neighbouring queries that share one search. A *run* is a range of consecutive keys that a leaf
+needs. A query's *floor* is a lower bound on its best score. To *probe* is to find a floor by measuring the distances of
+single keys, which is tighter and slower than using their boxes.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,7 @@ from typing import Any, Self, cast
 import numpy as np
 
 from ..scoring.masking.condition import FIRST_ARRAY, Condition
+from ..scoring.ranges import Range
 from ..scoring.scores.score import Distance
 from ..system.caches import lazy_attribute
 from ..system.units import format_bytes
@@ -37,18 +43,32 @@ from .verdict import VERSION, Verdict
 RUN_BYTES = 224
 # While the tree exists, a run is only three numbers, which are copied once.
 FOUND_RUN_BYTES = 48
+# A plan that transposes the mask also holds the transposed table, and the arrays from which that is made.
+TRANSPOSED_RUN_BYTES = 3 * RUN_BYTES
 # A job stores about this many bytes of runs for each query.
 STORED_RUN_BYTES = 4
 # The pass is made if a sample finds MIN_FAR_SHARE of the pairs negligible, in at least MIN_HEAD_SHARE of the heads.
 MIN_FAR_SHARE = 0.5
 MIN_HEAD_SHARE = 0.25
+# No sample is taken if all pairs take as long as this many passes: a useless one adds only a hundredth.
+UNSAMPLED_PASSES = 100
+# The ``looseness`` of a sample, by the passes that take as long as all pairs. The smaller a call, the more a useless
+# pass costs it, so the looser the sample assumes the bounds to be.
+LOOSENESS_BY_PASSES = {5: 1.0, 2: 1.5}
+MAX_LOOSENESS = 2.0
 # The sample is cautious if all pairs take less time than this many passes: a useless one would add more than a fifth.
 CAUTIOUS_PASSES = 2
 # The overhead of a run for each of its rows, in operations.
 RUN_FLOPS = 7000
-# At least this much of the budget is left to the plan.
+# The sorted inputs and the mask leave one reserved share to temporary arrays, and one to the plan.
+HELD_SHARE = 1 - 2 * RESERVED_SHARE
+# At least this much of the budget, 3.5 MiB, is left to the plan, so that it has room for its smallest blocks.
 MIN_PLAN_BYTES = 7 << 19
-NO_LIMIT = 2**62
+# If sorted inputs are on disk, the mask gets only one of this many parts of its room. The rest goes to the plan: the
+# smaller its blocks, the more often it reads the file.
+ROOM_PARTS_WITH_DISK = 3
+# A repeated search must find the runs of its job, however many they are.
+UNLIMITED_RUNS = 2**62
 
 
 class PointPass(FirstPass):
@@ -62,8 +82,7 @@ class PointPass(FirstPass):
             self._require_few_layers()
 
     def _check_sample(self) -> None:
-        # The larger the call, the less a useless pass matters, so the sample is judged more optimistically.
-        if self._saves(0, passes=100):
+        if self._takes_as_long_as(UNSAMPLED_PASSES):
             return
         seems_sparse = self._has_far_pairs(partial(Sample.far_share, in_stored_order=False))
         if not seems_sparse and not self._has_close_keys():
@@ -71,6 +90,10 @@ class PointPass(FirstPass):
         why_unsorted = self._with_shared_points._why_unsorted
         if why_unsorted and not self._has_far_pairs(partial(Sample.far_share, in_stored_order=True)):
             raise NoSkipping(f"points that follow each other are not near, and they keep their order: {why_unsorted}")
+
+    def _takes_as_long_as(self, passes: int) -> bool:
+        """Whether computing all pairs takes at least as long as this many first ``passes``."""
+        return self._saves(0, passes=passes)
 
     def _has_close_keys(self) -> bool:
         """Whether most pairs are negligible beside the nearest keys. It scans all keys, unless that cannot help."""
@@ -86,7 +109,9 @@ class PointPass(FirstPass):
     @property
     def _may_probe(self) -> bool:
         """Whether a search may measure single keys. Without that, a close key gives no better floor."""
-        return not self.on_gpu and (not self._why_unsorted or self._sorts_only_if_q_equals_k)
+        if self.on_gpu:
+            return False
+        return self._sorts or self._sorts_only_if_q_equals_k
 
     def _has_far_pairs(self, far_share: Callable[[Sample, Head], float]) -> bool:
         """Whether the ``far_share`` of negligible pairs is large enough in the samples of enough heads."""
@@ -100,14 +125,8 @@ class PointPass(FirstPass):
         return False
 
     def _sample(self, head: Head) -> Sample:
-        if self._saves(0, passes=5):
-            looseness = 1.0
-        elif self._saves(0, passes=2):
-            looseness = 1.5
-        else:
-            looseness = 2.0
         # Caution relies on the scan, which finds the calls that a cautious sample wrongly rejects.
-        is_small = not self._saves(0, passes=math.ceil(CAUTIOUS_PASSES / self.break_even))
+        is_small = not self._takes_as_long_as(math.ceil(CAUTIOUS_PASSES / self.break_even))
         return Sample(
             queries=self.queries,
             keys=self.keys,
@@ -115,10 +134,17 @@ class PointPass(FirstPass):
             score=self._score,
             factors=self._factors,
             gap=self._gap(head),
-            looseness=looseness,
+            looseness=self._looseness,
             is_cautious=is_small and self._may_probe,
             resources=self.resources,
         )
+
+    @property
+    def _looseness(self) -> float:
+        for passes, looseness in LOOSENESS_BY_PASSES.items():
+            if self._takes_as_long_as(passes):
+                return looseness
+        return MAX_LOOSENESS
 
     def describe(self) -> str:
         order = f"in stored order: {self._why_unsorted}" if self._why_unsorted else "sorted in space"
@@ -130,35 +156,54 @@ class PointPass(FirstPass):
         if self._sorts_only_if_q_equals_k:  # sorting takes more space
             return self._with_k_as_q.disk_bytes(output_bytes, durable=durable)
         run_bytes = STORED_RUN_BYTES * len(self.queries.heads) * self.queries.tokens
-        if self._why_unsorted:
+        if not self._sorts:
             return run_bytes if durable else 0
-        # Outputs are restored one at a time. One that does not fit in memory passes through a scratch file.
-        restore_bytes = 0
-        for name, size_bytes in output_bytes.items():
-            if size_bytes > self._sorting.spare_bytes:
-                side = self.keys if self.outputs[name] else self.queries
-                restore_bytes = max(restore_bytes, size_bytes + PLACE_BYTES * len(side.heads) * side.tokens)
-        total_bytes = self._sorting.disk_bytes + restore_bytes
+        total_bytes = self._sorting.disk_bytes + self._restoring_bytes(output_bytes)
         if durable:  # a job stores its findings, and restores the order in a copy of the outputs
             total_bytes += run_bytes + self._sorting.order_bytes + sum(output_bytes.values())
         return total_bytes
 
+    def _restoring_bytes(self, output_bytes: Mapping[str, int]) -> int:
+        """Return the scratch file through which outputs return to the caller's order, if they do not fit in memory."""
+        file_bytes = 0
+        for name, size_bytes in output_bytes.items():
+            if size_bytes <= self._sorting.spare_bytes:
+                continue
+            is_along_keys = self.outputs[name]
+            side = self.keys if is_along_keys else self.queries
+            place_bytes = PLACE_BYTES * len(side.heads) * side.tokens
+            file_bytes = max(file_bytes, size_bytes + place_bytes)  # they are restored one at a time
+        return file_bytes
+
     def _decide(self) -> Verdict:
-        # For a plan that runs many times, a longer search for fewer pairs pays. Panels of float64 have half the rows.
-        is_halved = self.expected_runs > 1 and not self.on_gpu and self.keys.dtype == "float64"
-        leaf = first_leaf(self.queries.tokens, on_gpu=self.on_gpu, is_halved=is_halved)
-        search = self._with_shared_points
-        sorts = not search._why_unsorted
-        min_slice_tokens = max(MAX_NODES, MIN_SLICE_BYTES // self.keys.point_bytes)
-        probes_fit_slice = 2 * PROBES * (self.relevance.rank + 1) <= min_slice_tokens
-        probes = sorts and probes_fit_slice and not self.on_gpu  # beside a GPU, the host is too slow to probe
-        return search._search(Settings(sorts, leaf, probes))
+        shared = self._with_shared_points
+        probes = shared._sorts and self._can_afford_probes
+        return shared._search(Settings(sorts=shared._sorts, leaf=self._first_leaf, probes=probes))
+
+    @property
+    def _first_leaf(self) -> int:
+        """The number of queries in a leaf with which the search begins."""
+        # Smaller leaves leave fewer pairs, but take longer to search. That pays for a plan that runs many times.
+        is_reused = self.expected_runs > 1
+        # A leaf must fill a panel of the kernel. Those of the CPU have half the rows in float64.
+        has_half_panels = not self.on_gpu and self.keys.dtype == "float64"
+        return first_leaf(self.queries.tokens, on_gpu=self.on_gpu, is_halved=is_reused and has_half_panels)
+
+    @property
+    def _can_afford_probes(self) -> bool:
+        """Whether there is time and memory to measure single keys for each query."""
+        if self.on_gpu:  # the host would take longer to probe than the GPU to compute the pairs
+            return False
+        # A query measures whole nodes of the tree, which may hold twice the keys that it needs.
+        probed_keys = 2 * PROBES * (self.relevance.rank + 1)
+        min_slice_keys = max(MAX_NODES, MIN_SLICE_BYTES // self.keys.point_bytes)
+        return probed_keys <= min_slice_keys
 
     def _search(self, settings: Settings) -> Verdict:
         """Search for the keys near each leaf of queries. Double the leaves until the mask fits the budget."""
         if not settings.sorts:
             self._require_few_layers()
-        arranged = self._sort_inputs(self._arrange() if settings.sorts else ())
+        arranged = self._in_search_order(settings)
         while settings.leaf <= max_leaf(self.queries.tokens, self.keys.tokens):
             runs = self._runs(arranged, settings, self._max_runs(arranged, settings))
             if runs is not None:
@@ -172,17 +217,21 @@ class PointPass(FirstPass):
         settings = Settings.from_record(stored)
         if settings is None or type(stored.get("checksum")) is not int:
             return None
-        search = self._with_shared_points
-        sides = search._sorting.sides if settings.sorts else ()
-        findings = Findings.read(findings_path, stored["checksum"], sides, len(self.queries.heads))
+        shared = self._with_shared_points
+        sorted_sides = shared._sorting.sides if settings.sorts else ()
+        findings = Findings.read(findings_path, stored["checksum"], sorted_sides, len(self.queries.heads))
         if findings is not None:
-            return search._verdict(search._sort_inputs(findings.arrangements), settings, findings.runs)
+            arranged = shared._sort_inputs(findings.arrangements)
+            return shared._verdict(arranged, settings, findings.runs)
+
         # The file is missing or damaged, so search again. The gaps of earlier versions did not depend on the values.
         if stored.get("version") == VERSION:
-            search = search.with_values(search.values())
-        arranged = search._sort_inputs(search._arrange() if settings.sorts else ())
-        runs = search._runs(arranged, settings, NO_LIMIT)
-        return None if runs is None else search._verdict(arranged, settings, runs)
+            shared = shared.with_values(shared.values())
+        arranged = shared._in_search_order(settings)
+        runs = shared._runs(arranged, settings, UNLIMITED_RUNS)
+        if runs is None:
+            return None
+        return shared._verdict(arranged, settings, runs)
 
     @property
     def _score(self) -> Distance:
@@ -214,31 +263,35 @@ class PointPass(FirstPass):
 
     @property
     def _sorts_only_if_q_equals_k(self) -> bool:
-        """Whether the order depends on that comparison, which a plan does not make."""
-        if not self._why_unsorted or self._sorting.is_square or self.queries.points.shape != self.keys.points.shape:
+        """Whether the points can be sorted only if q is a copy of k. A plan reads no input, so it cannot tell."""
+        if self._sorts:
             return False
-        return not self._with_k_as_q._why_unsorted
+        may_be_copy = not self._sorting.is_square and self.queries.points.shape == self.keys.points.shape
+        return may_be_copy and self._with_k_as_q._sorts
 
     def _q_equals_k(self) -> bool:
-        q, k = self.queries.points, self.keys.points
-        if q.shape != k.shape:
+        if self.queries.points.shape != self.keys.points.shape:
             return False
-        dtype = self.keys.dtype
-        return all(
-            np.array_equal(read_block(q, head, some, dtype), read_block(k, head, some, dtype), equal_nan=True)
-            for head in self.keys.heads
-            for some in self.resources.slices(self.keys.tokens, self.keys.point_bytes)
-        )
+        for head in self.keys.heads:
+            for tokens in self.resources.slices(self.keys.tokens, self.keys.point_bytes):
+                if not self._are_equal_at(head, tokens):
+                    return False
+        return True
+
+    def _are_equal_at(self, head: Head, tokens: Range) -> bool:
+        queries = read_block(self.queries.points, head, tokens, self.keys.dtype)
+        keys = read_block(self.keys.points, head, tokens, self.keys.dtype)
+        return np.array_equal(queries, keys, equal_nan=True)
 
     @property
     def _held_room_bytes(self) -> int:
         """The memory that the sorted inputs and the mask may take. The rest is left to the plan."""
-        return min(int(self.room_bytes * (1 - 2 * RESERVED_SHARE)), self.room_bytes - MIN_PLAN_BYTES)
+        return min(int(self.room_bytes * HELD_SHARE), self.room_bytes - MIN_PLAN_BYTES)
 
     @lazy_attribute
     def _sorting(self) -> Sorting:
         room_bytes = self._held_room_bytes
-        peak_room_bytes = int(self.room_bytes * (1 - RESERVED_SHARE))
+        peak_room_bytes = int(self.room_bytes * (1 - RESERVED_SHARE))  # the plan's share is still free
         return Sorting(
             self.queries, self.keys, self.visibility, room_bytes, peak_room_bytes, self.resources, self.scratch
         )
@@ -246,8 +299,14 @@ class PointPass(FirstPass):
     @lazy_attribute
     def _mask(self) -> SortableMask:
         # Only the CPU kernel of ``top_k`` can hide windows, because it knows the caller's indices.
-        kernel_hides_windows = self.may_sort and self.relevance.bits is None
+        is_top_k = self.relevance.bits is None
+        kernel_hides_windows = self.may_sort and is_top_k
         return SortableMask(self.visibility, self.queries.heads, self._sorting.is_square, kernel_hides_windows)
+
+    @property
+    def _sorts(self) -> bool:
+        """Whether the points can be sorted in space."""
+        return self._why_unsorted is None
 
     @lazy_attribute
     def _why_unsorted(self) -> str | None:
@@ -259,23 +318,33 @@ class PointPass(FirstPass):
         if max(self.queries.tokens, self.keys.tokens) > MAX_TOKENS:
             return "they are too many to sort"
         if self._sorting.lacking_bytes > 0:
-            more = format_bytes(int(self._sorting.lacking_bytes / (1 - 2 * RESERVED_SHARE)))
+            more = format_bytes(int(self._sorting.lacking_bytes / HELD_SHARE))
             return f"the coordinates do not fit the budget, by {more}"
         return None
 
+    def _in_search_order(self, settings: Settings) -> Arranged:
+        """Return the inputs as the search needs them: sorted in space, or left as they are stored."""
+        arrangements = self._arrange() if settings.sorts else ()
+        return self._sort_inputs(arrangements)
+
     def _arrange(self) -> tuple[Arrangement, ...]:
         """Return the sorted order of each side."""
-        sorting = self._sorting
-        keys_for_nan = 0
-        has_key_outputs = any(self.outputs.values())
-        query_heads = self.queries.points.shape[1]
-        if not has_key_outputs and not sorting.needs_booleans and nan_has_no_weight(self._score, query_heads):
-            # Among equal scores, top_k returns the first keys. The query's own key or window may be among them.
-            keys_for_nan = self.relevance.rank + max(1, self._mask.widest_window)
         return Arranger(
-            self.queries, self.keys, self.visibility, sorting.is_square, keys_for_nan, self._factors, self.resources,
-            sorting.spare_bytes,
+            self.queries, self.keys, self.visibility, self._sorting.is_square, self._keys_for_nan, self._factors,
+            self.resources, self._sorting.spare_bytes,
         ).run()  # fmt: skip
+
+    @property
+    def _keys_for_nan(self) -> int:
+        """How many of the first keys decide the result of a query with a NaN; 0 if it must see all of them."""
+        has_key_outputs = any(self.outputs.values())
+        if has_key_outputs or self._sorting.needs_booleans:
+            return 0
+        query_heads = self.queries.points.shape[1]
+        if not nan_has_no_weight(self._score, query_heads):
+            return 0
+        # Among equal scores, top_k returns the first keys. The query's own key or window may be among them.
+        return self.relevance.rank + max(1, self._mask.widest_window)
 
     def _sort_inputs(self, arrangements: tuple[Arrangement, ...]) -> Arranged:
         """Copy the inputs in the order of the ``arrangements``, if there are any."""
@@ -289,24 +358,31 @@ class PointPass(FirstPass):
         return Arranged(arrangements, order)
 
     def _room_for_mask(self, arranged: Arranged) -> int:
-        return self._sorting.room_bytes - (0 if arranged.order is None else self._sorting.held_bytes)
+        """Return the bytes that any sorted inputs leave to the mask."""
+        sorted_bytes = 0 if arranged.order is None else self._sorting.held_bytes
+        return self._sorting.room_bytes - sorted_bytes
 
     @property
     def _run_bytes(self) -> int:
-        return RUN_BYTES * (3 if self.keys_are_rows else 1)
+        return TRANSPOSED_RUN_BYTES if self.keys_are_rows else RUN_BYTES
 
     def _max_runs(self, arranged: Arranged, settings: Settings) -> int:
         """Return how many runs fit the budget: beside the tree, and later as a mask."""
-        has_weights = self.visibility.has_weights
-        search_bytes = Tree.size_bytes(self.keys.tokens, settings.cell, self._factors.nbytes, has_weights=has_weights)
-        search_bytes += self.visibility.size_bytes
-        if settings.sorts:  # the sorted inputs, and a byte for the kind of each token
-            search_bytes += self._sorting.held_bytes + self.queries.tokens + self.keys.tokens
-        beside_tree = (self._sorting.peak_room_bytes - search_bytes) // FOUND_RUN_BYTES
+        bytes_beside_tree = self._sorting.peak_room_bytes - self._search_bytes(settings)
         mask_bytes = self._room_for_mask(arranged)
-        if settings.sorts and self._sorting.disk_bytes:  # the smaller a plan's blocks, the more often it reads the file
-            mask_bytes //= 3
-        return min(beside_tree, mask_bytes // self._run_bytes)
+        if settings.sorts and self._sorting.disk_bytes:
+            mask_bytes //= ROOM_PARTS_WITH_DISK
+        return min(bytes_beside_tree // FOUND_RUN_BYTES, mask_bytes // self._run_bytes)
+
+    def _search_bytes(self, settings: Settings) -> int:
+        """Return the memory that a search holds apart from its runs."""
+        has_weights = self.visibility.has_weights
+        tree_bytes = Tree.size_bytes(self.keys.tokens, settings.cell, self._factors.nbytes, has_weights=has_weights)
+        size_bytes = tree_bytes + self.visibility.size_bytes
+        if settings.sorts:
+            kind_bytes = self.queries.tokens + self.keys.tokens  # one for each token
+            size_bytes += self._sorting.held_bytes + kind_bytes
+        return size_bytes
 
     def _runs(self, arranged: Arranged, settings: Settings, max_runs: int) -> tuple[np.ndarray, ...] | None:
         """Return the runs of each query head; None if they are more than ``max_runs``."""
@@ -331,8 +407,8 @@ class PointPass(FirstPass):
 
     def _overhead(self, verdict: Verdict) -> float:
         assert verdict.findings is not None
-        leaf = verdict.parameters[0]
-        return self._run_keys * leaf * sum(runs.shape[1] for runs in verdict.findings.runs)
+        leaf_rows = verdict.parameters[0]
+        return self._run_keys * leaf_rows * _run_count(verdict.findings.runs)
 
     def _verdict(self, arranged: Arranged, settings: Settings, runs: Sequence[np.ndarray]) -> Verdict | None:
         """Return the verdict in which each leaf sees its ``runs``; None if its mask cannot be used.
@@ -342,14 +418,15 @@ class PointPass(FirstPass):
         """
         visible = self.visibility.intervals
         if arranged.order is not None:
-            of_queries, of_keys = arranged.arrangements[0], arranged.arrangements[-1]  # they may be the same
+            of_queries = arranged.arrangements[0]
+            of_keys = arranged.arrangements[-1]  # the same, if q is k
             visible = sorted_intervals(of_queries, of_keys, self._mask.leaves_one_out)
         live = near_mask(runs, visible, self.queries.points.shape[1])
         if not self._is_usable(live):
             return None
         # The orders and the runs, which a durable job stores so that it need not search again.
         findings = Findings(arranged.arrangements, tuple(runs))
-        mask_bytes = self._run_bytes * sum(head_runs.shape[1] for head_runs in runs)
+        mask_bytes = self._run_bytes * _run_count(runs)
         asked = self.attention.mask
         verdict = Verdict(settings.method, settings.parameters, asked, live, findings.checksum, findings=findings)
         if arranged.order is None:  # in stored order, the caller's conditions still apply
@@ -362,6 +439,11 @@ class PointPass(FirstPass):
             verdict, live=live, visible=visible, order=order, held_bytes=self._sorting.held_bytes + mask_bytes,
             points_checksum=_points_checksum(order),
         )  # fmt: skip
+
+
+def _run_count(runs: Sequence[np.ndarray]) -> int:
+    """Return the number of runs of all heads. Those of one head are an array (3, n): first row, start and stop."""
+    return sum(head_runs.shape[1] for head_runs in runs)
 
 
 def _points_checksum(order: Order) -> int:

@@ -13,11 +13,10 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from ..scoring.masking import tables
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import intervals_of
 from ..scoring.masking.head_masks import head_masks
-from ..scoring.masking.intervals import PiecewiseMask, layered, piecewise
+from ..scoring.masking.intervals import PiecewiseMask, layered
 from ..scoring.ranges import Range
 from ..scoring.scores.bias import DistanceBias
 from ..scoring.scores.score import DotProduct
@@ -25,26 +24,35 @@ from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute
 from .errors import NoSkipping
 from .first_pass import MAX_LIVE_SHARE, SAMPLE_POINTS, FirstPass
-from .padding import KEY_BYTES, Unpadded, unpadded
+from .padding import KEY_BYTES, unpadded
 from .reading import HAS_NAN_POINT, IS_SPECIAL, Head, Side
 from .verdict import WINDOW, Verdict
 from .visibility import Shown
+from .window_masks import BIAS_SLACK, UNBOUNDED, BlockReaches, narrow_layer
 
-# The reach of rows that skip nothing.
-UNBOUNDED = -1
-# Bounds of products grow by this factor, because a GPU rounds scaled queries to 16 bits.
+# Bounds of products grow by this factor, because a GPU rounds scaled queries to 16 bits, and bfloat16 errs by 2^-8.
 PRODUCT_SLACK = 1 + 2**-6
-# The relative room for the rounding of biases, which are float32.
-BIAS_SLACK = 2**-16
+# Larger products come near the end of float32, where a kernel may overflow. So they count as unbounded.
 MAX_PRODUCT = 1e30
-# These define ``blocks_of``. The reaches that jobs have stored refer to those blocks.
+# The room for the rounding of scores and of their bounds, in units of a score.
+SCORE_MARGIN = 1
+# Blocks whose norms differ by at most this factor would get similar windows, so they share one.
+EVEN_NORM_RATIO = 2
+# Heads get a reach of their own only if their mean is below this share of the largest: one mask for all is faster.
+MAX_OWN_REACH_SHARE = 0.75
+# Each block of rows adds pieces to the mask and a reach to the record of a job, so blocks are long and few. These two
+# must not change: the reaches that jobs have stored refer to those blocks.
 MIN_BLOCK_TOKENS = 4096
 MAX_BLOCKS = 256
 
 
 def blocks_of(tokens: int) -> list[Range]:
     """Return the ranges of tokens whose norms are bounded together."""
-    return Range(0, tokens).split(max(MIN_BLOCK_TOKENS, ceil_div(tokens, MAX_BLOCKS)))
+    return Range(0, tokens).split(_block_tokens(tokens))
+
+
+def _block_tokens(tokens: int) -> int:
+    return max(MIN_BLOCK_TOKENS, ceil_div(tokens, MAX_BLOCKS))
 
 
 class _Keys(NamedTuple):
@@ -68,13 +76,15 @@ class WindowPass(FirstPass):
         super().check_shapes()
         self._require_few_layers()
         # Try the best case: no padding, equal weights and values, and all norms 0.
-        keys = _Keys(self.visibility.intervals, np.array(self.relevance.rank), np.zeros(()))
-        if not self._with_equal_values._pays(keys, np.zeros((*self.queries.points.shape[:2], 1))):
+        keys = _Keys(self.visibility.intervals, spans=np.array(self.relevance.rank), spreads=np.zeros(()))
+        batch, heads, _, _ = self.queries.points.shape
+        norms = np.zeros((batch, heads, 1))
+        if not self._with_equal_values._pays(keys, norms):
             raise NoSkipping("the bias falls too slowly, or not on both sides, for a window that saves time")
 
     def _check_sample(self) -> None:
-        of_queries, of_keys = self._norms(SAMPLE_POINTS)
-        norms = np.nan_to_num(_product(of_queries, of_keys), posinf=0)  # special tokens widen only some windows
+        query_norms, key_norms = self._norms(SAMPLE_POINTS)
+        norms = np.nan_to_num(_product(query_norms, key_norms), posinf=0)  # special tokens widen only some windows
         if not self._pays(self._keys, norms):
             raise NoSkipping("by a sample of the norms of q and k, and by the keys' weights, the window is too wide")
 
@@ -83,25 +93,39 @@ class WindowPass(FirstPass):
 
     @property
     def _vector_bytes(self) -> int:
-        return super()._vector_bytes + KEY_BYTES * self.keys.tokens * self.visibility.has_weights
+        unpadding_bytes = KEY_BYTES * self.keys.tokens if self.visibility.has_weights else 0
+        return super()._vector_bytes + unpadding_bytes
 
     def _pays(self, keys: _Keys, norms: np.ndarray) -> bool:
         """Whether the windows for these products of ``norms`` would save enough pairs."""
         reaches = _shared_reaches(self._reaches(keys, norms))
-        return self._saves(self._count(self._windows(keys.intervals, reaches)))
+        live_pairs = self._count(self._windows(keys.intervals, reaches))
+        return self._saves(live_pairs)
 
     def _decide(self) -> Verdict:
         """Find a window for each head. If a few large norms widen it, try a window for each block of rows."""
         query_norms, key_norms = self._norms(sys.maxsize)
-        head_norms = _product(query_norms.max(axis=2, keepdims=True), key_norms.max(axis=2, keepdims=True))
-        by_heads = self._verdict(_shared_reaches(self._reaches(self._keys, head_norms)))
+        by_heads = self._verdict_by_heads(query_norms, key_norms)
         if _are_even(query_norms) and _are_even(key_norms):
             return by_heads
-        # Only the keys within the window of the head can still matter to a block.
-        block_norms = _product(query_norms, self._norms_seen(intervals_of(by_heads.live), key_norms))
-        by_blocks = self._verdict(self._reaches(self._keys, block_norms).ravel().tolist())
-        pays = self._count(by_blocks.live) < MAX_LIVE_SHARE * self._count(by_heads.live)
-        return by_blocks if pays and self._is_usable(intervals_of(by_blocks.live)) else by_heads
+        by_blocks = self._verdict_by_blocks(query_norms, key_norms, by_heads)
+        # A window of constant width is faster for each pair, so the blocks must save many.
+        saves_enough = self._count(by_blocks.live) < MAX_LIVE_SHARE * self._count(by_heads.live)
+        if saves_enough and self._is_usable(intervals_of(by_blocks.live)):
+            return by_blocks
+        return by_heads
+
+    def _verdict_by_heads(self, query_norms: np.ndarray, key_norms: np.ndarray) -> Verdict:
+        """Return the windows for the largest norms of each head."""
+        norms = _product(query_norms.max(axis=2, keepdims=True), key_norms.max(axis=2, keepdims=True))
+        reaches = self._reaches(self._keys, norms)
+        return self._verdict(_shared_reaches(reaches))
+
+    def _verdict_by_blocks(self, query_norms: np.ndarray, key_norms: np.ndarray, by_heads: Verdict) -> Verdict:
+        """Return a window for each block of rows. Only the keys that ``by_heads`` has left can still matter."""
+        seen_norms = self._norms_seen(intervals_of(by_heads.live), key_norms)
+        reaches = self._reaches(self._keys, _product(query_norms, seen_norms))
+        return self._verdict(reaches.ravel().tolist())
 
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
         batch, heads, rows, _ = self.queries.points.shape
@@ -114,17 +138,20 @@ class WindowPass(FirstPass):
         """The visible keys without padding. Batch entries or heads that cannot differ share one entry."""
         visibility = self.visibility
         batch, heads, _, _ = self.queries.points.shape
-        shape = (batch if visibility.differs_by("batch") else 1, heads if visibility.differs_by("head") else 1)
-        masks: list[list[Mask]] = [[] for _ in range(shape[0])]
-        spans = np.zeros(shape)
-        spreads = np.zeros(shape)
-        for entry, head in np.ndindex(shape):
-            keys: Unpadded = unpadded(visibility.key_weights((entry, head)), self.relevance.rank)
+        mask_entries = batch if visibility.differs_by("batch") else 1
+        mask_heads = heads if visibility.differs_by("head") else 1
+        masks: list[list[Mask]] = [[] for _ in range(mask_entries)]
+        spans = np.zeros((mask_entries, mask_heads))
+        spreads = np.zeros((mask_entries, mask_heads))
+        for entry, head in np.ndindex(mask_entries, mask_heads):
+            keys = unpadded(visibility.key_weights((entry, head)), self.relevance.rank)
             masks[entry].append(visibility.intervals.of(entry, head) & keys.intervals)
             spans[entry, head] = keys.span
-            spreads[entry, head] = keys.heaviest - keys.lightest + BIAS_SLACK * max(keys.heaviest, -keys.lightest)
-        is_uniform = len({mask for row in masks for mask in row}) == 1
-        return _Keys(masks[0][0] if is_uniform else head_masks(masks), spans, spreads)
+            rounding = BIAS_SLACK * max(keys.heaviest, -keys.lightest)
+            spreads[entry, head] = keys.heaviest - keys.lightest + rounding
+        distinct_masks = {mask for row in masks for mask in row}
+        intervals = masks[0][0] if len(distinct_masks) == 1 else head_masks(masks)
+        return _Keys(intervals, spans, spreads)
 
     def _norms(self, tokens: int) -> tuple[np.ndarray, np.ndarray]:
         """Return bounds (batch, query heads, blocks) on the norms of the first ``tokens`` queries and keys.
@@ -172,9 +199,11 @@ class WindowPass(FirstPass):
                 _, squared_norms, flags = side.read(head, some, self.resources)
                 if ignores_nan:
                     is_counted &= (flags & HAS_NAN_POINT) == 0
-                if (is_counted & ((flags & IS_SPECIAL) > 0)).any():
+                is_special = (flags & IS_SPECIAL) > 0
+                if (is_counted & is_special).any():
                     return math.inf
-                bound = max(bound, math.sqrt(float(np.where(is_counted, squared_norms, 0).max()) + underflow))
+                largest_square = float(np.where(is_counted, squared_norms, 0).max())
+                bound = max(bound, math.sqrt(largest_square + underflow))
             return bound
 
         return np.array(self.resources.map(largest, blocks_of(min(tokens, side.tokens))))
@@ -182,22 +211,17 @@ class WindowPass(FirstPass):
     def _norms_seen(self, mask: Mask, key_norms: np.ndarray) -> np.ndarray:
         """Return a bound (batch, heads, blocks) on the norms of the keys that each block of queries sees."""
         query_blocks = blocks_of(self.queries.tokens)
-        all_keys = Range(0, self.keys.tokens)
-        block_keys = len(blocks_of(self.keys.tokens)[0])
 
         @cache
-        def runs_of_blocks(head_mask: Mask) -> list[tuple[Range, ...]]:
-            return [head_mask.runs(block) for block in query_blocks]
+        def key_blocks_seen(head_mask: Mask) -> list[np.ndarray]:
+            return [_touched_blocks(head_mask.runs(block), self.keys.tokens) for block in query_blocks]
 
-        seen = np.zeros((*key_norms.shape[:2], len(query_blocks)))
+        batch, heads, _ = key_norms.shape
+        seen_norms = np.zeros((batch, heads, len(query_blocks)))
         for head in self.queries.heads:
-            for number, runs in enumerate(runs_of_blocks(mask.of(*head))):
-                for run in runs:
-                    keys = run & all_keys
-                    if len(keys):
-                        norms = key_norms[head][keys.start // block_keys : ceil_div(keys.stop, block_keys)]
-                        seen[head][number] = max(seen[head][number], norms.max())
-        return seen
+            for number, is_seen in enumerate(key_blocks_seen(mask.of(*head))):
+                seen_norms[head][number] = key_norms[head].max(where=is_seen, initial=0)
+        return seen_norms
 
     @np.errstate(all="ignore")
     def _reaches(self, keys: _Keys, norms: np.ndarray) -> np.ndarray:
@@ -205,24 +229,39 @@ class WindowPass(FirstPass):
 
         ``norms`` (batch, heads, blocks) bound the norm of a query times that of a key. The result has the same shape.
         """
-        score = cast(DotProduct, self.attention.score)
-        bias = cast(DistanceBias, self.attention.bias)
-        products = abs(score.scale) * PRODUCT_SLACK * norms
-        cap = (score.softcap or np.inf) * PRODUCT_SLACK
-        products = np.where(products < MAX_PRODUCT, np.minimum(products, cap), np.inf)
-        # The most by which a distant key can outscore the nearest one, before the bias by distance is added.
-        gains = 2 * products + keys.spreads[..., None]
-        distances = np.full(norms.shape, np.inf)
+        # The most by which a distant key can outscore the nearest one, before the bias by distance is added. The
+        # product of one may be at its upper bound, and that of the other at its lower bound.
+        gains = 2 * self._largest_products(norms) + keys.spreads[..., None]
+        distances = np.empty(norms.shape)
         for head in range(norms.shape[1]):
-            slope, slope_after, *table = bias.numbers[head % bias.heads].tolist()
-            if slope == slope_after < 0:
-                # On both sides of each layer, the weights are a geometric series.
-                terms = min(self.keys.tokens, 2 * len(keys.intervals.layers) * (1 - 1 / slope))
-                gaps = np.array([self._score_gap((entry, head), terms) for entry in range(len(norms))])[:, None]
-                table_spread = max(table) - min(table) + BIAS_SLACK * max(map(abs, table)) + 1
-                distances[:, head] = (gaps + table_spread + gains[:, head]) / -slope
+            distances[:, head] = self._distances(head, gains[:, head], len(keys.intervals.layers))
         reaches = (distances + keys.spans[..., None]) * (1 + BIAS_SLACK)
         return np.where(reaches < self.keys.tokens, np.ceil(reaches), UNBOUNDED).astype(np.int64)
+
+    def _largest_products(self, norms: np.ndarray) -> np.ndarray:
+        """Return bounds on the magnitudes of the scaled and capped products; inf where a kernel may overflow."""
+        score = cast(DotProduct, self.attention.score)
+        products = abs(score.scale) * PRODUCT_SLACK * norms
+        cap = (score.softcap or np.inf) * PRODUCT_SLACK
+        return np.where(products < MAX_PRODUCT, np.minimum(products, cap), np.inf)
+
+    def _distances(self, head: int, gains: np.ndarray, layers: int) -> np.ndarray:
+        """Return the tokens over which the bias of a ``head`` falls by the gap and the ``gains`` (batch, blocks).
+
+        They are infinite unless it falls at the same rate on both sides.
+        """
+        bias = cast(DistanceBias, self.attention.bias)
+        slope, slope_after = bias.slopes[head % bias.heads].tolist()
+        if not slope == slope_after < 0:
+            return np.full(gains.shape, np.inf)
+        # On each side of each layer, the weights left out are a geometric series with the ratio exp(slope).
+        series_sum = 1 - 1 / slope  # a bound, in units of its first term
+        terms = min(self.keys.tokens, 2 * layers * series_sum)
+        gaps = np.array([self._score_gap((entry, head), terms) for entry in range(len(gains))])
+        # Within its table, the bias may rise and fall.
+        table = bias.table[head % bias.heads].tolist()
+        table_spread = max(table) - min(table) + BIAS_SLACK * max(map(abs, table)) + SCORE_MARGIN
+        return (gaps[:, None] + table_spread + gains) / -slope
 
     def _verdict(self, reaches: Sequence[int]) -> Verdict:
         live = self.visibility.within(self._windows(self._keys.intervals, reaches))
@@ -233,28 +272,44 @@ class WindowPass(FirstPass):
 
         There is one reach in all, one for each head, or one for each batch entry, head and block of rows.
         """
-        batch, heads, rows, _ = self.queries.points.shape
-        bias = cast(DistanceBias, self.attention.bias)
-
-        @cache
-        def narrow(mask: Mask, block_reaches: tuple[int, ...]) -> Mask:
-            if set(block_reaches) == {UNBOUNDED}:
-                return mask
-            layers = cast(Sequence[PiecewiseMask], mask.layers)
-            return layered(
-                _narrow_layer(layer, block_reaches, bias=bias, rows=rows, keys=self.keys.tokens) for layer in layers
-            )
+        batch, heads, _, _ = self.queries.points.shape
+        is_by_blocks = len(reaches) > heads
+        by_head = np.reshape(reaches, (batch, heads, -1) if is_by_blocks else (1, -1, 1))
+        reach_entries, reach_heads, blocks = by_head.shape
 
         # Batch entries and heads get masks of their own only if their reaches or their intervals may differ.
-        grid = np.reshape(reaches, (batch, heads, -1) if len(reaches) > heads else (1, -1, 1))
-        intervals_shape = (batch if intervals.by_batch else 1, heads if intervals.by_head else 1)
-        mask_entries, mask_heads = np.broadcast_shapes(grid.shape[:2], intervals_shape)
-        head_reaches = np.broadcast_to(grid, (mask_entries, mask_heads, grid.shape[2])).tolist()
-        masks = [
-            [narrow(intervals.of(entry, head), tuple(head_reaches[entry][head])) for head in range(mask_heads)]
-            for entry in range(mask_entries)
-        ]
+        mask_entries = batch if intervals.by_batch else reach_entries
+        mask_heads = heads if intervals.by_head else reach_heads
+        by_head = np.broadcast_to(by_head, (mask_entries, mask_heads, blocks))
+
+        narrow = cache(self._narrow)  # many heads have the same intervals and reaches
+        masks: list[list[Mask]] = [[] for _ in range(mask_entries)]
+        for entry, head in np.ndindex(mask_entries, mask_heads):
+            head_reaches = tuple(by_head[entry, head].tolist())
+            masks[entry].append(narrow(intervals.of(entry, head), head_reaches))
         return head_masks(masks)
+
+    def _narrow(self, mask: Mask, reaches: tuple[int, ...]) -> Mask:
+        """Narrow the ``mask`` of one head. There is one reach in all, or one for each block of rows."""
+        if set(reaches) == {UNBOUNDED}:
+            return mask
+        rows = self.queries.tokens
+        later_blocks = blocks_of(rows)[1 : len(reaches)]
+        block_reaches = BlockReaches(reaches, np.array([block.start for block in later_blocks], np.int64))
+        bias = cast(DistanceBias, self.attention.bias)
+        layers = cast(Sequence[PiecewiseMask], mask.layers)
+        return layered(narrow_layer(layer, block_reaches, bias, rows, self.keys.tokens) for layer in layers)
+
+
+def _touched_blocks(runs: Sequence[Range], tokens: int) -> np.ndarray:
+    """Return a flag for each of the blocks of so many ``tokens``, which says whether one of the ``runs`` meets it."""
+    block_tokens = _block_tokens(tokens)
+    is_touched = np.zeros(ceil_div(tokens, block_tokens), bool)
+    for run in runs:
+        existing = run & Range(0, tokens)
+        if len(existing):
+            is_touched[existing.start // block_tokens : ceil_div(existing.stop, block_tokens)] = True
+    return is_touched
 
 
 def _product(of_queries: np.ndarray, of_keys: np.ndarray) -> np.ndarray:
@@ -265,62 +320,26 @@ def _product(of_queries: np.ndarray, of_keys: np.ndarray) -> np.ndarray:
 
 
 def _are_even(norms: np.ndarray) -> bool:
-    """Whether the bounds of each head differ by at most a factor of 2, over all its blocks and batch entries."""
+    """Whether the bounds of each head differ by at most ``EVEN_NORM_RATIO``, over all its blocks and batch entries."""
     smallest = norms.min(axis=(0, 2), where=norms > 0, initial=np.inf)
-    return bool((norms.max(axis=(0, 2)) <= 2 * smallest).all())
+    largest = norms.max(axis=(0, 2))
+    return bool((largest <= EVEN_NORM_RATIO * smallest).all())
 
 
 def _are_same(queries: Shown, keys: Shown) -> bool:
+    """Whether both show the same tokens. Flags are not compared, so tokens with flags count as different."""
     return queries.flags is None and keys.flags is None and np.array_equal(queries.runs, keys.runs)
 
 
 def _shared_reaches(reaches: np.ndarray) -> tuple[int, ...]:
     """Reduce ``reaches`` (batch, heads, 1) to the largest of each head, or to a single one if that costs little."""
-    head_reaches = np.where((reaches == UNBOUNDED).any(axis=0), UNBOUNDED, reaches.max(axis=0)).ravel().tolist()
+    is_unbounded = (reaches == UNBOUNDED).any(axis=0)
+    head_reaches = np.where(is_unbounded, UNBOUNDED, reaches.max(axis=0)).ravel().tolist()
     if set(head_reaches) == {UNBOUNDED}:
         return (UNBOUNDED,)
     if UNBOUNDED in head_reaches:
         return tuple(head_reaches)
     largest = max(head_reaches)
-    saves_a_quarter = 4 * sum(head_reaches) < 3 * len(head_reaches) * largest
-    return tuple(head_reaches) if saves_a_quarter else (largest,)
-
-
-def _narrow_layer(
-    layer: PiecewiseMask, reaches: Sequence[int], *, bias: DistanceBias, rows: int, keys: int
-) -> PiecewiseMask:
-    """Narrow a layer to a window around each row. There is one reach in all, or one for each block of rows.
-
-    The window holds the distances (key - row) of the bias's table, from ``bias.first`` to ``bias.last``, and ``width``
-    more on each side. If a row lies outside of its interval of keys, its window lies at the nearer end of the interval.
-    ``tables`` describes the pieces; an empty one has the lower bound ``END``.
-    """
-    existing_keys = np.array([[-tables.END, 0, 0, keys, 0]]).T
-    visible = tables.common(layer.table, existing_keys)
-    pieces, low, low_slope, high, high_slope = visible
-
-    # Cut the pieces where a block of rows begins, and where the rows pass a constant end of their interval.
-    crossings = np.concatenate([(high - bias.first)[high_slope == 0], (low - bias.last)[low_slope == 0]])
-    borders = np.array([block.start for block in blocks_of(rows)[1 : len(reaches)]], np.int64)
-    starts = tables.distinct(pieces, borders, crossings[(crossings > 0) & (crossings < rows)])
-    _, low, low_slope, high, high_slope = visible[:, pieces.searchsorted(starts, "right") - 1]
-
-    # These distances are straight lines, so each is largest at the first or the last row of a piece.
-    ends = np.stack([starts, np.append(starts[1:], rows) - 1]).clip(0, rows - 1)
-    past_last_key = ends + bias.first - (high + high_slope * ends - 1)
-    before_first_key = low + low_slope * ends - (ends + bias.last)
-    distance = np.where(low == tables.END, 0, np.maximum(past_last_key, before_first_key).max(axis=0).clip(0))
-    reach = np.take(reaches, borders.searchsorted(starts, "right"))
-    width = np.where(reach == UNBOUNDED, keys, reach) + np.ceil(distance * BIAS_SLACK).astype(np.int64)
-
-    # The window is a table of pieces, too: first row, lower bound and its slope, upper bound and its slope.
-    is_past = (past_last_key[0] > 0) & (low != tables.END)
-    is_before = (before_first_key[0] > 0) & (low != tables.END)
-    window = np.stack([
-        starts,
-        np.where(is_past, high - 1, bias.first) - width,
-        np.where(is_past, high_slope, 1),
-        np.where(is_before, low, bias.last) + width + 1,
-        np.where(is_before, low_slope, 1),
-    ])  # fmt: skip
-    return piecewise(tables.common(layer.table, tables.simplified(window)), layer.sizes[2:])
+    if sum(head_reaches) < MAX_OWN_REACH_SHARE * len(head_reaches) * largest:
+        return tuple(head_reaches)
+    return (largest,)
