@@ -191,15 +191,19 @@ class DevicePages(Blocks):
         self._upload.copy_stream.synchronize()  # before the memory is freed
 
     def _read_through(self, memory: np.ndarray, slot: Slot, used: tuple[cupy.cuda.Event, ...], part: Part) -> None:
-        """Read a part into the bytes ``memory`` of the host, and queue its copy from there."""
-        stream = self._upload.copy_stream
+        """Read a part into the host's bytes ``memory``, and queue its copy from there to ``slot``.
+
+        ``used`` are the events of the launches that still read the slot's previous block. The copy waits for them.
+        """
         shape = len(part.batch), len(part.heads), len(part.tokens)
         size_bytes = math.prod(shape) * self._vector_bytes
-        block = self._block(memory[:size_bytes].view(self._source.dtype), *shape)
-        self._source.read(part.batch, part.heads, part.tokens, block)
-        target = slot.memory.data.ptr + part.offset_bytes
-        for event in used:  # for every part, because any may be the first
+        elements = memory[:size_bytes].view(self._source.dtype)
+        self._source.read(part.batch, part.heads, part.tokens, self._block(elements, *shape))
+
+        stream = self._upload.copy_stream
+        for event in used:  # threads read the parts in any order, so each part has to wait
             stream.wait_event(event)
+        target = slot.memory.data.ptr + part.offset_bytes
         runtime.memcpyAsync(target, memory.ctypes.data, size_bytes, runtime.memcpyHostToDevice, stream.ptr)
 
     def _copy_directly(self, slot: Slot, place: BlockRanges) -> None:

@@ -139,14 +139,21 @@ def _self_test(spec: ProbeSpec, variants: tuple[Variant, ...], trial: Trial) -> 
 
 
 def require_cupy_passed(name: str, probe: object, trial: Callable[[], str]) -> None:
-    """Like ``require_passed`` for the operation ``name``, which has a probe of its own.
+    """Raise GpuKernelError unless the operation ``name`` passes its own ``trial`` on this device, or has before.
 
-    ``trial`` computes what ``repr(probe)`` describes, and returns what is wrong or "".
+    This is for operations that call CuPy besides our kernels. ``probe`` is a hashable description of what the trial
+    computes, and identifies its verdict. ``trial`` returns what is wrong, or "" if nothing is.
     """
     cache_key = cupy.cuda.runtime.getDevice(), name, probe
-    if cache_key not in _CLEARED:
-        _run_trial(name, (name, probe, cupy.__version__), (), [repr(probe)], lambda: (trial(), True))
-        _CLEARED.add(cache_key)
+    if cache_key in _CLEARED:
+        return
+
+    def conclusive_trial() -> tuple[str, bool]:
+        return trial(), True
+
+    code = name, probe, cupy.__version__  # another CuPy has to pass again
+    _run_trial(name, code, dims=(), options=[repr(probe)], trial=conclusive_trial)
+    _CLEARED.add(cache_key)
 
 
 def _run_trial(name: str, code: object, dims: tuple[int, ...], options: Sequence[str], trial: Trial) -> bool:

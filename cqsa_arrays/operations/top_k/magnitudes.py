@@ -19,26 +19,59 @@ from ...system.errors import ArgumentError
 # Limits of the sample of each input. Its memory is freed before the job takes its own.
 MAX_BLOCKS = 16
 MAX_ELEMENTS = 1 << 14
+# The best scores may lie this many bits below a typical term, because terms cancel or points are close.
+SMALL_SCORE_BITS = 12
+# Points in float32 seldom differ by less than 2^-24 of their size, which is 2^-48 of its square.
+MAX_SMALL_SCORE_BITS = 48
+# The largest terms may lie this many bits above a typical one: coordinates of 8 times the usual size.
+LARGE_TERM_BITS = 6
+# Products of float16 lie between 2^-48 and 2^32. Scales within this factor of 1 keep their sums inside float32.
+SAFE_FLOAT16_SCALE = 2.0**40
+_SINGLE = np.finfo("f4")
+_DOUBLE = np.finfo("f8")
+# Below 2 to this power, the subnormal numbers of float64 have fewer digits than float32 has.
+MIN_DOUBLE_EXPONENT = _DOUBLE.minexp - _DOUBLE.nmant + _SINGLE.nmant
 
 
 def needs_float64(inputs: Inputs, score: Score, *, is_masked: bool) -> bool:
     """Whether typical scores overflow or underflow in float32. Raises ArgumentError if most do so in float64."""
-    if inputs.q.dtype == np.float16 and isinstance(score, DotProduct) and 2.0**-40 < abs(score.scale) < 2.0**40:
+    if _always_fits_float32(inputs, score):
         return False
     _, _, keys, dim = inputs.k.shape
-    single, double = np.finfo("f4"), np.finfo("f8")
-    # The best scores may lie this many bits below a typical term: neighbours are closer than other points.
-    bits_below = min(48, 12 + 2 * math.log2(keys) / dim) if isinstance(score, Distance) else 12
     exponents = _exponents(inputs, score, is_masked)
-    lowest = exponents.min(axis=1) - bits_below
-    highest = exponents.max(axis=1)
-    # Refuse only typical scores that overflow, or subnormal ones with fewer digits than float32 has.
-    is_lost = (lowest < double.minexp - double.nmant + single.nmant) | (highest > double.maxexp)
-    if is_lost.sum() > len(exponents) / 2:
-        power = round(float(np.median(exponents)) * math.log10(2))
-        remedy = f"Multiply q and k by 1e{-power // 2}, which keeps the order of the keys."
-        raise ArgumentError("q", f"scores near 1e{power}", "scores that float64 can hold", remedy)
-    return bool(((lowest < single.minexp) | (highest + 6 + math.log2(dim) > single.maxexp)).any())
+    # For each sampled block: log2 of the smallest scores that matter, and of a typical term.
+    lowest = exponents.min(axis=1) - _small_score_bits(score, keys, dim)
+    typical = exponents.max(axis=1)
+
+    exceeds_float64 = (lowest < MIN_DOUBLE_EXPONENT) | (typical > _DOUBLE.maxexp)
+    if exceeds_float64.sum() > len(exponents) / 2:
+        raise _range_error(exponents)
+
+    highest = typical + LARGE_TERM_BITS + math.log2(dim)  # a score is a sum of ``dim`` terms
+    exceeds_float32 = (lowest < _SINGLE.minexp) | (highest > _SINGLE.maxexp)
+    return bool(exceeds_float32.any())
+
+
+def _always_fits_float32(inputs: Inputs, score: Score) -> bool:
+    """Whether the type of the inputs alone keeps all scores in the range of float32."""
+    if inputs.q.dtype != np.float16 or not isinstance(score, DotProduct):
+        return False
+    return 1 / SAFE_FLOAT16_SCALE < abs(score.scale) < SAFE_FLOAT16_SCALE
+
+
+def _small_score_bits(score: Score, keys: int, dim: int) -> float:
+    """Return by how many bits the best scores may be smaller than a typical term."""
+    if not isinstance(score, Distance):
+        return SMALL_SCORE_BITS
+    # The nearest of n evenly spread points is n^(1 / dim) times as close as a typical one, and scores are squares.
+    neighbour_bits = 2 * math.log2(keys) / dim
+    return min(MAX_SMALL_SCORE_BITS, SMALL_SCORE_BITS + neighbour_bits)
+
+
+def _range_error(exponents: np.ndarray) -> ArgumentError:
+    power = round(float(np.median(exponents)) * math.log10(2))
+    remedy = f"Multiply q and k by 1e{-power // 2}, which keeps the order of the keys."
+    return ArgumentError("q", f"scores near 1e{power}", "scores that float64 can hold", remedy)
 
 
 @np.errstate(all="ignore")

@@ -97,7 +97,10 @@ class Mask(ABC):
         """Masks of one key interval per row, computed one after the other. No two of them show the same pair."""
 
     def rows_of_tables(self, size_bytes: int) -> int:
-        """Return for how many rows the tables of bounds take about ``size_bytes``, if a kernel has to make them."""
+        """Return the number of query rows whose tables of bounds fit in about ``size_bytes``.
+
+        A mask without stored tables gets temporary ones, for this many rows at a time. By default, each row is a piece.
+        """
         return size_bytes // TABLE_ROW_BYTES
 
     def of(self, batch: int, head: int) -> Mask:

@@ -191,8 +191,10 @@ class GridWindow(Mask):
         return np.array(sorted(corner for corner in corners if 0 <= corner < length))
 
     def rows_of_tables(self, size_bytes: int) -> int:
+        # The rows of one line of the grid need only a piece for each corner, in each layer.
         line_bytes = TABLE_ROW_BYTES * len(self._corners) * len(self.layers)
-        return max(1, size_bytes * self.axes[-1].length // line_bytes)
+        line_rows = self.axes[-1].length
+        return max(1, size_bytes * line_rows // line_bytes)
 
     @lazy_attribute
     def outline(self) -> Mask:

@@ -33,11 +33,16 @@ SLICE_PIECES = 1 << 15
 
 
 def table_of(starts: NDArray[np.int64], low: NDArray[np.int64], high: NDArray[np.int64]) -> Table:
-    """Return the table of pieces with constant bounds, which begin at the rows ``starts``, from 0."""
-    flat = np.broadcast_to(np.int64(0), starts.shape)
-    table = np.stack([starts, low, flat, high, flat])
-    table[START, :1] = -END
-    return simplified(table) if len(starts) else np.array([(-END, *NOTHING)], np.int64).T
+    """Return the table in which the rows from ``starts[i]`` on see the keys ``low[i] <= j < high[i]``.
+
+    The first piece must start at row 0. Without any piece, no row sees a key.
+    """
+    if not len(starts):
+        return np.array([(-END, *NOTHING)], np.int64).T
+    slopes = np.broadcast_to(np.int64(0), starts.shape)  # constant bounds
+    table = np.stack([starts, low, slopes, high, slopes])
+    table[START, 0] = -END  # as in every table
+    return simplified(table)
 
 
 def simplified(table: Table) -> Table:

@@ -39,9 +39,10 @@ class ContiguousBoxes(ContiguousInput, BoxSource):
         return span_bytes if self._fortran else span_bytes + max(0, span_bytes - MIN_WINDOW_BYTES)
 
     def mapping(self) -> MapSupport:
+        """Return whether boxes can be read through a memory map. Its window is as large as the largest read."""
         if self._fortran:
-            return MapSupport(0, "transposed from many short reads")
-        return self._mapping_by(STAGE_BYTES)
+            return MapSupport(window_bytes=0, obstacle="transposed from many short reads")
+        return self._mapping_by(window_bytes=STAGE_BYTES)
 
     def prefetch(self, box: Box) -> Iterator[None]:
         byte_ranges = ((span.start, span.stop) for _, span in self._elements.spans(box))

@@ -100,8 +100,9 @@ class RecordedAxes:
         return tuple(by_letter.get(letter, Range(0, 1)) for letter in LOGICAL_AXES)
 
     def logical(self, elements: np.ndarray) -> np.ndarray:
-        """Return the ``elements`` of a box with an axis for each of the four letters."""
-        return self.layout.logical(elements.reshape(recorded_shape(elements.shape)))
+        """Return the ``elements`` of a box as (batch, heads, tokens, dim), the order in which they are hashed."""
+        with_recorded_axes = elements.reshape(recorded_shape(elements.shape))  # at most four
+        return self.layout.logical(with_recorded_axes)
 
 
 def read_samples(source: BoxSource, boxes: Iterable[Box], check: Callable[[], None]) -> Iterator[np.ndarray]:

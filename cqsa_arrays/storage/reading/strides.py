@@ -55,18 +55,36 @@ def in_c_order(array: np.ndarray) -> np.ndarray:
 
     NumPy would load another line of the cache for each element.
     """
-    if array.ndim < 2 or abs(array.strides[-1]) <= abs(array.strides[0]) or array.flags.c_contiguous:
+    if not _needs_transposing(array):
         return np.ascontiguousarray(array)
-    weights = [1, *[END_AXIS_RATIO] * (array.ndim - 2), 1]
-    block = list(array.shape)
-    while math.prod(block) * array.itemsize > TRANSPOSED_BYTES:
-        longest = max(range(array.ndim), key=lambda axis: (block[axis] - 1) * weights[axis])
-        block[longest] = ceil_div(block[longest], 2)
+    block = _cached_block_shape(array.shape, array.itemsize)
+    starts_by_axis = [range(0, length, step) for length, step in zip(array.shape, block, strict=True)]
     out = np.empty(array.shape, array.dtype)
-    for corner in itertools.product(*map(range, [0] * array.ndim, array.shape, block)):
+    for corner in itertools.product(*starts_by_axis):
         where = tuple(slice(start, start + length) for start, length in zip(corner, block, strict=True))
         out[where] = array[where].copy(order="K")  # compact, so that its rows do not evict each other
     return out
+
+
+def _needs_transposing(array: np.ndarray) -> bool:
+    """Whether neighbours along the last axis lie farther apart in memory than those along the first."""
+    if array.ndim < 2 or array.flags.c_contiguous:
+        return False
+    return abs(array.strides[-1]) > abs(array.strides[0])
+
+
+def _cached_block_shape(shape: Sequence[int], itemsize: int) -> list[int]:
+    """Halve the axes of ``shape`` until a block fits the cache.
+
+    The first axis is contiguous in the source and the last in the target, so the axes between them are halved first.
+    """
+    weights = [1, *[END_AXIS_RATIO] * (len(shape) - 2), 1]
+    block = list(shape)
+    while math.prod(block) * itemsize > TRANSPOSED_BYTES:
+        weighted_lengths = [(length - 1) * weight for length, weight in zip(block, weights, strict=True)]
+        longest = weighted_lengths.index(max(weighted_lengths))
+        block[longest] = ceil_div(block[longest], 2)
+    return block
 
 
 def copy_rows(out: np.ndarray, block: np.ndarray) -> None:

@@ -51,6 +51,12 @@ def _total(e: Emitter, call: SymmetricCall, head: Value, column: Any, token: Val
     return high, high + call.part_stride
 
 
+def _load_total(e: Emitter, call: SymmetricCall, head: Value, column: Any, token: Value) -> Value:
+    """Emit code that loads one ``column`` of the totals, for a vector of tokens from ``token`` on."""
+    high, low = _total(e, call, head, column, token)
+    return wide.load_sum(e, high, low)
+
+
 def sum_tiles(e: Emitter, call: SymmetricCall, work: Work, roots: bool, has_values: bool) -> None:
     """Emit the function that completes the totals of one tile of rows.
 
@@ -228,13 +234,15 @@ def write_rows(e: Emitter, call: SymmetricCall, work: Work) -> None:
         head = item.batch * call.heads + item.head
         count = item.stop_row - row
 
-        def total(column: Any) -> Value:
-            return wide.load_sum(e, *_total(e, call, head, column, call.query_start + row))
-
-        factors = merge_weights(e, call, item, row, count, e.value(0, e.wide), total(0), e.splat(call.unit))
+        token = call.query_start + row
+        weights = _load_total(e, call, head, 0, token)  # column 0 of the totals is l, and the others are acc
+        base = e.value(0, e.wide)  # the best score of every row is its own
+        factors = merge_weights(e, call, item, row, count, base, weights, e.splat(call.unit))
         with e.when(call.value_dim > 0):
             stored = call.acc.row(item.batch, item.head, row), call.acc.row_stride, count
             to_lanes(e, acc, *stored, e.itemsize, call.value_dim)
             with e.loop(call.value_dim) as column:
-                e.store(merged_acc(e, e.load(acc, column, 0), total(column + 1), factors), acc, column, 0)
+                old_acc = e.load(acc, column, 0)
+                total = _load_total(e, call, head, column + 1, token)
+                e.store(merged_acc(e, old_acc, total, factors), acc, column, 0)
             to_rows(e, acc, *stored, call.value_dim)
