@@ -22,7 +22,9 @@ from ..storage.dtypes import BFLOAT16
 from ..storage.metadata.conventions import library_of, missing_marks
 from ..storage.metadata.dimensions import is_file_name
 from ..storage.metadata.stored_labels import LEVELS
+from ..storage.writing.creation import no_room_error
 from ..storage.zarr.store import metadata_file
+from ..system.disks import require_free_space
 from ..system.errors import ArgumentError, as_storage_error
 from ..system.platforms import host
 
@@ -89,6 +91,11 @@ def _copy(array: Any, argument: str, store: str, request: Request, compute: Call
     If ``store`` already has the same content, it is kept: the output may exist already, and refer to that copy.
     ``array`` is a Dask array, or an xarray array that wraps one.
     """
+    if array.dtype.kind not in "biu":  # Zarr compresses the copy, but only masks and counts shrink much
+        try:
+            require_free_space(os.path.dirname(request.out), array.nbytes)
+        except OSError as error:
+            raise no_room_error(os.path.dirname(store), array.nbytes, error) from error
     os.makedirs(os.path.dirname(store), exist_ok=True)
     temporary = f"{store}.{secrets.token_hex(4)}"
     if is_lazy(array):

@@ -14,6 +14,7 @@ from ..planner import Buffer, Group
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, StateLayout
 from ..storage import RawFile, reserve
+from ..system.disks import require_free_space
 from ..system.errors import StorageError
 from ..system.units import format_bytes
 from ..system.wording import Choice
@@ -145,6 +146,7 @@ def scratch_file(directory: str | None, buffer: Buffer, places: Places | None = 
                 place=by_rows if places is None else places,
                 all_groups=places is not None,
             )
+            require_free_space(directory, state_file.size_bytes)
             reserve(descriptor, 0, state_file.size_bytes)
             undo.pop_all()  # success: the state file now owns the descriptor
     except OSError as error:

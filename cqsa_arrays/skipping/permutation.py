@@ -53,6 +53,7 @@ def permuted(
 
     # First append each row to the bucket of its place, in the file. Then put each bucket in order, in memory.
     record = np.dtype([("place", np.int64), ("vector", np.void, row_bytes)])
+    file.require_space(offset + count * record.itemsize)
     bucket_rows = max(1, room_bytes // row_bytes)
     bucket_starts = np.arange(0, count, bucket_rows)
     buckets = _Buckets(file, offset, record, ends=bucket_starts, rows=bucket_rows)  # all are empty

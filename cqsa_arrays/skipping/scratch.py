@@ -16,8 +16,10 @@ from ..storage.dtypes import check_widening, dtype_name
 from ..storage.layout import Shape4
 from ..storage.rows import Rows
 from ..system.caches import lazy_attribute
+from ..system.disks import has_free_space
 from ..system.errors import StorageError
 from ..system.platforms import host
+from ..system.units import format_bytes
 
 # Rows that are converted, or whose target has gaps, pass through a buffer of this size, or of one row.
 STAGE_BYTES = 256 << 10
@@ -44,6 +46,13 @@ class ScratchFile:
     @property
     def bytes_read(self) -> int:
         return self.raw.bytes_read if "raw" in vars(self) else 0
+
+    def require_space(self, size_bytes: int) -> None:
+        """Check that the disk has room for the file to grow to ``size_bytes``."""
+        missing_bytes = size_bytes - os.fstat(self.raw.descriptor).st_size
+        folder = self._directory or tempfile.gettempdir()
+        if not has_free_space(folder, missing_bytes):
+            raise StorageError(f"scratch: {folder} has no room for {format_bytes(missing_bytes)}. {_REMEDY}")
 
     def write(self, array: np.ndarray, position: int) -> None:
         raw = self.raw

@@ -170,6 +170,7 @@ class Sorting:
     def _sorted_file(self, source: TokenSource, order: np.ndarray) -> ScratchFile:
         """Return a scratch file with the bytes of ``sorted_copy(source, order)``, without holding them in memory."""
         file = ScratchFile(self.scratch)
+        file.require_space(math.prod(source.shape) * source.dtype.itemsize)
         for batch, heads in stored_together(source):
             self._write_sorted_heads(file, source, order, batch, heads)
         return file

@@ -1,9 +1,10 @@
-"""File systems: tell their kinds apart, sync and remove names, and mark files on local disks as in use."""
+"""File systems: their kind and free space, syncing and removing names, and marking files on local disks as in use."""
 
 from __future__ import annotations
 
 import errno
 import os
+import shutil
 from contextlib import suppress
 
 from .platforms import host
@@ -21,6 +22,33 @@ SEPARATORS = os.sep + (os.altsep or "")
 def is_local(path: str) -> bool:
     """Whether ``path`` is known to lie on a disk of this machine."""
     return host.file_system(path) in LOCAL_FILE_SYSTEMS
+
+
+def free_disk_bytes(folder: str) -> int | None:
+    """Return the free space on the disk of ``folder``; None if its file system does not report it."""
+    try:
+        usage = shutil.disk_usage(folder or ".")
+    except OSError:
+        return None
+    if usage.free == 0 and usage.total == 0:  # the answer of FUSE file systems that know no size
+        return None
+    return usage.free
+
+
+def has_free_space(folder: str, size_bytes: int) -> bool:
+    """Whether ``size_bytes`` fit on the disk of ``folder``; True if its file system does not report its space."""
+    free_bytes = free_disk_bytes(folder)
+    return free_bytes is None or size_bytes <= free_bytes
+
+
+def require_free_space(folder: str, size_bytes: int) -> None:
+    """Raise the OSError of a full disk unless ``has_free_space``.
+
+    Call this before a large file is reserved or written. Otherwise the file takes all free space before that fails,
+    and the writes of other programs fail too.
+    """
+    if not has_free_space(folder, size_bytes):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 def absolute_path(path: str) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import re
-import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 
@@ -13,7 +12,7 @@ from ...engine.schedule import Schedule
 from ...engine.statefile import StateFile, by_rows
 from ...planner import Plan, state_rows
 from ...storage import RawFile, reserve
-from ...system.disks import remove_if_present
+from ...system.disks import remove_if_present, require_free_space
 from ...system.errors import START_OVER, StorageError
 from ...system.units import format_bytes
 from ...system.wording import Choice
@@ -26,8 +25,7 @@ def require_space(directory: str, plan: Plan) -> None:
     """Raise StorageError if the disk has no space for the states of one lane, or of all if they are merged."""
     needed = plan.durability.disk_bytes if plan.durability else 0
     try:
-        if shutil.disk_usage(directory).free < needed:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        require_free_space(directory, needed)
     except OSError as error:
         raise _no_space_error(os.path.join(directory, ""), needed, error) from error
 
@@ -40,6 +38,7 @@ def make_states(path: str, plan: Plan, lane: int) -> StateFile:
         raise _no_space_error(path, 0, error) from error
     states = _state_file(RawFile.of_descriptor(descriptor, "states"), plan, lane)
     try:
+        require_free_space(os.path.dirname(path), states.size_bytes)
         reserve(descriptor, 0, states.size_bytes)
     except OSError as error:
         states.close()

@@ -29,6 +29,7 @@ def copy_of(points: TokenSource, dtype: str, name: str, room_bytes: int, scratch
             array[some.slice] = block
         return HostSource(array, Layout("nd"), name)
     file = ScratchFile(scratch)
+    file.require_space(count * point_bytes)
     for some, block in blocks_of(points, dtype):
         file.write(np.ascontiguousarray(block), some.start * point_bytes)
     copy = ScratchSource(file, points.shape, np.dtype(dtype), name)

@@ -15,6 +15,7 @@ from typing import IO
 
 import numpy as np
 
+from ...system.disks import has_free_space
 from ...system.errors import StorageError, as_storage_error
 from ..rawfile import RawFile
 from .signatures import WRITE_AGAIN
@@ -46,7 +47,7 @@ def _unpack(path: str, member: str, target: IO[bytes]) -> None:
     with open_archive(path) as archive, archive.open(member) as packed:
         size_bytes = archive.getinfo(member).file_size
         folder = tempfile.gettempdir()
-        if size_bytes > shutil.disk_usage(folder).free:
+        if not has_free_space(folder, size_bytes):
             raise StorageError(
                 f"{path}: {folder} has no room to unpack {member}, {size_bytes} bytes. Set TMPDIR to a folder that has."
             )

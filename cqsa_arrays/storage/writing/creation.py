@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import os
-import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ...system.disks import SEPARATORS, sync_directory, write_all
+from ...system.disks import SEPARATORS, free_disk_bytes, require_free_space, sync_directory, write_all
 from ...system.errors import START_OVER, CqsaError, StorageError
 from ...system.lazy_loading import LazyModule
 from ...system.platforms import host
@@ -56,7 +56,11 @@ def create_contiguous(
     elements of the outputs is on disk if ``sync``. If the disk is full, raises StorageError with the size needed.
     After an error or an interrupt, no file is left.
     """
+    size_bytes = sum(output.size_bytes for output in outputs)
+    if extension not in FLAT_FORMATS:
+        size_bytes += sum(math.prod(variable.shape) * variable.dtype.itemsize for variable in coordinates)
     try:
+        require_free_space(os.path.dirname(part), size_bytes)
         with ExitStack() as undo:
             descriptor = host.open_file(part, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o666)
             undo.callback(host.remove, part)  # O_EXCL ensures that the file is ours
@@ -73,7 +77,7 @@ def create_contiguous(
                     sync_directory(os.path.dirname(part))
             undo.pop_all()
     except (OSError, RuntimeError) as error:  # h5py reports a full disk on closing as a RuntimeError
-        raise no_room_error(part, sum(output.size_bytes for output in outputs), error) from error
+        raise no_room_error(part, size_bytes, error) from error
     return offsets
 
 
@@ -131,18 +135,19 @@ def contiguous_offsets(part: str, extension: str, outputs: Sequence[Output], mar
 
 def no_room_error(path: str, needed_bytes: int, error: Exception) -> StorageError:
     """The error for a file of ``needed_bytes`` that cannot be allocated."""
-    folder = os.path.dirname(path) or "."
-    free = shutil.disk_usage(folder).free
+    folder = os.path.abspath(os.path.dirname(path))
+    free_bytes = free_disk_bytes(folder)
+    free = "" if free_bytes is None else f"; {format_bytes(free_bytes)} are free"
     return StorageError(
-        f"{path}: cannot be allocated: {error}. It needs {format_bytes(needed_bytes)}; {format_bytes(free)} are free"
-        f" on the disk of {os.path.abspath(folder)}. Free some space, or write to another disk."
+        f"{path}: cannot be allocated: {error}. It needs {format_bytes(needed_bytes)}{free} on the disk of {folder}."
+        " Free some space, or write to another disk."
     )
 
 
 def reserve(descriptor: int, start: int, stop: int) -> None:
     """Allocate disk space for the bytes from ``start`` to ``stop`` of an open file. Raises OSError if the disk is full.
 
-    Writes zeros if the system cannot reserve space.
+    Writes zeros if the system cannot reserve space. Call ``require_free_space`` first.
     """
     if stop > start and host.reserve_space(descriptor, start, stop):
         return

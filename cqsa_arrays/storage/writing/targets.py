@@ -14,6 +14,7 @@ from typing import Any, Self
 
 import numpy as np
 
+from ...system.disks import require_free_space
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ..dtypes import SLICE_BYTES
@@ -37,6 +38,8 @@ ZARR_COPIES = 6
 ZARR_CHUNK_BYTES = 4 << 10
 # HDF5 drops the index entries of chunks once it has 2 MiB of them, which take 8.3 times as much memory.
 MAX_INDEX_BYTES = 17 << 20
+# The unit of st_blocks.
+STAT_BLOCK_BYTES = 512
 # The attributes by which readers unpack stored numbers, with the values that change nothing.
 _PACKING = {"scale_factor": 1, "add_offset": 0}
 _NO_ATTRIBUTE = "cqsa_no_such_attribute"
@@ -139,9 +142,13 @@ class ArrayTarget(DiskTarget):
             return
         span = place.elements.span
         with closing(RawFile(place.file, self.label, write=True)) as file:
-            if os.fstat(file.descriptor).st_size < span.stop:  # another file has taken the name
+            status = os.fstat(file.descriptor)
+            if status.st_size < span.stop:  # another file has taken the name
                 return
+            # Windows counts no blocks, and allocates the whole file of a map.
+            allocated_bytes = status.st_blocks * STAT_BLOCK_BYTES if hasattr(status, "st_blocks") else status.st_size
             try:
+                require_free_space(os.path.dirname(place.file), len(span) - allocated_bytes)
                 host.reserve_space(file.descriptor, span.start, span.stop)
             except OSError as error:
                 raise no_room_error(place.file, len(span), error) from error
@@ -183,6 +190,17 @@ class Hdf5Target(DiskTarget):
 
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
         return _hdf5_bytes(write_bytes, chunk_count)
+
+    def begin(self, stack: ExitStack, shape: tuple[int, ...]) -> None:
+        """Compare what it will grow by with the free space. With a filter, that size is not known."""
+        dataset = self.array
+        if self.place is None or not os.path.isfile(self.place.file) or dataset.id.get_create_plist().get_nfilters():
+            return
+        missing_bytes = dataset.size * dataset.dtype.itemsize - dataset.id.get_storage_size()
+        try:
+            require_free_space(os.path.dirname(self.place.file), missing_bytes)
+        except OSError as error:
+            raise no_room_error(self.place.file, missing_bytes, error) from error
 
     def flush(self) -> None:
         self.array.file.flush()

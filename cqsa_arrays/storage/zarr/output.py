@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from ...system.disks import sync_directory
+from ...system.disks import has_free_space, sync_directory
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Choice, Phrase
@@ -114,7 +114,7 @@ def _listed_arrays(path: str) -> set[str]:
 
 def require_space(part: str, size_bytes: int) -> None:
     """Raise StorageError unless the disk has room for the file ``part`` of ``size_bytes``, and for its copy."""
-    if shutil.disk_usage(os.path.dirname(part) or ".").free < 2 * size_bytes:
+    if not has_free_space(os.path.dirname(part), 2 * size_bytes):
         raise no_room_error(part, 2 * size_bytes, OSError("a Zarr output takes twice its size until it is finished"))
 
 
