@@ -132,6 +132,11 @@ def _is_representative(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: fl
     sizes = plan.chosen.residency
     if Compiled.of(problem.reduction).diagonals(problem) and min(sizes.query_chunk, sizes.key_chunk) < MIN_WINDOW_CHUNK:
         return False
+    return had_processors(plan, report, cpu_s)
+
+
+def had_processors(plan: Plan, report: RunReport, cpu_s: float) -> bool:
+    """Whether the threads of a run on the CPU, which took ``cpu_s`` of CPU time, did not wait for other programs."""
     return cpu_s >= MIN_CPU_SHARE * plan.chosen.residency.threads * report.busy_s
 
 

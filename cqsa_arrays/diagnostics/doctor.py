@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import json
+import math
 import platform
 import re
-import shutil
+import time
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from importlib.metadata import PackageNotFoundError, requires, version
 from typing import Any
 
 import numpy as np
 
 from ..calls import arguments
-from ..calls.calibration import DISK_READ, DISK_WRITE, cache_folder, remember, speed_key, speed_of
+from ..calls.calibration import DISK_READ, DISK_WRITE, cache_folder, had_processors, remember, speed_key, speed_of
+from ..calls.options import Options
 from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..calls.run import compute
+from ..engine import make_ready
 from ..kernels.cpu.processor import processor_name, this_instruction_set
 from ..planner import Rates
 from ..system.cupy_internals import nvrtc_version
 from ..system.devices import Gpu, gpus, usable_gpus
+from ..system.disks import free_disk_bytes
 from ..system.gpu_health import cupy_obstacle, driver_version, kernel_obstacle
 from ..system.gpu_scope import gpu_scope
 from ..system.limits import machine_bytes, processors, room_bytes
@@ -92,9 +96,10 @@ def _host() -> Iterator[Finding]:
     room = room_bytes()
     free = "" if room is None else f", {format_bytes(room)} of it free"
     memory = machine_bytes()
-    disk = shutil.disk_usage(".").free
+    disk = free_disk_bytes(".")
     yield Finding("memory", f"{format_bytes(memory)} for this process{free}", number=memory)
-    yield Finding("disk", f"{format_bytes(disk)} free in this folder", number=disk)
+    space = "unknown free space" if disk is None else f"{format_bytes(disk)} free"
+    yield Finding("disk", f"{space} in this folder", number=disk)
 
 
 def _devices() -> Iterator[Finding]:
@@ -137,36 +142,54 @@ def _packages() -> Iterator[Finding]:
 
 def _rates() -> Iterator[Finding]:
     """Measure and store the rates of the devices and the disk. Later plans correct their expected times by them."""
-    shares = {}  # each measured rate over the rate that plans assume
+    # Each measured rate over the rate that plans assume.
+    host_shares = {}
+    gpu_shares = {}
+    is_busy = False
     for gpu in (None, *usable_gpus()):
         device = "cpu" if gpu is None else gpu.name
         dtypes = ("float32", "float64") if gpu is None else arguments.FLOATS
+        shares = host_shares if gpu is None else gpu_shares
         for dtype in dtypes:
             rate, speed_key, share = _rate(gpu, dtype)
-            shares[speed_key] = share
+            if speed_key is None:
+                is_busy = True
+            else:
+                shares[speed_key] = share
             text = f"{rate / 1e9:,.0f} GFLOP/s, {share:.0%} of what plans assume"
             yield Finding(f"{device}, {dtype}", text, number=rate)
     disk = disk_rates(".")
     if disk is not None:
         read_rate, write_rate = disk
-        shares[DISK_READ] = read_rate / Rates().disk_read_bytes
-        shares[DISK_WRITE] = write_rate / Rates().disk_write_bytes
+        host_shares[DISK_READ] = read_rate / Rates().disk_read_bytes
+        host_shares[DISK_WRITE] = write_rate / Rates().disk_write_bytes
         text = f"reads {format_bytes(int(read_rate))}/s and writes {format_bytes(int(write_rate))}/s in this folder"
         yield Finding("disk speed", text)
-    if remember(shares):
-        yield Finding("rates", "kept: plans show the times that follow from them")
-    else:
-        yield Finding("rates", f"not kept, because {cache_folder()} cannot be written")
+    yield _store(host_shares, gpu_shares, is_busy=is_busy)
 
 
-def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, str, float]:
+def _store(host_shares: dict[str, float], gpu_shares: dict[str, float], *, is_busy: bool) -> Finding:
+    """Store the measured speeds, and say whether that was done. Those of a busy host would spoil later estimates."""
+    shares = gpu_shares if is_busy else host_shares | gpu_shares
+    if shares and not remember(shares):
+        return Finding("rates", f"not kept, because {cache_folder()} cannot be written")
+    if not is_busy:
+        return Finding("rates", "kept: plans show the times that follow from them")
+    outcome = "kept only for the GPUs" if gpu_shares else "not kept: nothing was stored"
+    remedy = "Run cqsa doctor again when the machine is idle."
+    return Finding("rates", f"{outcome}, because other programs kept the processor busy", remedy)
+
+
+def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, str | None, float]:
     """Time attention with 8 heads a few times, and take the fastest run.
 
-    Return its operations per second, its ``speed_key``, and its speed as a share of what plans assume.
+    Return its operations per second, its ``speed_key``, and its speed as a share of what plans assume. The key is None
+    if every run had to share the processor with other programs.
     """
     import ml_dtypes  # noqa: F401 - registers the name "bfloat16" with NumPy
 
-    tokens = 2048 if gpu is None else 1 << 16
+    # More cores get more tokens. In a run of milliseconds, threads would be idle even on an idle machine.
+    tokens = 2048 * max(1, math.isqrt(processors() // 2)) if gpu is None else 1 << 16
     device = "cpu" if gpu is None else gpu.name
     array: Any = np.random.default_rng(0).standard_normal((8, tokens, 64), "f4").astype(dtype)
     if gpu is not None:
@@ -174,8 +197,16 @@ def _rate(gpu: Gpu | None, dtype: str) -> tuple[float, str, float]:
 
         with gpu_scope(gpu.index):
             array = cupy.asarray(array)
-    with prepared(Request(q=array, k=array, v=array, device=device)) as job:
-        runs = 4 if gpu else 10
-        reports = (compute(job)[1] for _ in range(runs))
-        best = min(reports, key=lambda report: report.elapsed_s)
-        return best.rate, speed_key(job.plan.problem, job.plan.chosen, gpu), speed_of(job.plan, gpu, best)
+    with prepared(Request(q=array, k=array, v=array, device=device, options=Options(progress=False))) as job:
+        make_ready(job.plan)  # compiling must not count as the CPU time of a run
+        reports = []
+        undisturbed = []
+        for _ in range(4 if gpu else 10):
+            run = replace(job, began_cpu_s=time.process_time())
+            _, report = compute(run)
+            reports.append(report)
+            if gpu is not None or had_processors(job.plan, report, run.cpu_s):
+                undisturbed.append(report)
+        best = min(undisturbed or reports, key=lambda report: report.elapsed_s)
+        key = speed_key(job.plan.problem, job.plan.chosen, gpu) if undisturbed else None
+        return best.rate, key, speed_of(job.plan, gpu, best)

@@ -13,6 +13,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments, calibration
 from cqsa_arrays.calls.request import Job
 from cqsa_arrays.diagnostics import doctor
+from cqsa_arrays.engine import RunReport
 from cqsa_arrays.engine.pace import Pace
 from cqsa_arrays.system.gpu_health import NO_CUPY
 
@@ -136,3 +137,29 @@ def test_a_slow_disk_lengthens_the_expected_time_of_a_file(home, monkeypatch, tm
     x = np.zeros((100_000, 8), "f2")
     plan = cqsa.plan(x, x, x, mask=cqsa.window(127, 0), out=tmp_path / "out.h5", device="cpu")
     assert plan.expected_s == pytest.approx(len(x) * 20 / 1e5, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("cpu_shares", "is_stored"),
+    [([0.6] * 20, False), ([0.8] * 10 + [0.1] * 10, False), ([0.1] * 9 + [0.8] * 11, True)],
+    ids=["busy", "busy later", "one undisturbed run"],
+)
+def test_speeds_of_a_busy_machine_are_not_stored(home, monkeypatch, capsys, cpu_shares, is_stored) -> None:
+    calibration.remember({"earlier": 2.0})
+    shares = iter(cpu_shares)
+
+    def compute(job):
+        share = next(shares)
+        monkeypatch.setattr(Job, "cpu_s", share * job.plan.chosen.residency.threads)
+        elapsed_s = 1.0 if share > 0.7 else 0.5  # a faster run must not win if it was disturbed
+        return {}, RunReport(elapsed_s, 10**9, 0, 0, job.plan.problem.pairs, busy_s=1.0)
+
+    monkeypatch.setattr(doctor, "compute", compute)
+    monkeypatch.setattr(doctor, "make_ready", lambda plan: None)
+    monkeypatch.setattr(doctor, "disk_rates", lambda folder: (1e5, 1e5))
+    outcome = run_command(capsys, "doctor")
+    assert outcome.code == 0
+    assert ("nothing was stored" in outcome.out) != is_stored
+    assert len(calibration.speeds()) == (5 if is_stored else 1)
+    if is_stored:
+        assert "2 GFLOP/s" not in outcome.out
