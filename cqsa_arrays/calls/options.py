@@ -85,9 +85,9 @@ class Options:
     locking : bool or "best-effort", optional
         Whether to lock HDF5 files that are opened by path. Pass False on file systems that do not support locks. By
         default HDF5 decides. `verify` and `resume` later use the same setting.
-    progress : bool, default False
-        Whether to show a progress bar on standard error. If that is neither a terminal nor a notebook, one line is
-        written each minute instead.
+    progress : bool, optional
+        Whether to show a progress bar on standard error. By default it appears once the call has run for five seconds,
+        and only on a terminal or in a notebook. With True it appears at once, and a log file gets one line each minute.
     durable : bool, default False
         Whether to run the call as a job that can be resumed. This requires ``out`` to be a path. The job regularly
         commits (saves) its progress to the folder ``out + ".job"``. After an interruption, the same call continues from
@@ -132,7 +132,7 @@ class Options:
     overwrite: bool = False
     follow_links: bool = False
     locking: bool | str | None = None
-    progress: bool = False
+    progress: bool | None = None
     durable: bool = False
     lanes: int = 1
     cpu_lanes: int = 0
@@ -154,6 +154,23 @@ class Options:
         changed = [field.name for field in fields(self) if getattr(self, field.name) != field.default]
         arguments = ", ".join(f"{NAMES.get(name, name)}={getattr(self, name)!r}" for name in changed)
         return f"Options({arguments})"
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Options) or type(other) is not type(self):
+            return NotImplemented
+        return self._compared() == other._compared()
+
+    def __hash__(self) -> int:
+        return hash(self._compared())
+
+    def _compared(self) -> tuple[Any, ...]:
+        """Return the values of the fields, with False for the default of ``progress``.
+
+        That was its default up to 0.8.0. Options that these releases have pickled stay equal to those of the same code.
+        """
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
+        values["progress"] = bool(self.progress)
+        return tuple(values.values())
 
     def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
         vars(self).update(listed_options(state) if isinstance(state, list) else state)

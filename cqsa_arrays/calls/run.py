@@ -11,7 +11,7 @@ from typing import Any
 from ..durable import Ended, Share, Stop
 from ..durable.records.call_record import is_unfinished
 from ..durable.temporary import remove_abandoned, temporary_folder
-from ..engine import OutputResults, Progress, ProgressBar, RunReport, Silent, make_ready, run_lanes
+from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run_lanes
 from ..engine.missing_rows import BlankingSink, MissingRows
 from ..planner import Plan
 from ..scoring.recipes import has_labels
@@ -227,23 +227,24 @@ def _run_passes(jobs: list[Job], folder: str | None, watch: ChangeWatch) -> dict
     """Run several jobs in turn. Each gets the outputs of those before it as inputs."""
     results: dict[str, Any] = {}
     earlier_outputs: dict[str, Any] = {}
+    began = jobs[0].began
     for job in jobs[:-1]:
         request = job.request.with_arrays(earlier_outputs)
         if folder is not None:
             path = os.path.join(folder, os.path.basename(request.out))
             request = replace(request, out=path, options=replace(request.options, sync=False))
-        results |= _run_pass(request, watch)
+        results |= _run_pass(request, watch, began)
         for output in job.outputs:
             name = output.name
             if folder is not None:
                 results[name] = dataset_in(request.out, f"/{name}", locking=False, argument=name)
             earlier_outputs[name] = MatchedArray(results[name], output.layout, {})
-    return results | _run_pass(jobs[-1].request.with_arrays(earlier_outputs), watch)
+    return results | _run_pass(jobs[-1].request.with_arrays(earlier_outputs), watch, began)
 
 
-def _run_pass(request: Request, watch: ChangeWatch) -> dict[str, Any]:
+def _run_pass(request: Request, watch: ChangeWatch, began: float) -> dict[str, Any]:
     with prepared(request) as job:
-        results, _ = compute(job, watch)
+        results, _ = compute(replace(job, began=began), watch)
     return results
 
 
@@ -333,7 +334,7 @@ def execute(job: Job, sink: Sink, accumulator: Any = None) -> RunReport:
     missing = MissingRows.of(problem, job.inputs)
     row_sink = sink if missing is None or isinstance(sink, ArraySink) else BlankingSink(sink, missing)
     results = OutputResults.of_plan(job.plan, row_sink, accumulator)
-    progress: Progress = ProgressBar(problem.pairs, problem.flops) if job.request.options.progress else Silent()
+    progress = progress_of_call(job.request.options.progress, job.began, problem.pairs, problem.flops)
     plan = job.plan
     report = None
     with closing(progress), closing(results):

@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import numpy as np
 
 from ..engine.allocation import HEAP_BYTES
+from ..engine.progress import is_watched
 from ..engine.whole_step import HostStep
 from ..planner import Budget, Machine, Plan, Problem, Rates
+from ..planner.cost import kernel_s
 from ..planner.kernel import NUMBA
 from ..planner.launches import launch_load, with_short_launches
 from ..planner.protocols import Blocked, Compiled
@@ -69,6 +71,12 @@ MIN_HOST_BYTES = 16 << 20
 TABLE_TEMPORARIES = 6
 # An input that is uploaded may double while its call stays cached, and page-locked memory is rounded up to twice that.
 UPLOAD_HOST_FACTOR = 4
+# A call that is expected to take this long on the CPU may need a progress bar on a slow or busy machine.
+LONG_CALL_S = 0.25
+# Calls with fewer operations, if all pairs were visible, are short without an estimate, which would slow them down.
+MIN_LONG_FLOPS = 200_000_000
+# A bar advances by whole blocks of a user's function, so it would say little about this many.
+MAX_BLOCKS_WITHOUT_BAR = 4
 MAX_SHORT_CALLS = 256
 _SHORT_CALLS: dict[Hashable, bool] = {}
 _BOOL = np.dtype(bool)
@@ -141,6 +149,8 @@ class WholeCall:
     room_to_grow_bytes: float
     # On a GPU, the host's budget that is left for tables and recordings.
     host_room_bytes: int
+    # Whether it may run for long enough to need a progress bar, which only the executor shows.
+    may_run_long: bool
 
     def with_steps(self, steps: list[WholeStep]) -> WholeCall | None:
         """Return the call with these ``steps``; None if their tables do not fit the host's budget."""
@@ -152,10 +162,13 @@ class WholeCall:
     def run(
         self, request: Request, arrays: dict[InputKey, Any], sources: Mapping[InputKey, TokenSource]
     ) -> dict[str, Any] | None:
-        """Return the results by name; None if memory or a kernel is lacking, which the executor can work around.
+        """Return the results by name; None if the call needs the executor after all.
 
-        Kernels read ``arrays`` as they are; other inputs come from ``sources``.
+        The executor can show a progress bar, and work around a lack of memory or of a kernel. Kernels read ``arrays``
+        as they are; other inputs come from ``sources``.
         """
+        if self.may_run_long and request.options.progress is None and is_watched():
+            return None
         try:
             if self.gpu is None:
                 if sources:
@@ -288,8 +301,26 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
         earlier_results={output.name: output for output in earlier_outputs if output.name in returned},
         room_to_grow_bytes=kernel_room_bytes - copied_bytes if may_grow else -1,
         host_room_bytes=_host_room_bytes(passes[-1], copies) if gpus else 0,
+        may_run_long=not gpus and any(_may_run_long(checked, threads) for checked in passes),
     ).with_steps(steps)
     return None if call is None else (call, sources)
+
+
+def _may_run_long(checked: Pass, threads: int) -> bool:
+    """Whether a pass on the CPU may take seconds."""
+    reduction = checked.request.reduction
+    blocked = Blocked.of(reduction)
+    if blocked.has_unknown_cost:
+        block_rows = blocked.block_rows(problem_of(checked), gpu=False) or 1
+        return math.prod(checked.rows.shape[:3]) > MAX_BLOCKS_WITHOUT_BAR * block_rows
+    if not isinstance(reduction, HasWholeKernel):  # its step is a single part
+        return False
+    pairs, pair_flops = reduction.max_work(checked.inputs, checked.attention)
+    if pairs * pair_flops < MIN_LONG_FLOPS:
+        return False
+    problem = problem_of(checked)
+    rows = problem.batch * problem.query_heads * problem.query_tokens
+    return kernel_s(problem, _RATES, threads, rows) >= LONG_CALL_S
 
 
 def _host_room_bytes(checked: Pass, copies: Sequence[TokenSource]) -> int:

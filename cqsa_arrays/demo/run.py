@@ -47,7 +47,7 @@ def run_demo(
     memory: int | str = "64MiB",
     plot: bool = True,
     keep: bool = False,
-    progress: bool = False,
+    progress: bool | None = None,
     seed: int = 0,
 ) -> DemoReport:
     """Denoise a real electrocardiogram by comparing all pairs of its short windows, within a memory budget.
@@ -69,8 +69,8 @@ def run_demo(
         Whether to write cqsa_demo.png.
     keep : bool, default False
         Whether to keep the HDF5 files, as cqsa_demo_qkv.h5 and cqsa_demo_out.h5. Existing files are replaced.
-    progress : bool, default False
-        Whether to show a progress bar.
+    progress : bool, optional
+        Whether to show a progress bar. By default it appears after five seconds, on a terminal or in a notebook.
     seed : int, default 0
         Seed of the noise, and of the choice of rows to check.
 
@@ -103,7 +103,7 @@ def run_demo(
         averaged, plan, elapsed_s, peak_bytes = _attend(inputs, output, bandwidth(noisy), memory, progress)
         denoised = overlap_average(averaged, noisy)
         del averaged  # Windows does not remove a mapped file
-        error = verify(output, rows=256, seed=seed)
+        error = verify(output, rows=256, seed=seed, progress=False)
         assert isinstance(error, ErrorReport)  # the report for attention
     width = _best_width(clean, noisy)  # the width of a moving average, which is the report's baseline
     signals = Signals(clean, noisy, recording.moving_average(noisy, width), denoised)
@@ -122,7 +122,7 @@ def run_demo(
 
 
 def _attend(
-    inputs: Path, output: Path, h: float, memory: int | str, progress: bool
+    inputs: Path, output: Path, h: float, memory: int | str, progress: bool | None
 ) -> tuple[DiskArray, Plan, float, int | None]:
     """Compute attention from file to file. Return the result, its plan, the seconds and the peak memory in bytes."""
     qkv = [f"{inputs}:/{name}" for name in "qkv"]

@@ -71,8 +71,8 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
         if isinstance(begun, CqsaError):  # returned, not raised, so that the cluster does not try again
             raise begun
         lanes_left, merge_parts, may_search = begun
-        if shows_progress and finished(path) is None:
-            supervisor.show_progress()
+        if finished(path) is None:
+            supervisor.show_progress(shows_progress)
         # Workers restore the request from the job's record, unless it has a function of the caller.
         has_function = request.keeps_alive is not None
         with_function = request if has_function else None
@@ -176,7 +176,8 @@ def _take_lane(
         if share.most_lanes is None and (finished(out) is not None or all(lane.done for lane in status(out).lanes)):
             return  # no lane is left, so do not repeat the search for near points
         if with_function is None:
-            take_lane(out, share, device=None, memory=memory, options=Options(durable=True, check_inputs=check_inputs))
+            options = Options(durable=True, check_inputs=check_inputs, progress=False)
+            take_lane(out, share, device=None, memory=memory, options=options)
         elif finished(out) is None:
             options = replace(with_function.options, restart=False, overwrite=False)  # the job has begun
             request = replace(with_function, options=options)

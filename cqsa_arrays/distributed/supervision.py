@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from ..calls.resumable.control import status
-from ..engine import ProgressBar
+from ..engine.progress import ProgressBar, is_bar_due
 from ..system.errors import CqsaError
 
 # How often the progress bar reads the job's records.
@@ -28,6 +28,8 @@ class Supervisor:
     def __init__(self, out: str, retries: int) -> None:
         self._out = out
         self.retries = retries or 0
+        self._progress: bool | None = False
+        self._began = time.monotonic()
         self._bar: ProgressBar | None = None
         self._updated_at = 0.0
         self._pairs_at_start: int | None = None  # None once the workers have committed more
@@ -48,14 +50,23 @@ class Supervisor:
         deaths += history.deaths
         return TaskHistory(deaths, history.done_pairs) if deaths <= self.retries else None
 
-    def show_progress(self) -> None:
-        """Open a progress bar, which ``poll`` advances."""
-        now = status(self._out)
-        self._bar = ProgressBar(now.pairs, now.flops, now.done_pairs)
-        self._pairs_at_start = now.done_pairs
+    def show_progress(self, progress: bool | None = True) -> None:
+        """Open a progress bar when the call's ``progress`` asks for it. ``poll`` advances it."""
+        self._progress = progress
+        self._open_bar_if_due()
+
+    def _open_bar_if_due(self) -> None:
+        if not is_bar_due(self._progress, self._began):
+            return
+        with suppress(CqsaError):  # the job changes while it is read; the next poll tries again
+            now = status(self._out)
+            self._bar = ProgressBar(now.pairs, now.flops, now.done_pairs)
+            self._pairs_at_start = now.done_pairs
 
     def poll(self) -> None:
         """Show what has been committed. May be called at any rate."""
+        if self._bar is None:
+            self._open_bar_if_due()
         if self._bar is None or time.monotonic() - self._updated_at < POLL_S:
             return
         done_pairs = self._done_pairs()

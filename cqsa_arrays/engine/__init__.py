@@ -5,5 +5,5 @@ from .allocation import make_ready
 from .checkpoint import Checkpoint
 from .executor import RunReport, run
 from .lanes import run_lanes
-from .progress import Progress, ProgressBar, ProgressLines, Silent
+from .progress import Progress, ProgressBar, ProgressLines, Silent, progress_of_call
 from .results import OutputResults

@@ -5,8 +5,9 @@ from __future__ import annotations
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ..system.compile_time import compile_time_s
@@ -21,10 +22,12 @@ else:
 
 LINE_S = 60.0
 """Seconds between two progress lines if standard error is not a terminal."""
+DELAY_S = 5.0
+"""Seconds that a call runs before it shows a bar, if its ``progress`` is None."""
 
 
 class Progress(Protocol):
-    """Receives the progress of a run. Several threads may call it. ``Silent`` and ``ProgressBar`` implement it."""
+    """Receives the progress of a run. Several threads may call it. ``progress_of_call`` chooses one."""
 
     def advance(self, pairs: int) -> None:
         """Add ``pairs`` visible (query, key) pairs to those that are done."""
@@ -48,6 +51,31 @@ def in_notebook() -> bool:
     ipython = sys.modules.get("IPython")
     shell = getattr(ipython, "get_ipython", lambda: None)()
     return hasattr(shell, "kernel")
+
+
+def is_watched() -> bool:
+    """Whether standard error is a terminal or a notebook."""
+    if sys.stderr is None:
+        return False
+    with suppress(AttributeError, ValueError):  # a program has replaced the stream, or closed it
+        return in_notebook() or sys.stderr.isatty()
+    return False
+
+
+def is_bar_due(progress: bool | None, began: float) -> bool:
+    """Whether a call with this ``progress`` shows a bar by now. It ``began`` at this ``time.monotonic()``."""
+    if progress is None:
+        return time.monotonic() - began >= DELAY_S and is_watched()
+    return bool(progress)
+
+
+def progress_of_call(progress: bool | None, began: float, pairs: int, flops: int, done_pairs: int = 0) -> Progress:
+    """Return the display of a run of ``pairs``, in a call with this ``progress`` that ``began`` at this time."""
+    if is_bar_due(progress, began):
+        return ProgressBar(pairs, flops, done_pairs)
+    if progress is None and is_watched():
+        return DelayedBar(began, partial(ProgressBar, pairs, flops), done_pairs)
+    return Silent()
 
 
 @lru_cache(maxsize=1)
@@ -133,16 +161,60 @@ class ProgressBar:
         self._bar.close()
 
 
-class ShareBar:
-    """Like ``ProgressBar``, for work without a unit and for one thread. It is silent unless ``shown``."""
+class DelayedBar:
+    """Counts pairs until the bar of a call is due, and then calls ``open_bar(done_pairs)``.
 
-    def __init__(self, what: str, shown: bool) -> None:
+    So a short call does not even import tqdm.
+    """
+
+    def __init__(self, began: float, open_bar: Callable[[int], ProgressBar], done_pairs: int) -> None:
+        self._lock = threading.Lock()
+        self._began = began
+        self._open_bar = open_bar
+        self._done_pairs = done_pairs
+        self._bar: ProgressBar | None = None
+
+    def advance(self, pairs: int) -> None:
+        with self._lock:
+            if self._bar is not None:
+                self._bar.advance(pairs)
+                return
+            self._done_pairs += pairs
+            if is_bar_due(None, self._began):
+                self._bar = self._open_bar(self._done_pairs)
+
+    def close(self) -> None:
+        with self._lock:
+            if self._bar is not None:
+                self._bar.close()
+
+
+class ShareBar:
+    """Like ``ProgressBar``, for work without a unit and for one thread. ``shown`` is the ``progress`` of its call."""
+
+    STEPS = 10_000
+
+    def __init__(self, what: str, shown: bool | None) -> None:
+        self._what = what
+        self._shown = shown
+        self._began = time.monotonic()
         self._share = 0.0
         self._lines = ProgressLines(what, total=1, done=0, rate_unit="")
-        self._bar = None
-        if shown and sys.stderr is not None:
-            bar_format = "{l_bar}{bar}| [{elapsed}<{remaining}]"
-            self._bar = _bar_class()(total=10_000, desc=what, disable=_disable_bar(), bar_format=bar_format)
+        self._bar: Any = None
+        self._open_if_due()
+
+    def _open_if_due(self) -> None:
+        if sys.stderr is not None and is_bar_due(self._shown, self._began):
+            self._bar = _bar_class()(
+                total=self.STEPS,
+                initial=self._done_steps(),
+                desc=self._what,
+                disable=_disable_bar(),
+                bar_format="{l_bar}{bar}| [{elapsed}<{remaining}]",
+            )
+
+    def _done_steps(self) -> int:
+        return round(min(1, self._share) * self.STEPS)
 
     def reach(self, share: float) -> None:
         """Report that ``share`` of the work, from 0 to 1, is done."""
@@ -150,11 +222,15 @@ class ShareBar:
 
     def advance(self, share: float) -> None:
         """Add ``share`` to what is done."""
-        if self._bar is not None and share > 0:
-            self._share += share
-            self._bar.update(round(min(1, self._share) * self._bar.total) - self._bar.n)
-            if self._bar.disable:
-                self._lines.advance(share)
+        if share <= 0:
+            return
+        self._share += share
+        if self._bar is None:
+            self._open_if_due()
+        elif self._bar.disable:
+            self._lines.advance(share)
+        else:
+            self._bar.update(self._done_steps() - self._bar.n)
 
     def close(self) -> None:
         if self._bar is not None:

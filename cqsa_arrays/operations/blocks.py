@@ -101,18 +101,24 @@ class BlockReduction(Reduction, OnGpu, Blocked, Reshaping):
             block_state = rows_of_state(state, tokens.within(part.rows.tokens))
             whole = {**constants, **part.whole}
             self.compute(part.rows.part(tokens), whole, block_state, ScratchAllocator(np, slot, problem.compute_dtype))
+            if self.has_unknown_cost:
+                part.report(tokens)
 
         def tasks(part: Part, state: State) -> Iterator[Task]:
             return (partial(compute, part, state, tokens) for tokens in part.rows.tokens.split(block_tokens))
 
-        return HostTasks(tasks, slots_of("scratch"))
+        return HostTasks(tasks, slots_of("scratch"), reports_parts=not self.has_unknown_cost)
 
 
 class HostTasks:
-    """Computes the ``tasks`` of a part, with one thread for each of the ``slots``. Each calls single-threaded BLAS."""
+    """Computes the ``tasks`` of a part, with one thread for each of the ``slots``. Each calls single-threaded BLAS.
 
-    def __init__(self, tasks: Tasks, slots: Sequence[np.ndarray]) -> None:
+    Without ``reports_parts``, the tasks must report their own rows as done.
+    """
+
+    def __init__(self, tasks: Tasks, slots: Sequence[np.ndarray], *, reports_parts: bool = True) -> None:
         self._tasks = tasks
+        self._reports_parts = reports_parts
         self._threads = len(slots)
         self._batches: list[Batch] = []
         self._slots = SimpleQueue[np.ndarray]()
@@ -129,7 +135,7 @@ class HostTasks:
             return
         for task in self._tasks(part, state):
             Context().run(self._compute, task)  # a new context drops the caller's np.errstate, as a thread would
-        part.report(part.rows.tokens)
+        self._report(part)
 
     def submit(self, part: Part, state: State) -> Callable[[], None]:
         """Start the tasks of a part, and return a function that waits for them."""
@@ -139,9 +145,13 @@ class HostTasks:
         def wait() -> None:
             batch.wait()
             self._batches.remove(batch)
-            part.report(part.rows.tokens)
+            self._report(part)
 
         return wait
+
+    def _report(self, part: Part) -> None:
+        if self._reports_parts:
+            part.report(part.rows.tokens)
 
     def _compute(self, task: Task) -> None:
         # At interpreter shutdown each batch starts its own threads, so there may be more threads than slots.

@@ -136,6 +136,8 @@ class Blocked(Ability):
     chunk_blocks: ClassVar[int] = 16
     # Whether it has no columns, and its host kernel is a ``QueueingKernel``.
     queues_parts: ClassVar[bool] = False
+    # Whether it calls a function of the user, so that even one part may take long.
+    has_unknown_cost: ClassVar[bool] = False
 
     def block_rows(self, problem: Problem, *, gpu: bool) -> int | None:
         """Return the rows of a block, of all heads together. Parts are cut only between blocks."""

@@ -50,7 +50,7 @@ def verify(
     bias: Any = None,
     mask: Any = None,
     inputs: Mapping[str, Any] | None = None,
-    progress: bool = False,
+    progress: bool | None = None,
     **keywords: Any,
 ) -> Report:
     """Check a sample of the rows of a result against an independent float64 reference.
@@ -94,8 +94,8 @@ def verify(
         For an output file, the new locations of the mask's arrays, in the order in which they were combined.
     inputs : mapping, optional
         For an output file, the new locations of other inputs, by name, such as ``{"grad_output": "new.h5:/grad"}``.
-    progress : bool, default False
-        Whether to show a progress bar on standard error.
+    progress : bool, optional
+        Whether to show a progress bar. By default it appears after five seconds, on a terminal or in a notebook.
     **keywords
         For a result in memory, the keyword arguments of the original call, such as ``causal=True``. In this case
         ``bias`` and ``mask`` also have their original meaning.

@@ -18,7 +18,7 @@ class StatisticsVerifier(Verifier):
 
     def check_rows(
         self, computation: Computation, outputs: Inputs, rows: RowChoice, *, seed: int | None = None,
-        tolerance: float | None = None, progress: bool = False, arrays: StoredArrays | None = None,
+        tolerance: float | None = None, progress: bool | None = False, arrays: StoredArrays | None = None,
     ) -> ErrorReport:  # fmt: skip
         reference = attention_reference(computation.expected(outputs, rows, progress))
         out = read_output_rows(outputs, arrays, "out", reference.rows)

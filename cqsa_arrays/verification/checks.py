@@ -73,7 +73,7 @@ class Computation:
         """The narrowest type in which the device has multiplied."""
         return tolerance_dtype(np.dtype(np.float64), self.dtype, self.device)
 
-    def expected(self, outputs: Inputs, rows: RowChoice, progress: bool = False) -> dict[str, Expected]:
+    def expected(self, outputs: Inputs, rows: RowChoice, progress: bool | None = False) -> dict[str, Expected]:
         """Return the reference of the reduction. It avoids the Numba loops if these are under test."""
         compiled = Compiled.of(self.reduction)
         reduction = self.reduction
@@ -126,7 +126,7 @@ def computation_of(job: Job) -> Computation:
 
 def check_outputs(
     computation: Computation, outputs: Inputs, rows: RowChoice, *, tolerance: float | None = None,
-    progress: bool = False, arrays: StoredArrays | None = None, only: Mapping[str, RowFilter] | None = None,
+    progress: bool | None = False, arrays: StoredArrays | None = None, only: Mapping[str, RowFilter] | None = None,
 ) -> OutputsReport:  # fmt: skip
     """Compare the chosen ``rows`` of ``outputs`` with the reference of ``computation``.
 

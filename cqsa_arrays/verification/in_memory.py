@@ -43,7 +43,7 @@ NO_LIMIT = 1 << 60
 
 def verify_result(
     result: Any, asked: Request, rows: RowChoice, *, seed: int | None = None, tolerance: float | None = None,
-    progress: bool = False,
+    progress: bool | None = False,
 ) -> ErrorReport | OutputsReport:  # fmt: skip
     """Return the errors of the ``result`` of the call ``asked``.
 

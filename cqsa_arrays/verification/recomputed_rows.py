@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ..calls.options import Options
 from ..calls.passes import planned_passes
 from ..calls.prepare import prepared
 from ..calls.request import Request
@@ -99,7 +100,10 @@ def recompute(
     else:
         attention = computation.attention.shifted(rows.start)
     reduction = Verified.of(reduction).of_rows(rows) or reduction  # None if positions do not matter to it
-    request = Request(reduction=reduction, attention=attention, device=device, dtype=dtype, inputs_are_matched=True)
+    request = Request(
+        reduction=reduction, attention=attention, device=device, dtype=dtype, inputs_are_matched=True,
+        options=Options(progress=False),
+    )  # fmt: skip
     results: dict[str, Any] = {}  # the outputs of the passes so far, which later passes read
     for planned in planned_passes(request.with_arrays(given), None):
         with prepared(planned.request.with_arrays(results)) as job:

@@ -25,7 +25,7 @@ class Verifier:
 
     def check_rows(
         self, computation: Computation, outputs: Inputs, rows: RowChoice, *, seed: int | None = None,
-        tolerance: float | None = None, progress: bool = False, arrays: StoredArrays | None = None,
+        tolerance: float | None = None, progress: bool | None = False, arrays: StoredArrays | None = None,
     ) -> ErrorReport | OutputsReport:  # fmt: skip
         """Compare the chosen ``rows`` of finished ``outputs`` with float64.
 

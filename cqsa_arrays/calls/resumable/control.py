@@ -74,7 +74,7 @@ def resume(
     device: str | None = None,
     memory: int | str | None = None,
     max_time: float | str | None = None,
-    progress: bool = False,
+    progress: bool | None = None,
     check_inputs: str = "sampled",
     q: Any = None,
     k: Any = None,
@@ -101,8 +101,8 @@ def resume(
     max_time : float or str, optional
         A time limit, in seconds or as text such as "8h". At the limit, the job saves its progress and raises
         JobStopped. ``max_time_s`` is accepted as an alias.
-    progress : bool, default False
-        Whether to show a progress bar.
+    progress : bool, optional
+        Whether to show a progress bar. By default it appears after five seconds, on a terminal or in a notebook.
     check_inputs : {"sampled", "full"}, default "sampled"
         How to check that the inputs are unchanged: by hashing a sample of blocks, or all the data. See `Options`. The
         names and modification times of the files do not matter.
@@ -165,7 +165,7 @@ def run_lane(
     device: str | None = None,
     memory: int | str | None = None,
     max_time: float | str | None = None,
-    progress: bool = False,
+    progress: bool | None = None,
     check_inputs: str = "sampled",
     q: Any = None,
     k: Any = None,
@@ -256,7 +256,7 @@ def take_lane(
     return Ended(NO_WORK)
 
 
-def _options(max_time: float | str | None, progress: bool, check_inputs: str) -> Options:
+def _options(max_time: float | str | None, progress: bool | None, check_inputs: str) -> Options:
     """Return the options of a call that continues a job. They are checked here, even if the job is finished."""
     check_depth(check_inputs)
     limit_s = None if max_time is None else parse_seconds(max_time, "max_time")

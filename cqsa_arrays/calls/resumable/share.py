@@ -15,7 +15,7 @@ from ...durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Shar
 from ...durable.provenance.inputs import read_known_inputs
 from ...durable.records.call_record import PassesRecord
 from ...durable.temporary import remove_abandoned
-from ...engine import Progress, ProgressBar, RunReport, Silent, make_ready
+from ...engine import Progress, RunReport, make_ready, progress_of_call
 from ...planner import Plan
 from ...planner.reduction import Reduction
 from ...scoring.attention import Attention
@@ -161,7 +161,7 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
     attributes = output_attributes(job, watch.known | call_inputs)
 
     def progress(done_pairs: int) -> Progress:
-        return ProgressBar(problem.pairs, problem.flops, done_pairs) if options.progress else Silent()
+        return progress_of_call(options.progress, job.began, problem.pairs, problem.flops, done_pairs)
 
     return Setup(
         out=os.fspath(request.out),

@@ -206,9 +206,9 @@ class _Worker:
         return replace(request, memory=stored["memory"], options=options)
 
     def _run(self, request: Request, share: Share) -> Ended:
-        options = replace(request.options, progress=request.options.progress and share != BEGIN)
+        options = replace(request.options, progress=False if share == BEGIN else request.options.progress)
         with prepared(replace(request, options=options)) as job:
-            return run_share(job, share, self.stop, self.record)
+            return run_share(replace(job, began=self.passes[0].began), share, self.stop, self.record)
 
 
 def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -96,12 +97,14 @@ class Multiplier:
         """Return the product (N, C) with the columns ``v`` (M, C)."""
         rows = self._checked.rows
         product = np.empty((rows.shape[2], v.shape[1]), rows.dtype)
+        began = time.monotonic()
         start = 0
         with recorded(self._checked.request.options.trace):
             while start < v.shape[1]:
                 job, columns = self._widest_plan(v.shape[1] - start)
                 some = slice(start, start + columns.shape[3])
                 columns.array = v[:, some]
+                job.began = began  # each product is a call of its own, with its own delay of the progress bar
                 try:
                     execute(job, ArraySink({"out": product[None, None, :, some]}))
                 finally:

@@ -65,6 +65,7 @@ class RowFunction(BlockReduction):
     accumulates_in_output = True
     new_axis = "feature"
     chunk_blocks = 4
+    has_unknown_cost = True
     name: str
     count: int
     rows: int | None
