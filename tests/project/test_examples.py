@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 from support.command_line import environment
 
@@ -16,6 +18,28 @@ from cqsa_arrays.demo import show_or_save
 
 EXAMPLES = sorted((Path(__file__).parents[2] / "examples").glob("*.py"))
 by_example = pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)
+
+
+def check_cqs_divide(printed: str) -> None:
+    """The peak falls with every run and stays in its budget, and the result stays the same."""
+    assert float(re.search(r"against the formula: (\S+)", printed)[1]) < 1e-14
+    table = re.findall(r"(\S+) MiB +(\S+) MiB *\S+ s +(\S+)$", printed, re.MULTILINE)
+    budgets, peaks, differences = np.array(table, float).T
+    assert len(peaks) == 5
+    assert (differences < 1e-6).all()
+    if sys.platform == "linux":
+        assert (peaks <= budgets).all()
+        assert (np.diff(peaks) < 0).all()
+        assert peaks[0] > 5 * peaks[-1] > 0
+
+
+def check_gpu_against_cpu(printed: str) -> None:
+    """``tests/gpu/test_gpu_example.py`` runs it with a GPU."""
+    assert ("There is no usable GPU" in printed) == ("The vector kernel of the CPU, float16" in printed)
+    assert re.findall(r", (\w+)\nPASSED", printed) == ["float64", "float32", "float16", "bfloat16"]
+
+
+CHECKS = {"cqs_divide": check_cqs_divide, "gpu_against_cpu": check_gpu_against_cpu}
 
 
 @pytest.mark.slow
@@ -27,6 +51,8 @@ def test_runs_without_a_screen_and_leaves_only_its_picture(path: Path, tmp_path:
     assert (done.returncode, done.stderr) == (0, "")
     assert os.listdir(tmp_path) == [f"{path.stem}.png"]
     assert f"saved as {tmp_path / path.stem}.png" in done.stdout
+    if path.stem in CHECKS:
+        CHECKS[path.stem](done.stdout)
 
 
 def test_with_a_screen_a_picture_is_shown_and_not_saved(tmp_path: Path, monkeypatch) -> None:
