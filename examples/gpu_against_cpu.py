@@ -42,7 +42,7 @@ for dtype in (np.float64, np.float32, np.float16, ml_dtypes.bfloat16):
     print(f"{tested}, {name}\n{reports[name]}\n")
 
 # %%
-# Each dot is one row of a result. The first row has no dot, because it sees a single key and is exact.
+# Each dot is one row of a result. A row without any error has no dot.
 
 figure, axes = plt.subplots(figsize=(8, 4.2), layout="constrained")
 for (name, errors), color in zip(row_errors.items(), ("#1f2933", "#0f766e", "#c2703d", "#4c6fa5"), strict=True):
