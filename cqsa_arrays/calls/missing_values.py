@@ -1,8 +1,8 @@
 """Say where the NaN of a result comes from: a missing value or an infinite score. Both are easy to overlook.
 
 This looks at the finished result, and not at what a run reads, because a job may take many runs and processes. It reads
-the result once if an input has a fill value or is patches, or if the score is a formula. It reads the inputs only if
-the result has NaN. If q is patches with a ``fill``, its missing cells are NaN on purpose, and do not count.
+the result once if an input has a fill value or a mask or is patches, or if the score is a formula. It reads the inputs
+only if the result has NaN. If q is patches with a ``fill``, its missing cells are NaN on purpose, and do not count.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from ..storage.grids.naming import cell_text, grid_dimensions
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.grids.source import patches_in
 from ..storage.inputs import MASKS
+from ..storage.libraries.sliced import SlicedInput, SlicedSource
 from ..storage.reading.chunk_grid import ChunkGrid
 from ..storage.stored_array import JOINED
 from ..system.errors import CqsaError
@@ -75,7 +76,7 @@ def _may_spread_nan(checked: Pass, name: str) -> bool:
     source = checked.inputs[name]
     patches = patches_in(source)
     if patches is None:
-        return source.has_fill_values
+        return _marks_missing_values(source)
     if patches.fills_cells:
         return False
     request = checked.request
@@ -84,7 +85,13 @@ def _may_spread_nan(checked: Pass, name: str) -> bool:
     if is_cell_values and has_filled_keys and has_same_cells(request.v, request.k):
         return False  # each missing value belongs to a missing key, which is hidden
     # Any array of floats may have NaN. But a GPU would take longer to search the result than to compute it.
-    return source.has_fill_values or (patches.can_have_gaps and not checked.gpus)
+    return _marks_missing_values(source) or (patches.can_have_gaps and not checked.gpus)
+
+
+def _marks_missing_values(source: TokenSource) -> bool:
+    """Whether ``source`` has a fill value, or an array with a mask."""
+    stored = source.innermost
+    return source.has_fill_values or (isinstance(stored, SlicedInput) and stored.may_be_masked)
 
 
 def explain_nan(results: Mapping[str, Any], filled: Sequence[FilledInput], inputs: Inputs) -> None:
@@ -180,6 +187,11 @@ def _first_missing(filled: FilledInput) -> str | None:
     """Describe the first block with a missing value that is found; None if there is none."""
     for label, array in _arrays_in(filled):
         with closing(as_source(array, filled.names[0])) as source:
+            stored = source.innermost
+            if isinstance(stored, SlicedSource) and stored.may_be_masked:
+                token = stored.find_masked_token()
+                if token is not None:
+                    return f"{label} has a masked value in token {token}"
             if not isinstance(source, DecodedSource):
                 continue
             for tokens, block in _blocks(source.original):

@@ -16,7 +16,9 @@ import numpy as np
 import numpy.ma  # NumPy imports it only on first use
 
 from ...scoring.ranges import Range
+from ...system.caches import lazy_attribute
 from ...system.errors import ArgumentError, StorageError, as_storage_error
+from ...system.library_internals import dask_prototype
 from ...system.platforms import host
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
 from ..layout import Layout
@@ -92,6 +94,16 @@ def is_frame(array: object) -> bool:
     """Whether ``array`` is a DataFrame or a Series. Does not import pandas."""
     pandas = sys.modules.get("pandas")
     return pandas is not None and isinstance(array, (pandas.DataFrame, pandas.Series))
+
+
+def _may_have_masked_elements(array: Any) -> bool:
+    """Whether slices of ``array`` may have masked elements. Reads nothing from a file, and computes nothing."""
+    if isinstance(array, np.ma.MaskedArray):
+        return bool(np.ma.is_masked(array))
+    if library_of(array) == "dask":
+        prototype = dask_prototype(array)
+        return isinstance(prototype, np.ma.MaskedArray) or _may_have_masked_elements(prototype)
+    return is_frame(array) or library_of(array) == "netCDF4" or mask_of(array) is not None
 
 
 class FrameArray:
@@ -324,6 +336,11 @@ class SlicedInput(Source):
             self.identity["linked_from"] = [os.path.abspath(dataset.file.filename)]
             self.is_writable = dataset.file.mode != "r"
 
+    @lazy_attribute
+    def may_be_masked(self) -> bool:
+        """Whether it may have masked elements, which are read as NaN."""
+        return _may_have_masked_elements(self.array)
+
     def _read_slice(self, key: tuple[Any, ...], slices: tuple[slice, ...], expected: tuple[int, ...]) -> np.ndarray:
         """Return the elements at ``key``, which must have the ``expected`` shape. Errors name ``slices``."""
         with read_errors(self._label, slices), self._lock:
@@ -396,13 +413,27 @@ class SlicedSource(SlicedInput, TokenSource):
             copy_elements(target, self._read_box(*box))
 
     def _read_box(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
-        slices = self.layout.order((batch.slice, heads.slice, tokens.slice, slice(None)))
+        slices = self._slices(batch, heads, tokens)
         key = tuple(
             self.positions[axis][part] if axis in self.positions else part
             for axis, part in zip(self.layout.name, slices, strict=True)
         )
         expected = self.layout.order((len(batch), len(heads), len(tokens), self.shape[3]))
         return self.layout.logical(self._read_slice(key, slices, expected))
+
+    def _slices(self, batch: Range, heads: Range, tokens: Range) -> tuple[slice, ...]:
+        return self.layout.order((batch.slice, heads.slice, tokens.slice, slice(None)))
+
+    def find_masked_token(self) -> int | None:
+        """Return a token with a masked element, in the array's own order; None if there is none."""
+        for batch, heads, tokens in self._grid.boxes(*(Range(0, length) for length in self.shape[:3])):
+            slices = self._slices(batch, heads, tokens)
+            with read_errors(self._label, slices), self._lock:
+                block = _stored_slice(self._array, slices, self._label)
+            if np.ma.is_masked(block):
+                is_masked = self.layout.logical(np.ma.getmaskarray(block)).any(axis=(0, 1, 3))
+                return tokens.start + int(is_masked.argmax())
+        return None
 
 
 def chunks_of(array: Any) -> tuple[int, ...] | None:
