@@ -187,7 +187,7 @@ def _assemble_output(opened: OpenJob) -> None:
     with closing(opened.reopen_output()) as output_now:
         pages.check(output_now, plan.chosen.residency.threads, stop.check)
         pages.compose(output_now, os.fstat(output_now.descriptor).st_size, stop.check)
-        opened.setup.watch.check()
+        opened.setup.watch.check_at_end()
         output_now.sync()
 
 

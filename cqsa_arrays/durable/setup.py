@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Any
 
 from ..engine import Inputs, Progress
 from ..planner import Plan
@@ -129,9 +130,18 @@ class Setup:
             **({"skipping": problem.skipping.to_dict()} if problem.skipping else {}),
         }
 
+    def with_cheap_hashes(self) -> Setup:
+        """Return the setup of a job that is about to begin, with full hashes of its inputs if these are cheap."""
+        if self.call:  # the call has decided that for all its passes
+            return self
+        self.watch.add_cheap_hashes([self.plan])
+        described: Any = self.output.attributes["inputs"]
+        inputs = {name: fields | self.watch.known[name].attributes for name, fields in described.items()}
+        return replace(self, output=replace(self.output, attributes={**self.output.attributes, "inputs": inputs}))
+
     def coordinates_hash(self) -> str:
         """Return the hash of the coordinates as the inputs have them now; "" unless the inputs are checked in full."""
-        is_full = any(known.full is not None for known in self.watch.known.values())
+        is_full = any(known.has_full_check for known in self.watch.known.values())
         return coordinate_hash(self.output.find_coordinates()) if is_full else ""
 
     def check_target(self, *, overwrite: bool = False) -> None:

@@ -13,6 +13,7 @@ import numpy as np
 
 from ..calls.arguments import check_depth, checked_integer, promoted
 from ..durable import Depth, Finder, KnownInput, named_inputs, read_call, read_inputs, require_finished
+from ..durable.provenance.finished import written_time_ns
 from ..durable.records.job_record import stored_locking
 from ..engine import Inputs
 from ..planner.kernel import NUMBA
@@ -27,6 +28,7 @@ from ..storage.integrity import coordinate_hash
 from ..system.earlier_releases import Quirks
 from ..system.errors import ArgumentError
 from ..system.untraced import untraced
+from .changed_inputs import with_input_note
 from .checks import Computation, StoredArrays, sampled
 from .coordinates import all_coordinates, check_coordinates
 from .grid_reports import with_grid
@@ -86,7 +88,8 @@ def verify(
     check_inputs : {"sampled", "full"}, default "sampled"
         How to check that the input files are unchanged. "sampled" detects a change in the size of a file or in a sample
         of its blocks. "full" compares a hash of all the data, if the original call stored one (see `Options`), and
-        also the coordinates that the output has copied.
+        also the coordinates that the output has copied, if that call had "full" too. If the rows fail, stored hashes
+        are compared in any case, and the report first names any input that differs or is newer than the output.
     q, k, v, bias : str or DiskArray, optional
         For an output file, the new location of an input that has moved, such as "file.h5:/q". By default each input is
         looked for first at its old location relative to the output, and then at the path that was originally given.
@@ -153,6 +156,8 @@ def verify(
         report = verifier_for(call.reduction).check_rows(
             computation, outputs, chosen, seed=reported_seed, tolerance=tolerance, progress=progress, arrays=arrays
         )
+    if report.verdict == "failed":
+        report = with_input_note(report, call.inputs, call.arrays, call.path, written_time_ns(call.path))
     return with_grid(report, call.arrays.get("q"))
 
 

@@ -24,6 +24,7 @@ from ..scoring.block_statistics import BlockStatistics
 from ..scoring.ranges import Range
 from ..storage.inputs import Inputs
 from ..system.errors import ArgumentError
+from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import counted
 from ..system.wording import Call, Phrase
@@ -33,7 +34,7 @@ from .error_report import ErrorReport, cells_text
 from .lane_sampler import PLACES_PER_LANE, LaneSampler, sampled_lanes_note
 from .missing_rows import reference_with_gaps
 from .sources import exact_sources
-from .tolerance import Report, Verdict, worst_verdict
+from .tolerance import HEADINGS, Report, Verdict, worst_verdict
 
 # Symmetric mode flushes weights to 0 if they are tiny beside that of the row's own key, which a state may not have seen
 # yet. So a state whose log-sum-exp is below this limit may be inexact.
@@ -66,12 +67,14 @@ class PlaceReport:
         return f"<PlaceReport {str(self).splitlines()[0]}: {self.report!r}>"
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class PartialReport(Report):
     """The errors that ``verify_partial`` found at sampled ``places``; ``lanes`` counts the lanes with a commit."""
 
     places: tuple[PlaceReport, ...]
     lanes: int
+    input_note: str = ""  # as in ``ErrorReport``
 
     @property
     def verdict(self) -> Verdict:
@@ -79,7 +82,8 @@ class PartialReport(Report):
         return worst_verdict(place.report.verdict for place in self.places)
 
     def __str__(self) -> str:
-        return "\n".join([*map(str, self.places), *sampled_lanes_note(self.lanes)])
+        notes = [f"{HEADINGS[self.verdict]}: {self.input_note}"] if self.input_note else []
+        return "\n".join([*notes, *map(str, self.places), *sampled_lanes_note(self.lanes)])
 
     def __repr__(self) -> str:
         return f"<PartialReport {'PASSED' if self.passed else 'FAILED'}: {len(self.places)} places>"

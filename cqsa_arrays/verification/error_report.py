@@ -8,7 +8,7 @@ from ..scoring.ranges import Range
 from ..storage.grids.naming import cell_text
 from ..system.pickles import defaults_for_new_fields
 from ..system.units import counted
-from .tolerance import HEADINGS, UNDETERMINED, Report, Tolerance, Verdict
+from .tolerance import UNDETERMINED, Report, Tolerance, Verdict, heading
 
 Index = tuple[int, ...]
 
@@ -95,6 +95,9 @@ class ErrorReport(Report):
         The shape of the grid if the rows are its cells, which the tokens count in C order. Otherwise it is empty.
     dimensions : tuple of str
         The names of the axes of that grid, if they have any.
+    input_note : str
+        If `verify` of a file has failed, this names the inputs that have another hash or are newer than the file.
+        Otherwise it is empty.
 
     Notes
     -----
@@ -120,6 +123,7 @@ class ErrorReport(Report):
     excused: int = 0
     grid: Index = ()
     dimensions: tuple[str, ...] = ()
+    input_note: str = ""
 
     @property
     def verdict(self) -> Verdict:
@@ -172,7 +176,7 @@ class ErrorReport(Report):
         row = self.worst_row
         element = self.worst_element
         lines = [
-            f"{HEADINGS[self.verdict]}: relative Frobenius error {self.frobenius:.3g} "
+            f"{heading(self.verdict, self.input_note)}relative Frobenius error {self.frobenius:.3g} "
             f"(tolerance {self.allowed}) "
             f"over {counted(self.rows - self.undetermined, self._row_noun)}{sampled}",
             f"  worst {self._row_noun} {self._place(row.index)}: relative error {row.error:.3g} "

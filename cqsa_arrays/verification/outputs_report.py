@@ -12,7 +12,7 @@ from ..planner.sample import Expected
 from ..storage.grids.naming import cell_text
 from ..system.pickles import defaults_for_new_fields
 from .error_report import excused_text
-from .tolerance import HEADINGS, Report, Verdict, before_overflow, worst_verdict
+from .tolerance import Report, Verdict, before_overflow, heading, worst_verdict
 
 # A row is not determined if its allowed error exceeds this share of both its own norm and the typical norm of a row.
 UNDETERMINED_SHARE = 0.5
@@ -85,6 +85,7 @@ def worst_place(errors: OutputErrors) -> tuple[str, str]:
     return "row", f"(batch {batch}, head {head}, token {token})"
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class OutputsReport(Report):
     """The `Report` of `verify` for an operation other than attention.
@@ -95,10 +96,14 @@ class OutputsReport(Report):
         A description of the operation.
     outputs : tuple of OutputErrors
         The errors of each output array.
+    input_note : str
+        If `verify` of a file has failed, this names the inputs that have another hash or are newer than the file.
+        Otherwise it is empty.
     """
 
     reduction: str
     outputs: tuple[OutputErrors, ...]
+    input_note: str = ""
 
     @property
     def verdict(self) -> Verdict:
@@ -113,7 +118,8 @@ class OutputsReport(Report):
         return self.passed
 
     def __str__(self) -> str:
-        return "\n".join([f"{HEADINGS[self.verdict]}: {self.reduction}, against float64", *map(str, self.outputs)])
+        summary = f"{heading(self.verdict, self.input_note)}{self.reduction}, against float64"
+        return "\n".join([summary, *map(str, self.outputs)])
 
 
 @np.errstate(all="ignore")

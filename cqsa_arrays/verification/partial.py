@@ -10,8 +10,9 @@ from typing import Any
 from ..calls.arguments import check_depth, checked_integer
 from ..calls.options import Options
 from ..calls.resumable.share import resumed
-from ..durable import Depth
+from ..durable import Depth, stored_request
 from ..storage import Locking, target_of
+from .changed_inputs import with_input_note
 from .grid_reports import with_grid
 from .in_memory import NO_LIMIT
 from .tolerance import Report
@@ -58,4 +59,7 @@ def verify_partial(
     request = replace(request, dry_run=True)
     verifier = verifier_for(request.reduction)
     report = verifier.check_unfinished(request, rows=rows or 256, seed=seed, tolerance=tolerance, progress=progress)
+    if report.verdict == "failed":
+        _, records, _ = stored_request(path)
+        report = with_input_note(report, records, request.arrays, f"the job of {path}", written_ns=None)
     return with_grid(report, request.q)

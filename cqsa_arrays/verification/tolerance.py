@@ -45,6 +45,11 @@ Verdict: TypeAlias = Literal["passed", "undetermined", "failed"]
 HEADINGS: dict[Verdict, str] = {"passed": "PASSED", "undetermined": "UNDETERMINED", "failed": "FAILED"}
 
 
+def heading(verdict: Verdict, input_note: str) -> str:
+    """Return the start of a report. A note on changed inputs comes first, because they would explain any error."""
+    return f"{HEADINGS[verdict]}: {input_note}\n  " if input_note else f"{HEADINGS[verdict]}: "
+
+
 def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:
     """Return the verdict on several reports together.
 
@@ -98,6 +103,8 @@ def _for_json(value: Any) -> Any:
         names += [field.name for field in fields(value)]
         if not getattr(value, "grid", ()):  # only the reports of a grid describe it
             names = [name for name in names if name not in ("grid", "dimensions")]
+        if not getattr(value, "input_note", ""):
+            names = [name for name in names if name != "input_note"]
         value = {name: getattr(value, name) for name in names}
     if isinstance(value, Mapping):
         return {key: _for_json(item) for key, item in value.items()}

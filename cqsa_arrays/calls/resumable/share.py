@@ -157,7 +157,7 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
     if call:  # every pass must read the data that the call began with, and names its inputs as the call did
         recorded_inputs = read_known_inputs(call.inputs, call.out, call.request)
         call_inputs = {name: known for name, known in recorded_inputs.items() if name in watch.known}
-        watch.require_same(call_inputs, call.out)
+        watch.require_same(call_inputs, call.out, trusts_memory=True)  # compared when this process joined the call
     attributes = output_attributes(job, watch.known | call_inputs)
 
     def progress(done_pairs: int) -> Progress:

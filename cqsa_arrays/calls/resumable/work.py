@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import secrets
 import time
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from ...durable import Ended, InputWatch, JobFolder, Setup, Share, Stop, describe_inputs, stopped_by
 from ...durable.ending import drop_call, remove_ended_passes, remove_remains
 from ...durable.opening import check_same_problem, other_device_error
 from ...durable.provenance.finished import is_result_of, refuse_other_result
-from ...durable.provenance.inputs import read_known_inputs
+from ...durable.provenance.inputs import KnownInput, read_known_inputs
 from ...durable.records.call_record import (
     PassesRecord,
     PassSize,
@@ -191,18 +192,25 @@ class _Worker:
         overwrite = paths[number] == self.record.out and (request.options.overwrite or self.record.overwrite)
         skip = self.record.request["options"].get("skip") is True
         options = replace(request.options, restart=False, trace=None, overwrite=overwrite, skip=skip)
+        if not self._has_full_check:  # the results of earlier passes have no full hashes to compare
+            options = replace(options, check_inputs="sampled")
         earlier_outputs = {}
         for earlier in range(number):
             for output in self.passes[earlier].outputs:
                 earlier_outputs[output.name] = f"{paths[earlier]}:/{output.name}"
         return replace(request, out=paths[number], options=options).with_arrays(earlier_outputs)
 
+    @property
+    def _has_full_check(self) -> bool:
+        """Whether the call was begun with ``check_inputs="full"``."""
+        recorded_inputs = read_known_inputs(self.record.inputs, self.record.out, self.record.request)
+        return any(known.has_full_check for known in recorded_inputs.values())
+
     def _as_recorded(self, request: Request) -> Request:
         """Return ``request`` with the settings of the call: the plan of a pass must not depend on who begins it."""
         stored = self.record.request
-        is_full = any("full" in entry for entry in self.record.inputs.values())
         kept = {name: stored["options"][name] for name in KEPT_OPTIONS}
-        options = replace(request.options, **kept, check_inputs="full" if is_full else "sampled")
+        options = replace(request.options, **kept, check_inputs="full" if self._has_full_check else "sampled")
         return replace(request, memory=stored["memory"], options=options)
 
     def _run(self, request: Request, share: Share) -> Ended:
@@ -224,6 +232,7 @@ def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
         # A call is identified by the problem of its last pass, and by the records of the caller's inputs.
         given, inputs = _given_inputs(jobs)
         known = describe_inputs(inputs, out, given=given, full=options.check_inputs == "full", check=stop.check)
+        watch = InputWatch(inputs, known, locking=request.locking, interrupted=stop.check)
         last = setup_of(jobs[-1], stop)
         problem = last.problem | {"inputs": sorted(known)}
 
@@ -234,22 +243,34 @@ def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
         # Begin a new call, unless one is unfinished or its result exists.
         if not request.resumes and _make_room(last, input_paths(inputs), stop):
             sizes = [PassSize(job.plan.problem.pairs, job.plan.problem.flops, job.plan.lanes) for job in passes]
-            input_records = {name: known_input.record for name, known_input in known.items()}
+            watch.add_cheap_hashes([job.plan for job in passes])
+            input_records = {name: known_input.record for name, known_input in watch.known.items()}
             key = secrets.token_hex(8)
             PassesRecord(out, key, dict(last.request), problem, input_records, options.overwrite, sizes).begin()
 
         # Read the record back: another process may have begun the call first.
         record = unfinished_passes(out)
         if record is not None:
-            watch = InputWatch(inputs, known, locking=request.locking, interrupted=stop.check)
             if any(known_input.parts for known_input in known.values()):
                 watch.require_same_parts(read_known_inputs(record.inputs, out, record.request), out)
             check_same_problem(problem, record.problem, out)
             if len(record.sizes) != len(passes) or record.inputs.keys() != known.keys() or not _has_settings(record):
                 raise damaged(record_path(out), "it is incomplete")
-            watch.require_same(read_known_inputs(record.inputs, out, record.request), out)
+            recorded_inputs = read_known_inputs(record.inputs, out, record.request)
+            watch.require_same(recorded_inputs, out)
+            watch.warn_of_modified(recorded_inputs, out)
             record.join()
+            record = _with_present_times(record, known)
         return record, last
+
+
+def _with_present_times(record: PassesRecord, known: Mapping[str, KnownInput]) -> PassesRecord:
+    """Return ``record`` with the times of the files that were just compared, so that no pass hashes them again."""
+    inputs = {}
+    for name, fields in record.inputs.items():
+        hints = known[name].hints
+        inputs[name] = fields if hints is None else fields | asdict(hints)
+    return replace(record, inputs=inputs)
 
 
 def _given_inputs(jobs: list[Job]) -> tuple[dict[str, Any], Inputs]:

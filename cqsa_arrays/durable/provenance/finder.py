@@ -131,8 +131,8 @@ class Finder:
             return self._open_parts(name, path, stored)
         # The record of a virtual data set names its sources, and so may lead anywhere, like that of any input.
         open_array = partial(
-            dataset_in, path, dataset, layout=stored.opening_layout, locking=self.locking, argument=name,
-            follow_links=stored.virtual,
+            dataset_in, path, dataset, layout=stored.opening_layout, locking=self.locking,
+            argument=stored.opening_argument(name), follow_links=stored.virtual,
         )  # fmt: skip
         array = open_array(undecoded=True)
         if array.stored.ignored_encoding and not self._quirks.ignores_encodings:
@@ -154,7 +154,8 @@ class Finder:
         return self._as_recorded(name, self._opener(name, stored).parts(places, folder), stored)
 
     def _opener(self, name: str, stored: KnownInput) -> Opener:
-        return Opener(Layout(stored.layout), self.locking, name, follow_links=True, output=self.out)
+        argument = stored.opening_argument(name)
+        return Opener(Layout(stored.layout), self.locking, argument, follow_links=True, output=self.out)
 
     def _open_reference(self, name: str, stored: KnownInput, text: str) -> DiskArray:
         """Open what ``text`` names. Without a data set, the recorded one is meant."""

@@ -30,6 +30,13 @@ def read_call(attributes: Mapping[str, object]) -> tuple[Any, dict[str, Any]]:
     return upgraded_inputs, upgraded(facts, inputs)
 
 
+def written_time_ns(out: str) -> int:
+    """Return the modification time of the output ``out``. Raises OSError."""
+    # The time of a folder changes with any file that is put in it, so a Zarr store is dated by its metadata.
+    last_written = os.path.join(out, zarr_output.METADATA) if os.path.isdir(out) else out
+    return os.stat(last_written).st_mtime_ns
+
+
 def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
     """Whether the file ``setup.out`` is the result of this job: the same package version, problem and inputs.
 
@@ -38,11 +45,9 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
     A process that has worked on the job may pass ``trust_samples``. That skips this check, and the check of the
     version, because another version may have begun the output.
     """
-    # The time of a folder changes with any file that is put in it, so a Zarr store is dated by its metadata.
-    last_written = os.path.join(setup.out, zarr_output.METADATA) if os.path.isdir(setup.out) else setup.out
     try:
         output = describe(setup.out, locking=setup.watch.locking)
-        written_ns = os.stat(last_written).st_mtime_ns
+        written_ns = written_time_ns(setup.out)
         input_records, facts = read_call(output.attributes)
         stored = read_inputs(input_records)
         stored_mask = facts["mask"]
@@ -64,11 +69,11 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
         return True
     if output.attributes.get("creator") != setup.output.attributes["creator"]:  # the package version
         return False
-    if any(now.full is not None and stored[name].full is None for name, now in current.items()):
+    if any(now.has_full_check and stored[name].full is None for name, now in current.items()):
         return False  # the caller asks for a full check, but the output has only a sampled hash
     if not all(_is_in_place(stored[name], now, setup.out) for name, now in current.items()):
         return False
-    if all(now.full is not None for now in current.values()):  # the full hashes agree, so times do not matter
+    if all(now.has_full_check for now in current.values()):  # the full hashes agree, so times do not matter
         return output.attributes.get(coordinate_hash.ATTRIBUTE, "") == setup.coordinates_hash()
     # No input file may have changed since the output was written. An array in memory has no times to prove that.
     return all(now.hints is not None and now.hints.ctime_ns < written_ns for now in current.values())

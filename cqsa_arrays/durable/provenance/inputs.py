@@ -2,15 +2,16 @@
 
 Two inputs are the same if their layout, shape, type, file size and hashes agree; paths and times do not matter. The
 sampled hash (``storage.integrity.content``) is always recorded. It detects changes of the file size and of sampled
-blocks only. The full hash detects any change, and is recorded on request. Inode and times only tell when to compute
-hashes again. An input in parts has a size and hashes for each of them.
+blocks only. The full hash detects any change. It is recorded on request, and by a new job if that is cheap
+(``hash_cost``). Inode and times only tell when to compute hashes again. An input in parts has a size and hashes for
+each of them.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from dataclasses import asdict, dataclass, replace
 from hashlib import sha256
 from string import digits
@@ -23,6 +24,7 @@ from ...storage import INTEGERS, SUPPORTED, DiskArray, Layout, TokenSource, part
 from ...storage.boxes.records import recorded_layout, recorded_shape, recorded_source
 from ...storage.boxes.source import BoxSource
 from ...storage.grids.geometry import PatchGeometry
+from ...storage.grids.patches import ARRAY
 from ...storage.grids.source import geometry_of, patches_in
 from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
 from ...storage.layout import MAX_FILE_RANK, NO_LAYOUT
@@ -103,9 +105,9 @@ class KnownInput:
 
     ``shape`` is the array's shape in its ``layout``. ``size`` is the file size in bytes, None for an array in memory.
     ``sample`` is the sampled hash, None only in files of earlier versions; ``full`` is the full hash, None unless it
-    was requested. The file with the data set ``dataset`` was at the path ``relative`` to the output's folder; ``given``
-    is its path as the user typed it. ``path`` is the absolute path, which outputs omit so that their bytes do not
-    depend on the folder.
+    was requested or is ``automatic``. The file with the data set ``dataset`` was at the path ``relative`` to the
+    output's folder; ``given`` is its path as the user typed it. ``path`` is the absolute path, which outputs omit so
+    that their bytes do not depend on the folder.
 
     The paths of an input with ``parts`` are those of the folder that contains them, unless it is a ``virtual`` data
     set. Its size and hashes are combined from theirs. A ``transposed`` input has its ``shape`` after the reversal.
@@ -133,6 +135,12 @@ class KnownInput:
     spread: str | None = None
     patches: PatchGeometry | None = None
     quirks: Quirks = NO_QUIRKS
+    automatic: bool = False
+
+    @property
+    def has_full_check(self) -> bool:
+        """Whether the caller has asked for the full hash. Only then are the coordinates of the input checked too."""
+        return self.full is not None and not self.automatic
 
     @property
     def array_shape(self) -> tuple[int, ...]:
@@ -143,6 +151,10 @@ class KnownInput:
     def opening_layout(self) -> Layout:
         """The layout with which its file is opened."""
         return NO_LAYOUT if len(self.array_shape) > MAX_FILE_RANK else Layout(self.layout)
+
+    def opening_argument(self, name: str) -> str:
+        """Return the argument as which the input ``name`` is opened. As q or k, booleans would be refused."""
+        return ARRAY if self.patches is not None and self.dtype == "bool" else name
 
     def open_source(self, array: DiskArray) -> Source:
         """Open ``array`` as this input was read, to compare its stored elements. The caller closes it."""
@@ -163,7 +175,7 @@ class KnownInput:
     def attributes(self) -> dict[str, object]:
         """The fields that an output stores, for JSON: the same for any run of the same job with the same file names."""
         rest = {name: getattr(self, name) for name in ("full", "spread", "dataset", "relative", "given")}
-        rest |= {name: True for name in ("transposed", "virtual") if getattr(self, name)}
+        rest |= {name: True for name in ("transposed", "virtual", "automatic") if getattr(self, name)}
         rest |= self.quirks.marks
         if self.parts:
             rest["parts"] = [part.row for part in self.parts]
@@ -323,10 +335,7 @@ def describe_input(source: Source, *, full: bool = False, check: Check = never_s
     stored = source.innermost
     identity = stored.identity
     path = identity.get("path")
-    hashed = stored
-    patches = patches_in(source)
-    if patches is not None and path is None:  # a sample of a lazy array may cost as much as its temporary copy
-        hashed = recorded_source(patches.cells)
+    hashed = _hashed_source(source)
     with as_storage_error(str(path), "The file is gone since it was opened."):
         hints = None if path is None else Hints.of(str(path))
     shape = identity["shape"]
@@ -344,6 +353,43 @@ def describe_input(source: Source, *, full: bool = False, check: Check = never_s
         spread=spread_hash(hashed, check) or None,
         quirks=Quirks.of_marks(identity),
     )
+
+
+def _hashed_source(source: Source) -> Source:
+    """Return the source of the elements that the record of ``source`` hashes."""
+    patches = patches_in(source)
+    if patches is not None and source.innermost.identity.get("path") is None:
+        return recorded_source(patches.cells)  # a sample of a lazy array may cost as much as its temporary copy
+    return source.innermost
+
+
+def with_full_hashes(
+    known: Mapping[str, KnownInput], sources: Mapping[str, Source], check: Check = never_stop
+) -> dict[str, KnownInput]:
+    """Return the ``known`` records with full hashes of their ``sources``. An array is read once for all its inputs."""
+    hashed_by_array: dict[Hashable, KnownInput] = {}
+    records = {}
+    for name, record in known.items():
+        key = array_key(record, sources[name])
+        if key not in hashed_by_array:
+            hashed_by_array[key] = _with_full_hash(record, sources[name], check)
+        hashed = hashed_by_array[key]
+        records[name] = replace(record, full=hashed.full, parts=hashed.parts)
+    return records
+
+
+def _with_full_hash(known: KnownInput, source: Source, check: Check) -> KnownInput:
+    if known.parts:
+        return describe_input(source, full=True, check=check)
+    return replace(known, full=full_hash(_hashed_source(source), check))
+
+
+def array_key(known: KnownInput, source: Source) -> Hashable:
+    """Return a key that is equal for open inputs that read the same array in the same way."""
+    stored = source.innermost
+    place = None if known.dataset is None else (known.path, known.dataset)
+    array = stored.content_key or place or id(getattr(stored, "array", stored))
+    return array, known.layout, known.transposed, known.sample
 
 
 def read_known_inputs(found: object, out: str, request: Mapping[str, Any] | None = None) -> dict[str, KnownInput]:
@@ -435,6 +481,7 @@ class _InputFields(Fields):
             hints=hints,
             transposed="transposed" in stored and self.flag("transposed"),
             virtual="virtual" in stored and self.flag("virtual"),
+            automatic="automatic" in stored and self.flag("automatic"),
             quirks=Quirks.of_marks([mark for mark in MARKS if mark in stored and self.flag(mark)]),
             parts=self._parts() if "parts" in stored else (),
             spread=self.text("spread", _HASH) if "spread" in stored and "parts" not in stored else None,

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import cache
 
 from ...engine import Inputs
+from ...planner import Plan
 from ...storage import Locking, dataset_in, is_cheaper_to_sample, place_of
 from ...storage.integrity.byte_samples import own_bytes
 from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
-from ...storage.integrity.file_state import Change, FileState, warn_of_doubt, with_samples
+from ...storage.integrity.file_state import ZARR_METADATA, Change, FileState, warn_of_doubt, with_samples
 from ...storage.source import Source
 from ...system.errors import ArgumentError, CqsaError, StorageError
 from ...system.wording import Call, Choice, Phrase
-from .inputs import Hints, KnownInput, describe_input, differences, naming_argument, part_differences, part_files
+from .hash_cost import cheap_to_hash
+from .inputs import Hints, KnownInput, differences, naming_argument, part_differences, part_files, with_full_hashes
+
+logger = logging.getLogger("cqsa_arrays")
 
 
 class InputWatch:
@@ -29,6 +34,7 @@ class InputWatch:
     def __init__(
         self, inputs: Inputs, known: Mapping[str, KnownInput], *, locking: Locking, interrupted: Check = never_stop
     ) -> None:
+        self._inputs = inputs.named
         self._sources = {name: source.innermost for name, source in inputs.named.items()}
         self.known = dict(known)
         self.locking = locking
@@ -37,32 +43,68 @@ class InputWatch:
         self._inodes: dict[str, int] = {}
         self._states: dict[str, FileState] = {}
         self._has_warned = False
+        self._has_warned_of_modified = False
         for name, record in known.items():
             self._expect_parts(name)
             if record.hints is not None and part_files(self._sources[name]) is None:
                 self._inodes[name] = record.hints.inode
                 self._states[name] = self._state(name, record.size or 0, record.hints)
 
-    def require_same(self, stored: Mapping[str, KnownInput], out: str) -> None:
+    def add_cheap_hashes(self, plans: Sequence[Plan]) -> None:
+        """Hash the inputs in full, if that is cheap beside the ``plans`` of a job that is about to begin."""
+        unhashed = {name: known for name, known in self.known.items() if known.full is None}
+        names = cheap_to_hash(unhashed, self._inputs, plans)
+        for name, hashed in self._with_full_hashes(names).items():
+            self.known[name] = replace(hashed, automatic=True)
+            self._expect_parts(name)
+
+    def require_same(self, stored: Mapping[str, KnownInput], out: str, *, trusts_memory: bool = False) -> None:
         """Check that the inputs match those ``stored`` in the record of the unfinished job of ``out``.
 
         Raises StorageError if one differs, ArgumentError if a full check was requested but only samples are recorded.
-        Stored full hashes are used for later checks, too.
+        Stored full hashes are compared if a file was touched or replaced, and are used for later checks, too. They are
+        always compared if no times would show a write, unless this call has done so before and ``trusts_memory``.
         """
+        in_doubt = []
         for name, before in stored.items():
             now = self.known[name]
-            if now.full is not None and before.full is None:
+            if now.has_full_check and before.full is None:
                 raise samples_only_error("full", out)
-            different = differences(before, now)
-            if not different and before.full is not None and now.full is None and before.hints != now.hints:
-                # The samples agree, but inode or times have changed, and the job has a full hash to compare.
-                now = self._with_full_hash(name)
-                different = differences(before, now)
-            if different:
-                raise other_input_error(name, self._label(name), out, different, of_file=before.dataset is not None)
+            self._require_equal(name, before, now, out)
+            may_differ = before.hints != now.hints or not (trusts_memory or self._times_show_writes(name))
+            if may_differ and before.full is not None and now.full is None:
+                in_doubt.append(name)
+        for name, hashed in self._with_full_hashes(in_doubt).items():
+            self._require_equal(name, stored[name], hashed, out)
+        for name, before in stored.items():
+            now = self.known[name]
             parts = (part._replace(full=old.full) for part, old in zip(now.parts, before.parts, strict=False))
-            self.known[name] = replace(now, full=before.full, parts=tuple(parts))
+            self.known[name] = replace(now, full=before.full, automatic=before.automatic, parts=tuple(parts))
             self._expect_parts(name)
+
+    def _require_equal(self, name: str, before: KnownInput, now: KnownInput, out: str) -> None:
+        different = differences(before, now)
+        if different:
+            raise other_input_error(name, self._label(name), out, different, of_file=before.dataset is not None)
+
+    def _times_show_writes(self, name: str) -> bool:
+        """False for an array in memory, and for a memory map or data set that the caller has open for writing."""
+        return self.known[name].hints is not None and not getattr(self._sources[name], "is_writable", False)
+
+    def warn_of_modified(self, stored: Mapping[str, KnownInput], out: str) -> None:
+        """Warn, once, of files that were modified since the job of ``out`` ``stored`` them without a full hash."""
+        labels = []
+        for name, before in stored.items():
+            hints = self.known[name].hints
+            if before.full is None and before.hints and hints and before.hints.mtime_ns != hints.mtime_ns:
+                labels.append(f"{name} ({self._label(name)})")
+        if labels and not self._has_warned_of_modified:
+            self._has_warned_of_modified = True
+            logger.warning(
+                "%s: the modification time has changed since the job of %s began. The job has recorded only samples,"
+                " which agree, so it goes on. If the data were edited, start over: the result would mix old and new.",
+                ", ".join(labels), out,
+            )  # fmt: skip
 
     def require_same_parts(self, stored: Mapping[str, KnownInput], out: str) -> None:
         """Raise StorageError if an input has other parts than the job began with. They would explain another shape."""
@@ -75,12 +117,8 @@ class InputWatch:
                     ". To compute these instead, start over with ", Choice("restart", True, rare=True), ".",
                 )  # fmt: skip
 
-    def _with_full_hash(self, name: str) -> KnownInput:
-        known = self.known[name]
-        if not known.parts:
-            return replace(known, full=full_hash(self._sources[name], self._interrupted))
-        described = describe_input(self._sources[name], full=True, check=self._interrupted)
-        return replace(known, full=described.full, parts=described.parts)
+    def _with_full_hashes(self, names: Iterable[str]) -> dict[str, KnownInput]:
+        return with_full_hashes({name: self.known[name] for name in names}, self._inputs, self._interrupted)
 
     def _expect_parts(self, name: str) -> None:
         files = part_files(self._sources[name])
@@ -100,8 +138,7 @@ class InputWatch:
                 continue
             identity = self._sources[name].identity
             path = str(identity["path"])
-            # For a Zarr array of many chunks, sampling again costs less than reading the times of all its files.
-            resamples = known.full is None and is_cheaper_to_sample(self._sources[name])
+            resamples = self._resamples(name)
             try:
                 hints = hints_of(path, parts=not resamples)
                 size = os.path.getsize(path)
@@ -114,7 +151,8 @@ class InputWatch:
             if change is Change.NONE and not resamples:
                 continue
             content_key = (path, identity.get("dataset"), known.layout, known.transposed, known.sample)
-            if content_key not in verified and not self._has_content(name, known, hints):
+            expected = replace(known, full=None) if resamples else known
+            if content_key not in verified and not self._has_content(name, expected, hints):
                 raise _changed_error(name, path)
             verified.add(content_key)
             self._states[name] = state
@@ -123,6 +161,23 @@ class InputWatch:
                 if not (known.full or state.is_fully_sampled or self._has_warned):
                     self._has_warned = True
                     warn_of_doubt(path, change)
+
+    def check_at_end(self) -> None:
+        """Like ``check``, and compare the full hash of any input that commits only sample, if a file of it is newer."""
+        self.check()
+        paths = {}
+        for name, known in self.known.items():
+            if name in self._inodes and known.full is not None and self._resamples(name):
+                paths[name] = str(self._sources[name].identity["path"])
+        hints_of = cache(Hints.of)
+        touched = [name for name, path in paths.items() if hints_of(path) != self.known[name].hints]
+        for name, hashed in self._with_full_hashes(touched).items():
+            if hashed.full != self.known[name].full:
+                raise _changed_error(name, paths[name])
+
+    def _resamples(self, name: str) -> bool:
+        """Whether commits sample the input again. For a Zarr array, that may cost less than the times of its chunks."""
+        return not self.known[name].has_full_check and is_cheaper_to_sample(self._sources[name])
 
     def _state(self, name: str, size: int, hints: Hints) -> FileState:
         """Return the state of the file that has the input's path, with these ``hints`` and its present samples."""
@@ -144,8 +199,8 @@ class InputWatch:
         path = str(source.identity["path"])
         try:
             array = dataset_in(
-                path, dataset, layout=known.opening_layout, locking=self.locking, argument=name,
-                undecoded="undecoded" in source.identity,
+                path, dataset, layout=known.opening_layout, locking=self.locking,
+                argument=known.opening_argument(name), undecoded="undecoded" in source.identity,
             )  # fmt: skip
             array = array.with_quirks(known.quirks)
             if known.transposed:
@@ -169,7 +224,9 @@ class InputWatch:
         identity = self._sources[name].identity
         if "path" not in identity:
             return "the array"
-        path = os.path.basename(str(identity["path"]))
+        folder, path = os.path.split(str(identity["path"]))
+        if path in ZARR_METADATA:
+            return os.path.basename(folder)
         return place_of(path, str(identity["dataset"])) if "dataset" in identity else path
 
 

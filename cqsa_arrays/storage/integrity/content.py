@@ -8,7 +8,7 @@ would have in a ``layout``, which by default is its ``recorded_layout``.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
@@ -211,21 +211,24 @@ def full_hash(source: Source, check: Check = never_stop, layout: Layout | None =
     """SHA-256 of the SHA-256 of each head's elements. Calls ``check`` about once for every MiB."""
     stored = _stored(source)
     if isinstance(stored, BoxSource):
-        digests = head_digests(stored, _recorded_axes(stored, layout), check)
+        digests: Iterable[bytes] = head_digests(stored, _recorded_axes(stored, layout), check)
     else:
         digests = _digests_of_tokens(stored, check)
-    return sha256(b"".join(digests)).hexdigest()
+    whole = sha256()
+    for digest in digests:
+        whole.update(digest)
+    return whole.hexdigest()
 
 
-def _digests_of_tokens(source: TokenSource, check: Check) -> list[bytes]:
-    """Return the SHA-256 of each head of each batch entry, in C order."""
+def _digests_of_tokens(source: TokenSource, check: Check) -> Iterator[bytes]:
+    """Yield the SHA-256 of each head of each batch entry, in C order."""
     batch, heads, tokens, dim = source.shape
     batch_step, head_step, token_step, _ = source.cell
     # Whole cells are read, so that each chunk is decoded once. All heads of a cell are therefore hashed side by side.
     cell_bytes = batch_step * head_step * token_step * dim * source.dtype.itemsize
     tokens_per_read = token_step * block_rows(cell_bytes)
-    digests = [b""] * (batch * heads)
     for entries in Range(0, batch).split(batch_step):
+        digests = [b""] * (len(entries) * heads)
         for head_range in Range(0, heads).split(head_step):
             hashes = {index: sha256() for index in np.ndindex(len(entries), len(head_range))}
             for token_range in Range(0, tokens).split(tokens_per_read):
@@ -235,8 +238,8 @@ def _digests_of_tokens(source: TokenSource, check: Check) -> list[bytes]:
                     head_hash.update(elements[index].data)
                 del elements  # before the next cells are read
             for (entry, head), head_hash in hashes.items():
-                digests[(entries.start + entry) * heads + head_range.start + head] = head_hash.digest()
-    return digests
+                digests[entry * heads + head_range.start + head] = head_hash.digest()
+        yield from digests
 
 
 def _elements(source: TokenSource, batch: Range, heads: Range, tokens: Range) -> np.ndarray:

@@ -1,0 +1,69 @@
+"""Decide whether a new job hashes its inputs in full without being asked.
+
+The output records the hashes, and its bytes must not depend on the machine. So both times are estimated from bytes and
+operations, at fixed rates: no clock, calibration, budget or number of threads counts.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from ...planner import Plan
+from ...planner.machine import Rates
+from ...storage import SUPPORTED, Layout
+from ...storage.libraries.sliced import SlicedInput
+from ...storage.metadata.conventions import library_of
+from ...storage.source import Source
+from .inputs import KnownInput, array_key
+
+# Hashing is cheap if it takes at most this long, or this share of the job.
+CHEAP_S = 1.0
+CHEAP_SHARE = 0.03
+# Reading and SHA-256 on one core without instructions for it.
+HASHED_BYTES_PER_S = 500e6
+# Each head is read and hashed by itself, and each part is opened.
+HEAD_S = 10e-6
+PART_S = 1e-3
+# The threads that a job on the CPU is assumed to have.
+ASSUMED_THREADS = 4
+# Slices of these libraries are only read. Those of others, such as Dask, may take any time to compute.
+_STORING_LIBRARIES = frozenset(
+    ("h5netcdf", "h5py", "netCDF4", "numpy", "pandas", "scipy", "tables", "tensorstore", "zarr")
+)
+
+
+def cheap_to_hash(known: Mapping[str, KnownInput], sources: Mapping[str, Source], plans: Sequence[Plan]) -> list[str]:
+    """Return the names of the ``known`` inputs that a job of these ``plans`` hashes: all that are stored, or none."""
+    names = [name for name in known if _is_stored(sources[name].innermost)]
+    by_array = {array_key(known[name], sources[name]): known[name] for name in names}
+    hashing_s = sum(map(_hashing_s, by_array.values()))
+    allowed_s = max(CHEAP_S, CHEAP_SHARE * sum(map(_computing_s, plans)))
+    return names if hashing_s <= allowed_s else []
+
+
+def _is_stored(source: Source) -> bool:
+    """Whether the elements of ``source`` are in a file or in memory, and not computed for each read."""
+    if not isinstance(source, SlicedInput) or "path" in source.identity:
+        return True
+    if library_of(source.array) == "xarray":
+        return source.array.chunks is None  # otherwise it holds an array of Dask
+    return library_of(source.array) in _STORING_LIBRARIES
+
+
+def _hashing_s(known: KnownInput) -> float:
+    batch, heads, _, _ = Layout(known.layout).logical_shape(known.shape)
+    dtype = np.dtype(SUPPORTED.get(known.dtype, known.dtype))
+    size_bytes = math.prod(known.shape) * dtype.itemsize
+    head_count = batch * heads * max(1, len(known.parts))
+    return size_bytes / HASHED_BYTES_PER_S + head_count * HEAD_S + len(known.parts) * PART_S
+
+
+def _computing_s(plan: Plan) -> float:
+    """Return the time of the arithmetic. The kind of device may count, because the output records it anyway."""
+    problem = plan.problem
+    if plan.device == "cpu":
+        return problem.pairs * Rates().cpu_s(problem.compute_dtype, problem.flops_per_pair, ASSUMED_THREADS)
+    return problem.pairs * Rates().device_s(problem.rows.dtype, problem.flops_per_pair)
