@@ -3,8 +3,8 @@
 import re
 from pathlib import Path
 
-TESTS = Path(__file__).parents[1]
-PAGE = TESTS.parent / "docs/design/fast-paths.md"
+ROOT = Path(__file__).parents[2]
+PAGE = ROOT / "docs/design/fast-paths.md"
 NAMED_TEST = re.compile(r"`([\w/]+\.py)::(\w+)`")
 
 
@@ -16,7 +16,7 @@ def rows() -> list[list[str]]:
 
 
 def exists(file: str, name: str) -> bool:
-    path = TESTS / file
+    path = ROOT / file
     return path.exists() and f"\ndef {name}(" in path.read_text(encoding="utf-8")
 
 
