@@ -259,7 +259,10 @@ Show the CPU, memory, GPUs and optional packages of this machine, and how to ins
 measure the speed of each device, so that later plans predict times better. The first run also compiles the kernels.
 
 With --check, run every kernel family and dtype, a job on files and a resumed job on both the GPU and the CPU, and
-compare the results with float64. The exit code is 1 if a check fails. Please attach this output to a bug report.""",
+compare the results with float64. The exit code is 1 if a check fails.
+
+A bug report should include the output of "cqsa doctor --check --json". CONTRIBUTING.md in the source code lists what
+else it needs, under "Report a bug".""",
         """\
 cqsa doctor
 cqsa doctor --quick --json
