@@ -16,21 +16,21 @@ import numpy as np
 from ..engine import ProgressBar
 from ..scoring.ranges import Range
 from ..storage import PART_SUFFIX, Layout, Output, OutputFile
+from ..storage.dtypes import copy_elements
 from ..storage.images.formats import TIFF, format_of_file
-from ..storage.images.image import ElementRun, Image, SeriesChoice
+from ..storage.images.image import ElementRun, Image, SeriesChoice, piece_elements
 from ..storage.images.opening import format_to_read, open_image, open_stack
 from ..storage.images.reordering import Reordering
 from ..storage.opening.references import parse_reference
 from ..storage.parts.patterns import is_pattern, matches, other_order
 from ..storage.stored_array import GridAxes
-from ..storage.writing.creation import is_netcdf_name
+from ..storage.writing.creation import FLAT_FORMATS, extension_of, is_netcdf_name
 from ..system.errors import ArgumentError, as_storage_error
 from .conversion import checked_copy_path
 
 logger = logging.getLogger("cqsa_arrays")
 
 ARRAY_NAME = "image"
-MAX_WARNINGS = 5
 
 
 class ImageFiles(NamedTuple):
@@ -64,37 +64,79 @@ def convert_image(
 ) -> tuple[int, ...]:
     """Copy an image to the array ``ARRAY_NAME`` of the new file ``out``, in ``dtype`` or else in its own type.
 
-    Return its shape. Raises ArgumentError or StorageError, and leaves no file then.
+    Cells with a no-data value become NaN in ``dtype``. Otherwise they keep that value, and HDF5 notes it as _FillValue.
+    Return the shape. Raises ArgumentError or StorageError, and leaves no file then.
     """
     out = checked_copy_path(out, files.paths, overwrite=overwrite)
     with ExitStack() as stack:
-        image = _open(files, stack)
+        image = _open(files, series, stack)
         size = math.prod(image.shape)
         grid = GridAxes(image.shape, vector=())
-        output = Output(ARRAY_NAME, (1, 1, size, 1), dtype or image.dtype, Layout("nd"), grid=grid)
+        warnings: list[str] = []
+        attributes = _fill_attribute(image, out, warnings) if dtype is None else {}
+        output = Output(
+            ARRAY_NAME, (1, 1, size, 1), dtype or image.dtype, Layout("nd"), attributes=attributes, grid=grid
+        )
         if is_netcdf_name(out):  # netCDF needs a name for each axis
             output = replace(output, dimensions=tuple(f"dim_{axis}" for axis in range(len(image.shape))))
         file = stack.enter_context(OutputFile.create(out, [output], attributes={}, overwrite=overwrite))
         bar = stack.enter_context(closing(ProgressBar(output.size_bytes, output.size_bytes, what="convert", unit="B")))
-        for start, values in _runs(image, os.path.dirname(os.path.abspath(out)), bar, output.dtype.itemsize):
+        runs = _runs(image, os.path.dirname(os.path.abspath(out)), bar, output.dtype.itemsize)
+        if dtype is not None:
+            runs = _with_nan_in_gaps(runs, image, dtype)
+        for start, values in runs:
             cells = Range(start, start + values.size)
             file.write(ARRAY_NAME, Range(0, 1), Range(0, 1), cells, values.reshape(1, 1, -1))
         file.finish()
-    for warning in image.warnings[:MAX_WARNINGS]:
+    for warning in (*image.warnings, *warnings):
         logger.warning("%s: %s", files.source, warning)
     return image.shape
 
 
-def _open(files: ImageFiles, stack: ExitStack) -> Image:
+def _open(files: ImageFiles, series: SeriesChoice, stack: ExitStack) -> Image:
     if not is_pattern(files.source):
         image_format = format_to_read(files.source)
         assert image_format is not None
-        return open_image(files.source, image_format, stack)
+        return open_image(files.source, image_format, stack, series)
     other = other_order(files.paths)
     if other is not None:
         text = "%s is stacked before %s, because digits are compared as whole numbers. If the names are %s, rename them"
         logger.warning(text, other.second, other.first, other.reading)
-    return open_stack(files.paths)
+    return open_stack(files.paths, series)
+
+
+def _fill_attribute(image: Image, out: str, warnings: list[str]) -> dict[str, object]:
+    """Return the attribute that marks the missing cells of a copy in the type of ``image``, or add a warning."""
+    values = set(image.no_data)
+    if values == {None}:
+        return {}
+    if len(values) > 1:
+        warnings.append("its slices differ in their no-data values, so these look like data. --dtype makes them NaN")
+        return {}
+    [value] = values
+    if extension_of(out) in FLAT_FORMATS:
+        warnings.append(
+            f"{out} cannot hold the no-data value {value!s}, so its gaps look like data. Name an HDF5 file, or make"
+            " them NaN with --dtype float32"
+        )
+        return {}
+    return {"_FillValue": np.full(1, value, image.dtype)}
+
+
+def _with_nan_in_gaps(runs: Iterator[ElementRun], image: Image, dtype: np.dtype) -> Iterator[ElementRun]:
+    """Convert ``runs`` with a no-data value to ``dtype``. That value would overflow there, or be rounded to data."""
+    for run in runs:
+        no_data = image.no_data_at(run.start)
+        if no_data is None:
+            yield run
+            continue
+        stored = run.values.reshape(-1)
+        for cells in Range(0, stored.size).split(piece_elements(dtype.itemsize)):
+            is_missing = stored[cells.slice] == no_data
+            values = np.empty(len(cells), dtype)
+            copy_elements(values, np.where(is_missing, stored.dtype.type(0), stored[cells.slice]))
+            values[is_missing] = np.nan
+            yield ElementRun(run.start + cells.start, values)
 
 
 def _runs(image: Image, folder: str, bar: ProgressBar, itemsize: int) -> Iterator[ElementRun]:

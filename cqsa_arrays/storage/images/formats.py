@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import os
 import re
+import struct
 import zlib
 from contextlib import suppress
 from io import BufferedIOBase
@@ -44,6 +45,18 @@ _GZIP_SIGNATURE = b"\x1f\x8b\x08"
 _SIGNATURE_BYTES = 348
 _MIN_USER_BLOCK_BYTES = 512
 
+_MRC_HEADER_BYTES = 1024
+# Columns, rows, sections and mode; the order of the axes; the bytes of the extended header.
+_MRC_FIELDS = "4i48x3i16xi"
+_MRC_MODE_BYTES = {0: 1, 1: 2, 2: 4, 3: 4, 4: 8, 6: 2, 12: 2, 16: 3}
+
+_PAIR_NAME = re.compile(r"(.*)\.(hdr|img)(\.gz)?", re.IGNORECASE | re.DOTALL)
+# A header begins with its size. That of Analyze, on which NIfTI-1 builds, has no magic string.
+_PAIR_SIGNATURES = {
+    "NIfTI": rb"(\x5c\x01\0\0|\0\0\x01\x5c).{340}n[i+]1\0|.{4}ni2\0",
+    "Analyze": rb"(\x5c\x01\0\0|\0\0\x01\x5c).{344}",
+}
+
 
 def format_of_name(path: str) -> ImageFormat | None:
     """Return the format that the extension of ``path`` stands for, in either letter case.
@@ -64,7 +77,48 @@ def format_of_file(path: str) -> ImageFormat | None:
         for candidate in candidates:
             if re.match(candidate.signature, start, re.DOTALL) and not has_hdf5_signature(path):
                 return candidate
+        if _is_old_mrc(path, start) and not has_hdf5_signature(path):
+            return MRC
     return None
+
+
+def _is_old_mrc(path: str, start: bytes) -> bool:
+    """Whether a file that begins with ``start`` is MRC from before the word MAP, and so without a signature.
+
+    Its header must give the exact size of the file, or else have valid axes and come with an extension of MRC.
+    """
+    if len(start) < _SIGNATURE_BYTES:
+        return False
+    for byte_order in "<>":
+        columns, rows, sections, mode, *axes, extended_bytes = struct.unpack_from(byte_order + _MRC_FIELDS, start)
+        if min(columns, rows, sections) <= 0 or mode not in _MRC_MODE_BYTES or extended_bytes < 0:
+            continue
+        size = _MRC_HEADER_BYTES + extended_bytes + columns * rows * sections * _MRC_MODE_BYTES[mode]
+        has_valid_axes = sorted(axes) in ([1, 2, 3], [0, 0, 0])  # some programs do not set them
+        if size == os.path.getsize(path) or (has_valid_axes and format_of_name(path) == MRC):
+            return True
+    return False
+
+
+def describe_pair(path: str) -> str | None:
+    """Say what ``path`` is if it is the .hdr or the .img file of a NIfTI or Analyze image; otherwise return None."""
+    match = _PAIR_NAME.fullmatch(path)
+    if match is None or not os.path.isfile(path) or has_hdf5_signature(path):
+        return None
+    stem, extension, _ = match.groups()
+    headers = [path] if extension.lower() == "hdr" else [stem + end for end in (".hdr", ".hdr.gz", ".HDR", ".HDR.GZ")]
+    for header in filter(os.path.isfile, headers):
+        with suppress(OSError, EOFError, zlib.error), open_unpacked(header) as stream:
+            start = stream.read(_SIGNATURE_BYTES)
+            for name, signature in _PAIR_SIGNATURES.items():
+                if re.match(signature, start, re.DOTALL):
+                    return f"part of an image in {name} format, a pair of .hdr and .img files"
+    return None
+
+
+def pair_advice(path: str) -> str:
+    """Return the advice for a file of a pair. A raw description would scramble it, because it is in Fortran order."""
+    return f"Read it with np.asarray(nibabel.load({path!r}).dataobj), and pass that array, or save it with numpy.save."
 
 
 def has_hdf5_signature(path: str) -> bool:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import gzip
+import math
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from io import BufferedIOBase
 from typing import Literal, NamedTuple
 
 import numpy as np
 
-from ...system.units import format_bytes
+from ...system.units import counted, format_bytes
 from ..boxes.tiles import Box, Shape, split, tile_shape, whole
 
 PIECE_BYTES = 32 << 20
@@ -40,13 +41,35 @@ class ElementBox(NamedTuple):
 class Image(NamedTuple):
     """An array in a file. Its ``pieces`` hold each element once, and are read while they are iterated.
 
-    ``warnings`` are about things that do not prevent a copy, such as further images in the file.
+    ``warnings`` are about things that do not prevent a copy, such as further images in the file. ``no_data`` has
+    the value that marks missing cells, or None, for each of the equal parts from which the image was stacked.
     """
 
     shape: tuple[int, ...]
     dtype: np.dtype
     pieces: Iterator[ElementRun | ElementBox]
     warnings: Sequence[str] = ()
+    no_data: tuple[np.generic | None, ...] = (None,)
+
+    def no_data_at(self, element: int) -> np.generic | None:
+        """Return the value that marks missing cells in the part that has this ``element`` of the C order."""
+        return self.no_data[element * len(self.no_data) // math.prod(self.shape)]
+
+
+def stacked(
+    images: Sequence[Image], pieces: Iterable[Iterator[ElementRun | ElementBox]], warnings: Sequence[str]
+) -> Image:
+    """Stack ``images`` of one shape and type along a new first axis. ``pieces`` gives the runs of each in turn."""
+    first = images[0]
+
+    def runs() -> Iterator[ElementRun]:
+        for number, image_runs in enumerate(pieces):
+            for run in image_runs:
+                assert isinstance(run, ElementRun)
+                yield ElementRun(number * math.prod(first.shape) + run.start, run.values)
+
+    no_data = tuple(value for image in images for value in image.no_data)
+    return Image((len(images), *first.shape), first.dtype, runs(), warnings, no_data)
 
 
 def piece_elements(element_bytes: int) -> int:
@@ -70,9 +93,10 @@ def check_size(path: str, stream: BufferedIOBase, needed_bytes: int) -> None:
         raise EOFError(f"it is truncated, and ends before the {format_bytes(needed_bytes)} that its header describes")
 
 
-def read_to_end(stream: BufferedIOBase) -> int:
-    """Read the rest of a stream, and return its length. gzip compares its checksum only at the end."""
+def read_to_end(stream: BufferedIOBase, warnings: list[str]) -> None:
+    """Read what follows the image in a stream, and warn if there is anything. gzip compares its checksum at the end."""
     rest_bytes = 0
     while block := stream.read(PIECE_BYTES):
         rest_bytes += len(block)
-    return rest_bytes
+    if rest_bytes:
+        warnings.append(f"it has {counted(rest_bytes, 'byte')} more than its header describes, which may be wrong")

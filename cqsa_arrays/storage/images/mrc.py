@@ -6,30 +6,63 @@ import math
 from collections.abc import Iterator
 from contextlib import ExitStack
 from io import BufferedIOBase
+from typing import Any
+from warnings import catch_warnings, simplefilter
 
 import mrcfile
 import numpy as np
 
 from ...scoring.ranges import Range
-from ...system.units import counted
-from .formats import open_unpacked
+from .formats import MRC, format_of_file, open_unpacked
 from .image import ElementRun, Image, check_size, piece_elements, read_to_end
+
+# IMOD writes this number and its flags to spare bytes of the header. See mrc_format.txt in its documentation.
+_IMOD_STAMP = 1146047817
+_IMOD_STAMP_OFFSET = 152
+_IMOD_SIGNED_BYTES = 1
 
 
 def read(path: str, stack: ExitStack) -> Image:
     """Open the file, which ``stack`` closes."""
-    # mrcfile would load a gzipped file whole, and its memory map of another file would stay resident.
-    with mrcfile.open(path, header_only=True) as file:
-        shape = mrcfile.utils.data_shape_from_header(file.header)
-        dtype = mrcfile.utils.data_dtype_from_header(file.header)
-        offset = file.header.nbytes + int(file.header.nsymbt)
+    header = _header(path)
+    shape = mrcfile.utils.data_shape_from_header(header)
+    dtype = mrcfile.utils.data_dtype_from_header(header)
+    offset = header.nbytes + int(header.nsymbt)
     if min(shape) <= 0:
         raise ValueError(f"its shape {shape} has no elements")
     stream = stack.enter_context(open_unpacked(path))
     check_size(path, stream, offset + math.prod(shape) * dtype.itemsize)
     stream.seek(offset)
     warnings: list[str] = []
+    if dtype == np.int8:
+        dtype = _byte_dtype(header, warnings)
     return Image(shape, dtype, _runs(stream, math.prod(shape), dtype, warnings), warnings)
+
+
+def _header(path: str) -> Any:
+    """Return the header. That of an old file may lack the word MAP and the machine stamp."""
+    if format_of_file(path) != MRC:
+        raise ValueError("it does not begin with a header of that format")
+    # mrcfile would load a gzipped file whole, and its memory map of another file would stay resident.
+    with catch_warnings():
+        simplefilter("ignore", RuntimeWarning)  # the caller checks the header against the size of the file
+        with mrcfile.open(path, header_only=True, permissive=True) as file:
+            return file.header
+
+
+def _byte_dtype(header: Any, warnings: list[str]) -> np.dtype:
+    """Return the type of mode 0. It is signed in the standard of 2014, but was often unsigned before."""
+    stamp, flags = np.frombuffer(header.tobytes(), header.mode.dtype, count=2, offset=_IMOD_STAMP_OFFSET)
+    has_unsigned_range = 0 <= header.dmin <= header.dmax <= 255 and header.dmax > 127
+    if stamp == _IMOD_STAMP and flags & _IMOD_SIGNED_BYTES:
+        if has_unsigned_range:
+            warnings.append(f"its bytes are copied as signed, as IMOD's flag says, but its maximum is {header.dmax:g}")
+        return np.dtype(np.int8)
+    if stamp != _IMOD_STAMP and not has_unsigned_range:
+        return np.dtype(np.int8)
+    evidence = "IMOD's flag" if stamp == _IMOD_STAMP else f"the maximum of {header.dmax:g}"
+    warnings.append(f"its bytes are copied as unsigned, as {evidence} in its header says. mrcfile reads them as signed")
+    return np.dtype(np.uint8)
 
 
 def _runs(stream: BufferedIOBase, size: int, dtype: np.dtype, warnings: list[str]) -> Iterator[ElementRun]:
@@ -38,6 +71,4 @@ def _runs(stream: BufferedIOBase, size: int, dtype: np.dtype, warnings: list[str
         if len(content) < len(elements) * dtype.itemsize:
             raise EOFError("it is truncated")
         yield ElementRun(elements.start, np.frombuffer(content, dtype))
-    rest_bytes = read_to_end(stream)
-    if rest_bytes:
-        warnings.append(f"it has {counted(rest_bytes, 'byte')} more than its header describes, which may be wrong")
+    read_to_end(stream, warnings)

@@ -35,16 +35,21 @@ def read(path: str, stack: ExitStack) -> Image:
     if min(shape, default=0) <= 0:
         raise ValueError(f"its shape {shape} has no elements")
     check_size(path, stream, proxy.offset + math.prod(shape) * proxy.dtype.itemsize)
+    if proxy.offset == 0:  # nibabel would read the header as voxels
+        raise ValueError("its header does not say where the voxels begin")
     voxel = _values(proxy, (slice(0, 1),) * len(shape))  # scaling changes the type
     colours = voxel.shape[len(shape) :]
-    return Image(shape + colours, voxel.dtype, _boxes(proxy, stream, voxel.nbytes, colours))
+    warnings: list[str] = []
+    return Image(shape + colours, voxel.dtype, _boxes(proxy, stream, voxel.nbytes, colours, warnings), warnings)
 
 
-def _boxes(proxy: Any, stream: BufferedIOBase, voxel_bytes: int, colours: tuple[int, ...]) -> Iterator[ElementBox]:
+def _boxes(
+    proxy: Any, stream: BufferedIOBase, voxel_bytes: int, colours: tuple[int, ...], warnings: list[str]
+) -> Iterator[ElementBox]:
     for reversed_box in slabs(proxy.shape[::-1], piece_elements(voxel_bytes)):  # the first axis varies fastest
         box = reversed_box[::-1]
         yield ElementBox(box + whole(colours), _values(proxy, key_of(box)))
-    read_to_end(stream)
+    read_to_end(stream, warnings)
 
 
 def _values(proxy: Any, key: tuple[slice, ...]) -> np.ndarray:

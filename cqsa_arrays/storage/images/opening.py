@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from ...system.errors import ArgumentError, StorageError
+from ...system.errors import ArgumentError, CqsaError, StorageError
 from ...system.lazy_loading import LazyModule
+from ...system.units import counted
 from ..opening.inspection import array_names
 from .formats import MRC, NIFTI, TIFF, ImageFormat, format_of_file, format_of_name, has_hdf5_signature
-from .image import ElementBox, ElementRun, Image
+from .image import ElementBox, ElementRun, Image, SeriesChoice, stacked
 
 if TYPE_CHECKING:
     from . import mrc, nifti, tiff
@@ -36,10 +36,12 @@ def format_to_read(path: str) -> ImageFormat | None:
     return by_name
 
 
-def open_image(path: str, image_format: ImageFormat, stack: ExitStack, *, is_slice: bool = False) -> Image:
+def open_image(
+    path: str, image_format: ImageFormat, stack: ExitStack, series: SeriesChoice, *, pattern_files: int = 0
+) -> Image:
     """Open a file, which ``stack`` closes. Raises StorageError if it is damaged or its library is missing.
 
-    Reading the pieces may raise StorageError too.
+    ``pattern_files`` is the number of files if a pattern matched it. Reading the pieces may raise StorageError too.
     """
     if not _is_installed(image_format.library):
         needs = f"Reading {image_format.name} files needs {_install_advice(image_format.library)}"
@@ -50,7 +52,7 @@ def open_image(path: str, image_format: ImageFormat, stack: ExitStack, *, is_sli
         elif image_format == MRC:
             image = mrc.read(path, stack)
         else:
-            image = tiff.read(path, stack, is_slice=is_slice)
+            image = tiff.read(path, stack, series, pattern_files)
     if image.dtype.kind not in "biuf" or image.dtype.itemsize > 8:
         remedy = f"Load it with {image_format.library}, and save real numbers, such as the magnitudes, with NumPy."
         raise ArgumentError("source", f"{path} of {image.dtype.name}", "real numbers of at most 64 bits", remedy)
@@ -68,10 +70,12 @@ def _library_errors(path: str, image_format: ImageFormat) -> Iterator[None]:
     """Raise every error as StorageError: on damaged files, the libraries and their codecs raise a dozen classes."""
     try:
         yield
+    except CqsaError:
+        raise
     except Exception as error:
         reason = str(error).rstrip(".") or type(error).__name__
         remedy = "If it is damaged, copy or write it again."
-        if image_format == TIFF and not _is_installed("imagecodecs"):
+        if image_format == TIFF and not isinstance(error, EOFError) and not _is_installed("imagecodecs"):
             remedy = f"Most compressions need {_install_advice('imagecodecs')}"
         raise StorageError(f"{path} cannot be read as {image_format.name}: {reason}. {remedy}") from error
 
@@ -88,36 +92,38 @@ def _install_advice(library: str) -> str:
     return f'{library}, which is part of the extra "images". Install it: pip install {library}'
 
 
-def open_stack(paths: Sequence[str]) -> Image:
+def open_stack(paths: Sequence[str], series: SeriesChoice) -> Image:
     """Stack TIFF files along a new first axis. Only one is open at a time.
 
     Raises as ``open_image``, and ArgumentError unless all are TIFF files of one shape and type.
     """
-    first = _inspect_slice(paths[0])
-    warnings = [f"{paths[0]}: {warning}" for warning in first.warnings]
-    for path in paths[1:]:
-        other = _inspect_slice(path)
-        if (other.shape, other.dtype) != (first.shape, first.dtype):
-            found = f"{path} of {other.dtype.name} {other.shape}"
+    images = [_inspect_slice(path, series, len(paths)) for path in paths]
+    first = images[0]
+    paths_by_warning: dict[str, list[str]] = {}
+    for path, image in zip(paths, images, strict=True):
+        if (image.shape, image.dtype) != (first.shape, first.dtype):
+            found = f"{path} of {image.dtype.name} {image.shape}"
             expected = f"{first.dtype.name} {first.shape}, as in {paths[0]}"
             raise ArgumentError("source", found, expected, "Use a pattern that matches only the slices of one volume.")
-        warnings += [f"{path}: {warning}" for warning in other.warnings]
-    return Image((len(paths), *first.shape), first.dtype, _stacked_runs(paths), warnings)
+        for warning in image.warnings:
+            paths_by_warning.setdefault(warning, []).append(path)
+    warnings = [f"{_named(files)}: {warning}" for warning, files in paths_by_warning.items()]
+    return stacked(images, (_slice_pieces(path, series, len(paths)) for path in paths), warnings)
 
 
-def _inspect_slice(path: str) -> Image:
-    """Return the image of a TIFF file that is closed again, so its pieces cannot be read."""
+def _named(paths: Sequence[str]) -> str:
+    return paths[0] if len(paths) == 1 else f"{paths[0]} and {counted(len(paths) - 1, 'other file')}"
+
+
+def _inspect_slice(path: str, series: SeriesChoice, pattern_files: int) -> Image:
+    """Return the image of a TIFF file without its pieces, which would keep all its pages in memory."""
     if format_to_read(path) != TIFF:
         remedy = "Only TIFF files are stacked. Convert others one at a time, or use a pattern that does not match them."
         raise ArgumentError("source", f"a pattern that matches {path}", "one that matches only TIFF files", remedy)
     with ExitStack() as stack:
-        return open_image(path, TIFF, stack, is_slice=True)
+        return open_image(path, TIFF, stack, series, pattern_files=pattern_files)._replace(pieces=iter(()))
 
 
-def _stacked_runs(paths: Sequence[str]) -> Iterator[ElementRun]:
-    for number, path in enumerate(paths):
-        with ExitStack() as stack:
-            image = open_image(path, TIFF, stack, is_slice=True)
-            for run in image.pieces:
-                assert isinstance(run, ElementRun)
-                yield ElementRun(number * math.prod(image.shape) + run.start, run.values)
+def _slice_pieces(path: str, series: SeriesChoice, pattern_files: int) -> Iterator[ElementRun | ElementBox]:
+    with ExitStack() as stack:
+        yield from open_image(path, TIFF, stack, series, pattern_files=pattern_files).pieces

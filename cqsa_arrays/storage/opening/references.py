@@ -8,7 +8,7 @@ from typing import NamedTuple
 from ...system.errors import ArgumentError
 from .. import flat
 from ..flat.array import missing_array
-from ..images.formats import convert_advice, format_of_file, has_hdf5_signature, is_gzipped
+from ..images.formats import convert_advice, describe_pair, format_of_file, has_hdf5_signature, is_gzipped, pair_advice
 from ..parts.patterns import is_pattern, matches
 from ..zarr import store as zarr_store
 from .inspection import Locking, array_names, has_array, hdf5_names
@@ -109,5 +109,8 @@ def _refuse_without_name(path: str, argument: str, locking: Locking) -> None:
     image_format = format_of_file(path)
     if image_format is not None and not is_gzipped(path):  # every compressed file gets a StorageError
         raise ArgumentError(argument, f"{path}, {image_format.description}", "an array", convert_advice(path))
+    pair = describe_pair(path)
+    if pair is not None and not is_gzipped(path):
+        raise ArgumentError(argument, f"{path}, {pair}", "an array", pair_advice(path))
     if has_hdf5_signature(path):
         raise missing_array(path, "", hdf5_names(path, locking), argument)

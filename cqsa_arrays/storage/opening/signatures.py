@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from ...system.errors import StorageError
 from ..images.formats import HDF5_SIGNATURE as HDF5_SIGNATURE
-from ..images.formats import convert_advice, format_of_file
+from ..images.formats import convert_advice, describe_pair, format_of_file, pair_advice
 
 _START_BYTES = 64
 _SAVE = "and pass its arrays, or save them with numpy.save"
@@ -48,6 +48,9 @@ def refuse_other_format(path: str) -> None:
     image_format = format_of_file(path)
     if image_format is not None:
         raise StorageError(f"{path} is {image_format.description}. {convert_advice(path)}")
+    pair = describe_pair(path)
+    if pair is not None:
+        raise StorageError(f"{path} is {pair}. {pair_advice(path)}")
     start = first_bytes(path) or b""
     for signature, advice in _OTHER_FORMATS.items():
         if re.match(signature, start, re.DOTALL):

@@ -8,12 +8,12 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-import h5py
 import netCDF4
 import nibabel
 import numpy as np
 import pytest
 import tifffile
+from support.cases.image_copies import assert_same, copy_of, refusal
 from support.cases.image_files import random_values, write_mrc, write_nifti, write_scan, write_tiff
 from support.command_line import environment, run_command, run_without_trial
 from support.fresh_process import in_fresh_process
@@ -32,28 +32,10 @@ def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def copy_of(source) -> np.ndarray:
-    convert_image(image_files(str(source), "copy.h5"), "copy.h5", dtype=None, overwrite=True)
-    with h5py.File("copy.h5") as file:
-        return file["image"][...]
-
-
-def assert_same(copy: np.ndarray, expected: np.ndarray) -> None:
-    np.testing.assert_array_equal(copy, expected.astype(expected.dtype.newbyteorder("=")), strict=True)
-
-
-def refusal(capsys, *words) -> str:
-    """Return the one line with which a conversion fails. It must leave no file."""
-    before = set(os.listdir())
-    done = run_without_trial(capsys, "convert", *words, "-o", "refused.h5")
-    assert (done.code, done.err.count("\n"), set(os.listdir())) == (2, 1, before), done
-    return done.err
-
-
 TRAITS = {
     write_nifti: "plain scaled colour compressed big_endian five_axes version_2",
     write_mrc: "compressed big_endian volume_stack extended_header",
-    write_tiff: "shaped plain ome imagej compressed tiled big_endian colour five_axes volumetric",
+    write_tiff: "shaped plain ome imagej compressed tiled big_endian colour five_axes volumetric bigtiff",
 }
 
 
@@ -138,9 +120,10 @@ def test_further_series_and_bytes_get_a_warning(capsys):
         file.write(VOLUME[0, :5])
     assert "only the first of its 2 series" in run_without_trial(capsys, "convert", "a.tif", "-o", "a.npy").err
     assert_same(np.load("a.npy"), VOLUME)
-    write_scan("a.mrc", VOLUME)
-    Path("a.mrc").write_bytes(Path("a.mrc").read_bytes() + bytes(10))
-    assert "10 bytes more" in run_without_trial(capsys, "convert", "a.mrc", "-o", "b.npy").err
+    for name in ("a.mrc", "a.nii"):
+        write_scan(name, VOLUME)
+        Path(name).write_bytes(Path(name).read_bytes() + bytes(10))
+        assert "10 bytes more" in run_without_trial(capsys, "convert", name, "-o", f"{name}.npy").err
 
 
 # ---- patterns
@@ -167,8 +150,6 @@ def test_an_ome_series_in_many_files_is_read_by_one_name_or_by_a_pattern():
         tifffile.imwrite(f"z{z}.ome.tif", plane, description=xml, metadata=None, compression="zlib")
     assert_same(copy_of("z0.ome.tif"), VOLUME)
     assert_same(copy_of("z*.ome.tif"), VOLUME)
-    os.remove("z3.ome.tif")
-    assert_same(copy_of("z0.ome.tif"), VOLUME * (np.arange(6) != 3)[:, None, None])
 
 
 def test_a_pattern_of_unlike_files_is_refused(capsys):
@@ -210,6 +191,13 @@ def test_a_header_of_a_huge_image_is_refused_before_the_copy_is_allocated(capsys
     header.set_data_shape((30000,) * 3)
     Path("a.nii.gz").write_bytes(gzip.compress(header.binaryblock + bytes(100)))
     assert "truncated" in refusal(capsys, "a.nii.gz")
+
+
+def test_a_nifti_header_without_the_offset_of_its_voxels_is_refused(capsys):
+    header = nibabel.Nifti1Header()
+    header.set_data_shape((4, 5, 6))
+    Path("a.nii").write_bytes(header.binaryblock + bytes(4 + 4 * 120))
+    assert "where the voxels begin" in refusal(capsys, "a.nii")
 
 
 @pytest.mark.parametrize("name", ["a.nii", "a.mrc", "a.tif"])

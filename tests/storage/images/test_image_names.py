@@ -91,6 +91,34 @@ def test_raw_descriptions_and_other_formats_under_the_name_of_an_image_keep_work
     assert np.array_equal(cqsa.open("a.mrc", shape=VOLUME.shape, dtype="float32", offset=1024), VOLUME)
 
 
+@pytest.mark.parametrize(
+    ("image_class", "suffix", "format_name"),
+    [
+        (nibabel.Nifti1Pair, "", "NIfTI"),
+        (nibabel.Nifti2Pair, ".gz", "NIfTI"),
+        (nibabel.AnalyzeImage, "", "Analyze"),
+    ],
+)
+def test_the_advice_for_a_pair_of_files_is_the_call_that_reads_it(image_class, suffix, format_name, capsys):
+    image_class(VOLUME, np.eye(4)).to_filename(f"it's.img{suffix}")
+    for name in (f"it's.img{suffix}", f"it's.hdr{suffix}"):
+        with pytest.raises(cqsa.CqsaError) as raised:
+            cqsa.patches(name, 3)
+        commands = (["convert", "-o", "a.h5"], ["info"], ["plan", "--patch", "3"], ["convert", "-o", "a.h5", "--q"])
+        for message in (str(raised.value), *(run_without_trial(capsys, *words, name).err for words in commands)):
+            assert (f"{format_name} format" in message, "raw" in message) == (True, False), message
+            call = message.partition("Read it with ")[2].partition(", and pass")[0]
+            assert np.array_equal(eval(call, {"np": np, "nibabel": nibabel}), VOLUME)
+
+
+def test_a_raw_description_reads_the_image_of_a_pair_and_is_advised_beside_another_header():
+    nibabel.Nifti1Pair(VOLUME, np.eye(4)).to_filename("a.img")
+    assert np.array_equal(cqsa.open("a.img:7x6x5:float32"), VOLUME.T)
+    Path("a.hdr").write_bytes(b"ENVI\n" * 100)
+    with pytest.raises(cqsa.ArgumentError, match="raw file"):
+        cqsa.patches("a.img", 3)
+
+
 @pytest.mark.parametrize("name", ["a.nii", "a.nii.gz", "a.mrc", "a.map.gz"])
 @pytest.mark.parametrize("out", ["scan.nii", "scan.h5", "scan.npy"])
 def test_no_output_replaces_a_scan(name, out, capsys):

@@ -101,10 +101,12 @@ def write_tiff(rng: np.random.Generator, stem: Path) -> Written:
         byteorder=byte_order, bigtiff=flavour != "imagej" and rng.random() < 0.3, imagej=flavour == "imagej",
         ome=flavour == "ome", metadata=None if flavour == "plain" else {},
     )  # fmt: skip
-    expected = tifffile.imread(path)
+    with tifffile.TiffFile(path) as file:
+        expected = file.asarray()
+        is_bigtiff = file.is_bigtiff
     traits = chosen(
         compressed=compression, tiled=tile, big_endian=byte_order == ">", colour=colour, five_axes=expected.ndim == 5,
-        volumetric=is_volumetric,
+        volumetric=is_volumetric, bigtiff=is_bigtiff,
     )  # fmt: skip
     return Written(path, expected, {flavour, *traits})
 
