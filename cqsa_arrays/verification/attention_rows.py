@@ -42,7 +42,7 @@ def compare_rows(
     ``compare`` does.
 
     If an infinite value has a negligible weight, both its infinity and NaN pass. With ``has_float16_weights``, larger
-    weights count as negligible.
+    weights count as negligible. If its key has the score -inf, NaN and the result without that key pass.
 
     >>> exact = ReferenceRows(np.array([7]), out=np.ones((1, 1, 1, 4)), lse=np.zeros((1, 1, 1)))
     >>> compare_rows(np.zeros((1, 1, 1, 4)), None, exact, "float32").worst_row
@@ -50,9 +50,11 @@ def compare_rows(
     """
     name = dtype if isinstance(dtype, str) else np.dtype(dtype).name
     limits = tolerance_of(name) if tolerance is None else Tolerance(tolerance, tolerance_of(name).lse)
-    allowed = allowance(reference, name, limits, with_scores=tolerance is None)
     got = as_numpy(comparable(out, "out"), "out").astype(np.float64)
     check_shape("out", got.shape, reference.out.shape)
+    # Each element tells for itself which rule has applied, because a job may have moved between the CPU and a GPU.
+    reference = reference.hiding_weightless(~np.isnan(got))
+    allowed = allowance(reference, name, limits, with_scores=tolerance is None)
     expected, excused = _expected_and_excused(got, reference, has_float16_weights)
     stored = np.dtype(name if stored is None else stored)
     expected, is_open = _nearest_right_rows(got, expected, reference, stored, limits.row, allowed.size)

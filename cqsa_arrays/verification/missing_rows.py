@@ -38,7 +38,8 @@ def reference_with_gaps(reference: ReferenceRows, is_missing: np.ndarray) -> Ref
         rounding = Rounding(*(_replaced(bound, is_missing, 0.0) for bound in bounds))
     out = _replaced(reference.out, is_missing, np.nan)
     lse = _replaced(reference.lse, is_missing, np.nan)
-    return replace(reference, out=out, lse=lse, rounding=rounding)
+    out_if_hidden = None if reference.out_if_hidden is None else _replaced(reference.out_if_hidden, is_missing, np.nan)
+    return replace(reference, out=out, lse=lse, rounding=rounding, out_if_hidden=out_if_hidden)
 
 
 def _replaced(array: np.ndarray, is_missing: np.ndarray, value: float) -> np.ndarray:

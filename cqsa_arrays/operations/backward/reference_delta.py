@@ -25,9 +25,13 @@ class Deltas(NamedTuple):
 
 @np.errstate(all="ignore")
 def exact_deltas(sample: Sample, batch: int, head: int, queries: np.ndarray, deltas: np.ndarray) -> Deltas:
-    """Return the ``deltas`` of ``queries``, with the exact value for each one that is not finite."""
+    """Return the ``deltas`` of ``queries``, with the exact value for each one that is not finite.
+
+    Keys of the score -inf count where the stored delta is NaN, as on the CPU. Elsewhere they are hidden, as on a GPU.
+    """
     exact = Deltas(deltas.copy(), np.zeros(deltas.shape, bool))
-    nonfinite = np.flatnonzero(~np.isfinite(deltas))
+    is_stored_nan = np.isnan(read_tokens(sample.outputs["delta"], batch, head, queries))
+    nonfinite = np.flatnonzero(~np.isfinite(deltas) | is_stored_nan)
     if not nonfinite.size:
         return exact
     inputs = sample.inputs
@@ -38,6 +42,7 @@ def exact_deltas(sample: Sample, batch: int, head: int, queries: np.ndarray, del
         masks=inputs.masks, only=(group, [Range(0, inputs.k.shape[2])]), loops=False,
         arithmetic="float64" if sample.arithmetic == "float64" else "float32",
     )  # fmt: skip
+    forward = forward.hiding_weightless(~is_stored_nan[nonfinite])
     out = forward.out[0, 0]
     if forward.infinities is not None:
         # Where a tiny weight decides between NaN and an infinity, take the infinity and note that NaN passes, too.

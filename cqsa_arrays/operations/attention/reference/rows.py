@@ -12,7 +12,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import product
 from typing import TYPE_CHECKING, Protocol, cast
@@ -112,7 +112,8 @@ class ReferenceRows:
     ``rows`` (R,) int64 are token numbers, ``out`` (batch, heads, R, Dv) and ``lse`` (batch, heads, R) are float64.
     ``rounding``, for ``arithmetic``, is None unless it was requested. ``infinities`` is None unless an element is
     decided by infinite values. ``range_errors`` come with ``rounding``, for a kernel with these ``limits``.
-    ``truncation`` is what tensor cores may lose in each row, relative to ``rounding.running``.
+    ``truncation`` is what tensor cores may lose in each row, relative to ``rounding.running``. ``out_if_hidden`` comes
+    with ``infinities``: it is the output of a kernel that hides keys whose score is -inf.
     """
 
     rows: np.ndarray
@@ -124,6 +125,14 @@ class ReferenceRows:
     range_errors: RangeErrors | None = None
     limits: FloatLimits | None = None
     truncation: np.ndarray | float = 0.0
+    out_if_hidden: np.ndarray | None = None
+
+    def hiding_weightless(self, elements: np.ndarray) -> ReferenceRows:
+        """Return the rows of a kernel that hides keys of the score -inf in these ``elements``, and not in others."""
+        if self.infinities is None or self.out_if_hidden is None:
+            return self
+        out = np.where(elements, self.out_if_hidden, self.out)
+        return replace(self, out=out, infinities=self.infinities.with_weightless(~elements), out_if_hidden=None)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -277,7 +286,7 @@ def reference_rows(
         lse[target] = results.lse
         errors[:, *target] = results.rounding
         truncation[target] = truncation_error(gpu_weights, seen.key_counts)
-        if np.isinf(results.infinities.sums).any():
+        if np.isinf(results.infinities.sums).any() or results.infinities.weightless.any():
             if infinities is None:
                 infinities = Infinities.none(out.shape)
             infinities.merge(results.infinities, target)
@@ -285,7 +294,13 @@ def reference_rows(
             range_errors.merge(results.range_errors, target)
         advance(number - tasks_done)  # count the task as complete, also if it saw no key
     rounding = None if arithmetic is None else Rounding(*errors)
-    return ReferenceRows(rows, out, lse, rounding, arithmetic, infinities, range_errors, limits, truncation)
+    out_if_hidden = None
+    if infinities is not None:
+        out_if_hidden = out
+        out = np.where(infinities.weightless == 0, out, np.nan)
+    return ReferenceRows(
+        rows, out, lse, rounding, arithmetic, infinities, range_errors, limits, truncation, out_if_hidden
+    )
 
 
 def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:

@@ -30,7 +30,7 @@ _CONDITION_PAIRS = 1 << 16
 
 
 class _Sums(NamedTuple):
-    """What one block adds to the ``rows`` with these indices. ``infinities`` is None if all its sums are finite."""
+    """What one block adds to the ``rows`` with these indices. ``infinities`` is None if its values are finite."""
 
     rows: np.ndarray
     weight_sums: np.ndarray
@@ -41,7 +41,10 @@ class _Sums(NamedTuple):
 
 
 class HeadResults(NamedTuple):
-    """The output (g, R, Dv), the log-sum-exp (g, R), the fields of any ``Rounding`` (4, g, R), and any infinities."""
+    """The output (g, R, Dv), the log-sum-exp (g, R), the fields of any ``Rounding`` (4, g, R), and any infinities.
+
+    The output and its bounds leave out weightless keys; see ``infinities.py``.
+    """
 
     out: np.ndarray
     lse: np.ndarray
@@ -116,7 +119,8 @@ class HeadReference:
         out = np.where(weight_sum[..., None] == 0, 0.0, value_sum / weight_sum[..., None])
         lse = largest + np.log(weight_sum)
         errors = 0.0 if rounding is None else rounding.result(out, lse, weight_sum)
-        infinities.sums[~np.isfinite(lse)] = 0.0  # such rows are NaN or 0, whatever their values
+        for sums in (infinities.sums, infinities.weightless):
+            sums[~np.isfinite(lse)] = 0.0  # such rows are NaN or 0, whatever their values
         range_errors.normalize(weight_sum)
         # If finite values add up to more than float64 holds, this reference knows nothing.
         has_overflowed = np.isfinite(lse)[..., None] & ~np.isfinite(out) & (infinities.sums == 0)
@@ -132,16 +136,19 @@ class HeadReference:
         if repeats:  # the top five bits of a key's hash choose its group and its sign
             buckets = (self.steps.hashes(keys) >> np.uint64(59)).astype(np.int64)
         largest_value = float(max(values.max(), -values.min()))
-        if not np.isfinite(largest_value):
+        are_finite = np.isfinite(largest_value)
+        if not are_finite:
             largest_value = float(np.abs(finite(values)).max())
         sums = []
         for rows, pairs in self._scores(block, keys, score_error):
-            weights, weight_sums, value_sums = self.steps.sums(pairs, shift[:, rows], values)
+            # Hidden pairs have the score -inf too, so this hides them and the weightless ones.
+            summed = pairs if are_finite else pairs._replace(visible=pairs.scores != -np.inf)
+            weights, weight_sums, value_sums = self.steps.sums(summed, shift[:, rows], values)
             rounding = self._rounding(shift[:, rows], repeats)
             if rounding is not None:
                 self.steps.add_rounding(rounding, pairs, weights, buckets, values)
             infinities = None
-            if not np.isfinite(value_sums).all():
+            if not are_finite:
                 infinities = Infinities.of_block(pairs, shift[:, rows], values, score_error)
             range_errors = None
             if self.limits is not None:
