@@ -38,7 +38,9 @@ def draw_plan(plan: Mapping[str, Any]) -> Figure:
 
     memory_height_in = 0.7 + 0.24 * max(len(terms), len(host_terms))
     figure = new_figure(10, memory_height_in + 4.6)
-    top, bottom = figure.subfigures(2, 1, height_ratios=(memory_height_in, 4.6))
+    rows = figure.add_gridspec(2, 1, height_ratios=(memory_height_in, 4.6))
+    top = figure.add_subfigure(rows[0])
+    bottom = figure.add_subfigure(rows[1])
     if host_terms:
         device, host = top.subplots(1, 2)
         _draw_memory(device, "GPU memory", terms, budget["memory_bytes"], ACCENT)
