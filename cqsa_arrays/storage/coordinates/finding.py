@@ -24,6 +24,7 @@ from .file_variables import FileVariable, file_variable, opened_variable
 from .joining import joined_coordinates
 from .reading import Coordinates
 from .storable import storable, with_readable_gaps
+from .valid_range import limit_attributes, xarray_limits
 from .variable import (
     BLOCK_OBJECTS,
     Bounds,
@@ -50,8 +51,13 @@ def coordinates_of(array: Any, wanted: Lengths) -> dict[str, Variable]:
     variables = {}
     for name, variable in _of_array(array, wanted).items():
         with omitted_on_error(name, variable.role):
-            variables[name] = with_readable_gaps(variable)
+            variables[name] = _with_valid_range(with_readable_gaps(variable))
     return variables
+
+
+def _with_valid_range(variable: Variable) -> Variable:
+    """State the limits of ``variable`` in its attributes, now that it has its final type and unit."""
+    return replace(variable, attributes={**variable.attributes, **limit_attributes(variable.limits, variable.dtype)})
 
 
 def _of_array(array: Any, wanted: Lengths) -> dict[str, Variable]:
@@ -81,7 +87,8 @@ def _of_data_array(array: Any, wanted: Lengths) -> dict[str, Variable]:
             if not isinstance(values.dtype, np.dtype):  # a type of pandas gives another one where labels are missing
                 dtype = np.result_type(*{read(key).dtype for key in blocks_of(values.shape, BLOCK_OBJECTS)})
             elements = block_elements(dtype, chunks_of(values) if values.chunks else None)
-            variable = Variable(name, values.dims, values.shape, dtype, values.attrs, read, elements)
+            limits = xarray_limits(values)
+            variable = Variable(name, values.dims, values.shape, dtype, values.attrs, read, elements, limits=limits)
             variables[name] = storable(without_masks(variable), values.encoding)
     if not hasattr(array, "coords"):
         return variables

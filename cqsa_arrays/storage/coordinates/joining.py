@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import re
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate
 
@@ -16,11 +17,14 @@ from ...system.errors import CqsaError
 from ..metadata.labels import labels_agree
 from ..metadata.quantities import Agreement, agreement
 from ..metadata.stored_labels import as_labels
-from ..metadata.times import counts_time, longest_step_ns, time_unit
+from ..metadata.times import NOT_A_TIME, counts_time, longest_step_ns, time_unit
 from ..metadata.unit_names import split_origin
 from .attached import is_same_projection
 from .storable import rebased, with_nan_for_missing_times
+from .valid_range import Limit
 from .variable import TEXT, GridMapping, Key, UnfitCoordinateError, Variable, omitted_on_error, warn_of_omission
+
+logger = logging.getLogger("cqsa_arrays")
 
 
 def joined_coordinates(parts: Iterable[tuple[str, Mapping[str, Variable]]], tokens: str) -> dict[str, Variable]:
@@ -123,4 +127,52 @@ def _concatenated(pieces: Sequence[Variable], dimension: str) -> Variable:
         return np.concatenate(blocks, axis)
 
     shape = (*first.shape[:axis], starts[-1], *first.shape[axis + 1 :])
-    return replace(first, shape=shape, read=read, block_elements=max(piece.block_elements for piece in pieces))
+    elements = max(piece.block_elements for piece in pieces)
+    return replace(first, shape=shape, read=read, block_elements=elements, limits=_joined_limits(pieces))
+
+
+def _joined_limits(pieces: Sequence[Variable]) -> tuple[Limit, ...]:
+    """Return limits within which the valid labels of all ``pieces`` lie. Warns if invalid ones do too."""
+    if all(piece.limits == pieces[0].limits for piece in pieces):
+        return pieces[0].limits
+    stated = [limit for piece in pieces for limit in piece.limits]
+    loosest: dict[tuple[str, bool], Limit] = {}
+    for limit in stated:
+        side = limit.attribute, limit.is_upper
+        loosest[side] = loosest.get(side, limit).including(limit.value)
+    limits = tuple(loosest.values())
+    # A piece may lack a limit that others have.
+    for piece in pieces:
+        for labels in _present_labels(piece):
+            valid = labels[_are_within(labels, piece.limits)]
+            if valid.size:
+                limits = tuple(limit.including(valid.min().item()).including(valid.max().item()) for limit in limits)
+    if any(_gains_valid_labels(piece, limits) for piece in pieces):
+        logger.warning(
+            "the parts have different valid ranges for %r. The range of the output covers them all, and so includes"
+            " labels that are outside the range of their own part", pieces[0].name,
+        )  # fmt: skip
+    return limits
+
+
+def _gains_valid_labels(variable: Variable, limits: Sequence[Limit]) -> bool:
+    """Whether any label of ``variable`` is within these ``limits``, but not within its own."""
+    return any(
+        (_are_within(labels, limits) & ~_are_within(labels, variable.limits)).any()
+        for labels in _present_labels(variable)
+    )
+
+
+def _present_labels(variable: Variable) -> Iterator[np.ndarray]:
+    """Yield the numbers of ``variable`` in blocks, without its gaps."""
+    for key in variable.blocks():
+        block = variable.read(key)
+        yield block[np.isfinite(block) & (block != NOT_A_TIME)]
+
+
+def _are_within(labels: np.ndarray, limits: Sequence[Limit]) -> np.ndarray:
+    is_within = np.ones(labels.shape, bool)
+    for limit in limits:
+        bound = limit.as_type(labels.dtype)
+        is_within &= labels <= bound if limit.is_upper else labels >= bound
+    return is_within

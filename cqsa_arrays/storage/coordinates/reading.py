@@ -22,6 +22,7 @@ from ..metadata.conventions import MARKS, changes_values, is_mark, normalize
 from ..metadata.encoding import Encoding, Undecoded, encoding_of
 from ..metadata.times import counts_time
 from .file_variables import FileVariable, enclosing_groups
+from .valid_range import Limit, decoded_limits
 from .variable import ExternalLabelsError, Key, UnfitCoordinateError, Variable, block_elements, plain_value
 
 # A coordinate of at most this many numbers is kept in memory, so that each of many parts is not opened again for it.
@@ -154,8 +155,10 @@ class Coordinates:
         attributes = stored.attributes()
         read_stored = stored.reader()
         is_numeric = np.dtype(stored.array.dtype).kind in "iuf"
+        limits: tuple[Limit, ...] = ()
         if is_numeric:
             encoding = _encoding(stored, name)
+            limits = decoded_limits(attributes, encoding)
             read_values = partial(_read_numbers, read_stored, encoding)
         else:
             read_values = partial(_read_texts, read_stored, characters, attributes)
@@ -168,7 +171,9 @@ class Coordinates:
         else:
             sample = read(tuple(slice(0, min(1, length)) for length in shape))
         elements = block_elements(sample.dtype, stored.chunks)
-        return Variable(name, dimensions, shape, sample.dtype, attributes, read, elements, place, self._is_in_output)
+        return Variable(
+            name, dimensions, shape, sample.dtype, attributes, read, elements, place, self._is_in_output, limits=limits
+        )
 
 
 def _encoding(stored: FileVariable, name: str) -> Encoding | None:

@@ -13,6 +13,7 @@ import numpy as np
 
 from ..metadata.conventions import changes_values
 from ..metadata.times import DAY_NS, GREGORIAN, NOT_A_TIME, STEPS_NS, TimeUnit, counts_time, longest_step_ns, time_unit
+from .valid_range import rebased_limits
 from .variable import TEXT, UnfitCoordinateError, Variable, plain_value
 
 logger = logging.getLogger("cqsa_arrays")
@@ -148,7 +149,7 @@ def _of_numpy_times(variable: Variable, encoding: Mapping[str, Any]) -> Variable
         raise UnfitCoordinateError(f"it has the type {variable.dtype}")
     ticks = variable.mapped(lambda times: times.astype(np.int64), np.int64)
     if variable.dtype.kind == "m":
-        durations = _in_longest_steps(ticks, _TICKS_NS[tick], TimeUnit(DAY_NS))
+        durations = _in_longest_steps(ticks, _TICKS_NS[tick], TimeUnit(DAY_NS), _stored_unit(encoding, "standard"))
         return _with_attribute(durations, "dtype", variable.dtype.name)
     calendar = str(encoding.get("calendar", "proleptic_gregorian"))
     if calendar not in ("standard", "gregorian"):
@@ -167,20 +168,30 @@ def _of_calendar_dates(variable: Variable, calendar: str, encoding: Mapping[str,
 
 def _of_dates(ticks: Variable, tick_ns: int, calendar: str, encoding: Mapping[str, Any]) -> Variable:
     """Return dates, which are ``ticks`` since 1970, in the unit of their ``encoding`` as far as that is exact."""
-    unit = time_unit({"units": encoding.get("units", ""), "calendar": calendar})
+    stored_unit = _stored_unit(encoding, calendar)
+    unit = stored_unit
     if unit is None or not unit.origin:
         unit = TimeUnit(DAY_NS, 0, _EPOCH)
-    return _with_attribute(_in_longest_steps(ticks, tick_ns, unit), "calendar", calendar)
+    return _with_attribute(_in_longest_steps(ticks, tick_ns, unit, stored_unit), "calendar", calendar)
 
 
-def _in_longest_steps(ticks: Variable, tick_ns: int, unit: TimeUnit) -> Variable:
-    """Return ``ticks`` as whole steps from the origin of ``unit``. The steps are at most as long as its own."""
+def _stored_unit(encoding: Mapping[str, Any], calendar: str) -> TimeUnit | None:
+    return time_unit({"units": encoding.get("units", ""), "calendar": calendar})
+
+
+def _in_longest_steps(ticks: Variable, tick_ns: int, unit: TimeUnit, stored_unit: TimeUnit | None) -> Variable:
+    """Return ``ticks`` as whole steps from the origin of ``unit``. The steps are at most as long as its own.
+
+    xarray does not decode a valid range, so their limits are in the ``stored_unit``, and mean nothing without one.
+    """
     divisor_ns = math.gcd(unit.step_ns, unit.origin_ns)
     for key in ticks.blocks():
         block = ticks.read(key)
         divisor_ns = math.gcd(divisor_ns, int(np.gcd.reduce(block[block != NOT_A_TIME])) * tick_ns)
     target = unit._replace(step_ns=longest_step_ns(divisor_ns))
-    return rebased(ticks, TimeUnit(tick_ns), target, np.dtype(np.int64))
+    steps = rebased(ticks, TimeUnit(tick_ns), target, np.dtype(np.int64))
+    limits = () if stored_unit is None else rebased_limits(ticks.limits, stored_unit, target)
+    return replace(steps, limits=limits)
 
 
 def rebased(times: Variable, unit: TimeUnit, target: TimeUnit, dtype: np.dtype) -> Variable:
@@ -200,4 +211,4 @@ def rebased(times: Variable, unit: TimeUnit, target: TimeUnit, dtype: np.dtype) 
         steps = np.where(is_time, block, 0).astype(np.int64) // divisor * factor + shift
         return np.where(is_time, steps, NOT_A_TIME)
 
-    return times.mapped(change, dtype, units=target.text)
+    return replace(times.mapped(change, dtype, units=target.text), limits=rebased_limits(times.limits, unit, target))

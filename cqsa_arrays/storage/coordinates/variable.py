@@ -14,6 +14,7 @@ import numpy as np
 
 from ...system.errors import CqsaError
 from ..metadata.times import NOT_A_TIME, counts_time
+from .valid_range import Limit
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -60,6 +61,7 @@ class Variable:
     Blocks have ``block_elements``: more than usual if the chunks of the input have, so that each is decoded once.
     Missing floats are NaN. Missing integers are masked, until ``without_masks`` has found a type that holds them.
     ``place`` names the variable of a file from which it is read. Cell bounds and grid mappings have a ``role``.
+    Labels beyond the ``limits`` of its valid range are read like any others.
     """
 
     name: str
@@ -72,6 +74,7 @@ class Variable:
     place: str = ""
     is_in_output: bool = False  # whether this package wrote its file
     role: Bounds | GridMapping | None = None
+    limits: tuple[Limit, ...] = ()
 
     @property
     def is_coordinate(self) -> bool:

@@ -258,7 +258,7 @@ def encoding_of(
     if encoding.number_dtype == dtype:
         stated_numbers = {fill.number for fill in fills}
         fills += [fill for fill in implied_fills if fill.number not in stated_numbers]
-    limits = [_limits(name, value, encoding) for name, value in marks.items() if normalize(name) not in FILLS]
+    limits = [stored_limits(name, value, encoding) for name, value in marks.items() if normalize(name) not in FILLS]
     encoding = replace(encoding, fills=tuple(fills), limits=tuple(limits))
     if not is_as_xarray:
         return encoding
@@ -376,7 +376,7 @@ def _as_stored(value: Any, encoding: Encoding) -> list[float]:
     ]  # fmt: skip
 
 
-def _limits(name: str, value: Any, encoding: Encoding) -> Limits:
+def stored_limits(name: str, value: Any, encoding: Encoding) -> Limits:
     """Return the range of stored numbers that the attribute ``name`` allows."""
     is_unpacked = encoding.is_packed and encoding.number_dtype.kind in "iu" and np.asarray(value).dtype.kind == "f"
     numbers = np.ravel(value).tolist() if is_unpacked else _as_stored(value, encoding)

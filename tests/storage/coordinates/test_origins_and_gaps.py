@@ -111,5 +111,6 @@ def test_labels_outside_their_valid_range_are_kept_and_fill_values_are_not(limit
         file["lon"].setncatts({name: np.array(value, dtype) for name, value in limits.items()})
         file["x"].coordinates = "lon"
     smooth("in.nc:/x", "out.nc")
-    with netCDF4.Dataset("out.nc") as file:
-        assert file["lon"][:].tolist() == [10, 350, None]
+    np.testing.assert_array_equal(load("out.nc").lon, [10, 350, np.nan])
+    with netCDF4.Dataset("in.nc") as original, netCDF4.Dataset("out.nc") as file:  # netCDF4 applies the range to both
+        assert file["lon"][:].tolist() == original["lon"][:].tolist()
