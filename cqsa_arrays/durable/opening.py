@@ -10,13 +10,16 @@ import secrets
 import time
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from ..planner import Plan
 from ..storage import PART_SUFFIX, OutputFile, remove_leftover
 from ..storage.integrity.coordinate_hash import hash_attributes
+from ..storage.writing.creation import has_named_dimensions
 from ..storage.zarr import output as zarr_output
 from ..system.disks import sync_directory
+from ..system.earlier_releases import Quirks
 from ..system.errors import START_OVER, ArgumentError, StorageError
 from ..system.platforms import host
 from ..system.units import format_bytes
@@ -188,9 +191,7 @@ def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> Op
         job = _move_job(setup, job, plan, worker, stop)
     if is_unbound(job.arithmetic):
         logger.warning("this job has not recorded its processor: on another model, the last bits may differ")
-    # Outputs of format 1 name their inputs by absolute paths and times.
-    is_migrated = job.package.endswith(format1.VERSION_SUFFIX)
-    record_version(paths, job.package, {"inputs": setup.output.attributes["inputs"]} if is_migrated else {})
+    record_version(paths, job.package, partial(_upgraded_attributes, setup, job))
     # Restore the results of the search for pairs to skip, if their file is missing or damaged. They only save work.
     with suppress(OSError):
         store_findings(paths, plan)
@@ -198,6 +199,19 @@ def _open_output(setup: Setup, job: JobRecord, worker: Worker, stop: Stop) -> Op
     with suppress(OSError):  # no hard links on this disk, or the link exists
         host.link(paths.output, setup.out + PART_SUFFIX)  # where users expect it; nothing depends on that name
     return OpenJob(setup, stop, paths, worker, output, job, plan)
+
+
+def _upgraded_attributes(setup: Setup, job: JobRecord) -> dict[str, object]:
+    """Return the attributes that the output of an earlier release's job lacks, or has in an outdated form."""
+    if job.package.endswith(format1.VERSION_SUFFIX):  # it names its inputs by absolute paths and times
+        return {"inputs": setup.output.attributes["inputs"]}
+    # A Zarr store gets its attributes when the job ends.
+    is_hdf5 = has_named_dimensions(setup.out) and not zarr_output.is_zarr_name(setup.out)
+    if is_hdf5 and Quirks.of_version(job.package).leaves_bounds_unmarked:
+        from ..storage.h5.create import missing_root_attributes
+
+        return {**missing_root_attributes(job.paths(setup.folder).output, setup.output.outputs)}
+    return {}
 
 
 def _warn_if_over_budget(plan: Plan) -> None:

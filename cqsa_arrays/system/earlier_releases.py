@@ -44,6 +44,8 @@ class Quirks:
     """Its outputs lack labels outside a valid range, and join times "after" different dates as plain numbers."""
     has_general_masks_beside_grids: bool = False
     """It stored the masks beside a window in a grid like any others, not in the forms of the diagonal kernel."""
+    leaves_bounds_unmarked: bool = False
+    """Its outputs do not mark cell bounds and grid mappings as coordinates."""
 
     @classmethod
     def of_version(cls, version: str) -> Quirks:
@@ -64,6 +66,7 @@ class Quirks:
             ignores_attrs_of_frames=release == (0, 7),
             miscopies_coordinates=release == (0, 7),
             has_general_masks_beside_grids=release < (0, 8),
+            leaves_bounds_unmarked=release == (0, 8),
         )
 
     @classmethod

@@ -43,6 +43,7 @@ def path(tmp_path):
         ("", OF_0_5),
         ("0.6.0", OF_0_6),
         ("0.7.0", OF_0_7),
+        ("0.8.0", {"leaves_bounds_unmarked"}),
         (cqsa.__version__, set()),
         ("0.10.0", set()),
         ("1.1.0", set()),

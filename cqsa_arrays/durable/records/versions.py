@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from ...system.disks import require_progress, sync_directory
@@ -20,12 +20,13 @@ from .record_file import Fields, damaged, exists_now, read_record, write_record_
 
 logger = logging.getLogger("cqsa_arrays")
 VERSION = r"[\w.+!-]{1,64}"
+AttributeFinder = Callable[[], Mapping[str, object]]
 
 
-def record_version(paths: JobPaths, begun_with: str, attributes: Mapping[str, object]) -> None:
+def record_version(paths: JobPaths, begun_with: str, other_attributes: AttributeFinder) -> None:
     """Make the output name this version and all others that have worked on it. The first process to do so warns.
 
-    Any other ``attributes`` are set on the same occasion. Raises OSError.
+    ``other_attributes`` returns those to set on the same occasion, and may read the repaired output. Raises OSError.
     """
     with suppress(FileNotFoundError):  # the output is finished
         retries = Retries(paths.directory, "this version cannot be recorded")
@@ -37,7 +38,7 @@ def record_version(paths: JobPaths, begun_with: str, attributes: Mapping[str, ob
             versions = [begun_with, *(record.text("package", VERSION) for record in records)]
             if __version__ in versions:
                 return
-            _propose(paths, versions, attributes)
+            _propose(paths, versions, other_attributes)
 
 
 def _version_records(paths: JobPaths) -> list[Fields]:
@@ -48,14 +49,14 @@ def _version_records(paths: JobPaths) -> list[Fields]:
     return records
 
 
-def _propose(paths: JobPaths, versions: list[str], attributes: Mapping[str, object]) -> None:
+def _propose(paths: JobPaths, versions: list[str], other_attributes: AttributeFinder) -> None:
     """Write the record of this version, unless another process is first."""
     from ...storage.writing.amend import attribute_patch
 
     path = paths.version(len(versions))
-    changes = {**attributes, "creator": f"cqsa_arrays {__version__}", "versions": [*versions, __version__]}
+    changes = {"creator": f"cqsa_arrays {__version__}", "versions": [*versions, __version__]}
     try:
-        patch = attribute_patch(paths.output, changes)
+        patch = attribute_patch(paths.output, {**other_attributes(), **changes})
     except (OSError, RuntimeError, LookupError, ValueError) as error:
         if exists_now(path):  # the other process has changed the header while it was read
             return

@@ -134,6 +134,22 @@ def link_attributes(
     return links
 
 
+def root_attributes(
+    dimensions_by_name: Mapping[str, Sequence[str]], result_attributes: Iterable[Mapping[str, Any]]
+) -> dict[str, str]:
+    """Return the attribute of a file that marks its copied variables as coordinates, unless something else does.
+
+    These are cell bounds and grid mappings, which xarray would take for data. It lists such coordinates in the same
+    way. Among the ``coordinates`` of a result, CF does not allow bounds, and CDO warns of grid mappings.
+
+    >>> root_attributes({"time": ["time"], "height": [], "crs": []}, [{"coordinates": "height"}])
+    {'coordinates': 'crs'}
+    """
+    listed = {name for own in result_attributes for name in str(plain_value(own.get("coordinates", ""))).split()}
+    unmarked = [name for name, own in dimensions_by_name.items() if name not in listed and name not in own]
+    return {"coordinates": " ".join(sorted(unmarked))} if unmarked else {}
+
+
 def _grid_mapping_attribute(written: Sequence[Variable], dimensions: Sequence[str]) -> str:
     """Return the attribute ``grid_mapping`` of a result; "" if it has none, or if its inputs contradict each other."""
     own = {variable.name: variable for variable in written if set(variable.axes) <= set(dimensions)}

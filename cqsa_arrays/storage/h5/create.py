@@ -10,12 +10,12 @@ import numpy as np
 from h5py import h5d, h5f, h5p, h5s, h5t
 
 from ...system.errors import as_storage_error
-from ..coordinates.attached import link_attributes
+from ..coordinates.attached import link_attributes, root_attributes
 from ..coordinates.variable import Variable, plain_value
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, FlatFile
 from ..layout_attribute import layout_attributes
-from ..metadata.placeholders import DIMENSION_MARK
+from ..metadata.placeholders import DIMENSION_MARK, is_placeholder
 from ..stored_array import Output
 from .attributes import write_attributes
 from .coordinates import write_coordinate
@@ -45,12 +45,24 @@ def write_structure(
         for variable in written:
             if variable.dimensions != (variable.name,):
                 _attach_dimensions(file[variable.name], variable.dimensions, dimension_ids)
-        for name, own in link_attributes(written, {output.name: output.dimensions for output in outputs}).items():
+        linking = link_attributes(written, {output.name: output.dimensions for output in outputs})
+        for name, own in linking.items():
             write_attributes(file[name], own, is_netcdf=is_netcdf)
         for name, target in links.items():
             file[name] = file[target]
-        write_attributes(file, attributes, is_netcdf=is_netcdf)
+        dimensions = {variable.name: variable.dimensions for variable in written}
+        marks = root_attributes(dimensions, (linking[output.name] for output in outputs))
+        write_attributes(file, {**attributes, **marks}, is_netcdf=is_netcdf)
     return offsets
+
+
+def missing_root_attributes(path: str, outputs: Sequence[Output]) -> dict[str, str]:
+    """Return the ``root_attributes`` for an unfinished output that a release has begun without them. Raises OSError."""
+    result_names = {output.name for output in outputs}
+    with h5py.File(path, "r", locking=False) as file:  # the job has its own lock
+        copied = [name for name in file if name not in result_names and not is_placeholder(file[name])]
+        dimensions = {name: (name,) if file[name].is_scale else () for name in copied}
+        return root_attributes(dimensions, (file[name].attrs for name in result_names))
 
 
 def read_structure(path: str, outputs: Sequence[Output], attribute_names: Iterable[str]) -> FlatFile:

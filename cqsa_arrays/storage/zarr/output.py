@@ -25,7 +25,7 @@ from ...system.disks import has_free_space, sync_directory
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Choice, Phrase
-from ..coordinates.attached import link_attributes
+from ..coordinates.attached import link_attributes, root_attributes
 from ..coordinates.variable import TEXT, UnfitCoordinateError, Variable, auxiliary_names, warn_of_omission
 from ..dtypes import BFLOAT16
 from ..flat import FlatArray, FlatFile, npy
@@ -218,6 +218,7 @@ def write_store(part: str, staging: str, check: Check = never_stop) -> None:
     if coordinates:
         attributes[COORDINATES] = list(coordinates)
     links = _links_of_results(staging, coordinates, dimensions)
+    attributes |= root_attributes(coordinates, links.values())
     with closing(RawFile(part, part)) as source:
         for name, array in header.arrays.items():
             folder = os.path.join(store, name)

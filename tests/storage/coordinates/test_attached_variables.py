@@ -122,6 +122,19 @@ def test_random_inputs_keep_their_grid_mappings_and_bounds(seed, caplog):
         [(year, day), (year, day + 1)] for year in years for day in (1, 2, 3)
     ]
     assert {"pole", "time_bnds", "lat_vertices"} <= set(load(case["out"], decode_coords="all").coords)
+    assert set(load(case["out"]).data_vars) == {"out", "lse"}
+
+
+@pytest.mark.parametrize("out", ["out.nc", "out.h5", "out.zarr"])
+def test_xarray_takes_them_for_coordinates_and_can_store_them_again(out):
+    write("in.nc")
+    cqsa.rms_norm("in.nc:/t", out=out)
+    engine = "zarr" if out.endswith(".zarr") else "netcdf4"
+    assert xarray.load_dataarray(out, engine=engine).pole.attrs["grid_north_pole_latitude"] == 40
+    celsius = load(out) - 273.15
+    xarray.testing.assert_equal(celsius.time_bnds.variable, load("in.nc").time_bnds.variable)
+    celsius.to_netcdf("celsius.nc")
+    assert set(load("celsius.nc").data_vars) == {"out"}
 
 
 def test_an_output_passes_them_on_and_netcdf_can_extend_it():
