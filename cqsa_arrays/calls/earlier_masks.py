@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from itertools import product
+from typing import Any
 
 import numpy as np
 
+from ..durable.provenance.inputs import read_known_inputs
+from ..durable.records.call_record import unfinished_passes
 from ..durable.records.job_record import JobRecord
 from ..engine import Inputs
 from ..scoring.expressions.integers import values
@@ -14,11 +18,30 @@ from ..scoring.masking.condition import FIRST_ARRAY, Condition, tree_of
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.ranges import Range
 from ..storage import LazyArray, as_source
+from ..storage.grids.column import CellColumn
+from .request import Request, unfinished_job
 
 _TILE_ROWS = 64
 _TILE_KEYS = 2048
 # The number of pairs whose booleans are computed at a time, in at least one row.
 _BOOLEAN_PAIRS = 1 << 15
+
+
+def column_as_begun(array: Any, name: str, request: Request) -> Any:
+    """Return a column that was computed from patches as a plain array, if its job has recorded the input ``name`` so.
+
+    A plain column is recorded with an element for each key, and a ``CellColumn`` with one for all keys. Before 0.8.0,
+    ufuncs on patches returned plain arrays.
+    """
+    if not isinstance(array, CellColumn) or not request.options.durable or request.options.restart:
+        return array
+    out = request.state.call_out or os.fspath(request.out)
+    record = unfinished_passes(out) or unfinished_job(request)
+    if record is None:
+        return array
+    recorded = read_known_inputs(record.inputs, out, record.request).get(name)
+    is_broadcast = recorded is not None and recorded.shape[-1:] != (1,)
+    return np.asarray(array) if is_broadcast else array
 
 
 def adopt_mask(record: JobRecord, given: Mask, causal: bool, mask: Mask, inputs: Inputs) -> tuple[Mask, Inputs]:

@@ -36,7 +36,7 @@ from ..storage.opening.adapters import check_open, is_plain, memory_source
 from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
-from .earlier_masks import adopt_mask
+from .earlier_masks import adopt_mask, column_as_begun
 from .grids import (
     check_channel_labels,
     check_grid_labels,
@@ -172,7 +172,8 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     given = {"q": request.q, "k": request.k, "v": request.v, "mask": None, "bias": request.bias}
     if request.bias is not None:
         refuse_column_from_patches(request.bias, "bias")
-        given["bias"] = pairs_as_begun(request.bias, "bias", request)
+        bias = column_as_begun(request.bias, "bias", request)
+        given["bias"] = pairs_as_begun(bias, "bias", request)
     given |= {spec.name: request.others.get(spec.name) for spec in reduction.inputs if spec.like_result}
     matched = given
     if request.needs_matching:
@@ -243,9 +244,10 @@ def _open_pairs(
         source = masks.open_pairs(array, name, inputs, transposed=transposed, keeps_column=keeps_column)
         return masks.usable_pairs(stack.enter_context(closing(source)), name, inputs)
 
-    def open_mask_array(part: GivenArray, keeps_column: bool) -> TokenSource:
+    def open_mask_array(name: str, part: GivenArray, keeps_column: bool) -> TokenSource:
         refuse_column_from_patches(part.array, "mask")
-        array = pairs_as_begun(part.array, "mask", request)
+        array = column_as_begun(part.array, name, request)
+        array = pairs_as_begun(array, "mask", request)
         if part.is_transposed:  # do not match it by labels, which belong to the other axis
             return open_array(arguments.named_array(array, "mask", None, options), "mask", transposed=True)
         matched = arguments.matched_arguments(given | {"mask": array}, request.layout, options)
@@ -274,7 +276,7 @@ def _open_pairs(
         for_diagonals = False
     if bias is not None or mask_parts:
         sources = {
-            name: open_mask_array(part, keeps_column=for_diagonals)
+            name: open_mask_array(name, part, keeps_column=for_diagonals)
             for name, part in zip(MASKS, mask_parts, strict=False)
         }
         inputs = inputs.updated(bias=bias, **sources)

@@ -147,7 +147,7 @@ def _request_of(request: Request, reduction: Reduction, earlier: _EarlierResults
     if reduction is request.reduction:
         state = replace(state, earlier_bytes=earlier.host_bytes + earlier.copy_bytes, earlier_place="gpu")
     else:
-        state = replace(state, is_earlier_pass=True)
+        state = replace(state, is_earlier_pass=True, call_out=out if isinstance(out, str) else None)
         out = None
     others = {**request.others, **earlier.pending}
     return replace(request, reduction=reduction, others=others, dtype=dtype, out=out, state=state)

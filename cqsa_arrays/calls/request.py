@@ -66,6 +66,7 @@ class CallState:
     # Where the passes before the last leave their results, if the rows are on a GPU.
     earlier_place: Literal["gpu", "host", "beside the budget"] = "gpu"
     is_earlier_pass: bool = False  # its outputs are only read by the later passes of its call
+    call_out: str | None = None  # the output file of that call, if it has one
     # An input may be read in the order of another input's labels, and its outputs are then computed in that order.
     # This gives, for an output and an axis, the position at which each computed element belongs.
     result_positions: Mapping[tuple[str, str], np.ndarray] = field(default_factory=dict)
