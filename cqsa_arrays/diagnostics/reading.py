@@ -11,10 +11,13 @@ from statistics import median
 
 import numpy as np
 
+from ..calls.arguments import MAX_HEAD_DIM
 from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..scoring.ranges import Range
 from ..storage import LAYOUTS, DiskArray, FileInfo, Locking, RawFile, TokenSource
+from ..storage.grids.geometry import PatchGeometry
+from ..storage.grids.patches import Patches
 from ..storage.opening.named import Opener
 from ..storage.opening.references import parse_reference
 from ..system.errors import CqsaError, one_line
@@ -58,25 +61,34 @@ class ReadingCost:
 
 
 def reading_cost(found: FileInfo, locking: Locking, follow_links: bool = False) -> ReadingCost | None:
-    """Measure and estimate the cost of the array in ``found`` that is slowest to read; None if none can be attended."""
-    if found.grid:  # its axes are no heads and tokens, and the cost of patches depends on their size
-        return None
-    usable = [dataset for dataset in found.datasets if dataset.layout in LAYOUTS]
+    """Measure and estimate the cost of the array in ``found`` that is slowest to read; None if none can be attended.
+
+    A result on a grid is read as tokens if its shape allows that, and else as patches of size 1.
+    """
+    opener = Opener(locking=locking, follow_links=follow_links)
+    grid = found.grid
+    if grid:  # the other arrays of such an output are its coordinates
+        usable = [dataset for dataset in found.datasets if dataset.shape[: len(grid)] == grid]
+    else:
+        usable = [dataset for dataset in found.datasets if dataset.layout in LAYOUTS]
     slowest_first = sorted(usable, key=lambda dataset: (dataset.mapped, -dataset.stored_bytes))
     for dataset in slowest_first:
         with suppress(CqsaError):  # its vectors are too long, or a filter is missing: the table says so
-            reference = parse_reference(found.path, locking)._replace(name=dataset.name)
-            return _cost_of(Opener(locking=locking, follow_links=follow_links).array(reference))
+            array = opener.array(parse_reference(found.path, locking)._replace(name=dataset.name))
+            if dataset.layout in LAYOUTS and array.shape[-1] <= MAX_HEAD_DIM:
+                return _cost_of(array, array.stored.label)
+            if grid:  # no call reads it without patches
+                return _cost_of(Patches(array, PatchGeometry.of_cells(array.shape, len(grid))), array.stored.label)
     return None
 
 
-def _cost_of(array: DiskArray) -> ReadingCost:
+def _cost_of(array: DiskArray | Patches, label: str) -> ReadingCost:
     # The result goes to a file, which is not created: in memory, it might not fit.
     with prepared(Request(q=array, k=array, v=array, out="out.h5", dry_run=True)) as job:
         chosen = job.plan.chosen
         rate = _read_rate(job.inputs.k, chosen.heads, chosen.residency.key_chunk)
         read_s = chosen.traffic.input_read_bytes / rate
-        return ReadingCost(array.stored.label, job.plan.device, rate, read_s, job.plan.expected_s)
+        return ReadingCost(label, job.plan.device, rate, read_s, job.plan.expected_s)
 
 
 def _read_rate(source: TokenSource, heads: int, tokens: int) -> float:

@@ -94,6 +94,19 @@ def test_info_names_the_grid_and_its_axes(printed, out):
     assert ("out has the axes time, lat, lon" in text) == (out != "out.npy")
     assert_has_no_tokens("\n".join(line for line in text.splitlines() if " = " not in line))  # apart from attributes
     assert json.loads(printed("info", out, "--json"))["datasets"][0]["layout"] == "hnd"  # as a call would read it
+    assert "attention over" not in text
+
+
+@pytest.mark.parametrize(
+    ("shape", "out"),
+    [((6, 8), "out.npy"), ((4, 6, 8), "out.zarr"), ((50,), "out.h5"), ((2, 40_000), "out.h5"), ((2,) * 5, "out.nc")],
+)
+def test_info_as_json_has_the_cost_of_reading_a_grid(printed, shape, out):
+    cells = cqsa.patches(np.ones(shape, "f4"), 1)
+    cqsa.attention(cells, cells, cells, mask=cqsa.grid_window(shape, 1), out=out, device="cpu")
+    reading = json.loads(printed("info", out, "--json"))["reading"]
+    assert out in reading["name"]
+    assert min(reading[name] for name in ("bytes_per_s", "read_s", "attend_s")) > 0
 
 
 def test_info_gives_no_advice_for_a_grid_mapping(printed):
