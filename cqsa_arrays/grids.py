@@ -181,7 +181,7 @@ def patches(
         The number that replaces missing elements, which are NaN and the fill values of a file. It is in the unit of the
         unpacked values. If ``k`` has a fill, its missing cells are hidden. If ``q`` has one, the results of its missing
         cells are NaN, or -1 for indices. A cell is missing if any of its channels is, apart from channels that are
-        missing in all cells.
+        missing in all cells. If that loses valid values, a call warns, and names the patches that keep them.
 
         .. versionadded:: 0.8.0
 

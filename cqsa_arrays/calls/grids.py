@@ -103,12 +103,14 @@ def presence_of_keys(request: Request, inputs: Inputs) -> Patches | None:
 
 
 def share_missing_cells(inputs: Inputs) -> None:
-    """Let q and k share one search for missing cells, if both have a fill and the same array."""
+    """Let k and its mask share one search for missing cells; q too, if it has a fill and the same array."""
     queries = patches_in(inputs.q)
-    if queries is None or not queries.fills_cells:
-        return
+    keys = patches_in(inputs.k)
     for mask in filter(None, map(patches_in, inputs.masks)):
-        if mask.geometry.is_presence:
+        if keys is None or not mask.geometry.is_presence:
+            continue
+        mask.hide_missing_cells_of(keys)
+        if queries is not None and queries.fills_cells:
             mask.share_missing_cells(queries)
 
 

@@ -128,7 +128,7 @@ def test_random_calls_with_a_fill(seed, monkeypatch, caplog):
         assert cqsa.verify(lse, cqsa.log_sum_exp, q, k, rows=8, **arguments).passed
         assert cqsa.verify((best, indices), cqsa.top_k, q, k, 2, rows=8, **arguments).passed
     assert len(+reached) == 4, reached
-    assert not caplog.messages
+    assert all("of the valid values are lost" in message for message in caplog.messages)
 
 
 def test_a_fill_of_only_q_or_only_k():
@@ -248,7 +248,8 @@ def test_the_land_in_a_series_of_maps_makes_no_map_missing(caplog):
     expected = FIELD.copy()
     expected[2] = np.nan  # it has a gap at sea
     np.testing.assert_allclose(out, expected)
-    assert not caplog.messages
+    [message] = caplog.messages
+    assert "values are lost (49 of 199)" in message
 
 
 def test_verify_requires_exactly_the_missing_cells():
@@ -293,7 +294,7 @@ def test_the_missing_cells_are_found_once_for_all_lanes(monkeypatch):
     monkeypatch.setattr(source.PatchSource, "gap_blocks", counted_blocks)
     np.save("field.npy", FIELD)
     np.testing.assert_allclose(smooth("field.npy", options=cqsa.Options(lanes=4)), EXPECTED)
-    assert sum(counts) == counts[0] + FIELD.size  # the first block is also read for its channels
+    assert sum(counts) == FIELD.size
 
 
 @pytest.mark.parametrize("in_file", [False, True])

@@ -2,74 +2,81 @@
 
 from __future__ import annotations
 
+import logging
+import math
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
+from .geometry import EDGES, PatchGeometry
+
+logger = logging.getLogger("cqsa_arrays")
 
 # The bits of this many cells are unpacked at a time.
 UNPACKED_CELLS = 1 << 16
+# The bits of this many cells of a box are looked up at a time. Each takes a few indices of 8 bytes.
+INDEXED_CELLS = 1 << 12
 # Yields all cells of a grid in consecutive ranges, each with flags for its NaN, (cells, channels).
 GapBlocks = Callable[[], Iterator[tuple[Range, np.ndarray]]]
 
 
-def missing_cells(gap_blocks: GapBlocks) -> Iterator[tuple[Range, np.ndarray]]:
-    """Yield all cells in consecutive ranges, each with a flag for the cells that are missing.
-
-    A cell is missing if any of its channels is. Channels that are missing in every cell do not count: if each cell is a
-    map of the ocean, these are the points on land.
+def _used_channels(gap_blocks: GapBlocks, channel_count: int) -> np.ndarray:
+    """Return which channels have a value in some cell. If no channel has one, all count as used.
 
     >>> gaps = np.array([[False, False, True], [False, True, True]])
-    >>> [flags.tolist() for _, flags in missing_cells(lambda: iter([(Range(0, 2), gaps)]))]
-    [[False, True]]
+    >>> _used_channels(lambda: iter([(Range(0, 2), gaps)]), 3).tolist()
+    [True, True, False]
     """
-    is_used = _used_channels(gap_blocks)
-    for cells, gaps in gap_blocks():
-        if len(is_used) == 1:
-            yield cells, gaps[:, 0]
-        else:
-            yield cells, np.logical_or.reduce(gaps[:, is_used], axis=1)
-
-
-def _used_channels(gap_blocks: GapBlocks) -> np.ndarray:
-    """Return which channels have a value in some cell. If no channel has one, all count as used."""
-    is_empty = np.ones(1, bool)
+    all_channels = np.ones(channel_count, bool)
+    if channel_count == 1:  # it counts either way, so nothing is read
+        return all_channels
+    has_value = np.zeros(channel_count, bool)
     for _, gaps in gap_blocks():
-        is_empty = is_empty & gaps.all(axis=0)
-        if len(is_empty) == 1 or not is_empty.any():  # usually the first block decides
+        has_value |= ~gaps.all(axis=0)
+        if has_value.all():  # usually after the first block
             break
-    if is_empty.all():
-        return np.ones_like(is_empty)
-    return ~is_empty
+    return has_value if has_value.any() else all_channels
 
 
 class MissingCells:
-    """A bit for each of ``cell_count`` cells, which ``find`` sets if it is missing. ``count`` says how many are."""
+    """A bit for each cell of the grid of ``geometry``, which ``find`` sets if it is missing. ``count`` counts them.
 
-    def __init__(self, cell_count: int) -> None:
-        self.cell_count = cell_count
-        self.size_bytes = ceil_div(cell_count, 8)
+    A cell is missing if any of its channels is. Channels that are missing in every cell do not count: if each cell is a
+    map of the ocean, these are the points on land.
+    """
+
+    def __init__(self, geometry: PatchGeometry) -> None:
+        self._geometry = geometry
+        self.cell_count = geometry.cell_count
+        self.size_bytes = ceil_div(self.cell_count, 8)
         self.count = 0
         self._bits = np.empty(0, np.uint8)
         self._lock = threading.Lock()
 
     def find(self, gap_blocks: GapBlocks) -> None:
-        """Read all cells, unless that is done."""
+        """Read all cells, unless that is done. Warns if missing cells have values in some of their channels."""
         with self._lock:
             if self._bits.size:
                 return
+            is_used = _used_channels(gap_blocks, math.prod(self._geometry.channels))
             bits = np.zeros(self.size_bytes, np.uint8)
             count = 0
-            for cells, is_missing in missing_cells(gap_blocks):
+            valid_count = 0
+            for cells, gaps in gap_blocks():
+                is_missing = gaps[:, 0] if len(is_used) == 1 else np.logical_or.reduce(gaps[:, is_used], axis=1)
                 first_byte, first_bit = divmod(cells.start, 8)
                 packed = np.packbits(np.concatenate([np.zeros(first_bit, bool), is_missing]))
                 bits[first_byte : first_byte + len(packed)] |= packed
                 count += int(np.count_nonzero(is_missing))
+                valid_count += gaps.size - int(np.count_nonzero(gaps))
             self.count = count
             self._bits = bits
+        kept_count = (self.cell_count - count) * int(np.count_nonzero(is_used))
+        if kept_count < valid_count:
+            _warn_of_lost_values(valid_count - kept_count, valid_count, self._geometry)
 
     def within(self, cells: Range) -> np.ndarray:
         """Return which of these consecutive ``cells`` are missing."""
@@ -82,3 +89,38 @@ class MissingCells:
         shifts = 7 - cells % 8  # np.packbits puts the first cell into the highest bit
         bits = (self._bits[cells // 8] >> shifts) & 1
         return bits == 1
+
+    def in_box(self, key: Sequence[slice]) -> np.ndarray:
+        """Return which cells of a box are missing. ``key`` begins with a slice for each axis of the grid."""
+        grid = self._geometry.grid
+        box = key[: len(grid)]
+        shape = tuple(axis.stop - axis.start for axis in box)
+        corner = np.ravel_multi_index([axis.start for axis in box], grid)
+        is_missing = np.empty(math.prod(shape), bool)
+        for part in Range(0, is_missing.size).split(INDEXED_CELLS):
+            offsets = np.unravel_index(np.arange(part.start, part.stop), shape)
+            is_missing[part.slice] = self.at(corner + np.ravel_multi_index(offsets, grid))
+        return is_missing.reshape(shape)
+
+
+def _warn_of_lost_values(lost_count: int, valid_count: int, geometry: PatchGeometry) -> None:
+    """Warn of the values in missing cells, and name the patches of the same array that have no channels."""
+    sizes = [1] * len(geometry.array_shape)
+    edges = [EDGES[0]] * len(geometry.array_shape)
+    for axis, size, edge in zip(geometry.axes, geometry.sizes, geometry.edges, strict=True):
+        sizes[axis] = size
+        edges[axis] = edge
+    arguments = str(tuple(sizes))
+    if set(edges) != {EDGES[0]}:
+        arguments += f", edges={tuple(edges)}"
+    if geometry.dtype is not None:
+        arguments += f", dtype={geometry.dtype!r}"
+    axis_word = "axis" if len(geometry.channel_axes) == 1 else "axes"
+    logger.warning(
+        "with a fill, %.3g %% of the valid values are lost (%d of %d), because a cell is missing if any of its channels"
+        " is. To keep them, make all axes part of the grid: pass patches(array, %s, fill=%r) as q and k, and"
+        " patches(array, 1) as v, or --patch %s without --grid-axes to the command. Give the grid window the radius 0"
+        " along the %s %s",
+        100 * lost_count / valid_count, lost_count, valid_count, arguments, geometry.fill, ",".join(map(str, sizes)),
+        axis_word, " and ".join(map(str, geometry.channel_axes)),
+    )  # fmt: skip

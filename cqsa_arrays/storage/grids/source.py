@@ -67,7 +67,7 @@ class PatchSource(TokenSource):
         self.layout = layout
         self.overflow_watch = None if dtype.kind in "biu" else OverflowWatch(dtype)
         count = geometry.cell_count
-        self._missing = MissingCells(count)
+        self._missing = MissingCells(geometry)
         self.shape = (1, 1, 1, count) if layout == KEYS else (1, 1, count, geometry.row_length)
         self.cell = 1, 1, 1, self.shape[3]
         self.token_major = False
@@ -106,6 +106,10 @@ class PatchSource(TokenSource):
     def reserve_missing_cells(self) -> None:
         """Count the memory of ``missing_cells`` in ``held_bytes``."""
         self.held_bytes += self._missing.size_bytes
+
+    def hide_missing_cells_of(self, keys: PatchSource) -> None:
+        """Let this mask of present cells find those of ``keys``, whose size and fill a warning may have to name."""
+        self._missing = keys._missing
 
     def share_missing_cells(self, other: PatchSource) -> None:
         """Adopt the missing cells of ``other`` if both have the same cells, and give up the memory reserved here."""
