@@ -12,7 +12,7 @@ from ..durable import Ended, Share, Stop
 from ..durable.records.call_record import is_unfinished
 from ..durable.temporary import remove_abandoned, temporary_folder
 from ..engine import OutputResults, RunReport, make_ready, progress_of_call, run_lanes
-from ..engine.missing_rows import BlankingSink, MissingRows
+from ..engine.missing_rows import BlankingSink, MissingRows, missing_queries
 from ..planner import Plan
 from ..scoring.recipes import has_labels
 from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
@@ -296,6 +296,10 @@ def _compute_file(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunRepo
 def _compute_targets(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:
     """Write the caller's arrays on disk: as rows are finished, or else from a temporary file at the end."""
     targets = disk_targets(job.request.out)
+    wait_for_inputs(job)
+    missing = missing_queries(job.inputs)
+    if missing is not None:
+        targets = tuple(target.with_missing_cells(missing) for target in targets)
     scratch = job.plan.budget.scratch
     is_sorted = job.plan.problem.order is not None  # rows are then put back into the caller's order in a file
     with ExitStack() as stack:

@@ -18,6 +18,7 @@ from ...system.disks import require_free_space
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ..dtypes import SLICE_BYTES
+from ..grids.missing import MissingCells
 from ..libraries.host import WINDOW_BYTES, MappedPages, base_memmap
 from ..libraries.places import is_netcdf_variable, is_zarr_array, place_of_array
 from ..libraries.sliced import LIBRARY_BYTES, NETCDF_LOCK
@@ -28,6 +29,7 @@ from ..rawfile import RawFile
 from ..reading.strides import compact_slices
 from ..zarr.store import enclosing_store
 from .creation import no_room_error
+from .netcdf_gaps import NetcdfGaps
 
 Key = tuple[slice, ...]
 # Copies of the elements that HDF5 holds while it encodes them: in whole chunks, after each filter, and as bytes.
@@ -84,6 +86,10 @@ class DiskTarget(ABC):
         merged.batch_axes = batch_axes
         merged.shape = (math.prod(batch_axes), *self.shape[len(batch_axes) :])
         return merged
+
+    def with_missing_cells(self, missing: MissingCells) -> Self:
+        """Return this target for a result whose ``missing`` cells are NaN. Most libraries need nothing else."""
+        return self
 
     def fits(self, shape: tuple[int, ...]) -> bool:
         """Whether it takes a result of ``shape``."""
@@ -221,6 +227,8 @@ class Hdf5Target(DiskTarget):
 class NetcdfTarget(DiskTarget):
     """A variable of netCDF4. An unlimited dimension that is still empty grows to the length of the result."""
 
+    _gaps: NetcdfGaps | None = None
+
     def __init__(self, variable: Any) -> None:
         with NETCDF_LOCK:
             if not isinstance(variable.datatype, np.dtype):
@@ -232,6 +240,13 @@ class NetcdfTarget(DiskTarget):
             # that name, and the variable is not its coordinate, it opens the dimension instead.
             is_namesake = variable.name in variable.group().dimensions and variable.dimensions[:1] != (variable.name,)
             self._kept_cache_bytes = variable.get_var_chunk_cache()[0] if is_namesake and self.chunks else 0
+
+    def with_missing_cells(self, missing: MissingCells) -> Self:
+        if self.dtype.kind != "f":  # indices are -1
+            return self
+        target = copy(self)
+        target._gaps = NetcdfGaps(self.array, missing)
+        return target
 
     def fits(self, shape: tuple[int, ...]) -> bool:
         # Only unlimited dimensions can be empty.
@@ -259,6 +274,8 @@ class NetcdfTarget(DiskTarget):
 
         A dimension that had grown only part of the way when the call failed would not fit the repeated call.
         """
+        if self._gaps is not None:
+            self._gaps.declare()
         if self.chunks is not None and not self._kept_cache_bytes:
             with NETCDF_LOCK:
                 stack.callback(self._set_cache, *self.array.get_var_chunk_cache())
@@ -267,7 +284,7 @@ class NetcdfTarget(DiskTarget):
             last = tuple(slice(length - 1, length) for length in (*self.batch_axes, *shape[bool(self.batch_axes) :]))
             with without_decoding(self.array):  # netCDF4 cannot store a masked element if there are several marks
                 fill = getattr(self.array, "_FillValue", DEFAULT_FILLS.get(self.dtype.name, 0))
-                self.write(last, np.full([1] * len(last), fill, self.dtype))
+                self.array[last] = np.full([1] * len(last), fill, self.dtype)
 
     def flush(self) -> None:
         with NETCDF_LOCK:
@@ -278,6 +295,8 @@ class NetcdfTarget(DiskTarget):
             self.array.set_var_chunk_cache(*settings)
 
     def write(self, key: Key, block: np.ndarray) -> None:
+        if self._gaps is not None:
+            block = self._gaps.marked(key, block)
         with NETCDF_LOCK:
             self.array[key] = block
 
