@@ -1,8 +1,9 @@
-"""Stopped GPU jobs of a release continue within their budgets, although another kernel computes them."""
+"""Stopped GPU jobs of a release continue within their budgets, also if another kernel computes them."""
 
 import json
 import logging
 import tarfile
+from itertools import product
 from pathlib import Path
 
 import h5py
@@ -59,9 +60,16 @@ def test_resume_and_verify(unpack, monkeypatch, caplog, kind, name, budget, sour
     assert cqsa.verify("out.h5", rows=64).passed
 
 
-@pytest.mark.parametrize("name", ["volume", "small-budget", "small-budget-cqs", "packed", "no-centre", "top_k", "rows"])
-def test_a_job_on_a_grid_resumes_within_its_budget(unpack, caplog, name):
-    unpack("d7eaeb2-gpu-grids", name)
+GRID_JOBS = ["volume", "small-budget", "small-budget-cqs", "packed", "no-centre", "top_k", "rows"]
+VERSIONS = {"d7eaeb2": "0.7.0", "389a88d": "0.8.0"}
+
+
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [*product(VERSIONS, GRID_JOBS), *product(["389a88d"], ["fill", "five-axes", "sliding"])],
+)
+def test_a_job_on_a_grid_resumes_within_its_budget(unpack, caplog, release, name):
+    unpack(f"{release}-gpu-grids", name)
     assert cqsa.verify("finished.h5", rows=64).passed
     status = cqsa.status("out.h5")
     assert 0 < status.done_pairs < status.pairs
@@ -70,7 +78,7 @@ def test_a_job_on_a_grid_resumes_within_its_budget(unpack, caplog, name):
     cqsa.resume("out.h5")
 
     (warning,) = caplog.messages  # a plan above its budget would be another
-    assert "begun with cqsa_arrays 0.7.0" in warning
+    assert f"begun with cqsa_arrays {VERSIONS[release]}" in warning
     with h5py.File("out.h5") as file:
         assert json.loads(file.attrs["plan"])["device"] == "cuda:0"
     np.testing.assert_allclose(results_in("out.h5"), results_in("finished.h5"), rtol=1e-5, atol=1e-5)

@@ -17,6 +17,7 @@ from store_grids import JOBS, plan_of
 from store_release import STORED, smallest_budget, stopped_at
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.planner import streaming
 
 CQS = {"cover": "cqs", "chunks": 3}
 # The job in ``JOBS`` that has the inputs and the call, its options, and whether its budget is the smallest.
@@ -28,6 +29,9 @@ GPU_JOBS = {
     "no-centre": ("no-centre", CQS, False),
     "top_k": ("top_k", CQS, False),
     "rows": ("rows", CQS, False),
+    "fill": ("fill", CQS, False),
+    "five-axes": ("five-axes-h5", CQS, False),
+    "sliding": ("volume", {"cover": "rectangular"}, False),
 }
 
 
@@ -45,10 +49,13 @@ def store_job(name):
     points = stopped_at(None, run)
     os.rename("out.h5", "finished.h5")
     stopped_at(points // 2, run)
-    print(name, memory, points, repr(cqsa.status("out.h5")))
+    print(name, memory, plan_of(call, memory=memory, **settings).chosen.keys_stay, points, repr(cqsa.status("out.h5")))
 
 
 if __name__ == "__main__":
+    # So that the planes of so small a grid slide.
+    streaming.DEVICE_SLIDING_TOKENS = (128,)
+    streaming.MIN_DEVICE_SLIDING_TILES = 3
     with tarfile.open(STORED / f"{sys.argv[1]}-gpu-grids.tar.xz", "w:xz") as archive:
         for name in GPU_JOBS:
             with TemporaryDirectory() as folder, chdir(folder):

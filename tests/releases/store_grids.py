@@ -29,6 +29,7 @@ from store_release import PLAIN_AVX2, STORED, smallest_budget, stopped_at
 import cqsa_arrays as cqsa
 
 SHAPE = (8, 10, 19)
+FIVE_AXES = (2, 2, 4, 5, 19)
 PACKED = {"dtype": "int16", "scale_factor": 1 / 4, "add_offset": 10.0, "_FillValue": -32768}
 GLOBE = ("clip", "clip", "wrap")
 
@@ -110,15 +111,45 @@ def write_npy():
     np.save("x.npy", cells(dtype="float16"))
 
 
+def write_gaps(shape=SHAPE, **storage):
+    """A fifth of the elements are missing. If there are channels, the last is missing everywhere."""
+    values = np.where(np.random.default_rng(1).random(shape) < 0.8, cells(shape), np.nan)
+    if len(shape) > len(SHAPE):
+        values[..., -1] = np.nan
+    with h5py.File("x.h5", "w") as file:
+        file.create_dataset("x", data=values, **storage)
+
+
+def write_coast_parts():
+    coast = field().where(sea())
+    for number, times in enumerate([slice(3), slice(3, None)]):
+        coast[times].to_netcdf(f"part-{number}.nc", encoding={"x": {**PACKED, "add_offset": float(number)}})
+
+
+def write_five_axes_zarr():
+    zarr.create_array("x.zarr", data=cells(FIVE_AXES, "uint16"), chunks=(1, 1, 3, 4, 7))
+
+
+def write_rotated():
+    """A field with a grid mapping and cell bounds, which outputs keep."""
+    x = field().assign_attrs(grid_mapping="pole")
+    x["lat"].attrs["bounds"] = "lat_bnds"
+    pole = xr.DataArray(0, attrs={"grid_mapping_name": "rotated_latitude_longitude", "grid_north_pole_latitude": 40.0})
+    bounds = ("lat", "bnds"), x["lat"].values[:, None] + [-5, 5]
+    xr.Dataset({"x": x, "pole": pole, "lat_bnds": bounds}).to_netcdf("x.nc")
+
+
 def write_nothing():
     """The inputs are in memory."""
 
 
-def means(array, size=3, *, radius=2, edges="clip", axes=None, dtype="float32", values=None, shown=None, **others):
+def means(
+    array, size=3, *, radius=2, edges="clip", axes=None, dtype="float32", fill=None, values=None, shown=None, **others
+):
     """Return the call of non-local means. ``shown`` makes the mask from the window and the grid."""
     patch_edges = np.where(np.equal(edges, "wrap"), "wrap", "reflect").tolist()
-    rows = cqsa.patches(array, size, axes=axes, edges=patch_edges, dtype=dtype)
-    v = cqsa.patches(array if values is None else values, 1, axes=axes, dtype=dtype)
+    rows = cqsa.patches(array, size, axes=axes, edges=patch_edges, dtype=dtype, fill=fill)
+    v = cqsa.patches(array if values is None else values, 1, axes=axes, dtype=dtype, fill=fill)
     mask = cqsa.grid_window(rows.grid, radius, edges=edges)
     if shown is not None:
         mask = shown(mask, rows.grid)
@@ -138,8 +169,8 @@ def with_line(window, grid):
     return window | cqsa.grid_window(grid, (0, 0, 9))
 
 
-def of_pairs(operation, name, *others):
-    rows = cqsa.patches(name, 3, edges=("reflect", "reflect", "wrap"))
+def of_pairs(operation, name, *others, fill=None):
+    rows = cqsa.patches(name, 3, edges=("reflect", "reflect", "wrap"), fill=fill)
     mask = cqsa.grid_window(SHAPE, 2, edges=GLOBE)
     return partial(operation, rows, rows, *others, score=cqsa.gaussian(20.0), mask=mask)
 
@@ -162,10 +193,11 @@ class Job(NamedTuple):
     options: dict = {"chunks": 7, "lanes": 2}  # noqa: RUF012
     has_files: bool = True
     memory: int | None = None  # None: the smallest
+    has_gaps: bool = False  # if so, some results are NaN
 
 
 RECTANGULAR = {"cover": "rectangular"}
-JOBS = {
+JOBS_OF_0_7 = {
     "volume": Job(partial(write_h5, dtype="uint8"), lambda: means("x.h5:/x")),
     "sliding": Job(write_long, lambda: means("x.h5:/x", 7, radius=1), options=RECTANGULAR, memory=56 << 20),
     "rectangular": Job(write_h5, lambda: means("x.h5:/x"), options={**RECTANGULAR, "lanes": 3}),
@@ -197,6 +229,23 @@ JOBS = {
     "five-axes": Job(write_nothing, of_five_axes, has_files=False),
     "xarray": Job(write_nothing, lambda: means(field(), edges=GLOBE), ".nc", has_files=False),
 }
+JOBS_OF_0_8 = {
+    "fill": Job(write_gaps, lambda: means("x.h5:/x", fill=8), has_gaps=True),
+    "fill-packed": Job(write_packed, lambda: means("x.nc:/coast", fill=8, edges=GLOBE), ".nc", has_gaps=True),
+    "fill-parts": Job(write_coast_parts, lambda: means("part-*.nc:/x", fill=0), ".zarr", has_gaps=True),
+    "fill-channels": Job(
+        partial(write_gaps, (*SHAPE, 2)), lambda: means("x.h5:/x", axes=(0, 1, 2), fill=8), has_gaps=True
+    ),
+    "fill-top_k": Job(write_gaps, lambda: of_pairs(cqsa.top_k, "x.h5:/x", 2, fill=8), has_gaps=True),
+    "fill-xarray": Job(
+        write_nothing, lambda: means(field().where(sea()), fill=8), ".nc", has_files=False, has_gaps=True
+    ),
+    "five-axes-h5": Job(partial(write_h5, FIVE_AXES), lambda: means("x.h5:/x", (1, 1, 3, 3, 3), radius=1)),
+    "five-axes-zarr": Job(write_five_axes_zarr, lambda: means("x.zarr", (1, 3, 3, 3), axes=(0, 2, 3, 4)), ".zarr"),
+    "rotated": Job(write_rotated, lambda: means("x.nc:/x"), ".nc"),
+    "rotated-zarr": Job(write_rotated, lambda: means("x.nc:/x"), ".zarr"),
+}
+JOBS = JOBS_OF_0_7 | JOBS_OF_0_8
 
 
 def settings_of(name, stem):
@@ -235,6 +284,8 @@ def pickled_values():
         "wrap": cqsa.patches(grid.astype("u1"), (1, 3, 5), edges=("reflect", "wrap", "wrap"), dtype="float32"),
         "channels": cqsa.patches(grid, 3, axes=(0, 2)),
         "xarray": cqsa.patches(xr.DataArray(grid, dims=("t", "y", "x")), 3, axes=("y", "x")),
+        "fill": cqsa.patches(np.where(grid > 3, grid, np.nan), 3, fill=-1),
+        "five axes": cqsa.patches(grid.reshape(3, 2, 2, 1, 5), (1, 1, 3, 1, 3)),
     }
     masks = {
         "window": window,

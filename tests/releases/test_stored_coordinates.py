@@ -12,7 +12,10 @@ from support.command_line import run_command
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-pytestmark = [pytest.mark.parametrize("release", ["52b292f", "d7eaeb2"]), pytest.mark.parametrize("name", JOBS)]
+pytestmark = [
+    pytest.mark.parametrize("release", ["52b292f", "d7eaeb2", "389a88d"]),
+    pytest.mark.parametrize("name", JOBS),
+]
 
 
 def assert_is_finished(path):

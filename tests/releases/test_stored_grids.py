@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import xarray as xr
-from store_grids import JOBS, attend_small_grid, pickled_values, plan_of, settings_of, small_grid
+from store_grids import JOBS, JOBS_OF_0_7, attend_small_grid, pickled_values, plan_of, settings_of, small_grid
 from store_pickles import X
 from store_release import STORED
 from support.cases.patch_cases import rows_by_numpy
@@ -19,8 +19,10 @@ from cqsa_arrays.calls.resumable.control import results_in
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.verification.partial import verify_partial
 
-pytestmark = pytest.mark.parametrize("release", ["d7eaeb2"])
-WITH_FILES = [name for name, job in JOBS.items() if job.has_files]
+JOBS_BY_RELEASE = {"d7eaeb2": JOBS_OF_0_7, "389a88d": JOBS}
+EVERY_JOB = [(release, name) for release, jobs in JOBS_BY_RELEASE.items() for name in jobs]
+WITH_FILES = [(release, name) for release, name in EVERY_JOB if JOBS[name].has_files]
+every_release = pytest.mark.parametrize("release", JOBS_BY_RELEASE)
 
 
 def arrays_in(path):
@@ -31,8 +33,9 @@ def arrays_in(path):
 def assert_is_finished(name):
     suffix = JOBS[name].suffix
     for resumed, expected in zip(arrays_in(f"out{suffix}"), arrays_in(f"finished{suffix}"), strict=True):
+        assert np.isnan(expected).mean() <= (0.3 if JOBS[name].has_gaps else 0)
         tolerance = 4e-3 if expected.dtype == np.float16 else 1e-5
-        np.testing.assert_allclose(resumed, expected, rtol=tolerance, atol=tolerance, equal_nan=False, strict=True)
+        np.testing.assert_allclose(resumed, expected, rtol=tolerance, atol=tolerance, strict=True)
     if suffix in (".nc", ".zarr"):
         reading = {"engine": "zarr", "consolidated": False} if suffix == ".zarr" else {"engine": "netcdf4"}
         with xr.open_dataset(f"out{suffix}", **reading) as resumed:
@@ -40,7 +43,7 @@ def assert_is_finished(name):
     assert not [path for path in os.listdir() if path.endswith((".job", ".part", ".passes"))]
 
 
-@pytest.mark.parametrize("name", WITH_FILES)
+@pytest.mark.parametrize(("release", "name"), WITH_FILES)
 def test_resume_and_verify(unpack, capsys, release, name):
     unpack(f"{release}-grids", name)
     suffix = JOBS[name].suffix
@@ -59,13 +62,14 @@ def test_resume_and_verify(unpack, capsys, release, name):
     assert cqsa.verify(out, rows=8).passed
 
 
+@every_release
 @pytest.mark.parametrize("name", ["sliding", "rectangular"])
 def test_the_committed_rows_of_a_job_verify(unpack, release, name):
     unpack(f"{release}-grids", name)
     assert verify_partial("out.h5").passed
 
 
-@pytest.mark.parametrize("name", JOBS)
+@pytest.mark.parametrize(("release", "name"), EVERY_JOB)
 def test_the_released_call_continues_its_job_and_fits_its_budget(unpack, release, name):
     if this_instruction_set() != "avx2":
         pytest.skip("a repeated call does not move a job to another instruction set")
@@ -81,6 +85,7 @@ def stored_values(release):
     return pickle.loads((STORED / f"{release}-grids.pickle").read_bytes())
 
 
+@every_release
 def test_pickled_patches_have_their_rows(release):
     patches = stored_values(release)["patches"]
     grid = small_grid()
@@ -90,14 +95,20 @@ def test_pickled_patches_have_their_rows(release):
         "channels": rows_by_numpy(grid, 3, axes=(0, 2)),
         "xarray": rows_by_numpy(grid, 3, axes=(1, 2)),
     }
+    if release != "d7eaeb2":
+        expected["fill"] = rows_by_numpy(np.where(grid > 3, grid, -1), 3)
+        expected["five axes"] = rows_by_numpy(grid.reshape(3, 2, 2, 1, 5), (1, 1, 3, 1, 3))
     assert patches.keys() == expected.keys()
     for name, rows in patches.items():
         np.testing.assert_array_equal(pickle.loads(pickle.dumps(rows))[...], expected[name], strict=True)
         assert repr(rows) == repr(pickled_values()["patches"][name])
+        is_present = grid.ravel() > 3 if name == "fill" else slice(None)
+        present = expected[name][is_present]
         sums = np.ravel(cqsa.log_sum_exp(rows, rows, device="cpu"))
-        np.testing.assert_allclose(sums, cqsa.log_sum_exp(expected[name], expected[name], device="cpu"), 1e-5)
+        np.testing.assert_allclose(sums[is_present], cqsa.log_sum_exp(present, present, device="cpu"), 1e-5)
 
 
+@every_release
 def test_pickled_patches_of_a_file_have_their_rows(release, tmp_path, monkeypatch):
     content, rows = stored_values(release)["file"]
     monkeypatch.chdir(tmp_path)
@@ -106,6 +117,7 @@ def test_pickled_patches_of_a_file_have_their_rows(release, tmp_path, monkeypatc
     np.testing.assert_array_equal(rows[...], rows_by_numpy(X, 3, axes=(1, 2)))
 
 
+@every_release
 def test_pickled_masks_give_the_results_of_their_release(release):
     values = stored_values(release)
     for name, mask in values["masks"].items():
@@ -114,6 +126,7 @@ def test_pickled_masks_give_the_results_of_their_release(release):
     assert values["masks"]["window"] == pickled_values()["masks"]["window"]
 
 
+@every_release
 def test_pickled_plans_describe_themselves(release):
     for plan in stored_values(release)["plans"].values():
         assert plan.to_dict()["memory_bytes"] == plan.memory_bytes > 0
