@@ -35,7 +35,7 @@ def as_dates(since_1970: np.ndarray, calendar: str) -> np.ndarray:
 
     month = (12 * years + months).astype("M8[M]")
     start = month.astype("M8[us]")
-    last_day_us = ((month + 1).astype("M8[us]") - start).astype(np.int64) - _DAY_US
+    last_day_us = ((month + np.timedelta64(1, "M")).astype("M8[us]") - start).astype(np.int64) - _DAY_US
     sharing_days = np.maximum(1, (lengths_us[months] - last_day_us) // _DAY_US)
     in_month_us = np.minimum(in_month_us, last_day_us + (in_month_us - last_day_us) // sharing_days)
     return np.where(np.isnat(since_1970), np.datetime64("NaT", "us"), start + in_month_us.astype("m8[us]"))
