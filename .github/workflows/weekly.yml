@@ -1,7 +1,8 @@
 name: Weekly
 
 # CI pins its packages. These runs install the newest, and so show when one of them has changed an interface, such as
-# the undocumented ones in cqsa_arrays/system/library_internals.py.
+# the undocumented ones in cqsa_arrays/system/library_internals.py. They also test the oldest allowed versions, and run
+# the campaigns, which depend on chance.
 on:
   schedule:
     - cron: "17 4 * * 1"
@@ -14,17 +15,21 @@ jobs:
   tox:
     name: tox -e ${{ matrix.environment }}
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 300
     strategy:
       fail-fast: false
       matrix:
-        environment: [newest, frameworks]
+        include:
+          - {environment: newest, python: "3.14"}
+          - {environment: frameworks, python: "3.14"}
+          - {environment: campaigns, python: "3.14"}
+          - {environment: lowest, python: "3.11"}
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       - run: pip install tox
       - run: tox -e ${{ matrix.environment }}

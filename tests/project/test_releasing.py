@@ -1,6 +1,7 @@
 """The workflow and the changelog stay in step with the scripts, the README and the metadata."""
 
 import re
+from configparser import ConfigParser
 from pathlib import Path
 
 import cqsa_arrays
@@ -27,6 +28,17 @@ def test_the_workflow_runs_the_commands_of_the_readme_with_the_oldest_and_newest
     assert re.findall(r"- run: (pip .*)", text_of(".github/workflows/ci.yml")) == commands
     versions = re.findall(r"Python :: (3\.\d+)", text_of("setup.py"))
     assert matrix("python") == [versions[0], versions[-1]]
+
+
+def test_the_weekly_workflow_and_tox_test_the_libraries_on_the_oldest_and_newest_python():
+    weekly = dict(re.findall(r'{environment: (\w+), python: "(.*)"}', text_of(".github/workflows/weekly.yml")))
+    versions = re.findall(r"Python :: (3\.\d+)", text_of("setup.py"))
+    tox = ConfigParser(interpolation=None)
+    tox.read_string(text_of("tox.ini"))
+    assert weekly.keys() == {"newest", "lowest", "frameworks", "campaigns"}
+    for name, version in {"lowest": versions[0], "newest": versions[-1]}.items():
+        assert weekly[name] == version
+        assert tox[f"testenv:{name}"]["basepython"] == f"python{version}"
 
 
 def test_the_changelog_begins_with_this_version_and_dates_every_release():
