@@ -22,6 +22,7 @@ from ...storage import TokenSource
 from ..exact import (
     ScoreTile,
     VisibleKeys,
+    exact_lse,
     limits_of,
     max_queries,
     max_tokens,
@@ -113,11 +114,29 @@ def exact_sums(sample: Sample) -> dict[str, Expected]:
     total = expected.pop("total")
     # Correct the stored statistic by the total. Without l, m is the log-sum-exp.
     if statistic == "l":
-        return expected | {"l": replace(total, values=stored * total.values, allowed=stored[..., 0] * total.allowed)}
-    # A total near 0 may be right if scores are huge, and its logarithm would be out of all bounds.
-    is_explained = np.abs(total.values - 1) <= total.allowed[..., None]
-    corrections = np.where(is_explained & (total.values < 1), total.values - 1, np.log(total.values))
-    return expected | {"m": replace(total, values=stored + corrections)}
+        corrected = replace(total, values=stored * total.values, allowed=stored[..., 0] * total.allowed)
+    else:
+        # A total near 0 may be right if scores are huge, and its logarithm would be out of all bounds.
+        is_explained = np.abs(total.values - 1) <= total.allowed[..., None]
+        corrections = np.where(is_explained & (total.values < 1), total.values - 1, np.log(total.values))
+        corrected = replace(total, values=stored + corrections)
+    return expected | {statistic: _refusing_groundless_nan(sample, corrected, stored)}
+
+
+def _refusing_groundless_nan(sample: Sample, corrected: Expected, stored: np.ndarray) -> Expected:
+    """Expect a number, 1, wherever the ``stored`` statistic is NaN although the scores give no reason for that.
+
+    A NaN statistic makes NaN of all that is derived from it, so an output of nothing but NaN would agree with itself.
+    """
+    is_nan = np.isnan(stored)
+    if not is_nan.any():
+        return corrected
+    lse = exact_lse(sample)
+    has_reason = ~(lse.values < np.inf)
+    for marks in (lse.may_overflow, lse.is_unbounded):
+        if marks is not None:
+            has_reason |= marks[..., None]
+    return replace(corrected, values=np.where(is_nan & ~has_reason, 1.0, corrected.values))
 
 
 def _add_head(
