@@ -13,6 +13,7 @@ import shutil
 import sys
 import time
 from argparse import Namespace
+from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict
 from typing import Any, Literal
@@ -52,6 +53,7 @@ from ..verification.partial import verify_partial
 from ..verification.recomputation import compare_with_device
 from ..verification.tolerance import Verdict
 from ..verification.two_outputs import compare_files
+from . import gpu_check
 from .completion import script
 from .conversion import convert as copy_arrays
 from .conversion import source_to_copy
@@ -70,15 +72,16 @@ def _text(arguments: Namespace, report: Any) -> str:
     return report.to_json() if arguments.json else str(report)
 
 
-def attend(arguments: Namespace) -> None:
+def attend(arguments: Namespace) -> Verdict | None:
     """Start or continue the job that writes the output file, or only begin it, and print a summary."""
     if arguments.prepare:
         _prepare(arguments)
-    else:
-        _run(request_of(arguments, progress=not arguments.quiet), arguments)
+        return None
+    request = request_of(arguments, progress=not arguments.quiet)
+    return _run(request, arguments, {**request.arrays, "mask": arguments.mask})
 
 
-def operation(arguments: Namespace) -> None:
+def operation(arguments: Namespace) -> Verdict | None:
     """Run the job of another operation as ``attend`` does, or print its plans."""
     if not arguments.dry_run:
         return attend(arguments)
@@ -87,20 +90,28 @@ def operation(arguments: Namespace) -> None:
         print(json.dumps({"passes": [json.loads(of_pass.to_json()) for of_pass in plans]}, indent=1))
     else:
         print(*plans, sep="\n\n")
+    return None
 
 
-def resume(arguments: Namespace) -> None:
+def resume(arguments: Namespace) -> Verdict | None:
     """Continue an unfinished job. If it is finished, print its status."""
     final_status = finished(arguments.out)
     if final_status is None:
         try:
-            return _run(resumed(arguments.out, **_changes(arguments)), arguments)
+            request = resumed(arguments.out, **_changes(arguments))
+            return _run(request, arguments, request.arrays)
         except (ArgumentError, StorageError):
             final_status = finished(arguments.out)  # another process may have finished it meanwhile
             if final_status is None:
                 raise
-    if arguments.json or not arguments.quiet:
-        print(_text(arguments, final_status))
+    check = gpu_check.check_gpu_output(arguments, _moved_inputs(arguments), _stop(arguments))
+    if arguments.json:
+        print(json.dumps(json.loads(final_status.to_json()) | gpu_check.json_fields(check)))
+    elif not arguments.quiet:
+        print(final_status)
+        if check is not None:
+            print(gpu_check.verdict_line(check))
+    return gpu_check.conclude(arguments, check)
 
 
 def _prepare(arguments: Namespace) -> None:
@@ -147,8 +158,13 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
         progress=not arguments.quiet, locking=arguments.locking, check_inputs=arguments.check_inputs,
         trace=arguments.trace,
     )  # fmt: skip
-    named = {name: getattr(arguments, name) for name in (*INPUTS, "mask")} | dict(arguments.inputs or ())
+    named = _moved_inputs(arguments)
     return {"device": arguments.device, "memory": arguments.memory, "options": options, "named": named}
+
+
+def _moved_inputs(arguments: Namespace) -> dict[str, Any]:
+    """Return the new place of each input of a job, or None if no option names one."""
+    return {name: getattr(arguments, name) for name in (*INPUTS, "mask")} | dict(arguments.inputs or ())
 
 
 def _stop(arguments: Namespace) -> Stop:
@@ -159,22 +175,37 @@ def _stop(arguments: Namespace) -> Stop:
     return stop
 
 
-def _run(request: Request, arguments: Namespace) -> None:
-    """Run a durable job and print a summary. A signal or the time limit makes it commit its progress and stop."""
-    ended, last_plan = work_on(request, Share(), _stop(arguments))
+def _run(request: Request, arguments: Namespace, places: Mapping[str, Any]) -> Verdict | None:
+    """Run a durable job whose inputs are at ``places``, check a GPU's result, and print a summary.
+
+    A signal or the time limit makes the job commit its progress and stop.
+    """
+    stop = _stop(arguments)
+    ended, last_plan = work_on(request, Share(), stop)
     require_ended(arguments.out, ended)
+    prints_text = not (arguments.json or arguments.quiet)
+    if prints_text:
+        print(_results_line(request, arguments.out, last_plan))
+        print(_summary(ended.report, last_plan), flush=True)
+    check = gpu_check.check_gpu_output(arguments, places, stop)
     if arguments.json:
-        print(json.dumps({"out": arguments.out, **asdict(ended.report), "plan": last_plan.to_dict()}))
-    elif not arguments.quiet:
-        out = one_line(arguments.out)
-        arrays = stored_results(arguments.out, request.reduction, request.locking)
-        has_grid = isinstance(request.q, Patches)
-        layouts = {name: "" if has_grid else array.layout for name, array in arrays.items()}
-        shown = [f"/{name} {layouts[name]}{array.shape} {array.dtype.name}" for name, array in arrays.items()]
-        shown += [f"and /{output.name}" for output in last_plan.problem.result.outputs if output.name not in arrays]
-        print(f"{out}: {', '.join(shown)}")
-        print(_summary(ended.report, last_plan))
-        print(f"check it: cqsa verify {out}")
+        summary = {"out": arguments.out, **asdict(ended.report), "plan": last_plan.to_dict()}
+        print(json.dumps(summary | gpu_check.json_fields(check)))
+    elif prints_text and check is not None:
+        print(gpu_check.verdict_line(check))
+    elif prints_text:
+        print(f"check it: cqsa verify {one_line(arguments.out)}")
+    return gpu_check.conclude(arguments, check)
+
+
+def _results_line(request: Request, out: str, plan: Plan) -> str:
+    """Return the name of the finished output ``out``, and its arrays."""
+    arrays = stored_results(out, request.reduction, request.locking)
+    has_grid = isinstance(request.q, Patches)
+    layouts = {name: "" if has_grid else array.layout for name, array in arrays.items()}
+    shown = [f"/{name} {layouts[name]}{array.shape} {array.dtype.name}" for name, array in arrays.items()]
+    shown += [f"and /{output.name}" for output in plan.problem.result.outputs if output.name not in arrays]
+    return f"{one_line(out)}: {', '.join(shown)}"
 
 
 def _summary(report: RunReport, plan: Plan) -> str:

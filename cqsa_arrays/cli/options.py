@@ -77,8 +77,8 @@ _PLANNED_OUT = inputs.output_file(default="out.h5")
 _JOB = positional("out", "OUT.h5", "output file of the job")
 
 _NEW_JOB = (
-    inputs.OVERWRITE, *run.resources(), run.MAX_TIME, run.CHECKPOINT, run.RESTART, *run.WORKERS, run.PREPARE,
-    *run.DIVISION, run.CHECK_INPUTS, run.QUIET, run.TRACE,
+    inputs.OVERWRITE, *run.resources(), run.NO_VERIFY, run.MAX_TIME, run.CHECKPOINT, run.RESTART, *run.WORKERS,
+    run.PREPARE, *run.DIVISION, run.CHECK_INPUTS, run.QUIET, run.TRACE,
 )  # fmt: skip
 _PLAN = (
     *inputs.shapes("those of the input file"), *run.resources(run.DEVICES + run.GPU_MODELS), run.CHECKPOINT,
@@ -226,7 +226,7 @@ COMMANDS: dict[str, CommandOptions] = {
     "info": CommandOptions(_INFO),
     "convert": CommandOptions(_CONVERT),
     "status": CommandOptions(_STATUS),
-    "resume": CommandOptions((_JOB, _RESUME_MEMORY, *_UNFINISHED_JOB)),
+    "resume": CommandOptions((_JOB, _RESUME_MEMORY, *_UNFINISHED_JOB, run.NO_VERIFY)),
     "lane": CommandOptions((_LANE, _JOB, _LANE_MEMORY, *_UNFINISHED_JOB)),
     "submit": CommandOptions(_SUBMIT),
     **{name: _operation(command) for name, command in OPERATIONS.items()},

@@ -45,6 +45,11 @@ def resources(devices: tuple[str, ...] = DEVICES) -> tuple[Option, ...]:
     )  # fmt: skip
 
 
+NO_VERIFY = flag(
+    OptionGroup.RESOURCES, "--no-verify", "do not check a sample of a GPU's finished result against the CPU",
+    dest="verify", action="store_false",
+)  # fmt: skip
+
 # ---- stopping and resuming
 
 MAX_TIME = option(

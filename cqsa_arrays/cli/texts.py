@@ -71,7 +71,10 @@ Compute softmax(scale * q @ k.T) @ v from the arrays /q, /k and /v of the input 
 .safetensors or .zarr.
 
 The job saves its progress in the directory OUT.h5.job. After an interruption, repeat the command or run "cqsa resume
-OUT.h5". If the job is finished and its inputs are unchanged, nothing is computed again.""",
+OUT.h5". If the job is finished and its inputs are unchanged, nothing is computed again.
+
+If a GPU has computed the result, the command checks 32 rows against the CPU, unless that would take long. If they are
+wrong, the output file is kept and the exit code is 1.""",
         """\
 cqsa attend qkv.h5 -o causal.h5 --memory 4G --causal
 cqsa attend --q q.npy --k k.npy --v v.npy -o out.npy
@@ -81,7 +84,7 @@ cqsa attend 'part-*.h5' -o window.h5 --window 127,0
 cqsa attend qkv.mat.T -o matlab.h5
 # Stop after 8 hours. The same command continues the job.
 cqsa attend qkv.h5 -o long.h5 --max-time 8h""",
-        exit_codes=(3,),
+        exit_codes=(1, 3),
     ),
     "plan": CommandText(
         "[QKV.h5 | --tokens N] [options]",
@@ -205,7 +208,7 @@ cqsa resume out.h5
 cqsa resume out.h5 --max-time 8h
 cqsa resume out.h5 --device cpu --memory 2G
 cqsa resume out.h5 --q moved.h5:/q --k moved.h5:/k --v moved.h5:/v""",
-        exit_codes=(3,),
+        exit_codes=(1, 3),
     ),
     "lane": CommandText(
         "OUT.h5 [options]",
@@ -321,7 +324,7 @@ and compare work on its output file."""
         command.summary,
         description,
         f"cqsa {command.name} {command.example} --plan\ncqsa {command.name} {command.example}",
-        exit_codes=(3,),
+        exit_codes=(1, 3),
     )
 
 

@@ -14,7 +14,7 @@ RELEASED_ABBREVIATIONS = {
     "cqsa make": {"--key-tokens": "--k", "--layout": "--l"},
 }
 # These are newer than all other options with their prefixes, so they are meant only if nothing else matches.
-NEWEST_OPTIONS = ("--reads", "--patch", "--grid-window", "--grid-axes", "--wrap", "--fill")
+NEWEST_OPTIONS = ("--reads", "--patch", "--grid-window", "--grid-axes", "--wrap", "--fill", "--no-verify")
 
 
 def released_meaning(command: str, typed: str, options: list[str]) -> list[str]:

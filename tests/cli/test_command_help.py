@@ -123,7 +123,8 @@ def test_the_first_help_lists_every_exit_code(help_of) -> None:
 @pytest.mark.parametrize("name", ALL)
 def test_a_command_lists_the_exit_codes_that_it_can_return(name, help_of) -> None:
     checks = ("verify", "compare", "demo")
-    commands_of_code = {1: (*checks, "doctor"), 3: RUNS_JOBS, 4: checks, 5: ("lane",)}
+    check_a_gpu = set(RUNS_JOBS) - {"lane"}
+    commands_of_code = {1: (*checks, *check_a_gpu, "doctor"), 3: RUNS_JOBS, 4: checks, 5: ("lane",)}
     codes = [0, 2, 130, 141, 143, *(code for code, commands in commands_of_code.items() if name in commands)]
     assert entries(sections(help_of(name))["exit codes"]) == [str(code) for code in sorted(codes)]
 

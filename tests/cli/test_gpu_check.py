@@ -1,0 +1,204 @@
+"""A command that finishes a job on a GPU, or finds its output, checks rows against the CPU. The GPU is simulated."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+
+import h5py
+import numpy as np
+import pytest
+from support.cases.durable_cases import await_next_file_time
+from support.command_line import run_without_trial
+from support.simulated_gpu.simulated_cuda import simulated_gpu
+
+from cqsa_arrays.cli import commands
+from cqsa_arrays.cli.parser import build_parser
+from cqsa_arrays.engine import Inputs
+from cqsa_arrays.operations.attention.reduction import SoftmaxAttention
+from cqsa_arrays.scoring.attention import Attention
+from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
+from cqsa_arrays.scoring.scores.score import DotProduct
+from cqsa_arrays.storage import InputSpec, make_inputs
+from cqsa_arrays.storage.reading.declared import DeclaredSource
+from cqsa_arrays.verification import spot_check
+from cqsa_arrays.verification.checks import Computation
+
+TOKENS = 300
+ATTEND = "attend qkv.h5 -o out.h5 --causal --device cuda"
+PASSED = "checked up to 32 rows of each head against the CPU: passed"
+ADVICE = "check it: cqsa verify out.h5"
+
+
+@pytest.fixture
+def command(capsys, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    make_inputs("qkv.h5", InputSpec(tokens=TOKENS, heads=2, head_dim=16, dtype="float16"))
+    await_next_file_time()
+    with simulated_gpu(0):
+        yield lambda line: run_without_trial(capsys, *line.split())
+
+
+@pytest.fixture
+def spoil(monkeypatch):
+    """``spoil(rows)`` makes these rows wrong in every output that a command finishes from then on."""
+
+    def plant(rows=slice(None)):
+        def work_on(*arguments):
+            is_new = not os.path.exists("out.h5")
+            ended = sound_work_on(*arguments)
+            if is_new and os.path.exists("out.h5"):
+                with h5py.File("out.h5", "r+") as file:
+                    file["out"][0, 1, rows] = 0
+            return ended
+
+        sound_work_on = commands.work_on
+        monkeypatch.setattr(commands, "work_on", work_on)
+
+    return plant
+
+
+def assert_failed(done):
+    assert done.code == 1, done
+    assert "FAILED" in done.err
+    assert "cqsa doctor --check" in done.err
+    assert "--device cpu --overwrite" in done.err
+    assert os.path.exists("out.h5")
+
+
+def test_one_line_reports_a_pass_and_json_gains_one_key(command):
+    done = command(ATTEND)
+    assert (done.code, done.out.splitlines()[2:]) == (0, [PASSED])
+    assert command(f"{ATTEND} --no-verify").out.splitlines()[2:] == [ADVICE]
+    assert command("resume out.h5").out.splitlines()[-1] == PASSED
+    for line in ATTEND, "resume out.h5":
+        checked = json.loads(command(f"{line} --json").out)
+        report = checked.pop("verification")
+        assert (report["verdict"], report["rows"]) == ("passed", 2 * 32)
+        assert checked == json.loads(command(f"{line} --json --no-verify").out)
+        done = command(f"{line} --quiet")
+        assert (done.code, done.out, done.err) == (0, "", "")
+
+
+@pytest.mark.parametrize(
+    ("rows", "flag"), [(0, ""), (slice(100, 200), "--quiet"), (TOKENS - 1, "--json")], ids=["start", "middle", "end"]
+)
+def test_wrong_rows_fail_again_and_again(rows, flag, command, spoil):
+    spoil(rows)
+    for line in ATTEND, ATTEND, "resume out.h5", f"{ATTEND} --device cpu":
+        done = command(f"{line} {flag}")
+        assert_failed(done)
+        if flag == "--json":
+            assert json.loads(done.out)["verification"]["verdict"] == "failed"
+    assert command(f"{ATTEND} --no-verify").code == 0
+    assert command("resume out.h5 --no-verify").code == 0
+
+
+def test_the_advice_gives_a_right_output_which_is_not_checked(command, spoil):
+    spoil()
+    assert_failed(command(ATTEND))
+    done = command(f"{ATTEND} --device cpu --overwrite")
+    assert (done.code, done.out.splitlines()[-1]) == (0, ADVICE)
+    assert command("verify out.h5").code == 0
+
+
+def test_resume_checks_and_lane_does_not(command, spoil):
+    assert command(f"{ATTEND} --prepare").code == 0
+    assert command("lane out.h5").code == 0
+    with h5py.File("out.h5", "r+") as file:
+        file["out"][...] = 0
+    assert command("lane out.h5").code == 5
+    os.remove("out.h5")
+    spoil()
+    assert command(f"{ATTEND} --prepare").code == 0
+    assert_failed(command("resume out.h5"))
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "attend new.h5 -o out.h5 --causal --device cuda --mask new.npy",
+        "resume out.h5 --q new.h5 --k new.h5 --v new.h5 --mask new.npy",
+    ],
+    ids=["attend", "resume"],
+)
+def test_inputs_are_read_where_the_command_found_them(line, command, spoil):
+    np.save("mask.npy", np.random.default_rng(0).random((TOKENS, TOKENS)) < 0.5)
+    assert command(f"{ATTEND} --mask mask.npy --prepare").code == 0
+    os.rename("qkv.h5", "new.h5")
+    os.rename("mask.npy", "new.npy")
+    spoil()
+    assert_failed(command(line))
+    assert_failed(command("resume out.h5 --q new.h5 --k new.h5 --v new.h5 --mask new.npy"))
+
+
+def test_inputs_behind_a_link_are_found(command):
+    os.mkdir("links")
+    with h5py.File("links/qkv.h5", "w") as file:
+        file.update({name: h5py.ExternalLink("../qkv.h5", name) for name in "qkv"})
+    assert command("attend links/qkv.h5 -o out.h5 --device cuda --follow-links").out.splitlines()[-1] == PASSED
+
+
+def test_a_job_that_cannot_be_checked_ends_as_without_a_check(command, monkeypatch):
+    assert command(ATTEND).code == 0
+    shutil.move("qkv.h5", "elsewhere.h5")
+    done = command("resume out.h5")
+    assert (done.code, done.out.splitlines()[-1].strip(), done.err) == (0, ADVICE, "")
+
+    def refuse(*arguments, **keywords):
+        raise MemoryError
+
+    monkeypatch.setattr(spot_check, "verify", refuse)
+    done = command("attend elsewhere.h5 -o out.h5 --device cuda --overwrite")
+    assert (done.code, done.out.splitlines()[-1]) == (0, ADVICE)
+
+
+@pytest.mark.parametrize(
+    ("check_s", "job_s", "flags", "is_checked"),
+    [
+        (1.9, 0.1, "", True),
+        (2.1, 0.1, "", False),
+        (499, 10_000, "", True),
+        (501, 10_000, "", False),
+        (4000, 1e6, "--max-time 1h", False),
+        (4000, 1e6, "--max-time 9h", True),
+    ],
+)
+def test_a_long_check_is_skipped(check_s, job_s, flags, is_checked, command, monkeypatch):
+    monkeypatch.setattr(spot_check, "estimated_check_s", lambda computation: check_s)
+    monkeypatch.setattr(spot_check, "_estimated_job_s", lambda call: job_s)
+    for _ in range(2):
+        done = command(f"{ATTEND} {flags}")
+        assert (done.code, done.out.splitlines()[-1]) == (0, PASSED if is_checked else ADVICE)
+
+
+def test_the_time_of_the_job_is_that_of_its_stored_plan(command):
+    plan = json.loads(command(f"{ATTEND} --json").out)["plan"]
+    assert spot_check._estimated_job_s(spot_check.stored_call("out.h5")) == plan["chosen"]["estimated_s"] > 0
+
+
+@pytest.mark.parametrize(
+    ("spec", "mask", "least_s", "most_s"),
+    [
+        (InputSpec(10_000, heads=4), Causal(), 0.01, 2),
+        (InputSpec(10**9), Window(127, 0), 0, 2),
+        (InputSpec(10**9), Causal(), 100, 3000),
+        (InputSpec(1, key_tokens=10**8), Full(), 10, 300),
+        (InputSpec(16, heads=100, batch=100), Full(), 10, 300),
+    ],
+    ids=["small", "window", "dense", "one query", "many heads"],
+)
+def test_the_estimate_follows_the_keys_that_rows_see(spec, mask, least_s, most_s):
+    inputs = Inputs(**{array.name: DeclaredSource("qkv.h5", array) for array in spec.arrays})
+    computation = Computation(SoftmaxAttention(), inputs, Attention(mask, DotProduct(1.0)), "cuda:0")
+    assert least_s < spot_check.estimated_check_s(computation) < most_s
+
+
+def test_released_abbreviations_keep_their_meaning():
+    parse = build_parser().parse_args
+    arguments = parse(["attend", "in.h5", "-o", "out.h5", "--no"])
+    assert (arguments.skip, arguments.verify) == (False, True)
+    arguments = parse(["linear-attention", "in.h5", "-o", "out.h5", "--n"])
+    assert (arguments.normalize, arguments.verify) == (False, True)
+    assert not parse(["attend", "in.h5", "-o", "out.h5", "--no-v"]).verify
