@@ -25,7 +25,7 @@ CHEAP_SHARE = 0.03
 # Reading and SHA-256 on one core without instructions for it.
 HASHED_BYTES_PER_S = 500e6
 # Each head is read and hashed by itself, and each part is opened.
-HEAD_S = 10e-6
+HEAD_S = 30e-6
 PART_S = 1e-3
 # The threads that a job on the CPU is assumed to have.
 ASSUMED_THREADS = 4

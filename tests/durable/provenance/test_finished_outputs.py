@@ -24,6 +24,7 @@ from support.cases.durable_cases import (
     run_and_read,
     unbroken,
 )
+from support.cases.edited_inputs import make_hashing_costly
 from support.systems import require_posix
 
 import cqsa_arrays as cqsa
@@ -109,9 +110,16 @@ def test_repeating_a_call_that_another_version_finished_needs_overwrite(here, op
     assert run([*argv, "--overwrite"]) == 0
 
 
-@pytest.mark.parametrize(
-    "more", [["--offset", "1"], ["--scale", "0.5"], ["--dtype", "float64"], ["--check-inputs", "full"], ["--restart"]]
-)
+def test_a_full_check_accepts_only_an_output_with_full_hashes(finished, monkeypatch) -> None:
+    assert run(command(CASE, "--check-inputs", "full")) == 0, log()
+    assert is_untouched(finished)
+    make_hashing_costly(monkeypatch)
+    assert run(command(CASE, "--overwrite")) == 0, log()
+    assert run(command(CASE, "--check-inputs", "full")) == 2
+    assert EXISTS in log()
+
+
+@pytest.mark.parametrize("more", [["--offset", "1"], ["--scale", "0.5"], ["--dtype", "float64"], ["--restart"]])
 def test_another_problem_is_not_it(finished, more) -> None:
     argv = [word for word in command(CASE) if word != "--causal"] if "--offset" in more else command(CASE)
     assert run([*argv, *more]) == 2

@@ -10,6 +10,7 @@ from pathlib import Path
 import h5py
 import pytest
 from support.cases.durable_cases import command, digest, folder, log, make, run, unbroken
+from support.cases.edited_inputs import make_hashing_costly
 from support.cases.fault_cases import goes_on, refused
 from support.cases.input_cases import (
     CASE,
@@ -40,6 +41,11 @@ def begun(here) -> str:
     expected = unbroken(CASE)
     stopped()
     return expected
+
+
+@pytest.fixture
+def only_samples(monkeypatch) -> None:
+    make_hashing_costly(monkeypatch)
 
 
 # ---- nothing of the content has changed
@@ -201,7 +207,7 @@ def test_a_change_outside_of_them_is_seen_by_all_that_is_checked_in_full(here) -
     refused("qkv.h5:/q has changed since", *VERIFY, "--check-inputs", "full")
 
 
-def test_a_change_outside_of_them_is_not_seen_by_samples(here) -> None:
+def test_a_change_outside_of_them_is_not_seen_by_samples(only_samples, here) -> None:
     """As it is stated; what was computed of both is then for ``verify`` to find."""
     make(CASE)
     stopped()
@@ -209,10 +215,15 @@ def test_a_change_outside_of_them_is_not_seen_by_samples(here) -> None:
     assert run(RESUME) == 0, log()
 
 
-def test_everything_cannot_be_checked_where_only_samples_are_known(begun) -> None:
+def test_everything_cannot_be_checked_where_only_samples_are_known(only_samples, here) -> None:
+    make(CASE)
+    finished()
+    expected = digest()
+    os.remove("out.h5")
+    stopped()
     refused("check-inputs: found full; expected sampled", *RESUME, "--check-inputs", "full")
     refused("check-inputs: found full; expected sampled", *command(CASE), "--check-inputs", "full")
-    goes_on(begun)
+    goes_on(expected)
     refused("check-inputs: found full; expected sampled", *VERIFY, "--check-inputs", "full")
 
 

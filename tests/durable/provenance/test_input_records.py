@@ -40,7 +40,8 @@ def test_the_same_job_in_two_folders_gives_the_same_bytes(here, more) -> None:
     stored = json.loads(str(attributes("one/results/out.h5")["inputs"]))["q"]
     assert (stored["relative"], stored["given"], stored["dataset"]) == ("../qkv.h5", "qkv.h5", "/q")
     assert not {"path", "mtime_ns", "ctime_ns", "inode"} & set(stored)
-    assert ("full" in stored) == ("full" in more)
+    assert "full" in stored
+    assert ("automatic" in stored) == ("full" not in more)
 
 
 def test_calls_that_are_not_durable_say_the_same(here) -> None:
