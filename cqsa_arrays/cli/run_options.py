@@ -131,7 +131,8 @@ READS = option(
 )  # fmt: skip
 CHECK_INPUTS = option(
     OptionGroup.ADVANCED, "--check-inputs", values.DEPTH,
-    "how much of each input is hashed to detect that it has changed: sampled (64 blocks of 16 tokens) or full",
+    "how much of each input is hashed to detect that it has changed: sampled (64 blocks of 16 tokens; a new job"
+    " hashes all if that is cheap) or full",
     default="sampled",
 )  # fmt: skip
 FOLLOW_LINKS = flag(

@@ -104,8 +104,8 @@ def resume(
     progress : bool, optional
         Whether to show a progress bar. By default it appears after five seconds, on a terminal or in a notebook.
     check_inputs : {"sampled", "full"}, default "sampled"
-        How to check that the inputs are unchanged: by hashing a sample of blocks, or all the data. See `Options`. The
-        names and modification times of the files do not matter.
+        How to check that the inputs are unchanged: by hashing a sample of blocks, or all the data. See `Options`. If
+        the job has a hash of all the data, "sampled" compares it too for a file that was touched or replaced.
     q, k, v, bias : str or DiskArray, optional
         The new location of an input that has moved, such as "file.h5:/q". By default each input is looked for first at
         its old location relative to ``out``, and then at the path that was originally given, relative to the working

@@ -4,6 +4,7 @@ import os
 
 import numpy as np
 import pytest
+from support.cases.edited_inputs import make_hashing_costly
 from support.file_times import freeze_times
 
 import cqsa_arrays as cqsa
@@ -83,6 +84,7 @@ def test_a_write_that_leaves_the_times_is_noticed(name, durable, run_with, monke
 
 
 @by_kind_of_input
-def test_a_job_warns_if_only_samples_speak_against_a_write(name, run_with, caplog):
+def test_a_job_warns_if_only_samples_speak_against_a_write(name, run_with, caplog, monkeypatch):
+    make_hashing_costly(monkeypatch)
     run_with(name, True, lambda: os.utime("part-0.npy", (1, 1)))
     assert caplog.text.count("part-0.npy: its modification time changed") == 1
