@@ -45,7 +45,7 @@ def plan_for(
     """
     chunks = None if options.chunks is None else int(options.chunks)
     if gpu is not None:
-        problem = with_short_launches(problem, gpu)  # limits the keys of a step: a launch cannot be interrupted
+        problem = with_short_launches(problem, gpu)  # a launch cannot be interrupted
     plan_on = partial(  # a function of the machine, so that several numbers of threads can be tried
         _choose_within,
         problem,
@@ -111,6 +111,8 @@ def adopted_plan(
     problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, device: str, job: JobRecord
 ) -> Plan:
     """Return the plan with the cover, lanes and assignment of the unfinished ``job``. Raises BudgetError."""
+    if gpu is not None:
+        problem = with_short_launches(problem, gpu)
     threads = arguments.machine(options, gpu).threads
     if gpu is None and not options.threads:
         threads = min(threads, MAX_UPGRADE_THREADS)

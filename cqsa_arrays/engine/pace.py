@@ -61,6 +61,7 @@ class Pace:
             self._part_s = DEVICE_PART_S
             first_share = DEVICE_FIRST_SHARE
             pair_s = chosen.pair_s
+        self._estimated_rate = 1 / chosen.pair_s if chosen.pair_s else math.inf  # in pairs per second
         first_part_s = first_share * self._part_s
         row_s = chosen.part_s / chosen.part_rows
         self._first_pairs = first_part_s / pair_s if pair_s else math.inf
@@ -115,9 +116,8 @@ class Pace:
         """Whether a queued part should finish before another is submitted."""
         if self._is_pipelined:  # even the latest part counts: a job expects to stop within the time of one
             return self._pending_pairs > (self._rate or 0) * MAX_QUEUED_S
-        if self._rate is None:
-            return False
-        return self._pending_pairs - self._last_part_pairs > self._rate * MAX_QUEUED_S
+        rate = self._rate or self._estimated_rate
+        return self._pending_pairs - self._last_part_pairs > rate * MAX_QUEUED_S
 
     def rows(self, work: Work) -> int:
         """Number of rows in the next part, which is the start of ``work``."""

@@ -13,7 +13,7 @@ from ..kernels.cuda.score import layout_of
 from ..kernels.cuda.tiled.call import max_parts
 from ..kernels.cuda.tiled.variants import TiledVariant, tiled_variant
 from ..planner import Problem
-from ..planner.buffers import device_tiling, mask_buffers
+from ..planner.buffers import device_tiling, keys_at_once, mask_buffers
 from ..planner.groups import COLUMNS
 from ..planner.kernel import VECTOR, GpuCode, Slots
 from ..planner.protocols import Compiled, OnGpu, Scored
@@ -114,7 +114,7 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         """
         if sizes.lean_scratch:
             return 0
-        keys = min(problem.key_tokens, sizes.key_chunk * sizes.key_slots)
+        keys = keys_at_once(problem, sizes)
         heads_per_row = max(1, sizes.key_heads // sizes.query_heads)
         pairs = resident_pairs(sizes.query_heads, sizes.query_chunk, keys) * heads_per_row
         dims = problem.head_dim, problem.value_dim
@@ -125,7 +125,7 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         if not self.cuda_family.divides_columns or sizes.lean_scratch:
             return 0
         rows = sizes.query_heads * sizes.query_chunk
-        keys = min(problem.key_tokens, sizes.key_chunk * sizes.key_slots)
+        keys = keys_at_once(problem, sizes)
         key_bytes = sizes.key_heads * keys * problem.head_dim * problem.k.itemsize
         room_bytes = key_bytes if problem.keys_in_place else key_bytes // 8  # copied keys compete for the budget
         fitting = room_bytes // (rows * problem.state.row_bytes)

@@ -206,9 +206,15 @@ def mask_buffers(bounds: Buffer, tiling: MaskTiling | None) -> tuple[Buffer, Buf
     return no_bounds, Buffer("mask tiles", "mask tiles", MEMORY, (1, tiling.size_bytes), "bool")
 
 
+def max_launch_keys(problem: Problem, sizes: Residency) -> int | None:
+    """Return the limit on the keys of a launch, if any. Without states, a step cannot be cut into launches."""
+    return None if sizes.state is None else problem.max_launch_keys
+
+
 def keys_at_once(problem: Problem, sizes: Residency) -> int:
     """Return the most keys that a launch can have."""
-    return min(problem.key_tokens, sizes.key_chunk * sizes.key_slots)
+    resident_keys = min(problem.key_tokens, sizes.key_chunk * sizes.key_slots)
+    return min(resident_keys, max_launch_keys(problem, sizes) or resident_keys)
 
 
 def keys_of_block(problem: Problem, sizes: Residency) -> int | None:

@@ -145,6 +145,11 @@ def _visible_blocks(problem: Problem, machine: Machine, query_parts: int, key_pa
     return blocks / min(query_parts, SAMPLED_TILES)
 
 
+def _is_one_launch(problem: Problem, keys: int) -> bool:
+    """Whether a GPU finishes the rows of a step in one launch, if that step has all their ``keys``."""
+    return problem.is_short_step(keys) and OnGpu.of(problem.reduction).finishes_in_one_launch(problem)
+
+
 class _Slots(NamedTuple):
     """Numbers of slots for chunks."""
 
@@ -188,7 +193,7 @@ def cqs_residency(problem: Problem, machine: Machine, group: tuple[int, int], st
     state_rows = problem.query_tokens
     if machine.gpu:
         slots = _cqs_device_slots(problem, group_heads, states, chunks)
-        if chunks == 1 and OnGpu.of(problem.reduction).finishes_in_one_launch(problem):
+        if chunks == 1 and _is_one_launch(problem, problem.key_tokens):
             state = None  # the kernel writes finished rows directly
     else:
         slots = _Slots(keys=set_size(chunks), queries=1, states=chunks)
@@ -270,8 +275,8 @@ def rectangular_residency(
         query_slots = 2  # a layer on the CPU reads the next tile while it computes one
 
     state: StateLayout | None = problem.state
-    launch_has_all_keys = key_parts == 1 or (keys_stay and (sliding or 0) <= MAX_PIECES)
-    if machine.gpu and launch_has_all_keys and OnGpu.of(problem.reduction).finishes_in_one_launch(problem):
+    step_has_all_keys = key_parts == 1 or (keys_stay and (sliding or 0) <= MAX_PIECES)
+    if machine.gpu and step_has_all_keys and _is_one_launch(problem, keys.longest * key_slots):
         state = None  # the kernel writes finished rows directly
     return Residency(
         query_heads=group_heads,

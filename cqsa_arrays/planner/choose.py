@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import product
@@ -43,6 +43,8 @@ MAX_STATE_WRITES = 2.0
 MAX_DETOUR = 1.5
 # CQS must let a durable job commit at least this often, or as often as its caller asks.
 MAX_INTERVAL_S = 900.0
+# CQS on a GPU may take this many times as long to move fewer states. The estimates cannot tell smaller differences.
+MAX_SLOWDOWN_FOR_STATES = 1.01
 
 
 @plan_cache(maxsize=64)  # the search takes 4 ms, and a call of several passes plans each twice
@@ -89,8 +91,14 @@ def choose(
         if reason is not None:
             return Plan(problem, device, budget, best_rectangular, None, reason)
 
-    cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes))
-    best_cqs = best(cqs)
+    def best_of_cqs(candidates: Sequence[Candidate]) -> Candidate | None:
+        if not machine.gpu:
+            return best(candidates)
+        fitting = [candidate for candidate in candidates if _fits_host(candidate, budget)]
+        return _best_on_gpu(fitting, best_rectangular if cover == "auto" else None, cost)
+
+    cqs = list(cqs_candidates(problem, machine, budget.memory_bytes, chunks, lanes, partial(_fits_host, budget=budget)))
+    best_cqs = best_of_cqs(cqs)
     selection = _select(best_cqs, best_rectangular, cover, cost, lanes)
     # CQS Divide must be able to commit often enough: as wanted, or at least as often as the rectangular cover.
     if durable and cover == "auto" and selection.chosen is not None and best_rectangular is not None:
@@ -100,7 +108,7 @@ def choose(
         cqs_interval_s = shortest_interval_s(selection.chosen)
         if cqs_interval_s > limit_s:  # smaller groups of heads have fewer states to save
             saved_in_time = [candidate for candidate in cqs if shortest_interval_s(candidate) <= limit_s]
-            selection = _select(best(saved_in_time), best_rectangular, cover, cost, lanes)
+            selection = _select(best_of_cqs(saved_in_time), best_rectangular, cover, cost, lanes)
             if selection.chosen is best_rectangular:
                 reason = f"cqs could be saved only every {format_seconds(cqs_interval_s)}"
                 selection = _Selection(best_rectangular, reason)
@@ -113,7 +121,7 @@ def choose(
     choose_again = partial(
         choose, cover=cover, chunks=chunks, device=device, durable=durable, lanes=lanes, interval_s=interval_s
     )
-    if problem.max_step_keys is not None:  # short steps need states, for which the smallest budgets have no room
+    if problem.max_step_keys is not None:  # short launches need states, for which the smallest budgets have no room
         return choose_again(replace(problem, max_step_keys=None), budget, machine)
     too_large_for_host = {"cqs": cqs, "rectangular": rectangular}.get(cover, cqs + rectangular)
     if too_large_for_host:  # these fit the GPU, so the host's budget has ruled them out
@@ -176,6 +184,31 @@ def _cost(problem: Problem, lanes: int, machine: Machine, candidate: Candidate, 
         seconds=shared_s(problem, candidate, lanes, machine),
         written_bytes=written_bytes,
     )
+
+
+def _best_on_gpu(
+    cqs: Sequence[Candidate], rival: Candidate | None, cost: Callable[[Candidate], Cost]
+) -> Candidate | None:
+    """Choose among the candidates of CQS Divide for a GPU: of the fastest ones, that which moves the fewest states.
+
+    States that stay on the GPU do not move at all, but may leave so little room that thousands of chunks are needed.
+    ``rival`` is the best rectangular candidate, if that cover may be chosen.
+    """
+    if not cqs:
+        return None
+    costs = [cost(candidate) for candidate in cqs]
+    fastest = min(costs, key=lambda each: (each.missing_lanes, each.seconds))
+    limit_s = MAX_SLOWDOWN_FOR_STATES * fastest.seconds
+    if rival is not None and fastest.writes_too_much:
+        rival_s = cost(rival).seconds
+        if rival_s < MAX_DETOUR * fastest.seconds:  # the fastest would lose to it, so others need only keep up with it
+            limit_s = max(limit_s, MAX_SLOWDOWN * rival_s)
+    fast = [
+        candidate
+        for candidate, its_cost in zip(cqs, costs, strict=True)
+        if its_cost.missing_lanes == fastest.missing_lanes and its_cost.seconds <= limit_s
+    ]
+    return min(fast, key=lambda each: (cost(each).writes_too_much, each.traffic.state_written_bytes, cost(each)))
 
 
 def choices_of(candidate: Candidate) -> dict[str, Any]:

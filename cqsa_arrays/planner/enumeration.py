@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice, product
-from math import gcd
+from math import gcd, inf
 from typing import NamedTuple
 
-from ..cover import perfect_sizes, set_size
+from ..cover import perfect_sizes
 from ..scoring.masking.condition import is_computed
 from ..system.arithmetic import ceil_div, round_up
 from .candidates import Candidate, cqs_candidate, cqs_residency, rectangular_candidate, rectangular_residency
@@ -85,11 +85,6 @@ def _whole_key_heads(problem: Problem, batches: int) -> list[tuple[int, int]]:
     return [(batches, key_heads * problem.heads_per_key) for batches, key_heads in groups]
 
 
-def allows_step(problem: Problem, keys: int) -> bool:
-    """Whether a step may have this many keys."""
-    return problem.max_step_keys is None or min(keys, problem.key_tokens) <= problem.max_step_keys
-
-
 def chunk_counts(problem: Problem, machine: Machine) -> list[int]:
     """Return the numbers of chunks that have a perfect difference set, up to the number of tiles.
 
@@ -101,42 +96,63 @@ def chunk_counts(problem: Problem, machine: Machine) -> list[int]:
 
 
 def cqs_candidates(
-    problem: Problem, machine: Machine, budget_bytes: int, chunks: int | None, lanes: int = 1
+    problem: Problem,
+    machine: Machine,
+    budget_bytes: int,
+    chunks: int | None,
+    lanes: int = 1,
+    fits_host: Callable[[Candidate], bool] = lambda candidate: True,
 ) -> Iterator[Candidate]:
     """Yield for each group size and place of states the fewest chunks that fit, which move the fewest bytes.
 
     For a GPU and for several ``lanes`` more numbers of chunks are tried. The states of a GPU wait elsewhere only if
-    they do not fit on it. ``chunks``, if given, is the only number that is tried.
+    that allows fewer chunks. ``chunks``, if given, is the only number that is tried. The candidates need not satisfy
+    ``fits_host``, but where more chunks would help with that, they are tried too.
     """
     counts = chunk_counts(problem, machine) if chunks is None else [chunks]
 
     def fits(group: tuple[int, int], states: str, count: int) -> bool:
         residency = cqs_residency(problem, machine, group, states, count)
-        # Steps on a GPU must stay short, unless the caller has chosen the chunks.
-        if chunks is None and not allows_step(problem, residency.key_chunk * set_size(count)):
-            return False
         return needed_bytes(problem, residency, gpu=machine.gpu) <= budget_bytes
 
-    def fitting(*places: str) -> Iterator[Candidate]:
+    def fitting(places: Sequence[str], tried: Sequence[int]) -> Iterator[Candidate]:
         for group, states in product(head_groups(problem, gpu=machine.gpu), places):
             # No bisection: if chunks are only a few tiles long, more of them can need more memory.
             fits_count = partial(fits, group, states)
+            candidate_of = partial(cqs_candidate, problem, machine, group, states)
+            fitting_counts = filter(fits_count, tried)
             max_choices = CHOICES if machine.gpu and states == MEMORY else 1
-            chosen = set(islice(filter(fits_count, counts), max_choices))  # the smallest counts that fit
+            chosen = set(islice(fitting_counts, max_choices))  # the smallest counts that fit
             if lanes > 1:  # more chunks are more tasks, which lanes can share evenly
                 suitable = _chunks_of_lanes(problem, machine, group, counts, lanes, min(chosen, default=1))
                 chosen |= set(islice(filter(fits_count, suitable), CHOICES))
-            for count in sorted(chosen):
-                yield cqs_candidate(problem, machine, group, states, count)
+            candidates = [candidate_of(count) for count in sorted(chosen)]
+            yield from candidates
+            # The host of a GPU keeps the states of one chunk on their way to a file, and the bounds of some rows.
+            if candidates and not any(map(fits_host, candidates)):
+                yield from _while_host_needs_less(candidates[0], map(candidate_of, fitting_counts), fits_host)
 
     if not machine.gpu:
-        yield from fitting(MEMORY, DISK)
+        yield from fitting((MEMORY, DISK), counts)
         return
-    with_states_on_gpu = list(fitting(MEMORY))
-    if with_states_on_gpu:
-        yield from with_states_on_gpu
-    else:
-        yield from fitting(HOST, DISK)
+    with_states_on_gpu = list(fitting((MEMORY,), counts))
+    yield from with_states_on_gpu
+    fewest_chunks = min((candidate.query_parts for candidate in with_states_on_gpu), default=inf)
+    fewer_chunks = [count for count in counts if count < fewest_chunks]
+    if fewer_chunks:
+        yield from fitting((HOST, DISK), fewer_chunks)
+
+
+def _while_host_needs_less(
+    first: Candidate, later: Iterable[Candidate], fits_host: Callable[[Candidate], bool]
+) -> Iterator[Candidate]:
+    """Yield the ``later`` candidates until one fits the host, as long as each needs less of it than the one before."""
+    previous = first
+    for candidate in later:
+        if fits_host(previous) or candidate.host_bytes >= previous.host_bytes:
+            return
+        yield candidate
+        previous = candidate
 
 
 def _parts_of_lanes(problem: Problem, machine: Machine, group: tuple[int, int], lanes: int, minimum: int) -> list[int]:
@@ -205,7 +221,7 @@ def rectangular_candidates(
             yield with_short_tiles
             continue
         # Only the smallest group may keep its keys resident: with more heads at once, that measured 5 to 10 % slower.
-        keys_may_stay = machine.gpu and group == groups[-1] and allows_step(problem, problem.key_tokens)
+        keys_may_stay = machine.gpu and group == groups[-1] and problem.is_short_step(problem.key_tokens)
         streamed_keys: list[_Tiling] = []
         resident_keys: list[_Tiling] = []
         for block_tiles in _key_blocks(problem, machine, budget_bytes):
@@ -273,7 +289,7 @@ def _short_tile_candidate(
         for parts in sliding_parts(problem, batches * heads, gpu=machine.gpu):
             key_block = ceil_div(problem.key_tokens, parts)
             candidate = rectangular_candidate(problem, machine, group, key_block, parts, keys_stay=True)
-            if candidate.memory_bytes <= budget_bytes and allows_step(problem, candidate.step_keys):
+            if candidate.memory_bytes <= budget_bytes and problem.is_short_step(candidate.step_keys):
                 return candidate
     query_parts = short_tiles(problem, machine, batches * heads)
     if query_parts is None or (lanes > 1 and query_parts < MIN_SHORT_TILES_PER_LANE * lanes):

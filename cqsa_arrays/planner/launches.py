@@ -1,7 +1,10 @@
 """Keeps each launch on a GPU short: nothing can interrupt it, and a GPU that drives a display may be reset.
 
-A thread block takes all keys of a step for its rows. So however few rows a launch has, it lasts one *wave*: the time in
-which each multiprocessor computes one block.
+A thread block takes all keys of a launch for its rows. So however few rows a launch has, it lasts one *wave*: the time
+in which each multiprocessor computes one block.
+
+The rectangular cover has steps of one launch, because short key blocks cost it nothing. Under CQS Divide, short steps
+would need many chunks and move the states far more often, so a step gives its keys to several launches instead.
 
 - Cuts of keys, and of the rows of cuBLAS, change bits. They follow the slowest GPU of the compute capability.
 - Cuts of rows and of heads change no bit. They follow the GPU in use.
@@ -46,21 +49,22 @@ def _as_one_step(problem: Problem) -> Candidate:
 
 @plan_cache(maxsize=64)
 def with_short_launches(problem: Problem, gpu: Gpu) -> Problem:
-    """Return ``problem`` with the limits on its steps or blocks that the compute capability of ``gpu`` needs."""
+    """Return ``problem`` with the limits on keys or blocks that the compute capability of ``gpu`` needs."""
     blocked = Blocked.of(problem.reduction)
     if blocked.tile_rows:  # a row sees one chunk of keys, however many there are
         return problem
     if blocked.block_rows(problem, gpu=True):
         row_s = gpu_pair_s(problem, _as_one_step(problem), _slowest(gpu))
         return replace(problem, max_block_rows=max(1, int(MAX_WAVE_S / row_s)))
+    problem = replace(problem, max_step_keys=None, max_launch_keys=None)  # earlier limits must not affect the new ones
     keys = _keys_of_wave(problem, gpu)
     if problem.key_tokens <= keys or _most_visible_keys(problem) <= keys:
         return problem
-    return replace(problem, max_step_keys=keys)
+    return replace(problem, max_step_keys=keys, max_launch_keys=keys)
 
 
 def _keys_of_wave(problem: Problem, gpu: Gpu) -> int:
-    """Return the most keys of a step for which a wave is short enough on every GPU of this compute capability."""
+    """Return the most keys of a launch for which a wave is short enough on every GPU of this compute capability."""
     step = _as_one_step(problem)
     sizes = step.residency
     block_rows = min(kernel_of(problem, step, gpu).block_rows, sizes.rows_per_key_head)
@@ -106,7 +110,8 @@ def with_short_parts(plan: Plan, machine: Machine, gpu: Gpu) -> Plan:
     if plan.bits_depend_on_scratch:
         machine = replace(machine, lean_scratch=chosen.residency.lean_scratch)
     for batches, heads in _smaller_groups(problem, chosen):
-        if estimated_on(gpu, problem, plan.chosen, machine).part_s <= DEVICE_PART_S:
+        is_one_wave = plan.chosen.residency.query_heads <= gpu.rates.multiprocessors  # no part can be shorter
+        if is_one_wave or estimated_on(gpu, problem, plan.chosen, machine).part_s <= DEVICE_PART_S:
             break
         smaller = candidate_like(problem, machine, choices_of(chosen) | {"batches": batches, "heads": heads})
         has_same_bits = keys_of_block(problem, smaller.residency) == keys_of_block(problem, chosen.residency)

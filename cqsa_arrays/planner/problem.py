@@ -46,9 +46,10 @@ class Problem:
     skipping: Verdict | None = None
     q_is_k: bool = False  # known to have the same elements
     general_kernel: bool = False  # a GPU uses its general kernel in place of the specialised one
-    # Limits that keep the launches of a GPU short: on the columns of a step, and on the rows of a ``Blocked`` block.
-    max_step_keys: int | None = None
-    max_block_rows: int | None = None
+    # Limits that keep the launches of a GPU short; see ``planner.launches``.
+    max_step_keys: int | None = None  # on the columns of a step without states, or of the rectangular cover
+    max_block_rows: int | None = None  # on the rows of a ``Blocked`` block
+    max_launch_keys: int | None = None  # on the columns of a launch, if its rows have states
 
     @lazy_attribute
     def named(self) -> dict[str, Operand]:
@@ -79,6 +80,10 @@ class Problem:
     def has_mask(self) -> bool:
         """Whether the caller has given a mask."""
         return type(self.asked.mask) is not Full
+
+    def is_short_step(self, keys: int) -> bool:
+        """Whether a step of this many ``keys`` is within ``max_step_keys``."""
+        return self.max_step_keys is None or min(keys, self.key_tokens) <= self.max_step_keys
 
     def along(self, axis: str) -> dict[str, Operand]:
         """The inputs along ``ROWS``, ``COLUMNS`` or ``WHOLE``, by name."""

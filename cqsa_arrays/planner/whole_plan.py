@@ -10,7 +10,7 @@ from ..kernels.cpu.tiles import largest_scratch_bytes
 from ..scoring.attention import Attention
 from ..storage.inputs import PAIRS, Inputs
 from .candidates import Candidate, cqs_candidate
-from .enumeration import allows_step, head_groups, min_parts
+from .enumeration import head_groups, min_parts
 from .machine import Machine
 from .memory_table import OUTPUT_PIECE_BYTES, THREAD_BYTES
 from .problem import Problem
@@ -66,7 +66,7 @@ def whole_candidate(problem: Problem, machine: Machine) -> Candidate | None:
     else:
         uses_files = problem.on_disk_bytes > 0 or problem.result.place == "file"
         is_streamed = copied_elements > MAX_COPIED_ELEMENTS or uses_files
-    if is_streamed or not allows_step(problem, problem.key_tokens):
+    if is_streamed or not problem.is_short_step(problem.key_tokens):
         return None
     group = head_groups(problem, gpu=machine.gpu)[0]
     needs_buffers = copied_elements > 0 or not problem.result.holds_states

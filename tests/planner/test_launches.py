@@ -8,7 +8,10 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments
 from cqsa_arrays.calls.plans import adopted_plan, plan_for
+from cqsa_arrays.cover import perfect_sizes
 from cqsa_arrays.planner import DEVICE_PART_S, choices_of, choose, gpu_pair_s, kernel_of
+from cqsa_arrays.planner.buffers import keys_at_once
+from cqsa_arrays.planner.launches import with_short_parts
 from cqsa_arrays.system import devices
 from cqsa_arrays.system.devices import Gpu
 from cqsa_arrays.system.gpu_models import GIB, MODELS, GpuAttributes, derived_model
@@ -32,9 +35,19 @@ def resident_plan(gpu, x, memory_bytes=4 * GIB, **keywords):
     return plan_for(problem, replace(like.budget, memory_bytes=memory_bytes), OPTIONS, gpu, 1)
 
 
-def wave_s(plan, gpu):
-    block_rows = kernel_of(plan.problem, plan.chosen, gpu).block_rows
-    return gpu.rates.multiprocessors * block_rows * plan.chosen.step_keys * gpu_pair_s(plan.problem, plan.chosen, gpu)
+def launch_s(plan, gpu):
+    """Return the time of the longest launch of a part, with one more wave."""
+    chosen = plan.chosen
+    keys = min(chosen.step_keys, keys_at_once(plan.problem, chosen.residency))
+    wave_rows = gpu.rates.multiprocessors * kernel_of(plan.problem, chosen, gpu).block_rows
+    return chosen.part_s * keys / chosen.step_keys + wave_rows * keys * gpu_pair_s(plan.problem, chosen, gpu)
+
+
+def job_plan(tokens, model="rtx4090", memory="20GiB", *, dtype="float16", heads=1, host_memory="12GiB", **options):
+    """Return the plan of a causal job."""
+    x = zeros(heads, tokens, 64, dtype=dtype)
+    options = cqsa.Options(host_memory=host_memory, **{"cover": "cqs"} | options)
+    return cqsa.plan(x, x, x, causal=True, device=f"cuda:{model}", memory=memory, out="out.h5", options=options)
 
 
 @pytest.mark.parametrize("key", MODELS)
@@ -45,7 +58,56 @@ def test_no_launch_is_long_on_any_model(key, dtype, tokens):
     resident = resident_plan(gpu, x, memory_bytes=16 * GIB)
     assert resident.chosen.part_s > 0.1
     for plan in (resident, *plans):
-        assert plan.chosen.part_s + wave_s(plan, gpu) <= 0.5
+        assert launch_s(plan, gpu) <= 0.5
+
+
+@pytest.mark.parametrize(
+    ("tokens", "model", "memory", "dtype", "chunks"),
+    [
+        (10**9, "rtx4090", "20GiB", "float16", 757),
+        (10**9, "h200", "100GiB", "float16", 57),
+        (8 * 10**7, "rtx4090", "20GiB", "float16", 13),  # its states would fit the GPU beside 22,351 chunks
+        (5 * 10**7, "t4", "12GiB", "float64", 91),
+    ],
+)
+def test_the_budget_chooses_the_chunks_and_launches_stay_short(tokens, model, memory, dtype, chunks):
+    plan = job_plan(tokens, model, memory, dtype=dtype)
+    assert plan.chosen.query_parts == chunks
+    assert plan.chosen.step_keys > 2 * plan.problem.max_launch_keys
+    assert launch_s(plan, devices.planned_device(f"cuda:{model}", None)) <= 0.5
+    with pytest.raises(cqsa.BudgetError):
+        job_plan(tokens, model, memory, dtype=dtype, chunks=perfect_sizes(chunks)[-2])
+    assert job_plan(tokens, model, memory, dtype=dtype, cover="auto").alternative.query_parts == chunks
+
+
+def test_states_stay_on_the_gpu_if_that_is_no_slower():
+    plan = job_plan(5 * 10**7)
+    assert plan.chosen.states == "memory"
+    assert job_plan(5 * 10**7, chunks=7).chosen.states != "memory"
+
+
+def test_a_small_host_gets_shorter_chunks():
+    plan = job_plan(10**9, host_memory="256MiB")
+    assert plan.chosen.host_bytes <= 256 << 20
+    with pytest.raises(cqsa.BudgetError, match="host_memory"):
+        job_plan(10**9, host_memory="256MiB", chunks=perfect_sizes(plan.chosen.query_parts)[-2])
+
+
+def test_long_steps_do_not_split_a_group_that_is_one_wave():
+    plan = job_plan(1 << 20, "t4", "12GiB", dtype="float64", heads=4, chunks=7)
+    assert plan.chosen.part_s > DEVICE_PART_S
+    assert with_short_parts(plan, arguments.machine(OPTIONS, T4), T4) == plan
+
+
+def test_a_single_chunk_has_states_for_its_launches_if_they_fit():
+    x = zeros(1 << 20, 64)
+    options = replace(OPTIONS, chunks=1)
+    plan = cqsa.plan(x, x, x, device="cuda:t4", options=options)
+    assert not plan.no_states
+    assert launch_s(plan, T4) <= 0.5
+    tight = cqsa.plan(x, x, x, device="cuda:t4", memory=plan.memory_bytes - (20 << 20), options=options)
+    assert tight.no_states
+    assert keys_at_once(tight.problem, tight.chosen.residency) == 1 << 20
 
 
 def test_keys_are_cut_alike_on_all_gpus_of_a_compute_capability():
@@ -81,17 +143,22 @@ def test_a_budget_without_room_for_states_still_works():
     assert plan.no_states
 
 
-def test_a_stored_job_keeps_its_long_steps():
+def test_a_stored_job_keeps_its_long_steps_and_gets_short_launches():
     x = zeros(1 << 20, 64)
-    plan = cqsa.plan(x, x, x, device="cuda:t4", options=OPTIONS)
-    unlimited = replace(plan.problem, max_step_keys=None)
-    released = choose(unlimited, plan.budget, arguments.machine(OPTIONS, T4), cover="auto", chunks=None, device="cuda")
+    plan = cqsa.plan(x, x, x, device="cuda:t4", out="out.h5", options=replace(OPTIONS, cover="rectangular"))
+    unlimited = replace(plan.problem, max_step_keys=None, max_launch_keys=None)
+    machine = arguments.machine(OPTIONS, T4)
+    released = choose(unlimited, plan.budget, machine, cover="rectangular", chunks=None, device="cuda")
     assert released.chosen.step_keys > plan.chosen.step_keys
 
     class Job:
         chosen, deal, lanes, is_of_another_release = choices_of(released.chosen), released.deal, 1, True
 
-    assert choices_of(adopted_plan(plan.problem, plan.budget, OPTIONS, T4, "cuda:0", Job).chosen) == Job.chosen
+    for problem in (plan.problem, unlimited):
+        adopted = adopted_plan(problem, plan.budget, OPTIONS, T4, "cuda:0", Job)
+        assert choices_of(adopted.chosen) == Job.chosen
+        assert adopted.problem.max_launch_keys == plan.problem.max_launch_keys
+        assert launch_s(adopted, T4) <= 0.5
 
 
 def test_the_blocks_of_a_wide_layer_are_short():

@@ -17,6 +17,7 @@ from ...kernels.cuda.bounds import live_bounds
 from ...kernels.cuda.call import PIECE_TOKENS, is_aligned, pack_call
 from ...kernels.cuda.cubin import load
 from ...kernels.cuda.kernel import on_device, resident_blocks, score_numbers
+from ...kernels.cuda.launch_keys import keys_of_launches
 from ...kernels.cuda.mask_filler import FilledTile, MaskFiller, MaskScratch
 from ...kernels.cuda.mask_tiling import MaskTiling
 from ...kernels.cuda.parts import in_waves, resident_pairs
@@ -42,12 +43,12 @@ class TiledLauncher:
 
     ``room`` is device memory or None. It holds the partial states if the columns are divided into parts, or the
     weights that the first slice of long values keeps for the others. With ``mask_scratch``, masks are filled into
-    tiles.
+    tiles. A launch takes at most ``max_keys`` columns, and further launches take the rest.
     """
 
     def __init__(
         self, variant: TiledVariant, bounds: Iterable[Any], numbers: Iterable[Any], room: Any,
-        mask_scratch: MaskScratch | None = None,
+        mask_scratch: MaskScratch | None = None, max_keys: int | None = None,
     ) -> None:  # fmt: skip
         self._variant = variant
         self._function = load(variant, cupy.cuda.runtime.getDevice()).function
@@ -55,6 +56,7 @@ class TiledLauncher:
         self._numbers = deque(numbers)
         self._mask_scratch = mask_scratch
         self._room = room
+        self._max_keys = max_keys
         self.span_keys = variant.span_keys
 
     def accumulate(
@@ -96,16 +98,22 @@ class TiledLauncher:
         tile: FilledTile | None = None,
     ) -> object:  # fmt: skip
         """Launch each layer of the mask. A ``tile``, if given, replaces the layers and the mask's array."""
+        shares = keys_of_launches(
+            columns, attention.mask, rows.tokens, max_pieces=TILED_PIECES, max_keys=self._max_keys
+        )
         shapes = [self._vectors(block).keys.shape for block in (rows, columns[0])]
         shape_with_most_heads = max(shapes, key=lambda shape: shape[1])
         numbers, copied = score_numbers(self._variant, attention, shape_with_most_heads, self._numbers)
         scoring = {"scale": getattr(attention.score, "scale", 1.0), "numbers": numbers}
         if tile is not None:
-            self._start(rows, columns, state, tile, scoring | {"seen": tile.seen, "mask_rows": tile.mask_rows})
+            for share in shares:
+                self._start(rows, share, state, tile, scoring | {"seen": tile.seen, "mask_rows": tile.mask_rows})
             return tile.copied, copied
         layers = live_bounds(attention.mask, rows.tokens, [self._vectors(block) for block in columns])
         for layer in layers:
-            self._start(rows, columns, state, None, scoring | {"seen": on_device(layer, self._bounds)})
+            seen = on_device(layer, self._bounds)
+            for share in shares:
+                self._start(rows, share, state, None, scoring | {"seen": seen})
         return layers, copied
 
     def _start(
@@ -288,7 +296,7 @@ class TiledKernel(QueuedKernel):
             slot = slice(index, index + 1)  # empty for a buffer without slots
             room = rooms[index] if index < len(rooms) else None
             self._launchers[stream] = TiledLauncher(
-                self._variant, bounds[slot], numbers[slot], room, self._mask_scratch
+                self._variant, bounds[slot], numbers[slot], room, self._mask_scratch, self.problem.max_launch_keys
             )
         return self._launchers[stream]
 

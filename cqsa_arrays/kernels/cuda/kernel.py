@@ -33,6 +33,7 @@ from .capabilities import RESIDENT_WARPS
 from .cubin import load
 from .failures import warn_of_substitute
 from .few import merge_variant
+from .launch_keys import keys_of_launches
 from .mask_filler import FilledTile, MaskFiller, MaskScratch
 from .parts import in_parts, in_waves, is_one_run, key_count, sliced
 from .score import code_of, is_scored, layout_of, numbers_of
@@ -148,6 +149,7 @@ class CudaKernel:
         fresh: bool = False,
         finish: Finish | None = None,
         loaded: Callable[[], None] = lambda: None,
+        max_keys: int | None = None,
     ) -> object:
         """Queue the merge of ``blocks`` into ``state``. Return the host arrays that must live until that is done.
 
@@ -155,11 +157,12 @@ class CudaKernel:
         finished rows are written there. A state is then needed only if there are several launches; each layer of the
         mask, or each of its tiles, takes at least one. ``loaded`` is called before the first launch, and makes the
         stream wait for the blocks. ``masks`` are the boolean arrays to which the mask of ``attention`` refers.
+        A launch takes at most ``max_keys`` keys, and further launches take the rest.
         """
         if self._mask_scratch is None:  # the kernel itself reads intervals, and a mask that is a single array
             calls, copied = self.calls(
                 queries, query_start, blocks, state, attention=attention, bias=bias, fresh=fresh, finish=finish,
-                mask=masks[0] if masks else None,
+                mask=masks[0] if masks else None, max_keys=max_keys,
             )  # fmt: skip
             loaded()
             self._start(calls)
@@ -185,6 +188,7 @@ class CudaKernel:
                     tile=filler.fill(tile),
                     fresh=fresh and tile is tiles[0],
                     finish=_rows_of_finish(finish, index) if finish and tile is tiles[-1] else None,
+                    max_keys=max_keys,
                 )
                 self._start(calls)
                 held.append(copied)
@@ -208,11 +212,13 @@ class CudaKernel:
         tile: FilledTile | None = None,
         fresh: bool = False,
         finish: Finish | None = None,
+        max_keys: int | None = None,
     ) -> tuple[list[np.ndarray], object]:
         """Return the arguments of the launches for ``accumulate``, and the host arrays that are being copied for them.
 
-        There is a call for each layer of the mask and each ``MAX_PIECES`` pieces of keys. Only the first call is
+        There is a call for each layer of the mask and each share of ``keys_of_launches``. Only the first call is
         ``fresh``, and only the last one finishes the rows. A ``tile`` replaces the layers and the array ``mask``.
+        The calls share one slot for the numbers of the score, and one for the bounds of each layer.
         """
         pieces = blocks
         # Pieces are the blocks in token order, cut so that kernels can count their tokens in 32 bits.
@@ -230,12 +236,14 @@ class CudaKernel:
         scale = 1.0  # with numbers, the kernel's hook scales the products
         if numbers is None and isinstance(attention.score, DotProduct):
             scale = attention.score.scale
-        launches = list(product(seen, range(0, len(pieces), MAX_PIECES)))
+        shares = keys_of_launches(pieces, attention.mask, rows, max_pieces=MAX_PIECES, max_keys=max_keys)
+        assert state is not None or len(shares) == 1, "several launches need a state"
+        launches = list(product(seen, shares))
         calls = [
             pack_call(
                 queries,
                 query_start,
-                pieces[first_piece : first_piece + MAX_PIECES],
+                share,
                 state,
                 finish if number == len(launches) else None,
                 seen=layer,
@@ -248,7 +256,7 @@ class CudaKernel:
                 mask_start=tile.first_key if tile else 0,
                 mask_rows=tile.mask_rows if tile else 0,
             )
-            for number, (layer, first_piece) in enumerate(launches, 1)
+            for number, (layer, share) in enumerate(launches, 1)
         ]
         return calls, (seen, copied, tile.copied if tile else None)
 

@@ -14,6 +14,7 @@ import numpy as np
 
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
+from ...scoring.ranges import Range
 from ...scoring.scores.score import DotProduct
 from ...system.arithmetic import ceil_div
 from ..base import KeyBlock, in_token_order
@@ -22,6 +23,7 @@ from .bounds import Diagonals
 from .call import MAX_PIECES, Finish, fields_of, pack_call
 from .cubin import load
 from .kernel import score_numbers
+from .launch_keys import keys_of_launches
 from .variant import Variant
 from .window import WalkedWindow, pack_window
 
@@ -51,9 +53,13 @@ class WindowKernel:
         fresh: bool = False,
         finish: Finish | None = None,
         loaded: Callable[[], None] = lambda: None,
+        max_keys: int | None = None,
     ) -> object:
-        """Queue the merge of ``blocks`` into ``state``, with one launch for each ``MAX_PIECES`` blocks."""
-        assert state is not None or len(blocks) <= MAX_PIECES, "several launches need a state"
+        """Queue the merge of ``blocks`` into ``state``, with one launch for each share of ``keys_of_launches``."""
+        rows = Range(query_start, query_start + queries.shape[2])
+        pieces = in_token_order(blocks)
+        shares = keys_of_launches(pieces, attention.mask, rows, max_pieces=MAX_PIECES, max_keys=max_keys)
+        assert state is not None or len(shares) == 1, "several launches need a state"
         numbers, copied = score_numbers(self.variant, attention, queries.shape, self._numbers)
         scale = 1.0  # with numbers, the kernel's hook scales the products
         if numbers is None and isinstance(attention.score, DotProduct):
@@ -61,20 +67,18 @@ class WindowKernel:
         if bias is not None:
             bias = cupy.broadcast_to(bias, (*queries.shape[:3], bias.shape[3]))
         window = pack_window(self._window, masks)
-        pieces = in_token_order(blocks)
         loaded()
-        for start in range(0, len(pieces), MAX_PIECES):
-            stop = start + MAX_PIECES
+        for number, share in enumerate(shares, 1):
             call = pack_call(
                 queries,
                 query_start,
-                pieces[start:stop],
+                share,
                 state,
-                finish if stop >= len(pieces) else None,
+                finish if number == len(shares) else None,
                 seen=_UNUSED,
                 scale=scale,
                 span_keys=0,
-                fresh=fresh and start == 0,
+                fresh=fresh and number == 1,
                 numbers=numbers,
                 pairs=bias,
                 may_fold=False,

@@ -12,6 +12,7 @@ from ...kernels.cuda.call import Finish
 from ...kernels.cuda.kernel import CudaKernel
 from ...kernels.cuda.window_kernel import WindowKernel
 from ...planner import Problem
+from ...planner.buffers import max_launch_keys
 from ...planner.kernel import Part, Slots
 from ...planner.protocols import OnGpu
 from ...planner.sizes import Residency
@@ -39,6 +40,7 @@ class DeviceAttention(QueuedKernel):
     def __init__(self, problem: Problem, sizes: Residency, slots_of: Slots) -> None:
         super().__init__(problem)
         self._kernel = _kernel_of(problem, sizes, slots_of)
+        self._max_keys = max_launch_keys(problem, sizes)
 
     def accumulate(self, part: Part, state: DeviceState | None, out: Any, loaded: Callable[[], None]) -> object:
         rows = part.rows
@@ -47,7 +49,7 @@ class DeviceAttention(QueuedKernel):
         return self._kernel.accumulate(
             rows["q"], rows.tokens.start, blocks, statistics, attention=part.attention,
             bias=rows.arrays.get("bias"), masks=rows.masks, fresh=state is None or state.fresh,
-            finish=None if out is None else Finish(out, None), loaded=loaded,
+            finish=None if out is None else Finish(out, None), loaded=loaded, max_keys=self._max_keys,
         )  # fmt: skip
 
     def finalize(self, state: DeviceState, outputs: Mapping[str, Any]) -> None:
