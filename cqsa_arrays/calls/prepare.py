@@ -14,7 +14,7 @@ import numpy as np
 
 from ..durable.format1 import require_hdf5_name
 from ..planner import Plan, Problem
-from ..planner.protocols import Scored
+from ..planner.protocols import OnGpu, Scored
 from ..storage import Check, TokenSource, check_name, never_stop, target_of
 from ..storage.grids.gather import load_gather_loops
 from ..storage.grids.patches import Patches
@@ -37,7 +37,7 @@ from .parts import with_parts_opened
 from .placement import Placement, place
 from .plans import adopted_plan, plan_for
 from .request import Job as Job
-from .request import Pass, Request, earlier_job, is_begun
+from .request import Pass, Request, earlier_job, is_begun, unfinished_job
 
 logger = logging.getLogger("cqsa_arrays")
 # No model has this many heads.
@@ -146,7 +146,7 @@ def plan_pass(checked: Pass) -> Job:
             raise
         plan = plan_problem(checked, problem_of(checked, saves_memory=True), gpus)
     may_add_gpus = request.device == "cuda" and len(checked.gpus) > 1 and not returns_statistics
-    if may_add_gpus and plan.expected_s > WORTH_SHARING_S:
+    if may_add_gpus and plan.expected_s > WORTH_SHARING_S and not _slides_on_one_gpu(request, plan):
         gpus = checked.gpus
         plan = plan_problem(checked, problem, gpus)
 
@@ -164,6 +164,18 @@ def plan_pass(checked: Pass) -> Job:
         values=checked.values,
         plan=plan,
     )
+
+
+def _slides_on_one_gpu(request: Request, plan: Plan) -> bool:
+    """Whether ``plan`` slides planes through a grid, and no unfinished job has several lanes instead.
+
+    Lanes cannot slide. They would upload each row several times, and together take longer than one GPU.
+    """
+    is_walked = OnGpu.of(request.reduction).walked_window(plan.problem) is not None
+    if not (is_walked and plan.chosen.residency.slides and plan.lanes == 1):
+        return False
+    record = unfinished_job(request)
+    return record is None or record.lanes == 1
 
 
 def plan_problem(checked: Pass, problem: Problem, gpus: tuple[Gpu, ...]) -> Plan:
