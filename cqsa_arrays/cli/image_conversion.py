@@ -25,6 +25,7 @@ from ..storage.opening.references import parse_reference
 from ..storage.parts.patterns import is_pattern, matches, other_order
 from ..storage.stored_array import GridAxes
 from ..storage.writing.creation import FLAT_FORMATS, extension_of, is_netcdf_name
+from ..system.disks import require_free_space
 from ..system.errors import ArgumentError, as_storage_error
 from .conversion import checked_copy_path
 
@@ -150,6 +151,8 @@ def _runs(image: Image, folder: str, bar: ProgressBar, itemsize: int) -> Iterato
                 yield piece
                 done_bytes += piece.values.size * itemsize
             else:
+                if scratch.tell() == 0:
+                    require_free_space(folder, math.prod(image.shape) * image.dtype.itemsize)
                 reordering.add(piece)
                 done_bytes += piece.values.size * itemsize // 2
             bar.reach(done_bytes)

@@ -118,9 +118,9 @@ def _create_dataset(file: h5py.File, output: Output, is_netcdf: bool) -> int:
     if is_netcdf:
         properties.set_attr_creation_order(h5p.CRT_ORDER_TRACKED | h5p.CRT_ORDER_INDEXED)
     if is_netcdf and dtype.kind == "f":  # netCDF's readers do not take NaN for missing unless it is declared
-        fill = np.full(1, np.nan, dtype)
-        properties.set_fill_value(fill)
-        attributes = {"_FillValue": fill, **attributes}
+        attributes = {"_FillValue": np.full(1, np.nan, dtype), **attributes}
+    if is_netcdf and "_FillValue" in attributes:  # netCDF's library takes it from both places
+        properties.set_fill_value(np.asarray(attributes["_FillValue"], dtype))
     space = h5s.create_simple(output.physical_shape)
     path = f"/{output.name}".encode()
     dataset_id = h5d.create(file.id, path, h5t.py_create(dtype, logical=True), space, properties)

@@ -46,6 +46,7 @@ def _header(path: str) -> Any:
     # mrcfile would load a gzipped file whole, and its memory map of another file would stay resident.
     with catch_warnings():
         simplefilter("ignore", RuntimeWarning)  # the caller checks the header against the size of the file
+        simplefilter("ignore", DeprecationWarning)  # mrcfile 1.5 sets a dtype, which NumPy 2.5 deprecates
         with mrcfile.open(path, header_only=True, permissive=True) as file:
             return file.header
 

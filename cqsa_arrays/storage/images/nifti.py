@@ -34,7 +34,7 @@ def read(path: str, stack: ExitStack) -> Image:
     shape = tuple(map(int, proxy.shape))
     if min(shape, default=0) <= 0:
         raise ValueError(f"its shape {shape} has no elements")
-    check_size(path, stream, proxy.offset + math.prod(shape) * proxy.dtype.itemsize)
+    check_size(path, stream, _end_of_voxels(proxy))
     if proxy.offset == 0:  # nibabel would read the header as voxels
         raise ValueError("its header does not say where the voxels begin")
     voxel = _values(proxy, (slice(0, 1),) * len(shape))  # scaling changes the type
@@ -43,12 +43,17 @@ def read(path: str, stack: ExitStack) -> Image:
     return Image(shape + colours, voxel.dtype, _boxes(proxy, stream, voxel.nbytes, colours, warnings), warnings)
 
 
+def _end_of_voxels(proxy: Any) -> int:
+    return int(proxy.offset + math.prod(map(int, proxy.shape)) * proxy.dtype.itemsize)
+
+
 def _boxes(
     proxy: Any, stream: BufferedIOBase, voxel_bytes: int, colours: tuple[int, ...], warnings: list[str]
 ) -> Iterator[ElementBox]:
     for reversed_box in slabs(proxy.shape[::-1], piece_elements(voxel_bytes)):  # the first axis varies fastest
         box = reversed_box[::-1]
         yield ElementBox(box + whole(colours), _values(proxy, key_of(box)))
+    stream.seek(_end_of_voxels(proxy))  # a memory map of nibabel may have moved the position
     read_to_end(stream, warnings)
 
 

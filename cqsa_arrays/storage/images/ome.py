@@ -60,7 +60,7 @@ class OmeDescription:
 
     def _image(self, element: Element) -> OmeImage:
         is_own = False
-        other_files = {}
+        other_files: dict[str, str] = {}
         for planes in _plane_groups(element):
             if self._is_in_own_file(planes):
                 is_own = True

@@ -50,7 +50,11 @@ class SeriesSelector:
         if not self._file.pages:
             raise EOFError(f"{TRUNCATED}, or has no image")
         self.directories = read_directories(self._file)
-        self.warnings = [f"its tag {tag} cannot be read, and is ignored" for tag in self.directories.ignored_tags]
+        self.warnings: list[str] = []
+        tags = self.directories.ignored_tags
+        if tags:
+            others = f", like {counted(len(tags) - 1, 'other tag')}" if len(tags) > 1 else ""
+            self.warnings.append(f"its tag {tags[0]} cannot be read, and is ignored{others}")
 
     def select(self) -> Selection:
         """Raises ArgumentError for a wrong choice, and StorageError, EOFError or ValueError for an incomplete file."""

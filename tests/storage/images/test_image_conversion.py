@@ -193,6 +193,13 @@ def test_a_header_of_a_huge_image_is_refused_before_the_copy_is_allocated(capsys
     assert "truncated" in refusal(capsys, "a.nii.gz")
 
 
+def test_the_space_for_reordering_is_checked_before_it_is_filled(capsys, monkeypatch):
+    write_scan("a.nii", VOLUME)
+    answers = iter([True, False])  # for the copy, and for the temporary file
+    monkeypatch.setattr("cqsa_arrays.system.disks.has_free_space", lambda folder, size_bytes: next(answers))
+    assert "a temporary file" in refusal(capsys, "a.nii")
+
+
 def test_a_nifti_header_without_the_offset_of_its_voxels_is_refused(capsys):
     header = nibabel.Nifti1Header()
     header.set_data_shape((4, 5, 6))

@@ -60,6 +60,8 @@ def test_fill_and_netcdf_find_the_gaps_of_a_copy(dtype, marker, text, capsys):
     with netCDF4.Dataset("a.nc") as file:
         assert file["image"].dtype == dtype
         assert_same(np.ma.getmaskarray(file["image"][:]), GAPS)
+    with h5py.File("a.nc") as file:
+        np.testing.assert_equal(file["image"].fillvalue, file["image"][0, 0])
 
 
 @pytest.mark.parametrize(("dtype", "marker", "text"), MARKERS)
