@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -16,6 +17,7 @@ import cqsa_arrays.masks
 from cqsa_arrays.plotting.cover import draw_cover
 from cqsa_arrays.plotting.lanes import draw_lanes
 from cqsa_arrays.plotting.masks import draw_biases, draw_masks
+from cqsa_arrays.plotting.timeline import plot_file
 
 # What the titles of the pictures of masks mean.
 MASKS = {
@@ -49,6 +51,12 @@ draw_biases(
         "relative_bias(table)": cqsa_arrays.relative_bias(np.random.default_rng(1).random(9)),
     },
 )
+BILLION = "plan --tokens 1e9 --dtype float16 --causal --device cuda:rtx4090 --memory 20GiB --host-memory 12GiB --json"
+for cover in ("cqs", "rectangular"):
+    plan_file = HERE / "_generated" / f"billion_{cover}.json"
+    command = [sys.executable, "-m", "cqsa_arrays", *BILLION.split(), "--cover", cover]
+    plan_file.write_bytes(subprocess.check_output(command))
+    plot_file(plan_file, plan_file.with_suffix(".png"))
 
 sys.path += [str(HERE), str(HERE.parent)]
 from benchmarks.gpu import simulated_cluster  # noqa: E402

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from support.api_reference import entries
-from support.command_line import environment
+from support.command_line import environment, run_command
 from support.systems import needs_posix
 
 from cqsa_arrays.cli.options import COMMANDS
@@ -79,6 +79,16 @@ def test_code_runs(page: Path, tmp_path: Path, tmp_path_factory: pytest.TempPath
             run([sys.executable, "-m", "cqsa_arrays", *words[1:]], tmp_path)
         else:
             assert words[:2] == ["pip", "install"], line
+
+
+def test_the_plans_of_a_billion_tokens_are_what_the_command_prints(capsys, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    page = (ROOT / "docs/method.md").read_text(encoding="utf-8")
+    excerpts = re.findall(r"^\$ cqsa ([^\n]+)\n```\n\n```text\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    assert len(excerpts) == 2
+    for words, excerpt in excerpts:
+        printed = run_command(capsys, *words.split()).out.splitlines()
+        assert [line for line in excerpt.splitlines() if line not in printed] == []
 
 
 @needs_posix("bash")
