@@ -36,7 +36,7 @@ from .records.job_record import JobRecord, choice, read_job_record
 from .records.near_key_files import begins_afresh, require_findings, store_findings
 from .records.record_file import damaged, exists_now, link_once, write_record, write_record_once
 from .records.state_files import require_space
-from .records.versions import record_version
+from .records.versions import record_move_to_gpu, record_version
 from .setup import Setup
 from .workers.claims import Worker
 from .workers.retries import Retries
@@ -227,6 +227,9 @@ def _move_job(setup: Setup, job: JobRecord, plan: Plan, worker: Worker, stop: St
     """Move the job to the device of ``plan``, and return its new record. No other worker may be alive."""
     paths = job.paths(setup.folder)
     ending.require_idle(setup.folder, stop, "device", plan.device, worker.name)
+    is_last_pass = setup.call is None or setup.call.out == setup.out
+    if job.device == "cpu" and plan.device != "cpu" and is_last_pass:
+        record_move_to_gpu(paths, plan.device)
     moved = job.moved(plan, setup.request)
     if not write_record_once(paths.moved(moved.moves), moved.to_dict()):
         raise StorageError(f"{setup.out}: the job was moved to another device by another process.")

@@ -15,6 +15,7 @@ from ..calls.arguments import check_depth, checked_integer, promoted
 from ..durable import Depth, Finder, KnownInput, named_inputs, read_call, read_inputs, require_finished
 from ..durable.provenance.finished import written_time_ns
 from ..durable.records.job_record import stored_locking
+from ..durable.records.versions import MOVED_TO
 from ..engine import Inputs
 from ..planner.kernel import NUMBA
 from ..planner.reduction import Reduction
@@ -174,7 +175,7 @@ class StoredCall:
     attention: Attention
     inputs: Mapping[str, KnownInput]
     records: Mapping[str, Any]
-    device: str  # that computed it, or "" if the file does not say
+    device: str  # that computed it (a GPU if it was begun on or moved to one), or "" if the file does not say
     by_numba: bool
     dtype: np.dtype  # the dtype of the inputs
     locking: Locking
@@ -262,7 +263,7 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
     with suppress(KeyError, TypeError, ValueError, RecursionError):  # the plan may be missing or damaged
         plan = {**json.loads(str(attributes["plan"]))}
         dtype = SUPPORTED[plan["problem"][reduction.inputs[0].name]["dtype"]]
-    device = str(plan.get("device", ""))
+    device = str(attributes.get(MOVED_TO, plan.get("device", "")))
     by_numba = NUMBA in str(plan.get("arithmetic", "")).split()
     return StoredCall(path, reduction, attention, inputs, records, device, by_numba, dtype, locking)
 

@@ -195,6 +195,20 @@ def test_the_estimate_follows_the_keys_that_rows_see(spec, mask, least_s, most_s
     assert least_s < spot_check.estimated_check_s(computation) < most_s
 
 
+@pytest.mark.parametrize("out", ["out.h5", "out.npy", "out.safetensors", "out.nc", "out.zarr"])
+def test_a_job_that_has_moved_to_a_gpu_is_checked_like_one_that_began_there(out, command):
+    """Its output is wider than the weights of the GPU, so the tolerance of the CPU would fail it."""
+    if out.endswith(".zarr"):
+        pytest.importorskip("zarr")
+    assert command(f"attend qkv.h5 -o {out} --dtype float32 --device cpu --lanes 3 --prepare").code == 0
+    assert command(f"lane {out}").code == 0
+    for device in "cuda", "cpu", "cuda":
+        assert command(f"resume {out} --device {device} --max-time 0").code == 3
+    for _ in range(2):
+        assert command(f"resume {out}").out.splitlines()[-1] == PASSED
+    assert command(f"verify {out}").code == 0
+
+
 def test_released_abbreviations_keep_their_meaning():
     parse = build_parser().parse_args
     arguments = parse(["attend", "in.h5", "-o", "out.h5", "--no"])
