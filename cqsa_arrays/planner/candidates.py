@@ -37,6 +37,8 @@ TILES_IN_FLIGHT = 4
 # parts that are already launched.
 HOST_PART_S = 0.9
 DEVICE_PART_S = 0.3
+# A launch has a part of ``DEVICE_PART_S`` and perhaps one more wave, which is partly empty; see ``planner.launches``.
+MAX_WAVE_S = 0.2
 # Parts are multiples of this many rows. Smaller ones would waste registers of a CPU, or leave multiprocessors of a GPU
 # idle. On a GPU they are whole row blocks of every kernel, which rescales 32 rows together.
 HOST_PART_ROWS = 48

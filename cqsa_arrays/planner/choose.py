@@ -15,7 +15,7 @@ from ..system.errors import ArgumentError, BudgetError
 from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice, Phrase
 from .candidates import Candidate, cqs_candidate, rectangular_candidate
-from .durability import min_interval_s
+from .durability import shortest_interval_s
 from .enumeration import MAX_CHUNKS, chunk_counts, cqs_candidates, head_groups, rectangular_candidates
 from .lane_division import lanes_of, shared_rows, shared_s
 from .machine import DEVICE_TILE_TOKENS, Machine
@@ -102,12 +102,12 @@ def choose(
     selection = _select(best_cqs, best_rectangular, cover, cost, lanes)
     # CQS Divide must be able to commit often enough: as wanted, or at least as often as the rectangular cover.
     if durable and cover == "auto" and selection.chosen is not None and best_rectangular is not None:
-        shortest_interval_s = partial(min_interval_s, problem, rates=machine.rates)
+        interval_of = partial(shortest_interval_s, problem, rates=machine.rates)
         wanted_s = MAX_INTERVAL_S if interval_s is None else interval_s
-        limit_s = max(wanted_s, shortest_interval_s(best_rectangular))
-        cqs_interval_s = shortest_interval_s(selection.chosen)
+        limit_s = max(wanted_s, interval_of(best_rectangular))
+        cqs_interval_s = interval_of(selection.chosen)
         if cqs_interval_s > limit_s:  # smaller groups of heads have fewer states to save
-            saved_in_time = [candidate for candidate in cqs if shortest_interval_s(candidate) <= limit_s]
+            saved_in_time = [candidate for candidate in cqs if interval_of(candidate) <= limit_s]
             selection = _select(best_of_cqs(saved_in_time), best_rectangular, cover, cost, lanes)
             if selection.chosen is best_rectangular:
                 reason = f"cqs could be saved only every {format_seconds(cqs_interval_s)}"
@@ -238,7 +238,7 @@ def rivals(problem: Problem, budget: Budget, machine: Machine, most: int) -> lis
         for candidate in candidates
         if _fits_host(candidate, budget)
         and not _cost(problem, 1, machine, candidate).writes_too_much
-        and min_interval_s(problem, candidate, machine.rates) <= MAX_INTERVAL_S
+        and shortest_interval_s(problem, candidate, machine.rates) <= MAX_INTERVAL_S
     }
     return sorted(distinct.values(), key=lambda candidate: candidate.estimated_s)[:most]
 

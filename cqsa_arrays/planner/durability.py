@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ..system.units import format_bytes, format_seconds
-from .candidates import Candidate
+from .candidates import MAX_WAVE_S, Candidate
 from .lane_division import shared_rows
 from .machine import Rates
 from .problem import Problem
@@ -48,6 +48,15 @@ def saved_bytes(problem: Problem, chosen: Candidate) -> int:
 def min_interval_s(problem: Problem, chosen: Candidate, rates: Rates) -> float:
     """Return the shortest interval between commits at which they take at most ``MAX_COMMIT_SHARE`` of the time."""
     return max(MIN_INTERVAL_S, saved_bytes(problem, chosen) / (rates.saved_bytes * MAX_COMMIT_SHARE))
+
+
+def shortest_interval_s(problem: Problem, chosen: Candidate, rates: Rates) -> float:
+    """Return how often a job can be saved: as ``min_interval_s`` allows, and only between two parts.
+
+    The shortest part of a long step is one wave for each of its launches, here on the slowest GPU that may run it.
+    """
+    launches = 0.0 if problem.max_launch_keys is None else chosen.step_keys / problem.max_launch_keys
+    return max(min_interval_s(problem, chosen, rates), launches * MAX_WAVE_S)
 
 
 def state_rows(problem: Problem, chosen: Candidate) -> int:

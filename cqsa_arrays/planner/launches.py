@@ -21,7 +21,7 @@ from ..system.caches import plan_cache
 from ..system.devices import Gpu
 from ..system.gpu_models import MIN_MULTIPROCESSORS, slowest_attributes
 from .buffers import keys_of_block
-from .candidates import DEVICE_PART_ROWS, DEVICE_PART_S, Candidate, cqs_candidate
+from .candidates import DEVICE_PART_ROWS, DEVICE_PART_S, MAX_WAVE_S, Candidate, cqs_candidate
 from .choose import candidate_like, choices_of, fits_budget
 from .enumeration import head_groups
 from .gpu_rates import estimated_on, gpu_pair_s, kernel_of, key_parts_of
@@ -31,8 +31,6 @@ from .problem import Problem
 from .protocols import Blocked, OnGpu
 from .sizes import MEMORY
 
-# A launch has a part of ``DEVICE_PART_S`` and perhaps one more wave, which is partly empty.
-MAX_WAVE_S = 0.2
 _ANY_GPU = Machine(threads=1, cache_bytes=0, rates=Rates(), gpu=True)
 
 

@@ -9,8 +9,9 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls import arguments
 from cqsa_arrays.calls.plans import adopted_plan, plan_for
 from cqsa_arrays.cover import perfect_sizes
-from cqsa_arrays.planner import DEVICE_PART_S, choices_of, choose, gpu_pair_s, kernel_of
+from cqsa_arrays.planner import DEVICE_PART_S, Rates, choices_of, choose, gpu_pair_s, kernel_of
 from cqsa_arrays.planner.buffers import keys_at_once
+from cqsa_arrays.planner.durability import min_interval_s
 from cqsa_arrays.planner.launches import with_short_parts
 from cqsa_arrays.system import devices
 from cqsa_arrays.system.devices import Gpu
@@ -84,6 +85,19 @@ def test_states_stay_on_the_gpu_if_that_is_no_slower():
     plan = job_plan(5 * 10**7)
     assert plan.chosen.states == "memory"
     assert job_plan(5 * 10**7, chunks=7).chosen.states != "memory"
+
+
+def test_cqs_is_not_chosen_if_its_parts_outlast_the_interval_of_commits():
+    x = zeros(20_000_000, 64)
+
+    def plan(checkpoint):
+        options = replace(OPTIONS, durable=True, checkpoint=checkpoint)
+        return cqsa.log_sum_exp.plan(x, x, device="cuda:t4", out="out.h5", options=options)[0]
+
+    rarely, often = plan("15min"), plan("20s")
+    assert rarely.cover_name == "cqs"
+    assert rarely.chosen.part_s > 20 > min_interval_s(rarely.problem, rarely.chosen, Rates())
+    assert often.chosen.part_s < 20
 
 
 def test_a_small_host_gets_shorter_chunks():
