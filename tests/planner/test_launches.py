@@ -94,10 +94,10 @@ def test_cqs_is_not_chosen_if_its_parts_outlast_the_interval_of_commits():
         options = replace(OPTIONS, durable=True, checkpoint=checkpoint)
         return cqsa.log_sum_exp.plan(x, x, device="cuda:t4", out="out.h5", options=options)[0]
 
-    rarely, often = plan("15min"), plan("20s")
+    rarely, often = plan("15min"), plan("25s")
     assert rarely.cover_name == "cqs"
-    assert rarely.chosen.part_s > 20 > min_interval_s(rarely.problem, rarely.chosen, Rates())
-    assert often.chosen.part_s < 20
+    assert rarely.chosen.part_s > 25 > min_interval_s(rarely.problem, rarely.chosen, Rates())
+    assert often.chosen.part_s < 25
 
 
 def test_a_small_host_gets_shorter_chunks():
