@@ -63,16 +63,17 @@ class SeriesSelector:
             if not _has_all_imagej_pixels(file, self.directories):
                 raise EOFError(self.directories.damage)
             self.warnings.append(f"{self.directories.damage}, but all its pixels are there")
-        # tifffile prefers its own description, and the index of Micro-Manager, to that of OME.
-        if not file.is_ome or file.is_shaped or file.is_lsm or self._has_mmstack_series():
+        # tifffile prefers the descriptions of Zeiss and Micro-Manager, and its own, to that of OME.
+        if not file.is_ome or file.is_lsm or self._has_mmstack_series():
             return self._select_in(file)
         try:
             description = OmeDescription(file.ome_metadata, {file.filename, os.path.basename(self._path)})
         except ParseError:
-            return self._select_pages()
-        if description.binary_only and not self._pattern_files:
-            self.warnings.append("another file describes its OME series, so only its own pages are copied")
-        if not description.images:
+            return self._select_in(file) if file.is_shaped else self._select_pages()
+        has_other_files = any(image.is_own and image.other_files for image in description.images)
+        if not self._pattern_files and (description.binary_only or (file.is_shaped and has_other_files)):
+            self.warnings.append("only its own pages are copied, without the other files of its OME set")
+        if file.is_shaped or not description.images:
             return self._select_in(self._reopened(is_ome=False))
         if self._is_single_slice():
             self._warn_of_unmatched_files(description)

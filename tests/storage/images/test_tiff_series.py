@@ -192,6 +192,14 @@ def test_pages_that_no_description_mentions_get_a_warning(kind, capsys):
     assert "leaves out 2 pages" in warnings
 
 
+def test_a_file_of_an_ome_set_that_tifffile_has_described_too_gets_a_warning(capsys):
+    write_ome_set(STACKS[:1], SPLITS["depths"])
+    tifffile.imwrite("z1.ome.tif", VOLUME[1], description=tifffile.tiffcomment("z1.ome.tif"), ome=False)
+    copy, warnings = copy_and_warnings(capsys, "z1.ome.tif")
+    assert_same(copy, tifffile.imread("z1.ome.tif"))
+    assert "only its own pages" in warnings
+
+
 def test_a_file_that_another_file_describes_gets_a_warning(capsys):
     xml = '<?xml version="1.0"?><OME><BinaryOnly MetadataFile="a.companion.ome" UUID="urn:uuid:1"/></OME>'
     tifffile.imwrite("a.tif", VOLUME, description=xml, metadata=None)
