@@ -381,7 +381,9 @@ def with_full_hashes(
 def _with_full_hash(known: KnownInput, source: Source, check: Check) -> KnownInput:
     if known.parts:
         return describe_input(source, full=True, check=check)
-    return replace(known, full=full_hash(_hashed_source(source), check))
+    patches = patches_in(source)
+    hashed = source if patches is None else patches.cells  # through the temporary copy that the job needs anyway
+    return replace(known, full=full_hash(hashed, check))
 
 
 def array_key(known: KnownInput, source: Source) -> Hashable:

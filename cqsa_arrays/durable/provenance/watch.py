@@ -170,8 +170,9 @@ class InputWatch:
             if name in self._inodes and known.full is not None and self._resamples(name):
                 paths[name] = str(self._sources[name].identity["path"])
         hints_of = cache(Hints.of)
-        touched = [name for name, path in paths.items() if hints_of(path) != self.known[name].hints]
-        for name, hashed in self._with_full_hashes(touched).items():
+        touched = {name: self.known[name] for name, path in paths.items() if hints_of(path) != self.known[name].hints}
+        # The innermost sources read the files again. A temporary copy would hide a change.
+        for name, hashed in with_full_hashes(touched, self._sources, self._interrupted).items():
             if hashed.full != self.known[name].full:
                 raise _changed_error(name, paths[name])
 

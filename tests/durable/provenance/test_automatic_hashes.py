@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -35,7 +36,7 @@ from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.durable import InputWatch, describe_inputs
 from cqsa_arrays.durable.provenance import inputs, watch
 from cqsa_arrays.durable.provenance.hash_cost import cheap_to_hash
-from cqsa_arrays.durable.provenance.inputs import describe_input
+from cqsa_arrays.durable.provenance.inputs import describe_input, with_full_hashes
 from cqsa_arrays.storage.parts import files
 
 pytestmark = pytest.mark.usefixtures("here")
@@ -119,6 +120,16 @@ def test_an_edit_of_a_grid_is_refused(store, shape):
         smooth(options())
     x.edit(index, grid[index])
     assert smooth(options()).shape[: len(shape) - 1] == shape[:-1]
+
+
+@pytest.mark.parametrize("shape", [(30, 20), (2, 3, 2, 5, 2)])
+def test_a_packed_grid_has_the_same_hash_with_and_without_its_temporary_copy(shape):
+    name = in_chunks((100 * values(shape)).astype(">i2")).argument
+    with h5py.File("x.h5", "r+") as file:
+        file["x"].attrs.update(scale_factor=0.5, _FillValue=np.int16(7))
+    with closing(cqsa.patches(name, 1, axes=[0, 1]).source()) as source:
+        hashed = with_full_hashes({"q": describe_input(source)}, {"q": source})
+        assert hashed["q"] == describe_input(source, full=True)
 
 
 def unsampled_element(grid):
