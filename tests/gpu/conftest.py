@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from support import mock_cuda
 from support.mock_cuda.devices import device_at
+from support.mock_cuda.streams import recorded_races
 from support.our_threads import ours_alive
 from support.random_calls.launches import coverage_lines
 
@@ -138,6 +139,14 @@ def no_thread_is_left():
     """This library's threads have ended when the test has."""
     yield
     assert not ours_alive()
+
+
+@pytest.fixture
+def no_race():
+    """On the mock, each copy of this test is ordered with the launches that use its bytes. Yields the races."""
+    with recorded_races() as races:
+        yield races
+    assert not races
 
 
 @pytest.fixture

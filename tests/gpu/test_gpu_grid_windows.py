@@ -15,7 +15,7 @@ from support.random_calls.call import STYLES, RandomCall  # noqa: E402 - these i
 from support.random_calls.grids import COMBINATIONS, GridCall, check_patches  # noqa: E402
 from test_gpu_streams import being_written  # noqa: E402
 
-pytestmark = pytest.mark.usefixtures("gpu")
+pytestmark = pytest.mark.usefixtures("gpu", "no_race")
 SETUPS = {
     "attention": Setup("attention", "float16", 32, 32, "plain"),
     "distances": Setup("attention", "float32", 9, 1, "distance"),

@@ -11,7 +11,6 @@ from support import mock_cuda
 from support.call_sequences import empty_caches
 from support.cases.gpu_cases import assert_close, exact, qkv
 from support.mock_cuda import memory
-from support.mock_cuda.abi import Status, require
 from support.mock_cuda.linking import FUNCTIONS
 from support.whole_calls import PlannedError, as_whole, by_executor, described
 from test_gpu_grids import grids  # noqa: F401
@@ -180,7 +179,7 @@ def test_a_replay_reads_large_tables():
 
 
 @on_the_mock
-def test_a_busy_stream_holds_back_only_its_own_tables(monkeypatch):
+def test_a_busy_stream_holds_back_only_its_own_tables():
     busy = cupy.cuda.Stream(non_blocking=True)
     tables = [np.zeros(1) for _ in range(3)]
     references = list(map(weakref.ref, tables))
@@ -189,20 +188,13 @@ def test_a_busy_stream_holds_back_only_its_own_tables(monkeypatch):
         uploads.keep_until_copied(tables[0], 8)
     uploads.keep_until_copied(tables[1], 8)
     cupy.cuda.get_current_stream().synchronize()
-    monkeypatch.setattr("support.mock_cuda.streams._poll", require_finished)
     uploads.keep_until_copied(tables[2], 8)
     tables.clear()
     assert [reference() is not None for reference in references] == [True, False, True]
 
 
-def require_finished(work):
-    """Replaces the mock's query, which would run the work when it is asked again."""
-    require(work.finished_at, Status.NOT_READY)
-
-
 @on_the_mock
-def test_a_loop_that_runs_ahead_keeps_a_limited_amount_of_tables(monkeypatch):
-    monkeypatch.setattr("support.mock_cuda.streams._poll", require_finished)
+def test_a_loop_that_runs_ahead_keeps_a_limited_amount_of_tables():
     cupy.cuda.Device().synchronize()
     mock_cuda.calls.clear()
     repeated = np.zeros(1)

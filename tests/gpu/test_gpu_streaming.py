@@ -35,7 +35,7 @@ from cqsa_arrays.planner.candidates import rectangular_candidate
 from cqsa_arrays.storage import ArraySink, OutputFile
 from cqsa_arrays.storage.libraries.host import MemmapSource
 
-pytestmark = pytest.mark.usefixtures("gpu", "no_thread_is_left")
+pytestmark = pytest.mark.usefixtures("gpu", "no_thread_is_left", "no_race")
 QUERIES, KEYS, TOKENS = sized((1500, 2411, 2000), (500, 811, 700))
 
 

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from support import mock_cuda
 from support.cases.gpu_cases import BFLOAT16
+from support.mock_cuda.streams import recorded_races
 
 if not mock_cuda.enabled():
     pytest.skip("needs --mock-gpus", allow_module_level=True)
@@ -38,6 +39,35 @@ def test_work_that_is_not_waited_for_has_not_run():
     assert not array.get().any()
     cupy.cuda.get_current_stream().wait_event(stream.record())
     assert array.get().all()
+
+
+def test_polls_end_work_only_if_the_host_does_nothing_else():
+    with cupy.cuda.Stream(non_blocking=True) as stream:
+        event = stream.record()
+    for _ in range(2000):
+        assert not event.done
+        stream.record()
+    assert any(event.done for _ in range(2000))
+
+
+@pytest.mark.parametrize("waits", [False, True])
+@pytest.mark.parametrize("first", ["launch", "copy"])
+def test_a_copy_and_a_launch_on_the_same_bytes_must_be_ordered(first, waits):
+    array, other = cupy.zeros((2, 128), "i4")
+    zeros = np.zeros(128, "i4")
+    cupy.cuda.Device().synchronize()
+    steps = [lambda: kernel_of("a[i] = 1;")((1,), (128,), (array,)), lambda: (array.set(zeros), other.set(zeros))]
+    if first == "copy":
+        steps.reverse()
+    with recorded_races() as races:
+        with cupy.cuda.Stream(non_blocking=True) as earlier:
+            steps[0]()
+        with cupy.cuda.Stream(non_blocking=True) as later:
+            if waits:
+                later.wait_event(earlier.record())
+            steps[1]()
+    cupy.cuda.Device().synchronize()
+    assert len(races) == (0 if waits else 1)
 
 
 def test_a_queued_copy_reads_pageable_memory_when_it_runs():

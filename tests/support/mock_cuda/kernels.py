@@ -16,6 +16,7 @@ from support.ptx import tensor_map
 from support.ptx.ptx_machine import Machine, code_of
 
 _MAX_THREADS, _STATIC_SHARED, _REGISTERS, _MAX_DYNAMIC_SHARED = 0, 1, 4, 8  # CUfunction_attribute
+_TENSOR_MAPS_BYTES = 3 * 192  # sizeof(TensorMaps) in hopper.cu
 
 
 @dataclass
@@ -117,4 +118,10 @@ def cuLaunchKernel(function, blocks: Int, y: Int, z: Int, threads: Int, ty: Int,
         Machine(module.ptx, blocks, threads, shared, *arguments, entry=kernel.name, **memory).run()
 
     launches[device, kernel.name] += 1
-    enqueue(stream, run)
+    enqueue(stream, run, pointers=_pointers(arguments))
+
+
+def _pointers(arguments):
+    """All words of the arguments. Tensor maps are left out: they point to the end of a block, where the next begins."""
+    records = [argument for argument in arguments if len(argument) % 8 == 0 and len(argument) != _TENSOR_MAPS_BYTES]
+    return frozenset(word for record in records for word in memoryview(record).cast("Q"))

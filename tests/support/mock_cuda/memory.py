@@ -129,7 +129,9 @@ def cudaMemcpy2DAsync(to, to_pitch, source, pitch, width, height, kind: Int, str
     sender, receiver = owners()
     require(kind in (_INFERRED, 2 * (sender >= 0) + (receiver >= 0)), Status.INVALID_VALUE, "wrong direction")
     # CUDA says that a copy of pageable memory "might be synchronous". So the mock reads it as late as any other.
-    work = enqueue(stream_of(stream), copy)
+    is_contiguous = height == 1 or to_pitch == width  # the gaps of other copies may belong to other arrays
+    written = range(to, to + (width * height if is_contiguous else width))
+    work = enqueue(stream_of(stream), copy, written=written)
     if receiver == _PAGEABLE:
         try:
             finish(work)

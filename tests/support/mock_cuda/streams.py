@@ -7,7 +7,8 @@ import ctypes
 import itertools
 import threading
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from support.mock_cuda.abi import CudaError, Handles, Int, Status, put, require
@@ -16,6 +17,7 @@ from support.mock_cuda.devices import current
 _NON_BLOCKING, _DISABLE_TIMING = 1, 2  # flags of a stream, of an event
 _NOT_CAPTURING, _CAPTURING, _INVALIDATED = 0, 1, 2  # cudaStreamCaptureStatus
 _GLOBAL, _RELAXED = 0, 2  # cudaStreamCaptureMode; 1 is "thread local"
+_SPINNING_POLLS = 1000  # with nothing queued in between, so many polls of one work are a loop that waits for it
 _PER_THREAD = 2  # the handle of a thread's default stream; 0 and 1 are the legacy default stream
 
 
@@ -40,7 +42,8 @@ class Work:
     dependencies: list
     number: int = field(default_factory=itertools.count().__next__)
     finished_at: float | None = None
-    polled: bool = False
+    pointers: frozenset = frozenset()  # the words in the arguments of a launch
+    written: range = range(0)  # the addresses that a copy writes
     capture: Capture | None = None  # it is a node of this graph, and does not run
 
 
@@ -57,6 +60,8 @@ class Queue:
 _streams, _events, _legacy = Handles(), Handles(), {}
 _graphs = Handles()
 _pending = defaultdict(set)  # by device
+_polls = Counter()  # of each work, since anything was queued
+_races = None  # a list while ``recorded_races`` is open
 
 
 def legacy_stream(device):
@@ -79,7 +84,7 @@ def forbid_in_strict_capture(reason):
             capture.refuse(Status.STREAM_CAPTURE_UNSUPPORTED, reason)
 
 
-def enqueue(stream, action=None, after=()):
+def enqueue(stream, action=None, after=(), *, pointers=frozenset(), written=range(0)):
     """Queue ``action``. The legacy default stream and the blocking streams of its device wait for each other."""
     if stream.capture:
         if any(work and work.capture is not stream.capture for work in after):
@@ -97,9 +102,40 @@ def enqueue(stream, action=None, after=()):
                 dependencies.append(one.last)
     elif not stream.flags & _NON_BLOCKING:
         dependencies.append(legacy.last)
-    stream.last = work = Work(stream.device, action, dependencies)
+    stream.last = work = Work(stream.device, action, dependencies, pointers=pointers, written=written)
+    if _races is not None and (pointers or written):
+        _races.extend(_races_of(work))
     _pending[stream.device].add(work)
+    _polls.clear()
     return work
+
+
+@contextmanager
+def recorded_races():
+    """Yield a list that describes each copy and launch that use the same bytes, without either waiting for the other.
+
+    The mock runs such a pair in one order only, which may happen to be the right one. A launch counts as using the
+    bytes to which its arguments point.
+    """
+    global _races
+    _races = []
+    try:
+        yield _races
+    finally:
+        _races = None
+
+
+def _races_of(new):
+    awaited = set()
+    stack = [new]
+    while stack:
+        earlier = set(_unfinished(stack.pop().dependencies)) - awaited
+        awaited |= earlier
+        stack += earlier
+    for other in _pending[new.device] - awaited:
+        for copy, launch in ((new, other), (other, new)):
+            if copy.written and any(pointer in copy.written for pointer in launch.pointers):
+                yield f"copy {copy.number} of {len(copy.written)} bytes and launch {launch.number} are not ordered"
 
 
 def finish(*works):
@@ -127,12 +163,13 @@ def _unfinished(works):
 
 
 def _poll(work):
-    """Work is not ready when it is first polled."""
+    """Polling ends no work, unless the host does nothing else. That would hide a missing wait for the work."""
     if work and work.capture:
         work.capture.refuse(Status.CAPTURED_EVENT, "a query of an event that was recorded")
-    if work and not work.finished_at and not work.polled:
-        work.polled = True
-        raise CudaError(Status.NOT_READY)
+    if work and not work.finished_at:
+        _polls[work] += 1
+        if _polls[work] < _SPINNING_POLLS:
+            raise CudaError(Status.NOT_READY)
     finish(work)
 
 
