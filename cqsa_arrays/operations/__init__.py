@@ -38,13 +38,14 @@ class Case:
 
     ``build`` gets random q, k and v of two heads, and returns a ``Request``. On the ``route`` "matrix", its q and k are
     the points of a kernel matrix, and v its columns. A call in memory is repeated with ``added_keys`` more keys.
+    The route "planes" is that of ``verification/sliding_case.py``.
     """
 
     name: str
     dtypes: tuple[str, ...]
     dim: int
     build: Callable[[Any, Any, Any], Any]
-    route: Literal["memory", "file", "resume", "matrix"] = "memory"
+    route: Literal["memory", "file", "resume", "matrix", "planes"] = "memory"
     queries: int = 270
     keys: int = 270
     added_keys: int = 0

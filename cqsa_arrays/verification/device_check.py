@@ -34,6 +34,7 @@ from ..system.lazy_loading import LazyModule
 from .comparison import compare
 from .error_report import ErrorReport
 from .in_memory import verify_result
+from .sliding_case import SLIDING_CASE, denoised
 
 if TYPE_CHECKING:
     from ..operations.kernel_matrix import api as matrices
@@ -47,8 +48,8 @@ RATE_S = 0.05
 MAX_INPUT_BYTES = 128 << 20
 # A GPU records the second of several like calls, and replays it from the third on.
 LOOP_CALLS = 3
-# The error that a product of a kernel matrix may have, in units of the last place of its type.
-MATRIX_ULPS = 50
+# The error that a kernel matrix's product or the sliding job may have, in units of the last place of its type.
+MAX_ULPS = 50
 _LEGEND = "Errors are relative Frobenius norms against float64; GPU-CPU is that of one device against the other."
 
 
@@ -62,6 +63,7 @@ CASES: tuple[Case, ...] = (
     *collect("check", "CASES"),
     # With so many rows, a replay uploads their bounds from page-locked memory.
     Case("lengths", ("float16",), 64, _padded_batch, queries=2100, keys=40),
+    SLIDING_CASE,
 )
 
 
@@ -186,6 +188,8 @@ def _measurement(case: Case, dtype: str, gpu: Gpu | None, measure: bool) -> tupl
     try:
         if case.route == "matrix":
             return _matrix_measurement(case, dtype, gpu)
+        if case.route == "planes":
+            return _planes_measurement(case, dtype, gpu)
         request = _request(case, dtype, gpu)
         run = _run(case, request)
         error, allowed, failure = _verified(run.outputs, request)
@@ -263,9 +267,23 @@ def _matrix_measurement(case: Case, dtype: str, gpu: Gpu | None) -> tuple[Measur
         for product, columns in zip(products, all_columns, strict=True)
     ]
     error = float(np.max(errors))  # NaN if any is
-    allowed = MATRIX_ULPS * float(np.finfo(dtype).eps)
+    allowed = MAX_ULPS * float(np.finfo(dtype).eps)
     failure = "" if error <= allowed else "successive products have the errors " + ", ".join(f"{e:.1e}" for e in errors)
     return Measurement(str(request.device), error=error, allowed_error=allowed, failure=failure), products[0]
+
+
+def _planes_measurement(case: Case, dtype: str, gpu: Gpu | None) -> tuple[Measurement, np.ndarray]:
+    """Run the job with sliding planes, and compare all its rows with float64."""
+    request = _request(case, dtype, gpu)
+    with tempfile.TemporaryDirectory(prefix="cqsa-check-") as folder:
+        job = replace(request, out=os.path.join(folder, "out.h5"), options=replace(request.options, durable=True))
+        run = _run_job(job, with_stop=False)
+    out = run.outputs[0]
+    q, _, v = _random_arrays(case, dtype, seed=0)
+    error = compare(out, denoised(q, v)).frobenius
+    allowed = MAX_ULPS * float(np.finfo(dtype).eps)
+    failure = "" if error <= allowed else f"its relative Frobenius error is {error:.1e}"
+    return Measurement(str(request.device), run.kernel, error, allowed, failure=failure), out
 
 
 def _verified(outputs: tuple[np.ndarray, ...], request: Request) -> tuple[float, float | None, str]:
@@ -336,15 +354,21 @@ def _run_job(request: Request, *, with_stop: bool) -> _Run:
 
 def _request(case: Case, dtype: str, gpu: Gpu | None, seed: int = 0) -> Request:
     """Return the request of ``case``. Its arrays are on ``gpu``, unless they are to be written to a file."""
-    rng = np.random.default_rng(seed)
-    counts = (case.queries, case.keys, case.keys)
-    request = case.build(*(rng.standard_normal((1, 2, tokens, case.dim), "f4").astype(dtype) for tokens in counts))
+    request = case.build(*_random_arrays(case, dtype, seed))
     if gpu is not None and case.route in ("memory", "matrix"):
         import cupy
 
         with gpu_scope(gpu.index):
             request = request.with_arrays({name: cupy.asarray(array) for name, array in request.arrays.items()})
-    return replace(request, device=gpu.name if gpu else "cpu", falls_back=False)
+    options = replace(request.options, progress=False)
+    return replace(request, device=gpu.name if gpu else "cpu", falls_back=False, options=options)
+
+
+def _random_arrays(case: Case, dtype: str, seed: int) -> list[np.ndarray]:
+    """Return q, k and v for ``case.build``."""
+    rng = np.random.default_rng(seed)
+    counts = (case.queries, case.keys, case.keys)
+    return [rng.standard_normal((1, 2, tokens, case.dim), "f4").astype(dtype) for tokens in counts]
 
 
 def _through_files(request: Request, folder: str) -> Request:
@@ -356,5 +380,5 @@ def _through_files(request: Request, folder: str) -> Request:
     with h5py.File(path, "w") as file:
         file.update(arrays)
     out = os.path.join(folder, "out.h5")
-    options = Options(cover="cqs", chunks=3, durable=True)
+    options = Options(cover="cqs", chunks=3, durable=True, progress=False)
     return replace(request, out=out, options=options).with_arrays({name: f"{path}:/{name}" for name in arrays})

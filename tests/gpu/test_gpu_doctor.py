@@ -22,6 +22,24 @@ def test_every_case_passes(gpu, capsys):
     assert outcome.code == 0
 
 
+@pytest.mark.mock_ci
+@pytest.mark.parametrize("keeps_old_planes", [False, True])
+def test_the_sliding_job_fails_if_a_slot_is_not_refilled(gpu, no_race, monkeypatch, keeps_old_planes):
+    from cqsa_arrays.engine.cuda.pages import DevicePages
+
+    fill = DevicePages._fill
+    first_places = {}
+
+    def fill_as_at_first(pages, slot, place):
+        fill(pages, slot, first_places.setdefault(id(slot), place))
+
+    if keeps_old_planes:
+        monkeypatch.setattr(DevicePages, "_fill", fill_as_at_first)
+    measurement, _ = device_check._measurement(device_check.SLIDING_CASE, "float32", gpu, measure=False)
+    assert measurement.kernel.endswith("window.cu")
+    assert bool(measurement.failure) == keeps_old_planes
+
+
 @pytest.mark.mock_ci(cases="growing keys-.*|(lengths|kernel matrix)-old addresses|feed-forward-lost work")
 @pytest.mark.parametrize("fault", ["old addresses", "lost work"])
 @pytest.mark.parametrize("name", REPLAYED)

@@ -9,6 +9,7 @@ import h5py
 import ml_dtypes
 import numpy as np
 import pytest
+from support import mock_cuda
 from support.call_sequences import empty_caches
 from support.cases import patch_cases
 from support.cases.gpu_cases import TOLERANCE, by_dtype, host, least_bytes, normal, qkv
@@ -27,7 +28,7 @@ from test_gpu_durable import StopAt, data, run  # noqa: E402
 from cqsa_arrays.engine.cuda.pages import DevicePages  # noqa: E402 - these import CuPy
 from cqsa_arrays.engine.cuda.window_self_test import checked_window_kernel  # noqa: E402
 
-pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.mock_ci]
+pytestmark = [pytest.mark.usefixtures("gpu", "no_race"), pytest.mark.mock_ci]
 IMAGE = Grid((9, 15), [(1, 1), (2, 1)], ["clip", "wrap"])
 
 
@@ -88,6 +89,16 @@ def test_every_element_type(dtype):
 def test_long_rows_are_read_in_slices(dtype, dim, value_dim):
     q, k, v = qkv(1, 1, IMAGE.cells, dim, value_dim=value_dim, dtype=dtype)
     assert_accurate(walked(q, k, v, mask=IMAGE.mask), weighted_means(products(q, k), IMAGE.shown, v))
+
+
+@pytest.mark.mock_ci(90, 80, 86, 75, cases="float16")
+@by_dtype
+def test_a_kernel_without_values_passes_its_self_test(dtype):
+    q, k, _ = qkv(1, 2, IMAGE.cells, 5, dtype=dtype)
+    call = {"mask": IMAGE.mask, "device": "cuda"}
+    assert cqsa.log_sum_exp.plan(q, k, **call)[0].kernel.startswith("window.cu")
+    expected = np.logaddexp.reduce(np.where(IMAGE.shown, products(q, k), -np.inf), axis=3)
+    np.testing.assert_allclose(host(cqsa.log_sum_exp(q, k, **call)).astype("f8"), expected, atol=0.02)
 
 
 SLOPES = np.array([0.5, 0.25])
@@ -318,6 +329,16 @@ def test_a_budget_without_room_for_the_planes_runs_and_counts_its_uploads(short_
     assert uploaded_bytes <= plan.traffic.input_read_bytes <= 2.5 * uploaded_bytes
 
 
+@pytest.mark.skipif(not mock_cuda.enabled(), reason="a real GPU may win the race")
+def test_the_mock_shows_a_slot_that_is_overwritten_too_early(monkeypatch, no_race):
+    call = denoising() | {"device": "cuda"}
+    call["memory"] = least_bytes(**call)
+    monkeypatch.setattr(DevicePages, "release", lambda pages, stream, used: pages._loaded.clear())
+    assert not np.allclose(cqsa.attention(**call), denoised(), rtol=1e-5)
+    assert no_race
+    no_race.clear()
+
+
 @pytest.mark.parametrize("chunks", [None, 7])
 def test_a_stopped_job_ends_with_the_same_bits(short_tiles, folder, chunks):
     options = cqsa.Options(chunks=chunks, durable=True, checkpoint_s=0.0)
@@ -353,8 +374,17 @@ def test_two_gpus_give_the_bits_of_one(two_gpus, folder):
         ("bool(flags.is_inverted)", "false"),
         ("start + call.pieces[piece].tokens", "start + call.pieces[piece].tokens + 1"),
         ("column.scale(factor)", "column.scale(1)"),
+        ("window, call.query_start + row)", "window, row)"),
+        ("key - (call.query_start + row)", "key - row"),
+        ("sums.weights.value(), exists", "sums.weights.value() * (call.out && call.m ? 2 : 1), exists"),
+        ("sums.weights.value(), exists", "sums.weights.value() * (call.m ? 1 : 2), exists"),
+        ("coordinates[AXIS] + offset", "coordinates[AXIS] + (AXIS == 2 ? 0 : offset)"),
+        ("coordinates[AXIS] + offset", "coordinates[AXIS] + (AXIS == 0 ? 0 : offset)"),
     ],
-    ids=["wrap", "band", "flags", "gap", "rescaling"],
+    ids=[
+        *("wrap", "band", "flags", "gap", "rescaling"),
+        *("later rows", "later bands", "last launch", "only launch", "fourth axis", "sixth axis"),
+    ],
 )
 def test_a_broken_kernel_fails_its_self_test_and_the_tiled_one_computes(sabotage, caplog, old, new):
     sabotage(old, new, "window.cu")

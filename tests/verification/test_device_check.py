@@ -41,6 +41,30 @@ def test_the_cases_reach_every_kernel():
     assert sources == {path.name for path in CSRC.parents[2].rglob("*.cu")}
 
 
+@pytest.mark.parametrize("model", ["h200", "a100", "t4"])
+def test_the_sliding_job_reuses_its_slots_on_a_gpu(model):
+    request = device_check._request(named("sliding planes"), "float32", None)
+    options = replace(request.options, durable=True)
+    [plan] = plan_call(replace(request, device=f"cuda:{model}", out="out.h5", options=options))
+    assert plan.kernel.startswith("window.cu")
+    assert plan.chosen.residency.slides
+    assert plan.chosen.residency.key_slots < plan.chosen.key_parts
+
+
+def test_the_sliding_job_passes_and_one_wrong_cell_fails_it(monkeypatch):
+    def measure():
+        return device_check._measurement(named("sliding planes"), "float32", None, measure=False)[0]
+
+    def with_wrong_cell(out, _):
+        wrong = out.copy()
+        wrong[50, 3, 7] += 0.01
+        return wrong
+
+    assert not measure().failure
+    monkeypatch.setattr(device_check, "as_numpy", with_wrong_cell)
+    assert "Frobenius" in measure().failure
+
+
 def test_the_table_says_that_no_gpu_was_checked(capsys, monkeypatch):
     monkeypatch.setattr(device_check, "RATE_S", np.inf)
     monkeypatch.setattr(device_check, "MAX_INPUT_BYTES", 1 << 19)
