@@ -143,8 +143,8 @@ def _packages() -> Iterator[Finding]:
 def _rates() -> Iterator[Finding]:
     """Measure and store the rates of the devices and the disk. Later plans correct their expected times by them."""
     # Each measured rate over the rate that plans assume.
-    host_shares = {}
-    gpu_shares = {}
+    host_shares: dict[str, float] = {}
+    gpu_shares: dict[str, float] = {}
     is_busy = False
     for gpu in (None, *usable_gpus()):
         device = "cpu" if gpu is None else gpu.name
