@@ -82,7 +82,7 @@ def _of_data_array(array: Any, wanted: Lengths) -> dict[str, Variable]:
         if not _fits(values.dims, values.shape, wanted) or getattr(values, "level_names", None):
             continue
         with omitted_on_error(name):
-            read = partial(_read_labels, coordinate, str(name))
+            read = partial(_read_labels, _sliceable(coordinate), str(name))
             dtype = read((slice(0, 1),) * values.ndim).dtype
             if not isinstance(values.dtype, np.dtype):  # a type of pandas gives another one where labels are missing
                 dtype = np.result_type(*{read(key).dtype for key in blocks_of(values.shape, BLOCK_OBJECTS)})
@@ -106,6 +106,13 @@ def _last_two(dimensions: Sequence[str], wanted: Lengths) -> Sequence[str]:
     """Return the dimensions that are horizontal in the order that CF recommends; none unless both are wanted."""
     last_two = dimensions[-2:]
     return last_two if all(name in wanted for name in last_two) else ()
+
+
+def _sliceable(coordinate: Any) -> Any:
+    """Return ``coordinate`` with objects in place of the strings of pandas 3, which xarray cannot slice."""
+    if type(coordinate.dtype).__name__ != "StringDtype":
+        return coordinate
+    return coordinate.copy(data=coordinate.values)
 
 
 def _read_labels(coordinate: Any, name: str, key: Key) -> np.ndarray:
