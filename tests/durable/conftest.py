@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from support.cases.durable_cases import CASES, KilledAtCommit, command, folder, make, run, unbroken
+from support.cases.engine_cases import open_files_below
 from support.cases.fault_cases import CASE
 from support.systems import IS_LINUX
 
@@ -84,11 +85,5 @@ def begun(here: Path) -> str:
 
 
 def _open_outputs() -> set[str]:
-    return set(filter(_deleted, os.listdir("/proc/self/fd"))) if IS_LINUX else set()
-
-
-def _deleted(name: str) -> bool:
-    try:
-        return "out.h5" in os.readlink(f"/proc/self/fd/{name}")
-    except FileNotFoundError:
-        return False
+    """The paths of the outputs and of the files of their jobs that this process has open, also deleted ones."""
+    return {path for path in open_files_below("") if "out.h5" in path} if IS_LINUX else set()
