@@ -26,6 +26,10 @@ from .reading import Resources
 MAX_NODES = 256
 # Counts of keys are capped, so that the sum of two fits int32.
 MAX_COUNT = 2**30 - 1
+# A tree has two nodes and one plane for each leaf. Their flags and counts take 10 bytes, and the plane at most 16.
+LEAF_BYTES = 32
+# The lightest and the heaviest weight of these two nodes, in float64.
+LEAF_WEIGHT_BYTES = 32
 
 
 class Level(NamedTuple):
@@ -93,7 +97,12 @@ class Tree:
     @staticmethod
     def size_bytes(tokens: int, cell: int, point_bytes: int, *, has_weights: bool) -> int:
         """Return a bound on the memory of a tree, with the temporary arrays of its planes."""
-        return tokens // cell * (5 * point_bytes + 32 + 32 * has_weights)
+        box_bytes = 2 * point_bytes
+        leaf_bytes = 2 * box_bytes + LEAF_BYTES  # each leaf has one further node above it, on average
+        leaf_bytes += point_bytes  # the gaps between siblings, from which planes are chosen
+        if has_weights:
+            leaf_bytes += LEAF_WEIGHT_BYTES
+        return tokens // cell * leaf_bytes
 
     def _empty_level(self, nodes: int) -> Level:
         nodes += nodes % 2

@@ -89,7 +89,9 @@ def largest_square(queries: Cloud, tree: Tree, factors: np.ndarray, resources: R
         return boxes_of(points, kinds == ORDINARY, np.zeros(1, np.intp))
 
     boxes = resources.map(box, resources.slices(queries.tokens, factors.nbytes))
+    query_box = np.min(boxes, axis=0)
+    opposite_key_box = np.roll(tree.box, len(factors), axis=0)
     # Along each axis: the highest key minus the lowest query, and the highest query minus the lowest key.
-    sides = -np.add(np.min(boxes, axis=0), np.roll(tree.box, len(factors), axis=0), dtype=np.float64)
-    longest = sides.reshape(2, -1).max(axis=0).clip(0)
+    sides = -np.add(query_box, opposite_key_box, dtype=np.float64).reshape(2, -1)
+    longest = sides.max(axis=0).clip(0)
     return np.square(longest * factors).sum()

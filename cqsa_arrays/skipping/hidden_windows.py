@@ -34,6 +34,10 @@ class HiddenWindow(NamedTuple):
     def width(self) -> int:
         return self.high - self.low
 
+    def as_mask(self) -> Window:
+        """Return the mask that shows only the pairs of this window."""
+        return Window(0, self.width - 1, self.low)
+
 
 NO_WINDOW = HiddenWindow(0, 0)
 
@@ -57,24 +61,44 @@ def hidden_window(visibility: Visibility, intervals: Mask) -> HiddenWindow | Non
 
     Return None if they hide other pairs too, or if the window is too wide for sorting to pay.
     """
+    window = _window_between_intervals(visibility, intervals)
+    if window is None:
+        return None
+    window_pairs = _pairs_within_extent(visibility, intervals, window)
+    if window_pairs is None:
+        return None
+
+    shows_some_of_it = visibility.pairs(intervals & window.as_mask()) > 0
+    if shows_some_of_it or visibility.hidden_pairs(intervals) != window_pairs:
+        return None
+    all_pairs = window_pairs + visibility.pairs(intervals)
+    if window_pairs > MAX_HIDDEN_SHARE * all_pairs:
+        return None
+
+    # Cut it to the differences that occur, which fit 32 bits if the points can be sorted.
+    ends = np.clip(window, -visibility.lengths["query"], visibility.lengths["key"])
+    return HiddenWindow(*ends.tolist())
+
+
+def _window_between_intervals(visibility: Visibility, intervals: Mask) -> HiddenWindow | None:
+    """Return the only window that the ``intervals`` could hide; None if they leave no gap that moves with the row."""
     layers = [layer.table for layer in intervals.layers if isinstance(layer, PiecewiseMask)]
     (starts, stops), (lows, highs), slopes = tables.rectangles(layers, Range(0, visibility.lengths["query"]))
     low_moves, high_moves = slopes == 1
     if not (low_moves.any() and high_moves.any()):
         return None
-    # The window begins where a moving interval ends, and ends where another begins.
-    window = HiddenWindow(int((highs - (stops - 1))[high_moves].max()), int((lows - starts)[low_moves].min()))
-    rows, keys = visibility.extent(intervals)
-    if window.width <= 0 or len(rows) * len(keys) > MAX_RECTANGLES:
-        return None
+    # The window begins where a moving interval ends, and ends where another begins. Both are relative to the row.
+    interval_ends = (highs - (stops - 1))[high_moves]
+    interval_starts = (lows - starts)[low_moves]
+    window = HiddenWindow(low=int(interval_ends.max()), high=int(interval_starts.min()))
+    return window if window.width > 0 else None
 
-    band = Window(0, window.width - 1, window.low)
-    rectangles = product(rows.tolist(), keys.tolist())
-    band_pairs = sum(band.pairs(Range(*some_rows), Range(*some_keys)) for some_rows, some_keys in rectangles)
-    if visibility.pairs(intervals & band) or visibility.hidden_pairs(intervals) != band_pairs:
+
+def _pairs_within_extent(visibility: Visibility, intervals: Mask, window: HiddenWindow) -> int | None:
+    """Count the pairs of a ``window`` among the rows and keys of the ``intervals``; None if these are too scattered."""
+    row_runs, key_runs = visibility.extent(intervals)
+    if len(row_runs) * len(key_runs) > MAX_RECTANGLES:
         return None
-    if band_pairs > MAX_HIDDEN_SHARE * (band_pairs + visibility.pairs(intervals)):
-        return None
-    # Cut it to the differences that occur, which fit 32 bits if the points can be sorted.
-    ends = np.clip(window, -visibility.lengths["query"], visibility.lengths["key"])
-    return HiddenWindow(*ends.tolist())
+    mask = window.as_mask()
+    rectangles = product(row_runs.tolist(), key_runs.tolist())
+    return sum(mask.pairs(Range(*rows), Range(*keys)) for rows, keys in rectangles)

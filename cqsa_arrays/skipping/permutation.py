@@ -32,7 +32,9 @@ def scatter(target: np.ndarray, rows: PlacedRows) -> None:
 
 
 def _as_elements(vectors: np.ndarray) -> np.ndarray:
-    return np.ascontiguousarray(vectors).view((np.void, vectors.shape[-1] * vectors.itemsize)).ravel()
+    """Return a flat array in which each of the ``vectors`` (..., D) is one opaque element."""
+    vector_bytes = vectors.shape[-1] * vectors.itemsize
+    return np.ascontiguousarray(vectors).view((np.void, vector_bytes)).ravel()
 
 
 def permuted(

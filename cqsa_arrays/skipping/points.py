@@ -50,13 +50,13 @@ STORED_RUN_BYTES = 4
 # The pass is made if a sample finds MIN_FAR_SHARE of the pairs negligible, in at least MIN_HEAD_SHARE of the heads.
 MIN_FAR_SHARE = 0.5
 MIN_HEAD_SHARE = 0.25
-# No sample is taken if all pairs take as long as this many passes: a useless one adds only a hundredth.
+# No sample is taken if all pairs take as long as this many passes: a useless one adds at most a hundredth.
 UNSAMPLED_PASSES = 100
 # The ``looseness`` of a sample, by the passes that take as long as all pairs. The smaller a call, the more a useless
 # pass costs it, so the looser the sample assumes the bounds to be.
 LOOSENESS_BY_PASSES = {5: 1.0, 2: 1.5}
 MAX_LOOSENESS = 2.0
-# The sample is cautious if all pairs take less time than this many passes: a useless one would add more than a fifth.
+# The sample is cautious if all pairs take less time than this many passes: a useless one would add much time.
 CAUTIOUS_PASSES = 2
 # The overhead of a run for each of its rows, in operations.
 RUN_FLOPS = 7000
@@ -101,7 +101,8 @@ class PointPass(FirstPass):
             return False
 
         def far_share(sample: Sample, head: Head) -> float:
-            hidden_keys = self._mask.leaves_one_out(head) + self._mask.window(head).width  # they may be the nearest
+            own_keys = 1 if self._mask.leaves_one_out(head) else 0
+            hidden_keys = own_keys + self._mask.window(head).width  # they may be the nearest
             return sample.far_share_by_scan(head, self.relevance.rank + hidden_keys)
 
         return self._has_far_pairs(far_share)
@@ -192,7 +193,7 @@ class PointPass(FirstPass):
     @property
     def _can_afford_probes(self) -> bool:
         """Whether there is time and memory to measure single keys for each query."""
-        if self.on_gpu:  # the host would take longer to probe than the GPU to compute the pairs
+        if self.on_gpu:  # the host would take longer to probe than the GPU to compute the pairs that this saves
             return False
         # A query measures whole nodes of the tree, which may hold twice the keys that it needs.
         probed_keys = 2 * PROBES * (self.relevance.rank + 1)
@@ -215,7 +216,8 @@ class PointPass(FirstPass):
 
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
         settings = Settings.from_record(stored)
-        if settings is None or type(stored.get("checksum")) is not int:
+        has_checksum = type(stored.get("checksum")) is int  # not a bool, which ``isinstance`` would accept
+        if settings is None or not has_checksum:
             return None
         shared = self._with_shared_points
         sorted_sides = shared._sorting.sides if settings.sorts else ()
@@ -431,7 +433,9 @@ class PointPass(FirstPass):
         verdict = Verdict(settings.method, settings.parameters, asked, live, findings.checksum, findings=findings)
         if arranged.order is None:  # in stored order, the caller's conditions still apply
             return replace(verdict, live=self.visibility.within(live), held_bytes=mask_bytes)
-        order = replace(arranged.order, spare_bytes=self._room_for_mask(arranged) - mask_bytes)
+
+        spare_bytes = self._room_for_mask(arranged) - mask_bytes
+        order = replace(arranged.order, spare_bytes=spare_bytes)
         if order.inputs.masks:  # sorting has made one array of booleans for the keys, which kernels must read
             live = Condition(FIRST_ARRAY, live)
             visible = Condition(FIRST_ARRAY, visible)

@@ -21,6 +21,8 @@ PROBES = 3
 # DENSE_SHARE of the keys.
 TRIALS = 7
 DENSE_SHARE = 0.6
+# A head has trials only if it has more leaves than this, so that they add little to a search.
+MAX_UNTRIED_LEAVES = 32 * TRIALS
 # A row looks for no better floor if it can gain at most this share of the gap.
 GOOD_FLOOR_SHARE = 0.25
 # The number of nodes in which a costly leaf looks for better floors.
@@ -106,7 +108,7 @@ class HeadSearch:
     def _is_dense(self) -> bool:
         """Whether trial leaves need so many keys that the search is not worth making. Small heads skip the trials."""
         leaves = self.queries.tokens // self.leaf
-        if leaves <= 32 * TRIALS:
+        if leaves <= MAX_UNTRIED_LEAVES:
             return False
         cheap_leaves = 0
         for trial in range(TRIALS):
@@ -125,19 +127,15 @@ class HeadSearch:
         borders = self.borders[(self.borders > rows.start) & (self.borders < rows.stop)]
         starts = np.union1d(np.arange(0, len(rows), self.leaf), borders - rows.start)
         leaves = self._leaves(rows, points, kinds, starts)
-        visible = np.flatnonzero(np.logical_or.reduceat(kinds != HIDDEN, starts))
-        runs = self._refine(leaves, self._live_runs(visible, self._test_of_boxes(leaves), MAX_NODES))
+        visible_leaves = np.flatnonzero(np.logical_or.reduceat(kinds != HIDDEN, starts))
+        runs = self._live_runs(visible_leaves, self._test_of_boxes(leaves), MAX_NODES)
+        runs = self._refine(leaves, runs)
+        runs = _with_empty_runs(runs, len(starts))
 
-        # A leaf without keys gets one empty run.
-        empty_leaves = np.flatnonzero(np.bincount(runs[0], minlength=len(starts)) == 0)
-        runs = np.hstack([runs, empty_leaves * np.array([[1], [0], [0]])])
-
-        # Sort the runs by leaf. The run that holds the home of the leaf's first query comes first.
         first_rows = leaves.rows[starts]
-        home_keys = self._homes(first_rows, points[starts], 0)[runs[0]] * self._tree.cell
-        is_nearest = (runs[1] <= home_keys) & (home_keys < runs[2])
-        runs = runs[:, np.argsort(2 * runs[0] - is_nearest, kind="stable")]
-        runs[0] = first_rows[runs[0]]
+        home_keys = self._homes(first_rows, points[starts], 0) * self._tree.cell
+        runs = _nearest_first(runs, home_keys)
+        runs[0] = first_rows[runs[0]]  # from here on, a leaf is named by its first row
         return runs
 
     def _leaves(self, rows: Range, points: np.ndarray, kinds: np.ndarray, starts: np.ndarray) -> _Leaves:
@@ -333,3 +331,18 @@ def _with_better(leaves: _Leaves, runs: np.ndarray, searched: np.ndarray, new_ru
     is_better = np.zeros(len(leaves.starts), bool)
     is_better[searched] = (_key_counts(leaves, new_runs) < _key_counts(leaves, runs))[searched]
     return np.hstack([runs[:, ~is_better[runs[0]]], new_runs[:, is_better[new_runs[0]]]])
+
+
+def _with_empty_runs(runs: np.ndarray, leaves: int) -> np.ndarray:
+    """Add an empty run for each of the ``leaves`` that has none."""
+    empty_leaves = np.flatnonzero(np.bincount(runs[0], minlength=leaves) == 0)
+    no_keys = np.zeros_like(empty_leaves)
+    return np.hstack([runs, np.stack([empty_leaves, no_keys, no_keys])])
+
+
+def _nearest_first(runs: np.ndarray, home_keys: np.ndarray) -> np.ndarray:
+    """Sort the ``runs`` by leaf. The run that holds the leaf's entry of ``home_keys`` comes before its others."""
+    leaves, starts, stops = runs
+    homes = home_keys[leaves]
+    is_nearest = (starts <= homes) & (homes < stops)
+    return runs[:, np.lexsort((~is_nearest, leaves))]

@@ -15,6 +15,9 @@ from ..system.caches import lazy_attribute
 from .reading import Resources, read_heads, stored_together
 from .visibility import Shown, Visibility
 
+# To select tokens by flags, NumPy makes an index of this size for each. That may be more than the token itself.
+INDEX_BYTES = 8
+
 
 class _Sizes(NamedTuple):
     """The ``smallest`` and the ``largest`` finite magnitude of each column, and whether all numbers are finite."""
@@ -114,13 +117,16 @@ class Values:
         return totals
 
     def _sizes_in(self, entry: int, heads: Range, shown: Shown, blocks: Iterator[Range]) -> list[_Sizes]:
+        """Return the sizes of each of the key ``heads``, over the ``shown`` tokens of some ``blocks``."""
         totals = [self._no_sizes] * len(heads)
         for tokens in blocks:
             block = read_heads(self.source, entry, heads, tokens, self.dtype)
-            for some in self.resources.slices(len(tokens), max(8, block[0, 0].nbytes)):
+            token_bytes = max(INDEX_BYTES, block[0, 0].nbytes)
+            for some in self.resources.slices(len(tokens), token_bytes):
                 is_shown = shown.within(Range(tokens.start + some.start, tokens.start + some.stop))
-                chosen = slice(None) if is_shown.all() else is_shown
+                chosen = slice(None) if is_shown.all() else is_shown  # a slice makes no copy
                 for head in range(len(heads)):
-                    totals[head] = totals[head].merged(_Sizes.of(block[head, some.slice][chosen]))
+                    sizes = _Sizes.of(block[head, some.slice][chosen])
+                    totals[head] = totals[head].merged(sizes)
             del block  # before the next is read
         return totals

@@ -176,17 +176,24 @@ class Visibility:
         """Return for each token of ``axis``, "query" or "key", whether it fulfils all ``conditions``."""
         shown = np.ones(self.lengths[axis], bool)
         for condition in conditions:
-            node = substituted(condition, {"batch": float(head[0]), "head": float(head[1])})
-            numbers = [number for _, number in nodes_of(node, "array")]
-            vectors = {number: _vector(self.arrays[number], head, axis, len(shown), "bool") for number in numbers}
-            for some in Range(0, len(shown)).split(CONDITION_TOKENS):
-                tile = (_FIRST, some) if axis == "key" else (some, _FIRST)
-                shape = tuple(map(len, tile))
-                arrays = [
-                    vectors[n][some.slice].reshape(shape) if n in vectors else None for n in range(len(self.arrays))
-                ]
-                shown[some.slice] &= values(node, *tile, arrays).ravel().astype(bool)
+            shown &= self._holds(condition, head, axis)
         return shown
+
+    def _holds(self, condition: Node, head: Head, axis: str) -> np.ndarray:
+        """Return for each token of ``axis`` whether a ``condition`` holds, which does not depend on the other axis."""
+        length = self.lengths[axis]
+        node = substituted(condition, {"batch": float(head[0]), "head": float(head[1])})
+        numbers = [number for _, number in nodes_of(node, "array")]
+        vectors = {number: _vector(self.arrays[number], head, axis, length, "bool") for number in numbers}
+
+        holds = np.empty(length, bool)
+        for some in Range(0, length).split(CONDITION_TOKENS):
+            rows, keys = (_FIRST, some) if axis == "key" else (some, _FIRST)
+            tiles: list[np.ndarray | None] = [None] * len(self.arrays)  # None for arrays that the condition ignores
+            for number, vector in vectors.items():
+                tiles[number] = vector[some.slice].reshape(len(rows), len(keys))
+            holds[some.slice] = values(node, rows, keys, tiles).ravel().astype(bool)
+        return holds
 
     def extent(self, intervals: Mask) -> VisibleExtent:
         """Return the rows and the keys that occur in the ``intervals`` of one head."""

@@ -32,7 +32,7 @@ from .window_masks import BIAS_SLACK, UNBOUNDED, BlockReaches, narrow_layer
 
 # Bounds of products grow by this factor, because a GPU rounds scaled queries to 16 bits, and bfloat16 errs by 2^-8.
 PRODUCT_SLACK = 1 + 2**-6
-# Larger products come near the end of float32, where a kernel may overflow. So they count as unbounded.
+# Larger products count as unbounded. That leaves a wide margin below 3e38, where a kernel overflows in float32.
 MAX_PRODUCT = 1e30
 # The room for the rounding of scores and of their bounds, in units of a score.
 SCORE_MARGIN = 1
@@ -104,7 +104,7 @@ class WindowPass(FirstPass):
 
     def _decide(self) -> Verdict:
         """Find a window for each head. If a few large norms widen it, try a window for each block of rows."""
-        query_norms, key_norms = self._norms(sys.maxsize)
+        query_norms, key_norms = self._norms(sys.maxsize)  # of all tokens
         by_heads = self._verdict_by_heads(query_norms, key_norms)
         if _are_even(query_norms) and _are_even(key_norms):
             return by_heads
@@ -129,7 +129,7 @@ class WindowPass(FirstPass):
 
     def _repeat(self, stored: Mapping[str, Any], findings_path: str) -> Verdict | None:
         batch, heads, rows, _ = self.queries.points.shape
-        valid_lengths = 1, heads, batch * heads * len(blocks_of(rows))
+        valid_lengths = 1, heads, batch * heads * len(blocks_of(rows))  # the three forms of the reaches
         is_valid = stored.get("method") == WINDOW and len(stored["parameters"]) in valid_lengths
         return self._verdict(stored["parameters"]) if is_valid else None
 
