@@ -16,7 +16,7 @@ from ..system.wording import Choice, Phrase
 from .request import Request, unfinished_job
 
 logger = logging.getLogger("cqsa_arrays")
-_REPORT = "Please report this with the output of cqsa doctor."
+_REPORT = "Please report this with the output of cqsa doctor --check --json."
 
 
 def with_kernel_device(request: Request) -> Request:
