@@ -32,6 +32,11 @@ def unpack(gpu, folder, monkeypatch):
     return unpack_job
 
 
+def other_warnings(caplog):
+    """Return the warnings apart from that of modified inputs, which have other times once they are unpacked."""
+    return [message for message in caplog.messages if "the modification time has changed" not in message]
+
+
 @pytest.mark.parametrize(
     ("kind", "name", "budget", "source"),
     [
@@ -52,7 +57,7 @@ def test_resume_and_verify(unpack, monkeypatch, caplog, kind, name, budget, sour
     cqsa.resume("out.h5")
 
     assert {variant.source for variant in launched} - {"merge.cu"} == {source}
-    (warning,) = caplog.messages  # a plan above its budget would be another
+    (warning,) = other_warnings(caplog)  # a plan above its budget would be another
     assert "begun with cqsa_arrays 0.5.0" in warning
     with h5py.File("out.h5") as file:
         plan = json.loads(file.attrs["plan"])
@@ -77,7 +82,7 @@ def test_a_job_on_a_grid_resumes_within_its_budget(unpack, caplog, release, name
 
     cqsa.resume("out.h5")
 
-    (warning,) = caplog.messages  # a plan above its budget would be another
+    (warning,) = other_warnings(caplog)  # a plan above its budget would be another
     assert f"begun with cqsa_arrays {VERSIONS[release]}" in warning
     with h5py.File("out.h5") as file:
         assert json.loads(file.attrs["plan"])["device"] == "cuda:0"

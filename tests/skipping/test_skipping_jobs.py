@@ -7,6 +7,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
+from support.cases.edited_inputs import make_hashing_costly
 from support.cases.skipping_cases import FORMULAS, cloud, skipped
 from support.command_line import run_without_trial
 
@@ -138,7 +139,8 @@ def test_later_passes_do_not_skip_if_the_call_did_not(verdicts):
     assert not verdicts
 
 
-def test_a_change_that_samples_miss_does_not_mix_two_orders(verdicts):
+def test_a_change_that_samples_miss_does_not_mix_two_orders(verdicts, monkeypatch):
+    make_hashing_costly(monkeypatch)
     begin()
     times = os.stat("x.h5")
     with h5py.File("x.h5", "r+") as file:
