@@ -24,6 +24,9 @@ HOST_FIRST_SHARE = 1 / 8
 DEVICE_FIRST_SHARE = 1 / 2
 # On a GPU, the parts queued before the latest one should take at most this long: a save has to wait for all of them.
 MAX_QUEUED_S = 0.1
+# Nothing is queued behind a part that takes longer than this: a stop would wait for both. The GPU then idles while the
+# host prepares the next part, which takes only milliseconds.
+LONG_PART_S = 1.0
 # A CPU's speed is measured over at least this time: a step at the edge of a window has rows, but hardly any pairs.
 MIN_MEASURED_S = 0.02
 # While the host lists the bounds of some rows, NumPy's temporaries take this many times as much.
@@ -116,6 +119,8 @@ class Pace:
         """Whether a queued part should finish before another is submitted."""
         if self._is_pipelined:  # even the latest part counts: a job expects to stop within the time of one
             return self._pending_pairs > (self._rate or 0) * MAX_QUEUED_S
+        if self._last_part_pairs > self._estimated_rate * LONG_PART_S:
+            return self._pending_pairs > 0
         rate = self._rate or self._estimated_rate
         return self._pending_pairs - self._last_part_pairs > rate * MAX_QUEUED_S
 

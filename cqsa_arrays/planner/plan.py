@@ -462,12 +462,12 @@ class Plan:
         temporary_bytes = candidate.scratch_bytes + self._lane_disk_bytes(candidate) + self.skipping_disk_bytes
         cells = (
             f"{format_seconds(seconds):>12}",
-            f"{format_bytes(lanes_read_bytes(self.problem, candidate, self.lanes)):>14}",
-            f"{format_bytes(state_bytes):>14}",
-            f"{format_bytes(written_bytes):>12}",
-            f"{format_bytes(written_bytes + temporary_bytes):>12}",
+            f"{format_bytes(lanes_read_bytes(self.problem, candidate, self.lanes)):>13}",
+            f"{format_bytes(state_bytes):>13}",
+            f"{format_bytes(written_bytes):>11}",
+            f"{format_bytes(written_bytes + temporary_bytes):>11}",
         )
-        return f"    {candidate.cover:<14}{''.join(cells)}  {remark}"
+        return f"    {candidate.cover:<14}{' '.join(cells)}  {remark}"
 
 
 def _candidate_dict(candidate: Candidate) -> dict[str, object]:

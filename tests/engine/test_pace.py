@@ -119,6 +119,18 @@ def test_parts_under_way_on_a_gpu_take_a_second_together(dtype, share, heads) ->
     assert max(seconds for _, _, seconds in found) <= 1.1 / share + 2 * wave_s
 
 
+@pytest.mark.parametrize(("cover", "parts_under_way"), [("cqs", 1), ("rectangular", 2)])
+def test_nothing_is_queued_behind_a_long_part(cover, parts_under_way) -> None:
+    """A stop waits for all parts under way, and a time limit allows for only one."""
+    x = np.broadcast_to(np.zeros(64), (20_000_000, 64))
+    options = cqsa.Options(cover=cover, host_memory="64GiB")
+    plan = cqsa.plan(x, x, x, device="cuda:t4", out="out.h5", options=options)
+    assert (plan.chosen.part_s > 10) == (cover == "cqs")
+    found = Machine(plan, lambda _: 1 / plan.chosen.pair_s, gpu=True).run(10 * plan.chosen.part_s)
+    longest_wait_s = max(seconds for _, _, seconds in found)
+    assert longest_wait_s == pytest.approx(parts_under_way * plan.chosen.part_s, rel=0.1)
+
+
 @pytest.mark.parametrize("heads", [1, 3, 16, 1000])
 def test_parts_on_a_gpu_are_whole_blocks_of_rows_of_every_kernel(heads) -> None:
     unit = device_plan(1 << 20, "float16", heads).chosen.part_unit
