@@ -38,6 +38,7 @@ def assert_is_finished(name):
         np.testing.assert_allclose(resumed, expected, rtol=tolerance, atol=tolerance, strict=True)
     if suffix in (".nc", ".zarr"):
         reading = {"engine": "zarr", "consolidated": False} if suffix == ".zarr" else {"engine": "netcdf4"}
+        reading["decode_coords"] = "all"  # a finished output of 0.8.0 does not mark its cell bounds as coordinates
         with xr.open_dataset(f"out{suffix}", **reading) as resumed:
             xr.testing.assert_allclose(resumed, xr.load_dataset(f"finished{suffix}", **reading), atol=1e-5)
     assert not [path for path in os.listdir() if path.endswith((".job", ".part", ".passes"))]
