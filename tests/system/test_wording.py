@@ -15,6 +15,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.missing_values import FILL_ADVICE
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.cli.spelling import message_for, spelling_of
+from cqsa_arrays.storage.grids.missing import CHANNELS_ADVICE
 from cqsa_arrays.system.errors import START_OVER, DeviceMemoryError, JobStopped
 from cqsa_arrays.system.wording import Call, Choice, Phrase
 
@@ -82,7 +83,8 @@ PYTHON_ALONE = (
     "Pass Options(durable=True) and out=.", "the array given as out=", ", given as out=",
     "Store floats, or bfloat16 bits as uint16 with the attribute dtype='bfloat16'.", "Options(",
     "Store floats; if the values are bfloat16, add the attribute dtype='bfloat16'.",
-    "Pass out=numpy.empty(shape, ", "Pass options=cqsa.Options(", ", dtype=float)", ", axes=",
+    "Pass out=numpy.empty(shape, ", "Pass options=cqsa.Options(", ", dtype=float)", ", axes=", ", edges=",
+    ", dtype=",
     "To choose the weights, pass a score, such as score=cqsa.gaussian(1.0)."
     " To choose the code that the CPU runs, pass options=cqsa.Options(",
     # The command checks its grids first, and has its own messages for these.
@@ -90,12 +92,14 @@ PYTHON_ALONE = (
     "Channels, such as the colours of an image, have no entry: name the other axes with axes=.",
 )  # fmt: skip
 COMMAND_ALONE = (
-    "cqsa convert --dtype same",  # no function converts files
+    # No function converts files.
+    "cqsa convert --dtype same",
+    ". Choose one with --series N, counted from 0, or stack series of equal shape with --series all",
     "Please report this with the output of cqsa doctor --check --json.",
     "Please report this with the output of cqsa doctor --check.",
 )
 # The command does not spell warnings anew, so these give both spellings.
-FOR_BOTH = (FILL_ADVICE,)
+FOR_BOTH = (FILL_ADVICE, CHANNELS_ADVICE)
 
 
 def messages() -> list[tuple[str, str]]:

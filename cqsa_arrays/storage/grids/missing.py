@@ -17,6 +17,10 @@ logger = logging.getLogger("cqsa_arrays")
 
 # The bits of this many cells are unpacked at a time.
 UNPACKED_CELLS = 1 << 16
+CHANNELS_ADVICE = (
+    "To keep them, make all axes part of the grid: pass patches(array, {arguments}, fill={fill!r}) as q and k, and"
+    " patches(array, 1) as v, or --patch {sizes} without --grid-axes to the command"
+)
 # The bits of this many cells of a box are looked up at a time. Each takes a few indices of 8 bytes.
 INDEXED_CELLS = 1 << 12
 # Yields all cells of a grid in consecutive ranges, each with flags for its NaN, (cells, channels).
@@ -116,11 +120,10 @@ def _warn_of_lost_values(lost_count: int, valid_count: int, geometry: PatchGeome
     if geometry.dtype is not None:
         arguments += f", dtype={geometry.dtype!r}"
     axis_word = "axis" if len(geometry.channel_axes) == 1 else "axes"
+    advice = CHANNELS_ADVICE.format(arguments=arguments, fill=geometry.fill, sizes=",".join(map(str, sizes)))
     logger.warning(
         "with a fill, %.3g %% of the valid values are lost (%d of %d), because a cell is missing if any of its channels"
-        " is. To keep them, make all axes part of the grid: pass patches(array, %s, fill=%r) as q and k, and"
-        " patches(array, 1) as v, or --patch %s without --grid-axes to the command. Give the grid window the radius 0"
-        " along the %s %s",
-        100 * lost_count / valid_count, lost_count, valid_count, arguments, geometry.fill, ",".join(map(str, sizes)),
-        axis_word, " and ".join(map(str, geometry.channel_axes)),
+        " is. %s. Give the grid window the radius 0 along the %s %s",
+        100 * lost_count / valid_count, lost_count, valid_count, advice, axis_word,
+        " and ".join(map(str, geometry.channel_axes)),
     )  # fmt: skip
