@@ -6,21 +6,15 @@ import itertools
 import math
 from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from ...scoring.ranges import Range
 from .image import ElementRun, piece_elements
+from .tiff_decoding import Segment, read_page, read_segments
 from .tiff_directories import TRUNCATED, Directories
-from .tiff_segments import check_lengths, check_offsets, empty_segments
-
-
-class _Segment(NamedTuple):
-    """The ``values`` of a strip or tile, which begins at the index ``corner`` of ``page.shaped``."""
-
-    corner: tuple[int, ...]
-    values: np.ndarray
+from .tiff_segments import check_offsets, empty_segments
 
 
 def is_contiguous(series: Any) -> bool:
@@ -83,9 +77,8 @@ def _page_runs(page: Any, empty_value: np.generic) -> Iterator[ElementRun]:
         yield from _plain_runs(page, page.dataoffsets[0], keyframe.size)
         return
     with _opened(page):
-        check_lengths(page)
-        if keyframe.size <= piece_elements(keyframe.dtype.itemsize) and not empty_segments(page):
-            yield ElementRun(0, page.asarray())
+        if keyframe.size <= piece_elements(keyframe.dtype.itemsize):
+            yield ElementRun(0, read_page(page, empty_value))
         else:
             yield from _segment_runs(page, empty_value)
 
@@ -118,11 +111,11 @@ def _segment_runs(page: Any, empty_value: np.generic) -> Iterator[ElementRun]:
     tile_bytes = math.prod(keyframe.chunks) * keyframe.dtype.itemsize
     band_columns = tile_columns * piece_elements(tile_bytes)
 
-    def band_corner(segment: _Segment) -> tuple[int, ...]:
+    def band_corner(segment: Segment) -> tuple[int, ...]:
         plane, depth, row, column, _ = segment.corner
         return plane, depth, row, column - column % band_columns, 0
 
-    for corner, segments in itertools.groupby(_segments(page, empty_value), band_corner):
+    for corner, segments in itertools.groupby(read_segments(page, empty_value), band_corner):
         band = np.concatenate([segment.values for segment in segments], axis=2)
         first = int(np.ravel_multi_index(corner, keyframe.shaped))
         for layer, rows in enumerate(band):
@@ -131,15 +124,3 @@ def _segment_runs(page: Any, empty_value: np.generic) -> Iterator[ElementRun]:
                 yield ElementRun(start, rows)
             else:
                 yield from (ElementRun(start + number * row_size, row) for number, row in enumerate(rows))
-
-
-def _segments(page: Any, empty_value: np.generic) -> Iterator[_Segment]:
-    """Yield each strip or tile, without the padding at the edges of the page."""
-    keyframe = page.keyframe
-    _, depths, rows, columns, _ = keyframe.shaped
-    # With more workers or a larger buffer, tifffile would decode many segments ahead.
-    for values, corner, shape in page.segments(maxworkers=1, buffersize=1):
-        if values is None:  # a sparse file leaves out empty tiles
-            values = np.full(shape, empty_value, keyframe.dtype)
-        _, depth, row, column, _ = corner
-        yield _Segment(corner, values[: depths - depth, : rows - row, : columns - column])

@@ -15,15 +15,20 @@ from .tiff_directories import TRUNCATED
 
 UNCOMPRESSED = 1
 # LZW, Deflate, PackBits, LZMA and Zstandard, some by several numbers. They give the bytes of an uncompressed segment.
-_BYTE_COMPRESSIONS = frozenset({5, 8, 32773, 32946, 34925, 34926, 50000, 50013})
+BYTE_COMPRESSIONS = frozenset({5, 8, 32773, 32946, 34925, 34926, 50000, 50013})
 _JPEG = 7
 _JPEG_END = b"\xff\xd9"
 _REVERSED_BITS = 2  # a value of the tag FillOrder
 
 
+def is_empty(page: Any, index: int) -> bool:
+    """Whether the file leaves out a segment, as sparse files do."""
+    return not (page.dataoffsets[index] and page.databytecounts[index])
+
+
 def empty_segments(page: Any) -> int:
-    """Return the number of segments that the file leaves out, as sparse files do."""
-    return sum(not (offset and length) for offset, length in zip(page.dataoffsets, page.databytecounts, strict=False))
+    """Return the number of segments that the file leaves out. The page must have passed ``check_offsets``."""
+    return sum(is_empty(page, index) for index in range(math.prod(page.keyframe.chunked)))
 
 
 def check_offsets(page: Any) -> None:
@@ -34,21 +39,26 @@ def check_offsets(page: Any) -> None:
 
 
 def check_lengths(page: Any) -> None:
-    """Raise EOFError if a segment has too few pixels. A stated length may reach beyond the end of the file."""
+    """Raise EOFError if any segment that is not empty has too few pixels."""
     for index in range(math.prod(page.keyframe.chunked)):
-        if page.dataoffsets[index] and page.databytecounts[index] and not _is_complete(page, index):
-            raise EOFError(f"{TRUNCATED}, or has a strip or tile with too few pixels")
+        if not is_empty(page, index):
+            check_length(page, index)
+
+
+def check_length(page: Any, index: int) -> None:
+    """Raise EOFError if a segment has too few pixels."""
+    if not _is_complete(page, index):
+        raise EOFError(f"{TRUNCATED}, or has a strip or tile with too few pixels")
 
 
 def _is_complete(page: Any, index: int) -> bool:
     keyframe = page.keyframe
-    offset = page.dataoffsets[index]
-    length = min(page.databytecounts[index], page.parent.filehandle.size - offset)
+    length = _stored_length(page, index)
     is_overstated = length < page.databytecounts[index]
-    if keyframe.compression in _BYTE_COMPRESSIONS:
-        length = _decompressed_bytes(keyframe, _read(page, offset, length))
+    if keyframe.compression in BYTE_COMPRESSIONS:
+        length = len(decompressed(keyframe, stored_bytes(page, index)))
     elif keyframe.compression != UNCOMPRESSED:  # a picture format, whose decoder knows the size
-        return not is_overstated or (keyframe.compression == _JPEG and _read(page, offset, length).endswith(_JPEG_END))
+        return not is_overstated or (keyframe.compression == _JPEG and stored_bytes(page, index).endswith(_JPEG_END))
     if not keyframe.is_tiled:
         rows = _clipped(index, keyframe.rowsperstrip, keyframe.imagelength)
         return length >= rows * _row_bytes(keyframe, keyframe.imagewidth)
@@ -57,16 +67,23 @@ def _is_complete(page: Any, index: int) -> bool:
     return not is_overstated and length in _unpadded_tile_bytes(keyframe, index)
 
 
-def _read(page: Any, offset: int, length: int) -> bytes:
-    page.parent.filehandle.seek(offset)
-    return bytes(page.parent.filehandle.read(length))
+def _stored_length(page: Any, index: int) -> int:
+    """Return the bytes that the file has of a segment. Its stated length may reach beyond the end of the file."""
+    return int(min(page.databytecounts[index], page.parent.filehandle.size - page.dataoffsets[index]))
 
 
-def _decompressed_bytes(keyframe: Any, content: bytes) -> int:
+def stored_bytes(page: Any, index: int) -> bytes:
+    """Read a segment as it is stored."""
+    page.parent.filehandle.seek(page.dataoffsets[index])
+    return bytes(page.parent.filehandle.read(_stored_length(page, index)))
+
+
+def decompressed(keyframe: Any, content: bytes) -> bytes:
+    """Decompress a segment of a page that has one of the ``BYTE_COMPRESSIONS``."""
     if keyframe.fillorder == _REVERSED_BITS:
         content = np.packbits(np.unpackbits(np.frombuffer(content, np.uint8)), bitorder="little").tobytes()
     max_bytes = math.prod(keyframe.chunks) * keyframe.dtype.itemsize
-    return len(tifffile.TIFF.DECOMPRESSORS[keyframe.compression](content, out=max_bytes))
+    return tifffile.TIFF.DECOMPRESSORS[keyframe.compression](content, out=max_bytes)
 
 
 def _row_bytes(keyframe: Any, columns: int) -> int:

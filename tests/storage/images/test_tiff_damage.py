@@ -3,6 +3,7 @@
 import logging
 import os
 import struct
+import zlib
 from collections import Counter
 from pathlib import Path
 
@@ -126,6 +127,15 @@ def test_a_strip_with_too_few_pixels_is_refused(compression, rows, capsys):
     assert "truncated" in refusal(capsys, "a.tif")
 
 
+@pytest.mark.parametrize("tile", [None, (16, 16)])
+def test_a_short_segment_in_the_middle_is_refused(tile, capsys):
+    segments = [zlib.compress(bytes(length)) for length in (512, 500, 512)]
+    tifffile.imwrite(
+        "a.tif", iter(segments), shape=(48, 16), dtype="u2", compression="zlib", rowsperstrip=16, tile=tile
+    )
+    assert "too few pixels" in refusal(capsys, "a.tif")
+
+
 def test_empty_strips_are_refused_and_empty_tiles_get_a_warning(capsys):
     tifffile.imwrite("a.tif", VOLUME[0], compression="zlib", rowsperstrip=10)
     change_tag("a.tif", "StripByteCounts", lambda lengths: (*lengths[:2], 0))
@@ -135,6 +145,34 @@ def test_empty_strips_are_refused_and_empty_tiles_get_a_warning(capsys):
 
 
 # ---- intact files
+
+
+@pytest.mark.parametrize("piece_bytes", [500, 1 << 20])
+@pytest.mark.parametrize("byteorder", "<>")
+@pytest.mark.parametrize(("dtype", "predictor"), [("u1", None), ("i2", 2), ("f4", None), ("f4", 3), ("f8", 3)])
+def test_each_strip_is_decompressed_once(dtype, predictor, byteorder, piece_bytes, monkeypatch):
+    colours = random_values(np.random.default_rng(0), (2, 25, 30, 3), dtype)
+    options = {"compression": "zlib", "predictor": predictor, "byteorder": byteorder, "rowsperstrip": 10}
+    tifffile.imwrite("a.tif", colours, photometric="rgb", **options)
+    strips = []
+
+    def decompress(content, out):
+        strips.append(content)
+        return zlib.decompress(content)
+
+    monkeypatch.setattr(tifffile.TIFF, "DECOMPRESSORS", {tifffile.COMPRESSION.ADOBE_DEFLATE: decompress})
+    monkeypatch.setattr(image, "PIECE_BYTES", piece_bytes)
+    assert_same(copy_of("a.tif"), colours)
+    assert len(strips) == 2 * 3
+
+
+@pytest.mark.parametrize("is_padded_at_right", [True, False])
+def test_tiles_at_the_edges_may_lack_their_padding(is_padded_at_right):
+    plane = np.pad(VOLUME[0], [(0, 0), (0, 2 * is_padded_at_right)])
+    tiles = [plane[row : row + 16, column : column + 16] for row in (0, 16) for column in (0, 16)]
+    segments = (zlib.compress(tile.tobytes()) for tile in tiles)
+    tifffile.imwrite("a.tif", segments, shape=(25, 30), dtype="u2", compression="zlib", tile=(16, 16))
+    assert_same(copy_of("a.tif"), VOLUME[0])
 
 
 @pytest.mark.parametrize("compression", [None, "lzw", "zlib", "packbits", "jpeg"])
