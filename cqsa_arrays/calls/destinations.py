@@ -6,11 +6,13 @@ import os
 import sys
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..engine import Inputs
+from ..engine.missing_rows import filled_queries
 from ..planner import Result
 from ..planner.protocols import Fusing, Reshaping, StateOutputs
 from ..planner.reduction import Reduction
@@ -167,6 +169,7 @@ def describe_result(checked: Pass) -> Result:
 
     on_disk = disk_targets(request.out)
     if on_disk or (request.out is not None and not targets):  # ``out`` is on disk, or is a path
+        bytes_of_writer = partial(writer_bytes, may_miss_cells=filled_queries(checked.inputs) is not None)
         return Result(
             dtype=dtype,
             itemsize=itemsize,
@@ -178,7 +181,7 @@ def describe_result(checked: Pass) -> Result:
             column_outputs=fields.of_columns,
             earlier_bytes=request.state.earlier_bytes,
             earlier_device_bytes=request.state.earlier_device_bytes,
-            writer_bytes=sum(map(writer_bytes, on_disk, outputs)),
+            writer_bytes=sum(map(bytes_of_writer, on_disk, outputs)),
         )
 
     # The output can hold the states if it is on the device that computes, and has the type of the arithmetic.

@@ -12,7 +12,7 @@ from ..planner import Problem
 from ..scoring.ranges import Range
 from ..storage import ArraySink, Sink
 from ..storage.grids.missing import UNPACKED_CELLS, MissingCells
-from ..storage.grids.source import patches_in
+from ..storage.grids.source import PatchSource, patches_in
 from ..storage.inputs import Inputs
 from ..system.gpu_scope import is_cupy, scope_of
 
@@ -22,10 +22,16 @@ def missing_value(dtype: np.dtype) -> Any:
     return dtype.type(-1 if dtype.kind == "i" else np.nan)
 
 
+def filled_queries(inputs: Inputs) -> PatchSource | None:
+    """Return q if it is patches with a fill, and may have missing cells. This reads nothing."""
+    patches = patches_in(inputs.named.get("q"))
+    return patches if patches is not None and patches.fills_cells else None
+
+
 def missing_queries(inputs: Inputs) -> MissingCells | None:
     """Return the missing cells of q if it is patches with a fill, and has any. This may read its whole array."""
-    patches = patches_in(inputs.named.get("q"))
-    if patches is None or not patches.fills_cells:
+    patches = filled_queries(inputs)
+    if patches is None:
         return None
     missing = patches.missing_cells()
     return missing if missing.count else None

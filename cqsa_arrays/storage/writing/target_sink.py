@@ -85,16 +85,21 @@ def _counts(shape: Shape, part: Shape) -> Shape:
     return tuple(map(ceil_div, shape, part))
 
 
-def writer_bytes(target: DiskTarget, output: Output) -> int:
+def writer_bytes(target: DiskTarget, output: Output, *, may_miss_cells: bool = False) -> int:
     """Return the memory that writing ``output`` to ``target`` takes, besides ``output.staging_bytes``."""
     if target.chunks is None:
-        return target.library_bytes(output.staging_bytes, 0)
-    grid = _grid_of(target, output)
-    chunk_bytes = math.prod(grid.chunk) * grid.itemsize
-    write_bytes = math.prod(_counts(grid.piece, grid.chunk)) * chunk_bytes  # chunks at an edge are padded
-    chunk_count = math.prod(_counts(grid.shape, grid.chunk))
-    progress_bytes = math.prod(_counts(grid.shape, grid.box)) * _PROGRESS.itemsize
-    return grid.box_bytes + progress_bytes + target.library_bytes(write_bytes, chunk_count)
+        write_bytes = output.staging_bytes
+        total_bytes = target.library_bytes(write_bytes, 0)
+    else:
+        grid = _grid_of(target, output)
+        chunk_bytes = math.prod(grid.chunk) * grid.itemsize
+        write_bytes = math.prod(_counts(grid.piece, grid.chunk)) * chunk_bytes  # chunks at an edge are padded
+        chunk_count = math.prod(_counts(grid.shape, grid.chunk))
+        progress_bytes = math.prod(_counts(grid.shape, grid.box)) * _PROGRESS.itemsize
+        total_bytes = grid.box_bytes + progress_bytes + target.library_bytes(write_bytes, chunk_count)
+    if may_miss_cells:
+        total_bytes += target.missing_cell_bytes(write_bytes)
+    return total_bytes
 
 
 class _Writer:

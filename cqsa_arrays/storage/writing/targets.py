@@ -29,7 +29,7 @@ from ..rawfile import RawFile
 from ..reading.strides import compact_slices
 from ..zarr.store import enclosing_store
 from .creation import no_room_error
-from .netcdf_gaps import NetcdfGaps
+from .netcdf_gaps import NetcdfGaps, marking_bytes
 
 Key = tuple[slice, ...]
 # Copies of the elements that HDF5 holds while it encodes them: in whole chunks, after each filter, and as bytes.
@@ -90,6 +90,10 @@ class DiskTarget(ABC):
     def with_missing_cells(self, missing: MissingCells) -> Self:
         """Return this target for a result whose ``missing`` cells are NaN. Most libraries need nothing else."""
         return self
+
+    def missing_cell_bytes(self, write_bytes: int) -> int:
+        """The further memory that a write of ``write_bytes`` takes ``with_missing_cells``."""
+        return 0
 
     def fits(self, shape: tuple[int, ...]) -> bool:
         """Whether it takes a result of ``shape``."""
@@ -247,6 +251,9 @@ class NetcdfTarget(DiskTarget):
         target = copy(self)
         target._gaps = NetcdfGaps(self.array, missing)
         return target
+
+    def missing_cell_bytes(self, write_bytes: int) -> int:
+        return marking_bytes(self.array, write_bytes) if self.dtype.kind == "f" else 0
 
     def fits(self, shape: tuple[int, ...]) -> bool:
         # Only unlimited dimensions can be empty.

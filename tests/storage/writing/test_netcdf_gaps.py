@@ -1,5 +1,6 @@
 """With a fill, the missing cells of a result are missing in the caller's netCDF4 variable, for netCDF4 and xarray."""
 
+import tracemalloc
 from collections import Counter
 
 import netCDF4
@@ -8,6 +9,7 @@ import pytest
 import xarray
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.storage.writing.targets import NetcdfTarget
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*has multiple fill values")
 SCORE = cqsa.gaussian(1.5)
@@ -88,9 +90,45 @@ def test_other_nan_stay_nan_and_are_explained(caplog):
     assert "the result has NaN" in caplog.text
 
 
+@pytest.mark.parametrize("fill_value", [None, False])
+def test_a_variable_without_a_fill_value_keeps_nan_and_masks_it(fill_value):
+    with netCDF4.Dataset("out.nc", "w") as file:
+        out = smooth(FIELD, FIELD, out=create(file, "x", FIELD.shape, fill_value=fill_value))
+        np.testing.assert_array_equal(out[...].mask, np.isnan(FIELD))
+        np.testing.assert_array_equal(np.asarray(out[...]), smooth(FIELD, FIELD))
+
+
 def test_a_variable_is_left_as_it_is_if_no_cell_is_missing():
     with netCDF4.Dataset("out.nc", "w") as file:
         assert not smooth(np.ones(FIELD.shape), FIELD, out=create(file, "x", FIELD.shape)).ncattrs()
+
+
+@pytest.mark.parametrize("digits", [None, 3])
+def test_the_plan_counts_the_memory_that_packing_a_masked_chunk_takes(digits, monkeypatch):
+    field = np.ones((500, 500), "f4")
+    field[:100] = np.nan
+    rows = cqsa.patches(field, 1, fill=0.5)
+    near = cqsa.grid_window(field.shape, 1)
+    write = NetcdfTarget.write
+    peaks = []
+
+    def traced_write(*arguments):
+        tracemalloc.start()
+        try:
+            write(*arguments)
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+
+    monkeypatch.setattr(NetcdfTarget, "write", traced_write)
+    with netCDF4.Dataset("out.nc", "w") as file:
+        out = create(
+            file, "x", field.shape, "f4", fill_value=-9, chunksizes=field.shape, least_significant_digit=digits
+        )
+        out.setncatts({"scale_factor": 0.5, "add_offset": 4.0})
+        plan = cqsa.plan(rows, rows, cqsa.patches(field, 1), mask=near, out=out)
+        cqsa.attention(rows, rows, cqsa.patches(field, 1), mask=near, out=out)
+    assert max(peaks) <= plan.problem.result.writer_bytes
 
 
 def test_other_results_and_an_input_in_the_same_file():
