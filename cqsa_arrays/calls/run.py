@@ -18,7 +18,8 @@ from ..scoring.recipes import has_labels
 from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
 from ..storage.integrity.changes import ChangeWatch
 from ..storage.integrity.coordinate_hash import coordinate_hash, hash_attributes
-from ..storage.writing.partfile import warn_of_image_name
+from ..storage.writing.output import require_output_space
+from ..storage.writing.partfile import PART_SUFFIX, remove_leftover, warn_of_image_name
 from ..storage.writing.target_sink import target_sink
 from ..system.errors import DeviceMemoryError, StorageError
 from ..system.gpu_scope import gpu_scope
@@ -199,12 +200,15 @@ def _run_jobs(jobs: list[Job], opened: ExitStack) -> dict[str, Any]:
 
 
 def _check_output_file(jobs: list[Job]) -> None:
-    """Check that the last pass may write its output file, before the first pass runs."""
+    """Check that the last pass may write its output file and has room for it, before the first pass runs."""
     request = jobs[-1].request
     if request.out is None or given_arrays(request.out):
         return
     paths = [path for job in jobs for path in input_paths(job.inputs)]
     check_target(request.out, paths, overwrite=request.options.overwrite, of_job=False)
+    out = os.fspath(request.out)
+    remove_leftover(out + PART_SUFFIX)
+    require_output_space(out, jobs[-1].outputs)
 
 
 def _folder_of_passes(jobs: list[Job], stack: ExitStack) -> str | None:

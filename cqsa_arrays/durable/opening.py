@@ -17,6 +17,7 @@ from ..planner import Plan
 from ..storage import PART_SUFFIX, OutputFile, remove_leftover
 from ..storage.integrity.coordinate_hash import hash_attributes
 from ..storage.writing.creation import has_named_dimensions
+from ..storage.writing.output import require_output_space
 from ..storage.zarr import output as zarr_output
 from ..system.disks import sync_directory
 from ..system.earlier_releases import Quirks
@@ -256,6 +257,7 @@ def _create_job(setup: Setup) -> None:
     caller reads the folder's record to learn which job has begun.
     """
     _check_may_begin(setup)
+    require_output_space(setup.out, setup.output.outputs)  # before the hashes, which may take long
     setup = setup.with_cheap_hashes()  # only the worker that begins the job reads the inputs for that
     folder = setup.folder
     job = _new_job_record(setup)

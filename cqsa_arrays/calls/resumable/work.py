@@ -35,6 +35,7 @@ from ...durable.workers.waiting import Wait
 from ...engine import Inputs
 from ...planner import Plan
 from ...storage import TokenSource, dataset_in
+from ...storage.writing.output import require_output_space
 from ...storage.writing.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
 from ...system.errors import START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
 from ..origins import input_paths
@@ -242,6 +243,7 @@ def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
 
         # Begin a new call, unless one is unfinished or its result exists.
         if not request.resumes and _make_room(last, input_paths(inputs), stop):
+            _require_space(passes, out)
             sizes = [PassSize(job.plan.problem.pairs, job.plan.problem.flops, job.plan.lanes) for job in passes]
             watch.add_cheap_hashes([job.plan for job in passes])
             input_records = {name: known_input.record for name, known_input in watch.known.items()}
@@ -262,6 +264,16 @@ def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
             record.join()
             record = _with_present_times(record, known)
         return record, last
+
+
+def _require_space(passes: list[Job], out: str) -> None:
+    """Raise StorageError now if a later pass would lack room for its output. Earlier outputs stay until the end."""
+    earlier_bytes = sum(output.size_bytes for job in passes[:-1] for output in job.outputs)
+    try:
+        require_output_space(out, passes[-1].outputs, earlier_bytes)
+    except StorageError:
+        if unfinished_passes(out) is None:  # otherwise another process has just begun the call, and taken some of it
+            raise
 
 
 def _with_present_times(record: PassesRecord, known: Mapping[str, KnownInput]) -> PassesRecord:

@@ -14,6 +14,7 @@ from support.systems import needs_linux
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.request import Request
 from cqsa_arrays.distributed.copies import Copies
+from cqsa_arrays.durable import InputWatch
 from cqsa_arrays.operations.kernel_matrix.points import copy_of
 from cqsa_arrays.skipping.permutation import permuted
 from cqsa_arrays.skipping.scratch import ScratchFile
@@ -63,6 +64,33 @@ def test_an_output_is_refused_before_any_of_it_is_reserved(disk, name, durable):
     assert os.listdir("small") == []
     disk.free_bytes["small"] = 10 * X.nbytes
     assert cqsa.attention(X, X, X, **arguments).shape == X.shape
+
+
+@pytest.mark.parametrize("durable", [False, True], ids=["call", "job"])
+@pytest.mark.parametrize(("name", "copies"), [("out.h5", 1), ("out.zarr", 2)])
+def test_a_call_of_several_passes_is_refused_before_its_first_pass(disk, name, copies, durable):
+    arguments = {"out": f"small/{name}", "options": cqsa.Options(durable=durable), **CALL}
+    disk.free_bytes["small"] = copies * 3 * X.nbytes - 1
+    with pytest.raises(cqsa.StorageError, match=r"It needs .*; .* are free"):
+        cqsa.attention_backward(X, X, X, X, **arguments)
+    assert disk.reserved == []
+    assert os.listdir("small") == []
+
+
+def test_a_resumed_call_needs_no_room_for_what_it_has_reserved(disk):
+    np.save("x.npy", X)
+    options = cqsa.Options(durable=True, chunks=3, max_time_s=1e-9)
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.attention(*["x.npy"] * 3, out="small/out.h5", options=options, **CALL)
+    disk.free_bytes["small"] = 1000
+    np.testing.assert_allclose(cqsa.resume("small/out.h5")[...], cqsa.attention(X, X, X, **CALL), atol=1e-5)
+
+
+def test_a_job_is_refused_before_it_hashes_its_inputs(disk, monkeypatch):
+    monkeypatch.setattr(InputWatch, "add_cheap_hashes", lambda *arguments: pytest.fail("the inputs were hashed"))
+    disk.free_bytes["small"] = 1000
+    with pytest.raises(cqsa.StorageError, match="cannot be allocated"):
+        cqsa.attention(X, X, X, out="small/out.h5", options=cqsa.Options(durable=True), **CALL)
 
 
 @pytest.mark.parametrize("durable", [False, True], ids=["call", "job"])
