@@ -6,14 +6,16 @@ That step is the plan that ``choose`` would return, so the results have the same
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
 from ..engine.allocation import HEAP_BYTES
-from ..engine.progress import is_watched
+from ..engine.progress import is_watched, progress_of_call
 from ..engine.whole_step import HostStep
 from ..planner import Budget, Machine, Plan, Problem, Rates
 from ..planner.cost import kernel_s
@@ -75,8 +77,6 @@ UPLOAD_HOST_FACTOR = 4
 LONG_CALL_S = 0.25
 # Calls with fewer operations, if all pairs were visible, are short without an estimate, which would slow them down.
 MIN_LONG_FLOPS = 200_000_000
-# A bar advances by whole blocks of a user's function, so it would say little about this many.
-MAX_BLOCKS_WITHOUT_BAR = 4
 MAX_SHORT_CALLS = 256
 _SHORT_CALLS: dict[Hashable, bool] = {}
 _BOOL = np.dtype(bool)
@@ -149,8 +149,10 @@ class WholeCall:
     room_to_grow_bytes: float
     # On a GPU, the host's budget that is left for tables and recordings.
     host_room_bytes: int
-    # Whether it may run for long enough to need a progress bar, which only the executor shows.
+    # Whether attention's own kernel may run for long enough to need a progress bar, which only the executor can show.
     may_run_long: bool
+    # Whether a function of the user runs on the CPU. No estimate tells its time, so its step shows the bar itself.
+    has_unknown_cost: bool
 
     def with_steps(self, steps: list[WholeStep]) -> WholeCall | None:
         """Return the call with these ``steps``; None if their tables do not fit the host's budget."""
@@ -204,15 +206,16 @@ class WholeCall:
             for step in self.steps:
                 writes_out = step is self.steps[-1] and not self.earlier_results
                 unrecorded = step._replace(run=step.kernel.run)
-                results = self._run_step(unrecorded, arrays, request.out if writes_out else None, None)
+                results = self._run_step(unrecorded, arrays, request.out if writes_out else None, None, False)
                 for output in step.outputs:
                     arrays[InputKey(output.name)] = output.layout.logical(results[output.name])
 
     def _run_steps(self, request: Request, arrays: dict[InputKey, Any]) -> dict[str, Any]:
         results: dict[str, Any] = {}
         row_array = request.row_array if self.gpu is None else None  # only results on the host depend on it
+        progress = request.options.progress
         for step in self.steps[:-1]:
-            results |= self._run_step(step, arrays, None, row_array)
+            results |= self._run_step(step, arrays, None, row_array, progress)
             for output in step.outputs:
                 arrays[InputKey(output.name)] = output.layout.logical(results[output.name])
         out = request.out
@@ -221,16 +224,29 @@ class WholeCall:
             for name, output in self.earlier_results.items():
                 results[name] = copy_result(results[name], output, targets.pop(name))
             out = tuple(targets.values())
-        results |= self._run_step(self.steps[-1], arrays, out, row_array)
+        results |= self._run_step(self.steps[-1], arrays, out, row_array, progress)
         for name, argument in self.library_of_result.items():
             results[name] = like(results[name], request.argument(argument))
         return results
 
-    def _run_step(self, step: WholeStep, arrays: dict[InputKey, Any], out: Any, row_array: Any) -> dict[str, Any]:
+    def _run_step(
+        self, step: WholeStep, arrays: dict[InputKey, Any], out: Any, row_array: Any, progress: bool | None
+    ) -> dict[str, Any]:
         results, views = result_arrays(step.outputs, out, self.gpu is not None, row_array)
         inputs = {name: arrays[key] for name, key in step.inputs.items()}
-        step.run(inputs, views)
+        if self.has_unknown_cost and progress is None:
+            _run_with_bar(cast("HostStep", step.kernel), inputs, views)
+        else:
+            step.run(inputs, views)
         return results
+
+
+def _run_with_bar(step: HostStep, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+    """Run ``step``, with the bar that a call shows by default."""
+    problem = step.problem
+    rows = problem.batch * problem.query_heads * problem.query_tokens
+    with closing(progress_of_call(None, time.monotonic(), rows, problem.flops)) as progress:
+        step.run_counting(inputs, outputs, progress)
 
 
 def allows_whole(request: Request) -> bool:
@@ -302,17 +318,14 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
         room_to_grow_bytes=kernel_room_bytes - copied_bytes if may_grow else -1,
         host_room_bytes=_host_room_bytes(passes[-1], copies) if gpus else 0,
         may_run_long=not gpus and any(_may_run_long(checked, threads) for checked in passes),
+        has_unknown_cost=not gpus and Blocked.of(request.reduction).has_unknown_cost,
     ).with_steps(steps)
     return None if call is None else (call, sources)
 
 
 def _may_run_long(checked: Pass, threads: int) -> bool:
-    """Whether a pass on the CPU may take seconds."""
+    """Whether a pass on the CPU is expected to take so long that it may take seconds."""
     reduction = checked.request.reduction
-    blocked = Blocked.of(reduction)
-    if blocked.has_unknown_cost:
-        block_rows = blocked.block_rows(problem_of(checked), gpu=False) or 1
-        return math.prod(checked.rows.shape[:3]) > MAX_BLOCKS_WITHOUT_BAR * block_rows
     if not isinstance(reduction, HasWholeKernel):  # its step is a single part
         return False
     pairs, pair_flops = reduction.max_work(checked.inputs, checked.attention)

@@ -20,6 +20,9 @@ from ..scoring.ranges import Range
 from ..scoring.state_layout import State, StateLayout
 from ..storage import copy_elements
 from ..system.maps import heap_bytes
+from .progress import Progress, Silent
+
+_SILENT = Silent()
 
 
 class HostStep:
@@ -44,10 +47,14 @@ class HostStep:
         return step
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+        self.run_counting(inputs, outputs, _SILENT)
+
+    def run_counting(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any], progress: Progress) -> None:
+        """Like ``run``, and advance ``progress`` by 1 for each finished row of each head."""
         problem = self.problem
         sums = self._column_sums(outputs)
         with closing(problem.reduction.host_kernel(problem, self.plan.chosen.residency, self._slots)) as kernel:
-            for part, group_outputs in self.parts(inputs, outputs, sums):
+            for part, group_outputs in self.parts(inputs, outputs, sums, progress):
                 state = self.new_state(np.empty, problem.state, part, group_outputs)
                 problem.state.clear(state)
                 kernel.accumulate(part, state)
@@ -82,7 +89,11 @@ class HostStep:
                 copy_elements(out, block)
 
     def parts(
-        self, inputs: Mapping[str, Any], outputs: Mapping[str, Any], sums: Mapping[str, Any]
+        self,
+        inputs: Mapping[str, Any],
+        outputs: Mapping[str, Any],
+        sums: Mapping[str, Any],
+        progress: Progress = _SILENT,
     ) -> Iterator[tuple[Part, dict[str, Any]]]:
         """Yield the work of each group of heads, and its share of the outputs along the rows.
 
@@ -103,7 +114,7 @@ class HostStep:
                 columns=[InputBlock(columns, self._share(arrays_along[COLUMNS], group, COLUMNS))],
                 whole=arrays_along[WHOLE],
                 attention=group.share(problem.attention),
-                done=lambda rows: None,
+                done=lambda rows: progress.advance(len(rows)),
             )
             yield part, self._share(row_outputs, group, ROWS)
 

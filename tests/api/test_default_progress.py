@@ -151,16 +151,17 @@ def test_a_short_call_on_a_terminal_stays_whole_and_a_long_one_keeps_its_bits(mo
     _CALLS.clear()
     monkeypatch.setattr(whole_call, "LONG_CALL_S", 0.25)
     np.testing.assert_array_equal(cqsa.attention(X, X, X), long)
-    cqsa.map_rows(np.exp, X)
+    cqsa.map_rows(np.exp, X, block_rows=10)
     assert len(executed) == 1
 
 
+@pytest.mark.parametrize(("module", "is_shown"), [(run, True), (whole_call, None)], ids=["executor", "whole call"])
 @pytest.mark.parametrize("threads", [1, 2])
-def test_a_function_of_rows_reports_each_block_once(monkeypatch, threads):
+def test_a_function_of_rows_reports_each_block_once(monkeypatch, threads, module, is_shown):
     steps = []
     counter = SimpleNamespace(advance=steps.append, close=lambda: None)
-    monkeypatch.setattr(run, "progress_of_call", lambda *arguments: counter)
-    CALLS["map_rows"](progress=True, threads=threads)
+    monkeypatch.setattr(module, "progress_of_call", lambda *arguments: counter)
+    CALLS["map_rows"](progress=is_shown, threads=threads)
     assert sum(steps) == len(X)
     assert max(steps) <= 10
 
