@@ -88,8 +88,11 @@ class InputWatch:
             raise other_input_error(name, self._label(name), out, different, of_file=before.dataset is not None)
 
     def _times_show_writes(self, name: str) -> bool:
-        """False for an array in memory, and for a memory map or data set that the caller has open for writing."""
-        return self.known[name].hints is not None and not getattr(self._sources[name], "is_writable", False)
+        """False for an array in memory, a copy-on-write map, and a map or data set that is open for writing."""
+        source = self._sources[name]
+        if self.known[name].hints is None or getattr(source, "is_writable", False):
+            return False
+        return getattr(source, "is_shared", True)
 
     def warn_of_modified(self, stored: Mapping[str, KnownInput], out: str) -> None:
         """Warn, once, of files that were modified since the job of ``out`` ``stored`` them without a full hash."""

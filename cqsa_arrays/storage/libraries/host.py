@@ -90,8 +90,8 @@ class MappedInput(Source):
         self.array = array
         self.dtype = array.dtype
         self._pages = MappedPages(owner)
-        self._is_shared: bool = owner.mode != "c"
-        kept = "" if self._is_shared else ", copy-on-write: its pages stay in memory"
+        self.is_shared: bool = owner.mode != "c"
+        kept = "" if self.is_shared else ", copy-on-write: its pages stay in memory"
         self.description = f"{label}, memory map, copied block by block{kept}"
         self.identity = _map_identity(array, owner)
         self.is_writable = owner.mode in ("r+", "w+")
@@ -104,7 +104,7 @@ class MappedInput(Source):
         for where in compact_slices(view.shape, view.strides, view.itemsize):
             elements = view[where]
             copy_elements(out[where], elements)
-            if self._is_shared:
+            if self.is_shared:
                 self._pages.release(elements)
             self.bytes_read += elements.nbytes
 

@@ -111,8 +111,15 @@ def in_memory_map(array):
     return Input(mapped, mapped.__setitem__)
 
 
+def in_private_map(array):
+    """A write to a copy-on-write map never reaches its file."""
+    np.save("x.npy", array)
+    mapped = np.load("x.npy", "c")
+    return Input(mapped, mapped.__setitem__)
+
+
 FILES = [in_npy, in_hdf5, in_chunks, in_zarr, in_parts]
-OPEN_ARRAYS = [in_memory, in_masked_array, in_memory_map, in_open_zarr]
+OPEN_ARRAYS = [in_memory, in_masked_array, in_memory_map, in_private_map, in_open_zarr]
 
 
 def options(**more):
