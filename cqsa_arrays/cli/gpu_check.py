@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Literal
 
 from ..durable import Stop
-from ..system.errors import one_line
+from ..system.errors import CqsaError, one_line
 from ..verification.spot_check import ROWS, spot_check
 from ..verification.tolerance import Report
 
@@ -26,9 +26,11 @@ def check_gpu_output(arguments: Namespace, places: Mapping[str, Any], stop: Stop
     progress = False if arguments.quiet else None
     try:
         return spot_check(arguments.out, places, stop, locking=arguments.locking, progress=progress)
-    except Exception:  # such as moved inputs or refused memory. The job itself has succeeded
+    except (CqsaError, OSError, MemoryError):  # such as moved inputs. The job itself has succeeded
         logger.debug("%s cannot be checked", arguments.out, exc_info=True)
-        return None
+    except Exception as error:  # noqa: BLE001 - a defect of the check, which wrong rows might set off
+        logger.warning("%s was not checked against the CPU, because the check raised %r", arguments.out, error)
+    return None
 
 
 def json_fields(report: Report | None) -> dict[str, Any]:

@@ -12,12 +12,14 @@ from ..durable.provenance.inputs import describe_input, part_differences
 from ..storage import DiskArray
 from ..storage.grids.patches import cells_of
 from ..storage.inputs import MASKS
+from ..system.errors import CqsaError
 from .attention_partial import PartialReport
 from .error_report import ErrorReport
 from .outputs_report import OutputsReport
 from .tolerance import Report
 
 AnyReport = TypeVar("AnyReport", bound=Report)
+_HAS_CHANGED = "an input has changed"
 
 
 def with_input_note(
@@ -26,17 +28,23 @@ def with_input_note(
     """Return a failed ``report`` with a note on the ``arrays`` that have other hashes than recorded, or are newer.
 
     ``result`` names what was checked. An input is newer if it was modified after ``written_ns``, or with None after the
-    time in its record. Every input that has a full hash is read once.
+    time in its record. Every input that has a full hash is read once. One that cannot be read is named, and the rows
+    stay failed.
     """
     changed: list[str] = []
     newer: list[str] = []
     only_touched: list[str] = []
+    unreadable: list[str] = []
     described: dict[object, KnownInput] = {}
     for name, record in records.items():
         array = cells_of(arrays[name])
         key = array.stored, record.patches is None
         if key not in described:
-            described[key] = _describe(record, array)
+            try:
+                described[key] = _describe(record, array)
+            except (CqsaError, OSError, MemoryError):
+                unreadable.append(array.stored.label)
+                continue
         now = described[key]
         place = ", ".join(part_differences(record, now)) or array.stored.label
         label = f"{'mask' if name in MASKS else name} ({place})"
@@ -49,7 +57,9 @@ def with_input_note(
             only_touched.append(label)
 
     if changed:
-        note = f"an input has changed, and has another hash than {result} records: {', '.join(changed)}"
+        note = f"{_HAS_CHANGED}, and has another hash than {result} records: {', '.join(changed)}"
+    elif unreadable:
+        note = f"an input cannot be read in full, and may be damaged: {', '.join(dict.fromkeys(unreadable))}"
     elif newer:
         note = f"an input is newer than {result}, so an edit may explain the errors: {', '.join(newer)}"
     elif only_touched:
@@ -59,6 +69,11 @@ def with_input_note(
         return report
     assert isinstance(report, (ErrorReport, OutputsReport, PartialReport))
     return replace(report, input_note=note)
+
+
+def names_changed_input(report: Report) -> bool:
+    """Whether ``with_input_note`` has found another hash, so that the errors say nothing of the result."""
+    return getattr(report, "input_note", "").startswith(_HAS_CHANGED)
 
 
 def _describe(record: KnownInput, array: DiskArray) -> KnownInput:

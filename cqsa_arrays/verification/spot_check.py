@@ -16,6 +16,7 @@ from ..storage import Locking, describe
 from ..system.errors import CqsaError
 from .api import StoredCall, opened_inputs, stored_call, verify
 from .attention_verifier import StatisticsVerifier
+from .changed_inputs import names_changed_input
 from .checks import Computation
 from .tolerance import Report
 from .verifiers import verifier_for
@@ -43,8 +44,8 @@ def spot_check(
 ) -> Report | None:
     """Verify ``ROWS`` rows of each head of ``out``, whose inputs are at ``places``.
 
-    Return None if no GPU has computed it, or if the check would take too long or outlast ``stop``. Raises as
-    ``verify`` does.
+    Return None if no GPU has computed it, if the check would take too long or outlast ``stop``, or if an input has
+    been edited since. Raises as ``verify`` does.
     """
     call = stored_call(out, locking)
     if call.device in ("cpu", ""):
@@ -56,7 +57,8 @@ def spot_check(
     if is_costly or stop.reason_within(check_s):
         logger.debug("%s is not checked, which would take about %.3g s", out, check_s)
         return None
-    return verify(out, rows=ROWS, locking=locking, inputs=call.arrays, progress=progress)
+    report = verify(out, rows=ROWS, locking=locking, inputs=call.arrays, progress=progress)
+    return None if names_changed_input(report) else report
 
 
 def _with_inputs(call: StoredCall, places: Mapping[str, Any]) -> StoredCall:

@@ -17,12 +17,14 @@ from cqsa_arrays.cli import commands
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.engine import Inputs
 from cqsa_arrays.operations.attention.reduction import SoftmaxAttention
+from cqsa_arrays.operations.attention.reference.rows import sample_rows
 from cqsa_arrays.scoring.attention import Attention
 from cqsa_arrays.scoring.masking.intervals import Causal, Full, Window
 from cqsa_arrays.scoring.scores.score import DotProduct
 from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.storage.reading.declared import DeclaredSource
-from cqsa_arrays.verification import spot_check
+from cqsa_arrays.system.errors import StorageError
+from cqsa_arrays.verification import changed_inputs, spot_check
 from cqsa_arrays.verification.checks import Computation
 
 TOKENS = 300
@@ -152,6 +154,34 @@ def test_a_job_that_cannot_be_checked_ends_as_without_a_check(command, monkeypat
     monkeypatch.setattr(spot_check, "verify", refuse)
     done = command("attend elsewhere.h5 -o out.h5 --device cuda --overwrite")
     assert (done.code, done.out.splitlines()[-1]) == (0, ADVICE)
+
+
+def test_a_defect_of_the_check_is_named(command, monkeypatch, caplog):
+    monkeypatch.setattr(spot_check, "verify", lambda *arguments, **keywords: [][0])
+    assert command(f"{ATTEND} --quiet").code == 0
+    assert "out.h5 was not checked against the CPU, because the check raised IndexError" in caplog.text
+
+
+def test_wrong_rows_fail_even_if_an_input_cannot_be_hashed_again(command, spoil, monkeypatch):
+    def refuse(*arguments, **keywords):
+        raise StorageError("a chunk is damaged")
+
+    monkeypatch.setattr(changed_inputs, "describe_input", refuse)
+    spoil()
+    done = command(ATTEND)
+    assert_failed(done)
+    assert done.err.startswith("FAILED: an input cannot be read in full")
+
+
+def test_an_input_that_was_edited_afterwards_does_not_blame_the_gpu(command):
+    make_inputs("long.h5", InputSpec(tokens=40_000, heads=1, head_dim=16, dtype="float32"))
+    assert command("attend long.h5 -o out.h5 --window 3,0 --device cuda").out.splitlines()[-1] == PASSED
+    with h5py.File("long.h5", "r+") as file:
+        file["v"][0, 0, sample_rows(40_000, spot_check.ROWS, seed=0)[10]] += 1
+    verified = command("verify out.h5 --rows 32")
+    assert (verified.code, "has another hash" in verified.out) == (1, True)  # the samples have missed the edit
+    done = command("resume out.h5")
+    assert (done.code, done.out.splitlines()[-1].strip(), done.err) == (0, ADVICE, "")
 
 
 @pytest.mark.parametrize(
