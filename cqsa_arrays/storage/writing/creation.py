@@ -133,6 +133,14 @@ def contiguous_offsets(part: str, extension: str, outputs: Sequence[Output], mar
     return [header.arrays[output.name].offset for output in outputs]
 
 
+def require_room(path: str, size_bytes: int) -> None:
+    """Raise StorageError unless the disk of the file ``path`` has room for ``size_bytes`` more."""
+    try:
+        require_free_space(os.path.dirname(path), size_bytes)
+    except OSError as error:
+        raise no_room_error(path, size_bytes, error) from error
+
+
 def no_room_error(path: str, needed_bytes: int, error: Exception) -> StorageError:
     """The error for a file of ``needed_bytes`` that cannot be allocated."""
     folder = os.path.abspath(os.path.dirname(path))

@@ -14,7 +14,7 @@ from typing import Any, Protocol, Self
 import numpy as np
 
 from ...scoring.ranges import Range
-from ...system.disks import mark_in_use, require_free_space, sync_directory
+from ...system.disks import mark_in_use, sync_directory
 from ...system.errors import ArgumentError, StorageError
 from ...system.platforms import host
 from ..coordinates.variable import Variable
@@ -23,7 +23,7 @@ from ..rawfile import RawFile
 from ..rows import Rows, paged_pieces
 from ..stored_array import Output
 from ..zarr import output as zarr_output
-from .creation import contiguous_offsets, create_contiguous, extension_of, no_room_error
+from .creation import contiguous_offsets, create_contiguous, extension_of, require_room
 from .partfile import PART_SUFFIX, check_netcdf_dtype, check_target, remove_leftover
 
 
@@ -282,7 +282,4 @@ def require_output_space(path: str, outputs: Sequence[Output], other_bytes: int 
     """
     copies = 2 if zarr_output.is_zarr_name(path) else 1  # a store is copied from a file at the end
     size_bytes = copies * sum(output.size_bytes for output in outputs) + other_bytes
-    try:
-        require_free_space(os.path.dirname(path), size_bytes)
-    except OSError as error:
-        raise no_room_error(path + PART_SUFFIX, size_bytes, error) from error
+    require_room(path + PART_SUFFIX, size_bytes)

@@ -18,7 +18,6 @@ import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
-from ...system.disks import require_free_space
 from ...system.errors import ArgumentError, as_storage_error
 from ...system.ordered import in_order, threads_for
 from ...system.units import format_bytes
@@ -27,7 +26,7 @@ from ..dtypes import SUPPORTED, block_rows, copy_elements
 from ..layout import LAYOUTS, Layout, Shape4
 from ..rows import Rows
 from ..stored_array import Output
-from .creation import FLAT_FORMATS, NETCDF_EXTENSIONS, extension_of, no_room_error
+from .creation import FLAT_FORMATS, NETCDF_EXTENSIONS, extension_of, require_room
 from .output import OutputFile
 from .partfile import target_of, warn_of_image_name
 
@@ -274,10 +273,7 @@ def _write_chunked(path: str, links: dict[str, str], spec: InputSpec, report: _R
     from ..h5.attributes import write_attributes
     from ..h5.create import stored_form
 
-    try:
-        require_free_space(os.path.dirname(path), spec.size_bytes)  # random numbers hardly shrink
-    except OSError as error:
-        raise no_room_error(path, spec.size_bytes, error) from error
+    require_room(path, spec.size_bytes)  # random numbers hardly shrink
     errors = as_storage_error(f"{path}: cannot be written", kinds=(OSError, RuntimeError))
     with errors, h5py.File(path, "r+", locking=False) as file:  # no other process uses it yet
         for array in spec.arrays:

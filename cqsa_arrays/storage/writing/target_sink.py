@@ -252,6 +252,7 @@ def target_sink(targets: Sequence[DiskTarget], outputs: Sequence[Output], scratc
                     file = stack.enter_context(closing(_temporary_file(scratch)))
                     writers[output.name] = _ChunkWriter(target, output, file)
                 with _write_errors(target):
+                    target.require_space()
                     target.begin(stack, output.physical_shape)
             yield TargetSink(writers)
             for target in targets:

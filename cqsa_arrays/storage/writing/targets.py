@@ -14,7 +14,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from ...system.disks import require_free_space
+from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ..dtypes import SLICE_BYTES
@@ -28,7 +28,7 @@ from ..opening.adapters import check_open, is_dataset
 from ..rawfile import RawFile
 from ..reading.strides import compact_slices
 from ..zarr.store import enclosing_store
-from .creation import no_room_error
+from .creation import no_room_error, require_room
 from .netcdf_gaps import NetcdfGaps, marking_bytes
 
 Key = tuple[slice, ...]
@@ -107,6 +107,9 @@ class DiskTarget(ABC):
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
         """The memory that its library takes to write ``chunk_count`` chunks in all, ``write_bytes`` at a time."""
 
+    def require_space(self) -> None:  # noqa: B027 - most libraries do not tell their size
+        """Raise StorageError if its disk has no room for what it will grow by. Changes nothing."""
+
     def begin(self, stack: ExitStack, shape: tuple[int, ...]) -> None:  # noqa: B027 - most libraries need nothing
         """Prepare it for writes of a result of ``shape``. ``stack`` undoes that."""
 
@@ -143,25 +146,37 @@ class ArrayTarget(DiskTarget):
         """The mapped pages of one slice, and a window on either side."""
         return 0 if self._owner is None else min(self._owner.nbytes, SLICE_BYTES + 2 * WINDOW_BYTES)
 
+    def require_space(self) -> None:
+        extent = self._extent()
+        if extent is None:
+            return
+        path, span = extent
+        status = os.stat(path)
+        # Windows counts no blocks, and allocates the whole file of a map.
+        allocated_bytes = status.st_blocks * STAT_BLOCK_BYTES if hasattr(status, "st_blocks") else status.st_size
+        require_room(path, len(span) - allocated_bytes)
+
     def begin(self, stack: ExitStack, shape: tuple[int, ...]) -> None:
         """Reserve its space: a new map has a sparse file, and a write to a full disk would end the process."""
-        place = self.place
-        if place is None or place.elements is None or not os.path.isfile(place.file):  # its file may be removed
+        extent = self._extent()
+        if extent is None:
             return
-        if not os.access(place.file, os.W_OK):
-            return
-        span = place.elements.span
-        with closing(RawFile(place.file, self.label, write=True)) as file:
-            status = os.fstat(file.descriptor)
-            if status.st_size < span.stop:  # another file has taken the name
-                return
-            # Windows counts no blocks, and allocates the whole file of a map.
-            allocated_bytes = status.st_blocks * STAT_BLOCK_BYTES if hasattr(status, "st_blocks") else status.st_size
+        path, span = extent
+        with closing(RawFile(path, self.label, write=True)) as file:
             try:
-                require_free_space(os.path.dirname(place.file), len(span) - allocated_bytes)
                 host.reserve_space(file.descriptor, span.start, span.stop)
             except OSError as error:
-                raise no_room_error(place.file, len(span), error) from error
+                raise no_room_error(path, len(span), error) from error
+
+    def _extent(self) -> tuple[str, Range] | None:
+        """Return the file of a map and the bytes of its elements; None if there is no such file to write."""
+        place = self.place
+        if place is None or place.elements is None or not os.path.isfile(place.file):  # its file may be removed
+            return None
+        span = place.elements.span
+        if not os.access(place.file, os.W_OK) or os.path.getsize(place.file) < span.stop:  # or another has its name
+            return None
+        return place.file, span
 
     def write(self, key: Key, block: np.ndarray) -> None:
         target = self.array.view(np.ndarray)[key]
@@ -201,16 +216,13 @@ class Hdf5Target(DiskTarget):
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
         return _hdf5_bytes(write_bytes, chunk_count)
 
-    def begin(self, stack: ExitStack, shape: tuple[int, ...]) -> None:
-        """Compare what it will grow by with the free space. With a filter, that size is not known."""
+    def require_space(self) -> None:
+        """With a filter, its size is not known."""
         dataset = self.array
         if self.place is None or not os.path.isfile(self.place.file) or dataset.id.get_create_plist().get_nfilters():
             return
         missing_bytes = dataset.size * dataset.dtype.itemsize - dataset.id.get_storage_size()
-        try:
-            require_free_space(os.path.dirname(self.place.file), missing_bytes)
-        except OSError as error:
-            raise no_room_error(self.place.file, missing_bytes, error) from error
+        require_room(self.place.file, missing_bytes)
 
     def flush(self) -> None:
         self.array.file.flush()

@@ -135,6 +135,15 @@ def test_an_array_of_the_caller_needs_only_the_space_that_it_lacks(disk, kind):
         np.testing.assert_allclose(out[...], cqsa.attention(X, X, X, **CALL), atol=1e-5)
 
 
+def test_arrays_of_the_caller_are_refused_before_the_first_of_several_passes(disk):
+    with h5py.File("small/out.h5", "w") as file:
+        out = tuple(file.create_dataset(name, X.shape, X.dtype) for name in ("dq", "dk", "dv"))
+        disk.free_bytes["small"] = 1000
+        with pytest.raises(cqsa.StorageError, match="cannot be allocated"):
+            cqsa.attention_backward(X, X, X, X, out=out, options=cqsa.Options(scratch="."), **CALL)
+    assert disk.reserved == []
+
+
 def test_temporary_copies_of_points_and_of_sorted_rows_are_refused(disk):
     disk.free_bytes["small"] = X.nbytes - 1
     with pytest.raises(cqsa.StorageError, match="scratch: small has no room"):
