@@ -28,6 +28,8 @@ _MAGIC = b"\x93NUMPY"
 # The number of bytes of the header's length, for each version of the format.
 _LENGTH_BYTES = {1: 2, 2: 4, 3: 4}
 _MAX_HEADER_BYTES = 1 << 16
+# Headers are short, and plans do not count the 128 KiB that Python buffers from version 3.14 on.
+_BUFFER_BYTES = 8 << 10
 # Limits for the arrays and the record of an output. In any other file, only the first array is used.
 _MAX_ARRAYS = 16
 _MAX_RECORD_BYTES = 1 << 26
@@ -46,7 +48,7 @@ def is_format(path: str, start: bytes) -> bool:
 def read(path: str) -> FlatFile:
     """Read the header, and the record of an output. Raises StorageError if the header is damaged."""
     size = os.path.getsize(path)
-    with open(path, "rb") as file:
+    with open(path, "rb", buffering=_BUFFER_BYTES) as file:
         first = read_header(file, path)
         if first.unusable is None:
             check_end(first, path, size)
