@@ -26,8 +26,11 @@ from support.systems import require_linux
 
 from cqsa_arrays.storage.integrity.content import BLOCKS
 
-# Reads of the samples of q, k and v, before the work begins.
-SAMPLED = 3 * BLOCKS
+# The reads before a job begins: samples of q, k and v and of the file's bytes, a full hash of each head, and the file's
+# bytes again.
+BYTE_SAMPLES = 3 * 6
+SAMPLED = 3 * BLOCKS + BYTE_SAMPLES
+BEGUN = SAMPLED + 3 * CASE.spec.heads + BYTE_SAMPLES
 # Faults are planted in positioned reads. A copy from a map that fails is repeated by one; see test_mapped.py.
 POSITIONED = [*command(CASE), "--reads", "positioned"]
 
@@ -38,7 +41,7 @@ POSITIONED = [*command(CASE), "--reads", "positioned"]
 def test_a_read_that_fails(here, at) -> None:
     make(CASE)
     expected = unbroken(CASE)
-    assert run(POSITIONED, Fault("preadv", at + SAMPLED, broken, always=True)) == 2  # reading ahead is no matter
+    assert run(POSITIONED, Fault("preadv", at + BEGUN, broken, always=True)) == 2  # reading ahead is no matter
     assert "Input/output error" in log()
     assert "committed work is kept, continue with: cqsa resume out.h5" in log()
     goes_on(expected)
@@ -131,20 +134,32 @@ def test_an_input_that_is_cut_short_while_it_is_read(here) -> None:
     goes_on(expected)
 
 
+def edit_input(usual, *arguments):
+    with open("qkv.h5", "r+b") as file:
+        file.seek(200_000)
+        file.write(b"other" * 10_000)
+    return usual(*arguments)
+
+
 def test_an_input_that_changes_while_it_is_read(here) -> None:
     make(CASE)
     expected = unbroken(CASE)
     shutil.copy2("qkv.h5", "kept.h5")
-
-    def change(usual, *arguments):
-        with open("qkv.h5", "r+b") as file:
-            file.seek(200_000)
-            file.write(b"other" * 10_000)
-        return usual(*arguments)
-
-    assert run(POSITIONED, Fault("preadv", 14 + SAMPLED, change)) == 2
+    assert run(POSITIONED, Fault("preadv", BEGUN + 2, edit_input)) == 2
     assert "has changed while it was read" in log()
     refused("not the input that the unfinished job of out.h5 was begun with")
+    shutil.copy2("kept.h5", "qkv.h5")
+    goes_on(expected)
+
+
+@pytest.mark.parametrize(("fault", "message"), [(edit_input, "changed while it was read"), (broken, "output error")])
+def test_no_job_begins_with_a_hash_that_is_in_doubt(here, fault, message) -> None:
+    """It might match neither the old input nor the new one."""
+    make(CASE)
+    expected = unbroken(CASE)
+    shutil.copy2("qkv.h5", "kept.h5")
+    assert run(POSITIONED, Fault("preadv", SAMPLED + 2, fault)) == 2
+    assert message in log()
     shutil.copy2("kept.h5", "qkv.h5")
     goes_on(expected)
 

@@ -57,6 +57,8 @@ class InputWatch:
         for name, hashed in self._with_full_hashes(names).items():
             self.known[name] = replace(hashed, automatic=True)
             self._expect_parts(name)
+        if names:  # after a write meanwhile, the samples and the hash might fit no version of the input
+            self.check()
 
     def require_same(self, stored: Mapping[str, KnownInput], out: str, *, trusts_memory: bool = False) -> None:
         """Check that the inputs match those ``stored`` in the record of the unfinished job of ``out``.
