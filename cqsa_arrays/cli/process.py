@@ -22,6 +22,8 @@ REASONS: dict[int, StopReason] = {
 STACK_BYTES = 1 << 20
 # Memory that Python and the libraries of a job reserve. With less, each would fail to load with its own message.
 LIBRARIES_BYTES = 96 << 20
+# ulimit -v also counts their code. If addresses run out during an import, even the error may not be reported.
+LIBRARIES_ADDRESS_BYTES = 108 << 20
 # Messages of errors that mean refused memory but are not MemoryError: from loading libraries and starting threads.
 REFUSALS = ("failed to map segment", "cannot allocate memory", "can't start new thread")
 
@@ -66,6 +68,7 @@ def limit_reservations() -> None:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
         threading.stack_size(STACK_BYTES)
         host.private_pages(LIBRARIES_BYTES).close()
+        host.try_addresses(LIBRARIES_ADDRESS_BYTES)
 
 
 def memory_was_refused(error: BaseException | None) -> bool:

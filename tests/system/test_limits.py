@@ -146,7 +146,7 @@ def test_every_command_says_in_one_line_that_a_limit_is_too_small(command, kind,
     make_inputs(tmp_path / "in.h5", InputSpec(tokens=100))
     argv = [sys.executable, "-m", "cqsa_arrays", *command.split()]
     codes = []
-    for limit in (40 * MIB, 100 * MIB, 130 * MIB, 400 * MIB):
+    for limit in (40 * MIB, 100 * MIB, 126 * MIB, 130 * MIB, 400 * MIB):
         done = subprocess.run(
             argv, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=120, check=False,
             preexec_fn=lambda limit=limit: resource.setrlimit(kind, (limit, limit)),
