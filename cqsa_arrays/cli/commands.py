@@ -57,7 +57,7 @@ from . import gpu_check
 from .completion import script
 from .conversion import convert as copy_arrays
 from .conversion import source_to_copy
-from .image_conversion import ARRAY_NAME, ImageFiles, check_series, convert_image, image_files
+from .image_conversion import ARRAY_NAME, ImageFiles, check_series_option, convert_image, image_files
 from .parser import build_parser
 from .process import REASONS
 from .requests import request_of
@@ -324,11 +324,12 @@ def convert(arguments: Namespace) -> None:
         found = "both a file and arrays" if has_file else "nothing to copy"
         raise ArgumentError("source", found, "a file, or arrays", "Name the arrays with --q, --k and --v.")
     images = image_files(arguments.source, arguments.out) if has_file else None
-    check_series(images, arguments.series)
     if images is not None:
+        check_series_option(images, arguments.series)
         _convert_image(images, arguments)
         return
-    arrays = _to_convert(arguments)
+    arrays = _to_convert(arguments)  # first, to report a file that is missing
+    check_series_option(None, arguments.series)
     with ExitStack() as stack:
         for name, array in arrays.items():
             array.check_axes(name)

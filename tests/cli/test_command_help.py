@@ -11,6 +11,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
+import tifffile
 from support.command_line import restored_handlers, run_without_trial
 
 from cqsa_arrays.cli import main, options, texts
@@ -168,6 +169,8 @@ def example_files(tmp_path_factory) -> Path:
             file.update({name: array.T for name, array in arrays.items()})
         for name, array in {**arrays, "grad": arrays["v"]}.items():
             np.save(f"{name}.npy", array)
+        for array in arrays.values():
+            tifffile.imwrite("stack.tif", array, append=True)
         shutil.copy("qkv.h5", "moved.h5")
         for out in ("out.h5", "gpu.h5", "cpu.h5"):
             assert main(["attend", "qkv.h5", "-o", out, "--device", "cpu"]) == 0

@@ -161,6 +161,7 @@ def test_a_wrong_choice_of_series_is_refused(capsys):
     np.save("a.npy", VOLUME)
     for name in ("a.mrc", "a.npy"):
         assert "only TIFF files have series" in refusal(capsys, name, "--series", "0")
+    assert "only TIFF" not in run_without_trial(capsys, "convert", "gone.tif", "-o", "b.h5", "--series", "0").err
 
 
 def test_a_page_of_another_type_amid_a_plain_stack_is_a_series_of_its_own(capsys):
