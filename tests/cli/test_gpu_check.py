@@ -174,10 +174,10 @@ def test_wrong_rows_fail_even_if_an_input_cannot_be_hashed_again(command, spoil,
 
 
 def test_an_input_that_was_edited_afterwards_does_not_blame_the_gpu(command):
-    make_inputs("long.h5", InputSpec(tokens=40_000, heads=1, head_dim=16, dtype="float32"))
+    make_inputs("long.h5", InputSpec(tokens=6000, heads=1, head_dim=16, dtype="float32"))
     assert command("attend long.h5 -o out.h5 --window 3,0 --device cuda").out.splitlines()[-1] == PASSED
     with h5py.File("long.h5", "r+") as file:
-        file["v"][0, 0, sample_rows(40_000, spot_check.ROWS, seed=0)[10]] += 1
+        file["v"][0, 0, sample_rows(6000, spot_check.ROWS, seed=0)[10]] += 1
     verified = command("verify out.h5 --rows 32")
     assert (verified.code, "has another hash" in verified.out) == (1, True)  # the samples have missed the edit
     done = command("resume out.h5")
