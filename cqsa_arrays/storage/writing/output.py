@@ -280,6 +280,9 @@ def require_output_space(path: str, outputs: Sequence[Output], other_bytes: int 
 
     It is for calls that work long before ``OutputFile.create``, which compares again.
     """
-    copies = 2 if zarr_output.is_zarr_name(path) else 1  # a store is copied from a file at the end
-    size_bytes = copies * sum(output.size_bytes for output in outputs) + other_bytes
-    require_room(path + PART_SUFFIX, size_bytes)
+    part = path + PART_SUFFIX
+    size_bytes = sum(output.size_bytes for output in outputs)
+    if zarr_output.is_zarr_name(path):  # a store is copied from a file at the end
+        zarr_output.require_space(part, size_bytes)  # its error says so
+        size_bytes *= 2
+    require_room(part, size_bytes + other_bytes)
