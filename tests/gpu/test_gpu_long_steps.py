@@ -95,7 +95,7 @@ def test_no_launch_exceeds_the_limit(launched_keys, name, case):
     assert max(launched_keys) == LIMIT
 
 
-@pytest.mark.mock_ci(cases="f2")
+@pytest.mark.mock_ci(cases="f2-.*")
 @pytest.mark.parametrize(("dtype", "tolerance"), [("f2", 2e-3), ("f8", 1e-12)])
 def test_a_single_chunk_takes_each_key_once(launched_keys, dtype, tolerance):
     assert_like_cpu(cqsa.attention, inputs(dtype), cqsa.Options(chunks=1), tolerance)
