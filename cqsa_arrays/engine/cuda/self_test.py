@@ -152,7 +152,8 @@ def require_cupy_passed(name: str, probe: object, trial: Callable[[], str]) -> N
         return trial(), True
 
     code = name, probe, cupy.__version__  # another CuPy has to pass again
-    _run_trial(name, code, dims=(), options=[repr(probe)], trial=conclusive_trial)
+    dims = ()  # the probe has them
+    _run_trial(name, code, dims, [repr(probe)], conclusive_trial)
     _CLEARED.add(cache_key)
 
 
