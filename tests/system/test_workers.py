@@ -379,7 +379,7 @@ class Interrupting:
             _thread.interrupt_main()
     def close(self): pass
 
-job.ProgressBar = Interrupting
+job.progress_of_call = Interrupting
 sys.setswitchinterval(1000)  # the interrupt arrives where the main thread blocks
 x = np.ones((1, 4, 3000, 16), "float32")
 folder = sys.argv[1]
