@@ -262,6 +262,8 @@ WAYS_TO_READ = {
 
 @pytest.mark.parametrize("way", WAYS_TO_READ)
 def test_another_data_set_in_the_file_of_an_input(way, run_file):
+    if way == "view" and h5py.version.version_tuple < (3, 13):
+        pytest.skip("views of h5py before 3.13 have no shape")
     x = WAYS_TO_READ[way](run_file)
     with pytest.raises(cqsa.ArgumentError, match="holds the input q"):
         cqsa.attention(x, x, x, out=run_file["x"])
@@ -341,6 +343,7 @@ def test_another_array_of_a_zarr_store(tmp_path):
 @pytest.mark.parametrize("inline", [False, True])
 def test_a_zarr_array_is_recognised_by_its_url(inline, tmp_path):
     """Dask opens even a local store by its URL."""
+    pytest.importorskip("dask", minversion="2025.1")  # earlier versions cannot open a store with zarr 3
     path = tmp_path / "x.zarr"
     x = zarr.create_array(path, data=X)
     lazy_x = 2 * pytest.importorskip("dask.array").from_zarr(str(path), inline_array=inline)

@@ -232,6 +232,8 @@ def test_a_dimension_without_a_variable_is_refused_in_each_argument():
             for call in calls:
                 with pytest.raises(cqsa.ArgumentError, match=r"x.nc:/time, a netCDF dimension .* np.arange\(12\)"):
                     call(time)
+        if h5py.version.version_tuple < (3, 13):
+            pytest.skip("views of h5py before 3.13 have no shape")
         for call in (*calls, lambda time: cqsa.compare(time, X[:, 0])):
             with pytest.raises(cqsa.ArgumentError, match="a netCDF dimension"):
                 call(file["time"].astype("f8"))

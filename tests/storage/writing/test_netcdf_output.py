@@ -232,6 +232,8 @@ def test_the_layout_of_an_unnamed_output_lapses_too():
     out = load("out.h5").out
     assert cqsa.open(by_name(out, "same.nc")).layout.name == "nhd"
     assert cqsa.open(by_name(out.T, "turned.nc")).layout.name == "hnd"
+    if h5py.version.version_tuple < (3, 13):
+        pytest.skip("views of h5py before 3.13 have no shape")
     with h5py.File("turned.nc") as file:
         np.testing.assert_allclose(smooth(file["out"].astype("f8")), smooth(out.T.values))
 
