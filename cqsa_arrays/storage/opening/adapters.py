@@ -224,7 +224,7 @@ def check_open(array: object, argument: str) -> None:
         try:
             if hasattr(type(array), "__getitem__"):
                 len(array.shape)  # type: ignore[attr-defined]
-        except (*READ_ERRORS, AttributeError, KeyError) as error:
+        except (*READ_ERRORS, AttributeError, KeyError, TypeError) as error:  # h5netcdf 1.4 raises the last
             raise ArgumentError(argument, "an array of a closed file", "an open one", remedy) from error
 
 
