@@ -197,7 +197,7 @@ def test_a_single_pass_keeps_reading_the_old_file(change, during_the_first_pass)
 @pytest.mark.parametrize("change", ["written", "chunk removed", "replaced"])
 def test_a_zarr_store_that_changes_is_refused(opened, change, during_the_first_pass):
     for path, k in {"k.zarr": OLD, "new.zarr": NEW}.items():
-        zarr.open_group(path).create_array("k", data=k, chunks=(1, 300, 64), dimension_names=("head", "time", "d"))
+        zarr.create_array(path, name="k", data=k, chunks=(1, 300, 64), dimension_names=("head", "time", "d"))
     os.utime("k.zarr/k/c/1/1/0", (1, 1))
 
     def make_change():

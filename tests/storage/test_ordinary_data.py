@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import xarray
 import zarr
+from support.cases.box_arrays import zarr_format_for
 from support.cases.dense import assert_close, assert_job, dense
 from support.cases.storage_files import BFLOAT16, normal, peak_bytes, read, reset_peak, resident_bytes
 from support.command_line import run_command
@@ -37,8 +38,7 @@ def in_hdf5(name, array, **options):
 
 
 def in_zarr(name, array):
-    old_and_big_endian = zarr.__version__.startswith("3.0.") and not array.dtype.isnative  # only in its format 2
-    zarr.create_array(f"{name}.zarr", data=array, zarr_format=2 if old_and_big_endian else 3)
+    zarr.create_array(f"{name}.zarr", data=array, zarr_format=zarr_format_for(array))
     return f"{name}.zarr"
 
 

@@ -6,6 +6,7 @@ import os
 import h5py
 import numpy as np
 import pytest
+from support.cases.storage_files import HAS_H5PY_VIEWS
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.testing import check_input
@@ -15,7 +16,7 @@ TABLE = np.zeros(60, [("id", "int64"), ("time", "float32"), ("place", "float32",
 TABLE["id"] = np.arange(60) // 20
 TABLE["time"] = X[:, 0]
 TABLE["place"] = X
-needs_views = pytest.mark.skipif(h5py.version.version_tuple < (3, 13), reason="earlier views have no shape")
+needs_views = pytest.mark.skipif(not HAS_H5PY_VIEWS, reason="views of h5py before 3.13 have no shape")
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import xarray
 import zarr
+from support.cases.storage_files import require_h5py_views
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage.coordinates.finding import coordinates_of
@@ -80,6 +81,7 @@ def test_short_ids_are_refused_and_a_short_view_gives_a_warning(caplog):
     short_file(np.ones((4, 3)), X.shape, dtype="i4")
     with pytest.raises(cqsa.ArgumentError, match="missing integers"):
         cqsa.segments("x.nc:/x")
+    require_h5py_views()
     with h5py.File("x.nc") as file:
         assert as_read(file["x"].astype("f8"), (4, 3)).shape == (4, 3)
     assert "lacks the last records" in caplog.text
@@ -241,10 +243,10 @@ def test_a_variable_may_have_the_name_of_another_dimension():
 def test_a_zarr_array_has_the_packed_labels_of_the_groups_around_it(way):
     stores = {"zip": lambda: zarr.storage.ZipStore("x.zip", mode="w"), "memory": zarr.storage.MemoryStore}
     store = stores.get(way, lambda: "x.zarr")()
-    root = zarr.create_group(store)
+    zarr.create_group(store).create_group("run")
     packing = {"scale_factor": 0.5}
-    root.create_array("station", data=np.int16([2, 4, 8]), dimension_names=["station"], attributes=packing)
-    x = root.create_group("run").create_array("x", data=X, dimension_names=["time", "station"])
+    zarr.create_array(store, name="station", data=np.int16([2, 4, 8]), dimension_names=["station"], attributes=packing)
+    x = zarr.create_array(store, name="run/x", data=X, dimension_names=["time", "station"])
     if way == "zip":
         store.close()
     x = {"name": "x.zarr/run/x", "zip": "x.zip:run/x"}.get(way, x)

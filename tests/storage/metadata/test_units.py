@@ -11,6 +11,7 @@ import pandas as pd
 import pytest
 import xarray
 import zarr
+from support.cases.storage_files import require_h5py_views
 from support.wrappers import BATCHES, Forwarding, Holder, X, subclass
 
 import cqsa_arrays as cqsa
@@ -232,8 +233,7 @@ def test_a_dimension_without_a_variable_is_refused_in_each_argument():
             for call in calls:
                 with pytest.raises(cqsa.ArgumentError, match=r"x.nc:/time, a netCDF dimension .* np.arange\(12\)"):
                     call(time)
-        if h5py.version.version_tuple < (3, 13):
-            pytest.skip("views of h5py before 3.13 have no shape")
+        require_h5py_views()
         for call in (*calls, lambda time: cqsa.compare(time, X[:, 0])):
             with pytest.raises(cqsa.ArgumentError, match="a netCDF dimension"):
                 call(file["time"].astype("f8"))

@@ -89,7 +89,7 @@ def test_other_repeats_give_a_warning(extra, caplog, capsys):
 
 def test_stores_and_folders_without_the_array_are_named(caplog):
     for number, name in enumerate("xyx"):
-        zarr.open_group(f"day-{number}.zarr").create_array(name, data=X)
+        zarr.create_array(f"day-{number}.zarr", name=name, data=X)
     os.mkdir("logs")
     for pattern in ("day-*.zarr/x", "*/x"):
         caplog.clear()

@@ -65,8 +65,14 @@ def in_parts(rng, folder, array):
     return f"{folder}/part-*.h5:/x"
 
 
+def zarr_format_for(array):
+    """zarr 3.0 writes big-endian numbers only in its format 2."""
+    return 2 if zarr.__version__.startswith("3.0.") and not array.dtype.isnative else 3
+
+
 def in_zarr(rng, folder, array):
-    zarr.create_array(folder / "x.zarr", data=array, chunks=few_chunks(rng, array.shape))
+    chunks = few_chunks(rng, array.shape)
+    zarr.create_array(folder / "x.zarr", data=array, chunks=chunks, zarr_format=zarr_format_for(array))
     return str(folder / "x.zarr")
 
 
