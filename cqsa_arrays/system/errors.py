@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from enum import StrEnum
 from typing import Any
 
@@ -132,15 +131,25 @@ class JobBusyError(CqsaError):
     """Other processes are already computing the remaining work of a durable job."""
 
 
-@contextmanager
-def as_storage_error(subject: str, remedy: str = "", kinds: tuple[type[Exception], ...] = (OSError,)) -> Iterator[None]:
-    """Raise errors of these ``kinds`` as StorageError: "subject: reason. remedy". Our own errors pass unchanged."""
-    try:
-        yield
-    except CqsaError:
-        raise
-    except kinds as error:
-        raise StorageError(f"{subject}: {getattr(error, 'strerror', None) or error}. {remedy}".rstrip()) from error
+class as_storage_error(AbstractContextManager[None]):
+    """Raise errors of these ``kinds`` as StorageError: "subject: reason. remedy". Our own errors pass unchanged.
+
+    This is a class because calls catch its errors and go on. In Python 3.12 and early 3.13, a ``contextmanager`` that
+    replaces an error leaves a reference cycle, which keeps the arrays and files of all callers until it is collected.
+    """
+
+    def __init__(self, subject: str, remedy: str = "", kinds: tuple[type[Exception], ...] = (OSError,)) -> None:
+        self._subject = subject
+        self._remedy = remedy
+        self._kinds = kinds
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, self._kinds) and not isinstance(error, CqsaError):
+            reason = getattr(error, "strerror", None) or error
+            raise StorageError(f"{self._subject}: {reason}. {self._remedy}".rstrip()) from error
 
 
 def one_line(text: str) -> str:
