@@ -192,6 +192,7 @@ def test_lazy_bfloat16_and_fill_values():
     assert np.argwhere(np.isnan(on_cluster(marked, out="marked.h5")[..., 0])).tolist() == [[1, 3]]
 
 
+@pytest.mark.filterwarnings("ignore:.*Zarr (V3|format 3) specification")
 def test_copies_do_not_lose_units_or_the_names_of_levels():
     grid = xarray.DataArray(np.arange(9.0).reshape(3, 3), {"y": range(3), "x": range(3)}, attrs={"units": "km"})
     k = grid.stack(point=("y", "x"))
