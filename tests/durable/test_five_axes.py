@@ -24,9 +24,7 @@ FLAGS = "--patch 1,1,3,3,3 --grid-window 1 --gaussian 200"
 @pytest.fixture(autouse=True)
 def files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    zarr.open_group("cells.ome.zarr", mode="w").create_array(
-        "0", data=IMAGE, chunks=(1, 1, 2, 6, 9), dimension_names=AXES
-    )
+    zarr.create_array("cells.ome.zarr", name="0", data=IMAGE, chunks=(1, 1, 2, 6, 9), dimension_names=AXES)
     with h5py.File("cells.h5", "w") as file:
         file["plain"] = IMAGE
         file.create_dataset("gzip", data=IMAGE, chunks=(2, 2, 4, 6, 1), compression="gzip")
