@@ -44,6 +44,8 @@ jobs:
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
         python: ["3.11", "3.14"]
+        include:
+          - {os: ubuntu-latest, python: "3.12"}  # for tests/api/test_reference_cycles.py
     defaults:
       run:
         shell: bash

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Any, NamedTuple
 
 from ..storage import DiskArray, Output, unconverted, zarr_output
@@ -26,7 +27,8 @@ class _Donor:
     array: Any
     axes: dict[str, OutputAxis] = field(default_factory=dict)
     file_names: dict[str, str] = field(default_factory=dict)
-    labellers: dict[str, _Donor] = field(default_factory=dict)  # the input that labels each axis: this one, or another
+    # The name of the input that labels each axis. References would form cycles, which keep the arrays in memory.
+    labellers: dict[str, str] = field(default_factory=dict)
     reordered: set[str] = field(default_factory=set)  # the axes that are read in the order of another input's labels
 
     @lazy_attribute
@@ -36,15 +38,14 @@ class _Donor:
             return coordinates_of(self.array, {name: axis.length for name, axis in self.axes.items()})
         return {}
 
-    @lazy_attribute
-    def contradicted(self) -> set[str]:
-        """The axes that another input labels, and on which this one may have other tokens, heads or features."""
+    def contradicted_axes(self, donors: Mapping[str, _Donor]) -> set[str]:
+        """Return the axes that another input labels, and on which this one may have other tokens, heads or features."""
         contradicted = set()
         for dimension, labeller in self.labellers.items():
-            if labeller is self:
+            if labeller == self.name:
                 continue
             own = self.coordinates.get(dimension)
-            wanted = labeller.coordinates.get(dimension)
+            wanted = donors[labeller].coordinates.get(dimension)
             if own is not None and wanted is not None:
                 is_same = are_equal(own, wanted)
             else:
@@ -55,7 +56,7 @@ class _Donor:
 
     def labels(self, variable: Variable) -> bool:
         """Whether all the dimensions of ``variable`` get their labels from this input."""
-        return all(self.labellers[dimension] is self for dimension in variable.dimensions)
+        return all(self.labellers[dimension] == self.name for dimension in variable.dimensions)
 
     def in_file(self, variable: Variable, taken: set[str]) -> Variable:
         """Return ``variable`` under the names that it gets in the output file, whose dimensions are ``taken``.
@@ -157,8 +158,8 @@ def _donors(job: Job, outputs: Sequence[Output]) -> list[_Donor]:
                 array = arrays[name]
                 key = array.stored if isinstance(array, DiskArray) else id(array)
                 donor = donors.setdefault(key, _Donor(name, array))
-                labeller = labeller or donor
-                if donor.labellers.get(axis.name) is donor:  # it labels this axis of an earlier output
+                labeller = labeller or donor.name
+                if donor.labellers.get(axis.name) == donor.name:  # it labels this axis of an earlier output
                     continue
                 donor.axes[axis.name] = axis
                 donor.file_names[axis.name] = file_name
@@ -176,19 +177,25 @@ def _variants(donors: Sequence[_Donor], dimensions: set[str]) -> dict[str, list[
     candidates = [(donor, variable) for donor in donors for variable in donor.coordinates.values()]
     candidates = [(donor, variable) for donor, variable in candidates if not isinstance(variable.role, Bounds)]
     candidates.sort(key=lambda pair: not pair[0].labels(pair[1]))  # those of the labelling inputs come first
+    by_name = {donor.name: donor for donor in donors}
+
+    @cache  # comparing reads all labels
+    def contradicted(donor: _Donor) -> set[str]:
+        return donor.contradicted_axes(by_name)
+
     variants: dict[str, list[_Copy]] = {}
     for donor, own in candidates:
         variable = donor.in_file(own, dimensions)
         if not own.axes and not _gives_scalars(donor, donors):
             continue
-        if isinstance(own.role, GridMapping) and own.axes and donor.contradicted.issuperset(own.axes):
+        if isinstance(own.role, GridMapping) and own.axes and contradicted(donor).issuperset(own.axes):
             continue
         if variable.name in variants and not donor.labels(own):
             continue
         if donor.reordered.intersection(own.dimensions):
             warn_of_omission(own.name, f"{donor.name} has its labels in another order than the other inputs")
             continue
-        if not donor.labels(own) and donor.contradicted.intersection(own.dimensions):
+        if not donor.labels(own) and contradicted(donor).intersection(own.dimensions):
             continue
         earlier = variants.setdefault(variable.name, [])
         if not any(are_equal(other.variable, variable) for other in earlier):
@@ -198,7 +205,7 @@ def _variants(donors: Sequence[_Donor], dimensions: set[str]) -> dict[str, list[
 
 def _gives_scalars(donor: _Donor, donors: Sequence[_Donor]) -> bool:
     """As in memory, coordinates without dimensions come with the rows, unless these have no names."""
-    labels_rows = any(axis.letter == "n" and donor.labellers[name] is donor for name, axis in donor.axes.items())
+    labels_rows = any(axis.letter == "n" and donor.labellers[name] == donor.name for name, axis in donor.axes.items())
     return labels_rows or len(donors) == 1
 
 

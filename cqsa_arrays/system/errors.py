@@ -135,7 +135,7 @@ class as_storage_error(AbstractContextManager[None]):
     """Raise errors of these ``kinds`` as StorageError: "subject: reason. remedy". Our own errors pass unchanged.
 
     This is a class because calls catch its errors and go on. In Python 3.12 and early 3.13, a ``contextmanager`` that
-    replaces an error leaves a reference cycle, which keeps the arrays and files of all callers until it is collected.
+    handles an error leaves a reference cycle, which keeps the arrays and files of all callers until it is collected.
     """
 
     def __init__(self, subject: str, remedy: str = "", kinds: tuple[type[Exception], ...] = (OSError,)) -> None:

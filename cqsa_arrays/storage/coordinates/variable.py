@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from itertools import product
 from typing import Any, NamedTuple
@@ -96,8 +96,12 @@ class Variable:
         """Return the variable with ``change`` applied to each block, which gives it ``dtype``."""
 
         def read(key: Key) -> np.ndarray:
-            with _unfit_on_error():
+            try:
                 return np.asarray(change(self.read(key)), dtype)
+            except CqsaError:
+                raise
+            except Exception as error:
+                raise _unfit(error) from error
 
         return replace(self, dtype=np.dtype(dtype), attributes={**self.attributes, **attributes}, read=read)
 
@@ -153,22 +157,27 @@ def warn_of_omission(name: str, reason: object, role: Bounds | GridMapping | Non
     logger.warning("the output lacks the %s %r: %s", kind, name, reason)
 
 
-@contextmanager
-def _unfit_on_error() -> Iterator[None]:
-    """Raise any error as a CqsaError. Labels may be any objects, and Dask may compute them with the user's code."""
-    try:
-        yield
-    except CqsaError:
-        raise
-    except Exception as error:
-        raise UnfitCoordinateError(f"its labels cannot be read or converted ({error!r})") from error
+def _unfit(error: Exception) -> UnfitCoordinateError:
+    """Describe an error of any class. Labels may be any objects, and Dask may compute them with the user's code."""
+    return UnfitCoordinateError(f"its labels cannot be read or converted ({error!r})")
 
 
-@contextmanager
-def omitted_on_error(name: str, role: Bounds | GridMapping | None = None) -> Iterator[None]:
-    """Turn an error in reading the coordinate ``name`` into a warning: the result is worth more than its labels."""
-    try:
-        with _unfit_on_error():
-            yield
-    except CqsaError as error:
-        warn_of_omission(name, error, role)
+class omitted_on_error(AbstractContextManager[None]):
+    """Turn an error in reading the coordinate ``name`` into a warning: the result is worth more than its labels.
+
+    It is a class for the same reason as ``as_storage_error``.
+    """
+
+    def __init__(self, name: str, role: Bounds | GridMapping | None = None) -> None:
+        self._name = name
+        self._role = role
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        reason = error if isinstance(error, CqsaError) else _unfit(error)
+        warn_of_omission(self._name, reason, self._role)
+        return True

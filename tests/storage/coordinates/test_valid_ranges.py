@@ -118,7 +118,7 @@ def test_an_output_passes_on_its_range_with_the_same_attributes():
 def test_a_range_of_unsigned_bytes_and_one_without_an_end():
     write("bytes.nc", np.uint8([5, 200, 251]).view("i1"), {"_Unsigned": "true", "valid_max": np.uint8(250).view("i1")})
     write("open.nc", np.array([-1, 0, 1e300]), {"valid_range": [0, np.inf]})
-    # By hand, because netCDF4 1.7.2 cannot read unsigned bytes that have a gap and no fill value.
+    # The gaps are written out, because netCDF4 1.7.2 cannot read unsigned bytes that have a gap and no fill value.
     for name, expected in {"bytes": [False, False, True], "open": [True, False, False]}.items():
         copy_coordinates(f"{name}.nc:/x", f"{name}.zarr")
         assert gaps(f"{name}.zarr") == expected
