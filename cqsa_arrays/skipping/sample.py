@@ -17,9 +17,10 @@ from .first_pass import SAMPLE_POINTS
 from .reading import MIN_SLICE_BYTES, Head, Resources, Side, each_block, key_head_of, read_block
 from .visibility import Visibility
 
-# This many queries are compared with all keys.
+# This many queries are compared with all keys. They are few, because a call pays for them even if it stays dense.
 SCANNED_QUERIES = 8
-# A cautious estimate from the sample alone counts only the keys beyond this many times the reach.
+# A cautious estimate from the sample alone counts only the keys beyond this many times the reach: the boxes
+# of a search reach farther than their points.
 CAUTIOUS_MARGIN = 2
 
 

@@ -15,21 +15,27 @@ from .decay import DistanceRounding
 from .floors import Floors, widened
 from .reading import Resources
 
-# For each key that it needs, a query of sorted points measures this many.
+# These numbers trade the time of a search against the pairs that it skips. None of them affects which pairs are safe to
+# skip, so a poor value only costs time.
+
+# For each key that it needs, a query of sorted points measures this many: the keys of its node are not the nearest.
 PROBES = 3
 # TRIALS leaves from all over a head are searched first. The head stays dense unless at least two of them cost at most
-# DENSE_SHARE of the keys.
+# DENSE_SHARE of the keys. One alone may be an outlier, and a smaller gain would hardly pay for the search.
 TRIALS = 7
 DENSE_SHARE = 0.6
 # A head has trials only if it has more leaves than this, so that they add little to a search.
 MAX_UNTRIED_LEAVES = 32 * TRIALS
-# A row looks for no better floor if it can gain at most this share of the gap.
+# A row looks for no better floor if it can gain at most this share of the gap. A Gaussian's reach would shrink by a
+# tenth or so.
 GOOD_FLOOR_SHARE = 0.25
-# The number of nodes in which a costly leaf looks for better floors.
+# The number of nodes in which a costly leaf looks for better floors. The nearest box need not hold the nearest key.
 BEAM_NODES = 4
-# A search that tests each query of a leaf stops at a level with more live nodes than this.
+# A search that tests each query of a leaf stops at a level with more live nodes than this. Each node costs a distance
+# for every query, instead of one for their box.
 MAX_ROW_NODES = 32
-# A row is a *stray* if its squared reach is this many times the lower quartile of its leaf.
+# A row is a *stray* if its squared reach is this many times the lower quartile of its leaf. The ratio is large, so
+# that the usual spread of reaches starts no beam searches.
 STRAY_RATIO = 32
 # Strays get a beam search each if their leaf has more keys than this, which take about as long.
 STRAY_KEYS = 2048
