@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from ..engine import OutputResults
@@ -52,14 +52,9 @@ class OpenJob:
         refresh_names(self.paths.directory)
         return self.list_files()
 
-    @contextmanager
-    def detecting_end(self) -> Iterator[None]:
+    def detecting_end(self) -> AbstractContextManager[None]:
         """Raise JobEnded instead of an OSError that occurs because another process has finished the job."""
-        try:
-            yield
-        except OSError:
-            require_active(self.setup.folder, self.job, self.output)
-            raise
+        return _EndDetector(self)
 
     def claim_each(self, left: Callable[[Listing], list[str]]) -> Iterator[tuple[str, int]]:
         """Claim free items one at a time, and yield each with the number of its claim.
@@ -123,3 +118,17 @@ class OpenJob:
         """Return the parts of the output that the journals of ``records`` say were committed."""
         extents = (extent for record in records for extent in record.journals)
         return CommittedOutput(extents, self.paths.journal, self.output.place)
+
+
+class _EndDetector(AbstractContextManager[None]):
+    """The context of ``OpenJob.detecting_end``. It is a class for the same reason as ``as_storage_error``."""
+
+    def __init__(self, opened: OpenJob) -> None:
+        self._opened = opened
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, OSError):
+            require_active(self._opened.setup.folder, self._opened.job, self._opened.output)

@@ -4,6 +4,7 @@ Some of the cycles that these tests look for arise only in Python 3.12 and early
 """
 
 import gc
+import os
 import weakref
 
 import h5py
@@ -13,6 +14,7 @@ import xarray
 from support.cases.engine_cases import open_files_below
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.durable import open_job
 from cqsa_arrays.storage.coordinates import variable
 
 TOKENS = 50
@@ -69,4 +71,26 @@ def test_a_damaged_coordinate_keeps_no_input(tmp_path, monkeypatch, no_collector
     del x
 
     assert set(omitted) == {"depth"}
+    assert reference() is None
+
+
+def test_a_job_that_another_worker_finishes_keeps_no_input(tmp_path, monkeypatch, no_collector):
+    def attend(x, out):
+        cqsa.attention(x, x, x, out=tmp_path / out, device="cpu", options=cqsa.Options(durable=True))
+
+    def list_after_the_end(directory):
+        monkeypatch.undo()
+        attend(np.ones((TOKENS, 4), "f4"), "second.h5")
+        assert not os.path.exists(directory)
+        return open_job.list_files(directory)
+
+    x = np.ones((TOKENS, 4), "f4")
+    attend(x.copy(), "first.h5")
+    monkeypatch.setattr(open_job, "list_files", list_after_the_end)
+
+    reference = weakref.ref(x)
+    attend(x, "second.h5")
+    del x
+
+    assert open_job.list_files is not list_after_the_end
     assert reference() is None
