@@ -157,8 +157,9 @@ class _KeyHead:
         magnitudes = _magnitudes(features, values)
         if self._decay < 1:
             values *= powers[:, None]
-        # The drift of a plain product shows only beside a result in float64.
-        multiply = pairwise_product if self._arithmetic == "float64" else np.dot
+        multiply: Callable[..., np.ndarray] = np.dot
+        if self._arithmetic == "float64":  # the drift of a plain product shows only beside such a result
+            multiply = pairwise_product
         products = multiply(features.T, values)
         weights = multiply(powers, features)
         absolute_weights = weights

@@ -141,7 +141,7 @@ def of_intervals(starts: Integers, counts: Integers, low: Integers, high: Intege
     """
     first_intervals = np.cumsum(counts) - counts
     layers = []
-    for number in range(max(1, counts.max(initial=0))):
+    for number in range(counts.max(initial=1)):
         groups = np.flatnonzero(counts > number)
         layer_low = np.full(len(starts), END)
         layer_high = np.full(len(starts), -END)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -52,7 +52,8 @@ def storable(variable: Variable, encoding: Mapping[str, Any]) -> Variable:
     if cftime is not None and isinstance(first, cftime.datetime):
         return _of_calendar_dates(variable, first.calendar, encoding)
     _text(first)  # raises for other objects
-    return variable.mapped(np.frompyfunc(_text, 1, 1), TEXT)
+    as_texts: Callable[..., Any] = np.frompyfunc(_text, 1, 1)
+    return variable.mapped(as_texts, TEXT)
 
 
 def with_readable_gaps(variable: Variable) -> Variable:

@@ -21,7 +21,9 @@ def share_elements(a: Any, b: Any) -> bool:
     (False, True)
     """
     try:
-        return bool(np.shares_memory(_addresses(a), _addresses(b), max_work=MAX_WORK))  # type: ignore[arg-type]
+        # The stubs of NumPy before 2.5 allow only two special values for max_work.
+        shared = np.shares_memory(_addresses(a), _addresses(b), max_work=MAX_WORK)  # type: ignore[arg-type, unused-ignore]
+        return bool(shared)
     except np.exceptions.TooHardError:
         return True
 
