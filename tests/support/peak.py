@@ -44,10 +44,11 @@ def measure(source: str, out: str, memory: str | int, cover: str = "auto", threa
     options = cqsa.Options(cover=cover, overwrite=True, threads=threads)
     dtype = "float64" if q.dtype == np.float64 else "float32"
     tiny = np.ones((1, 1, 200, 8), dtype)
-    cqsa.attention(tiny, tiny, tiny, out=out, options=options)
+    call = {"out": out, "options": options, "device": "cpu"}  # "auto" would import CuPy, which no budget covers
+    cqsa.attention(tiny, tiny, tiny, **call)
     q[(0,) * (q.ndim - 1)]  # loads the filters of compressed data
-    peak = added_by(cqsa.attention, q, k, v, memory=memory, out=out, options=options)
-    plan = cqsa.plan(q, k, v, memory=memory, out=out, options=options)
+    peak = added_by(cqsa.attention, q, k, v, memory=memory, **call)
+    plan = cqsa.plan(q, k, v, memory=memory, **call)
     row = {"plan": plan.memory_bytes, "peak": peak, "budget": plan.budget.memory_bytes, "cover": plan.cover_name}
     row["states_on_disk"] = plan.chosen.states_on_disk
     return {**row, "parts": plan.chosen.query_parts, "heads": plan.chosen.heads * plan.chosen.batches}

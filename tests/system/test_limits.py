@@ -71,6 +71,7 @@ def attend(folder: Path, one: Job, confine: Callable[[], None], **changes: str) 
         make_inputs(folder / "in.h5", one.inputs)
     argv = [sys.executable, "-m", "cqsa_arrays", "attend", "in.h5", "-o", "out.h5", "--quiet", *one.more]
     argv += ["--memory", f"{one.budget_mib}MiB", "--threads", str(one.threads)]
+    argv += ["--device", "cpu"]  # "auto" would import CuPy, for which the limit has no room
     return subprocess.run(
         argv, cwd=folder, env=environment(**changes), preexec_fn=confine, capture_output=True, text=True, check=False
     )
