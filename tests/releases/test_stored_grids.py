@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import xarray as xr
-from store_grids import JOBS, JOBS_OF_0_7, attend_small_grid, pickled_values, plan_of, settings_of, small_grid
+from store_grids import JOBS, JOBS_OF_0_7, attend_small_grid, cells, pickled_values, plan_of, settings_of, small_grid
 from store_pickles import X
 from store_release import STORED
 from support.cases.patch_cases import rows_by_numpy
@@ -30,10 +30,21 @@ def arrays_in(path):
     return [array[...] for array in (results if isinstance(results, tuple) else (results,))]
 
 
+def squared_distances(indices):
+    """Return the exact distances of the keys that the job "top_k" has found. Its cells are whole numbers."""
+    rows = rows_by_numpy(cells(dtype="int64"), 3, edges=("reflect", "reflect", "wrap"))
+    keys = rows[indices.reshape(len(rows), -1)]
+    return np.square(keys - rows[:, None]).sum(axis=-1)
+
+
 def assert_is_finished(name):
     suffix = JOBS[name].suffix
     for resumed, expected in zip(arrays_in(f"out{suffix}"), arrays_in(f"finished{suffix}"), strict=True):
         assert np.isnan(expected).mean() <= (0.3 if JOBS[name].has_gaps else 0)
+        if name == "top_k" and expected.dtype.kind == "i" and this_instruction_set() != "avx2":
+            # Rounding decides between keys at the same distance, and it differs from that of the stored output.
+            np.testing.assert_array_equal(squared_distances(resumed), squared_distances(expected))
+            continue
         tolerance = 4e-3 if expected.dtype == np.float16 else 1e-5
         np.testing.assert_allclose(resumed, expected, rtol=tolerance, atol=tolerance, strict=True)
     if suffix in (".nc", ".zarr"):
