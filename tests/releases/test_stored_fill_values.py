@@ -10,11 +10,14 @@ import pytest
 from store_fill_values import JOBS, attend, out_name
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
 
 @pytest.mark.parametrize("repeats_the_call", [False, True])
 @pytest.mark.parametrize("name", JOBS)
 def test_jobs_resume_and_outputs_verify(unpack, name, repeats_the_call):
+    if repeats_the_call and this_instruction_set() != "avx2":
+        pytest.skip("a repeated call does not move a job to another instruction set")
     unpack("07f6aac-fill-values", name)
     out = out_name(name)
     assert 0 < cqsa.status(out).share < 1
