@@ -191,6 +191,8 @@ class Fuzz:
         session = Session(folder)
         with warnings.catch_warnings():
             warnings.simplefilter("always")
+            # A real command forks before it starts threads. Here, those of earlier commands still exist.
+            warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
             self.plays[self.kind(index)](session, np.random.default_rng([self.seed, index]))
         return session.codes, session.problems
 
