@@ -5,6 +5,7 @@ import pytest
 from store_units import JOBS, attend
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
 
 def assert_is_finished():
@@ -24,6 +25,8 @@ def test_resume_and_verify(unpack, name):
 
 
 def test_the_same_call_continues_with_a_warning(unpack, caplog):
+    if this_instruction_set() != "avx2":
+        pytest.skip("a repeated call does not move a job to another instruction set")
     unpack("9495188-units", "units")
     attend("units", "out.h5")
     assert caplog.text.count("found the unit 'm'; expected 'km'") == 1
