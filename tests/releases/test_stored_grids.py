@@ -44,6 +44,9 @@ def assert_is_finished(name):
         if name == "top_k" and expected.dtype.kind == "i" and this_instruction_set() != "avx2":
             # Rounding decides between keys at the same distance, and it differs from that of the stored output.
             np.testing.assert_array_equal(squared_distances(resumed), squared_distances(expected))
+            assert (resumed.dtype, resumed.shape) == (expected.dtype, expected.shape)
+            assert (resumed >= 0).all()
+            assert (resumed[..., 0] != resumed[..., 1]).all()
             continue
         tolerance = 4e-3 if expected.dtype == np.float16 else 1e-5
         np.testing.assert_allclose(resumed, expected, rtol=tolerance, atol=tolerance, strict=True)
