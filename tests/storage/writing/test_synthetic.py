@@ -13,7 +13,7 @@ from support.fresh_process import in_fresh_process
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LAYOUTS, InputSpec, Layout, describe, make_inputs, open_file
 from cqsa_arrays.storage.writing.synthetic import normal_block
-from cqsa_arrays.system import ordered
+from cqsa_arrays.system import disks, ordered
 from cqsa_arrays.system.errors import ArgumentError
 
 MIB = 1 << 20
@@ -184,6 +184,8 @@ def test_memory_does_not_grow_with_the_file(tmp_path, layout):
 
 def test_blocks_are_not_listed_before_the_first_is_written(tmp_path, monkeypatch):
     monkeypatch.setattr(ordered, "processors", lambda: 2)
+    # The whole file would take 48 GiB, but only its first block is written.
+    monkeypatch.setattr(disks, "has_free_space", lambda folder, size_bytes: True)
 
     def interrupt(done, total):
         raise KeyboardInterrupt
