@@ -66,12 +66,12 @@ def test_resume_and_verify(unpack, monkeypatch, caplog, kind, name, budget, sour
 
 
 GRID_JOBS = ["volume", "small-budget", "small-budget-cqs", "packed", "no-centre", "top_k", "rows"]
-VERSIONS = {"d7eaeb2": "0.7.0", "389a88d": "0.8.0"}
+VERSIONS = {"d7eaeb2": "0.7.0", "389a88d": "0.8.0", "299b0d4": "0.9.0"}
 
 
 @pytest.mark.parametrize(
     ("release", "name"),
-    [*product(VERSIONS, GRID_JOBS), *product(["389a88d"], ["fill", "five-axes", "sliding"])],
+    [*product(VERSIONS, GRID_JOBS), *product(["389a88d", "299b0d4"], ["fill", "five-axes", "sliding"])],
 )
 def test_a_job_on_a_grid_resumes_within_its_budget(unpack, caplog, release, name):
     unpack(f"{release}-gpu-grids", name)
@@ -87,4 +87,12 @@ def test_a_job_on_a_grid_resumes_within_its_budget(unpack, caplog, release, name
     with h5py.File("out.h5") as file:
         assert json.loads(file.attrs["plan"])["device"] == "cuda:0"
     np.testing.assert_allclose(results_in("out.h5"), results_in("finished.h5"), rtol=1e-5, atol=1e-5)
+    assert cqsa.verify("out.h5", rows=64).passed
+
+
+def test_a_job_that_has_moved_from_the_cpu_continues_on_the_gpu(unpack, monkeypatch):
+    unpack("299b0d4-moved", "moved")
+    launched = record_launches(monkeypatch)
+    cqsa.resume("out.h5", device="cuda")
+    assert launched
     assert cqsa.verify("out.h5", rows=64).passed

@@ -13,7 +13,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
 pytestmark = [
-    pytest.mark.parametrize("release", ["52b292f", "d7eaeb2", "389a88d"]),
+    pytest.mark.parametrize("release", ["52b292f", "d7eaeb2", "389a88d", "299b0d4"]),
     pytest.mark.parametrize("name", JOBS),
     pytest.mark.filterwarnings("ignore:.*Zarr (V3|format 3) specification"),
 ]

@@ -19,7 +19,7 @@ from cqsa_arrays.calls.resumable.control import results_in
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.verification.partial import verify_partial
 
-JOBS_BY_RELEASE = {"d7eaeb2": JOBS_OF_0_7, "389a88d": JOBS}
+JOBS_BY_RELEASE = {"d7eaeb2": JOBS_OF_0_7, "389a88d": JOBS, "299b0d4": JOBS}
 EVERY_JOB = [(release, name) for release, jobs in JOBS_BY_RELEASE.items() for name in jobs]
 WITH_FILES = [(release, name) for release, name in EVERY_JOB if JOBS[name].has_files]
 every_release = pytest.mark.parametrize("release", JOBS_BY_RELEASE)

@@ -52,7 +52,9 @@ def test_arrays_in_files(release, tmp_path, monkeypatch):
     np.testing.assert_allclose(cqsa.attention(array, X, X, device="cpu"), attend("causal", False), atol=1e-13)
 
 
-@pytest.mark.parametrize("release", ["68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d"])
+@pytest.mark.parametrize(
+    "release", ["68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4"]
+)
 def test_plans(release):
     """If this fails after a change of fields, see ``system.pickles.defaults_for_new_fields``."""
     values = values_of(release)

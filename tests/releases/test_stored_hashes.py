@@ -1,0 +1,39 @@
+"""The hashes that a release has taken by default still accept the same data, and still refuse an edit."""
+
+import pytest
+from store_hashes import JOBS, NAMED, X, attend, write
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.kernels.cpu.processor import this_instruction_set
+
+ARCHIVE = "299b0d4-hashes"
+EDITED = X.copy()
+EDITED[1, 1525, 3] += 1  # no sample of the tokens has this row
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_a_job_refuses_an_edit_and_continues_with_a_new_copy_of_its_input(unpack, caplog, name):
+    if this_instruction_set() != "avx2":
+        pytest.skip("a repeated call does not move a job to another instruction set")
+    unpack(ARCHIVE, name)
+    status = cqsa.status("out.h5")
+    assert 0 < status.done_pairs < status.pairs
+
+    write(name, EDITED)
+    with pytest.raises(cqsa.StorageError, match="is not the input that the unfinished job"):
+        attend(name, "out.h5")
+    assert cqsa.status("out.h5").done_pairs == status.done_pairs
+
+    write(name, X)
+    attend(name, "out.h5")
+    assert cqsa.compare("out.h5", "finished.h5").passed
+    assert "modification time" not in caplog.text
+
+
+@pytest.mark.parametrize("name", NAMED)
+def test_an_output_has_the_hash_of_its_input(unpack, name):
+    unpack(ARCHIVE, name)
+    assert cqsa.verify("finished.h5", rows=8, check_inputs="full").passed
+    write(name, EDITED)
+    with pytest.raises(cqsa.CqsaError, match="hash"):
+        cqsa.verify("finished.h5", rows=8, check_inputs="full")
