@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import hashlib
+import os
+import pickle
 import re
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, files
+from pathlib import Path
 
+from cqsa_arrays.system.codefiles import write_atomically
+
+CACHE = Path(__file__).parent / "__pycache__" / "nvrtc"
 PACKAGES = ("nvidia-cuda-nvrtc", "nvidia-cuda-nvrtc-cu12")
 # What ptxas says of each function: a kernel, or a function that is called and not inlined.
 KERNEL = re.compile(r"^ptxas info\s+: Compiling entry function '(\w+)'", re.M)
@@ -85,7 +93,28 @@ def compile_ptx(source: str, arch: str, options: Sequence[str] = ()) -> str:
     return ptx.rstrip(b"\0").decode()
 
 
-def _compile(source: str, product: str, every: Sequence[str]) -> tuple[bytes, str]:
+def _compile(source: str, product: str, options: Sequence[str]) -> tuple[bytes, str]:
+    """Return the product and the log, from the disk if this very compiler has made them before."""
+    cache_key = repr((source, product, tuple(options), _compiler_identity()))
+    path = CACHE / f"{hashlib.sha256(cache_key.encode()).hexdigest()}.pickle"
+    with suppress(OSError):
+        return pickle.loads(path.read_bytes())
+    result = _run_compiler(source, product, options)
+    with suppress(OSError):  # the checkout may be read-only
+        CACHE.mkdir(parents=True, exist_ok=True)
+        write_atomically(path, pickle.dumps(result))
+    return result
+
+
+@functools.cache
+def _compiler_identity() -> tuple[str, int, int]:
+    """The file of the compiler, with its size and time: ``version`` does not tell patch releases apart."""
+    path = library()._name
+    status = os.stat(path)
+    return path, status.st_size, status.st_mtime_ns
+
+
+def _run_compiler(source: str, product: str, every: Sequence[str]) -> tuple[bytes, str]:
     nvrtc, program = library(), ctypes.c_void_p()
     given = (ctypes.c_char_p * len(every))(*(option.encode() for option in every))
     check(nvrtc.nvrtcCreateProgram(ctypes.byref(program), source.encode(), b"source.cu", 0, None, None))
