@@ -30,6 +30,8 @@ if hasattr(providers := sys.modules.get("hypothesis.internal.conjecture.provider
 
 # The threads of BLAS spin between the small products of the references, and take the core of another test.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+# It would limit the threads of every call that does not name their number.
+os.environ.pop("OMP_NUM_THREADS", None)
 # A folder without plugins. Else netCDF4 names its own when it is imported, and HDF5 keeps filters that tests must miss.
 os.environ["HDF5_PLUGIN_PATH"] = os.path.dirname(__file__)
 
@@ -120,6 +122,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         chosen = set().union(*matches.values())
         config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
         items[:] = [item for item in items if item in chosen]
+
+
+def pytest_collection_finish() -> None:
+    """The collected tests and their modules stay to the end, so no garbage collection needs to visit them."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
