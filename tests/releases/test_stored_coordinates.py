@@ -5,6 +5,7 @@ import json
 import numpy as np
 import pytest
 import xarray as xr
+from release_marks import by_release
 from scipy.special import softmax
 from store_coordinates import JOBS, attend, draw_series
 from support.command_line import run_command
@@ -13,7 +14,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
 pytestmark = [
-    pytest.mark.parametrize("release", ["52b292f", "d7eaeb2", "389a88d", "299b0d4"]),
+    by_release("52b292f", "d7eaeb2", "389a88d", "299b0d4"),
     pytest.mark.parametrize("name", JOBS),
     pytest.mark.filterwarnings("ignore:.*Zarr (V3|format 3) specification"),
 ]

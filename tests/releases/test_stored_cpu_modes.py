@@ -6,6 +6,7 @@ import os
 import h5py
 import numpy as np
 import pytest
+from release_marks import by_release
 from store_cpu_modes import JOBS
 from support.command_line import run_command
 
@@ -24,7 +25,7 @@ def mode_of(file):
     return plan["arithmetic"]
 
 
-@pytest.mark.parametrize("release", ["e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4"])
+@by_release("e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4")
 @pytest.mark.parametrize("name", JOBS)
 def test_resume_and_verify(unpack, capsys, release, name):
     unpack(f"{release}-cpu-modes", name)

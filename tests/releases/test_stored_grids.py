@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import xarray as xr
+from release_marks import marks_of
 from store_grids import JOBS, JOBS_OF_0_7, attend_small_grid, cells, pickled_values, plan_of, settings_of, small_grid
 from store_pickles import X
 from store_release import STORED
@@ -20,8 +21,10 @@ from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 from cqsa_arrays.verification.partial import verify_partial
 
 JOBS_BY_RELEASE = {"d7eaeb2": JOBS_OF_0_7, "389a88d": JOBS, "299b0d4": JOBS}
-EVERY_JOB = [(release, name) for release, jobs in JOBS_BY_RELEASE.items() for name in jobs]
-WITH_FILES = [(release, name) for release, name in EVERY_JOB if JOBS[name].has_files]
+EVERY_JOB = [
+    pytest.param(release, name, marks=marks_of(release)) for release, jobs in JOBS_BY_RELEASE.items() for name in jobs
+]
+WITH_FILES = [case for case in EVERY_JOB if JOBS[case.values[1]].has_files]
 every_release = pytest.mark.parametrize("release", JOBS_BY_RELEASE)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from release_marks import by_release
 from store_operations import JOBS, options_of
 from support.cases.operation_calls import CALLS, call
 from support.command_line import run_command
@@ -15,9 +16,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.calls.resumable.control import results_in
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-pytestmark = pytest.mark.parametrize(
-    "release", ["68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4"]
-)
+pytestmark = by_release("68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4")
 
 
 def assert_finished(suffix):

@@ -4,6 +4,7 @@ import json
 
 import numpy as np
 import pytest
+from release_marks import by_release
 from scipy.special import logsumexp
 from store_parts import JOBS, attend, draw_parts
 from support.command_line import run_command
@@ -12,7 +13,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
 pytestmark = [
-    pytest.mark.parametrize("release", ["07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4"]),
+    by_release("07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4"),
     pytest.mark.parametrize("name", JOBS),
 ]
 
