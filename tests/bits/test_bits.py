@@ -44,6 +44,7 @@ def hashes() -> dict[str, str]:
 
 
 @pytest.mark.slow
+@pytest.mark.short_ci
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the stored hashes are those of x86-64")
 @pytest.mark.parametrize("device", ["cpu", "cuda"], ids=["CPU engine and kernel", "GPU engine without CUDA kernels"])
 def test_every_plan_gives_the_bits_that_it_gave(hashes, device) -> None:

@@ -17,6 +17,7 @@ MODULES = sorted(
 
 
 @pytest.mark.slow
+@pytest.mark.short_ci
 @pytest.mark.parametrize("name", MODULES)
 def test_examples(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -62,7 +62,7 @@ def test_no_kernel_is_left_out() -> None:
     assert emulated == {path.name for path in CSRC.glob("*.cu")} - {"fill_mask.cu", "window.cu"}
 
 
-@pytest.mark.parametrize("high", [FAR, 2], ids=["all keys", "causal"])
+@pytest.mark.parametrize("high", [FAR, pytest.param(2, marks=pytest.mark.short_ci)], ids=["all keys", "causal"])
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name == "few" else pytest.mark.slow) for name in VARIANTS]
 )
