@@ -15,6 +15,7 @@ from typing import Any, Self
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.disks import has_free_space
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ..dtypes import SLICE_BYTES
@@ -44,6 +45,8 @@ MAX_INDEX_BYTES = 17 << 20
 STAT_BLOCK_BYTES = 512
 # The attributes by which readers unpack stored numbers, with the values that change nothing.
 _PACKING = {"scale_factor": 1, "add_offset": 0}
+# The drivers with which HDF5 writes to the one file that it names. Others use memory, or several files.
+_PLAIN_DRIVERS = ("sec2", "stdio", "windows", "direct")
 _NO_ATTRIBUTE = "cqsa_no_such_attribute"
 
 
@@ -176,7 +179,7 @@ class ArrayTarget(DiskTarget):
         span = place.elements.span
         if not os.access(place.file, os.W_OK) or os.path.getsize(place.file) < span.stop:  # or another has its name
             return None
-        return place.file, span
+        return os.path.realpath(place.file), span
 
     def write(self, key: Key, block: np.ndarray) -> None:
         target = self.array.view(np.ndarray)[key]
@@ -217,12 +220,16 @@ class Hdf5Target(DiskTarget):
         return _hdf5_bytes(write_bytes, chunk_count)
 
     def require_space(self) -> None:
-        """With a filter, its size is not known."""
+        """Refuse only if the need is certain. With a filter, its size is not known."""
         dataset = self.array
         if self.place is None or not os.path.isfile(self.place.file) or dataset.id.get_create_plist().get_nfilters():
             return
+        if dataset.file.driver not in _PLAIN_DRIVERS:
+            return
+        path = os.path.realpath(self.place.file)
         missing_bytes = dataset.size * dataset.dtype.itemsize - dataset.id.get_storage_size()
-        require_room(self.place.file, missing_bytes)
+        if not has_free_space(os.path.dirname(path), missing_bytes):  # only then visit all data sets of the file
+            require_room(path, missing_bytes - _reusable_bytes(dataset.file))
 
     def flush(self) -> None:
         self.array.file.flush()
@@ -340,6 +347,22 @@ class ZarrTarget(DiskTarget):
         assert self.chunks is not None
         inner_chunks = math.prod(self.chunks) // math.prod(self.array.chunks)
         return LIBRARY_BYTES + ZARR_COPIES * write_bytes + ZARR_CHUNK_BYTES * inner_chunks
+
+
+def _reusable_bytes(file: Any) -> int:
+    """Return an upper limit for the space that HDF5 can use again in ``file``: all but the elements of its data sets.
+
+    HDF5's own count of free space leaves out what was deleted at the end of the file.
+    """
+    stored_bytes = 0
+
+    def count(name: str, member: Any) -> None:
+        nonlocal stored_bytes
+        if is_dataset(member) and not member.external:
+            stored_bytes += member.id.get_storage_size()
+
+    file.visititems(count)
+    return max(0, file.id.get_filesize() - stored_bytes)
 
 
 def _hdf5_bytes(write_bytes: int, chunk_count: int) -> int:
