@@ -13,6 +13,7 @@ import mrcfile
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.errors import StorageError
 from .formats import MRC, format_of_file, open_unpacked
 from .image import ElementRun, Image, check_size, piece_elements, read_to_end
 
@@ -20,11 +21,16 @@ from .image import ElementRun, Image, check_size, piece_elements, read_to_end
 _IMOD_STAMP = 1146047817
 _IMOD_STAMP_OFFSET = 152
 _IMOD_SIGNED_BYTES = 1
+_IMOD_TWO_VALUES_IN_A_BYTE = 16
+_FOUR_BIT_MODE = 101
 
 
 def read(path: str, stack: ExitStack) -> Image:
     """Open the file, which ``stack`` closes."""
     header = _header(path)
+    if _has_two_values_in_a_byte(header):
+        remedy = "Save it with one value in each byte, for example with IMOD."
+        raise StorageError(f"{path} cannot be read as MRC: its bytes hold two 4-bit values each. {remedy}")
     shape = mrcfile.utils.data_shape_from_header(header)
     dtype = mrcfile.utils.data_dtype_from_header(header)
     offset = header.nbytes + int(header.nsymbt)
@@ -51,17 +57,32 @@ def _header(path: str) -> Any:
             return file.header
 
 
+def _imod_flags(header: Any) -> int | None:
+    """Return the flags of IMOD; None if the header has none."""
+    stamp, flags = np.frombuffer(header.tobytes(), header.mode.dtype, count=2, offset=_IMOD_STAMP_OFFSET)
+    return int(flags) if stamp == _IMOD_STAMP else None
+
+
+def _has_two_values_in_a_byte(header: Any) -> bool:
+    if header.mode != 0:
+        return bool(header.mode == _FOUR_BIT_MODE)
+    flags = _imod_flags(header) or 0
+    # Before that flag, SerialEM said so only in the title. Its frames are nearly square, unless they are packed.
+    has_packed_title = header.nlabl == 1 and b"4 bits packed" in header.label[0]
+    return bool(flags & _IMOD_TWO_VALUES_IN_A_BYTE or (has_packed_title and header.ny > 1.5 * header.nx))
+
+
 def _byte_dtype(header: Any, warnings: list[str]) -> np.dtype:
     """Return the type of mode 0. It is signed in the standard of 2014, but was often unsigned before."""
-    stamp, flags = np.frombuffer(header.tobytes(), header.mode.dtype, count=2, offset=_IMOD_STAMP_OFFSET)
+    flags = _imod_flags(header)
     has_unsigned_range = 0 <= header.dmin <= header.dmax <= 255 and header.dmax > 127
-    if stamp == _IMOD_STAMP and flags & _IMOD_SIGNED_BYTES:
+    if flags is not None and flags & _IMOD_SIGNED_BYTES:
         if has_unsigned_range:
             warnings.append(f"its bytes are copied as signed, as IMOD's flag says, but its maximum is {header.dmax:g}")
         return np.dtype(np.int8)
-    if stamp != _IMOD_STAMP and not has_unsigned_range:
+    if flags is None and not has_unsigned_range:
         return np.dtype(np.int8)
-    evidence = "IMOD's flag" if stamp == _IMOD_STAMP else f"the maximum of {header.dmax:g}"
+    evidence = "IMOD's flag" if flags is not None else f"the maximum of {header.dmax:g}"
     warnings.append(f"its bytes are copied as unsigned, as {evidence} in its header says. mrcfile reads them as signed")
     return np.dtype(np.uint8)
 

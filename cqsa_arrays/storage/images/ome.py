@@ -24,6 +24,11 @@ class OmeImage(NamedTuple):
     is_own: bool
     other_files: dict[str, str]
 
+    @property
+    def plane_count(self) -> int:
+        """The number of planes for which the description names a page, in any file."""
+        return sum(len(_named_pages(planes)) for planes in _plane_groups(self.element))
+
 
 class OmeDescription:
     """The description in a file that has these ``names``, of which a link gives it two. Raises ElementTree.ParseError.
@@ -35,6 +40,8 @@ class OmeDescription:
         self._root = ElementTree.fromstring(xml)
         self.uuid = _normalized(self._root.get("UUID"))
         self.binary_only = self._root.find("{*}BinaryOnly") is not None
+        for pixels in self._root.iterfind("{*}Image/{*}Pixels"):
+            _drop_groups_without_planes(pixels)
         links = self._root.iterfind(".//{*}TiffData/{*}UUID")
         self._uuids = {_file_name(link): _normalized(link.text) for link in links}
         self._own_name = self._name_in_description(names)
@@ -68,6 +75,14 @@ class OmeDescription:
                 other_files |= {_file_name(link): _normalized(link.text) for link in planes.iterfind("{*}UUID")}
         return OmeImage(element, is_own, other_files)
 
+    def places_every_page(self, page_count: int) -> bool:
+        """Whether it names each of the pages of its own file, and no others. After a split, it would name more."""
+        groups = [planes for image in self.images for planes in _plane_groups(image.element)]
+        named = [_named_pages(planes) for planes in groups if self._is_in_own_file(planes)]
+        if not all(pages and pages.start >= 0 and pages.stop <= page_count for pages in named):
+            return False
+        return len(set().union(*named)) == page_count
+
     def xml_of(self, images: Sequence[OmeImage]) -> str:
         """Return the description of only these ``images``, in which tifffile cannot take one file for another."""
         root = Element(self._root.tag, UUID="the named file")
@@ -96,6 +111,27 @@ def uuid_of(xml: str | None) -> str:
 
 def _plane_groups(image: Element) -> list[Element]:
     return image.findall("{*}Pixels/{*}TiffData")
+
+
+def _named_pages(planes: Element) -> range:
+    """Return the pages of a group of planes. The range is empty if the group takes as many as its file has."""
+    first = int(planes.get("IFD", 0))
+    default_count = 1 if "IFD" in planes.attrib else 0
+    count = int(_stated_count(planes) or default_count)
+    return range(first, first + count)
+
+
+def _stated_count(planes: Element) -> str | None:
+    return planes.get("PlaneCount", planes.get("NumPlanes"))  # the name in old schemas
+
+
+def _drop_groups_without_planes(pixels: Element) -> None:
+    """Remove groups of 0 planes from among others. tifffile would fill their places with the first pages."""
+    groups = pixels.findall("{*}TiffData")
+    empty = [planes for planes in groups if _stated_count(planes) == "0"]
+    if len(empty) < len(groups):
+        for planes in empty:
+            pixels.remove(planes)
 
 
 def _file_name(link: Element) -> str:

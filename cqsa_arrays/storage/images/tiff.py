@@ -16,9 +16,11 @@ from ...system.errors import ArgumentError
 from ...system.units import counted
 from .image import ElementRun, Image, SeriesChoice, stacked
 from .no_data import NoData, parse_no_data
+from .scaling import describe_scaling
 from .tiff_pixels import check_series, series_runs
 from .tiff_series import SeriesSelector
 
+_METADATA_TAG = 42112
 _NO_DATA_TAG = 42113
 _GEO_KEYS_TAG = 34735
 _LERC = 34887
@@ -33,7 +35,9 @@ def read(path: str, stack: ExitStack, choice: SeriesChoice = None, pattern_files
     for series in selection.series:
         if series.size == 0 or series.keyframe.dtype is None:
             raise ValueError("it has no image, or one of an unknown type")
-        empty_segments = check_series(series, selection.file, selector.directories)
+        empty_segments = check_series(
+            series, selection.file, selector.directories, may_lack_planes=selection.may_lack_planes
+        )
         images.append(_image(series, empty_segments))
     image = _stack_of_series(images, path) if choice == "all" else images[0]
     return image._replace(warnings=[*selector.warnings, *image.warnings])
@@ -58,6 +62,9 @@ def _image(series: Any, empty_segments: int) -> Image:
         if not keyframe.is_tiled and _GEO_KEYS_TAG not in keyframe.tags:  # only GDAL leaves out strips on purpose
             raise EOFError(f"it lacks {counted(empty_segments, 'strip')}")
         warnings.append(f"it leaves {empty_segments} of its strips or tiles empty, and the copy has zeros there")
+    scaling = describe_scaling(str(keyframe.tags.valueof(_METADATA_TAG, "")))
+    if scaling:
+        warnings.append(f"the copy has its stored numbers, without its {scaling}. They mean number * scale + offset")
     if len(series.levels) > 1:
         warnings.append(f"the copy leaves out {counted(len(series.levels) - 1, 'level')} of lower resolution")
     if keyframe.compression == _LERC and series.dtype.kind == "f":
@@ -72,10 +79,14 @@ def _no_data(page: Any, warnings: list[str]) -> NoData | None:
     if text is None:
         return None
     try:
-        return parse_no_data(str(text), page.dtype)
+        no_data = parse_no_data(str(text), page.dtype)
     except ValueError:
         warnings.append(f"its no-data value {text!r} is not a number, and is ignored")
         return None
+    # No integer equals a value beyond its type. But such a value may have become infinite as a float, or be a bit.
+    if no_data is None and page.dtype.kind in "fb":
+        warnings.append(f"a copy of {page.dtype.name} cannot carry its no-data value {text}, so no gaps are marked")
+    return no_data
 
 
 def _runs(series: Any, no_data: NoData | None) -> Iterator[ElementRun]:

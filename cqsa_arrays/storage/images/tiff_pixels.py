@@ -29,7 +29,7 @@ def _is_plain(page: Any) -> bool:
     return bool(page.keyframe.is_final and page.dataoffsets[0])
 
 
-def check_series(series: Any, file: Any, directories: Directories) -> int:
+def check_series(series: Any, file: Any, directories: Directories, *, may_lack_planes: bool = False) -> int:
     """Raise EOFError or ValueError if offsets and sizes show that pixels are missing. Return the empty segments.
 
     ``directories`` are those of the named ``file``. A damaged header may describe a huge image, so call this before the
@@ -50,6 +50,8 @@ def check_series(series: Any, file: Any, directories: Directories) -> int:
     empty = 0
     for page in series:
         if page is None:
+            if may_lack_planes:
+                continue
             raise EOFError(f"it lacks pages of its shape {series.shape}")
         if (page.keyframe.shape, page.keyframe.dtype) != (keyframe.shape, keyframe.dtype):
             raise ValueError(f"a page of {page.parent.filename} has another shape or type than its series")
@@ -62,13 +64,19 @@ def check_series(series: Any, file: Any, directories: Directories) -> int:
 
 
 def series_runs(series: Any, empty_value: np.generic) -> Iterator[ElementRun]:
-    """Yield the stored values of a checked series, with ``empty_value`` in its empty segments."""
+    """Yield the stored values of a checked series, with ``empty_value`` in empty segments and 0 in absent planes."""
     if is_contiguous(series):
         yield from _plain_runs(series.keyframe, series.dataoffset, series.size)
         return
     for number, page in enumerate(series):
-        for start, values in _page_runs(page, empty_value):
+        runs = _zero_runs(series.keyframe) if page is None else _page_runs(page, empty_value)
+        for start, values in runs:
             yield ElementRun(number * series.keyframe.size + start, values)
+
+
+def _zero_runs(keyframe: Any) -> Iterator[ElementRun]:
+    for elements in Range(0, keyframe.size).split(piece_elements(keyframe.dtype.itemsize)):
+        yield ElementRun(elements.start, np.zeros(len(elements), keyframe.dtype))
 
 
 def _page_runs(page: Any, empty_value: np.generic) -> Iterator[ElementRun]:

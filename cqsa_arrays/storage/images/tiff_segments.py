@@ -40,6 +40,8 @@ def check_offsets(page: Any) -> None:
 
 def check_lengths(page: Any) -> None:
     """Raise EOFError if any segment that is not empty has too few pixels."""
+    if page.keyframe.is_subsampled:  # it rightly has fewer bytes, and tifffile refuses it unless it is JPEG
+        page.keyframe.decode(None, 0)
     for index in range(math.prod(page.keyframe.chunked)):
         if not is_empty(page, index):
             check_length(page, index)

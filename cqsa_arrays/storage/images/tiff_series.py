@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from typing import Any, NamedTuple
 from xml.etree.ElementTree import ParseError
 
+import numpy as np
 import tifffile
 
 from ...system.errors import ArgumentError, StorageError
@@ -29,10 +30,14 @@ _SHAPE = re.compile(r'(?:"shape":\s*\[|^shape=\()([\d,\s]*)')
 
 
 class Selection(NamedTuple):
-    """The chosen ``series`` of the open ``file``, which may also lie in other files."""
+    """The chosen ``series`` of the open ``file``, which may also lie in other files.
+
+    They ``may_lack_planes`` if their description says where each page belongs, and names none for these planes.
+    """
 
     file: Any
     series: Sequence[Any]
+    may_lack_planes: bool = False
 
 
 class SeriesSelector:
@@ -156,13 +161,25 @@ class SeriesSelector:
             if not may_be_outdated:
                 raise ValueError("its OME description does not fit its pages")
             return self._select_pages()
-        lacks_pages = any(page is None for page in series[0])
-        if lacks_pages and may_be_outdated and series[0].keyframe.compression != UNCOMPRESSED:
+        lacks_planes = any(page is None for of_image in series for page in of_image)
+        may_lack_planes = lacks_planes and self._has_described_pages(description, chosen, series)
+        if may_lack_planes:
+            self._warn_of_absent_planes(series)
+        elif lacks_planes and may_be_outdated and series[0].keyframe.compression != UNCOMPRESSED:
             return self._select_pages()
         self._warn_of_other_series(len(images), numbers[0], series[0])
         if set(own_numbers) <= set(numbers):
             self._warn_of_unused_pages(file, series)
-        return Selection(file, series)
+        return Selection(file, series, may_lack_planes)
+
+    def _has_described_pages(
+        self, description: OmeDescription, images: Sequence[OmeImage], all_series: Sequence[Any]
+    ) -> bool:
+        """Whether the description places every page, and every page that it names for these ``images`` is there."""
+        if not description.places_every_page(len(self.directories.offsets)):
+            return False
+        page_counts = [sum(page is not None for page in series) for series in all_series]
+        return page_counts == [image.plane_count for image in images]
 
     def _check_other_files(self, images: Sequence[OmeImage], description: OmeDescription) -> None:
         """Raise StorageError if a file of these ``images`` is missing, damaged, or belongs to another set."""
@@ -205,6 +222,16 @@ class SeriesSelector:
                 f"only {which} of its {count} series is copied, of shape {series.shape}. Choose one with --series N,"
                 " counted from 0, or stack series of equal shape with --series all"
             )
+
+    def _warn_of_absent_planes(self, all_series: Sequence[Any]) -> None:
+        absent = [(series, number) for series in all_series for number, page in enumerate(series) if page is None]
+        series, number = absent[0]
+        corner = np.unravel_index(number * series.keyframe.size, series.shape)
+        index = ", ".join(map(str, corner[: -len(series.keyframe.shape)]))
+        self.warnings.append(
+            f"its OME description has no page for {counted(len(absent), 'plane')}, and the copy has zeros there. The"
+            f" first missing plane is [{index}] of a series of shape {series.shape}"
+        )
 
     def _warn_of_unused_pages(self, file: Any, all_series: Sequence[Any]) -> None:
         levels = [level for series in all_series for level in series.levels if not level.keyframe.is_subifd]
