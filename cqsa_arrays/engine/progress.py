@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TextIO
 
 from ..system.compile_time import compile_time_s
 from ..system.lazy_loading import LazyModule
@@ -24,6 +25,8 @@ LINE_S = 60.0
 """Seconds between two progress lines if standard error is not a terminal."""
 DELAY_S = 5.0
 """Seconds that a call runs before it shows a bar, if its ``progress`` is None."""
+# The values of TQDM_DISABLE that leave tqdm's bars on.
+_NOT_DISABLED = ("", "0", "f", "false", "n", "no", "none", "off")
 
 
 class Progress(Protocol):
@@ -54,10 +57,10 @@ def in_notebook() -> bool:
 
 
 def is_watched() -> bool:
-    """Whether standard error is a terminal or a notebook."""
-    if sys.stderr is None:
+    """Whether standard error is a terminal or a notebook, and the user has not turned off tqdm's bars."""
+    if sys.stderr is None or os.environ.get("TQDM_DISABLE", "").strip().lower() not in _NOT_DISABLED:
         return False
-    with suppress(AttributeError, ValueError):  # a program has replaced the stream, or closed it
+    with suppress(AttributeError, OSError, ValueError):  # a program has replaced the stream, or closed it
         return in_notebook() or sys.stderr.isatty()
     return False
 
@@ -78,6 +81,32 @@ def progress_of_call(progress: bool | None, began: float, pairs: int, flops: int
     return Silent()
 
 
+class _BarStream:
+    """Passes a bar on to ``stream``, and drops what cannot be written, as after the terminal has closed.
+
+    It bypasses the buffer of the stream. Text that stayed there would fail again at the next ``print``, and make Python
+    exit with 120.
+    """
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+        self._raw = getattr(getattr(stream, "buffer", None), "raw", None)
+
+    def write(self, text: str) -> None:
+        with suppress(OSError, ValueError):
+            if self._raw is None:
+                self._stream.write(text)
+            else:
+                self._raw.write(text.encode(self._stream.encoding, "replace"))
+
+    def flush(self) -> None:
+        with suppress(AttributeError, OSError, ValueError):
+            self._stream.flush()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
 @lru_cache(maxsize=1)
 def _bar_class() -> Any:
     """A subclass of tqdm with its own lock, renewed after a fork: another thread may have held it at that moment."""
@@ -86,8 +115,14 @@ def _bar_class() -> Any:
         """``tqdm`` with a separate lock. Its clock stands still while code is compiled."""
 
         def __init__(self, **settings: Any) -> None:
-            super().__init__(**settings)
+            # tqdm asks for the width of another stream than its default only with ``dynamic_ncols``.
+            super().__init__(file=_BarStream(sys.stderr), dynamic_ncols=True, disable=_disable_bar(), **settings)
             self._compile_time_s = compile_time_s()
+
+        def display(self, msg: str | None = None, pos: int | None = None) -> bool:
+            with suppress(Exception):  # tqdm fails on some values of its own variables, such as TQDM_ASCII=1
+                return super().display(msg, pos)
+            return False
 
         def update(self, n: float | None = 1) -> bool | None:
             if not self.disable:
@@ -130,7 +165,6 @@ class ProgressBar:
             desc=what,
             unit=unit,
             unit_scale=True,
-            disable=_disable_bar(),
             bar_format="{l_bar}{bar}| {n_fmt}/{total_fmt}{unit} [{elapsed}<{remaining}, {rate_fmt}]",
             smoothing=0.1,
         )
@@ -190,14 +224,18 @@ class DelayedBar:
 
 
 class ShareBar:
-    """Like ``ProgressBar``, for work without a unit and for one thread. ``shown`` is the ``progress`` of its call."""
+    """Like ``ProgressBar``, for work without a unit and for one thread. ``shown`` is the ``progress`` of its call.
+
+    The call ``began`` at that ``time.monotonic()``, by default now. Unless the bar ``stays``, it is erased at the end.
+    """
 
     STEPS = 10_000
 
-    def __init__(self, what: str, shown: bool | None) -> None:
+    def __init__(self, what: str, shown: bool | None, *, began: float | None = None, stays: bool = True) -> None:
         self._what = what
         self._shown = shown
-        self._began = time.monotonic()
+        self._began = time.monotonic() if began is None else began
+        self._stays = stays
         self._share = 0.0
         self._lines = ProgressLines(what, total=1, done=0, rate_unit="")
         self._bar: Any = None
@@ -209,7 +247,7 @@ class ShareBar:
                 total=self.STEPS,
                 initial=self._done_steps(),
                 desc=self._what,
-                disable=_disable_bar(),
+                leave=self._stays,
                 bar_format="{l_bar}{bar}| [{elapsed}<{remaining}]",
             )
 
