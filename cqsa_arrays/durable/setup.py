@@ -86,6 +86,8 @@ class Setup:
         The call of several passes, if the job is one of them.
     has_fixed_interval
         Whether the caller has chosen the interval between commits.
+    hash_limit_s
+        The time limit that the default hash of a new job must respect.
     """
 
     out: str
@@ -106,6 +108,7 @@ class Setup:
     share: Share = Share()
     call: PassesRecord | None = None
     has_fixed_interval: bool = False
+    hash_limit_s: float | None = None
 
     @property
     def name(self) -> str:
@@ -134,7 +137,7 @@ class Setup:
         """Return the setup of a job that is about to begin, with full hashes of its inputs if these are cheap."""
         if self.call:  # the call has decided that for all its passes
             return self
-        self.watch.add_cheap_hashes([self.plan])
+        self.watch.add_cheap_hashes([self.plan], self.hash_limit_s)
         described: Any = self.output.attributes["inputs"]
         inputs = {name: fields | self.watch.known[name].attributes for name, fields in described.items()}
         return replace(self, output=replace(self.output, attributes={**self.output.attributes, "inputs": inputs}))

@@ -13,7 +13,8 @@ from typing import Any
 from ... import durable
 from ...durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Share, Stop, stopped_by, stored_request
 from ...durable.provenance.inputs import read_known_inputs
-from ...durable.records.call_record import PassesRecord
+from ...durable.records.call_record import PassesRecord, is_unfinished
+from ...durable.setup import BEGIN
 from ...durable.temporary import remove_abandoned
 from ...engine import Progress, RunReport, make_ready, progress_of_call
 from ...planner import Plan
@@ -76,7 +77,7 @@ def run_share(job: Job, share: Share, stop: Stop | None = None, call: PassesReco
         wait_for_inputs(job)
         with stopped_by(stop.signals, stop):
             copy_lazy_grids(job, stop.check)
-            setup = replace(setup_of(job, stop, call), share=share)
+            setup = replace(setup_of(job, stop, call), share=share, hash_limit_s=hash_limit_s(share, stop))
             if len(job.gpus) < 2:
                 ended = durable.run_durable(setup, stop)
             else:  # each GPU works on the job in its own thread, like a worker
@@ -87,6 +88,11 @@ def run_share(job: Job, share: Share, stop: Stop | None = None, call: PassesReco
                 ended = durable.run_together(setups, stop)
         learn(job.plan, job.gpu, ended.report, job.cpu_s)  # calibrates later estimates of time
         return replace(ended, report=_with_all_reads(ended.report, job.plan, first_pass_bytes))
+
+
+def hash_limit_s(share: Share, stop: Stop) -> float | None:
+    """Return the time limit for the default hash. A run that only prepares the job has none: it computes nothing."""
+    return None if share == BEGIN else stop.max_time_s
 
 
 def _with_all_reads(report: RunReport, plan: Plan, first_pass_bytes: int) -> RunReport:
@@ -113,7 +119,10 @@ def supervised(request: Request, began: float, stop: Stop | None) -> Iterator[St
     except JobStopped as error:
         if stop is not None or not error.phrase.contains(StopReason.INTERRUPTED):
             raise
-        text = f"progress is committed; to continue, repeat the call or use cqsa.resume({os.fspath(request.out)!r})"
+        out = os.fspath(request.out)
+        if not is_unfinished(out):
+            raise KeyboardInterrupt("the job has not begun, and nothing is saved; repeat the call") from None
+        text = f"progress is committed; to continue, repeat the call or use cqsa.resume({out!r})"
         raise KeyboardInterrupt(text) from None
 
 
@@ -152,7 +161,10 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
     options = request.options
     problem = job.plan.problem
     # The watch compares the inputs with these records later, to notice changes.
-    watch = InputWatch(job.inputs, known_inputs(job, stop.check), locking=request.locking, interrupted=stop.check)
+    watch = InputWatch(
+        job.inputs, known_inputs(job, stop.check), locking=request.locking, interrupted=stop.check,
+        progress=options.progress, began=job.began,
+    )  # fmt: skip
     call_inputs = {}
     if call:  # every pass must read the data that the call began with, and names its inputs as the call did
         recorded_inputs = read_known_inputs(call.inputs, call.out, call.request)

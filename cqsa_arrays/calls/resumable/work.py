@@ -41,7 +41,7 @@ from ...system.errors import START_OVER, ArgumentError, BudgetError, CqsaError, 
 from ..origins import input_paths
 from ..prepare import prepared
 from ..request import Job, Pending, Request
-from .share import JOB_OPTIONS, run_share, setup_of, supervised
+from .share import JOB_OPTIONS, hash_limit_s, run_share, setup_of, supervised
 
 # How often a waiting worker looks for the output of a pass.
 POLL_S = 0.5
@@ -58,7 +58,7 @@ def run_durable_passes(passes: list[Job], share: Share, stop: Stop | None) -> tu
     try:
         with supervised(request, passes[0].began, stop) as stop:
             with stopped_by(stop.signals, stop):
-                record, last_setup = _join(passes, stop)
+                record, last_setup = _join(passes, share, stop)
             ended = Ended(NO_WORK)
             if record is not None:  # None: the call had ended already
                 ended, reached_pass = _Worker(record, passes, last_setup, stop).work(share)
@@ -220,7 +220,7 @@ class _Worker:
             return run_share(replace(job, began=self.passes[0].began), share, self.stop, self.record)
 
 
-def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
+def _join(passes: list[Job], share: Share, stop: Stop) -> tuple[PassesRecord | None, Setup]:
     """Begin the call, or check that it is the same as the unfinished one.
 
     Return the record of the call (None if it has ended), and the setup of its last pass.
@@ -233,7 +233,10 @@ def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
         # A call is identified by the problem of its last pass, and by the records of the caller's inputs.
         given, inputs = _given_inputs(jobs)
         known = describe_inputs(inputs, out, given=given, full=options.check_inputs == "full", check=stop.check)
-        watch = InputWatch(inputs, known, locking=request.locking, interrupted=stop.check)
+        watch = InputWatch(
+            inputs, known, locking=request.locking, interrupted=stop.check, progress=options.progress,
+            began=passes[0].began,
+        )  # fmt: skip
         last = setup_of(jobs[-1], stop)
         problem = last.problem | {"inputs": sorted(known)}
 
@@ -245,7 +248,7 @@ def _join(passes: list[Job], stop: Stop) -> tuple[PassesRecord | None, Setup]:
         if not request.resumes and _make_room(last, input_paths(inputs), stop):
             _require_space(passes, out)
             sizes = [PassSize(job.plan.problem.pairs, job.plan.problem.flops, job.plan.lanes) for job in passes]
-            watch.add_cheap_hashes([job.plan for job in passes])
+            watch.add_cheap_hashes([job.plan for job in passes], hash_limit_s(share, stop))
             input_records = {name: known_input.record for name, known_input in watch.known.items()}
             key = secrets.token_hex(8)
             PassesRecord(out, key, dict(last.request), problem, input_records, options.overwrite, sizes).begin()

@@ -1,19 +1,17 @@
 """Decide whether a new job hashes its inputs in full without being asked.
 
 The output records the hashes, and its bytes must not depend on the machine. So both times are estimated from bytes and
-operations, at fixed rates: no clock, calibration, budget or number of threads counts.
+operations, at fixed rates: no clock, calibration, budget or number of threads counts. The caller's time limit does,
+because a hash that is cut short is lost: a job whose every run ended during the hash would never begin.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
-
-import numpy as np
 
 from ...planner import Plan
 from ...planner.machine import Rates
-from ...storage import SUPPORTED, Layout
+from ...storage import Layout
 from ...storage.libraries.sliced import SlicedInput
 from ...storage.metadata.conventions import library_of
 from ...storage.source import Source
@@ -22,6 +20,8 @@ from .inputs import KnownInput, array_key
 # Hashing is cheap if it takes at most this long, or this share of the job.
 CHEAP_S = 1.0
 CHEAP_SHARE = 0.03
+# Beyond CHEAP_S, it must also take less than this share of a time limit.
+TIME_LIMIT_SHARE = 0.5
 # Reading and SHA-256 on one core without instructions for it.
 HASHED_BYTES_PER_S = 500e6
 # Each head is read and hashed by itself, and each part is opened.
@@ -35,13 +35,19 @@ _STORING_LIBRARIES = frozenset(
 )
 
 
-def cheap_to_hash(known: Mapping[str, KnownInput], sources: Mapping[str, Source], plans: Sequence[Plan]) -> list[str]:
+def cheap_to_hash(
+    known: Mapping[str, KnownInput], sources: Mapping[str, Source], plans: Sequence[Plan],
+    max_time_s: float | None = None,
+) -> list[str]:  # fmt: skip
     """Return the names of the ``known`` inputs that a job of these ``plans`` hashes: all that are stored, or none."""
     names = [name for name in known if _is_stored(sources[name].innermost)]
     by_array = {array_key(known[name], sources[name]): known[name] for name in names}
     hashing_s = sum(map(_hashing_s, by_array.values()))
-    allowed_s = max(CHEAP_S, CHEAP_SHARE * sum(map(_computing_s, plans)))
-    return names if hashing_s <= allowed_s else []
+    if hashing_s <= CHEAP_S:
+        return names
+    if max_time_s is not None and hashing_s >= TIME_LIMIT_SHARE * max_time_s:
+        return []
+    return names if hashing_s <= CHEAP_SHARE * sum(map(_computing_s, plans)) else []
 
 
 def _is_stored(source: Source) -> bool:
@@ -55,10 +61,8 @@ def _is_stored(source: Source) -> bool:
 
 def _hashing_s(known: KnownInput) -> float:
     batch, heads, _, _ = Layout(known.layout).logical_shape(known.shape)
-    dtype = np.dtype(SUPPORTED.get(known.dtype, known.dtype))
-    size_bytes = math.prod(known.shape) * dtype.itemsize
     head_count = batch * heads * max(1, len(known.parts))
-    return size_bytes / HASHED_BYTES_PER_S + head_count * HEAD_S + len(known.parts) * PART_S
+    return known.element_bytes / HASHED_BYTES_PER_S + head_count * HEAD_S + len(known.parts) * PART_S
 
 
 def _computing_s(plan: Plan) -> float:

@@ -9,6 +9,7 @@ each of them.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections.abc import Hashable, Mapping
@@ -16,6 +17,8 @@ from dataclasses import asdict, dataclass, replace
 from hashlib import sha256
 from string import digits
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from ...engine import Inputs
 from ...planner import INPUTS, MASKS
@@ -146,6 +149,11 @@ class KnownInput:
     def array_shape(self) -> tuple[int, ...]:
         """The shape of the array itself, which as a grid may have more axes than ``shape``."""
         return self.shape if self.patches is None else self.patches.array_shape
+
+    @property
+    def element_bytes(self) -> int:
+        """The size of all its elements, which a full hash reads."""
+        return math.prod(self.shape) * np.dtype(SUPPORTED.get(self.dtype, self.dtype)).itemsize
 
     @property
     def opening_layout(self) -> Layout:

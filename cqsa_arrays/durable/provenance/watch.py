@@ -7,9 +7,10 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 
 from ...engine import Inputs
+from ...engine.progress import ShareBar
 from ...planner import Plan
 from ...storage import Locking, dataset_in, is_cheaper_to_sample, place_of
 from ...storage.integrity.byte_samples import own_bytes
@@ -18,7 +19,9 @@ from ...storage.integrity.file_state import ZARR_METADATA, Change, FileState, wa
 from ...storage.source import Source
 from ...system.errors import ArgumentError, CqsaError, StorageError
 from ...system.wording import Call, Choice, Phrase
+from .compared import note_compared, was_compared
 from .hash_cost import cheap_to_hash
+from .hash_progress import hash_with_bar
 from .inputs import Hints, KnownInput, differences, naming_argument, part_differences, part_files, with_full_hashes
 
 logger = logging.getLogger("cqsa_arrays")
@@ -28,17 +31,20 @@ class InputWatch:
     """Checks the ``inputs`` of a run against their ``known`` content at every commit.
 
     A check usually reads only the state of each file. ``file_state`` has the rule for when hashes are computed again.
-    ``interrupted`` is called during long reads, and may raise an error to stop.
+    ``interrupted`` is called during long reads, and may raise an error to stop. Hashes before the run show a bar as the
+    ``progress`` of the call says, which ``began`` at that ``time.monotonic()``.
     """
 
     def __init__(
-        self, inputs: Inputs, known: Mapping[str, KnownInput], *, locking: Locking, interrupted: Check = never_stop
-    ) -> None:
+        self, inputs: Inputs, known: Mapping[str, KnownInput], *, locking: Locking, interrupted: Check = never_stop,
+        progress: bool | None = False, began: float | None = None,
+    ) -> None:  # fmt: skip
         self._inputs = inputs.named
         self._sources = {name: source.innermost for name, source in inputs.named.items()}
         self.known = dict(known)
         self.locking = locking
         self._interrupted = interrupted
+        self._open_bar = partial(ShareBar, "hash inputs", progress, began=began, stays=False)
         # The inodes of the files that the sources have open. Another file may replace one under the same name.
         self._inodes: dict[str, int] = {}
         self._states: dict[str, FileState] = {}
@@ -50,10 +56,10 @@ class InputWatch:
                 self._inodes[name] = record.hints.inode
                 self._states[name] = self._state(name, record.size or 0, record.hints)
 
-    def add_cheap_hashes(self, plans: Sequence[Plan]) -> None:
-        """Hash the inputs in full, if that is cheap beside the ``plans`` of a job that is about to begin."""
+    def add_cheap_hashes(self, plans: Sequence[Plan], max_time_s: float | None) -> None:
+        """Hash the inputs in full, if that is cheap beside the ``plans`` of a new job and its first time limit."""
         unhashed = {name: known for name, known in self.known.items() if known.full is None}
-        names = cheap_to_hash(unhashed, self._inputs, plans)
+        names = cheap_to_hash(unhashed, self._inputs, plans, max_time_s)
         for name, hashed in self._with_full_hashes(names).items():
             self.known[name] = replace(hashed, automatic=True)
             self._expect_parts(name)
@@ -73,11 +79,15 @@ class InputWatch:
             if now.has_full_check and before.full is None:
                 raise samples_only_error("full", out)
             self._require_equal(name, before, now, out)
-            may_differ = before.hints != now.hints or not (trusts_memory or self._times_show_writes(name))
-            if may_differ and before.full is not None and now.full is None:
+            if before.full is None or now.full is not None:
+                continue
+            is_untouched = before.hints == now.hints or was_compared(now, before.full)
+            if not (is_untouched and (trusts_memory or self._times_show_writes(name))):
                 in_doubt.append(name)
         for name, hashed in self._with_full_hashes(in_doubt).items():
             self._require_equal(name, stored[name], hashed, out)
+            if self._times_show_writes(name):
+                note_compared(hashed)
         for name, before in stored.items():
             now = self.known[name]
             parts = (part._replace(full=old.full) for part, old in zip(now.parts, before.parts, strict=False))
@@ -123,7 +133,11 @@ class InputWatch:
                 )  # fmt: skip
 
     def _with_full_hashes(self, names: Iterable[str]) -> dict[str, KnownInput]:
-        return with_full_hashes({name: self.known[name] for name in names}, self._inputs, self._interrupted)
+        known = {name: self.known[name] for name in names}
+        if not known:
+            return {}
+        with closing(self._open_bar()) as bar:
+            return hash_with_bar(known, self._inputs, self._interrupted, bar)
 
     def _expect_parts(self, name: str) -> None:
         files = part_files(self._sources[name])
@@ -163,6 +177,8 @@ class InputWatch:
             self._states[name] = state
             if not resamples:
                 self.known[name] = replace(known, hints=hints)
+                if known.full is not None and self._times_show_writes(name):
+                    note_compared(self.known[name])
                 if not (known.full or state.is_fully_sampled or self._has_warned):
                     self._has_warned = True
                     warn_of_doubt(path, change)

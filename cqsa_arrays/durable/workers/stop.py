@@ -26,6 +26,7 @@ class Stop:
     def __init__(
         self, max_time_s: float | None = None, began: float | None = None, signals: Mapping[int, str] | None = None
     ) -> None:
+        self.max_time_s = max_time_s
         self.signals = signals or {}
         self._reason: str | None = None
         self._deadline: float | None = None
