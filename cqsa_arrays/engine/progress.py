@@ -60,8 +60,12 @@ def is_watched() -> bool:
     """Whether standard error is a terminal or a notebook, and the user has not turned off tqdm's bars."""
     if sys.stderr is None or os.environ.get("TQDM_DISABLE", "").strip().lower() not in _NOT_DISABLED:
         return False
+    return in_notebook() or _is_terminal(sys.stderr)
+
+
+def _is_terminal(stream: TextIO) -> bool:
     with suppress(AttributeError, OSError, ValueError):  # a program has replaced the stream, or closed it
-        return in_notebook() or sys.stderr.isatty()
+        return stream.isatty()
     return False
 
 
@@ -81,23 +85,25 @@ def progress_of_call(progress: bool | None, began: float, pairs: int, flops: int
     return Silent()
 
 
-class _BarStream:
-    """Passes a bar on to ``stream``, and drops what cannot be written, as after the terminal has closed.
+class _ProgressStream:
+    """Passes progress on to ``stream``, and drops what cannot be written, as after the terminal has closed.
 
-    It bypasses the buffer of the stream. Text that stayed there would fail again at the next ``print``, and make Python
-    exit with 120.
+    Text that stayed in a buffer would fail again at the next ``print``, and make Python exit with 120. So this bypasses
+    the buffer of Python's own stream. A program's stream must see the text, and gets it while its terminal is open.
     """
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._raw = getattr(getattr(stream, "buffer", None), "raw", None)
+        buffer = getattr(stream, "buffer", None) if stream is sys.__stderr__ else None
+        self._raw = getattr(buffer, "raw", None)
+        self._was_terminal = _is_terminal(stream)
 
     def write(self, text: str) -> None:
         with suppress(OSError, ValueError):
-            if self._raw is None:
-                self._stream.write(text)
-            else:
+            if self._raw is not None:
                 self._raw.write(text.encode(self._stream.encoding, "replace"))
+            elif not self._was_terminal or _is_terminal(self._stream):
+                self._stream.write(text)
 
     def flush(self) -> None:
         with suppress(AttributeError, OSError, ValueError):
@@ -116,7 +122,9 @@ def _bar_class() -> Any:
 
         def __init__(self, **settings: Any) -> None:
             # tqdm asks for the width of another stream than its default only with ``dynamic_ncols``.
-            super().__init__(file=_BarStream(sys.stderr), dynamic_ncols=True, disable=_disable_bar(), **settings)
+            fits_terminal = "TQDM_NCOLS" not in os.environ
+            stream = _ProgressStream(sys.stderr)
+            super().__init__(file=stream, dynamic_ncols=fits_terminal, disable=_disable_bar(), **settings)
             self._compile_time_s = compile_time_s()
 
         def display(self, msg: str | None = None, pos: int | None = None) -> bool:
@@ -300,8 +308,9 @@ class ProgressLines:
         if max(0.0, now - self._last) >= LINE_S:
             self._last = now
             if sys.stderr is not None:
-                with suppress(OSError):  # a closed log must not end the job
-                    print(self._line(now - self._started), file=sys.stderr, flush=True)
+                stream = _ProgressStream(sys.stderr)  # a closed log must not end the job
+                stream.write(f"{self._line(now - self._started)}\n")
+                stream.flush()
 
     def _line(self, elapsed_s: float) -> str:
         # The clock of Windows is coarse.
