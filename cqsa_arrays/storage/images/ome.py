@@ -78,7 +78,8 @@ class OmeDescription:
     def places_every_page(self, page_count: int) -> bool:
         """Whether it names each of the pages of its own file, and no others. After a split, it would name more."""
         groups = [planes for image in self.images for planes in _plane_groups(image.element)]
-        named = [_named_pages(planes) for planes in groups if self._is_in_own_file(planes)]
+        own_groups = [planes for planes in groups if self._is_in_own_file(planes)]
+        named = [_named_pages(planes) for planes in own_groups if not _has_no_planes(planes)]
         if not all(pages and pages.start >= 0 and pages.stop <= page_count for pages in named):
             return False
         return len(set().union(*named)) == page_count
@@ -125,10 +126,14 @@ def _stated_count(planes: Element) -> str | None:
     return planes.get("PlaneCount", planes.get("NumPlanes"))  # the name in old schemas
 
 
+def _has_no_planes(planes: Element) -> bool:
+    return _stated_count(planes) == "0"
+
+
 def _drop_groups_without_planes(pixels: Element) -> None:
     """Remove groups of 0 planes from among others. tifffile would fill their places with the first pages."""
     groups = pixels.findall("{*}TiffData")
-    empty = [planes for planes in groups if _stated_count(planes) == "0"]
+    empty = [planes for planes in groups if _has_no_planes(planes)]
     if len(empty) < len(groups):
         for planes in empty:
             pixels.remove(planes)

@@ -66,6 +66,12 @@ def test_a_later_series_may_lack_a_plane(capsys):
     assert_same(copy_and_warnings(capsys, "a.tif", "--series", "all")[0], np.stack([IMAGE, only(PLANES[1:])]))
 
 
+def test_another_series_may_lack_all_planes(capsys):
+    images = [group(0, PLANES[1], 'PlaneCount="5"')], ['<TiffData PlaneCount="0"/>']
+    write("a.tif", PLANES[1:], *images, compression="zlib")
+    assert_same(copy_and_warnings(capsys, "a.tif")[0], only(PLANES[1:]))
+
+
 def test_a_set_of_files_may_lack_a_plane_but_no_page_that_it_names(capsys):
     link = '<UUID FileName="b.tif">urn:uuid:b</UUID>'
     groups = [group(0, PLANES[0], 'PlaneCount="2"'), group(0, PLANES[3], 'PlaneCount="3"', link)]
