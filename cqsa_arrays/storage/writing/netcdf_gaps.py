@@ -34,18 +34,19 @@ def _gap_value(variable: Any, is_converted: bool) -> np.floating:
     is_rounded = "least_significant_digit" in attributes
     if is_rounded and not variable.scale:  # netCDF4 fills masked elements only in the step that scales them
         return nan
-    if "missing_value" not in attributes:
-        return variable.dtype.type(attributes.get("_FillValue", nan))
-    if "_FillValue" in attributes and not is_converted:  # for masked elements, netCDF4 prefers the missing value
-        return variable.dtype.type(attributes["_FillValue"])
-    stated = np.ravel(attributes["missing_value"])
+    # For the masked elements of a converted variable, netCDF4 prefers the missing value.
+    names = reversed(_MARKS) if is_converted else _MARKS
+    marks = [attributes[name] for name in names if name in attributes]
+    if not marks:
+        return nan
+    stated = np.ravel(marks[0])
     if stated.dtype.kind not in "iuf" or stated.size == 0:
         return nan
     if is_rounded and stated.size > 1:
         return nan  # netCDF4 refuses masked elements here, and would round a plain missing value to data
     with np.errstate(over="ignore"):
         stored = stated.astype(variable.dtype)
-    if not np.array_equal(stored, stated, equal_nan=True):  # netCDF4 then ignores all missing values
+    if not np.array_equal(stored, stated, equal_nan=True):  # netCDF4 then ignores the whole attribute
         return nan
     return stored[0] if _survives_quantization(variable, stored[0]) else nan
 

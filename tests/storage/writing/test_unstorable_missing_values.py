@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import h5py
 import netCDF4
 import numpy as np
 import pytest
@@ -12,7 +13,7 @@ import cqsa_arrays as cqsa
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:.*has multiple fill values"),
-    pytest.mark.filterwarnings("ignore:WARNING. missing_value not used"),
+    pytest.mark.filterwarnings("ignore:WARNING. (missing_value|_FillValue) not used"),
     pytest.mark.filterwarnings("ignore:overflow encountered in cast"),
 ]
 FIELD = np.random.default_rng(0).normal(280, 1, (6, 7))
@@ -27,6 +28,11 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+def smooth(out):
+    rows = cqsa.patches(FIELD, 3, fill=280.0)
+    cqsa.attention(rows, rows, cqsa.patches(FIELD, 1, fill=280.0), score=cqsa.gaussian(5), out=out)
+
+
 def written(dtype, attributes, scales=True, **storage):
     """Return the result as netCDF4 reads it from such a variable."""
     with netCDF4.Dataset("out.nc", "w") as file:
@@ -34,8 +40,7 @@ def written(dtype, attributes, scales=True, **storage):
         out = file.createVariable("t", dtype, dimensions, **storage)
         out.setncatts(attributes)
         out.set_auto_scale(scales)
-        rows = cqsa.patches(FIELD, 3, fill=280.0)
-        cqsa.attention(rows, rows, cqsa.patches(FIELD, 1, fill=280.0), score=cqsa.gaussian(5), out=out)
+        smooth(out)
     with netCDF4.Dataset("out.nc") as file:
         return file["t"][...]
 
@@ -77,3 +82,11 @@ def test_nan_stays_if_the_value_would_change(missing_value, storage):
 def test_a_value_that_survives_is_masked(missing_value, storage):
     result = written("f4", {"missing_value": missing_value}, **storage)
     np.testing.assert_array_equal(np.ma.getmaskarray(result), GAPS)
+
+
+def test_nan_stays_if_another_library_gave_the_fill_value_a_wider_type():
+    with h5py.File("out.nc", "w", track_order=True) as file:
+        file.create_dataset("t", FIELD.shape, "f4").attrs["_FillValue"] = [1e20]
+    with netCDF4.Dataset("out.nc", "a") as file:
+        smooth(file["t"])
+        np.testing.assert_array_equal(np.isnan(file["t"][...].filled(np.nan)), GAPS)
