@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import io
 import os
+import sys
 from numbers import Number
 from typing import Any
 
@@ -95,6 +96,18 @@ def refuse_other_bias(bias: object) -> None:
         raise ArgumentError("bias", "a function", expected, remedy)
     if _is_list_of(bias, DistanceBias):
         raise ArgumentError("bias", "several biases", "one", "Add them with +.")
+
+
+def refuse_causal_bias(array: object, argument: str, inputs: Inputs) -> None:
+    """Raise ArgumentError for PyTorch's ``CausalBias``, a tensor whose memory is never filled."""
+    module = sys.modules.get("torch.nn.attention.bias")
+    if isinstance(array, getattr(module, "CausalBias", ())):
+        offset = inputs.lengths["key"] - inputs.lengths["query"]
+        remedy = (
+            "For causal_upper_left, pass mask=cqsa.causal(). For causal_lower_right, pass"
+            f" mask=cqsa.causal(offset={offset})."
+        )
+        raise ArgumentError(argument, "a CausalBias of PyTorch, whose elements mean nothing", "stored values", remedy)
 
 
 def _is_list_of(value: object, kind: type) -> bool:

@@ -22,7 +22,7 @@ from ..storage import DiskArray, Layout, LazyArray, MatchedArray, TokenSource, a
 from ..storage.converted import DecodedSource
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
-from .advice import broadcast_advice, float_mask_advice, refuse_other_bias, refuse_other_mask
+from .advice import broadcast_advice, float_mask_advice, refuse_causal_bias, refuse_other_bias, refuse_other_mask
 from .arguments import checked_flag, compute_dtype
 from .grids import check_plain_pairs
 
@@ -111,6 +111,7 @@ def open_pairs(
     The last two axes of a ``transposed`` array are (keys, queries). A NumPy array with one element for each query is
     broadcast to all keys, unless the call ``keeps_column``. Raises ArgumentError or StorageError.
     """
+    refuse_causal_bias(array, argument, inputs)
     if argument == "bias" and type(array) is not np.ndarray:
         refuse_other_bias(array)
     if is_on_gpu(array):
