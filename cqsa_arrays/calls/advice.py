@@ -162,6 +162,43 @@ def shape_advice(inputs: Inputs, name: str) -> str:
     return hints and hints + _FILE_AXES
 
 
+def shared_axis_advice(inputs: Inputs) -> str:
+    """Return how to share one batch entry or head with several, if nothing else keeps q, k and v apart; else ""."""
+    q = inputs.q
+    k = inputs.k
+    v = inputs.named.get("v", k)
+    batch = max(q.shape[0], k.shape[0], v.shape[0])
+    key_heads = max(k.shape[1], v.shape[1])
+    query_heads = key_heads if q.shape[1] == 1 else q.shape[1]
+    if query_heads % key_heads or q.shape[3] != k.shape[3] or k.shape[2] != v.shape[2]:
+        return ""
+    calls = []
+    for name, heads in (("q", query_heads), ("k", key_heads), ("v", key_heads)):
+        source = inputs.named.get(name)
+        if source is None or source.shape[:2] == (batch, heads):
+            continue
+        if source.shape[0] not in (1, batch) or source.shape[1] not in (1, heads):
+            return ""
+        calls.append(_broadcast_call(name, source, batch, heads))
+    advice = f" Axes of length 1 are not broadcast. To share them without a copy, pass {' and '.join(calls)}."
+    if k.shape[:2] == v.shape[:2] == (1, key_heads) and q.layout.name == "bhnd" and q.shape[1] == query_heads:
+        as_heads = (1, query_heads * batch, *q.shape[2:])
+        advice += f" For keys in a file, pass q.swapaxes(0, 1).reshape{as_heads} instead, and undo that on the result."
+    return advice
+
+
+def _broadcast_call(name: str, source: TokenSource, batch: int, heads: int) -> str:
+    """Return the code that gives the input ``name`` this many batch entries and heads."""
+    _, _, tokens, dim = source.shape
+    axes = source.layout.name
+    array = name if "d" in axes else f"{name}[..., None]"
+    if source.layout.tokens_outside_heads and "h" in axes:
+        shape = (batch, tokens, heads, dim)
+    else:
+        shape = (batch, heads, tokens, dim)
+    return f"np.broadcast_to({array}, {shape if batch > 1 or 'b' in axes else shape[1:]})"
+
+
 def out_advice(out: Any) -> str:
     """Return what to pass for an ``out`` that is neither a path nor arrays to fill."""
     if isinstance(out, list):

@@ -51,7 +51,7 @@ from ..system.limits import machine_bytes, processors, room_bytes
 from ..system.trace import is_timeline
 from ..system.units import format_bytes, parse_bytes, parse_seconds
 from ..system.wording import Choice, Phrase
-from .advice import out_advice, shape_advice
+from .advice import out_advice, shape_advice, shared_axis_advice
 from .options import Options
 
 FLOATS = ("float16", "bfloat16", "float32", "float64")
@@ -178,7 +178,8 @@ def _check_shared_axes(inputs: Inputs, shapes: Mapping[str, Shape4]) -> None:
 def _shape_remedy(inputs: Inputs, name: str) -> Phrase:
     shapes = "Shapes are q (batch, heads, Nq, D), k (batch, key heads, Nk, D)"
     shape_of_v = ", v (batch, key heads, Nk, Dv)" if "v" in inputs.named else ""
-    return Phrase.of(shapes, shape_of_v, ". Check ", Choice("layout"), ", too.", shape_advice(inputs, name))
+    hints = shape_advice(inputs, name) + shared_axis_advice(inputs)
+    return Phrase.of(shapes, shape_of_v, ". Check ", Choice("layout"), ", too.", hints)
 
 
 def promoted(inputs: Inputs, reduction: Reduction, *min_dtypes: np.dtype) -> Inputs:

@@ -128,6 +128,8 @@ def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -
     array_axes = _batch_axes(array, name, inner_rank)
     if array_axes != axes:
         remedy = "All arrays need the same axes before (heads, tokens, dim)."
+        if 1 in (*array_axes, *axes) or len(array_axes) < len(axes):
+            remedy += " To repeat an axis of length 1 or a missing one, pass np.broadcast_to(array, shape).copy()."
         raise ArgumentError(name, f"batch axes {array_axes}", f"{axes}, as q has", remedy)
     plain = as_array(array, name)
     with scope_of(plain):

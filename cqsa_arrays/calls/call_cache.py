@@ -33,7 +33,7 @@ from ..system.addresses import address_of
 from ..system.caches import clear_plan_caches
 from ..system.devices import MIN_GPU_FLOPS, Gpu
 from .call_key import CallDescription, LoopKey, describe_call
-from .masks import resolve_mask
+from .masks import resolve_mask, warn_of_missing_batch
 from .request import Pass, Request
 from .scores import checked_bias
 from .skipping import possible_first_pass
@@ -99,6 +99,7 @@ class _AttentionLoop:
         inputs = Inputs(**{key.name: described[key].source(description.arrays) for key in described})
         mask = self.fixed_mask
         if mask is None:
+            warn_of_missing_batch(request, request.mask, inputs)
             mask = resolve_mask(request.causal, request.mask, inputs)
         attention = Attention(mask, self.score, checked_bias(request.distance_bias, heads=inputs.q.shape[1]))
         checked = Pass(request, inputs, inputs.q, attention, self.outputs, began=0.0, gpus=self.gpus)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from ..engine import Inputs
-from ..scoring.expressions.tree import nodes_of
+from ..scoring.expressions.tree import Node, nodes_of
 from ..scoring.masking.base import AXES, Mask, numbers
 from ..scoring.masking.beside_grid import resolved_beside_grid
 from ..scoring.masking.condition import MAX_ARRAYS, Condition, GivenArray, as_mask
@@ -25,8 +25,12 @@ from ..system.gpu_scope import synchronize, to_host
 from .advice import broadcast_advice, float_mask_advice, refuse_causal_bias, refuse_other_bias, refuse_other_mask
 from .arguments import checked_flag, compute_dtype
 from .grids import check_plain_pairs
+from .request import Request
 
 logger = logging.getLogger("cqsa_arrays")
+_FIRST_AXIS_IS_HEADS = (
+    "The first of three axes counts as heads. If it is the batch, pass q[:, None], and the other inputs likewise"
+)
 
 
 def checked_mask(mask: Any) -> Mask:
@@ -100,7 +104,30 @@ def check_sizes(mask: Mask, inputs: Inputs) -> None:
             if index in lengths and not allowed.start <= lengths[index] < allowed.stop:
                 found = f"a mask for {numbers(allowed)} {axis}"
                 expected = f"one for q {inputs.q.shape} and k {inputs.k.shape}"
-                raise ArgumentError("mask", found, expected, "Make it for these arrays.")
+                remedy = "Make it for these arrays."
+                if index == "batch" and _may_mean_batch(inputs):
+                    remedy = f"{_FIRST_AXIS_IS_HEADS}."
+                raise ArgumentError("mask", found, expected, remedy)
+
+
+def warn_of_missing_batch(request: Request, mask: Mask, inputs: Inputs) -> None:
+    """Warn if a condition depends on the batch entry, and the axis that probably has the entries counts as heads."""
+    if not isinstance(mask, Condition) or request.layout is not None or request.state.is_earlier_pass:
+        return
+    if _may_mean_batch(inputs) and _uses_batch(mask.node):
+        logger.warning("mask depends on batch, which is always 0 here. %s", _FIRST_AXIS_IS_HEADS)
+
+
+def _may_mean_batch(inputs: Inputs) -> bool:
+    """Whether q has three axes and several heads, which a user of PyTorch would take for batch entries."""
+    return inputs.q.layout.name == "hnd" and inputs.q.shape[1] > 1
+
+
+def _uses_batch(node: Node) -> bool:
+    """Whether a user's function reads ``batch``. The masks within a tree know their sizes; see ``check_sizes``."""
+    if isinstance(node, tuple):
+        return node[0] != "within" and any(map(_uses_batch, node[1:]))
+    return node == "batch"
 
 
 def open_pairs(

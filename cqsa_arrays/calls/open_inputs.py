@@ -281,6 +281,7 @@ def _open_pairs(
         }
         inputs = inputs.updated(bias=bias, **sources)
         check_patches(request, inputs)
+    masks.warn_of_missing_batch(request, mask, inputs)
     resolved = masks.resolve_mask(request.causal, mask, inputs, for_diagonals=for_diagonals)
     if record is not None:
         resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
