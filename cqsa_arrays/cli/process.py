@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import errno
 import os
 import signal
@@ -33,6 +34,8 @@ class Termination:
 
     A library may swallow the exception, in a callback or while it is imported. ``reason`` stays set, so that a job can
     check it before it starts. A signal that arrives while the command is already ending does not interrupt that.
+
+    A scheduler's warning of its time limit counts as SIGTERM, unless the process ignores or handles that signal.
     """
 
     def __init__(self, code: int) -> None:
@@ -41,11 +44,21 @@ class Termination:
         for number in host.ENDING_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN:  # nohup ignores SIGHUP
                 signal.signal(number, self._handle)
+        for number in host.WARNING_SIGNALS:
+            if signal.getsignal(number) is signal.SIG_DFL:
+                signal.signal(number, _raise_sigterm)
+                # SIGXCPU comes again every second, and Python removes its handlers before it has finished exiting.
+                atexit.register(signal.signal, number, signal.SIG_IGN)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         self.reason = REASONS[number]
         if not _is_ending():
             raise SystemExit(self._code)
+
+
+def _raise_sigterm(number: int, frame: FrameType | None) -> None:
+    """Pass a signal on to the current handler of SIGTERM. While a job runs, that handler commits first."""
+    signal.raise_signal(signal.SIGTERM)
 
 
 def _is_ending() -> bool:

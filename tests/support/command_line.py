@@ -40,7 +40,7 @@ def without_compiler_notices(err: str) -> str:
 @contextmanager
 def restored_handlers() -> Iterator[None]:
     """Let the command set up signals and logging as in a new process, and undo that afterwards."""
-    signals = {number: signal.getsignal(number) for number in host.ENDING_SIGNALS}
+    signals = {number: signal.getsignal(number) for number in (*host.ENDING_SIGNALS, *host.WARNING_SIGNALS)}
     logger = logging.getLogger("cqsa_arrays")
     handlers, level = logger.handlers[:], logger.level
     logger.handlers.clear()

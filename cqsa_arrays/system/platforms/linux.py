@@ -21,6 +21,7 @@ from .posix import (
     CUDA_DRIVER,
     ENDING_SIGNALS,
     REMOVES_OPEN_FILES,
+    WARNING_SIGNALS,
     at_fork,
     change_time_ns,
     copy_loop_functions,

@@ -47,6 +47,8 @@ from .portable import (
 NAME = "posix"
 # Signals, besides Ctrl-C, that ask a process to end.
 ENDING_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
+# Signals by which schedulers warn of a time limit. By default they end the process.
+WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
 # Whether a file can be removed while any library has it open.
 REMOVES_OPEN_FILES = True
 CUDA_DRIVER = "libcuda.so.1"
@@ -268,7 +270,7 @@ def failure_in_child(call: Callable[[], object], cpu_seconds: int) -> str | None
 def _prepare_child(cpu_seconds: int) -> None:
     """Let signals end this process at once, silence its output, and limit its processor time."""
     faulthandler.disable()
-    for number in (signal.SIGINT, *ENDING_SIGNALS):
+    for number in (signal.SIGINT, signal.SIGXCPU, *ENDING_SIGNALS):
         signal.signal(number, signal.SIG_DFL)
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, 1)

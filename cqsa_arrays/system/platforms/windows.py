@@ -51,6 +51,7 @@ from .portable import (
 
 NAME = "windows"
 ENDING_SIGNALS = (signal.SIGTERM, signal.SIGBREAK)
+WARNING_SIGNALS: tuple[signal.Signals, ...] = ()
 REMOVES_OPEN_FILES = False
 CUDA_DRIVER = "nvcuda.dll"
 SPARE_FOLDERS: tuple[str, ...] = ()
