@@ -102,9 +102,10 @@ _SUBMIT = (
         required=True, dest="tasks",
     ),
     option(
-        OptionGroup.OWN, "--max-time --time", values.TIME,
-        "time limit of each task, such as 8h, and at least 10min; shortly before it, the task saves its progress and is"
-        " requeued", "the limit that SLURM sets", dest="time_s",
+        OptionGroup.OWN, "--max-time --time", values.TIME_LIMIT,
+        "time limit of each task, such as 8h, 08:00:00 or 1-00:00:00, and at least 10min; a bare number is seconds;"
+        " shortly before the limit, the task saves its progress and is requeued",
+        "the limit that SLURM sets", dest="time_s",
     ),
     option(
         OptionGroup.OWN, "--cpus", values.WHOLE, "number of CPUs to request for each task",

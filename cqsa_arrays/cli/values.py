@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,11 +19,18 @@ DTYPE_NAMES = {
 
 LOCKING: dict[str, bool | str] = {"on": True, "off": False, "best-effort": "best-effort"}
 
+# The forms of sbatch's --time, except for its bare minutes: for every option of ours, a bare number is seconds.
+_SBATCH_TIMES = (
+    r"(?P<minutes>\d+):(?P<seconds>\d+)",
+    r"(?P<hours>\d+):(?P<minutes>\d+):(?P<seconds>\d+)",
+    r"(?P<days>\d+)-(?P<hours>\d+)(:(?P<minutes>\d+)(:(?P<seconds>\d+))?)?",
+)
+
 
 class Kind(NamedTuple):
     """A kind of value: its name in the help, and its usual ``words`` for suggestions and completion.
 
-    ``parse`` raises ValueError or KeyError for a text that is not as ``expected``.
+    ``parse`` raises ValueError, KeyError or OverflowError for a text that is not as ``expected``.
     """
 
     metavar: str
@@ -33,7 +42,7 @@ class Kind(NamedTuple):
         """Return the value of ``text``; the ``type`` of an argument for argparse."""
         try:
             return self.parse(text)
-        except (ValueError, KeyError) as error:
+        except (ValueError, KeyError, OverflowError) as error:
             raise argparse.ArgumentTypeError(f"{text!r}: expected {self.expected}") from error
 
 
@@ -94,6 +103,16 @@ def _tolerance(text: str) -> float:
     return float(text)
 
 
+def _time_limit(text: str) -> float:
+    """Return the seconds of a time as sbatch writes it, or as our other options take it."""
+    for pattern in _SBATCH_TIMES:
+        match = re.fullmatch(pattern, text)
+        if match:
+            parts = {unit: int(number) for unit, number in match.groupdict(default="0").items()}
+            return timedelta(**parts).total_seconds()
+    return parse_seconds(text, "time")
+
+
 def _named(text: str) -> tuple[str, str]:
     name, _, value = text.partition("=")
     if not (name and value):
@@ -116,6 +135,7 @@ NUMBERS = Kind(
 )
 FLOATS = Kind("X,...", partial(_list_or_array, float), "numbers, such as 0.5,0.25, or a data set, such as file.h5:/x")
 TIME = Kind("TIME", partial(parse_seconds, argument="time"), "seconds, or a time with s, min, h or d, such as 8h")
+TIME_LIMIT = Kind("TIME", _time_limit, "seconds, or a time such as 8h, 08:00:00 or 1-00:00:00")
 NAMED = Kind("NAME=FILE.h5:/PATH", _named, "a name and an array, such as x=file.h5:/x")
 WHETHER = Kind("MODE", LOCKING.__getitem__, ", ".join(LOCKING), tuple(LOCKING))
 SIZE = Kind("SIZE")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import shlex
@@ -17,9 +18,10 @@ from ..storage import target_of
 from ..system.codefiles import write_atomically
 from ..system.errors import ArgumentError, StorageError, as_storage_error, one_line
 from ..system.limits import processors
-from ..system.units import format_seconds, parse_bytes
+from ..system.units import counted, format_seconds, parse_bytes
 from .cluster import process_bytes
 
+logger = logging.getLogger("cqsa_arrays")
 # SLURM sends a signal this many seconds before the time limit, give or take half a minute.
 WARNING_S = 120
 # The shortest time limit that is accepted.
@@ -41,6 +43,11 @@ class TaskArray:
     time_s: float | None = None
     directives: tuple[str, ...] = ()
 
+    @property
+    def minutes(self) -> int | None:
+        """The time limit in SLURM's unit, rounded down."""
+        return None if self.time_s is None else int(self.time_s // 60)
+
     def script(self) -> str:
         """Return the text of the script. Raises ArgumentError for a directive of several lines."""
         # Directives are comments: the shell would run whatever follows a line break in one, quoted or not.
@@ -60,8 +67,8 @@ class TaskArray:
         ]
         if self.gpu:
             directives.append("--gres=gpu:1")
-        if self.time_s is not None:
-            directives.append(f"--time={int(self.time_s // 60)}")  # minutes
+        if self.minutes is not None:
+            directives.append(f"--time={self.minutes}")
         directives.extend(self.directives)
         lines = [f"#SBATCH {directive}" for directive in directives]
         return "\n".join(["#!/bin/bash", *lines, _BODY.format(out=shlex.quote(self.out))])
@@ -118,7 +125,7 @@ def task_array(
         raise ArgumentError("tasks", tasks, "at least 1", "A few times less than the lanes of the job are good.")
     lanes = _max_lanes_left(path)
     if time_s is not None and time_s < MIN_TIME_S:
-        remedy = "Tasks commit some minutes before it."
+        remedy = "Tasks commit some minutes before it. A bare number is seconds: for minutes, append min."
         raise ArgumentError("time_s", format_seconds(time_s), f"at least {format_seconds(MIN_TIME_S)}", remedy)
     threads = cpus or options["threads"] or processors()
     memory_bytes = process_bytes(parse_bytes(budget, argument), threads, gpu=gpu)
@@ -155,4 +162,6 @@ def write_script(array: TaskArray) -> str:
     path = f"{array.out}.sbatch"
     with as_storage_error(path):
         write_atomically(Path(path), array.script().encode())
+    if array.minutes is not None:  # users of sbatch may have meant a bare number as minutes
+        logger.info("each task requests a time limit of %s", counted(array.minutes, "minute"))
     return path
