@@ -33,6 +33,7 @@ from ..system.addresses import address_of
 from ..system.caches import clear_plan_caches
 from ..system.devices import MIN_GPU_FLOPS, Gpu
 from .call_key import CallDescription, LoopKey, describe_call
+from .large_integers import is_wide_integer, warn_of_rounded_points
 from .masks import resolve_mask, warn_of_missing_batch
 from .request import Pass, Request
 from .scores import checked_bias
@@ -152,6 +153,9 @@ def run_cached(request: Request, description: CallDescription) -> dict[str, Any]
     arrays = description.arrays
     if cached.needs_float64 is not None and cached.needs_float64(arrays):
         return None
+    if request.score is not None and any(is_wide_integer(array.dtype) for array in arrays.values()):
+        points = {key.name: described.source(arrays) for key, described in cached.inputs.items()}
+        warn_of_rounded_points(request.score, points)
     in_place: dict[InputKey, Any] = {}
     sources: dict[InputKey, TokenSource] = {}
     for key, described in cached.inputs.items():
