@@ -19,6 +19,9 @@ from ..scoring.masking.intervals import Causal, Full
 from ..scoring.ranges import Range
 from ..storage import LazyArray, as_source
 from ..storage.grids.column import CellColumn
+from ..system.errors import ArgumentError
+from ..version import __version__
+from .masks import with_sorted_differences
 from .request import Request, unfinished_job
 
 _TILE_ROWS = 64
@@ -53,6 +56,8 @@ def adopt_mask(record: JobRecord, given: Mask, causal: bool, mask: Mask, inputs:
     stored = Mask.from_dict(record.problem.get("mask"))
     if stored == mask:
         return mask, inputs
+    if is_earlier_condition(stored, mask, inputs):
+        return stored, inputs
     if inputs.masks:
         return mask, inputs
     if isinstance(stored, Condition):
@@ -62,6 +67,31 @@ def adopt_mask(record: JobRecord, given: Mask, causal: bool, mask: Mask, inputs:
     if _shows_same_pairs(mask, stored, inputs):
         return stored, inputs
     return mask, inputs
+
+
+def condition_of_earlier_call(request: Request, mask: Mask, inputs: Inputs) -> Mask:
+    """Return ``mask`` in the form that an unfinished call of several passes has recorded, for a pass without a record.
+
+    The same holds for a pass that this release has begun for such a call.
+    """
+    if not request.options.durable or request.options.restart:
+        return mask
+    call = unfinished_passes(request.state.call_out or os.fspath(request.out))
+    if call is None or call.package == __version__:
+        return mask
+    try:
+        stored = Mask.from_dict(call.problem.get("mask"))
+    except ValueError:  # the comparison with the record reports it
+        return mask
+    return stored if is_earlier_condition(stored, mask, inputs) else mask
+
+
+def is_earlier_condition(stored: Mask, mask: Mask, inputs: Inputs) -> bool:
+    """Whether ``stored`` is the resolved ``mask``, but without the intervals of its windows over sorted positions."""
+    try:
+        return isinstance(stored, Condition) and with_sorted_differences(stored, inputs) == mask
+    except ArgumentError:  # it was made for inputs of other shapes
+        return False
 
 
 def _as_boolean_array(given: Mask, causal: bool, inputs: Inputs) -> tuple[Mask, Inputs]:

@@ -11,12 +11,14 @@ from typing import Any
 import numpy as np
 
 from ..engine import Inputs
+from ..planner.problem import visible_pairs
 from ..scoring.expressions.tree import Node, nodes_of
 from ..scoring.masking.base import AXES, Mask, numbers
 from ..scoring.masking.beside_grid import resolved_beside_grid
-from ..scoring.masking.condition import MAX_ARRAYS, Condition, GivenArray, as_mask
+from ..scoring.masking.condition import MAX_ARRAYS, Condition, GivenArray, as_mask, windows_in
 from ..scoring.masking.head_masks import HeadMasks
 from ..scoring.masking.intervals import Causal, Full
+from ..scoring.masking.sorted_keys import has_differences
 from ..scoring.masking.visible import resolved
 from ..storage import DiskArray, Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
 from ..storage.converted import DecodedSource
@@ -89,7 +91,19 @@ def resolve_mask(causal: bool, mask: Mask, inputs: Inputs, *, for_diagonals: boo
         mask = resolve(mask.with_arrays(mask.arrays.index), inputs.lengths)
     if causal and isinstance(mask, HeadMasks):
         return mask.with_causal
-    return mask & Causal() if causal else mask
+    return with_sorted_differences(mask & Causal() if causal else mask, inputs)
+
+
+def with_sorted_differences(mask: Mask, inputs: Inputs) -> Mask:
+    """Return a resolved ``mask`` with intervals for its windows over sorted positions. The pairs stay the same.
+
+    This is a step of its own, because records before 0.10.0 hold the mask as it is without it.
+    """
+    if not isinstance(mask, Condition) or windows_in(mask) or not has_differences(mask.node):
+        return mask
+    tighter = resolved(mask, inputs.lengths, with_differences=True)
+    # A call refuses intervals without any pair, but accepts a condition that turns out to hide all.
+    return tighter if visible_pairs(tighter, *inputs.lengths.values()) else mask
 
 
 def check_sizes(mask: Mask, inputs: Inputs) -> None:

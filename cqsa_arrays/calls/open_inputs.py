@@ -36,7 +36,7 @@ from ..storage.opening.adapters import check_open, is_plain, memory_source
 from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
-from .earlier_masks import adopt_mask, column_as_begun
+from .earlier_masks import adopt_mask, column_as_begun, condition_of_earlier_call
 from .grids import (
     check_channel_labels,
     check_grid_labels,
@@ -285,6 +285,8 @@ def _open_pairs(
     resolved = masks.resolve_mask(request.causal, mask, inputs, for_diagonals=for_diagonals)
     if record is not None:
         resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
+    elif request.mask is not None:
+        resolved = condition_of_earlier_call(request, resolved, inputs)
     if mask_parts or request.mask_arrays:  # list the mask's arrays among the inputs of the request
         request = replace(request, mask_arrays=tuple(part.array for part in mask_parts))
     return request, inputs, resolved

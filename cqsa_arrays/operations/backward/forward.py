@@ -14,6 +14,7 @@ import numpy as np
 from ...calls.arguments import compute_dtype, shown
 from ...calls.batches import merged_batches
 from ...calls.call_cache import cached_check
+from ...calls.earlier_masks import is_earlier_condition
 from ...calls.open_inputs import open_inputs
 from ...calls.prepare import checked_request
 from ...calls.request import Request
@@ -82,11 +83,14 @@ def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attenti
     try:
         stored_inputs, stored_attention = read_call(attributes)
         records = read_inputs(stored_inputs)
-        stored_facts = Attention.from_dict(stored_attention).to_dict()
+        stored = Attention.from_dict(stored_attention)
     except (KeyError, ValueError, RecursionError):
         records = {}
     if not records or "reduction" in attributes:  # only other operations store a reduction
         raise ArgumentError("forward", path, "a file that attention has written", LEAVE_OUT)
+    if stored.mask != attention.mask and is_earlier_condition(stored.mask, attention.mask, inputs):
+        stored = replace(stored, mask=attention.mask)
+    stored_facts = stored.to_dict()
     facts = attention.to_dict()
     current = describe_inputs(inputs, path, given={}, full=request.options.check_inputs == "full")
     changed = [name for name in Attention.facts if stored_facts.get(name) != facts.get(name)]

@@ -18,7 +18,8 @@ from .base import Mask
 from .condition import Condition, joined_by, true_runs, windows_in
 from .grid import GridWindow
 from .intervals import Full, layered, piecewise
-from .patterns import FEW_LAYERS, MAX_LAYERS, NEAR_KEYS, TILE, Integers, Outline, common_segments, runs_of
+from .patterns import FEW_LAYERS, MAX_LAYERS, NEAR_KEYS, TILE, Integers, Outline, common_segments
+from .sorted_keys import keys_above, with_differences_as_intervals
 from .tables import END, NOTHING, bridged, table_of
 
 # A stretch of at most this many tokens is evaluated token by token.
@@ -31,8 +32,11 @@ _MAX_GROUPS = 4096
 _ZERO = Range(0, 1)
 
 
-def resolved(mask: Condition, lengths: Mapping[str, int]) -> Mask:
-    """Return ``mask`` with tight intervals, for axes of these ``lengths``. Raises ArgumentError if it does not fit."""
+def resolved(mask: Condition, lengths: Mapping[str, int], *, with_differences: bool = False) -> Mask:
+    """Return ``mask`` with tight intervals, for axes of these ``lengths``. Raises ArgumentError if it does not fit.
+
+    ``with_differences``, it also looks for the intervals of comparisons such as ``abs(time[query] - time[key]) < 9``.
+    """
     check_tables(mask.node, lengths, "mask")
     # Nothing is known about the boolean arrays of the call, so only the other parts can give intervals.
     parts = parts_of("and", mask.node)
@@ -45,6 +49,8 @@ def resolved(mask: Condition, lengths: Mapping[str, int]) -> Mask:
     def of_head(batch: int, head: int) -> Outline:
         head_node = substituted(node, {"batch": float(batch), "head": float(head)})
         _check_numbers(head_node, lengths)
+        if with_differences and max(lengths["query"], lengths["key"]) <= _MAX_TOKENS:
+            head_node = with_differences_as_intervals(head_node, lengths)
         outline = _outline(head_node, lengths["query"], lengths["key"])
         if isinstance(outline.intervals, GridWindow) and batch_count * head_count > 1:  # masks of heads need tables
             return Outline(outline.intervals.outline, False)
@@ -200,20 +206,12 @@ def _of_comparison(name: str, a: Node, b: Node, queries: int, keys: int) -> Outl
         a, b = ("negative", b), ("negative", a)
     if (variables_of(a), variables_of(b)) != ({"query"}, {"key"}):
         return None
+    if name == "less":
+        intervals = keys_above(a, b, queries, keys, max_steps=_MAX_TOKENS)
+        return None if intervals is None else Outline(intervals, True)
     sides = (values(side, Range(0, queries), Range(0, keys)) for side in (a, b))
     of_query, of_key = (side.ravel().astype(np.int64, copy=False) for side in sides)
-    if name == "equal":
-        return common_segments(of_query, of_key)
-    starts, numbers = runs_of(of_query)
-    if (of_key[1:] >= of_key[:-1]).all():
-        low = np.searchsorted(of_key, numbers, "right")
-        high = np.full_like(starts, keys)
-    elif (of_key[1:] <= of_key[:-1]).all():
-        low = np.zeros_like(starts)
-        high = keys - np.searchsorted(of_key[::-1], numbers, "right")
-    else:
-        return None
-    return Outline(piecewise(table_of(starts, low, high)), True)
+    return common_segments(of_query, of_key)
 
 
 def _envelope(node: Node, queries: int, keys: int) -> Mask:

@@ -1,0 +1,109 @@
+"""Conditions on a difference of positions become intervals if the keys are sorted, and keep their pairs in any case."""
+
+from collections import Counter
+
+import numpy as np
+import pytest
+from support.cases.dense import assert_close, dense
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.scoring.expressions.integers import values
+from cqsa_arrays.scoring.masking import sorted_keys
+from cqsa_arrays.scoring.masking.condition import Condition, tree_of
+from cqsa_arrays.scoring.ranges import Range
+
+# a and b are the positions of the queries and the keys, r is a number, and s has one for each query.
+FORMS = (
+    "abs(a[query] - b[key]) <= r",
+    "r > abs(b[key] - a[query])",
+    "abs(a[query] - b[key]) > r",
+    "~(abs(a[query] - b[key] + 3) >= r)",
+    "abs(a[query] - b[key]) <= s[query]",
+    "abs(a[query] - b[key]) <= r * (head + 1)",
+    "2 * abs(-3 * (a[query] - b[key])) - 1 < r",
+    "(a[query] - b[key] >= 0) & (a[query] - b[key] < r)",
+    "(abs(a[query] - b[key]) < r) | (key < 2)",
+    "a[query] + b[key] < r",
+    "a[query] - b[key] == r",
+    "abs(a[query] - b[key]) == r",
+    "abs(a[query] // 9 - b[key] // 9) <= 1",
+    "abs(query // 7 - key // 5) <= r // 9",
+    "abs(2 * query - key) < r",
+)
+
+
+def planned_mask(mask, queries, keys, **keywords):
+    q, k = np.zeros((2, queries, 1)), np.zeros((2, keys, 1))
+    return cqsa.plan(q, k, k, mask=mask, device="cpu", **keywords).problem.attention.mask
+
+
+def booleans(mask, queries, keys):
+    heads = [values(tree_of(mask.of(0, head)), Range(0, queries), Range(0, keys)) for head in range(2)]
+    return np.stack([np.broadcast_to(shown, (queries, keys)) for shown in heads]).astype(bool)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_random_positions(form, monkeypatch):
+    monkeypatch.setattr(sorted_keys, "_SLICE_TOKENS", 16)
+    rng = np.random.default_rng(FORMS.index(form))
+    reached = Counter()
+    for order in ("rising", "falling", "unsorted") * 3:
+        queries, keys = rng.integers(20, 60, 2).tolist()
+        a, b = np.sort(rng.integers(-40, 40, queries)), np.sort(rng.integers(-40, 40, keys))
+        b = {"rising": b, "falling": b[::-1], "unsorted": rng.permutation(b)}[order]
+        arrays = {"a": rng.permutation(a) if rng.random() < 0.3 else a, "b": b, "s": rng.integers(0, 20, queries)}
+        source = f"lambda head, query, key: {form}"
+        reach = {"r": int(rng.integers(1, 30))}
+        causal = bool(rng.integers(2))
+
+        expected = eval(source, arrays | reach)(*np.ogrid[:2, :queries, :keys]) & np.ones((2, 1, 1), bool)
+        expected &= np.tri(queries, keys, dtype=bool) | (not causal)
+        if not expected.any():
+            continue
+        function = eval(source, {name: cqsa.table(array) for name, array in arrays.items()} | reach)
+        mask = planned_mask(cqsa.visible(function), queries, keys, causal=causal)
+        np.testing.assert_array_equal(booleans(mask, queries, keys), expected)
+        if order != "unsorted":
+            assert not isinstance(mask, Condition)
+        reached[order] += 1
+    assert len(reached) == 3
+
+
+def window(queries, keys, reach):
+    a, b = cqsa.table(queries), cqsa.table(keys)
+    return cqsa.visible(lambda query, key: abs(a[query] - b[key]) <= reach)
+
+
+def test_the_work_is_that_of_the_visible_pairs():
+    x = np.zeros((20_000, 1))
+    positions = 10 * np.arange(20_000)
+    assert cqsa.plan(x, x, x, mask=window(positions, positions, 25)).problem.pairs == 5 * 20_000 - 6
+
+
+def test_results_and_gradients():
+    rng = np.random.default_rng(0)
+    x = rng.standard_normal((500, 4))
+    positions = np.cumsum(rng.integers(0, 9, 500))
+    shown = abs(positions[:, None] - positions) <= 40
+    mask = window(positions, positions, 40)
+    assert_close(cqsa.attention(x, x, x, mask=mask), dense(x, x, x, shown))
+    assert_close(*(np.array(cqsa.attention_backward(x, x, x, x, mask=given)) for given in (mask, shown)))
+
+
+def test_a_window_that_hides_all_keys_gives_zeros():
+    x = np.ones((50, 2))
+    assert not cqsa.attention(x, x, x, mask=window(10 * np.arange(50), 10 * np.arange(50) + 5, 2)).any()
+
+
+def test_sums_that_could_overflow_are_not_formed():
+    position = cqsa.table(2**52 + np.arange(30))
+    mask = planned_mask(cqsa.visible(lambda query, key: 2048 * abs(position[query] - position[key]) < 5000), 30, 30)
+    assert isinstance(mask, Condition)
+    np.testing.assert_array_equal(booleans(mask, 30, 30)[0], abs(np.subtract.outer(range(30), range(30))) < 3)
+
+
+def test_no_table_of_all_rows_is_made_for_a_condition_without_one():
+    tokens = 2 * sorted_keys._FEW_STEPS
+    assert isinstance(
+        planned_mask(cqsa.visible(lambda query, key: abs(2 * query - key) < 9), tokens, tokens), Condition
+    )
