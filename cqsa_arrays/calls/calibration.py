@@ -1,8 +1,8 @@
 """Measurements of this machine, kept in the user's cache folder for each version of the package.
 
-``cqsa doctor`` and each long run measure a speed: the machine's rate divided by the reference rate that the planner
-assumes. Speeds correct expected times, and never change which plan is chosen. ``cqsa tune`` tries the plans of one
-problem, and the fastest is chosen from then on.
+``cqsa doctor`` and long runs of plain arithmetic measure a speed: the machine's rate divided by the reference rate that
+the planner assumes. Speeds correct expected times, and never change which plan is chosen. ``cqsa tune`` tries the plans
+of one problem, and the fastest is chosen from then on.
 """
 
 from __future__ import annotations
@@ -34,8 +34,10 @@ from ..planner import (
 from ..planner.cost import kernel_s
 from ..planner.groups import COLUMNS, ROWS
 from ..planner.kernel import GpuCode
-from ..planner.protocols import Compiled
+from ..planner.protocols import Compiled, OnGpu
 from ..planner.symmetry import is_symmetric
+from ..scoring.masking.condition import Condition
+from ..scoring.masking.intervals import Causal, Full, Window
 from ..system.codefiles import CodeFile, home_folder
 from ..system.devices import Gpu
 from ..system.gpu_models import model_key
@@ -45,7 +47,9 @@ DEFAULT_FOLDER = "~/.cache/cqsa_arrays"
 # Shorter or smaller runs say little about a machine.
 MIN_BUSY_S = 3.0
 MIN_ROWS = 1000
-# Under a narrow window, shorter chunks spend their time in Python.
+MIN_KEYS = 1000
+# Shorter chunks spend their time in Python, and even more so under a narrow window in a grid.
+MIN_CHUNK = 1000
 MIN_WINDOW_CHUNK = 1 << 15
 # A stored speed is replaced only if it has changed by more than this fraction.
 MIN_CHANGE = 0.1
@@ -118,21 +122,42 @@ def learn(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: float = math.in
 
 
 def _is_representative(plan: Plan, gpu: Gpu | None, report: RunReport, cpu_s: float) -> bool:
-    """Whether a run shows the speed of its device: it was long, and did not wait for a disk or share the machine."""
+    """Whether a run shows the speed of its device: it was long, spent its time on arithmetic, and had the machine."""
     problem = plan.problem
     if plan.lanes != 1 or problem.skipping is not None:
         return False
     if report.busy_s < MIN_BUSY_S or problem.query_tokens < MIN_ROWS:
         return False
     if gpu is not None:
-        return not problem.on_disk_bytes
+        # Speeds are kept for each kernel and hook. So conditions, scores, biases and the window kernel have theirs.
+        has_window_kernel = OnGpu.of(problem.reduction).walked_window(problem) is not None
+        return not problem.on_disk_bytes and (has_window_kernel or _has_long_rows(problem))
     # The speed of a processor is that of ordinary attention.
     if not Compiled.of(problem.reduction).calibrates or is_symmetric(problem, plan.chosen.residency):
         return False
+    return _is_plain_arithmetic(plan) and had_processors(plan, report, cpu_s)
+
+
+def _is_plain_arithmetic(plan: Plan) -> bool:
+    """Whether the time of a run on the CPU goes into plain pairs, and not into a mask, a score, a bias or Python."""
+    problem = plan.problem
     sizes = plan.chosen.residency
-    if Compiled.of(problem.reduction).diagonals(problem) and min(sizes.query_chunk, sizes.key_chunk) < MIN_WINDOW_CHUNK:
+    attention = problem.attention
+    if isinstance(attention.mask, Condition) or attention.bias is not None or problem.bias is not None:
         return False
-    return had_processors(plan, report, cpu_s)
+    if attention.score.formula is not None:
+        return False
+    if Compiled.of(problem.reduction).diagonals(problem):  # that kernel has a speed of its own
+        return min(sizes.query_chunk, sizes.key_chunk) >= MIN_WINDOW_CHUNK
+    # Other masks may leave most of a computed tile hidden.
+    if not isinstance(attention.mask, (Full, Causal, Window)) or not attention.score.is_product:
+        return False
+    return _has_long_rows(problem) and min(sizes.query_chunk, sizes.key_chunk) >= MIN_CHUNK
+
+
+def _has_long_rows(problem: Problem) -> bool:
+    """Whether a row sees so many keys that its own cost, and the hidden pairs at its ends, do not matter."""
+    return problem.pairs >= MIN_KEYS * problem.batch * problem.query_heads * problem.query_tokens
 
 
 def had_processors(plan: Plan, report: RunReport, cpu_s: float) -> bool:
