@@ -47,7 +47,7 @@ from ..system.devices import Gpu
 from ..system.disks import can_name_a_file
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
-from ..system.limits import machine_bytes, processors, room_bytes
+from ..system.limits import THREADS_VARIABLE, machine_bytes, processors, room_bytes, thread_limit
 from ..system.trace import is_timeline
 from ..system.units import format_bytes, parse_bytes, parse_seconds
 from ..system.wording import Choice, Phrase
@@ -316,9 +316,30 @@ def check_durable_inputs(inputs: Inputs) -> None:
 
 def machine(options: Options, gpu: Gpu | None) -> Machine:
     """Return the number of threads, the size of the page cache to expect, and whether a GPU computes."""
-    threads = int(options.threads or processors())
     cache_bytes = machine_bytes() // 2
-    return Machine(threads, cache_bytes, Rates(), gpu is not None)
+    return Machine(max_threads(options, gpu), cache_bytes, Rates(), gpu is not None)
+
+
+def max_threads(options: Options, gpu: Gpu | None) -> int:
+    """Return the threads of the options, or else one for each processor, within the limit of the environment."""
+    if options.threads:
+        return int(options.threads)
+    return _limit_of_environment(options, gpu) or processors()
+
+
+def thread_reason(options: Options, gpu: Gpu | None) -> str:
+    """Return why the environment keeps a call from using every processor, for its plan; "" if it does not."""
+    limit = _limit_of_environment(options, gpu)
+    return "" if limit is None else f"at most {limit}, because of {THREADS_VARIABLE}"
+
+
+def _limit_of_environment(options: Options, gpu: Gpu | None) -> int | None:
+    """Return the ``thread_limit`` if it applies to a call, and is less than the number of processors."""
+    # The stored plan of a durable job would pass the limit on to other workers. For a GPU, threads only move data.
+    if options.threads or options.durable or gpu is not None:
+        return None
+    limit = thread_limit()
+    return limit if limit is not None and limit < processors() else None
 
 
 def checked_integer(value: Any, argument: str, least: int, remedy: str, most: int | None = None) -> int:
@@ -411,7 +432,7 @@ def share_threads(inputs: Inputs, memory: int | str | None, options: Options, *,
             budget_bytes = resolve_budget(memory, options, None, ()).memory_bytes if may_spend else 0
             gets_share = budget_bytes >= LARGE_BUDGET_BYTES or isinstance(source, BoxSource)
             allowed_bytes = int(budget_bytes * DECODING_SHARE) if gets_share else 0
-            source.use_threads(machine(options, None).threads, allowed_bytes)
+            source.use_threads(max_threads(options, None), allowed_bytes)
 
 
 def result_of_lanes(result: Result) -> Result:

@@ -27,7 +27,7 @@ from ..storage.libraries.host import base_memmap, is_mapped
 from ..storage.opening.adapters import is_plain
 from ..system.addresses import address_of, address_range, ranges_overlap
 from ..system.gpu_scope import is_cupy
-from ..system.limits import processors
+from ..system.limits import processors, thread_limit
 from .options import DEFAULTS
 from .request import NO_STATE, Request
 
@@ -88,6 +88,7 @@ class LoopKey(NamedTuple):
     has_distance_bias: bool
     q_is_k: bool
     processors: int
+    thread_limit: int | None
     cupy: object  # the module, if it is imported: "auto" may then choose another device
     arrays: tuple[ArrayKey, ...]
     out: tuple[OutKey, ...]
@@ -166,6 +167,7 @@ def describe_call(request: Request) -> CallDescription | None:
         has_distance_bias=request.distance_bias is not None,
         q_is_k=has_points and address_of(arrays["q"]) == address_of(arrays["k"]),
         processors=processors(),
+        thread_limit=thread_limit(),
         cupy=sys.modules.get("cupy"),
         arrays=array_keys,
         out=out_keys,

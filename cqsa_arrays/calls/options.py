@@ -60,7 +60,8 @@ class Options:
         perfect difference set and lets a task fit in memory.
     threads : int, optional
         Number of threads. By default there is one for each processor that the process may use, unless more threads
-        would exceed the budget or would not speed up the call. The number of threads does not change the result of a
+        would exceed the budget or would not speed up the call. The environment variable ``OMP_NUM_THREADS`` limits
+        this default for a call on the CPU that is not durable. The number of threads does not change the result of a
         given plan, but under a tight budget it can lead to a different plan, which rounds differently.
     kernel : {"auto", "vector", "numba"}, default "auto"
         Which CPU kernel to use. "vector" is the fast kernel. "numba" computes `attention`, `statistics` and

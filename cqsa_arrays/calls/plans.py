@@ -126,7 +126,7 @@ def _completed(plan: Plan, machine: Machine, options: Options, gpu: Gpu | None, 
     """Return ``plan`` with its times and kernel, divided into ``lanes``, and with commits if it is durable."""
     plan = calibrated(plan, machine, gpu)
     plan = with_kernel(plan, gpu)
-    plan = replace(plan, reads=options.reads)
+    plan = replace(plan, reads=options.reads, thread_reason=arguments.thread_reason(options, gpu))
     if lanes == 1 and not options.durable:
         return plan
     # Only some devices split the first and the last group of heads. Turn that off, because all workers of a job must

@@ -154,7 +154,7 @@ def _first_pass(checked: Pass) -> FirstPass:
         row_input, _ = reduction.labelled_like(output.name)
         is_along_keys[output.name] = row_input in keys.sources
     budget = arguments.resolve_budget(request.memory, request.options, request.out, checked.gpus)
-    threads = arguments.machine(request.options, None).threads
+    threads = arguments.max_threads(request.options, checked.gpu)
     room_bytes = _spare_host_bytes(checked, budget)
     on_gpu = bool(checked.gpus)
     is_top_k = relevance.bits is None

@@ -45,9 +45,9 @@ from ..system.errors import DeviceError, DeviceMemoryError, KernelError
 from ..system.gpu_capture import is_capturing, refuse_in_capture, rehearsal
 from ..system.gpu_scope import gpu_scope, is_cupy, synchronize
 from ..system.lazy_loading import LazyModule
-from ..system.limits import processors, room_bytes
+from ..system.limits import room_bytes
 from ..system.workers import stack_bytes
-from .arguments import DEFAULT_SHARE, compute_dtype, resolve_budget
+from .arguments import DEFAULT_SHARE, compute_dtype, max_threads, resolve_budget
 from .destinations import gpu_of_results, result_arrays
 from .out_arrays import copy_result, given_arrays
 from .prepare import problem_of
@@ -267,7 +267,7 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
         return None
     if request.state.result_positions:  # the results must be put into the order of the caller's labels
         return None
-    threads = _threads(request)
+    threads = _threads(passes[-1])
 
     steps: list[WholeStep] = []
     sources: dict[InputKey, TokenSource] = {}
@@ -344,8 +344,8 @@ def _host_room_bytes(checked: Pass, copies: Sequence[TokenSource]) -> int:
     return (budget.host_bytes or 0) - UPLOAD_HOST_FACTOR * uploaded_bytes
 
 
-def _threads(request: Request) -> int:
-    return int(request.options.threads or processors())
+def _threads(checked: Pass) -> int:
+    return max_threads(checked.request.options, checked.gpu)
 
 
 def max_workspace_bytes(gpu: Gpu | None) -> int:
@@ -482,14 +482,14 @@ def _kernel(checked: Pass) -> WholeKernel | None:
         kernel = attention_kernel(checked)
         if kernel is not None or checked.gpus:
             return kernel
-    return _step(problem_of(checked), _threads(checked.request), checked.gpu)
+    return _step(problem_of(checked), _threads(checked), checked.gpu)
 
 
 def attention_kernel(checked: Pass) -> WholeKernel | None:
     """Return the kernel of a reduction that ``HasWholeKernel``; None if it has none, or that allocates too much."""
     reduction = cast("HasWholeKernel", checked.request.reduction)
     gpu = checked.gpu
-    kernel = reduction.whole_kernel(checked.inputs, checked.attention, _threads(checked.request), gpu=gpu is not None)
+    kernel = reduction.whole_kernel(checked.inputs, checked.attention, _threads(checked), gpu=gpu is not None)
     if gpu and kernel is not None and cast("DeviceKernel", kernel).allocated_bytes > max_workspace_bytes(gpu):
         return None
     return kernel

@@ -110,6 +110,8 @@ class Plan:
     skipping_disk_bytes: int = 0
     # Whether ``reason`` compares the estimated times of the two covers.
     reason_quotes_times: bool = field(default=False, compare=False)
+    # How the environment limits the threads, if it does.
+    thread_reason: str = ""
 
     @property
     def read_methods(self) -> dict[str, ReadMethod]:
@@ -306,6 +308,8 @@ class Plan:
         values = self.to_dict()
         if self.skipping_disk_bytes:
             values["skipping_disk_bytes"] = self.skipping_disk_bytes
+        if self.thread_reason:
+            values["thread_reason"] = self.thread_reason
         if self.window_obstacle:
             values["window_obstacle"] = self.window_obstacle
         values["reads"] = {name: asdict(method) for name, method in self.read_methods.items()}
@@ -334,6 +338,8 @@ class Plan:
         lines = [f"plan {self.identity} on {self.device}{threads}", *self._model_lines()]
         if self.device_reason:
             lines.append(f"  device       the CPU: {self.device_reason}")
+        if self.thread_reason:
+            lines.append(f"  threads      {self.thread_reason}")
         lines.append(f"  reduction    {problem.reduction}")
         lines.append(self._shapes_line())
         types = f"{problem.rows.dtype} -> {problem.compute_dtype}"

@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import re
+
 from .platforms import host
 from .workers import stack_bytes
+
+THREADS_VARIABLE = "OMP_NUM_THREADS"
+# OpenMP allows a list, whose later numbers are for nested regions.
+_THREAD_COUNTS = re.compile(r"\s*(\d{1,9})\s*(,\s*\d+\s*)*", re.ASCII)
 
 
 def machine_bytes() -> int:
@@ -19,6 +26,15 @@ def available_bytes() -> int:
 def processors() -> int:
     """Processors that this process may use: those it is allowed, or the quota of its container, rounded up."""
     return host.processors()
+
+
+def thread_limit() -> int | None:
+    """The threads that OMP_NUM_THREADS allows, as pools of workers set it; None if it is unset or invalid."""
+    text = os.environ.get(THREADS_VARIABLE)
+    match = _THREAD_COUNTS.fullmatch(text) if text else None
+    if match is None:
+        return None
+    return int(match[1]) or None
 
 
 def room_bytes() -> int | None:

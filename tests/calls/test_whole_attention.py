@@ -33,8 +33,7 @@ from cqsa_arrays.calls import arguments, whole_call
 
 @pytest.fixture(autouse=True)
 def two_processors(monkeypatch):
-    for module in (arguments, whole_call):
-        monkeypatch.setattr(module, "processors", lambda: 2)  # one thread helps the caller, on any machine
+    monkeypatch.setattr(arguments, "processors", lambda: 2)  # one thread helps the caller, on any machine
 
 
 @pytest.mark.slow
