@@ -2,11 +2,13 @@
 
 import numpy as np
 import pytest
+from store_differences import JOBS, attend, backward, near
 from support.cases.dense import assert_close, dense
-from support.cases.difference_jobs import ARCHIVE, JOBS, attend, backward, near
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
+
+ARCHIVE = "299b0d4-differences"
 
 
 @pytest.fixture(autouse=True)

@@ -1,9 +1,10 @@
-"""Jobs under windows over sorted positions, which 0.9.0 stored as conditions. To store them again, from tests/:
+"""Store stopped jobs under windows over sorted positions, which releases up to 299b0d4 record as conditions.
 
-PYTHONPATH=CHECKOUT:releases python -m support.cases.difference_jobs
+PYTHONPATH=CHECKOUT:tests python tests/releases/store_differences.py COMMIT
 """
 
 import os
+import sys
 import tarfile
 from contextlib import chdir
 from functools import partial
@@ -15,7 +16,6 @@ from store_release import PLAIN_AVX2, STORED, stopped_at
 
 import cqsa_arrays as cqsa
 
-ARCHIVE = "299b0d4-differences"
 TOKENS = np.arange(600)
 POSITIONS = np.cumsum(TOKENS * TOKENS % 7)
 NEAR = abs(POSITIONS[:, None] - POSITIONS) <= 90
@@ -49,7 +49,7 @@ def backward(keywords, out):
 
 if __name__ == "__main__":
     os.environ.update(PLAIN_AVX2)
-    with tarfile.open(STORED / f"{ARCHIVE}.tar.xz", "w:xz") as archive:
+    with tarfile.open(STORED / f"{sys.argv[1]}-differences.tar.xz", "w:xz") as archive:
         for name, (keywords, _) in JOBS.items():
             with TemporaryDirectory() as folder, chdir(folder):
                 np.save("x.npy", np.random.default_rng(0).integers(-8, 8, (len(TOKENS), 2)).astype("f4") / 4)
