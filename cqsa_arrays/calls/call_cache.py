@@ -33,7 +33,7 @@ from ..system.addresses import address_of
 from ..system.caches import clear_plan_caches
 from ..system.devices import MIN_GPU_FLOPS, Gpu
 from .call_key import CallDescription, LoopKey, describe_call
-from .large_integers import is_wide_integer, warn_of_rounded_points
+from .large_integers import is_wide_integer, points_among, warn_of_rounded_points
 from .masks import resolve_mask, warn_of_missing_batch
 from .request import Pass, Request
 from .scores import checked_bias
@@ -100,7 +100,7 @@ class _AttentionLoop:
         inputs = Inputs(**{key.name: described[key].source(description.arrays) for key in described})
         mask = self.fixed_mask
         if mask is None:
-            warn_of_missing_batch(request, request.mask, inputs)
+            warn_of_missing_batch(request, inputs)
             mask = resolve_mask(request.causal, request.mask, inputs)
         attention = Attention(mask, self.score, checked_bias(request.distance_bias, heads=inputs.q.shape[1]))
         checked = Pass(request, inputs, inputs.q, attention, self.outputs, began=0.0, gpus=self.gpus)
@@ -154,8 +154,8 @@ def run_cached(request: Request, description: CallDescription) -> dict[str, Any]
     if cached.needs_float64 is not None and cached.needs_float64(arrays):
         return None
     if request.score is not None and any(is_wide_integer(array.dtype) for array in arrays.values()):
-        points = {key.name: described.source(arrays) for key, described in cached.inputs.items()}
-        warn_of_rounded_points(request.score, points)
+        inputs = {key.name: described.source(arrays) for key, described in cached.inputs.items()}
+        warn_of_rounded_points(request.score, points_among(inputs))
     in_place: dict[InputKey, Any] = {}
     sources: dict[InputKey, TokenSource] = {}
     for key, described in cached.inputs.items():

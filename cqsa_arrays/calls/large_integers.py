@@ -28,13 +28,17 @@ def is_wide_integer(dtype: np.dtype) -> bool:
     return dtype.kind in "iu" and dtype.itemsize == 8
 
 
-def warn_of_rounded_points(score: object, inputs: Mapping[str, TokenSource]) -> None:
-    """Warn if a sample of q or k is rounded too coarsely for the bandwidth of a gaussian or laplacian ``score``."""
+def points_among(inputs: Mapping[str, TokenSource]) -> dict[str, TokenSource]:
+    """Return the inputs whose rows a score compares."""
+    return {name: inputs[name] for name in ("q", "k") if name in inputs}
+
+
+def warn_of_rounded_points(score: object, points: Mapping[str, TokenSource]) -> None:
+    """Warn if a sample of ``points`` is rounded too coarsely for the bandwidth of a gaussian or laplacian ``score``."""
     if not isinstance(score, Distance) or score.formula is not None:
         return
-    for name in ("q", "k"):
-        source = inputs.get(name)
-        if source is None or not is_wide_integer(unconverted(source).dtype):
+    for name, source in points.items():
+        if not is_wide_integer(unconverted(source).dtype):
             continue
         if patches_in(source) is not None:  # they can be read only once the run has prepared their array
             continue
@@ -44,7 +48,7 @@ def warn_of_rounded_points(score: object, inputs: Mapping[str, TokenSource]) -> 
         if shares.max() > MAX_STEP_SHARE:
             logger.warning(
                 "%s has integers beyond 2^53, which are rounded to multiples of %d, or %.2g times the bandwidth."
-                " Subtract one reference value, such as the first point, from q and k while they are still integers",
+                " Subtract one reference value, such as the first point, from all points while they are still integers",
                 name, steps[shares.argmax()], shares.max(),
             )  # fmt: skip
             return

@@ -124,9 +124,10 @@ def check_sizes(mask: Mask, inputs: Inputs) -> None:
                 raise ArgumentError("mask", found, expected, remedy)
 
 
-def warn_of_missing_batch(request: Request, mask: Mask, inputs: Inputs) -> None:
+def warn_of_missing_batch(request: Request, inputs: Inputs) -> None:
     """Warn if a condition depends on the batch entry, and the axis that probably has the entries counts as heads."""
-    if not isinstance(mask, Condition) or request.layout is not None or request.state.is_earlier_pass:
+    mask = request.mask
+    if not isinstance(mask, Condition) or request.layout is not None:
         return
     if _may_mean_batch(inputs) and _uses_batch(mask.node):
         logger.warning("mask depends on batch, which is always 0 here. %s", _FIRST_AXIS_IS_HEADS)

@@ -254,6 +254,8 @@ def _open_pairs(
         return open_array(matched["mask"], "mask", keeps_column=keeps_column)
 
     mask = masks.checked_mask(request.mask)
+    if callable(request.mask):  # later steps need not call the user's function again
+        request = replace(request, mask=mask)
     bias = None if given["bias"] is None else open_array(matched_bias, "bias")
     check_windows(mask, inputs)
     if stored is not None:  # a resumed job has its mask already, and needs only the arrays
@@ -281,7 +283,6 @@ def _open_pairs(
         }
         inputs = inputs.updated(bias=bias, **sources)
         check_patches(request, inputs)
-    masks.warn_of_missing_batch(request, mask, inputs)
     resolved = masks.resolve_mask(request.causal, mask, inputs, for_diagonals=for_diagonals)
     if record is not None:
         resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)

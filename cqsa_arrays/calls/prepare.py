@@ -30,7 +30,6 @@ from .destinations import checked_outputs, describe_result
 from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
 from .grids import has_patches, share_missing_cells, watch_overflow
-from .large_integers import warn_of_rounded_points
 from .open_inputs import open_inputs
 from .options import DEFAULTS
 from .out_arrays import with_disk_targets
@@ -88,8 +87,6 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
     rows = inputs.named[request.reduction.inputs[0].name]
     if request.layout is None and "q" in inputs.named:
         _warn_of_swapped_axes(inputs.q)
-    if request.score is not None and not (request.dry_run or request.state.is_earlier_pass):
-        warn_of_rounded_points(attention.score, inputs.named)
     if request.options.durable:
         arguments.check_durable_inputs(inputs)
     outputs = checked_outputs(request, inputs, rows)

@@ -9,6 +9,7 @@ import cqsa_arrays as cqsa
 OFFSETS = 10 * np.arange(300)
 TIMES = 1_700_000_000_000_000_000 + OFFSETS  # float64 has steps of 256 here
 VALUES = np.sin(np.arange(300) / 9)
+DURABLE = cqsa.Options(durable=True)
 
 
 @pytest.fixture
@@ -61,7 +62,20 @@ def test_either_input_in_any_form(warnings_of, tmp_path):
     [
         lambda q, k, score: cqsa.top_k(q, k, 3, score=score),
         lambda q, k, score: cqsa.attention_backward(q, k, VALUES, VALUES, score=score),
+        lambda q, k, score: cqsa.attention_backward(q, k, VALUES, VALUES, score=score, out="out.h5"),
+        lambda q, k, score: cqsa.attention_backward(q, k, VALUES, VALUES, score=score, out="out.h5", options=DURABLE),
     ],
+    ids=["top_k", "backward", "backward to a file", "durable backward"],
 )
-def test_other_operations_warn_once(warnings_of, operation):
+def test_other_operations_warn_once(warnings_of, operation, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     assert len(warnings_of(TIMES, TIMES, cqsa.gaussian(30), operation)) == 1
+
+
+def test_a_kernel_matrix_warns_once_and_names_its_own_argument(warnings_of):
+    def two_products(x, y, score):
+        matrix = cqsa.kernel_matrix(x, y, score=score)
+        return matrix @ (matrix @ VALUES)
+
+    [message] = warnings_of(OFFSETS, TIMES, cqsa.gaussian(30), two_products)
+    assert message.startswith("y ")

@@ -15,12 +15,15 @@ def padding():
     return cqsa.visible(lambda key, batch: key < 20 - 5 * batch)
 
 
-def test_a_condition_on_the_batch_of_three_axes_warns_once(caplog):
+def test_a_condition_on_the_batch_of_three_axes_warns_once(caplog, tmp_path):
+    durable = {"out": tmp_path / "out.h5", "options": cqsa.Options(durable=True)}
     cqsa.attention(X, X, X, mask=cqsa.visible(lambda key: key < 9))  # so that the next call comes from the cache
     calls = (
         lambda: cqsa.attention(X, X, X, mask=padding()),
         lambda: cqsa.attention(X, X, X, mask=lambda key, batch: key < 20 - 5 * batch),
         lambda: cqsa.attention_backward(X, X, X, X, mask=padding() & cqsa.causal()),
+        lambda: cqsa.attention_backward(X, X, X, X, mask=padding(), **durable),
+        lambda: cqsa.plan(X, X, X, mask=padding()),
     )
     for call in calls:
         caplog.clear()

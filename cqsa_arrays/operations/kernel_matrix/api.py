@@ -14,6 +14,7 @@ import numpy as np
 
 from ...calls.arguments import named_array
 from ...calls.grids import patches_refusal
+from ...calls.large_integers import warn_of_rounded_points
 from ...calls.missing_values import filled_inputs, missing_places
 from ...calls.options import DEFAULTS, Options, with_option_advice
 from ...calls.passes import check_call
@@ -257,6 +258,7 @@ def matrix_of(request: Request) -> KernelMatrix:
         watch.add(checked.inputs)
         products = Products(checked)
         _warn_of_missing_points(checked)
+        warn_of_rounded_points(request.score, {own_name: checked.inputs[name] for name, own_name in _NAMES.items()})
         rows = axis_of_points(named_array(x, "x", None, options))
         columns = rows if y is None else axis_of_points(named_array(y, "y", None, options))
         watch.check()
