@@ -30,6 +30,13 @@ from .grids import check_plain_pairs
 from .request import Request
 
 logger = logging.getLogger("cqsa_arrays")
+# The search for the intervals of one head takes as long as evaluating a condition for about this many pairs.
+_PAIRS_PER_SEARCH = 1 << 20
+_FEW_SEARCHES = 64
+# The intervals of this many rows take 10 MiB, and 50 MiB while they are computed.
+_FEW_ROWS = 1 << 18
+# Intervals for rows with fewer keys than this would not speed up a call much.
+_FEW_KEYS = 1024
 _FIRST_AXIS_IS_HEADS = (
     "The first of three axes counts as heads. If it is the batch, pass q[:, None], and the other inputs likewise"
 )
@@ -101,9 +108,24 @@ def with_sorted_differences(mask: Mask, inputs: Inputs) -> Mask:
     """
     if not isinstance(mask, Condition) or windows_in(mask) or not has_differences(mask.node):
         return mask
+    if _intervals_cost_more(mask, inputs):
+        return mask
     tighter = resolved(mask, inputs.lengths, with_differences=True)
     # A call refuses intervals without any pair, but accepts a condition that turns out to hide all.
     return tighter if visible_pairs(tighter, *inputs.lengths.values()) else mask
+
+
+def _intervals_cost_more(mask: Condition, inputs: Inputs) -> bool:
+    """Whether the intervals of the differences in ``mask`` would take more time or memory than they are worth."""
+    batch, heads, queries, keys = inputs.lengths.values()
+    searches = Condition(mask.node).count(batch, heads)  # one for each entry and head that the tree tells apart
+    if searches > _FEW_SEARCHES and queries * keys < _PAIRS_PER_SEARCH:
+        return True
+    # Intervals lie outside the budget, and gain little if another part of the mask leaves each row few keys already.
+    if mask.count(batch, heads) * queries <= _FEW_ROWS:
+        return False
+    rows = batch * heads * queries
+    return visible_pairs(mask, batch, heads, queries, keys) < rows * min(_FEW_KEYS, keys // 8)
 
 
 def check_sizes(mask: Mask, inputs: Inputs) -> None:

@@ -7,6 +7,7 @@ import pytest
 from support.cases.dense import assert_close, dense
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls import masks
 from cqsa_arrays.scoring.expressions.integers import values
 from cqsa_arrays.scoring.masking import sorted_keys
 from cqsa_arrays.scoring.masking.condition import Condition, tree_of
@@ -107,3 +108,25 @@ def test_no_table_of_all_rows_is_made_for_a_condition_without_one():
     assert isinstance(
         planned_mask(cqsa.visible(lambda query, key: abs(2 * query - key) < 9), tokens, tokens), Condition
     )
+
+
+def mask_of_batch(mask, batch, tokens):
+    x = np.broadcast_to(np.float32(0), (batch, 1, tokens, 1))
+    return cqsa.plan(x, x, x, mask=mask, device="cpu").problem.attention.mask
+
+
+def test_many_short_sequences_are_not_searched_one_by_one():
+    position = cqsa.table(3 * np.arange(20))
+    mask = cqsa.visible(lambda batch, query, key: abs(position[query] - position[key]) <= batch)
+    assert isinstance(mask_of_batch(mask, 70, 20), Condition)
+    assert not isinstance(mask_of_batch(mask, 4, 20), Condition)
+
+
+def test_many_rows_that_see_few_keys_anyway_get_no_table(monkeypatch):
+    monkeypatch.setattr(masks, "_FEW_ROWS", 1500)
+    positions = 3 * np.arange(1000)
+    near = window(positions, positions, 25)
+    padding = cqsa.lengths([1000, 900])
+    assert isinstance(mask_of_batch(near & padding & cqsa.window(20, 20), 2, 1000), Condition)
+    assert not isinstance(mask_of_batch(near & padding, 2, 1000), Condition)
+    assert not isinstance(mask_of_batch(near & cqsa.window(20, 20), 2, 1000), Condition)
