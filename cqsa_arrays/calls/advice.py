@@ -98,14 +98,13 @@ def refuse_other_bias(bias: object) -> None:
         raise ArgumentError("bias", "several biases", "one", "Add them with +.")
 
 
-def refuse_causal_bias(array: object, argument: str, inputs: Inputs) -> None:
+def refuse_causal_bias(array: object, argument: str, queries: int, keys: int) -> None:
     """Raise ArgumentError for PyTorch's ``CausalBias``, a tensor whose memory is never filled."""
     module = sys.modules.get("torch.nn.attention.bias")
     if isinstance(array, getattr(module, "CausalBias", ())):
-        offset = inputs.lengths["key"] - inputs.lengths["query"]
         remedy = (
             "For causal_upper_left, pass mask=cqsa.causal(). For causal_lower_right, pass"
-            f" mask=cqsa.causal(offset={offset})."
+            f" mask=cqsa.causal(offset={keys - queries})."
         )
         raise ArgumentError(argument, "a CausalBias of PyTorch, whose elements mean nothing", "stored values", remedy)
 

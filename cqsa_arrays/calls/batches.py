@@ -16,6 +16,7 @@ from ..storage.opening.adapters import check_open, is_plain
 from ..storage.writing.targets import DiskTarget
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy, scope_of, synchronize, to_host
+from .advice import refuse_causal_bias
 from .masks import checked_mask, with_arrays
 from .masks import given_arrays as given_mask_arrays
 from .out_arrays import array_of, given_arrays
@@ -148,6 +149,7 @@ def _broadcast(array: Any, name: str, axes: tuple[int, ...]) -> Any:
     array_axes = _batch_axes(array, name)
     if not array_axes:  # None, or anything else without batch axes
         return array
+    refuse_causal_bias(array, name, *array.shape[-2:])  # its class is lost in the next step
     plain = as_array(array, name)
     # One entry for all, or one for each: reshape. For an array on a GPU, ``_merged`` raises if that needs a copy.
     if math.prod(array_axes) == 1 or (array_axes == axes and (plain.flags.c_contiguous or is_on_gpu(plain))):

@@ -175,7 +175,7 @@ def open_pairs(
     The last two axes of a ``transposed`` array are (keys, queries). A NumPy array with one element for each query is
     broadcast to all keys, unless the call ``keeps_column``. Raises ArgumentError or StorageError.
     """
-    refuse_causal_bias(array, argument, inputs)
+    refuse_causal_bias(array, argument, inputs.lengths["query"], inputs.lengths["key"])
     if argument == "bias" and type(array) is not np.ndarray:
         refuse_other_bias(array)
     if is_on_gpu(array):

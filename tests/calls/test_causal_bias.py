@@ -39,3 +39,11 @@ def test_the_causal_biases_of_torch_are_refused(name, use):
     cqsa.attention(Q, K, K, bias=torch.zeros(tuple(tensor.shape)))  # a cached call must not let it through
     with pytest.raises(cqsa.ArgumentError, match=ADVICE):
         cqsa.attention(Q, K, K, **USES[use](tensor))
+
+
+@pytest.mark.parametrize("argument", ["mask", "bias"])
+def test_with_several_batch_axes(monkeypatch, argument):
+    monkeypatch.setitem(sys.modules, "torch.nn.attention.bias", SimpleNamespace(CausalBias=CausalBias))
+    q, k = np.ones((2, 3, *Q.shape)), np.ones((2, 3, *K.shape))
+    with pytest.raises(cqsa.ArgumentError, match=ADVICE):
+        cqsa.attention(q, k, k, **{argument: np.zeros((2, 1, 1, 5, 20), "float32").view(CausalBias)})
