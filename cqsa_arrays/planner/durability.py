@@ -29,6 +29,11 @@ class Durability:
     disk_bytes: int
     part_s: float
 
+    def total_bytes(self, run_s: float) -> int:
+        """Return about how many bytes of states all commits write, if the lanes together compute for ``run_s``."""
+        period_s = max(self.interval_s, self.part_s)  # a commit waits for the end of a part
+        return int(run_s / period_s) * self.checkpoint_bytes if period_s else 0
+
     def __str__(self) -> str:
         written = f"at most {format_bytes(self.checkpoint_bytes)} of states"
         risk = format_seconds(self.interval_s + self.part_s)
@@ -64,16 +69,21 @@ def state_rows(problem: Problem, chosen: Candidate) -> int:
     return chosen.residency.query_chunk if chosen.cover == "rectangular" else problem.query_tokens
 
 
-def durability(problem: Problem, chosen: Candidate, rates: Rates, lanes: int, interval_s: float | None) -> Durability:
-    """Return how a job of ``lanes`` lanes is saved: every ``interval_s`` seconds or as ``MAX_COMMIT_SHARE`` allows."""
+def state_file_bytes(problem: Problem, chosen: Candidate, lanes: int) -> int:
+    """Return the disk space for the saved states of one lane, or of all ``lanes`` if they share rows."""
     rows = shared_rows(problem, chosen, lanes)
     if rows == 0:
         rows = state_rows(problem, chosen)
+    return 2 * rows * chosen.residency.state_row_bytes  # the last commit stays whole while the next is written
+
+
+def durability(problem: Problem, chosen: Candidate, rates: Rates, lanes: int, interval_s: float | None) -> Durability:
+    """Return how a job of ``lanes`` lanes is saved: every ``interval_s`` seconds or as ``MAX_COMMIT_SHARE`` allows."""
     if interval_s is None:
         interval_s = min_interval_s(problem, chosen, rates)
     return Durability(
         interval_s=interval_s,
         checkpoint_bytes=saved_bytes(problem, chosen),
-        disk_bytes=2 * rows * chosen.residency.state_row_bytes,
+        disk_bytes=state_file_bytes(problem, chosen, lanes),
         part_s=chosen.part_s,
     )

@@ -19,7 +19,7 @@ from ..system.units import counted, format_bytes, format_seconds
 from ..system.wording import Choice
 from .assignment import BALANCED, CYCLIC
 from .candidates import Candidate
-from .durability import Durability
+from .durability import Durability, state_file_bytes
 from .groups import Groups
 from .lane_division import group_count, lanes_read_bytes, longest_lane, shared_rows
 from .memory_table import MemoryTerm, for_devices, total_bytes
@@ -135,6 +135,11 @@ class Plan:
     def expected_s(self) -> float:
         """The expected run time on this machine, in seconds."""
         return self.measured_s[0] if self.measured_s else self.chosen.estimated_s
+
+    @property
+    def commit_bytes(self) -> int:
+        """About how many bytes of states all commits write; 0 unless the run is a durable job."""
+        return 0 if self.durability is None else self.durability.total_bytes(self.expected_s)
 
     @property
     def lanes_share_rows(self) -> bool:
@@ -312,6 +317,8 @@ class Plan:
             values["thread_reason"] = self.thread_reason
         if self.window_obstacle:
             values["window_obstacle"] = self.window_obstacle
+        if self.commit_bytes:
+            values["commit_bytes"] = self.commit_bytes
         values["reads"] = {name: asdict(method) for name, method in self.read_methods.items()}
         values["expected_s"] = self.expected_s
         values["rate_is_estimate"] = self.rate_is_estimate
@@ -418,18 +425,21 @@ class Plan:
             text += f", the largest with {extra_work:.0%} more work than the average"
         return text
 
-    def _lane_disk_bytes(self, candidate: Candidate) -> int:
-        """Return the disk space for the states of rows that lanes share."""
-        rows = shared_rows(self.problem, candidate, self.lanes)
-        if rows == 0:
-            return 0
-        files = 1
-        if self.durability is None:  # such a run merges each lane at once, in files that have all rows
-            rows = group_count(self.problem, candidate.batches, candidate.heads) * self.problem.query_tokens
-            files = 2
-            if self.budget.devices > 1:
-                files += self.budget.devices
-        return files * 2 * rows * candidate.residency.query_heads * self.problem.state.row_bytes
+    def _state_disk_bytes(self, candidate: Candidate) -> int:
+        """Return the disk space for states: those that do not fit in memory, that lanes share, or that a job saves."""
+        shares_rows = shared_rows(self.problem, candidate, self.lanes) > 0
+        if self.durability is not None:  # the states that do not fit in memory are in the same files
+            files = 1 if shares_rows else min(self.lanes, self.budget.devices)
+            return max(candidate.scratch_bytes, files * state_file_bytes(self.problem, candidate, self.lanes))
+        if not shares_rows:
+            return candidate.scratch_bytes
+        # A run that is not saved merges each lane at once, in files that have all rows.
+        rows = group_count(self.problem, candidate.batches, candidate.heads) * self.problem.query_tokens
+        files = 2
+        if self.budget.devices > 1:
+            files += self.budget.devices
+        file_bytes = 2 * rows * candidate.residency.query_heads * self.problem.state.row_bytes
+        return candidate.scratch_bytes + files * file_bytes
 
     def _memory_lines(self) -> list[str]:
         terms = [_term_line(term) for term in self.chosen.terms]
@@ -453,6 +463,9 @@ class Plan:
         if self.alternative is not None:
             seconds = self.measured_s[1] if self.measured_s else self.alternative.estimated_s
             rows.append(self._cost_row(self.alternative, seconds, "not chosen"))
+        if self.commit_bytes:
+            total = format_bytes(self.commit_bytes)
+            rows.append(f"  commits      write about {total} of states in all, which the table does not count")
         if self.may_skip:
             rows.append("  time         an upper bound, with every pair computed")
         if self.skipping_disk_bytes:
@@ -465,7 +478,7 @@ class Plan:
     def _cost_row(self, candidate: Candidate, seconds: float, remark: str) -> str:
         written_bytes = candidate.traffic.output_written_bytes
         state_bytes = candidate.traffic.state_read_bytes + candidate.traffic.state_written_bytes
-        temporary_bytes = candidate.scratch_bytes + self._lane_disk_bytes(candidate) + self.skipping_disk_bytes
+        temporary_bytes = self._state_disk_bytes(candidate) + self.skipping_disk_bytes
         cells = (
             f"{format_seconds(seconds):>12}",
             f"{format_bytes(lanes_read_bytes(self.problem, candidate, self.lanes)):>13}",
