@@ -143,7 +143,10 @@ class TiledReduction(Reduction, Scored, Compiled, OnGpu):
         repeats = 0 if self._kept_bytes(problem, sizes) else variant.slices(*dims) - 1
         work = 1 + repeats * 2 * sum(dims) / problem.flops_per_pair
         parts = max(1, self._parts(problem, sizes))
-        return GpuCode(variant.source, str(variant), variant.similar, variant.block_rows, work=work, key_parts=parts)
+        return GpuCode(
+            variant.source, str(variant), variant.similar, variant.block_rows, work=work, key_parts=parts,
+            resident_blocks=variant.resident_blocks(gpu.capability),
+        )  # fmt: skip
 
     def device_kernel(self, problem: Problem, sizes: Residency, slots_of: Slots) -> Any:
         return tiled_launches.TiledKernel(

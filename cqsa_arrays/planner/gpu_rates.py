@@ -245,6 +245,12 @@ def key_parts_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> int:
     return ceil_div(keys_at_once(problem, candidate.residency), part_keys) if part_keys else 1
 
 
+def resident_blocks_of(problem: Problem, candidate: Candidate, gpu: Gpu) -> int:
+    """Return how many thread blocks of the kernel each multiprocessor needs to be busy."""
+    kernel = kernel_of(problem, candidate, gpu)
+    return kernel.resident_blocks if isinstance(kernel, GpuCode) else kernel.resident_blocks(gpu.capability)
+
+
 @plan_cache(maxsize=64)
 def estimated_on(gpu: Gpu, problem: Problem, candidate: Candidate, machine: Machine, speed: float = 1.0) -> Candidate:
     """Return ``candidate`` with its times on ``gpu``, if that computes ``speed`` times as fast as is estimated.
@@ -272,7 +278,8 @@ def _with_parts(problem: Problem, candidate: Candidate, gpu: Gpu, pair_s: float)
         keys = max(1.0, mean_visible_keys(problem))
     else:
         block_rows = math.lcm(kernel_of(problem, candidate, gpu).block_rows, ROW_GROUP)
-        unit = max(1, gpu.rates.multiprocessors // sizes.query_heads) * block_rows
+        wave_blocks = gpu.rates.multiprocessors * resident_blocks_of(problem, candidate, gpu)
+        unit = max(1, wave_blocks // sizes.query_heads) * block_rows
         # Under a causal mask, the last rows see twice the mean. A block also computes hidden pairs at both its ends.
         keys = min(candidate.step_keys, 2 * mean_visible_keys(problem) + block_rows)
     row_s = sizes.query_heads * keys * pair_s

@@ -126,6 +126,7 @@ class GpuCode:
     work: float = 1.0  # operations of the kernel for each operation of the problem
     key_parts: int = 1  # thread blocks that may share the keys of a row
     pair_bytes: float = 0  # GPU memory that a pair reads and writes, if that may take longer than its arithmetic
+    resident_blocks: int = 1  # thread blocks that keep one multiprocessor busy
 
     def __str__(self) -> str:
         return self.description

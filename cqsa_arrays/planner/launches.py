@@ -1,7 +1,7 @@
 """Keeps each launch on a GPU short: nothing can interrupt it, and a GPU that drives a display may be reset.
 
 A thread block takes all keys of a launch for its rows. So however few rows a launch has, it lasts one *wave*: the time
-in which each multiprocessor computes one block.
+in which each multiprocessor computes the blocks that it holds at once.
 
 The rectangular cover has steps of one launch, because short key blocks cost it nothing. Under CQS Divide, short steps
 would need many chunks and move the states far more often, so a step gives its keys to several launches instead.
@@ -15,6 +15,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
+from ..scoring.masking.base import Mask
+from ..scoring.masking.intervals import PiecewiseMask
+from ..scoring.masking.tables import busiest_rows
 from ..scoring.ranges import Range
 from ..system.arithmetic import ceil_div
 from ..system.caches import plan_cache
@@ -24,7 +27,7 @@ from .buffers import keys_of_block
 from .candidates import DEVICE_PART_ROWS, DEVICE_PART_S, MAX_WAVE_S, Candidate, cqs_candidate
 from .choose import candidate_like, choices_of, fits_budget
 from .enumeration import head_groups
-from .gpu_rates import estimated_on, gpu_pair_s, kernel_of, key_parts_of
+from .gpu_rates import estimated_on, gpu_pair_s, kernel_of, key_parts_of, resident_blocks_of
 from .machine import DEVICE_TILE_TOKENS, Machine, Rates
 from .plan import Plan
 from .problem import Problem
@@ -71,21 +74,41 @@ def _keys_of_wave(problem: Problem, gpu: Gpu) -> int:
     sharing = min(key_parts_of(problem, step, gpu), max(1, MIN_MULTIPROCESSORS // blocks))
     pair_s = gpu_pair_s(problem, step, _slowest(gpu))
     key_s = MIN_MULTIPROCESSORS * block_rows * pair_s / sharing
+    if blocks > MIN_MULTIPROCESSORS:  # blocks that share a multiprocessor slow each other down
+        key_s *= resident_blocks_of(problem, step, gpu)
     return max(1, int(MAX_WAVE_S / key_s) // DEVICE_TILE_TOKENS) * DEVICE_TILE_TOKENS
 
 
 def _most_visible_keys(problem: Problem) -> int:
-    """Return the keys that the busiest block of rows sees. It is found by following the half that has more pairs."""
+    """Return the keys that the busiest block of rows sees, or the busiest row if that is more."""
     window = OnGpu.of(problem.reduction).walked_window(problem)
     if window:  # its rows do not compute each other's keys
         return window.cells
     mask = problem.attention.mask
     keys = Range(0, problem.key_tokens)
     rows = Range(0, problem.query_tokens)
+    probes = [_busiest_block(mask, rows, keys)]
+    probes += [Range(row, row + 1) for row in _outlying_rows(mask, rows, keys)]
+    return max(sum(len(run & keys) for run in mask.runs(probe)) for probe in probes)
+
+
+def _busiest_block(mask: Mask, rows: Range, keys: Range) -> Range:
+    """Return the block of ``rows`` that is found by following the half that has more pairs."""
     while len(rows) > DEVICE_PART_ROWS:
         halves = rows.split(ceil_div(len(rows), 2))
         rows = max(halves, key=lambda half: mask.work(half, keys) / len(half))
-    return sum(len(run & keys) for run in mask.runs(rows))
+    return rows
+
+
+def _outlying_rows(mask: Mask, rows: Range, keys: Range) -> set[int]:
+    """Return rows that may see far more keys than their neighbours, as global tokens do. Sums of pairs hide them."""
+    outlying = {rows.start, rows.stop - 1}
+    tables = [layer.table for layer in mask.layers if isinstance(layer, PiecewiseMask)]
+    if tables:
+        busiest = busiest_rows(tables, rows, keys)
+        if len(busiest):
+            outlying |= {busiest.start, busiest.stop - 1}
+    return outlying
 
 
 def launch_load(problem: Problem, gpu: Gpu) -> float:
@@ -108,7 +131,8 @@ def with_short_parts(plan: Plan, machine: Machine, gpu: Gpu) -> Plan:
     if plan.bits_depend_on_scratch:
         machine = replace(machine, lean_scratch=chosen.residency.lean_scratch)
     for batches, heads in _smaller_groups(problem, chosen):
-        is_one_wave = plan.chosen.residency.query_heads <= gpu.rates.multiprocessors  # no part can be shorter
+        wave_blocks = gpu.rates.multiprocessors * resident_blocks_of(problem, plan.chosen, gpu)
+        is_one_wave = plan.chosen.residency.query_heads <= wave_blocks  # no part can be shorter
         if is_one_wave or estimated_on(gpu, problem, plan.chosen, machine).part_s <= DEVICE_PART_S:
             break
         smaller = candidate_like(problem, machine, choices_of(chosen) | {"batches": batches, "heads": heads})

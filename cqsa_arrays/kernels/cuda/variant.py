@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .call import ELEMENT_KINDS
+from .capabilities import RESIDENT_WARPS, shared_limit_bytes
 
 FORWARD = "forward.cu"  # the general kernel, for any problem
 ROWS = "rows.cu"  # a row for each thread
@@ -106,6 +107,11 @@ class Variant:
     @property
     def threads(self) -> int:
         return 32 * self.warps
+
+    def resident_blocks(self, capability: tuple[int, int]) -> int:
+        """Return how many thread blocks keep one multiprocessor busy, or fewer if its shared memory is too small."""
+        fitting = shared_limit_bytes(capability) // max(1, self.shared_bytes)
+        return max(1, min(RESIDENT_WARPS // self.warps, fitting))
 
     @property
     def options(self) -> tuple[str, ...]:

@@ -100,6 +100,31 @@ def shows_keys(table: Table) -> bool:
     return False
 
 
+def busiest_rows(layers: Sequence[Table], rows: Range, keys: Range) -> Range:
+    """Return those of ``rows`` that see most of the ``keys`` in all layers together; an empty range if none sees any.
+
+    Each row counts with the wider end of its piece, so the result is exact only for pieces of constant width.
+    """
+    busiest = Range(rows.start, rows.start)
+    max_width = 0
+    for some in slices(layers, rows):
+        (start, stop), (low, high), (low_slope, high_slope) = rectangles(layers, some)
+        if not len(start):
+            continue
+        steps = stop - 1 - start
+        bounds = np.array([[low, high - high_slope * steps], [low + low_slope * steps, high]])  # of first and last rows
+        bounds = bounds.clip(keys.start, keys.stop)
+        widths = (bounds[:, 1] - bounds[:, 0]).max(axis=0)
+        # A piece adds its width at its first row, and takes it away after its last.
+        borders, places = np.unique(np.concatenate([start, stop]), return_inverse=True)
+        totals = np.bincount(places, np.concatenate([widths, -widths])).cumsum()[:-1]
+        place = totals.argmax()
+        if totals[place] > max_width:
+            max_width = totals[place]
+            busiest = Range(int(borders[place]), int(borders[place + 1]))
+    return busiest
+
+
 def slices(layers: Sequence[Table], rows: Range) -> Iterator[Range]:
     """Split ``rows`` so that each part has about ``SLICE_PIECES`` in all layers together."""
     finest = max((table[START] for table in layers), key=len)
