@@ -6,7 +6,7 @@ import queue
 import threading
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import cupy
@@ -19,8 +19,8 @@ from ...system.arithmetic import ceil_div
 from ...system.caches import lazy_attribute
 from ...system.cupy_internals import is_out_of_memory, pool_error, runtime_error
 from ...system.devices import describe_gpu
-from ...system.errors import DeviceMemoryError
-from ...system.gpu_scope import release_device_caches
+from ...system.errors import DeviceError, DeviceMemoryError
+from ...system.gpu_scope import USE_THE_CPU, release_device_caches
 from ...system.limits import available_bytes
 from ...system.units import format_bytes
 from ...system.waits import wait_until
@@ -139,9 +139,29 @@ class Arena:
 
 
 def allocate_pinned(size_bytes: int) -> np.ndarray:
-    """Return new page-locked bytes. CuPy's pool is not used, because it never shrinks."""
-    pointer = cupy.cuda.PinnedMemoryPointer(cupy.cuda.PinnedMemory(size_bytes), 0)
-    return np.frombuffer(pointer, np.uint8, size_bytes)
+    """Return new page-locked bytes. Raises DeviceError if the system refuses them.
+
+    CuPy's pool is not used, because it never shrinks.
+    """
+    try:
+        memory = cupy.cuda.PinnedMemory(size_bytes)
+    except runtime_error() as error:
+        if not is_out_of_memory(error):
+            raise
+        message = (
+            f"the system refuses {format_bytes(size_bytes)} of page-locked memory in RAM, through which data passes to"
+            " and from the GPU. WSL2 and Docker Desktop allow little of it: close other programs that use the GPU. "
+        )
+        raise DeviceError(message, USE_THE_CPU) from error  # no DeviceMemoryError: a smaller plan would need it too
+    return np.frombuffer(cupy.cuda.PinnedMemoryPointer(memory, 0), np.uint8, size_bytes)
+
+
+def try_pinned(size_bytes: int) -> np.ndarray | None:
+    """Return new page-locked bytes; None if the system refuses them."""
+    try:
+        return allocate_pinned(size_bytes)
+    except DeviceError:
+        return None
 
 
 # Slots of a staging buffer for copies from the device: some are filled while others are emptied. Copies to the device
@@ -199,6 +219,7 @@ class StagingPool:
         self.buffer_bytes = buffer_bytes
         self._device = cupy.cuda.Device()
         self._free: queue.SimpleQueue[StagingBuffer] = queue.SimpleQueue()
+        self._count = count
         self._loans = threading.Semaphore(count)
         self._spare = _SPARE[self._device.id] if buffer_bytes <= STAGING_BYTES else queue.LifoQueue()
 
@@ -214,6 +235,12 @@ class StagingPool:
                 self._free.put(buffer)
         finally:
             self._loans.release()
+
+    def fill(self) -> None:
+        """Make all buffers now, before other uses take the page-locked memory that the system allows."""
+        with ExitStack() as loans:
+            for _ in range(self._count):
+                loans.enter_context(self.lent())
 
     def _unused(self) -> StagingBuffer:
         for buffers in self._free, self._spare:

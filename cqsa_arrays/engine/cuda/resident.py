@@ -18,18 +18,20 @@ from ...planner.buffers import OUTPUT_SLOTS, needs_output_slots
 from ...planner.kernel import Part
 from ...planner.memory_table import READER_THREADS
 from ...planner.protocols import OnGpu
+from ...planner.sizes import MEMORY
 from ...scoring.ranges import Range
 from ...storage import ArraySink, Sink
 from ...storage.inputs import Inputs
 from ...system.cupy_internals import cublas_handle
 from ...system.gpu_scope import gpu_scope
+from ...system.maps import allocate
 from ...system.trace import add_span, now
 from ...system.workers import reusable_workers
 from ..pages import shared_buffers
 from ..resident import Resident
 from ..schedule import Work
 from ..statefile import StateFile
-from .arena import Arena, StagingPool, allocate_pinned
+from .arena import Arena, StagingPool, try_pinned
 from .copy_threads import CopyThreads, started
 from .kernel import QueuedKernel
 from .output_writer import OutputWriter
@@ -88,6 +90,9 @@ class DeviceResident(Resident):
         planned_staging = chosen.buffer("pieces")  # page-locked; the first axis counts the buffers
         staging_count = max(1, planned_staging.shape[0])
         staging = stack.enter_context(closing(StagingPool(staging_count, planned_staging.slot_bytes)))
+        locks_states = chosen.states != MEMORY  # they can do without page-locked memory, so they come last
+        if locks_states and planned_staging.size_bytes:
+            staging.fill()
         stack.callback(device.synchronize)  # even after an error, no memory is released while the device uses it
         self._upload = upload = _upload_pipeline(accesses.values(), staging, stack)
         arena.allocate(plan.workspace_bytes)  # takes about as long as the copy threads take to start
@@ -114,6 +119,8 @@ class DeviceResident(Resident):
         if needs_output_slots(problem):  # threads copy finished rows off the device, and write them
             workers = stack.enter_context(reusable_workers(OUTPUT_SLOTS, "output"))
             buffers = StagingPool(OUTPUT_SLOTS, chosen.buffer("locked output").slot_bytes)
+            if locks_states:
+                buffers.fill()
             self._writer = stack.enter_context(closing(OutputWriter(sink, transfers, workers, buffers)))
             results_class = OutputTiles if plan.no_states else OutputSlices
             self._results = results_class(plan, self._kernel, self._writer, slots_of("output"))
@@ -209,9 +216,11 @@ def _upload_pipeline(accesses: Collection[Access], staging: StagingPool, stack: 
 
 
 def _file_staging(plan: Plan, staging: StagingPool, stack: ExitStack) -> np.ndarray:
-    """Return the page-locked memory for states on their way to and from a file. Uploads leave one buffer for it."""
+    """Return the memory for states on their way to and from a file. Uploads leave one staging buffer for it."""
     if plan.chosen.states_on_disk:
-        return allocate_pinned(plan.chosen.buffer("waiting states").size_bytes)
+        size_bytes = plan.chosen.buffer("waiting states").size_bytes
+        pinned = try_pinned(size_bytes)
+        return allocate(size_bytes, np.dtype(np.uint8)) if pinned is None else pinned
     buffer = stack.enter_context(staging.lent())
     buffer.wait()
     return buffer.memory

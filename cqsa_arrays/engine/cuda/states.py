@@ -16,10 +16,11 @@ from ...planner import Group, Plan
 from ...planner.sizes import MEMORY
 from ...scoring.ranges import Range
 from ...scoring.state_layout import rows_of_state
+from ...system.maps import allocate
 from ...system.waits import next_of
 from ..statefile import StateFile
 from ..states import StateStore
-from .arena import allocate_pinned
+from .arena import try_pinned
 from .kernel import DeviceState
 from .results import Release
 
@@ -35,6 +36,7 @@ class StateSlot:
     address: int
     rows: int = 0
     last_use: Event | None = None
+    is_pageable: bool = False  # ordinary memory of the host, because the system has refused to lock more
 
     def make_stream_wait(self, stream: Stream) -> None:
         """Make later work on ``stream`` wait until the slot may be used."""
@@ -48,7 +50,7 @@ class DeviceStates(StateStore):
     If all slots are taken, the least recently used state spills to the host or the file, as the plan says. If the plan
     keeps all states on the device, a new chunk waits until finished rows release a slot, which any thread may do.
 
-    States pass through page-locked ``staging`` on their way to and from ``file``; the run waits for that.
+    States pass through ``staging`` on their way to and from ``file``; the run waits for that.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class DeviceStates(StateStore):
             self._free.put(StateSlot(memory, memory.data.ptr))
         self._resident: OrderedDict[Range, StateSlot] = OrderedDict()
         self._on_host: dict[Range, StateSlot] = {}  # the plan has room for all; each is allocated at its first use
+        self._can_pin = True  # until the system refuses
 
     def begin(self, group: Group) -> None:
         super().begin(group)
@@ -147,10 +150,18 @@ class DeviceStates(StateStore):
             slot.rows = 0
             return slot
         if chunk not in self._on_host:
-            memory = allocate_pinned(len(chunk) * self._row_bytes)
-            self._on_host[chunk] = StateSlot(memory, memory.ctypes.data)
+            self._on_host[chunk] = self._host_slot(len(chunk) * self._row_bytes)
         self._move(chunk, slot, self._on_host[chunk], runtime.memcpyDeviceToHost, self._to_host)
         return slot
+
+    def _host_slot(self, size_bytes: int) -> StateSlot:
+        """Return a new slot on the host: page-locked, or else in ordinary memory, whose copies the run waits for."""
+        pinned = try_pinned(size_bytes) if self._can_pin else None
+        if pinned is not None:
+            return StateSlot(pinned, pinned.ctypes.data)
+        self._can_pin = False
+        memory = allocate(size_bytes, np.dtype(np.uint8))
+        return StateSlot(memory, memory.ctypes.data, is_pageable=True)
 
     def _move(self, chunk: Range, source: StateSlot, target: StateSlot, kind: int, stream: Stream) -> None:
         """Queue the copy of a state between the device and the host."""
@@ -158,6 +169,9 @@ class DeviceStates(StateStore):
         target.make_stream_wait(stream)
         runtime.memcpyAsync(target.address, source.address, self._size_bytes(chunk), kind, stream.ptr)
         source.last_use = target.last_use = stream.record()
+        if source.is_pageable or target.is_pageable:
+            # The driver may read such memory at the call, not in stream order, and freeing it waits for no copy.
+            stream.synchronize()
         target.rows = source.rows
         source.rows = 0
         self._copied_bytes += self._size_bytes(chunk)

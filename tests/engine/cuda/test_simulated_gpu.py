@@ -353,15 +353,15 @@ def test_an_error_while_an_output_staging_is_made_is_raised(gpu, cover, monkeypa
     call = {"causal": True, "device": "cuda", "options": Options(cover=cover)}
     call["memory"] = least(*arrays, **call)
     arena = importlib.import_module("cqsa_arrays.engine.cuda.arena")
-    allocate = arena.allocate_pinned
+    unused = arena.StagingPool._unused  # not the allocation: a run that spills states makes its buffers first
 
-    def late(size_bytes: int) -> np.ndarray:
+    def late(pool):
         if not threading.current_thread().name.startswith("cqsa-output"):
-            return allocate(size_bytes)
+            return unused(pool)
         time.sleep(0.2)
         raise MemoryError("no page can be locked")
 
-    monkeypatch.setattr(arena, "allocate_pinned", late)
+    monkeypatch.setattr(arena.StagingPool, "_unused", late)
     with pytest.raises(MemoryError, match="no page can be locked"):
         cqsa.attention(*arrays, **call)
     assert gpu.used_bytes == 0

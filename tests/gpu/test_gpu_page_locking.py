@@ -1,0 +1,58 @@
+"""A run goes on with the same bits if the system refuses to lock memory for its states."""
+
+import queue
+from collections import defaultdict
+
+import numpy as np
+import pytest
+from support.cases.gpu_cases import normal
+
+import cqsa_arrays as cqsa
+
+cupy = pytest.importorskip("cupy")
+from cqsa_arrays.engine.cuda import arena  # noqa: E402 - it imports CuPy
+
+pytestmark = pytest.mark.usefixtures("gpu", "folder")
+
+
+@pytest.fixture
+def limit_locking(monkeypatch):
+    """``limit_locking(count)`` refuses all page-locked memory after that many states. It returns the refused sizes."""
+
+    def limit(count):
+        def pinned_memory(size_bytes):
+            if len(states) >= count and (states or size_bytes < arena.STAGING_BYTES or count < 0):
+                refused.append(size_bytes)
+                raise cupy.cuda.runtime.CUDARuntimeError(2)
+            if size_bytes < arena.STAGING_BYTES:
+                states.append(size_bytes)
+            return unlimited(size_bytes)
+
+        states, refused = [], []
+        monkeypatch.setattr(arena, "_SPARE", defaultdict(queue.LifoQueue))
+        monkeypatch.setattr(cupy.cuda, "PinnedMemory", pinned_memory)
+        return refused
+
+    unlimited = cupy.cuda.PinnedMemory
+    return limit
+
+
+@pytest.mark.mock_ci(cases="3")
+@pytest.mark.parametrize("count", [0, 3])
+def test_states_go_to_ordinary_memory(count, limit_locking):
+    q, k, v = normal(3, 3968, 16, dtype="f2")
+    settings = {"mask": cqsa.window(200, 0) | cqsa.global_tokens(1), "device": "cuda:0", "memory": "280KiB"}
+    settings["options"] = cqsa.Options(chunks=31)
+    assert cqsa.plan(q, k, v, **settings).chosen.states == "host"
+    expected = cqsa.attention(q, k, v, **settings)
+    refused = limit_locking(count)
+    np.testing.assert_array_equal(cqsa.attention(q, k, v, **settings), expected)
+    assert len(refused) == 1
+
+
+@pytest.mark.mock_ci
+def test_refused_staging_buffers_are_named(limit_locking):
+    q, k, v = normal(3, 300, 16, dtype="f2")
+    limit_locking(-1)
+    with pytest.raises(cqsa.DeviceError, match="page-locked memory"):
+        cqsa.attention(q, k, v, device="cuda:0", options=cqsa.Options(chunks=7))
