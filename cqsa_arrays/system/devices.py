@@ -187,13 +187,13 @@ def _require_usable(index: int) -> Gpu:
     present = gpus()
     if present and index >= len(present):
         expected = f"one of {', '.join(gpu.name for gpu in present)}"
-        raise ArgumentError("device", f"cuda:{index}", expected, "Pass one of these.")
+        raise ArgumentError("device", f"no GPU with the number {index}", expected, "Pass one of these.")
     obstacle = cupy_obstacle() or kernel_obstacle(present[index].capability)
     if obstacle is None:
         return present[index]
     remedy = Phrase.of(f"{obstacle.remedy} ", USE_THE_CPU)
     if obstacle is NO_CUPY:
-        raise ArgumentError("device", f"cuda:{index} without CuPy", "the package cupy", remedy)
+        raise ArgumentError("device", "an installation without CuPy", f"the package cupy, for cuda:{index}", remedy)
     if present and present[index].capability < MIN_CAPABILITY:
         capability = ".".join(map(str, present[index].capability))
         raise ArgumentError("device", f"cuda:{index} of compute capability {capability}", "7.5 or newer", USE_THE_CPU)

@@ -163,7 +163,7 @@ def test_an_old_gpu_does_not_hide_a_newer_one(monkeypatch):
 
 def test_a_gpu_that_is_not_there(monkeypatch):
     made_up(monkeypatch, (9, 0), (8, 0))
-    with pytest.raises(cqsa.ArgumentError, match="found cuda:2; expected one of cuda:0, cuda:1"):
+    with pytest.raises(cqsa.ArgumentError, match="found no GPU with the number 2; expected one of cuda:0, cuda:1"):
         resolve_device("cuda:2", None)
 
 
@@ -261,7 +261,7 @@ def test_a_gpu_where_none_is_is_a_model_that_is_named(monkeypatch):
 def test_a_gpu_that_is_here_is_planned_for(monkeypatch):
     made_up(monkeypatch, (9, 0))
     assert devices.planned_device("cuda", None) == gpus()[0]
-    with pytest.raises(cqsa.ArgumentError, match="found cuda:2; expected one of cuda:0"):
+    with pytest.raises(cqsa.ArgumentError, match="found no GPU with the number 2; expected one of cuda:0"):
         devices.planned_device("cuda:2", None)
 
 
