@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import product
 from typing import Any
 
 import numpy as np
@@ -16,14 +15,13 @@ from ..scoring.masking.condition import grid_of
 from ..scoring.ranges import Range
 from ..scoring.scores.score import DotProduct
 from ..storage import TokenSource
+from ..storage.pair_arrays import MAX_KEPT_ELEMENTS, PairArray, runs_of
 from .float_limits import FloatLimits, ScoreOverflows, base_underflow, float_limits, score_overflows
 from .summation import CompensatedLogSum
 
 # The limits of a tile: its pairs, and the elements of its queries or keys.
 TILE_PAIRS = 1 << 18
 TILE_ELEMENTS = 1 << 21
-# At most this many elements of bias and mask arrays are read at once.
-MAX_READ_ELEMENTS = 1 << 22
 # Kernels may treat smaller weights as 0. The limit depends on the type of the weights, which add up to 1 in a row.
 MIN_WEIGHTS = {"float16": 2.0**-24, "bfloat16": 2.0**-99, "float32": 2.0**-99, "float64": 2.0**-959}
 
@@ -63,9 +61,9 @@ def read_rows(source: Any, batch: int, heads: Range, rows: np.ndarray) -> np.nda
     heads = heads if source_heads > 1 else Range(0, 1)
     rows = rows if source_rows > 1 else np.zeros(1, np.int64)
     blocks = []
-    for run in np.split(rows, np.flatnonzero(np.diff(rows) != 1) + 1):
+    for run in runs_of(rows):
         block = np.empty((1, len(heads), len(run), dim))
-        source.read(batches, heads, Range(int(run[0]), int(run[-1]) + 1), block)
+        source.read(batches, heads, run, block)
         blocks.append(block[0])
     return blocks[0] if len(blocks) == 1 else np.concatenate(blocks, axis=1)
 
@@ -116,12 +114,12 @@ def score_tile(sample: Sample, batch: int, head: int, queries: np.ndarray, keys:
     q = read_tokens(inputs.q, batch, head, queries)
     k = read_keys(inputs.k, batch, head // (inputs.q.shape[1] // inputs.k.shape[1]), keys)
 
-    def pairs(source: TokenSource) -> np.ndarray:
-        rows = read_tokens(source, batch, head, queries)
-        return rows[:, keys] if rows.shape[1] > 1 else rows  # a single column is broadcast
+    def pairs(array: PairArray) -> np.ndarray:
+        elements = array.read(batch, Range(head, head + 1), queries, keys)[0]
+        return np.broadcast_to(elements, (len(queries), elements.shape[1]))
 
     visible = in_intervals(key_intervals(attention.mask, batch, head, queries), keys)
-    visible &= meets_condition(attention.mask, batch, head, queries, keys, list(map(pairs, inputs.masks)))
+    visible &= meets_condition(attention.mask, batch, head, queries, keys, list(map(pairs, sample.masks)))
     # An error may be four unit roundoffs of its size. Kernels compute the scores of 16-bit inputs in float32.
     unit = 4 * unit_roundoff("float64" if sample.arithmetic == "float64" else "float32")
     base = base_of(score, q[None], k)  # products or squared distances, with an axis for the one head
@@ -132,8 +130,8 @@ def score_tile(sample: Sample, batch: int, head: int, queries: np.ndarray, keys:
     sizes += base_underflow(score, k, base, limits) / unit
     scores, sizes = scores_of(attention, Range(head, head + 1), base, sizes, queries, keys, unit)
     sizes = np.where(np.isinf(base), 0.0, sizes)  # a cap turns an infinite base into a finite score, without rounding
-    if inputs.bias is not None:
-        bias = pairs(inputs.bias)
+    if sample.bias is not None:
+        bias = pairs(sample.bias)
         scores = scores + bias
         visible = visible & (bias != -np.inf)
     indices = {"query": queries[:, None], "key": keys, "head": score.first_head + head}
@@ -152,10 +150,10 @@ def max_tokens(sample: Sample) -> int:
 
 
 def max_queries(sample: Sample) -> int:
-    """Return how many queries a tile may have: their rows of bias and mask arrays are read whole."""
+    """Return how many queries a tile may have: some bias and mask arrays can only be read in whole rows."""
     arrays = filter(None, (sample.inputs.bias, *sample.inputs.masks))
     row_elements = sum(array.shape[3] for array in arrays if array.shape[2] > 1)
-    return max(1, min(max_tokens(sample), MAX_READ_ELEMENTS // max(1, row_elements)))
+    return max(1, min(max_tokens(sample), MAX_KEPT_ELEMENTS // max(1, row_elements)))
 
 
 class VisibleKeys:
@@ -219,15 +217,14 @@ def tiles_of_queries(sample: Sample, batch: int, head: int, queries: np.ndarray)
 @np.errstate(all="ignore")
 def exact_lse(sample: Sample) -> Expected:
     """Return the log-sum-exp of the sampled queries."""
-    batches, heads, tokens, _ = sample.inputs.q.shape
-    rows = sample.rows(tokens)
+    rows = sample.rows(sample.inputs.q.shape[2])
     # ``upper`` has each score raised by its error. ``kept`` lacks the scores that overflow may drop.
-    lse, upper, kept = np.full((3, batches, heads, len(rows)), -np.inf)
+    lse, upper, kept = np.full((3, *sample.head_shape, len(rows)), -np.inf)
     precise_lse = CompensatedLogSum(lse.shape)
     may_be_nan, may_drop = np.zeros((2, *lse.shape), bool)
-    for b, h in product(range(batches), range(heads)):
-        for indices, tile in tiles_of_queries(sample, b, h, rows):
-            index = b, h, indices
+    for head in sample.each_head():
+        for indices, tile in tiles_of_queries(sample, head.batch, head.head, rows):
+            index = *head.place, indices
             tile_lse = kept_lse = _log_sum_exp(tile.scores)
             if tile.overflows is not None:
                 may_be_nan[index] |= tile.overflows.may_be_nan.any(axis=1)
@@ -237,7 +234,7 @@ def exact_lse(sample: Sample) -> Expected:
             precise_lse.add(index, tile_lse)
             kept[index] = np.logaddexp(kept[index], kept_lse)
             upper[index] = np.logaddexp(upper[index], _log_sum_exp(tile.scores + tile.errors))
-            sample.progress((b * heads + h + tile.keys[-1] / sample.inputs.k.shape[2]) / (batches * heads))
+            sample.report_head(head, tile.keys[-1] / sample.inputs.k.shape[2])
     sums_error = 1e-13 if sample.arithmetic == "float64" else 5e-6
     allowed = np.abs(upper - lse) + sums_error * np.maximum(1, np.abs(lse))
     is_unbounded = may_drop & ~(np.isfinite(lse) & (kept == lse))

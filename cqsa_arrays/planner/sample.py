@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import product
+from typing import NamedTuple
 
 import numpy as np
 
 from ..scoring.attention import Attention
 from ..storage.inputs import Inputs
+from ..storage.pair_arrays import PairArray
+from ..system.caches import lazy_attribute
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -50,13 +54,50 @@ class Expected:
         )
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True)
+class HeadChoice:
+    """The same heads in some ``batch`` entries: those that use the ``key_heads``, of ``key_head_count`` in all.
+
+    >>> HeadChoice(batch=(0, 4), key_heads=(0, 2), key_head_count=3).heads(6)
+    [0, 1, 4, 5]
+    """
+
+    batch: Sequence[int]
+    key_heads: Sequence[int]
+    key_head_count: int
+
+    @classmethod
+    def all(cls, batch_count: int) -> HeadChoice:
+        """Return the choice of all heads of any array with that many batch entries."""
+        return cls(range(batch_count), (0,), 1)
+
+    def heads(self, head_count: int) -> list[int]:
+        """Return the chosen heads of an array that has ``head_count``."""
+        size = head_count // self.key_head_count
+        return [key_head * size + offset for key_head in self.key_heads for offset in range(size)]
+
+    def shape(self, head_count: int) -> tuple[int, int]:
+        """Return how many batch entries and heads it chooses of an array that has ``head_count``."""
+        return len(self.batch), len(self.heads(head_count))
+
+
+class SampledHead(NamedTuple):
+    """A query ``head`` of a ``batch`` entry. ``place`` is its index in the expected arrays; ``number`` counts all."""
+
+    batch: int
+    head: int
+    place: tuple[int, int]
+    number: int
+
+
+@dataclass(frozen=True, eq=False)  # no slots: lazy attributes live in the instance's dictionary
 class Sample:
     """What a reference needs: the caller's ``inputs``, the ``outputs`` under test, and the ``attention`` of the call.
 
     ``rows(tokens)`` returns which of ``tokens`` rows to check. ``arithmetic`` is the narrowest type in which the device
     has multiplied. ``progress(share)`` reports how much is done, from 0 to 1. ``on_gpu`` says whether a GPU may have
-    computed the outputs: its kernels have other limits.
+    computed the outputs: its kernels have other limits. If there is a ``choice`` of heads, the expected arrays have
+    only these. Only reductions that have keys get one.
     """
 
     inputs: Inputs
@@ -66,3 +107,35 @@ class Sample:
     arithmetic: str
     progress: Callable[[float], None]
     on_gpu: bool = False
+    choice: HeadChoice | None = None
+
+    @property
+    def heads(self) -> HeadChoice:
+        """The batch entries and heads to check."""
+        return self.choice or HeadChoice.all(self.inputs.q.shape[0])
+
+    @lazy_attribute
+    def head_shape(self) -> tuple[int, int]:
+        """The numbers of batch entries and query heads to check."""
+        return self.heads.shape(self.inputs.q.shape[1])
+
+    def each_head(self) -> Iterator[SampledHead]:
+        """Yield the query heads to check."""
+        pairs = product(self.heads.batch, self.heads.heads(self.inputs.q.shape[1]))
+        for number, (batch, head) in enumerate(pairs):
+            yield SampledHead(batch, head, divmod(number, self.head_shape[1]), number)
+
+    def report_head(self, head: SampledHead, share: float) -> None:
+        """Report that a ``share`` of this head is done, and all heads before it."""
+        batches, heads = self.head_shape
+        self.progress((head.number + share) / (batches * heads))
+
+    @lazy_attribute
+    def masks(self) -> list[PairArray]:
+        """The arrays of the mask."""
+        return [PairArray(mask) for mask in self.inputs.masks]
+
+    @lazy_attribute
+    def bias(self) -> PairArray | None:
+        """The array that is added to the scores."""
+        return None if self.inputs.bias is None else PairArray(self.inputs.bias)

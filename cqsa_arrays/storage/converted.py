@@ -129,6 +129,7 @@ class DecodedSource(ConvertedSource):
         self.encoding = encoding
         self._label = label
         self.has_cache = original.has_cache
+        self.column_unit = original.column_unit
         self.has_fill_values |= bool(encoding.fills)
         self.description = ", ".join(filter(None, (self._how_read, str(encoding))))
         # Blocks are decoded in boxes that the processor's cache holds, whatever the size of the chunks.
@@ -164,6 +165,10 @@ class DecodedSource(ConvertedSource):
             self.original.read(*box, stored)
             copy_elements(target, encoding.decoded(stored, self._label))
             del stored  # before the next box is allocated: the plan counts one
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        encoding = self.encoding.as_floats() if self.has_fill_values else self.encoding
+        return encoding.decoded(self.original.read_columns(batch, heads, tokens, columns), self._label)
 
 
 def decoded(source: TokenSource, encoding: Encoding | None, label: str) -> TokenSource:

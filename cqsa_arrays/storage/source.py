@@ -127,6 +127,8 @@ class TokenSource(Source):
     cell: Shape4
     in_place = False  # whether ``view`` works: native float32, float64 or booleans in memory, with contiguous vectors
     positions: Mapping[str, np.ndarray] = {}  # the indices of each axis, by its letter, that labels have reordered
+    # ``read_columns`` is cheapest between multiples of this. None if it can only read whole vectors.
+    column_unit: int | None = None
 
     @lazy_attribute
     def token_major(self) -> bool:
@@ -144,6 +146,13 @@ class TokenSource(Source):
         Its last axis must be contiguous; the other strides are arbitrary. Narrower elements are widened exactly; wider
         ones raise ArgumentError. Raises StorageError if the file was truncated or cannot be read.
         """
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        """Return some ``columns`` of a block, in a type that holds them. Works only if it has a ``column_unit``.
+
+        The result may be a view of the array: do not change it.
+        """
+        raise TypeError(f"{self.description} reads only whole vectors: use read() instead of read_columns()")
 
     def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
         """Return this block as a view of the array, in ``dtype``. Works only if ``in_place``."""

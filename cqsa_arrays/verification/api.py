@@ -19,6 +19,7 @@ from ..durable.records.versions import MOVED_TO
 from ..engine import Inputs
 from ..planner.kernel import NUMBA
 from ..planner.reduction import Reduction
+from ..planner.sample import HeadChoice
 from ..scoring.attention import Attention
 from ..storage import DiskArray, Locking, dataset_in, describe
 from ..storage.dtypes import SUPPORTED
@@ -30,7 +31,8 @@ from ..system.earlier_releases import Quirks
 from ..system.errors import ArgumentError
 from ..system.untraced import untraced
 from .changed_inputs import with_input_note
-from .checks import Computation, StoredArrays, sampled
+from .checks import Computation, RowChoice, StoredArrays, sampled
+from .chosen_heads import with_true_heads
 from .coordinates import all_coordinates, check_coordinates
 from .grid_reports import with_grid
 from .in_memory import request_of, verify_result
@@ -148,15 +150,27 @@ def verify(
         return with_grid(report, request.q)
     if arguments or keywords:
         raise TypeError(f"verify() of a file takes no {next(iter(keywords), 'further')} argument: it names its own")
-    call = opened_inputs(os.fsdecode(path), locking, named, "full" if check_inputs == "full" else "sampled")
+    is_full = check_inputs == "full"
+    call = opened_inputs(os.fsdecode(path), locking, named, "full" if is_full else "sampled")
+    return verify_call(
+        call, chosen, seed=reported_seed, tolerance=tolerance, progress=progress, with_coordinates=is_full
+    )
+
+
+def verify_call(
+    call: StoredCall, rows: RowChoice, *, seed: int | None, progress: bool | None, tolerance: float | None = None,
+    with_coordinates: bool = False, choice: HeadChoice | None = None,
+) -> Report:  # fmt: skip
+    """Check ``rows`` of the output of ``call``, whose inputs are found: in all heads, or in a ``choice`` of them."""
     with ExitStack() as stack:
-        computation = call.computation(stack)
+        computation = replace(call.computation(stack), choice=choice)
         outputs, arrays = call.outputs(computation, stack)
-        if check_inputs == "full":
+        if with_coordinates:
             call.check_coordinates(arrays)
         report = verifier_for(call.reduction).check_rows(
-            computation, outputs, chosen, seed=reported_seed, tolerance=tolerance, progress=progress, arrays=arrays
+            computation, outputs, rows, seed=seed, tolerance=tolerance, progress=progress, arrays=arrays
         )
+        report = with_true_heads(report, computation)
     if report.verdict == "failed":
         report = with_input_note(report, call.inputs, call.arrays, call.path, written_time_ns(call.path))
     return with_grid(report, call.arrays.get("q"))

@@ -8,7 +8,7 @@ from ..planner.reduction import Reduction
 from .attention_partial import PartialReport, check_saved_attention
 from .attention_recomputation import PathComparison, compare_recomputed_attention
 from .attention_rows import attention_reference, compare_rows
-from .checks import Computation, RowChoice, StoredArrays, read_output_rows, tolerance_dtype
+from .checks import Computation, RowChoice, StoredArrays, tolerance_dtype
 from .error_report import ErrorReport
 from .verifier import Verifier
 
@@ -21,10 +21,10 @@ class StatisticsVerifier(Verifier):
         tolerance: float | None = None, progress: bool | None = False, arrays: StoredArrays | None = None,
     ) -> ErrorReport:  # fmt: skip
         reference = attention_reference(computation.expected(outputs, rows, progress))
-        out = read_output_rows(outputs, arrays, "out", reference.rows)
+        out = computation.output_rows(outputs, arrays, "out", reference.rows)
         lse = None
         if "lse" in outputs.named:
-            lse = read_output_rows(outputs, arrays, "lse", reference.rows)[..., 0]
+            lse = computation.output_rows(outputs, arrays, "lse", reference.rows)[..., 0]
         dtype = tolerance_dtype(outputs["out"].dtype, computation.dtype, computation.device)
         return compare_rows(
             out, lse, reference, dtype, seed=seed, tolerance=tolerance, stored=outputs["out"].dtype,

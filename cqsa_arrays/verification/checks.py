@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -13,20 +14,21 @@ import numpy as np
 from ..calls.arguments import compute_dtype
 from ..calls.prepare import Job
 from ..engine import Inputs
-from ..engine.missing_rows import missing_queries
+from ..engine.missing_rows import filled_queries
 from ..engine.progress import ShareBar
 from ..operations.attention.reference.rows import TokenBlocks, sample_rows
 from ..planner import Group
 from ..planner.kernel import NUMBA
 from ..planner.protocols import Compiled, Fusing, Reshaping, Verified
 from ..planner.reduction import Reduction
-from ..planner.sample import Expected, Sample
+from ..planner.sample import Expected, HeadChoice, Sample
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..storage import DiskArray
 from ..storage.converted import RepeatedHeads
 from ..storage.grids.patches import Patches
 from ..system.blas import without_blas_threads
+from .gaps import Gaps
 from .missing_rows import expected_with_gaps
 from .outputs_report import OutputsReport, output_errors
 from .sources import exact_sources, read_exactly
@@ -54,7 +56,8 @@ def every_row(rows: np.ndarray) -> np.bool_:
 class Computation:
     """The call under test: a ``reduction`` of the caller's ``inputs``, which are promoted to their common type.
 
-    ``device`` computed it. ``by_numba`` says whether it used the Numba kernel.
+    ``device`` computed it. ``by_numba`` says whether it used the Numba kernel. With a ``choice``, checks see only these
+    heads, and number them from 0.
     """
 
     reduction: Reduction
@@ -62,6 +65,7 @@ class Computation:
     attention: Attention
     device: str
     by_numba: bool = False
+    choice: HeadChoice | None = None
 
     @property
     def dtype(self) -> np.dtype:
@@ -82,14 +86,33 @@ class Computation:
         with closing(ShareBar("verify", progress)) as bar, without_blas_threads():
             inputs = exact_sources(self.inputs)
             on_gpu = self.device != "cpu"
-            sample = Sample(inputs, exact_sources(outputs), self.attention, rows, self.arithmetic, bar.reach, on_gpu)
+            sample = Sample(
+                inputs, exact_sources(outputs), self.attention, rows, self.arithmetic, bar.reach, on_gpu, self.choice
+            )
             expected = reduction.reference(sample)
             bar.reach(1)
-        missing = missing_queries(self.inputs)
-        if missing is not None:
+        queries = filled_queries(self.inputs)
+        if queries is not None:
+            gaps = Gaps(queries)
             for name, of_output in expected.items():
-                expected[name] = expected_with_gaps(of_output, missing.at(of_output.rows), outputs[name].dtype)
+                is_missing = gaps.at(of_output.rows)
+                if is_missing.any():
+                    expected[name] = expected_with_gaps(of_output, is_missing, outputs[name].dtype)
         return expected
+
+    def output_rows(self, outputs: Inputs, arrays: StoredArrays | None, name: str, rows: np.ndarray) -> np.ndarray:
+        """Return ``rows`` of the checked heads of the output ``name``, (B, H, R, dim) in float64."""
+        if self.choice is None:
+            return read_output_rows(outputs, arrays, name, rows)
+        source = outputs[name]
+        head_count = source.shape[0] * source.shape[1] // self.inputs.q.shape[0]
+        by_head = []
+        for batch, head in product(self.choice.batch, self.choice.heads(head_count)):
+            # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
+            stored_batch, stored_head = divmod(batch * head_count + head, source.shape[1])
+            heads = Range(stored_head, stored_head + 1)
+            by_head.append(rows_of(source, rows, Group(Range(stored_batch, stored_batch + 1), heads, heads)))
+        return np.reshape(by_head, (*self.choice.shape(head_count), len(rows), source.shape[3]))
 
     def output_shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the logical shape of each array of an output file: results of rows and columns, and copied inputs."""
@@ -137,7 +160,7 @@ def check_outputs(
     for name, expected in computation.expected(outputs, rows, progress).items():
         if only is not None and name not in only:
             continue
-        got = read_output_rows(outputs, arrays, name, expected.rows)
+        got = computation.output_rows(outputs, arrays, name, expected.rows)
         # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
         reshaped = expected.reshaped(got.shape)
         counted = None if only is None else only[name](expected.rows)

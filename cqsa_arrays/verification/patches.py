@@ -7,6 +7,7 @@ import numpy as np
 from ..scoring.ranges import Range
 from ..storage.converted import ConvertedSource
 from ..storage.grids.source import PatchSource
+from .gaps import Gaps
 
 # The number of elements that are gathered at once.
 MAX_ELEMENTS = 1 << 16
@@ -63,6 +64,28 @@ class ReferencePatches(ConvertedSource):
             box[axis] = Range(start, last + 1)
         elements = self._patches.as_type(self._patches.cells.read(tuple(box)), self._patches.dtype)
         return elements[tuple(indices - corner[:, None])]
+
+
+class ReferenceKeyCells(ConvertedSource):
+    """A mask or bias that has an element for each cell of the grid of ``patches``. Only the wanted cells are read."""
+
+    column_unit = 1
+
+    def __init__(self, patches: PatchSource, dtype: np.dtype) -> None:
+        super().__init__(patches, dtype)
+        self._patches = patches
+        self._gaps = Gaps(patches)
+
+    def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        out[...] = self.read_columns(batch, heads, tokens, Range(0, self.shape[3]))
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        if self._patches.geometry.is_presence:
+            elements = ~self._gaps.within(columns)
+        else:
+            elements = np.empty((len(columns), 1))
+            self._patches.read_rows(columns, elements)
+        return elements.reshape(1, 1, 1, -1)
 
 
 def _inside(index: np.ndarray, length: int, edge: str) -> np.ndarray:

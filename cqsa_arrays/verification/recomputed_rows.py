@@ -13,7 +13,7 @@ from ..calls.prepare import prepared
 from ..calls.request import Request
 from ..calls.run import compute
 from ..engine import Inputs
-from ..engine.missing_rows import missing_queries, missing_value
+from ..engine.missing_rows import filled_queries, missing_value
 from ..planner.groups import ROWS
 from ..planner.protocols import Compiled, Verified
 from ..planner.reduction import Reduction
@@ -21,6 +21,7 @@ from ..scoring.ranges import Range
 from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_source
 from ..storage.inputs import PAIRS
 from .checks import Computation, StoredArrays, check_outputs, coarsest, every_row
+from .gaps import Gaps
 from .output_differences import OutputComparison, OutputPair
 from .outputs_report import OutputErrors, OutputsReport
 from .sources import Patch, patched
@@ -111,10 +112,11 @@ def recompute(
             by_numba = Compiled.of(job.plan.problem.reduction).uses_numba
         results |= {output.name: MatchedArray(computed[output.name], output.layout, {}) for output in planned.outputs}
     logical = {name: result.layout.logical(result.array) for name, result in results.items()}
-    missing = missing_queries(computation.inputs)
-    if missing is not None:  # the new call got plain rows, which are filled
+    queries = filled_queries(computation.inputs)
+    if queries is not None:  # the new call got plain rows, which are filled
+        is_missing = Gaps(queries).within(rows)
         for array in logical.values():
-            array[:, :, missing.within(rows)] = missing_value(array.dtype)
+            array[:, :, is_missing] = missing_value(array.dtype)
     as_stored = Verified.of(computation.reduction).as_stored(logical)
     return Recomputed({name: array for name, array in as_stored.items() if name in arrays}, by_numba)
 

@@ -13,7 +13,7 @@ from ..storage.converted import ConvertedSource
 from ..storage.dtypes import BFLOAT16, SUPPORTED
 from ..storage.grids.source import KEYS, copy_lazy_arrays, patches_in, share_decoded_chunks
 from ..storage.inputs import Inputs
-from .patches import ReferencePatches
+from .patches import ReferenceKeyCells, ReferencePatches
 
 
 def read_exactly(source: Any, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
@@ -31,6 +31,14 @@ def read_exactly(source: Any, batch: Range, heads: Range, tokens: Range, out: np
 
 
 class _ExactSource(ConvertedSource):
+    def __init__(self, original: TokenSource) -> None:
+        super().__init__(original, original.dtype)
+        self._unconverted = original.original if type(original) is ConvertedSource else original
+        self.column_unit = self._unconverted.column_unit
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        return self._unconverted.read_columns(batch, heads, tokens, columns)
+
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         read_exactly(self.original, batch, heads, tokens, out)
 
@@ -44,9 +52,11 @@ def exact_sources(inputs: Inputs) -> Inputs:
 
 def _exact_source(source: TokenSource) -> TokenSource:
     patches = patches_in(source)
-    if patches is not None and patches.layout != KEYS:
-        return ReferencePatches(patches, source.dtype)
-    return _ExactSource(source, source.dtype)
+    if patches is None:
+        return _ExactSource(source)
+    if patches.layout == KEYS:
+        return ReferenceKeyCells(patches, source.dtype)
+    return ReferencePatches(patches, source.dtype)
 
 
 class Patch(NamedTuple):

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from ...planner.sample import Expected, Sample
+from ...planner.sample import Expected, Sample, SampledHead
 from ...scoring.definitions import key_intervals
 from ...scoring.masking.condition import grid_of
 from ...scoring.ranges import Range
@@ -85,31 +85,33 @@ def exact_sums(sample: Sample) -> dict[str, Expected]:
     """Return the sampled rows of all outputs: of the gradients if there are values, otherwise of column sums."""
     q, k = sample.inputs.q, sample.inputs.k
     v = sample.inputs.named.get("v")
-    batches, heads, _, dim = q.shape
+    dim = q.shape[3]
+    query_heads = sample.head_shape
+    key_heads = sample.heads.shape(k.shape[1])
     queries = sample.rows(q.shape[2])
     keys = sample.rows(k.shape[2])
     if v is None:
-        sums = {"sums": _Sums(keys, q.shape, 1)}
+        sums = {"sums": _Sums(keys, query_heads, 1)}
     else:
         sums = {
-            "dq": _Sums(queries, q.shape, dim),
-            "dk": _Sums(keys, k.shape, dim),
-            "dv": _Sums(keys, k.shape, v.shape[3]),
-            "delta": _Sums(queries, q.shape, 1),
+            "dq": _Sums(queries, query_heads, dim),
+            "dk": _Sums(keys, key_heads, dim),
+            "dv": _Sums(keys, key_heads, v.shape[3]),
+            "delta": _Sums(queries, query_heads, 1),
         }
     # The weights of a query add up to 1 if its stored statistics are right. So their total checks l, or else m.
-    sums["total"] = _Sums(queries, q.shape, 1)
+    sums["total"] = _Sums(queries, query_heads, 1)
     statistic = "l" if "l" in sample.outputs.named else "m"
-    stored = np.empty((batches, heads, len(queries), 1))
-    for b, h in product(range(batches), range(heads)):
-        stored[b, h] = read_tokens(sample.outputs[statistic], b, h, queries)
-        _add_head(sample, b, h, queries, keys, sums)
+    stored = np.empty((*query_heads, len(queries), 1))
+    for head in sample.each_head():
+        stored[head.place] = read_tokens(sample.outputs[statistic], head.batch, head.head, queries)
+        _add_head(sample, head, queries, keys, sums)
     values = {output: output_sums.running.values for output, output_sums in sums.items()}
     if v is not None:  # a sum over keys turns most infinities into NaN, so such deltas are computed again
-        for b, h in product(range(batches), range(heads)):
-            deltas = exact_deltas(sample, b, h, queries, values["delta"][b, h])
-            values["delta"][b, h] = deltas.values
-            sums["delta"].is_flushed[b, h] = deltas.may_be_nan[:, 0]
+        for head in sample.each_head():
+            deltas = exact_deltas(sample, head.batch, head.head, queries, values["delta"][head.place])
+            values["delta"][head.place] = deltas.values
+            sums["delta"].is_flushed[head.place] = deltas.may_be_nan[:, 0]
     expected = {output: output_sums.expected(sample, values[output]) for output, output_sums in sums.items()}
     total = expected.pop("total")
     # Correct the stored statistic by the total. Without l, m is the log-sum-exp.
@@ -140,10 +142,12 @@ def _refusing_groundless_nan(sample: Sample, corrected: Expected, stored: np.nda
 
 
 def _add_head(
-    sample: Sample, batch: int, head: int, queries: np.ndarray, keys: np.ndarray, sums: dict[str, _Sums]
+    sample: Sample, sampled: SampledHead, queries: np.ndarray, keys: np.ndarray, sums: dict[str, _Sums]
 ) -> None:
     """Add the terms of one query head to ``sums``: first those of the sampled ``queries``, then those of ``keys``."""
-    batches, heads, query_tokens, _ = sample.inputs.q.shape
+    batch, head = sampled.batch, sampled.head
+    batch_index, head_index = sampled.place
+    query_tokens = sample.inputs.q.shape[2]
     key_tokens = sample.inputs.k.shape[2]
     # A delta that was computed again may be NaN where the kernel's was infinite, or the reverse.
     is_recomputed = "delta_error" in sample.outputs.named and "v" in sample.inputs.named
@@ -154,18 +158,15 @@ def _add_head(
         tile_terms = TileTerms(sample, batch, head, tile, of_keys=of_keys)
         for terms in tile_terms.terms(range_of_values, doubts_delta=doubts_delta):
             output_sums = sums[terms.output]
-            output_head = head * output_sums.heads // heads  # dk and dv have key heads
-            output_sums.add((batch, output_head, indices), terms)
-
-    def report(head_share: float) -> None:
-        sample.progress((batch * heads + head + head_share) / (batches * heads))
+            output_head = head_index * output_sums.heads // sample.head_shape[1]  # dk and dv have key heads
+            output_sums.add((batch_index, output_head, indices), terms)
 
     for indices, tile in tiles_of_queries(sample, batch, head, queries):
         add_tile(indices, tile, of_keys=False)
-        report(tile.keys[-1] / key_tokens / 2)
+        sample.report_head(sampled, tile.keys[-1] / key_tokens / 2)
     for indices, tile in _tiles_of_keys(sample, batch, head, keys):
         add_tile(indices, tile, of_keys=True)
-        report((1 + tile.queries[-1] / query_tokens) / 2)
+        sample.report_head(sampled, (1 + tile.queries[-1] / query_tokens) / 2)
 
 
 def _tiles_of_keys(sample: Sample, batch: int, head: int, keys: np.ndarray) -> Iterator[tuple[Any, ScoreTile]]:

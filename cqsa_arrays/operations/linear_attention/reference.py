@@ -214,16 +214,22 @@ def exact_rows(
     sample: Sample, feature_map: str, decays: np.ndarray, offsets: tuple[int, ...], normalize: bool
 ) -> Expected:
     """Return the output of the sampled queries. ``decays`` are (key heads, 1 or query heads of each)."""
-    batch, heads, queries, _ = sample.inputs.q.shape
+    _, heads, queries, _ = sample.inputs.q.shape
     _, _, tokens, width = sample.inputs.v.shape
     rows = sample.rows(queries)
     has_16_bits = _has_16_bits(sample)
     feature_error = _feature_error(sample, feature_map)
     group_heads = heads // decays.size  # a group is the query heads that share a key head and a decay
+    groups = sample.heads.heads(decays.size)
+    group_count = len(sample.heads.batch) * len(groups)
     # The signed sums, the absolute sums, the magnitudes, and for 16 bits the error of tensor cores in unit roundoffs.
-    sums = np.zeros((4 if has_16_bits else 3, batch, heads, len(rows), width + 1))
+    sums = np.zeros((4 if has_16_bits else 3, *sample.head_shape, len(rows), width + 1))
 
-    def add_group(b: int, group: int, decay: float) -> None:
+    def add_group(batch_index: int, group_index: int) -> None:
+        b = sample.heads.batch[batch_index]
+        group = groups[group_index]
+        decay = decays.item(group)
+        places = slice(group_index * group_heads, (group_index + 1) * group_heads)  # of its heads in the sums
         query_heads = Range(group * group_heads, (group + 1) * group_heads)
         rows_by_keys = _rows_by_keys(sample, b, rows)
         q = np.array([read_tokens(sample.inputs.q, b, head, rows) for head in range(heads)[query_heads.slice]])
@@ -258,14 +264,14 @@ def exact_rows(
                     value_losses = np.minimum(products[1], tile_factor * _HALF_STEP * products[1, ..., -1:])
                     products[-1] += value_losses / unit_roundoff(sample.arithmetic)
                 products[np.arange(len(products)) != _MAGNITUDES] *= decay**gaps
-                sums[:, b][:, query_heads.slice, indices] = products
-            sample.progress((b * decays.size + group + keys.stop / tokens) / (batch * decays.size))
+                sums[:, batch_index][:, places, indices] = products
+            sample.progress((batch_index * len(groups) + group_index + keys.stop / tokens) / group_count)
 
         key_head.sums(sorted(rows_by_keys), take)
 
     with without_blas_threads():
-        for b, group in np.ndindex(batch, decays.size):
-            add_group(b, group, decays.item(group))
+        for batch_index, group_index in np.ndindex(len(sample.heads.batch), len(groups)):
+            add_group(batch_index, group_index)
     # Infinities become NaN, as in the kernels. The last column holds the sum of the weights.
     values = np.where(np.isfinite(sums[0]), sums[0], np.nan)
     errors = _allowed_errors(sample, sums)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from itertools import product
 from typing import NamedTuple
 
 import numpy as np
 
-from ...planner.sample import Expected, Sample
+from ...planner.sample import Expected, Sample, SampledHead
 from ..exact import finite, norms, read_tokens, tiles_of_queries
 
 
@@ -28,13 +27,13 @@ def expected_keys(sample: Sample, count: int) -> dict[str, Expected]:
     """Return the exact scores of the listed keys, and their indices, changed in each place that cannot be right."""
     batches, heads, tokens, _ = sample.inputs.q.shape
     rows = sample.rows(tokens)
-    scores, indices, errors = np.zeros((3, batches, heads, len(rows), count))
-    may_overflow, is_unbounded = np.zeros((2, batches, heads, len(rows)), bool)
+    scores, indices, errors = np.zeros((3, *sample.head_shape, len(rows), count))
+    may_overflow, is_unbounded = np.zeros((2, *sample.head_shape, len(rows)), bool)
     shape = batches, heads, tokens, count
     if all(output.shape == shape for output in sample.outputs.named.values()):  # otherwise ``verify`` raises an error
-        for b, h in product(range(batches), range(heads)):
-            lists = _check_head(sample, b, h, rows)
-            scores[b, h], indices[b, h], errors[b, h], may_overflow[b, h], is_unbounded[b, h] = lists
+        for head in sample.each_head():
+            at = head.place
+            scores[at], indices[at], errors[at], may_overflow[at], is_unbounded[at] = _check_head(sample, head, rows)
     allowed = np.hypot.reduce(errors, axis=-1)
     return {
         "scores": Expected(rows, scores, allowed, may_overflow=may_overflow, is_unbounded=is_unbounded),
@@ -57,9 +56,9 @@ class _Lists(NamedTuple):
 
 
 @np.errstate(all="ignore")
-def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> _Lists:
+def _check_head(sample: Sample, sampled: SampledHead, rows: np.ndarray) -> _Lists:
     """Check the lists of some ``rows`` of one head."""
-    batches, heads, _, _ = sample.inputs.q.shape
+    batch, head = sampled.batch, sampled.head
     keys = sample.inputs.k.shape[2]
     stored = read_tokens(sample.outputs["scores"], batch, head, rows)
     listed = read_tokens(sample.outputs["indices"], batch, head, rows).astype(np.int64)
@@ -84,7 +83,7 @@ def _check_head(sample: Sample, batch: int, head: int, rows: np.ndarray) -> _Lis
             upper = np.maximum(tile.scores + tile.errors, np.finfo(np.float64).min)
             upper = np.where(tile.overflows.may_drop, upper, -np.inf)
             best_dropped[tile_rows] = np.maximum(best_dropped[tile_rows], upper.max(axis=1))
-        sample.progress((batch * heads + head + tile.keys[-1] / keys) / (batches * heads))
+        sample.report_head(sampled, tile.keys[-1] / keys)
 
     # The upper bound of a listed key must reach the lower bound of every later or unlisted key. The bounds are rounded
     # to the type of the scores, because scores may overflow in it.

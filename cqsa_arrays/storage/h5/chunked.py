@@ -185,6 +185,19 @@ class ChunkedSource(Hdf5Input, TokenSource):
         """Return the range of each axis of the data set that holds a block."""
         return self._stored.layout.order((batch, heads, tokens, Range(0, self.shape[3])))
 
+    @property
+    def column_unit(self) -> int | None:  # type: ignore[override]
+        if not self._stored.filters:
+            return 1
+        has_tall_chunks = self.cell[2] < self._grid.cell[2]  # their cache holds whole vectors
+        return None if has_tall_chunks else self._grid.cell[3]
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        box = batch, heads, tokens, columns
+        block = self._read_box(box, np.empty(len(batch) * len(heads) * len(tokens) * len(columns), self.dtype))
+        self.bytes_read += block.nbytes
+        return block
+
     def _read_box(self, box: Box, stage: np.ndarray) -> np.ndarray:
         """Read one box into ``stage`` without conversion; return it as a view with logical axes."""
         layout = self._stored.layout

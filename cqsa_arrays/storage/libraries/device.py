@@ -21,6 +21,7 @@ class DeviceSource(MemorySource):
     """A TokenSource over the CuPy ``array`` in ``layout``. Only GPUs can use it."""
 
     in_place = True
+    column_unit = 1
     device_index: int
 
     def __init__(self, array: Any, layout: Layout, label: str) -> None:
@@ -54,6 +55,12 @@ class DeviceSource(MemorySource):
             for box, target in self._grid.targets(batch, heads, tokens, out):
                 bits = self.view(*box).view(f"u{self.dtype.itemsize}")  # CuPy cannot copy every element type
                 copy_elements(target, bits.get(order="C").view(self.dtype))
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        with scope_of(self.array):
+            refuse_in_capture("reads elements of its inputs on the host")
+            bits = self.view(batch, heads, tokens).view(f"u{self.dtype.itemsize}")
+            return bits[..., columns.slice].get(order="C").view(self.dtype)
 
     @property
     def in_order(self) -> bool:

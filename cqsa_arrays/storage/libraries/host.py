@@ -33,6 +33,7 @@ class HostSource(MemorySource):
     """A TokenSource over a NumPy ``array`` in memory, in ``layout``. Only the blocks that are read are copied."""
 
     copied_from: Sequence[np.ndarray] = ()  # the caller's arrays, if ``array`` is a copy of them
+    column_unit = 1
 
     def __init__(self, array: np.ndarray, layout: Layout, label: str) -> None:
         view = layout.logical(array)
@@ -57,6 +58,11 @@ class HostSource(MemorySource):
         block = self.array[batch.slice, heads.slice, tokens.slice]
         copy_elements(out, block)
         self.bytes_read += block.nbytes
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        block = self.array[batch.slice, heads.slice, tokens.slice, columns.slice]
+        self.bytes_read += block.nbytes
+        return block
 
     def plain_runs(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> PlainRuns | None:
         """See ``PlainRuns``."""
@@ -117,6 +123,8 @@ class MappedInput(Source):
 class MemmapSource(MappedInput, TokenSource):
     """A TokenSource over ``array``, which is any view of the np.memmap ``owner``."""
 
+    column_unit = 1
+
     def __init__(self, array: np.ndarray, layout: Layout, label: str, owner: np.memmap) -> None:
         super().__init__(array, label, owner)
         self.layout = layout
@@ -136,6 +144,12 @@ class MemmapSource(MappedInput, TokenSource):
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._label)
         self._copy(self.array[batch.slice, heads.slice, tokens.slice], out)
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        view = self.array[batch.slice, heads.slice, tokens.slice, columns.slice]
+        block = np.empty(view.shape, view.dtype)
+        self._copy(view, block)
+        return block
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         return self._prefetch(self.array[batch.slice, heads.slice, tokens.slice])

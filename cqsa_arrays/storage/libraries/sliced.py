@@ -412,17 +412,29 @@ class SlicedSource(SlicedInput, TokenSource):
         for box, target in self._grid.targets(batch, heads, tokens, out):
             copy_elements(target, self._read_box(*box))
 
-    def _read_box(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
-        slices = self._slices(batch, heads, tokens)
+    def _read_box(self, batch: Range, heads: Range, tokens: Range, columns: Range | None = None) -> np.ndarray:
+        slices = self._slices(batch, heads, tokens, columns)
+        width = self.shape[3] if columns is None else len(columns)
         key = tuple(
             self.positions[axis][part] if axis in self.positions else part
             for axis, part in zip(self.layout.name, slices, strict=True)
         )
-        expected = self.layout.order((len(batch), len(heads), len(tokens), self.shape[3]))
+        expected = self.layout.order((len(batch), len(heads), len(tokens), width))
         return self.layout.logical(self._read_slice(key, slices, expected))
 
-    def _slices(self, batch: Range, heads: Range, tokens: Range) -> tuple[slice, ...]:
-        return self.layout.order((batch.slice, heads.slice, tokens.slice, slice(None)))
+    def _slices(self, batch: Range, heads: Range, tokens: Range, columns: Range | None = None) -> tuple[slice, ...]:
+        column_slice = slice(None) if columns is None else columns.slice
+        return self.layout.order((batch.slice, heads.slice, tokens.slice, column_slice))
+
+    @property
+    def column_unit(self) -> int | None:  # type: ignore[override]
+        if self.chunks is None:
+            return 1
+        has_tall_chunks = self.cell[2] < self._grid.cell[2]  # their cache holds whole vectors
+        return None if has_tall_chunks else self._grid.cell[3]
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        return self._read_box(batch, heads, tokens, columns)
 
     def find_masked_token(self) -> int | None:
         """Return a token with a masked element, in the array's own order; None if there is none."""

@@ -13,6 +13,7 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.maps import heap_bytes
 from ...system.platforms import host
+from ..boxes.strided import StridedArray
 from ..dtypes import SLICE_BYTES, check_widening, copy_elements
 from ..opening.archives import UnpackedFile
 from ..rawfile import RawFile, coalesce
@@ -100,12 +101,15 @@ class ContiguousSource(ContiguousInput, TokenSource):
     with its own buffer.
     """
 
+    column_unit = 1
+
     def __init__(self, stored: StoredArray) -> None:
         super().__init__(stored)
         assert stored.offset is not None
         self.shape = stored.logical_shape
         self.layout = stored.layout
         self._rows = Rows(self.shape, self.dtype, stored.offset, self.token_major)
+        self._elements = StridedArray(stored.shape, stored.dtype, stored.offset, fortran=stored.fortran)
         self.cell = 1, self._rows.row_shape[0], 1, self.shape[3]
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
@@ -129,6 +133,12 @@ class ContiguousSource(ContiguousInput, TokenSource):
             if stage is None:
                 stage = self._stage(len(tokens))
             self._read_through(run, stage, target)
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        box = self.layout.order((batch, heads, tokens, columns))
+        block = np.empty(tuple(map(len, box)), self.dtype)
+        self._elements.read(box, block, self._read_into)
+        return self.layout.logical(block)
 
     def plain_runs(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> PlainRuns | None:
         """See ``PlainRuns``."""

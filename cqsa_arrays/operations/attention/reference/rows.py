@@ -20,11 +20,12 @@ from typing import TYPE_CHECKING, Protocol, cast
 import numpy as np
 
 from ....planner import Group
-from ....planner.sample import Expected, Sample
+from ....planner.sample import Expected, HeadChoice, Sample
 from ....scoring.attention import Attention
 from ....scoring.masking.base import joined
 from ....scoring.ranges import Range
 from ....scoring.scores.score import Score
+from ....storage.pair_arrays import MAX_KEPT_ELEMENTS, PairArray
 from ....storage.reading.contiguous import ContiguousInput
 from ....system.blas import without_blas_threads
 from ....system.errors import ArgumentError
@@ -54,9 +55,6 @@ _ROWS_AT_ONCE = 256
 # With long vectors, fewer rows and keys are taken at once, so that they have at most this many elements.
 _MAX_ROW_ELEMENTS = 1 << 19
 _MAX_KEY_ELEMENTS = 1 << 23
-
-# Number of biases that are read at once, unless a single row has more.
-_BIASES_AT_ONCE = 1 << 22
 
 # Number of keys in a block.
 _BLOCK_TOKENS = 4096
@@ -171,6 +169,7 @@ def reference_rows(
     bias: TokenBlocks | None = None,
     masks: Sequence[TokenBlocks] = (),
     only: tuple[Group, Sequence[Range]] | None = None,
+    choice: HeadChoice | None = None,
     arithmetic: str | None = None,
     gpu_weights: str | None = None,
     block_tokens: int | None = None,
@@ -182,7 +181,7 @@ def reference_rows(
     ``q`` is (B, H, Nq, D), ``k`` (B, Hkv, Nk, D), ``v`` (B, Hkv, Nk, Dv), H a multiple of Hkv: query head h uses key
     head ``h // (H // Hkv)``. ``rows`` are token numbers below Nq. ``bias`` (B, H, Nq, Nk) is added to the scores, and
     ``masks`` are the arrays of ``attention.mask``; their axes may also have length 1. ``only`` restricts the result to
-    a group of heads, and all rows to some keys.
+    a group of heads, and all rows to some keys. A ``choice`` of heads takes the place of that group.
 
     NaN and infinities follow the formula: a row that sees a NaN or +inf score is NaN, a visible weight 0 times a value
     inf is NaN, and keys that the mask or a ``bias`` of -inf hides have no effect, whatever they hold. One exception: a
@@ -220,12 +219,20 @@ def reference_rows(
 
     # A task is some rows of the query heads that share their keys and their mask.
     has_head_masks = attention.mask.by_head or any(mask.shape[1] > 1 for mask in masks)
-    head_ranges = group.query_heads.split(1 if has_head_masks else heads_per_key)
+    task_heads = 1 if has_head_masks else heads_per_key
+    batches: Sequence[int] = range(group.batch.start, group.batch.stop)
+    query_heads: Sequence[int] = range(group.query_heads.start, group.query_heads.stop)
+    if choice is not None:
+        batches = choice.batch
+        query_heads = choice.heads(q.shape[1])
+    head_places = Range(0, len(query_heads)).split(task_heads)  # in the result
     pair_arrays = masks if bias is None else [*masks, bias]
     parts = Range(0, len(rows)).split(_task_rows(pair_arrays, max(k.shape[3], v.shape[3]), heads_per_key))
-    tasks = list(product(range(group.batch.start, group.batch.stop), head_ranges, parts))
+    tasks = list(product(range(len(batches)), head_places, parts))
+    mask_arrays = [PairArray(mask) for mask in masks]
+    bias_array = None if bias is None else PairArray(bias)
 
-    out = np.empty((len(group.batch), len(group.query_heads), len(rows), v.shape[3]))
+    out = np.empty((len(batches), len(query_heads), len(rows), v.shape[3]))
     lse = np.empty(out.shape[:3])
     errors = np.empty((4, *lse.shape))  # the fields of ``Rounding``
     truncation = np.empty(lse.shape)
@@ -263,7 +270,9 @@ def reference_rows(
             source.read(Range(b, b + 1), Range(head, head + 1), run, vectors[None, None])
         return vectors
 
-    for number, (b, heads, part) in enumerate(tasks, 1):
+    for number, (batch_place, places, part) in enumerate(tasks, 1):
+        b = batches[batch_place]
+        heads = Range(query_heads[places.start], query_heads[places.start] + len(places))
         seen = VisibleKeys(attention.mask, b, heads.start, rows[part.slice], keys)
         queries = np.broadcast_to(read_rows(q, b, heads, seen.rows), (len(heads), len(part), q.shape[3]))
         tokens = min(_BLOCK_TOKENS, _MAX_KEY_ELEMENTS // dims)
@@ -273,12 +282,10 @@ def reference_rows(
         uses_loops = type(steps) is not BlockSums
         if uses_loops and pairs >= LONG_PAIRS:
             tokens, threads = _long_blocks(seen, len(heads), dims)
-        target = (b - group.batch.start, heads.within(group.query_heads), part.slice)
+        target = (batch_place, places.slice, part.slice)
         results = HeadReference(
             queries=queries, batch=b, heads=heads, value_dim=v.shape[3],
-            read=partial(read, steps, b, heads.start // heads_per_key),
-            masks=[read_rows(mask, b, heads, seen.rows)[0] != 0 for mask in masks],
-            bias=None if bias is None else read_rows(bias, b, heads, seen.rows),
+            read=partial(read, steps, b, heads.start // heads_per_key), masks=mask_arrays, bias=bias_array,
             seen=seen, attention=attention, arithmetic=arithmetic, limits=limits, steps=steps,
             block_tokens=block_tokens or tokens, threads=threads, advance=advance,
         ).results()  # fmt: skip
@@ -310,15 +317,15 @@ def expected_attention(sample: Sample, *, loops: bool) -> ExpectedAttention:
     exact = reference_rows(
         inputs.q, inputs.k, inputs.v, sample.rows(inputs.q.shape[2]), attention=sample.attention, bias=inputs.bias,
         masks=inputs.masks, arithmetic="float64" if is_wide else "float32", progress=sample.progress, loops=loops,
-        gpu_weights=sample.arithmetic if sample.on_gpu else None,
+        gpu_weights=sample.arithmetic if sample.on_gpu else None, choice=sample.choice,
     )  # fmt: skip
     return ExpectedAttention(exact.rows, exact.out, cast("Rounding", exact.rounding).out, exact)
 
 
 def _task_rows(pair_arrays: Sequence[TokenBlocks], dim: int, heads_per_key: int) -> int:
-    """Return the number of rows in a task. It reads their entire rows of the mask and bias arrays."""
+    """Return the number of rows in a task. Their rows of the mask and bias arrays are kept for the second sweep."""
     row_elements = max(1, sum(array.shape[3] for array in pair_arrays if array.shape[2] > 1))
-    rows_of_all_heads = min(_BIASES_AT_ONCE // row_elements, _ROWS_AT_ONCE, _MAX_ROW_ELEMENTS // dim)
+    rows_of_all_heads = min(MAX_KEPT_ELEMENTS // row_elements, _ROWS_AT_ONCE, _MAX_ROW_ELEMENTS // dim)
     return max(1, rows_of_all_heads // heads_per_key)
 
 

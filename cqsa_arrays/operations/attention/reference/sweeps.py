@@ -16,9 +16,10 @@ from ....scoring.attention import Attention
 from ....scoring.definitions import in_intervals, meets_condition, scores_of
 from ....scoring.masking.condition import Condition
 from ....scoring.ranges import Range
+from ....storage.pair_arrays import PairArray
 from ....system.blas import single_threaded_blas_here
 from ....system.ordered import in_order
-from ...exact import VisibleKeys, as_run, finite
+from ...exact import VisibleKeys, finite
 from ...float_limits import FloatLimits, score_overflows
 from .block_sums import REPEAT_TOKENS, BlockSums, Scores
 from .infinities import Infinities
@@ -65,8 +66,8 @@ class KeyBlock(NamedTuple):
 class HeadReference:
     """The attention of ``queries`` (g, R, D) of g ``heads``, which see the same keys.
 
-    ``read("k", tokens)`` returns their keys, and ``read("v", tokens)`` their values. ``masks`` and ``bias`` hold only
-    these rows. ``advance`` is called with each fraction of the work that has been done; the fractions add up to 1.
+    ``read("k", tokens)`` returns their keys, and ``read("v", tokens)`` their values. ``advance`` is called with each
+    fraction of the work that has been done; the fractions add up to 1.
     """
 
     queries: np.ndarray
@@ -76,8 +77,8 @@ class HeadReference:
     value_dim: int
     seen: VisibleKeys
     attention: Attention
-    masks: Sequence[np.ndarray]
-    bias: np.ndarray | None
+    masks: Sequence[PairArray]
+    bias: PairArray | None
     arithmetic: str | None
     limits: FloatLimits | None
     steps: BlockSums
@@ -204,9 +205,8 @@ class HeadReference:
         visible = in_intervals(self.seen.intervals[..., rows], keys)
         if isinstance(mask, Condition):
             for part in Range(0, len(rows)).split(max(1, _CONDITION_PAIRS // len(keys))):
-                part_rows = rows[part.slice]
-                queries = self.seen.rows[part_rows]
-                arrays = [_pairs_of(array, part_rows, keys) for array in self.masks]
+                queries = self.seen.rows[rows[part.slice]]
+                arrays = [array.read(self.batch, self.heads, queries, keys)[0] for array in self.masks]
                 visible[part.slice] &= meets_condition(mask, self.batch, self.heads.start, queries, keys, arrays)
         return visible
 
@@ -229,7 +229,7 @@ class HeadReference:
                     sizes = np.where(is_infinite, 0.0, sizes)
             visible = None if block.visible is None or block.visible[part.slice].all() else block.visible[part.slice]
             if self.bias is not None:
-                bias = _pairs_of(self.bias, rows, block.tokens)
+                bias = self.bias.read(self.batch, self.heads, self.seen.rows[rows], tokens)
                 scores = scores + bias
                 sizes = sizes + np.abs(bias)
                 shown = bias != -np.inf
@@ -246,11 +246,3 @@ class HeadReference:
 
     def _rounding(self, shift: np.ndarray, repeats: bool) -> ScoreRounding | None:
         return ScoreRounding(shift, self.value_dim, self.arithmetic, repeats=repeats) if self.arithmetic else None
-
-
-def _pairs_of(array: np.ndarray, rows: np.ndarray, keys: np.ndarray) -> np.ndarray:
-    """Return a part of an array (..., R, keys). An axis of length 1 is broadcast, so it keeps that length."""
-    if array.shape[-1] > 1:
-        run = as_run(keys)
-        array = array[..., keys if run is None else run.slice]
-    return array[..., rows, :] if array.shape[-2] > 1 else array
