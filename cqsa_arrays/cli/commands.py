@@ -36,6 +36,7 @@ from ..distributed import forecast
 from ..distributed.slurm import submit_script, task_array, write_script
 from ..durable import Ended, Share, Stop
 from ..durable.setup import BEGIN
+from ..durable.status import JobStatus
 from ..engine import ProgressBar, RunReport
 from ..planner import INPUTS, Plan
 from ..plotting.figures import use_agg_backend
@@ -48,10 +49,12 @@ from ..storage.writing.creation import extension_of, is_netcdf_name
 from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.units import counted, format_bytes, format_seconds
 from ..verification.api import verify as verify_file
+from ..verification.computed_by import computed_by
 from ..verification.device_check import check_devices
 from ..verification.partial import verify_partial
 from ..verification.recomputation import compare_with_device
-from ..verification.tolerance import Verdict
+from ..verification.spot_check import Skipped, SpotCheck
+from ..verification.tolerance import Report, Verdict
 from ..verification.two_outputs import compare_files
 from . import gpu_check
 from .completion import script
@@ -66,6 +69,7 @@ from .synthetic_inputs import spec_to_make
 logger = logging.getLogger("cqsa_arrays")
 
 WATCH_EVERY_S = 3.0
+ALREADY_FINISHED = "already finished, nothing to compute (--overwrite computes it again)"
 
 
 def _text(arguments: Namespace, report: Any) -> str:
@@ -108,10 +112,27 @@ def resume(arguments: Namespace) -> Verdict | None:
     if arguments.json:
         print(json.dumps(json.loads(final_status.to_json()) | gpu_check.json_fields(check)))
     elif not arguments.quiet:
-        print(final_status)
-        if check is not None:
-            print(gpu_check.verdict_line(check))
+        print(_finished_text(final_status, check))
     return gpu_check.conclude(arguments, check)
+
+
+def _finished_text(final_status: JobStatus, check: SpotCheck | Skipped | None = None) -> str:
+    """Return the status of a finished job, with what has computed it and the outcome of its ``check``."""
+    out = one_line(final_status.out)
+    origin = computed_by(final_status.out, locking=False) or f"computed on {final_status.device}"
+    lines = [f"{out}: finished, {origin}"]
+    if isinstance(check, Skipped):
+        lines.append(f"  {gpu_check.summary_line(check)}")
+    lines.append(f"  check it: cqsa verify {out}")
+    if isinstance(check, SpotCheck):
+        lines.append(gpu_check.summary_line(check))
+    return "\n".join(lines)
+
+
+def _origin_suffix(arguments: Namespace) -> str:
+    """Return the end of a line about the finished output, which names what has computed it."""
+    origin = computed_by(arguments.out, locking=arguments.locking)
+    return "" if origin is None else f"; {origin}"
 
 
 def _prepare(arguments: Namespace) -> None:
@@ -122,7 +143,7 @@ def _prepare(arguments: Namespace) -> None:
     elif not arguments.quiet:
         out = one_line(arguments.out)
         to_do = f"{counted(ended.left, 'lane')} to compute" if ended.left else "all lanes are done"
-        hint = "" if finished(arguments.out) else f"; each worker runs: cqsa resume {out}"
+        hint = _origin_suffix(arguments) if finished(arguments.out) else f"; each worker runs: cqsa resume {out}"
         print(f"{out}: {to_do}{hint}")
 
 
@@ -134,7 +155,8 @@ def lane(arguments: Namespace) -> str | None:
     if arguments.json:
         print(json.dumps({"out": arguments.out, "lane": done, "left": ended.left, **asdict(ended.report)}))
     elif not arguments.quiet:
-        print(f"{_lane_summary(ended, done)}; {_what_is_left(ended, one_line(arguments.out))}")
+        origin = _origin_suffix(arguments) if not ended.lanes and finished(arguments.out) else ""
+        print(f"{_lane_summary(ended, done)}; {_what_is_left(ended, one_line(arguments.out))}{origin}")
     return "no lane" if done is None else None
 
 
@@ -186,15 +208,23 @@ def _run(request: Request, arguments: Namespace, places: Mapping[str, Any]) -> V
     prints_text = not (arguments.json or arguments.quiet)
     if prints_text:
         print(_results_line(request, arguments.out, last_plan))
-        print(_summary(ended.report, last_plan), flush=True)
+        if ended.report.elapsed_s:
+            summary_text = _summary(ended.report, last_plan)
+        else:
+            summary_text = f"{ALREADY_FINISHED}{_origin_suffix(arguments)}"
+        print(summary_text, flush=True)
     check = gpu_check.check_gpu_output(arguments, places, stop)
     if arguments.json:
         summary = {"out": arguments.out, **asdict(ended.report), "plan": last_plan.to_dict()}
+        origin = None if ended.report.elapsed_s else computed_by(arguments.out, locking=arguments.locking)
+        if origin is not None:  # the output was finished, so the plan of this command says nothing about it
+            summary["computed_by"] = asdict(origin)
         print(json.dumps(summary | gpu_check.json_fields(check)))
-    elif prints_text and check is not None:
-        print(gpu_check.verdict_line(check))
     elif prints_text:
-        print(f"check it: cqsa verify {one_line(arguments.out)}")
+        if check is not None:
+            print(gpu_check.summary_line(check))
+        if not isinstance(check, SpotCheck):
+            print(f"check it: cqsa verify {one_line(arguments.out)}")
     return gpu_check.conclude(arguments, check)
 
 
@@ -209,11 +239,9 @@ def _results_line(request: Request, out: str, plan: Plan) -> str:
 
 
 def _summary(report: RunReport, plan: Plan) -> str:
-    if not report.elapsed_s:
-        return "already finished, nothing to compute (--overwrite computes it again)"
     summary = (
         f"{format_seconds(report.elapsed_s)}, {report.rate / 1e9:.1f} GFLOP/s, {plan.cover_name} cover,"
-        f" read {format_bytes(report.input_read_bytes)} of inputs,"
+        f" {counted(plan.chosen.query_parts, 'task')}, read {format_bytes(report.input_read_bytes)} of inputs,"
         f" moved {format_bytes(report.state_moved_bytes)} of partial results,"
         f" used at most {format_bytes(plan.memory_bytes)} of memory on {plan.device}"
     )
@@ -242,7 +270,11 @@ def status(arguments: Namespace) -> None:
         with suppress(KeyboardInterrupt):
             _watch(arguments)
     else:
-        print(_text(arguments, job_status(arguments.out)))
+        print(_status_text(arguments, job_status(arguments.out)))
+
+
+def _status_text(arguments: Namespace, current: JobStatus) -> str:
+    return _finished_text(current) if current.finished and not arguments.json else _text(arguments, current)
 
 
 def _watch(arguments: Namespace) -> None:
@@ -250,7 +282,7 @@ def _watch(arguments: Namespace) -> None:
     height = 0
     while True:
         current = job_status(arguments.out)
-        text = _text(arguments, current)
+        text = _status_text(arguments, current)
         # Move the cursor to the first line of the last text, and clear from there on.
         print(f"\x1b[{height}F\x1b[J{text}" if height else text, flush=True)
         if current.finished:
@@ -305,8 +337,21 @@ def compare(arguments: Namespace) -> Verdict:
             arguments.result, arguments.reference, tolerance=arguments.tolerance, layout=arguments.layout,
             follow_links=arguments.follow_links, **shared,
         )  # fmt: skip
-    print(_text(arguments, report))
+    print(_comparison_text(arguments, report))
     return report.verdict
+
+
+def _comparison_text(arguments: Namespace, report: Report) -> str:
+    """Return the ``report`` with what has computed each output, so that nobody takes the CPU's for a GPU's."""
+    paths = {role: getattr(arguments, role) for role in ("result", "reference")}
+    recorded = {role: computed_by(path, locking=arguments.locking) for role, path in paths.items() if path is not None}
+    origins = {role: origin for role, origin in recorded.items() if origin is not None}
+    if not arguments.json:
+        return "\n".join([str(report), *(f"  {one_line(paths[role])}: {origin}" for role, origin in origins.items())])
+    fields = json.loads(report.to_json())
+    if origins:
+        fields["computed_by"] = {role: asdict(origin) for role, origin in origins.items()}
+    return json.dumps(fields)
 
 
 def make(arguments: Namespace) -> None:

@@ -12,40 +12,47 @@ from typing import Any, Literal
 
 from ..durable import Stop
 from ..system.errors import CqsaError, one_line
-from ..verification.spot_check import ROWS, spot_check
-from ..verification.tolerance import Report
+from ..verification.spot_check import Skipped, SpotCheck, spot_check
 
 logger = logging.getLogger("cqsa_arrays")
 
 
-def check_gpu_output(arguments: Namespace, places: Mapping[str, Any], stop: Stop) -> Report | None:
-    """Return the report on the finished output, whose inputs are at ``places``; None if it is not checked."""
+def check_gpu_output(arguments: Namespace, places: Mapping[str, Any], stop: Stop) -> SpotCheck | Skipped | None:
+    """Check the finished output, whose inputs are at ``places``. Return None if it needs no check."""
     if not arguments.verify:
         return None
     stop.worked = True  # the time limit applies, even if this process has computed nothing
     progress = False if arguments.quiet else None
     try:
         return spot_check(arguments.out, places, stop, locking=arguments.locking, progress=progress)
-    except (CqsaError, OSError, MemoryError):  # such as moved inputs. The job itself has succeeded
+    except (CqsaError, OSError, MemoryError) as error:  # such as moved inputs. The job itself has succeeded
         logger.debug("%s cannot be checked", arguments.out, exc_info=True)
+        return Skipped(one_line(str(error)) or "there is too little memory")
     except Exception as error:  # noqa: BLE001 - a defect of the check, which wrong rows might set off
         logger.warning("%s was not checked against the CPU, because the check raised %r", arguments.out, error)
-    return None
+        return Skipped(f"the check raised {type(error).__name__}")
 
 
-def json_fields(report: Report | None) -> dict[str, Any]:
+def json_fields(check: SpotCheck | Skipped | None) -> dict[str, Any]:
     """Return what the check adds to the JSON of a command."""
-    return {} if report is None else {"verification": json.loads(report.to_json())}
+    if check is None:
+        return {}
+    if isinstance(check, Skipped):
+        return {"verification_skipped": check.reason}
+    return {"verification": json.loads(check.report.to_json())}
 
 
-def verdict_line(report: Report) -> str:
+def summary_line(check: SpotCheck | Skipped) -> str:
     """Return the line about the check in the summary of a job."""
-    return f"checked up to {ROWS} rows of each head against the CPU: {report.verdict}"
+    if isinstance(check, Skipped):
+        return f"not checked against the CPU: {check.reason}"
+    heads = "each head" if check.heads == check.all_heads else f"{check.heads:,} of the {check.all_heads:,} heads"
+    return f"checked up to {check.rows} rows of {heads} against the CPU: {check.report.verdict}"
 
 
-def conclude(arguments: Namespace, report: Report | None) -> Literal["failed"] | None:
+def conclude(arguments: Namespace, check: SpotCheck | Skipped | None) -> Literal["failed"] | None:
     """Return the outcome of the command. If rows are wrong, first say so on standard error."""
-    if report is None or report.verdict != "failed":
+    if not isinstance(check, SpotCheck) or check.report.verdict != "failed":
         return None
     advice = (
         f"cqsa {arguments.command}: {one_line(arguments.out)} is kept, but rows that the GPU has computed are wrong."
@@ -53,5 +60,5 @@ def conclude(arguments: Namespace, report: Report | None) -> Literal["failed"] |
         " the job with --device cpu --overwrite."
     )
     with suppress(OSError):  # the exit code still tells
-        print(report, advice, sep="\n", file=sys.stderr)
+        print(check.report, advice, sep="\n", file=sys.stderr)
     return "failed"

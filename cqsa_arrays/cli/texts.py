@@ -73,8 +73,8 @@ Compute softmax(scale * q @ k.T) @ v from the arrays /q, /k and /v of the input 
 The job saves its progress in the directory OUT.h5.job. After an interruption, repeat the command or run "cqsa resume
 OUT.h5". If the job is finished and its inputs are unchanged, nothing is computed again.
 
-If a GPU has computed the result, the command checks 32 rows against the CPU, unless that would take long. If they are
-wrong, the output file is kept and the exit code is 1.""",
+If a GPU has computed the result, the command checks 32 rows of each head against the CPU, or fewer if that would take
+long. If they are wrong, the output file is kept and the exit code is 1.""",
         """\
 cqsa attend qkv.h5 -o causal.h5 --memory 4G --causal
 cqsa attend --q q.npy --k k.npy --v v.npy -o out.npy
@@ -128,7 +128,7 @@ cqsa verify unfinished.h5 --partial""",
         "compare two outputs, or a GPU's output with the CPU",
         """\
 Compare every result in two output files of the same operation, or compare two arrays of the same shape. The exit code
-is 1 if a difference is too large.
+is 1 if a difference is too large. The report names the device and the kernel that computed each output.
 
 With --against, recompute some rows of A.h5 on the given device, and check both the stored and the new rows against
 float64. This form needs the input files of A.h5. It always applies the default tolerances, and ignores --tolerance.""",

@@ -3,27 +3,36 @@
 from __future__ import annotations
 
 import json
-import logging
+import math
 from collections.abc import Mapping
 from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
+
+import numpy as np
 
 from ..calls.passes import reductions_of
 from ..calls.request import Request
 from ..durable import Stop
+from ..operations.attention.reference.rows import sample_rows
 from ..planner.problem import visible_pairs
+from ..planner.sample import HeadChoice
 from ..storage import Locking, describe
 from ..system.errors import CqsaError
-from .api import StoredCall, opened_inputs, stored_call, verify
+from ..system.units import format_seconds
+from .api import StoredCall, opened_inputs, stored_call, verify_call
 from .attention_verifier import StatisticsVerifier
 from .changed_inputs import names_changed_input
 from .checks import Computation
+from .chosen_heads import evenly_spaced, smaller_choices
+from .computed_by import computed_by
 from .tolerance import Report
 from .verifiers import verifier_for
 
-logger = logging.getLogger("cqsa_arrays")
-
 ROWS = 32
+FEWER_ROWS = 16, 8, 4, 2
+SEED = 0
 # A check may take this long, or this share of its job.
 MAX_CHECK_S = 2.0
 MAX_JOB_SHARE = 0.05
@@ -31,34 +40,77 @@ MAX_JOB_SHARE = 0.05
 # Rough times of the references on one core, for each array of an output: of a head, and of a pair of short vectors.
 # They are fixed, so that a repeated command decides as the first one did.
 HEAD_S = 2e-3
-COMPILED_PAIR_S = 8e-9
-NUMPY_PAIR_S = 50e-9
+COMPILED_PAIR_S = 5.3e-9
+NUMPY_PAIR_S = 33e-9
 # Vectors of this many elements in all double the time of a pair.
 DOUBLING_ELEMENTS = 128
-# Fewer rows take as long as these, because reading the keys then limits the speed.
-MIN_TIMED_ROWS = 16
+# Reading the keys takes as long as this many more rows.
+READING_ROWS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class SpotCheck:
+    """The ``report`` on up to ``rows`` rows of ``heads`` heads. The batch entries together have ``all_heads``."""
+
+    report: Report
+    rows: int
+    heads: int
+    all_heads: int
+
+
+@dataclass(frozen=True, slots=True)
+class Skipped:
+    """The ``reason`` why the output of a GPU was not checked."""
+
+    reason: str
 
 
 def spot_check(
     out: str, places: Mapping[str, Any], stop: Stop, *, locking: Locking, progress: bool | None
-) -> Report | None:
-    """Verify ``ROWS`` rows of each head of ``out``, whose inputs are at ``places``.
+) -> SpotCheck | Skipped | None:
+    """Verify ``ROWS`` rows of each head of ``out``, whose inputs are at ``places``. None if no GPU has computed it.
 
-    Return None if no GPU has computed it, if the check would take too long or outlast ``stop``, or if an input has
-    been edited since. Raises as ``verify`` does.
+    If that would take too long or outlast ``stop``, verify fewer heads, and then fewer rows. Raises as ``verify`` does.
     """
-    call = stored_call(out, locking)
-    if call.device in ("cpu", ""):
+    origin = computed_by(out, locking=locking)
+    if origin is None or not origin.has_used_gpu:
         return None
-    call = _with_inputs(call, places)
+    call = _with_inputs(stored_call(out, locking), places)
     with ExitStack() as stack:
-        check_s = estimated_check_s(call.computation(stack))
-    is_costly = check_s > MAX_CHECK_S and check_s > MAX_JOB_SHARE * _estimated_job_s(call)
-    if is_costly or stop.reason_within(check_s):
-        logger.debug("%s is not checked, which would take about %.3g s", out, check_s)
-        return None
-    report = verify(out, rows=ROWS, locking=locking, inputs=call.arrays, progress=progress)
-    return None if names_changed_input(report) else report
+        computation = call.computation(stack)
+        batch, heads, _, _ = computation.inputs[call.reduction.inputs[0].name].shape
+        if "q" in computation.inputs.named:  # keys may own the rows
+            heads = computation.inputs.q.shape[1]
+        for choice, rows in _ever_smaller_checks(computation):
+            check_s = estimated_check_s(replace(computation, choice=choice), rows)
+            is_costly = check_s > MAX_CHECK_S and check_s > MAX_JOB_SHARE * _estimated_job_s(call)
+            if not is_costly and not stop.reason_within(check_s):
+                break
+        else:
+            if is_costly:
+                return Skipped(f"even the first and the last row would take about {format_seconds(check_s)}")
+            return Skipped("there is no time left for it")
+    call = opened_inputs(out, locking, call.arrays)
+    report = verify_call(call, partial(_rows_to_check, rows), seed=SEED, progress=progress, choice=choice)
+    if report.verdict == "failed" and rows < ROWS:  # the rounding errors of very few elements do not average out
+        rows = ROWS
+        report = verify_call(call, partial(_rows_to_check, rows), seed=SEED, progress=progress, choice=choice)
+    if names_changed_input(report):
+        return Skipped("an input has been edited since")
+    checked_heads = batch * heads if choice is None else math.prod(choice.shape(heads))
+    return SpotCheck(report, rows, checked_heads, batch * heads)
+
+
+def _ever_smaller_checks(computation: Computation) -> list[tuple[HeadChoice | None, int]]:
+    """Return choices of heads, each with a number of rows. The first has all heads, and the last is the smallest."""
+    choices = [None, *smaller_choices(computation)]
+    return [(choice, ROWS) for choice in choices] + [(choices[-1], rows) for rows in FEWER_ROWS]
+
+
+def _rows_to_check(count: int, tokens: int) -> np.ndarray:
+    """Return ``count`` of the ``ROWS`` rows that ``verify`` would choose, with the first and the last."""
+    rows = sample_rows(tokens, ROWS, SEED)
+    return rows[evenly_spaced(len(rows), min(count, len(rows)))]
 
 
 def _with_inputs(call: StoredCall, places: Mapping[str, Any]) -> StoredCall:
@@ -70,8 +122,8 @@ def _with_inputs(call: StoredCall, places: Mapping[str, Any]) -> StoredCall:
         return opened_inputs(call.path, call.locking)
 
 
-def estimated_check_s(computation: Computation) -> float:
-    """Return the rough time that the reference takes for ``ROWS`` rows of each head."""
+def estimated_check_s(computation: Computation, rows: int = ROWS) -> float:
+    """Return the rough time that the reference takes for ``rows`` rows of each head that is checked."""
     inputs = computation.inputs.named
     pairs = 0
     if "k" in inputs:  # all of them: the reference skips none
@@ -82,9 +134,12 @@ def estimated_check_s(computation: Computation) -> float:
     pair_s = (COMPILED_PAIR_S if is_compiled else NUMPY_PAIR_S) * (1 + elements / DOUBLING_ELEMENTS)
     seconds = 0.0
     for batch, heads, tokens, _ in computation.output_shapes().values():
-        rows = max(MIN_TIMED_ROWS, min(ROWS, tokens))
-        seconds += batch * heads * HEAD_S + rows * pairs / tokens * pair_s
-    return seconds
+        timed_rows = min(rows, tokens) + READING_ROWS
+        seconds += batch * heads * HEAD_S + timed_rows * pairs / tokens * pair_s
+    if computation.choice is None:
+        return seconds
+    batch, heads, _, _ = inputs["q"].shape
+    return seconds * math.prod(computation.choice.shape(heads)) / (batch * heads)
 
 
 def _estimated_job_s(call: StoredCall) -> float:

@@ -56,8 +56,8 @@ def test_attend_says_what_it_did_and_how_to_check_it(command):
     first, second, third = done.out.splitlines()
     assert first == "one.h5: /out hnd(2, 500, 16) float64, and /lse"
     assert re.fullmatch(
-        r"[\d.]+ s, [\d.]+ GFLOP/s, \w+ cover, read [\d.]+ \wiB of inputs, moved .* of partial results,"
-        r" used at most .* of memory on cpu",
+        r"[\d.]+ s, [\d.]+ GFLOP/s, \w+ cover, 1 task, read [\d.]+ \wiB of inputs,"
+        r" moved .* of partial results, used at most .* of memory on cpu",
         second,
     )
     assert third == "check it: cqsa verify one.h5"

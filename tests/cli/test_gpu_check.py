@@ -151,13 +151,13 @@ def test_a_job_that_cannot_be_checked_ends_as_without_a_check(command, monkeypat
     def refuse(*arguments, **keywords):
         raise MemoryError
 
-    monkeypatch.setattr(spot_check, "verify", refuse)
+    monkeypatch.setattr(spot_check, "verify_call", refuse)
     done = command("attend elsewhere.h5 -o out.h5 --device cuda --overwrite")
     assert (done.code, done.out.splitlines()[-1]) == (0, ADVICE)
 
 
 def test_a_defect_of_the_check_is_named(command, monkeypatch, caplog):
-    monkeypatch.setattr(spot_check, "verify", lambda *arguments, **keywords: [][0])
+    monkeypatch.setattr(spot_check, "verify_call", lambda *arguments, **keywords: [][0])
     assert command(f"{ATTEND} --quiet").code == 0
     assert "out.h5 was not checked against the CPU, because the check raised IndexError" in caplog.text
 
@@ -196,11 +196,43 @@ def test_an_input_that_was_edited_afterwards_does_not_blame_the_gpu(command):
     ],
 )
 def test_a_long_check_is_skipped(check_s, job_s, flags, is_checked, command, monkeypatch):
-    monkeypatch.setattr(spot_check, "estimated_check_s", lambda computation: check_s)
+    monkeypatch.setattr(spot_check, "estimated_check_s", lambda computation, rows: check_s)
     monkeypatch.setattr(spot_check, "_estimated_job_s", lambda call: job_s)
     for _ in range(2):
         done = command(f"{ATTEND} {flags}")
         assert (done.code, done.out.splitlines()[-1]) == (0, PASSED if is_checked else ADVICE)
+
+
+@pytest.mark.parametrize(
+    ("max_rows", "checked"),
+    [
+        (32 * 6, "32 rows of 6 of the 15 heads"),
+        (4 * 4, "4 rows of 4 of the 15 heads"),
+        (8, "2 rows of 4 of the 15 heads"),
+    ],
+)
+def test_a_long_check_takes_fewer_heads_and_rows_with_the_last(max_rows, checked, command, monkeypatch):
+    def check_s(computation, rows):
+        heads = 15 if computation.choice is None else np.prod(computation.choice.shape(3))
+        return spot_check.MAX_CHECK_S * heads * rows / max_rows
+
+    monkeypatch.setattr(spot_check, "estimated_check_s", check_s)
+    make_inputs("many.h5", InputSpec(tokens=40, batch=5, heads=3, head_dim=16))
+    line = "attend many.h5 -o out.h5 --device cuda"
+    assert command(line).out.splitlines()[-1] == f"checked up to {checked} against the CPU: passed"
+    with h5py.File("out.h5", "r+") as file:
+        file["out"][4, 2, 39] = 0
+    done = command("resume out.h5")
+    assert_failed(done)
+    assert "worst row (4, 2, 39)" in done.err
+
+
+def test_a_skipped_check_says_why(command, monkeypatch):
+    monkeypatch.setattr(spot_check, "estimated_check_s", lambda computation, rows: 30)
+    reason = "even the first and the last row would take about 30 s"
+    for line in ATTEND, "resume out.h5":
+        assert f"not checked against the CPU: {reason}\n" in command(line).out
+        assert json.loads(command(f"{line} --json").out)["verification_skipped"] == reason
 
 
 def test_the_time_of_the_job_is_that_of_its_stored_plan(command):
