@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
 from itertools import product
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 
@@ -44,6 +44,7 @@ from ..storage.grids.source import geometry_of
 from ..storage.layout import NO_LAYOUT
 from ..storage.metadata.default_dimensions import completed_dimensions
 from ..storage.parts.outputs import COPY_OF, FIRST_PART
+from ..storage.reading.chunked_tokens import copied_cell
 from ..storage.stored_array import GridAxes
 from ..storage.writing.creation import is_netcdf_name
 from ..storage.writing.partfile import names_other_format, warn_of_image_name
@@ -62,6 +63,13 @@ _BY_HEAD = {"bnhd": "bhnd", "nhd": "hnd"}
 
 Progress = Callable[[int, int], None]
 """Called with the number of bytes copied so far and the total."""
+
+
+class _Blocks(NamedTuple):
+    """The batch entries that are copied at once, by the name of each array, and the ``mark`` of such a copy."""
+
+    entries: dict[str, int]
+    mark: str
 
 
 def source_to_copy(array: DiskArray) -> TokenSource:
@@ -105,14 +113,16 @@ def convert(
         outputs = _with_dimensions(outputs)
     for source in sources.values():
         unconverted(source).use_scratch(os.path.dirname(os.path.abspath(out)))
-    mark = _mark(sources, outputs)  # a resumed copy must have the same mark
     record = out + PART_SUFFIX + ".done"
+    entries, mark = _choose_blocks(sources, outputs, record)  # a resumed copy must have the same mark
     file, done_blocks = _open_or_create(out, outputs, mark, record, _origin(sources, out), overwrite=overwrite)
     total_bytes = sum(output.size_bytes for output in outputs)
     copied_bytes = 0
     committed_at = time.monotonic()
     try:
-        blocks = ((output, block) for output in outputs for block in _blocks(sources[output.name]))
+        blocks = (
+            (output, block) for output in outputs for block in _blocks(sources[output.name], entries[output.name])
+        )
         for index, (output, block) in enumerate(blocks):
             source = sources[output.name]
             shape = (*map(len, block), source.shape[3])
@@ -184,13 +194,30 @@ def _with_dimensions(outputs: list[Output]) -> list[Output]:
     return [replace(output, dimensions=names) for output, names in zip(outputs, dimensions, strict=True)]
 
 
-def _mark(sources: Mapping[str, TokenSource], outputs: Sequence[Output]) -> str:
-    """Identify a copy by its inputs, their times, and the blocks in which they are copied."""
+def _choose_blocks(sources: Mapping[str, TokenSource], outputs: Sequence[Output], record: str) -> _Blocks:
+    """Copy the batch entries of a chunk together, unless a release before 0.10.0 began to copy them one by one."""
+    facts = _facts(sources, outputs)
+    one_by_one = _Blocks(dict.fromkeys(sources, 1), _mark(facts))
+    entries = {name: _block_entries(source) for name, source in sources.items()}
+    if entries == one_by_one.entries:
+        return one_by_one
+    with suppress(FileNotFoundError, StorageError):
+        if read_record(record).text("mark") == one_by_one.mark:
+            return one_by_one
+    return _Blocks(entries, _mark([*facts, entries]))
+
+
+def _facts(sources: Mapping[str, TokenSource], outputs: Sequence[Output]) -> list[object]:
+    """Return what identifies a copy: its inputs, their times, and the blocks in which they are copied."""
     inputs = map(describe_input, sources.values())
     content = [(known.content, known.hints.mtime_ns if known.hints else None) for known in inputs]
-    blocks = [(source.cell, source.token_major) for source in sources.values()]
+    blocks = [(copied_cell(source), source.token_major) for source in sources.values()]
     form = [(f"/{output.name}", output.physical_shape, output.dtype.name) for output in outputs]
-    return sha256(json.dumps([content, blocks, BLOCK_BYTES, form]).encode()).hexdigest()[:16]
+    return [content, blocks, BLOCK_BYTES, form]
+
+
+def _mark(facts: list[object]) -> str:
+    return sha256(json.dumps(facts).encode()).hexdigest()[:16]
 
 
 def _origin(sources: Mapping[str, TokenSource], out: str) -> dict[str, str]:
@@ -225,15 +252,30 @@ def _open_or_create(
     return OutputFile.create(out, outputs, attributes={**attributes, **origin}, overwrite=overwrite), 0
 
 
-def _blocks(source: TokenSource) -> Iterator[tuple[Range, Range, Range]]:
+def _blocks(source: TokenSource, entries: int) -> Iterator[tuple[Range, Range, Range]]:
     """Return the batch entries, heads and tokens that are copied at once, in an order that depends on the array alone.
 
     Heads that are stored together are read together. Tokens are read in whole chunks of the file.
     """
     if 0 in source.shape:
         return iter(())
-    batch, heads, tokens, dim = source.shape
-    block_heads = heads if source.token_major else min(heads, source.cell[1])
-    chunk_bytes = block_heads * source.cell[2] * dim * source.dtype.itemsize
-    block_tokens = max(1, BLOCK_BYTES // chunk_bytes) * source.cell[2]
-    return product(Range(0, batch).split(1), Range(0, heads).split(block_heads), Range(0, tokens).split(block_tokens))
+    chunks = max(1, BLOCK_BYTES // (entries * _entry_bytes(source)))
+    block = entries, _block_heads(source), chunks * copied_cell(source)[2]
+    return product(*(Range(0, length).split(step) for length, step in zip(source.shape[:3], block, strict=True)))
+
+
+def _block_heads(source: TokenSource) -> int:
+    heads = source.shape[1]
+    return heads if source.token_major else min(heads, copied_cell(source)[1])
+
+
+def _entry_bytes(source: TokenSource) -> int:
+    """Return the size of one batch entry in a block that is one chunk long."""
+    return _block_heads(source) * copied_cell(source)[2] * source.shape[3] * source.dtype.itemsize
+
+
+def _block_entries(source: TokenSource) -> int:
+    """Return the batch entries of a block: those of a chunk, as far as they fit."""
+    if 0 in source.shape:
+        return 1
+    return max(1, min(copied_cell(source)[0], BLOCK_BYTES // _entry_bytes(source)))

@@ -16,8 +16,8 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError, BudgetError, Options
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage.h5.chunked import ChunkedSource
+from cqsa_arrays.storage.libraries.sliced import SlicedSource
 from cqsa_arrays.storage.reading import chunk_cache
-from cqsa_arrays.storage.zarr.source import ZarrSource
 from cqsa_arrays.testing import check_input
 
 X = np.random.default_rng(0).standard_normal((300, 8), "f4")
@@ -106,7 +106,7 @@ LONG = np.random.default_rng(0).integers(0, 4, (2, 70_000, 5)).astype("f4")
 def decoded(monkeypatch):
     """Counts how often each chunk is decoded."""
     counts = Counter()
-    for kind in (ChunkedSource, ZarrSource):
+    for kind in (ChunkedSource, SlicedSource):
 
         def decode(self, box, usual=kind._decode):
             counts[box] += 1

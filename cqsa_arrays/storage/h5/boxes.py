@@ -10,7 +10,8 @@ import numpy as np
 from ..boxes.source import BoxSource
 from ..boxes.tiles import Box, Shape, shape_of, tile_shape, usual_tile
 from ..stored_array import StoredArray
-from .chunked import FILTER_COPIES, Hdf5Input
+from .chunked import Hdf5Input
+from .strips import STRIP_BYTES
 
 
 class Hdf5Boxes(Hdf5Input, BoxSource):
@@ -41,8 +42,10 @@ class Hdf5Boxes(Hdf5Input, BoxSource):
             self.tile = self._tile()
 
     def staging_bytes(self, elements: int) -> int:
-        """The copies of a chunk that HDF5's filters make in buffers that grow by doubling, or those of our threads."""
-        hdf5_bytes = FILTER_COPIES * self._stored.chunk_bytes
+        """A strip, or the copies of a chunk that HDF5's filters or our threads make."""
+        hdf5_bytes = self._chunk_copies_bytes()
+        if self._plain is not None:
+            hdf5_bytes += min(STRIP_BYTES, max(elements * self.dtype.itemsize, self._stored.chunk_bytes))
         if self._inflater is None or self._threads == 1:
             return hdf5_bytes
         return max(hdf5_bytes, self._threads * self._inflater.thread_bytes)
@@ -50,7 +53,7 @@ class Hdf5Boxes(Hdf5Input, BoxSource):
     def read(self, box: Box) -> np.ndarray:
         wanted = box[::-1] if self._is_transposed else box
         elements = np.empty(shape_of(wanted), self.dtype)
-        if not self._inflate(wanted, elements):
+        if not self._inflate(wanted, elements, self._threads):
             self._read_slab(wanted, elements, f"the elements from {[axis.start for axis in wanted]} on")
         self.bytes_read += elements.nbytes
         return elements.T if self._is_transposed else elements

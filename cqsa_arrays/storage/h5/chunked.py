@@ -14,15 +14,18 @@ from ...system.errors import StorageError
 from ...system.maps import allocate
 from ...system.workers import reusable_workers
 from ..dtypes import check_widening, copy_elements
+from ..layout import Shape4
 from ..rawfile import RawFile, coalesce
-from ..reading.chunk_cache import Box, ChunkCache, is_tall
+from ..reading.chunk_cache import Box, is_tall
 from ..reading.chunk_grid import ChunkGrid
-from ..source import Source, TokenSource
+from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
+from ..source import Source
 from ..stored_array import StoredArray
 from .chunkmap import ChunkMap, chunk_count, chunk_map
 from .deflate import chunk_inflater
 from .links import encoded, storage_errors
-from .slabs import CHUNK_BYTES, CHUNKS_AT_ONCE, INDEX_ENTRY_BYTES, open_for_reading, read_slab
+from .slabs import CHUNK_BYTES, CHUNKS_AT_ONCE, INDEX_ENTRY_BYTES, METADATA_GROWTH, open_for_reading, read_slab
+from .strips import STRIP_BYTES, PlainChunks
 
 # Resident memory of HDF5's metadata cache and free lists for one open file, and of our chunk map.
 LIBRARY_BYTES = 1 << 20
@@ -30,8 +33,8 @@ LIBRARY_BYTES = 1 << 20
 FILTER_COPIES = 4
 # Chunks that are handed to the decoding threads together.
 CHUNKS_PER_BATCH = 512
-# Tall chunks are decoded one by one, not in boxes. This much of a box is kept, so that several threads can decode.
-MAX_CACHED_BOX_BYTES = 4 << 20
+# Reading a chunk without filters this many times takes about as long as passing it through a temporary file.
+MAX_PLAIN_WASTE = 4
 
 
 class Hdf5Input(Source):
@@ -55,15 +58,29 @@ class Hdf5Input(Source):
         self.content_key = stored.content_key
         self.held_bytes = LIBRARY_BYTES
         self.touched_bytes = CHUNKS_AT_ONCE * CHUNK_BYTES if stored.chunks else 0
+        self._callers_file: h5py.h5f.FileID | None = None
+        self._chunk_cache_bytes = 0  # HDF5's own cache
         if stored.chunks and not owns_file:  # the caller's file has HDF5's larger caches
-            _, chunk_cache_bytes, _ = dataset.id.get_access_plist().get_chunk_cache()
-            self.held_bytes += chunk_cache_bytes + INDEX_ENTRY_BYTES * chunk_count(dataset)
+            self._callers_file = dataset.file.id
+            _, self._chunk_cache_bytes, _ = dataset.id.get_access_plist().get_chunk_cache()
+            metadata_bytes, *_ = self._callers_file.get_mdc_size()
+            index_bytes = min(INDEX_ENTRY_BYTES * chunk_count(dataset), METADATA_GROWTH * metadata_bytes)
+            self.held_bytes += self._chunk_cache_bytes + index_bytes
+            self.has_cache = True  # inputs that share this source count these caches once
+        self._plain: PlainChunks | None = None  # None unless it has chunks without filters
+        if self._stored.chunks and not stored.filters:
+            shape = self._stored.written_shape or self._stored.shape
+            self._plain = PlainChunks(shape, self._stored.chunks, self.dtype.itemsize, self._chunk_cache_bytes)
 
     @property
     def dataset(self) -> h5py.Dataset:
         return self._dataset
 
-    def _inflate(self, wanted: tuple[Range, ...], out: np.ndarray) -> bool:
+    def _chunk_copies_bytes(self) -> int:
+        """Return the memory that HDF5 and ``read_slab`` take for whole chunks during a read."""
+        return FILTER_COPIES * self._stored.chunk_bytes if self._plain is None else self._plain.whole_chunk_bytes
+
+    def _inflate(self, wanted: tuple[Range, ...], out: np.ndarray, threads: int) -> bool:
         """Decode the chunks that hold the ``wanted`` range of each axis into ``out``, without HDF5's filters.
 
         Returns False if HDF5 must read them instead, for example to fill an unwritten chunk or report an error.
@@ -77,13 +94,14 @@ class Hdf5Input(Source):
             if failed or not inflater.copy(index, wanted, out):
                 failed.append(index)
 
+        self._keep_metadata_cache_size()
         indices = self._chunk_indices(wanted)
         while not failed and (chunks := list(itertools.islice(indices, CHUNKS_PER_BATCH))):
-            if self._threads == 1:
+            if threads == 1:
                 for index in chunks:
                     copy_chunk(index)
             else:
-                with reusable_workers(self._threads, "inflate") as workers:
+                with reusable_workers(threads, "inflate") as workers:
                     workers.run(chunks, copy_chunk)
         return not failed
 
@@ -99,20 +117,32 @@ class Hdf5Input(Source):
         return itertools.product(*(range(axis.start // size, ceil_div(axis.stop, size)) for axis, size in axes))
 
     def _read_slab(self, wanted: Sequence[Range], out: np.ndarray, which: str) -> None:
-        """Let HDF5 read the ``wanted`` range of each axis into C-contiguous ``out``. Errors name them as ``which``."""
+        """Let HDF5 read the ``wanted`` range of each axis into ``out``, as ``read_slab`` does.
+
+        Errors name them as ``which``.
+        """
         try:
-            read_slab(self._dataset, [axis.start for axis in wanted], out)
+            self._keep_metadata_cache_size()
+            read_slab(self._dataset, [axis.start for axis in wanted], out, dtype=self.dtype)
         except (OSError, RuntimeError, ValueError) as error:
             if not self._dataset:  # another thread closed it
                 raise StorageError(f"{self._stored.label}: its file was closed while it was read.") from error
             raise StorageError(f"{self._stored.label}: {which} cannot be read: {error}") from error
+
+    def _keep_metadata_cache_size(self) -> None:
+        """Keep the metadata cache of the caller's file at the size that ``held_bytes`` counts.
+
+        HDF5 doubles that size whenever too many of 50,000 lookups have missed. Counting anew changes no setting.
+        """
+        if self._callers_file is not None and self._dataset:
+            self._callers_file.reset_mdc_hit_rate_stats()
 
     def close(self) -> None:
         if self._owns_file:
             self._dataset.file.close()
 
 
-class ChunkedSource(Hdf5Input, TokenSource):
+class ChunkedSource(Hdf5Input, ChunkedTokens):
     """A TokenSource over an open h5py ``dataset``, described by ``stored``. Closes its file if ``owns_file``."""
 
     def __init__(self, dataset: h5py.Dataset, stored: StoredArray, *, owns_file: bool) -> None:
@@ -123,63 +153,80 @@ class ChunkedSource(Hdf5Input, TokenSource):
         self._grid = ChunkGrid(self.shape, chunk, self.dtype.itemsize, token_major=self.token_major)
         self._file = RawFile(stored.path, stored.label) if stored.on_disk else None  # only for ``prefetch``
         self._map: ChunkMap | None = None  # where the chunks are in the file; built by the first ``prefetch``
+        self._read_ahead: set[int] = set()  # the extents of the last block
         self.cell = self._grid.cell
+        self.whole_cell: Shape4 | None = None  # a chunk, if ``cell`` is only a part of it
         self._box_bytes = self._grid.box_bytes
-        if stored.filters and not self.is_writable and 0 not in self.shape and is_tall(self._grid, self.shape):
-            self.chunk_cache = ChunkCache(self.shape, self._grid.cell, self.dtype, self._decode)
-            self._box_bytes = min(self._box_bytes, max(stored.chunk_bytes, MAX_CACHED_BOX_BYTES))
-            self.has_cache = True
-            self.cell = 1, 1, 1, self.shape[3]
-            self.description += ", decoded once into a temporary file"
+        self._reads_strips = False  # whether strips go straight to their places in a block, and not through a box
+        if stored.filters:  # the samples of a writable data set must not come from the cache, as tall chunks do
+            self._cache_chunks(is_tall=is_tall(self._grid, self.shape) and not self.is_writable)
+        if self.is_tall:  # this much of a box is kept, so that several threads can decode
+            self._box_bytes = min(self._box_bytes, max(stored.chunk_bytes, MAX_HELD_BOX_BYTES))
+        elif self._plain is not None:
+            self._prepare_strips(self._plain)
+
+    def _prepare_strips(self, chunks: PlainChunks) -> None:
+        """Count only the memory that reading parts of ``chunks`` needs, and cache them if HDF5 reads them whole."""
+        row_bytes = self._grid.box_bytes
+        self._reads_strips = self._grid.cell[3] < self.shape[3] or row_bytes > MAX_HELD_BOX_BYTES
+        if row_bytes > MAX_HELD_BOX_BYTES:  # a hash holds a row of cells
+            rows = ChunkGrid(self.shape, None, self.dtype.itemsize, token_major=self.token_major)
+            self.whole_cell = self.cell
+            self.cell = rows.cell
+            self._box_bytes = min(row_bytes, rows.box_bytes + STRIP_BYTES)
+        if chunks.is_cached and row_bytes > self._chunk_cache_bytes:  # each block would evict the chunks of the next
+            self._cache_on_demand(self._grid.cell, MAX_PLAIN_WASTE)
+            self._box_bytes = max(self._box_bytes, chunks.chunk_bytes)
 
     @property
     def _thread_bytes(self) -> int:
         """The memory of a thread that decodes gzip."""
         assert self._inflater is not None
-        return self._inflater.thread_bytes + (self._stored.chunk_bytes if self.chunk_cache else 0)
+        return self._inflater.thread_bytes + (self._stored.chunk_bytes if self.is_tall else 0)
 
     def use_threads(self, threads: int, allowed_bytes: int) -> None:
         """Decode gzip on at most ``threads`` threads: as many as fit in ``allowed_bytes``, or in what HDF5 needs."""
         if self._inflater is not None:
             room_bytes = max(allowed_bytes, self.staging_bytes(self.dtype))
             self._threads = max(1, min(threads, room_bytes // self._thread_bytes))
-            if self.chunk_cache is not None:
+            if self.chunk_cache is not None and self.is_tall:
                 self.chunk_cache.threads = self._threads
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """One box, and the copies of a chunk that its filters make in buffers that grow by doubling."""
-        if not self._stored.chunks:
-            return self._grid.box_bytes
-        hdf5_bytes = self._box_bytes + FILTER_COPIES * self._stored.chunk_bytes
+        hdf5_bytes = self._box_bytes + self._chunk_copies_bytes()
         if self._inflater is None or self._threads == 1:
             return hdf5_bytes
         return max(hdf5_bytes, self._threads * self._thread_bytes)
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._stored.label)
-        if self.chunk_cache is not None:
-            self.chunk_cache.read(batch, heads, tokens, out)
-            self.bytes_read += out.size * self.dtype.itemsize
-            return
-        if self._inflate(self._stored_ranges(batch, heads, tokens), self._stored.layout.physical(out)):
-            self.bytes_read += out.size * self.dtype.itemsize
-            return
-        stage_bytes = min(self._grid.box_bytes, len(batch) * len(heads) * len(tokens) * self._grid.row_bytes)
-        stage = allocate(stage_bytes // self.dtype.itemsize, self.dtype)
-        for box, target in self._grid.targets(batch, heads, tokens, out):
-            copy_elements(target, self._read_box((*box, Range(0, self.shape[3])), stage))
-            self.bytes_read += target.size * self.dtype.itemsize
+        self._read_block((batch, heads, tokens), out)
+
+    def read_uncached(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
+        wanted = self._stored_ranges(batch, heads, tokens)
+        as_stored = self._stored.layout.physical(out)
+        needs_no_copy = as_stored.dtype == self.dtype and as_stored.flags.c_contiguous
+        if self._reads_strips or (self._plain is not None and needs_no_copy):
+            self._read_slab(wanted, as_stored, f"tokens {tokens.start} to {tokens.stop}")
+        elif not self._inflate(wanted, as_stored, self._threads):
+            stage_bytes = min(self._grid.box_bytes, len(batch) * len(heads) * len(tokens) * self._grid.row_bytes)
+            stage = allocate(stage_bytes // self.dtype.itemsize, self.dtype)
+            for box, target in self._grid.targets(batch, heads, tokens, out):
+                copy_elements(target, self._read_box((*box, Range(0, self.shape[3])), stage))
+        self.bytes_read += out.size * self.dtype.itemsize
 
     def _decode(self, box: Box) -> np.ndarray:
-        """Return the elements of one chunk, with logical axes."""
         layout = self._stored.layout
         wanted = layout.order(box)
-        chunk = np.empty(tuple(map(len, wanted)), self.dtype)
-        if self._inflater is not None and self._is_written(wanted):
-            index = tuple(axis.start // size for axis, size in zip(wanted, layout.order(self._grid.chunk), strict=True))
-            if self._inflater.copy(index, wanted, chunk):
-                return layout.logical(chunk)
-        return self._read_box(box, chunk.reshape(-1))
+        elements = np.empty(tuple(map(len, wanted)), self.dtype)
+        threads = 1  # the cache has its own threads for tall chunks
+        if self._threads > 1 and not self.is_tall:
+            spare_bytes = self.staging_bytes(self.dtype) - elements.nbytes
+            threads = max(1, min(self._threads, spare_bytes // self._thread_bytes))
+        if self._inflate(wanted, elements, threads):
+            return layout.logical(elements)
+        return self._read_box(box, elements.reshape(-1))
 
     def _stored_ranges(self, batch: Range, heads: Range, tokens: Range) -> tuple[Range, ...]:
         """Return the range of each axis of the data set that holds a block."""
@@ -210,31 +257,35 @@ class ChunkedSource(Hdf5Input, TokenSource):
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         if self._file is None or not self._dataset:  # closed: ``read`` will raise the error
             return iter(())
-        if self.chunk_cache is not None:  # each block would read its chunks again
+        if self.is_tall:  # each block would read its chunks again
             return iter(())
         if self._stored.written_shape is not None:  # the map of chunks ends before the array does
             return iter(())
         return self._file.read_ahead(self._spans(batch, heads, tokens))
 
     def close(self) -> None:
-        if self.chunk_cache is not None:
-            self.chunk_cache.close()
-        super().close()
+        ChunkedTokens.close(self)
+        Hdf5Input.close(self)
         if self._file is not None:
             self._file.close()
 
     def _spans(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[int, int]]:
-        """Yield the byte ranges of the file that hold the chunks of these tokens, box by box."""
+        """Yield the byte ranges of the file that hold the chunks of these tokens, box by box.
+
+        Those of the previous block are left out: a long chunk would be read again for each of its blocks.
+        """
         if self._map is None:
             with storage_errors(self._stored.label):
                 self._map = chunk_map(self._dataset)
         if self._map is None:  # read-ahead would not help, or would take too long to prepare
             return
+        previous = self._read_ahead
         requested: set[int] = set()
         for box in self._grid.boxes(batch, heads, tokens):
             new_extents = self._map.extents(self._chunk_indices(self._stored_ranges(*box))) - requested
             requested |= new_extents
-            yield from coalesce(map(self._map.span, new_extents))
+            yield from coalesce(map(self._map.span, new_extents - previous))
+        self._read_ahead = requested
 
 
 def open_dataset(stored: StoredArray, locking: bool | str | None) -> h5py.Dataset:

@@ -3,21 +3,30 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Sequence
 
 import h5py
 import numpy as np
 from h5py import h5s
 
+from ...scoring.ranges import Range
 from ...system.errors import StorageError
+from ...system.library_internals import h5py_lock
 from ...system.wording import Choice, Phrase
+from ..boxes.tiles import Box, intersection, key_of, moved, shape_of, split, within
 from ..flat import raw
 from ..metadata.netcdf import is_variable, unwritten_element
 from ..opening.signatures import refuse_other_format
+from ..reading.strides import copy_rows
+from .strips import PlainChunks
 
 METADATA_CACHE_BYTES = 96 << 10
 """Maximum size of HDF5's cache for the structure of a file, counted as stored; the default is up to 32 MiB. In memory
 it is 8.3 times as large (measured), because each key of the chunk index has room for 32 axes."""
+
+METADATA_GROWTH = 9
+"""Memory that HDF5 takes for each byte of that cache, rounded up."""
 
 INDEX_ENTRY_BYTES = 560
 """Maximum memory that HDF5 uses for the index entry of one chunk. It is reached if the nodes of the index are half
@@ -79,32 +88,89 @@ def _why_not_opened(path: str, message: str) -> str | Phrase:
 
 
 def read_slab(
-    dataset: h5py.Dataset, start: Sequence[int], out: np.ndarray, *, step: Sequence[int] | None = None
-) -> None:
-    """Fill C-contiguous ``out`` with the elements of ``dataset`` from ``start`` on, every ``step``-th of each axis.
+    dataset: h5py.Dataset, start: Sequence[int], out: np.ndarray, *, step: Sequence[int] | None = None,
+    dtype: np.dtype | None = None,
+) -> None:  # fmt: skip
+    """Fill ``out`` with the elements of ``dataset`` from ``start`` on, every ``step``-th of each axis.
 
-    The stored bits are copied without conversion. ``out`` has as many axes as ``dataset``. Raises OSError as HDF5 does.
-    A netCDF variable may end before ``out`` does.
+    ``out`` has as many axes as ``dataset``. The stored bits are ``dtype``, by default that of ``out``. Only for chunks
+    without filters, and without a ``step``, may ``out`` have another type, or be other than C-contiguous. Raises
+    OSError as HDF5 does. A netCDF variable may end before ``out`` does.
     """
     step = (1,) * len(start) if step is None else tuple(step)
-    file_space = dataset.id.get_space()
-    memory_space = h5s.create_simple(out.shape)
-    memory_type = dataset.id.get_type()
-    axes = zip(start, file_space.shape, step, out.shape, strict=True)
+    dtype = out.dtype if dtype is None else dtype
+    reader = _SlabReader(dataset, dtype)
+    axes = zip(start, reader.shape, step, out.shape, strict=True)
     lengths = tuple(min(wanted, len(range(first, end, stride))) for first, end, stride, wanted in axes)
     if lengths != out.shape:
         if not is_variable(dataset):
-            raise OSError(f"the data set ends at {file_space.shape}")
-        out.view(dataset.dtype)[...] = unwritten_element(dataset)
-        if 0 in lengths:
+            raise OSError(f"the data set ends at {reader.shape}")
+        out[...] = np.array(unwritten_element(dataset), dataset.dtype).view(dtype)
+    if 0 in lengths:
+        return
+    if reader.chunks and set(step) == {1} and not dataset.id.get_create_plist().get_nfilters():
+        reader.read_strips(tuple(Range(first, first + n) for first, n in zip(start, lengths, strict=True)), out)
+    else:
+        reader.read(start, lengths, step, out)
+
+
+class _SlabReader:
+    """Makes the calls of HDF5 for one ``read_slab``. Its methods fill ``out`` from the first index of each axis on."""
+
+    def __init__(self, dataset: h5py.Dataset, dtype: np.dtype) -> None:
+        self._id = dataset.id
+        self._dtype = dtype
+        self._file_space = dataset.id.get_space()
+        self._memory_type = dataset.id.get_type()
+        self.shape = self._file_space.shape
+        self.chunks = dataset.chunks
+
+    def read(self, start: Sequence[int], lengths: Sequence[int], step: tuple[int, ...], out: np.ndarray) -> None:
+        """Let HDF5 put the elements in C-contiguous ``out``."""
+        memory_space = h5s.create_simple(out.shape)
+        for box in itertools.product(*_split_axes(self.chunks, start, lengths, step)):
+            count = tuple(len(indices) for indices in box)
+            in_memory = tuple(indices.start for indices in box)
+            in_file = tuple(first + index * stride for first, index, stride in zip(start, in_memory, step, strict=True))
+            self._file_space.select_hyperslab(in_file, count, step)
+            memory_space.select_hyperslab(in_memory, count)
+            self._id.read(memory_space, self._file_space, out, self._memory_type)
+
+    def read_strips(self, box: Box, out: np.ndarray) -> None:
+        """Read chunks without filters strip by strip, and let NumPy put the elements in their places."""
+        _, cache_bytes, _ = self._id.get_access_plist().get_chunk_cache()
+        chunks = PlainChunks(self.shape, self.chunks, self._dtype.itemsize, cache_bytes)
+        is_plain_target = out.dtype == self._dtype and out.flags.c_contiguous and out.shape == shape_of(box)
+        if is_plain_target and chunks.has_long_runs(box):
+            self._read_box(box, out)
             return
-    for box in itertools.product(*_split_axes(dataset.chunks, start, lengths, step)):
-        count = tuple(len(indices) for indices in box)
-        in_memory = tuple(indices.start for indices in box)
-        in_file = tuple(first + index * stride for first, index, stride in zip(start, in_memory, step, strict=True))
-        file_space.select_hyperslab(in_file, count, step)
-        memory_space.select_hyperslab(in_memory, count)
-        dataset.id.read(memory_space, file_space, out, memory_type)
+        for strip in chunks.strips(box):
+            wanted = intersection(strip, box)
+            target = out[within(wanted, box)]
+            if chunks.prefers_whole_chunks(strip):
+                for part in split(wanted, self.chunks):
+                    copy_rows(target[within(part, wanted)], self._from_whole_chunk(part))
+            else:
+                copy_rows(target, self._new_box(strip)[within(wanted, strip)])
+
+    def _read_box(self, box: Box, out: np.ndarray) -> None:
+        self.read([axis.start for axis in box], out.shape, (1,) * len(box), out)
+
+    def _new_box(self, box: Box) -> np.ndarray:
+        elements = np.empty(shape_of(box), self._dtype)
+        self._read_box(box, elements)
+        return elements
+
+    def _from_whole_chunk(self, box: Box) -> np.ndarray:
+        """Return ``box``, which lies in one chunk. No selection can reach the part of a chunk beyond the array."""
+        corner = tuple(axis.start - axis.start % length for axis, length in zip(box, self.chunks, strict=True))
+        try:
+            with h5py_lock():  # older releases of h5py do not take it here
+                _, data = self._id.read_direct_chunk(corner)
+            chunk = np.frombuffer(data, self._dtype, math.prod(self.chunks)).reshape(self.chunks)
+        except (OSError, RuntimeError, ValueError, MemoryError):  # HDF5 fills an unwritten chunk, or reports the damage
+            return self._new_box(box)
+        return chunk[key_of(moved(box, corner))]
 
 
 def _split_axes(

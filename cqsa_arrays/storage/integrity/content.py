@@ -21,6 +21,7 @@ from ..boxes.records import RecordedAxes, hashed_dtype, head_digests, read_sampl
 from ..boxes.source import BoxSource
 from ..dtypes import block_rows
 from ..layout import Layout, Shape4
+from ..reading.chunked_tokens import ChunkedTokens
 from ..source import Source, TokenSource
 
 BLOCKS = 64
@@ -247,5 +248,8 @@ def _elements(source: TokenSource, batch: Range, heads: Range, tokens: Range) ->
     shape = len(batch), len(heads), len(tokens), source.shape[3]
     # For a sampled block, ``allocate`` would take longer to map memory than the read takes.
     block = np.empty(shape, source.dtype) if math.prod(shape) <= BLOCK_ELEMENTS else allocate(shape, source.dtype)
-    source.read(batch, heads, tokens, block)
+    if isinstance(source, ChunkedTokens) and source.chunk_cache is not None and not source.is_tall:
+        source.read_uncached(batch, heads, tokens, block)  # the cache would hide a change
+    else:
+        source.read(batch, heads, tokens, block)
     return block.view(np.uint8)

@@ -27,9 +27,11 @@ from ..metadata.encoding import encoding_of
 from ..metadata.placeholders import refuse_placeholder
 from ..opening.advice import column_advice, conversion_advice
 from ..opening.archives import READ_ERRORS
+from ..reading.chunk_cache import PIECE_BYTES, Box, is_tall
 from ..reading.chunk_grid import ChunkGrid
-from ..source import Source, TokenSource
-from .backing import backing_arrays
+from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
+from ..source import Source
+from .backing import backing_arrays, sliced_by_dask
 from .dlpack import DLPACK_ERRORS, host_view
 from .gpu_import import as_numpy, is_on_gpu
 from .overlap import share_elements
@@ -310,6 +312,8 @@ class SlicedInput(Source):
     Only slices are ever computed. ``identity`` says where it is in a file, if that is known.
     """
 
+    is_writable = False
+
     def __init__(self, array: Any, dtype: np.dtype, label: str, identity: dict[str, object] | None) -> None:
         self.array = array  # as the caller passed it
         self._array = sliceable(array, label)  # with NumPy's slicing
@@ -336,6 +340,11 @@ class SlicedInput(Source):
             self.identity["linked_from"] = [os.path.abspath(dataset.file.filename)]
             self.is_writable = dataset.file.mode != "r"
 
+    @property
+    def is_watched_by_samples(self) -> bool:
+        """Whether its file may be open for writing. A variable of netCDF4 does not tell."""
+        return self.is_writable or library_of(self.array) == "netCDF4"
+
     @lazy_attribute
     def may_be_masked(self) -> bool:
         """Whether it may have masked elements, which are read as NaN."""
@@ -343,13 +352,18 @@ class SlicedInput(Source):
 
     def _read_slice(self, key: tuple[Any, ...], slices: tuple[slice, ...], expected: tuple[int, ...]) -> np.ndarray:
         """Return the elements at ``key``, which must have the ``expected`` shape. Errors name ``slices``."""
+        block = self._checked_slice(key, slices, expected)
+        self.bytes_read += block.nbytes
+        return block
+
+    def _checked_slice(self, key: tuple[Any, ...], slices: tuple[slice, ...], expected: tuple[int, ...]) -> np.ndarray:
+        """Do what ``_read_slice`` does, without counting the bytes."""
         with read_errors(self._label, slices), self._lock:
             block = self._without_mask(_stored_slice(self._array, key, self._label))
         if block.shape != expected:
             raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape}, expected {expected}.")
         if block.dtype.kind in "cmMOSU" or block.dtype.names:
             raise StorageError(f"{self._label}: its slice {slices} has the type {block.dtype}, expected {self.dtype}.")
-        self.bytes_read += block.nbytes
         return block
 
     def _without_mask(self, block: np.ndarray) -> np.ndarray:
@@ -376,7 +390,7 @@ class SlicedInput(Source):
         return [*traced, view]
 
 
-class SlicedSource(SlicedInput, TokenSource):
+class SlicedSource(SlicedInput, ChunkedTokens):
     """A TokenSource over an ``array`` that is read by slicing.
 
     ``positions`` reorders axes of an array of xarray or pandas: it has the indices to read, by the letter of the axis.
@@ -402,13 +416,36 @@ class SlicedSource(SlicedInput, TokenSource):
         self.cell = self._grid.cell
         if positions:
             self.description += ", reordered by its labels"
+            return
+        original = array.variable if library_of(array) == "xarray" and hasattr(array, "variable") else array
+        self.content_key = id(original), layout, dtype  # each DataArray of a variable is a new object
+        if self.chunks is not None and not _only_divides(array):
+            self._cache_chunks(is_tall=self._has_tall_chunks())
+
+    def _has_tall_chunks(self) -> bool:
+        """Whether to decode the chunks one by one. For other libraries than zarr, that pays only to save memory."""
+        if self.is_watched_by_samples:  # these must not come from the cache
+            return False
+        is_zarr = library_of(self.array) == "zarr" or "path" in self.identity
+        return is_tall(self._grid, self.shape) and (is_zarr or self._grid.box_bytes > MAX_HELD_BOX_BYTES)
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """The slice, and what the library needs to make it: another copy, and a chunk in several stages of decoding."""
-        return 2 * self._grid.box_bytes + CHUNK_COPIES * math.prod(self.cell) * self.dtype.itemsize
+        chunk_bytes = math.prod(self._grid.cell) * self.dtype.itemsize
+        if self.is_tall:
+            return (CHUNK_COPIES + 1) * chunk_bytes + min(chunk_bytes, PIECE_BYTES)
+        return 2 * self._grid.box_bytes + CHUNK_COPIES * chunk_bytes
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._label)
+        self._read_block((batch, heads, tokens), out)
+
+    def _decode(self, box: Box) -> np.ndarray:
+        slices = self.layout.order(tuple(axis.slice for axis in box))
+        expected = self.layout.order(tuple(map(len, box)))
+        return self.layout.logical(self._checked_slice(slices, slices, expected))
+
+    def read_uncached(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         for box, target in self._grid.targets(batch, heads, tokens, out):
             copy_elements(target, self._read_box(*box))
 
@@ -446,6 +483,18 @@ class SlicedSource(SlicedInput, TokenSource):
                 is_masked = self.layout.logical(np.ma.getmaskarray(block)).any(axis=(0, 1, 3))
                 return tokens.start + int(is_masked.argmax())
         return None
+
+
+def decoded_chunks_of(array: Any) -> tuple[int, ...] | None:
+    """Like ``chunks_of``, but None if a slice does not have to make whole chunks."""
+    return None if _only_divides(array) else chunks_of(array)
+
+
+def _only_divides(array: Any) -> bool:
+    """Whether ``array`` is Dask's ``from_array`` of an array without chunks. A slice then costs only its own size."""
+    if library_of(array) != "dask" or not str(getattr(array, "name", "")).startswith("array-"):
+        return False
+    return all(chunks_of(original) is None for original in sliced_by_dask(array))
 
 
 def chunks_of(array: Any) -> tuple[int, ...] | None:

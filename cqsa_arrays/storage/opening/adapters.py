@@ -37,7 +37,6 @@ from ..metadata.netcdf import is_short
 from ..reading.array_reading import read_wanted
 from ..source import SourceMaker, TokenSource
 from ..stored_array import refuse_reversed_array
-from ..zarr.source import ZarrSource
 from .advice import conversion_advice
 from .archives import READ_ERRORS
 from .inspection import flaw_of_sources, require_sources, with_sources
@@ -143,10 +142,7 @@ def _sliced_source(
     warn_of_backing_datasets(array, argument)
     dtype = element_dtype(element_type(array, argument), argument)
     axes = parse_layout(layout, rank, argument)
-    if library_of(array) == "zarr":  # its tall chunks are decoded once
-        source: TokenSource = ZarrSource(array, dtype, axes, argument)
-    else:
-        source = SlicedSource(array, dtype, axes, argument, positions=positions)
+    source = SlicedSource(array, dtype, axes, argument, positions=positions)
     encoding = encoding_of(array, dtype, argument)
     if encoding is not None:
         encoding = encoding.with_quirks(quirks)

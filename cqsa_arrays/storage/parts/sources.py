@@ -21,6 +21,7 @@ from ...system.errors import StorageError
 from ..dtypes import check_widening, copy_elements
 from ..reading.chunk_cache import Box, ChunkCache
 from ..reading.chunk_grid import ChunkGrid
+from ..reading.chunked_tokens import copied_cell
 from ..reading.contiguous import mapped
 from ..source import MapSupport, Source, TokenSource
 from ..stored_array import StoredArray
@@ -85,6 +86,7 @@ class _Needs(NamedTuple):
     held_bytes: int
     touched_bytes: int
     cell: tuple[int, int, int, int]
+    whole_cell: tuple[int, int, int, int]
     mapping: MapSupport
 
 
@@ -260,6 +262,7 @@ class JoinedSource(JoinedInput[TokenSource], TokenSource):
         self.shape = files.array.logical_shape
         self.layout = files.array.layout
         self.cell = self._needs.cell
+        self.whole_cell = self._needs.whole_cell
         self.held_bytes = self._needs.held_bytes * self._max_open
         self.touched_bytes = self._needs.touched_bytes
 
@@ -295,6 +298,7 @@ class JoinedSource(JoinedInput[TokenSource], TokenSource):
                     held_bytes=source.held_bytes,
                     touched_bytes=source.touched_bytes,
                     cell=source.cell,
+                    whole_cell=copied_cell(source),
                     mapping=source.mapping(),
                 )
             needs.append(part_needs)
@@ -304,6 +308,7 @@ class JoinedSource(JoinedInput[TokenSource], TokenSource):
             held_bytes=max(need.held_bytes for need in needs),
             touched_bytes=max(need.touched_bytes for need in needs),
             cell=most_demanding.cell,
+            whole_cell=most_demanding.whole_cell,
             mapping=map_of_parts([need.mapping for need in needs]),
         )
 

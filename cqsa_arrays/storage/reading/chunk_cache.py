@@ -1,4 +1,4 @@
-"""Keep decoded chunks that are much longer than a block in a temporary file, so that each is decoded once.
+"""Keep decoded chunks that are much larger than a block in a temporary file, so that each is decoded once.
 
 A chunk for each column spans all tokens. Memory that held such chunks would have to hold the whole array.
 """
@@ -12,7 +12,7 @@ import shutil
 import tempfile
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 
 import numpy as np
@@ -25,12 +25,14 @@ from ..dtypes import SLICE_BYTES
 from ..layout import Shape4
 from ..rawfile import RawFile
 from .chunk_grid import ChunkGrid
-from .strides import copy_rows
+from .strides import MAX_GAP_BYTES, compact_slices, copy_rows
 
 # Blocks are rarely shorter than this, so shorter chunks are decoded for few of them.
 MIN_TOKENS = 1024
 # The file has room for the chunks of this many places on the token axis, in all heads.
 KEPT_POSITIONS = 4
+# It holds at most this many rows of chunks, whose list takes 0.6 MiB of memory.
+MAX_SLABS = 4096
 # It takes at most this share of the free space.
 DISK_SHARE = 0.5
 # Chunks are written and read in pieces of at most this size, and this many tokens, which stay in the processor's cache.
@@ -51,10 +53,10 @@ def is_tall(grid: ChunkGrid, shape: Shape4) -> bool:
     return tokens > MIN_TOKENS and (tokens == shape[2] or is_column_strip)
 
 
-def temporary_file(folder: str | None) -> tuple[RawFile | None, int]:
+def temporary_file(folder: str | None, disk_share: float = DISK_SHARE) -> tuple[RawFile | None, int]:
     """Create a file without a name for decoded chunks. Return it with the bytes that it may take, or None and 0."""
     with suppress(OSError), tempfile.TemporaryFile(dir=folder) as opened:
-        room_bytes = int(shutil.disk_usage(folder or tempfile.gettempdir()).free * DISK_SHARE)
+        room_bytes = int(shutil.disk_usage(folder or tempfile.gettempdir()).free * disk_share)
         file = RawFile.of_descriptor(os.dup(opened.fileno()), "the temporary file of decoded chunks")
         file.is_temporary = True
         return file, room_bytes
@@ -67,19 +69,24 @@ class ChunkCache:
     If the temporary file cannot be written, chunks are decoded for each block. Threads take turns to read.
     """
 
-    def __init__(self, shape: Shape4, chunk: Shape4, dtype: np.dtype, decode: Callable[[Box], np.ndarray]) -> None:
+    def __init__(
+        self, shape: Shape4, chunk: Shape4, dtype: np.dtype, decode: Callable[[Box], np.ndarray],
+        disk_share: float = DISK_SHARE,
+    ) -> None:  # fmt: skip
         self.folder: str | None = None
         self.threads = 1
         self._shape = shape
         self._chunk = chunk
         self._dtype = dtype
         self._decode = decode
+        self._disk_share = disk_share
+        self._slab_counts = tuple(map(ceil_div, shape[:3], chunk))
         self._columns = Range(0, shape[3]).split(chunk[3])
         self._chunk_bytes = math.prod(chunk) * dtype.itemsize
         self._piece_tokens = max(1, min(PIECE_TOKENS, PIECE_BYTES // (chunk[3] * dtype.itemsize)))
         self._lock = threading.Lock()
         self._file: RawFile | None = None
-        self._slots: OrderedDict[Slab, int] = OrderedDict()
+        self._slots: OrderedDict[int, int] = OrderedDict()  # by the number of each slab
         self._free_slots: list[int] | None = None  # None until the file is needed
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
@@ -89,12 +96,33 @@ class ChunkCache:
             for slab in self._slabs(block):
                 wanted = tuple(map(Range.__and__, slab, block))
                 target = out[tuple(map(Range.within, wanted, block))]
-                is_needed_again = wanted[2] != slab[2]
-                if slab in self._slots or (is_needed_again and self._store(slab)):
-                    self._slots.move_to_end(slab)
+                is_needed_again = wanted != slab
+                number = self._number(slab)
+                if number in self._slots or (is_needed_again and self._store(slab)):
+                    self._slots.move_to_end(number)
                     self._read_stored(slab, wanted, target)
                 else:
                     self._read_decoded(slab, wanted, target)
+
+    def holds(self, block: Slab) -> bool:
+        """Whether all chunks of ``block`` are in the file."""
+        return bool(self._slots) and all(self._number(slab) in self._slots for slab in self._slabs(block))
+
+    def capacity(self) -> int:
+        """Return for how many slabs the file has room."""
+        with self._lock:
+            return len(self._available_slots()) + len(self._slots)
+
+    @property
+    def sweep_slabs(self) -> int:
+        """The slabs that may be read before another head of the same slab is, if heads are read in C order."""
+        batch_step, head_step, _, _ = self._chunk
+        _, head_slabs, token_slabs = self._slab_counts
+        if batch_step > 1:
+            return head_slabs * token_slabs
+        if head_step > 1:  # a group of heads may end in one slab, and begin in another
+            return min(head_slabs, 2) * token_slabs
+        return 1
 
     def swap_chunks(self, other: ChunkCache) -> None:
         """Exchange the files and their chunks with ``other``, a cache of the same array."""
@@ -104,7 +132,7 @@ class ChunkCache:
 
     def detached(self) -> ChunkCache:
         """Move the decoded chunks to a new cache, which only keeps them, so that this one can be closed."""
-        keeper = ChunkCache(self._shape, self._chunk, self._dtype, self._decode)
+        keeper = ChunkCache(self._shape, self._chunk, self._dtype, self._decode, self._disk_share)
         keeper.swap_chunks(self)
         return keeper
 
@@ -118,6 +146,12 @@ class ChunkCache:
             starts = range(wanted.start - wanted.start % step, wanted.stop, step)
             ranges.append([Range(start, min(start + step, length)) for start in starts])
         return itertools.product(ranges[0], ranges[1], ranges[2])
+
+    def _number(self, slab: Slab) -> int:
+        number = 0
+        for indices, step, count in zip(slab, self._chunk, self._slab_counts, strict=False):
+            number = number * count + indices.start // step
+        return number
 
     def _for_each_chunk(self, action: Callable[[Range], None]) -> None:
         if self.threads == 1:
@@ -136,63 +170,80 @@ class ChunkCache:
 
     def _store(self, slab: Slab) -> bool:
         """Decode the chunks of ``slab`` into the file; return False if it has no room."""
-        if self._free_slots is None:
-            self._free_slots = list(range(self._create_file()))[::-1]
-        if not (self._free_slots or self._slots):
+        free_slots = self._available_slots()
+        if not (free_slots or self._slots):
             return False
-        slot = self._free_slots.pop() if self._free_slots else self._slots.popitem(last=False)[1]
+        slot = free_slots.pop() if free_slots else self._slots.popitem(last=False)[1]
         file = self._file
         assert file is not None
-        is_full = threading.Event()
+        has_failed = threading.Event()
 
         def write_chunk(columns: Range) -> None:
             chunk = self._decode((*slab, columns))
-            pieces = Range(0, len(slab[2])).split(self._piece_tokens)
+            if not np.can_cast(chunk.dtype, self._dtype):  # a lazy array may have wider slices than it declares
+                has_failed.set()
+                return
             try:
-                for entry, head, piece in itertools.product(range(len(slab[0])), range(len(slab[1])), pieces):
-                    position = self._position(slot, columns, entry, head, piece.start)
-                    file.write_from(np.ascontiguousarray(chunk[entry, head, piece.slice]), position)
-            except StorageError:
-                is_full.set()
+                for piece in self._pieces(chunk.shape[:3], max_gap_bytes=0):
+                    position = self._position(slot, columns, self._row(axis.start for axis in piece))
+                    file.write_from(np.ascontiguousarray(chunk[piece], self._dtype), position)
+            except StorageError:  # the disk is full
+                has_failed.set()
 
         self._for_each_chunk(write_chunk)
-        if is_full.is_set():  # give the space back, and do without
-            self._free_slots.clear()
+        if has_failed.is_set():  # give the space back, and do without
+            free_slots.clear()
             self._slots.clear()
             file.close()
             return False
-        self._slots[slab] = slot
+        self._slots[self._number(slab)] = slot
         return True
 
-    def _create_file(self) -> int:
-        """Create the file, and return for how many slabs it has room."""
-        batch_slabs, head_slabs, token_slabs = (
-            ceil_div(n, step) for n, step in zip(self._shape[:3], self._chunk, strict=False)
-        )
-        slots = batch_slabs * head_slabs * min(token_slabs, KEPT_POSITIONS)
-        self._file, room_bytes = temporary_file(self.folder)
-        return min(slots, room_bytes // (len(self._columns) * self._chunk_bytes))
+    def _available_slots(self) -> list[int]:
+        """Return the free slots of the file, which the first call creates."""
+        if self._free_slots is None:
+            batch_slabs, head_slabs, token_slabs = self._slab_counts
+            slots = min(batch_slabs * head_slabs * min(token_slabs, KEPT_POSITIONS), MAX_SLABS)
+            if self.sweep_slabs <= MAX_SLABS:
+                slots = max(slots, self.sweep_slabs)
+            self._file, room_bytes = temporary_file(self.folder, self._disk_share)
+            slots = min(slots, room_bytes // (len(self._columns) * self._chunk_bytes))
+            self._free_slots = list(range(slots))[::-1]
+        return self._free_slots
 
     def _read_stored(self, slab: Slab, wanted: tuple[Range, ...], out: np.ndarray) -> None:
         assert self._file is not None
-        batch, heads, tokens = wanted
-        slot = self._slots[slab]
-        stage = np.empty(min(len(tokens), self._piece_tokens) * self._chunk[3], self._dtype)
-        pieces = tokens.split(self._piece_tokens)
-        for entry, head, piece in itertools.product(range(len(batch)), range(len(heads)), pieces):
-            in_slab = (
-                batch.start - slab[0].start + entry,
-                heads.start - slab[1].start + head,
-                piece.start - slab[2].start,
-            )
+        slot = self._slots[self._number(slab)]
+        corner = self._row(axis.start - whole.start for axis, whole in zip(wanted, slab, strict=True))
+        for piece in self._pieces(out.shape[:3], MAX_GAP_BYTES):
+            first = corner + self._row(axis.start for axis in piece)
+            last = corner + self._row(axis.stop - 1 for axis in piece)
             for columns in self._columns:
-                rows = stage[: len(piece) * len(columns)].reshape(len(piece), len(columns))
-                self._file.read_into(rows, self._position(slot, columns, *in_slab))
-                copy_rows(out[entry, head, piece.within(tokens), columns.slice], rows)
+                rows = np.empty((last - first + 1, len(columns)), self._dtype)
+                self._file.read_into(rows, self._position(slot, columns, first))
+                target = out[*piece, columns.slice]
+                strides = (*self._strides(len(columns)), rows.itemsize)
+                copy_rows(target, np.ndarray(target.shape, self._dtype, rows, strides=strides))
 
-    def _position(self, slot: int, columns: Range, entry: int, head: int, token: int) -> int:
-        """Return the byte offset of a token's elements in one chunk. The indices count from the chunk's start."""
-        _, heads, tokens, width = self._chunk
-        chunk = slot * len(self._columns) + columns.start // width
-        row = (entry * heads + head) * tokens + token
+    def _pieces(self, shape: Sequence[int], max_gap_bytes: int) -> Iterator[tuple[slice, ...]]:
+        """Divide some batch entries, heads and tokens of a chunk into pieces that are close together in the file."""
+        strides = self._strides(self._chunk[3])
+        row_bytes = strides[2]
+        return compact_slices(shape, strides, row_bytes, max_gap_bytes, self._piece_tokens * row_bytes)
+
+    def _strides(self, width: int) -> tuple[int, int, int]:
+        """Return the strides of the batch entries, heads and tokens of a stored chunk of ``width`` columns."""
+        _, heads, tokens, _ = self._chunk
+        row_bytes = width * self._dtype.itemsize
+        return heads * tokens * row_bytes, tokens * row_bytes, row_bytes
+
+    def _row(self, index: Iterable[int]) -> int:
+        """Return the number of the row in a chunk that has this batch entry, head and token."""
+        entry, head, token = index
+        _, heads, tokens, _ = self._chunk
+        return (entry * heads + head) * tokens + token
+
+    def _position(self, slot: int, columns: Range, row: int) -> int:
+        """Return the byte offset of a row of one chunk."""
+        chunk = slot * len(self._columns) + columns.start // self._chunk[3]
         return chunk * self._chunk_bytes + row * len(columns) * self._dtype.itemsize

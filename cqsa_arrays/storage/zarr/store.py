@@ -26,7 +26,7 @@ from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
 from ..integrity.content import BLOCKS
 from ..layout import NO_LAYOUT, Layout, is_grid_only, stored_layout
 from ..layout_attribute import stated_layout
-from ..libraries.sliced import SlicedInput, chunks_of, element_type, read_errors, read_slice
+from ..libraries.sliced import SlicedInput, SlicedSource, chunks_of, element_type, read_errors, read_slice
 from ..metadata.conventions import describe_encoding
 from ..metadata.encoding import Encoding, encoding_of
 from ..metadata.quantities import stated_unit
@@ -34,7 +34,6 @@ from ..opening.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from ..opening.signatures import first_bytes
 from ..source import Source, TokenSource
 from ..stored_array import WHOLE_FILE, StoredArray
-from .source import ZarrSource
 
 KIND, ZIPPED_KIND = KINDS = "zarr", "zipped zarr"
 # Memory for the entry of one chunk in the directory of an open archive.
@@ -155,11 +154,13 @@ def part_statuses(path: str) -> Iterator[os.stat_result]:
 
 def is_cheaper_to_sample(source: Source) -> bool:
     """Whether ``source`` is a Zarr array of so many chunks that its sampled hash costs less than ``part_statuses``."""
-    if os.path.basename(str(source.identity.get("path"))) not in _METADATA or source.has_cache:
+    if os.path.basename(str(source.identity.get("path"))) not in _METADATA:
         return False
-    assert isinstance(source, (SlicedBoxes, ZarrSource))
+    assert isinstance(source, (SlicedBoxes, SlicedSource))
+    if isinstance(source, SlicedSource) and source.is_tall:  # its samples would come from the cache
+        return False
     shape: tuple[int, ...] = source.shape
-    chunk = source.cell if isinstance(source, ZarrSource) else source.chunks or shape
+    chunk = source.cell if isinstance(source, SlicedSource) else source.chunks or shape
     chunks = math.prod(map(ceil_div, shape, chunk))
     sample_bytes = math.prod(chunk[:-1]) * shape[-1] * source.dtype.itemsize
     return chunks > BLOCKS * (_STATS_PER_READ + sample_bytes // _BYTES_PER_STAT)
@@ -258,10 +259,8 @@ def source(stored_array: StoredArray) -> TokenSource:
     label = stored_array.label
     array = open_array(stored_array.path, stored_array.name, label)
     as_read = _Transposed(array) if stored_array.transposed else array
-    sliced = ZarrSource(as_read, stored_array.dtype, stored_array.layout, label, stored_array.identity)
+    sliced = SlicedSource(as_read, stored_array.dtype, stored_array.layout, label, stored_array.identity)
     _add_facts(sliced, stored_array)
-    if sliced.has_cache:
-        sliced.content_key = stored_array.content_key
     return decoded(sliced, _encoding(stored_array, array), label)
 
 
@@ -272,12 +271,12 @@ def boxes(stored_array: StoredArray) -> tuple[BoxSource, Encoding | None]:
     as_read = _Transposed(array) if stored_array.transposed else array
     sliced = SlicedBoxes(as_read, stored_array.dtype, label, stored_array.identity)
     _add_facts(sliced, stored_array)
-    sliced.content_key = stored_array.content_key
     return sliced, _encoding(stored_array, array)
 
 
 def _add_facts(sliced: SlicedInput, stored_array: StoredArray) -> None:
-    """Name the chunks of ``sliced`` as they are stored, and count the memory of its archive."""
+    """Identify ``sliced`` by its store, name its chunks as they are stored, and count the memory of its archive."""
+    sliced.content_key = stored_array.content_key
     sliced.chunks_note = stored_array.chunks_note
     if stored_array.kind == ZIPPED_KIND:
         with open_archive(stored_array.path) as archive:

@@ -130,7 +130,7 @@ def test_blocks_of_one_chunk_are_read_together(tmp_path) -> None:
     with h5py.File(tmp_path / "in.h5", "w") as file:
         file.create_dataset("q", data=np.zeros((2, 20_000, 8), "f4"), chunks=(2, 4096, 8), compression="gzip")
     with closing(cqsa.open(tmp_path / "in.h5").q.source()) as source:
-        usual, calls = source.read, []
-        source.read = lambda *arguments: (calls.append(1), usual(*arguments))
+        usual, calls = source.read_uncached, []
+        source.read_uncached = lambda *arguments: (calls.append(1), usual(*arguments))
         sampled_hash(source)
     assert 5 <= len(calls) <= 9  # five chunks, and blocks across their borders
