@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from ...system.arithmetic import ceil_div
 from ..layout import Shape4
 from ..reading.chunk_cache import MIN_TOKENS
 from ..stored_array import StoredArray
@@ -14,19 +15,35 @@ MIN_GAIN = 4
 
 
 def tall_box(array: StoredArray, usual_box: Shape4, max_elements: int) -> Shape4 | None:
-    """Return the logical shape of a long and narrow box that holds about one chunk of a source; None if none is needed.
+    """Return the logical shape of a long and narrow box of whole chunks of one source; None if none is needed.
 
-    A ``usual_box`` has few tokens, and all features. It would decode a source's chunk that spans many tokens, or open a
-    source that has few features, once for each of these boxes.
+    A ``usual_box`` has few tokens, and all features. Each of these boxes would open its sources again, and decode their
+    chunks again if these span many tokens. A tall box is therefore as large as ``max_elements`` allow.
     """
-    extents = array.as_stored.layout.logical_shape(unit_extents(array))
-    batch, heads, tokens, width = map(min, extents, array.logical_shape)
-    largest_chunk = max(math.prod(file.chunks or (0,)) for file in array.files)
-    elements = min(max_elements, max(largest_chunk, math.prod(usual_box)))
-    tokens = min(tokens, elements // (batch * heads * width))
+    batch, heads, chunk_tokens, chunk_width = _logical(array, unit_extents(array))
+    _, _, source_tokens, source_width = _logical(array, _source_extents(array))
+    chunks = max(1, max_elements // (batch * heads * chunk_tokens * chunk_width))
+    columns = min(chunks, ceil_div(source_width, chunk_width))
+    width = min(source_width, columns * chunk_width)
+    tokens = min(source_tokens, chunks // columns * chunk_tokens, max_elements // (batch * heads * width))
     if tokens <= MIN_TOKENS or tokens < MIN_GAIN * usual_box[2]:
         return None
     return batch, heads, tokens, width
+
+
+def _logical(array: StoredArray, extents: tuple[int, ...]) -> Shape4:
+    """Return ``extents`` of the stored axes as a logical shape within that of ``array``."""
+    batch, heads, tokens, width = map(min, array.as_stored.layout.logical_shape(extents), array.logical_shape)
+    return max(1, batch), max(1, heads), max(1, tokens), max(1, width)
+
+
+def _source_extents(array: StoredArray) -> tuple[int, ...]:
+    """Return the smallest shape that holds the place of every source, with the axes as they are stored."""
+    assert array.virtual is not None
+    extents = [1] * len(array.shape)
+    for placement in array.virtual.placements:
+        extents = [max(extent, runs.stop - runs.start) for extent, runs in zip(extents, placement.target, strict=True)]
+    return tuple(extents)
 
 
 def unit_extents(array: StoredArray) -> tuple[int, ...]:

@@ -234,7 +234,8 @@ def test_tall_chunks_and_narrow_sources_are_read_once(write, monkeypatch):
         for block in Range(0, len(x)).split(700):
             source.read(Range(0, 1), Range(0, 1), block, out[:, :, block.slice])
     assert np.array_equal(out[0, 0], x)
-    assert reads == {len(x): 16}
+    assert sum(reads.elements()) == x.size
+    assert all(size % len(x) == 0 for size in reads)  # whole columns
 
 
 def test_the_index_finds_exactly_the_placements_that_a_box_touches():
