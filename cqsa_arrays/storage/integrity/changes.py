@@ -7,7 +7,7 @@ so only its elements are sampled.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -16,6 +16,7 @@ from ...system.errors import StorageError
 from ...system.library_internals import dask_originals, h5netcdf_dataset, xarray_wrapped
 from ...system.platforms import host
 from ..inputs import Inputs
+from ..libraries.sliced import SlicedInput
 from ..libraries.views import viewed_dataset
 from ..metadata.conventions import library_of
 from ..parts.sources import PartsInput
@@ -61,6 +62,7 @@ class ChangeWatch:
         """Watch the files of ``inputs``, which were just opened. Raises StorageError if one has already changed."""
         # Drop the checks of samples: they read from the sources of an earlier pass, which are closed.
         self._checks = {key: check for key, check in self._checks.items() if isinstance(key, str)}
+        samples: dict[Hashable, str] = {}  # by content: an array that serves as several inputs is sampled once
         for name, converted in inputs.named.items():
             source = converted.innermost
             path = source.identity.get("path")
@@ -68,9 +70,8 @@ class ChangeWatch:
             try:
                 if isinstance(source, PartsInput):
                     self._watch_parts(name, source)
-                # A variable of netCDF4 does not tell whether its file is open for writing.
-                elif getattr(source, "is_writable", False) or library_of(array) == "netCDF4":
-                    self._watch_samples(name, str(path or "its file"), source)
+                elif _may_be_open_for_writing(source):
+                    self._watch_samples(name, str(path or "its file"), source, samples)
                 elif isinstance(path, str) and os.path.basename(path) in ZARR_METADATA:  # its chunks are in that folder
                     self._watch_name(name, os.path.dirname(path))
                 elif isinstance(path, str):
@@ -143,13 +144,23 @@ class ChangeWatch:
             before = _fingerprint(path)
             self._checks[key] = _Check(name, path, lambda: _fingerprint(path) == before)
 
-    def _watch_samples(self, name: str, path: str, source: Source) -> None:
-        """Watch the sampled hash of ``source``. It must also equal that of the same input in earlier passes."""
-        now = sampled_hash(source)
-        before = self._samples.setdefault(name, now)
-        if now != before:
+    def _watch_samples(self, name: str, path: str, source: Source, samples: dict[Hashable, str]) -> None:
+        """Watch the sampled hash of ``source``. It must also equal that of the same input in earlier passes.
+
+        ``samples`` has the hashes of the arrays that this pass watches already.
+        """
+        content = source.content_key or id(source)
+        if content not in samples:
+            samples[content] = sampled_hash(source)
+            self._checks[name, path] = _Check(name, path, lambda: sampled_hash(source) == samples[content])
+        if self._samples.setdefault(name, samples[content]) != samples[content]:
             raise _changed_error(name, path)
-        self._checks[name, path] = _Check(name, path, lambda: sampled_hash(source) == before)
+
+
+def _may_be_open_for_writing(source: Source) -> bool:
+    if isinstance(source, SlicedInput):
+        return source.is_watched_by_samples
+    return getattr(source, "is_writable", False)
 
 
 def _state_of_part(part: StoredArray, files: int) -> FileState:
