@@ -11,12 +11,13 @@ import numpy as np
 
 from ..operations.exact import finite, norms
 from ..scoring.ranges import Range
-from ..storage import as_array, as_numpy, check_comparable, check_open, is_on_gpu, is_sliced, masked_slice
+from ..storage import as_array, check_comparable, check_open, is_on_gpu
 from ..storage.libraries.sliced import is_frame, sliceable
 from ..storage.libraries.views import viewed_dataset
 from ..storage.opening.adapters import refuse_file_names, type_name
 from ..storage.opening.advice import conversion_advice
 from ..system.errors import ArgumentError
+from .block_reading import BlockReader, block_reader
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .tolerance import Tolerance, row_scale, tolerance_of
 
@@ -33,7 +34,11 @@ def compare_arrays(out: Any, reference: Any, tolerance: Tolerance | float | None
     elif not isinstance(tolerance, Tolerance):
         tolerance = Tolerance(float(tolerance))
     check_shape("out", out.shape, reference.shape)
-    return _compare_blocks(out, reference, tolerance)
+    shape = tuple(reference.shape)
+    axis, length = _block_axis(shape)
+    block = (*[1] * axis, length, *shape[axis + 1 :])
+    with block_reader(out, block, "out") as read_out, block_reader(reference, block, "reference") as read_reference:
+        return _compare_blocks(read_out, read_reference, shape, tolerance)
 
 
 def is_integer(array: Any) -> bool:
@@ -41,18 +46,18 @@ def is_integer(array: Any) -> bool:
     return array.dtype.kind in "biu"
 
 
-def _compare_blocks(out: Any, reference: Any, tolerance: Tolerance) -> ErrorReport:
+def _compare_blocks(
+    read_out: BlockReader, read_reference: BlockReader, shape: Index, tolerance: Tolerance
+) -> ErrorReport:
     """Sum up the errors block by block, and keep the worst row and the worst element."""
-    shape = tuple(reference.shape)
     error_norm = 0.0
     reference_norm = 0.0
     nans = infs = mismatches = 0
     worst_row = RowError((), -1.0)  # any real error is larger
     worst_element = ElementError((), -1.0, 0.0, 0.0)
     for leading, part in _blocks(shape):  # an index of the first axes, and a range of the next one
-        key = (*leading, part.slice)
-        stored = read_block(out, key, "out")
-        stored_reference = read_block(reference, key, "reference")
+        stored = read_out(leading, part)
+        stored_reference = read_reference(leading, part)
         with np.errstate(invalid="ignore"):  # damaged data may hold signaling NaNs
             got = stored.astype(np.float64, copy=False)
             expected = stored_reference.astype(np.float64, copy=False)
@@ -87,24 +92,15 @@ def _compare_blocks(out: Any, reference: Any, tolerance: Tolerance) -> ErrorRepo
 
 
 def _blocks(shape: Index) -> Iterator[tuple[Index, Range]]:
-    """Return the blocks of an array: each is one index of the leading axes, and a range of the next axis.
+    """Return the blocks of an array: each is one index of the leading axes, and a range of the next axis."""
+    axis, length = _block_axis(shape)
+    return product(np.ndindex(shape[:axis]), Range(0, shape[axis]).split(length))
 
-    A row is split only if it is longer than a block.
-    """
+
+def _block_axis(shape: Index) -> tuple[int, int]:
+    """Return the axis of which a block has a range, and its length. Only rows longer than a block are split."""
     axis = next(axis for axis in range(len(shape)) if math.prod(shape[axis + 1 :]) <= _BLOCK_ELEMENTS)
-    parts = Range(0, shape[axis]).split(_BLOCK_ELEMENTS // math.prod(shape[axis + 1 :]))
-    return product(np.ndindex(shape[:axis]), parts)
-
-
-def read_block(array: Any, key: tuple[Any, ...], argument: str) -> np.ndarray:
-    """Return ``array[key]`` on the host. Raises ArgumentError for masked elements, as netCDF4 variables may have."""
-    block = masked_slice(array, key, argument) if is_sliced(array) and not hasattr(array, "get") else array[key]
-    if hasattr(block, "get") and not is_on_gpu(block):  # arrays of other devices, such as PyOpenCL's
-        block = block.get()
-    if np.ma.is_masked(block):
-        remedy = "Compare only elements that are not masked, or fill the others."
-        raise ArgumentError(argument, "masked elements", "an array of numbers", remedy)
-    return as_numpy(block, argument)
+    return axis, _BLOCK_ELEMENTS // math.prod(shape[axis + 1 :])
 
 
 def differences(got: np.ndarray, expected: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

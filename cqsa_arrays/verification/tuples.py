@@ -13,7 +13,8 @@ from ..scoring.block_statistics import BlockStatistics
 from ..storage import check_open
 from ..storage.metadata.pairing import axes_of, warn_of_other_axes
 from ..system.errors import ArgumentError
-from .arrays import comparable, compare_arrays, is_integer, read_block
+from .arrays import comparable, compare_arrays, is_integer
+from .block_reading import read_block
 from .error_report import ErrorReport
 from .ties import find_ties, score_differences
 from .tolerance import HEADINGS, Tolerance, Verdict, worst_verdict

@@ -81,10 +81,11 @@ class TemporaryCopy:
     """The bands of one array that have been read. Each method takes a source of that array. Threads take turns.
 
     If the disk has no room for all bands, the least recently used one is replaced. If it has room for none, boxes are
-    read from the source.
+    read from the source. ``max_bytes`` limits the file further, but not below one band.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, max_bytes: int | None = None) -> None:
+        self._max_bytes = max_bytes
         self.folder: str | None = None
         self._lock = threading.Lock()
         self._division: Division | None = None  # None until the file is needed
@@ -141,6 +142,8 @@ class TemporaryCopy:
         self._division = Division.of(source.shape, tile, itemsize)
         self._file, room_bytes = temporary_file(self.folder)
         band_bytes = math.prod(self._division.band) * itemsize
+        if self._max_bytes is not None:
+            room_bytes = min(room_bytes, max(self._max_bytes, band_bytes))
         self._free_offsets = range(0, room_bytes - band_bytes + 1, band_bytes)
 
     def _remove_file(self) -> None:
