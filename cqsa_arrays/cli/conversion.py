@@ -259,9 +259,10 @@ def _blocks(source: TokenSource, entries: int) -> Iterator[tuple[Range, Range, R
     """
     if 0 in source.shape:
         return iter(())
+    batch, heads, tokens, _ = source.shape
     chunks = max(1, BLOCK_BYTES // (entries * _entry_bytes(source)))
-    block = entries, _block_heads(source), chunks * copied_cell(source)[2]
-    return product(*(Range(0, length).split(step) for length, step in zip(source.shape[:3], block, strict=True)))
+    token_ranges = Range(0, tokens).split(chunks * copied_cell(source)[2])
+    return product(Range(0, batch).split(entries), Range(0, heads).split(_block_heads(source)), token_ranges)
 
 
 def _block_heads(source: TokenSource) -> int:

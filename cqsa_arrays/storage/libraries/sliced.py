@@ -441,8 +441,9 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         self._read_block((batch, heads, tokens), out)
 
     def _decode(self, box: Box) -> np.ndarray:
-        slices = self.layout.order(tuple(axis.slice for axis in box))
-        expected = self.layout.order(tuple(map(len, box)))
+        wanted = self.layout.order(box)
+        slices = tuple(axis.slice for axis in wanted)
+        expected = tuple(map(len, wanted))
         return self.layout.logical(self._checked_slice(slices, slices, expected))
 
     def read_uncached(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
