@@ -34,6 +34,8 @@ PARTS = {
     "billion": file_tables.billion,
     "file_rates": file_tables.rates,
     "memory_maps": file_tables.memory_maps,
+    "default_chunks": file_tables.default_chunks,
+    "large_chunked": file_tables.large_chunked,
     "many_files": file_tables.many_files,
     "durable_jobs": file_tables.durable_jobs,
     "covers": file_tables.covers,

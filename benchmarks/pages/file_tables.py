@@ -101,6 +101,23 @@ def memory_maps() -> str:
     return table(BESIDE_ITSELF, rows)
 
 
+def default_chunks() -> str:
+    rows = []
+    for found in select("default_chunks"):
+        baseline_s = found["library s"] + found["contiguous s"]
+        times = duration(found["s"]), duration(baseline_s)
+        rows.append(Row("default_chunks", found["input"], *times, speed(baseline_s / found["s"])))
+    return table(("Input", "Time", "Baseline", "Relative speed"), rows)
+
+
+def large_chunked() -> str:
+    rows = []
+    for found in select("large_chunked"):
+        peak = f"{found['peak MiB']} MiB"
+        rows.append(Row("large_chunked", found["input"], found["chunks"] or None, duration(found["s"]), peak))
+    return table(("File", "Chunks", "Time", "Peak memory"), rows)
+
+
 def many_files() -> str:
     labels = {
         "a pattern": "Window of 128 over 1000 HDF5 files of 4 MiB, named by a pattern",
