@@ -44,7 +44,7 @@ EXIT_CODES = {
     5: '"cqsa lane" found no free lane',
     130: "interrupted by Ctrl-C",
     141: "standard output was closed early",
-    143: "terminated by SIGTERM or SIGHUP",
+    143: "terminated by SIGTERM, SIGHUP or a scheduler's warning (SIGUSR1, SIGUSR2, SIGXCPU)",
 }
 # Every command may end with these codes.
 COMMON_EXIT_CODES = (0, 2, 130, 141, 143)
