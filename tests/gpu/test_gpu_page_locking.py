@@ -51,6 +51,20 @@ def test_states_go_to_ordinary_memory(count, limit_locking):
 
 
 @pytest.mark.mock_ci
+def test_states_pass_to_their_file_through_ordinary_memory(limit_locking):
+    q, k, v = normal(3, 3968, 16, dtype="f2")
+    settings = {"mask": cqsa.window(200, 0) | cqsa.global_tokens(1), "device": "cuda:0", "memory": "280KiB"}
+    settings["options"] = cqsa.Options(chunks=31)
+    host_bytes = cqsa.plan(q, k, v, **settings).chosen.host_bytes
+    settings["options"] = cqsa.Options(chunks=31, host_memory=host_bytes - 1)
+    assert cqsa.plan(q, k, v, **settings).chosen.states == "disk"
+    expected = cqsa.attention(q, k, v, **settings)
+    refused = limit_locking(0)
+    np.testing.assert_array_equal(cqsa.attention(q, k, v, **settings), expected)
+    assert len(refused) == 1
+
+
+@pytest.mark.mock_ci
 def test_refused_staging_buffers_are_named(limit_locking):
     q, k, v = normal(3, 300, 16, dtype="f2")
     limit_locking(-1)
