@@ -108,7 +108,7 @@ class Computation:
         head_count = source.shape[0] * source.shape[1] // self.inputs.q.shape[0]
         by_head = []
         for batch, head in product(self.choice.batch, self.choice.heads(head_count)):
-            # A file of three axes is opened as (heads, tokens, dim), also if it has a batch instead.
+            # A file of three axes is opened as (heads, tokens, dim), even if it has a batch instead.
             stored_batch, stored_head = divmod(batch * head_count + head, source.shape[1])
             heads = Range(stored_head, stored_head + 1)
             by_head.append(rows_of(source, rows, Group(Range(stored_batch, stored_batch + 1), heads, heads)))

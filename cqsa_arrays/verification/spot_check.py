@@ -37,8 +37,8 @@ SEED = 0
 MAX_CHECK_S = 2.0
 MAX_JOB_SHARE = 0.05
 
-# Rough times of the references on one core, for each array of an output: of a head, and of a pair of short vectors.
-# They are fixed, so that a repeated command decides as the first one did.
+# Rough times of the references on one core, for each array of an output: of ``ROWS`` rows of a head, and of a pair of
+# short vectors. They are fixed, so that a repeated command decides as the first one did.
 HEAD_S = 2e-3
 COMPILED_PAIR_S = 5.3e-9
 NUMPY_PAIR_S = 33e-9
@@ -78,9 +78,8 @@ def spot_check(
     call = _with_inputs(stored_call(out, locking), places)
     with ExitStack() as stack:
         computation = call.computation(stack)
-        batch, heads, _, _ = computation.inputs[call.reduction.inputs[0].name].shape
-        if "q" in computation.inputs.named:  # keys may own the rows
-            heads = computation.inputs.q.shape[1]
+        queries = "q" if "q" in computation.inputs.named else call.reduction.inputs[0].name
+        batch, heads, _, _ = computation.inputs[queries].shape
         for choice, rows in _ever_smaller_checks(computation):
             check_s = estimated_check_s(replace(computation, choice=choice), rows)
             is_costly = check_s > MAX_CHECK_S and check_s > MAX_JOB_SHARE * _estimated_job_s(call)
@@ -132,10 +131,11 @@ def estimated_check_s(computation: Computation, rows: int = ROWS) -> float:
     is_compiled = isinstance(verifier_for(computation.reduction), StatisticsVerifier)
     elements = sum(inputs[name].shape[3] for name in "kv" if name in inputs)
     pair_s = (COMPILED_PAIR_S if is_compiled else NUMPY_PAIR_S) * (1 + elements / DOUBLING_ELEMENTS)
+    head_s = HEAD_S if "k" in inputs else HEAD_S * rows / ROWS  # without keys, reading the rows takes most of it
     seconds = 0.0
     for batch, heads, tokens, _ in computation.output_shapes().values():
         timed_rows = min(rows, tokens) + READING_ROWS
-        seconds += batch * heads * HEAD_S + timed_rows * pairs / tokens * pair_s
+        seconds += batch * heads * head_s + timed_rows * pairs / tokens * pair_s
     if computation.choice is None:
         return seconds
     batch, heads, _, _ = inputs["q"].shape

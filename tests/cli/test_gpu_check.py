@@ -13,8 +13,10 @@ from support.cases.durable_cases import await_next_file_time
 from support.command_line import run_without_trial
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
+import cqsa_arrays as cqsa
 from cqsa_arrays.cli import commands
 from cqsa_arrays.cli.parser import build_parser
+from cqsa_arrays.durable import Stop
 from cqsa_arrays.engine import Inputs
 from cqsa_arrays.operations.attention.reduction import SoftmaxAttention
 from cqsa_arrays.operations.attention.reference.rows import sample_rows
@@ -26,6 +28,7 @@ from cqsa_arrays.storage.reading.declared import DeclaredSource
 from cqsa_arrays.system.errors import StorageError
 from cqsa_arrays.verification import changed_inputs, spot_check
 from cqsa_arrays.verification.checks import Computation
+from cqsa_arrays.verification.computed_by import ComputedBy
 
 TOKENS = 300
 ATTEND = "attend qkv.h5 -o out.h5 --causal --device cuda"
@@ -225,6 +228,14 @@ def test_a_long_check_takes_fewer_heads_and_rows_with_the_last(max_rows, checked
     done = command("resume out.h5")
     assert_failed(done)
     assert "worst row (4, 2, 39)" in done.err
+
+
+def test_a_layer_with_many_heads_is_checked_in_fewer_rows(command, monkeypatch):
+    monkeypatch.setattr(spot_check, "MAX_CHECK_S", spot_check.HEAD_S)  # as if it had hundreds of heads
+    cqsa.rms_norm("qkv.h5:/q", None, out="out.h5", device="cpu")  # the simulated GPU has no layers
+    monkeypatch.setattr(spot_check, "computed_by", lambda out, locking: ComputedBy("cuda:0", "any", None))
+    check = spot_check.spot_check("out.h5", {}, Stop(), locking=None, progress=False)
+    assert (check.rows, check.heads, check.report.verdict) == (16, 2, "passed")
 
 
 def test_a_skipped_check_says_why(command, monkeypatch):
