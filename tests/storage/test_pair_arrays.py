@@ -10,6 +10,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import LazyArray, as_source, pair_arrays
 from cqsa_arrays.storage.pair_arrays import PairArray
+from cqsa_arrays.storage.parts import sources
 
 
 def in_hdf5(array, attributes=(), **keywords):
@@ -33,6 +34,17 @@ def in_zarr(array):
     return zarr.create_array({}, data=array, chunks=(1, 2, 3, 11))
 
 
+def in_virtual_dataset(array):
+    in_hdf5(array)
+    layout = h5py.VirtualLayout(array.shape, array.dtype)
+    for columns in slice(0, None, 2), slice(1, None, 2):
+        if array[..., columns].size:
+            layout[..., columns] = h5py.VirtualSource("pairs.h5", "x", array.shape)[..., columns]
+    with h5py.File("virtual.h5", "w") as file:
+        file.create_virtual_dataset("x", layout)
+    return cqsa.open("virtual.h5:/x")
+
+
 def chunks(array):
     return tuple(map(min, array.shape, (1, 2, 3, 11)))
 
@@ -51,6 +63,7 @@ FORMS = {
     "packed": lambda array: in_hdf5((2 * array).astype("i2"), {"scale_factor": np.float32(0.5)}),
     "lazy": lambda array: LazyArray(array.shape, array.dtype, array.__getitem__),
     "zarr": in_zarr,
+    "virtual": in_virtual_dataset,
 }
 
 
@@ -58,6 +71,7 @@ FORMS = {
 def short_strips(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(pair_arrays, "MIN_READ_KEYS", 8)
+    monkeypatch.setattr(sources, "GATHERED_COLUMNS", 8)
     monkeypatch.setattr(pair_arrays, "MAX_KEPT_ELEMENTS", 100)
 
 

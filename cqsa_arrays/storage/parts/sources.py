@@ -44,6 +44,8 @@ BOX_ITEMSIZE = 32
 # The copies of a tall box while it is gathered, and how many of the copies of a chunk leave room for them.
 BOX_COPIES = 3
 SPARE_CHUNK_COPIES = 3
+# Columns of a virtual dataset that are gathered at once. With fewer, opening its sources would take most of the time.
+GATHERED_COLUMNS = 1 << 16
 
 S = TypeVar("S", bound=Source)
 
@@ -353,7 +355,9 @@ class PlacedSource(PartsInput, TokenSource):
         self._box_bytes = math.prod(self._grid.box) * INDEX_BYTES
         self._chunk_bytes = max(part.chunk_bytes for part in files.array.files)
         box = tall_box(files.array, self._grid.box, self._max_box_elements())
-        if box is not None:
+        if box is None:
+            self.column_unit = GATHERED_COLUMNS
+        else:  # the cache holds whole vectors
             self.chunk_cache = ChunkCache(self.shape, box, self.dtype, self._gather)
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
@@ -366,6 +370,9 @@ class PlacedSource(PartsInput, TokenSource):
             return
         for box, target in self._grid.targets(batch, heads, tokens, out):
             copy_elements(target, self._gather((*box, Range(0, self.shape[3]))))
+
+    def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
+        return self._gather((batch, heads, tokens, columns))
 
     def close(self) -> None:
         if self.chunk_cache is not None:
