@@ -58,14 +58,19 @@ def with_short_launches(problem: Problem, gpu: Gpu) -> Problem:
         row_s = gpu_pair_s(problem, _as_one_step(problem), _slowest(gpu))
         return replace(problem, max_block_rows=max(1, int(MAX_WAVE_S / row_s)))
     problem = replace(problem, max_step_keys=None, max_launch_keys=None)  # earlier limits must not affect the new ones
-    keys = _keys_of_wave(problem, gpu)
-    if problem.key_tokens <= keys or _most_visible_keys(problem) <= keys:
+    undivided_keys = _keys_of_wave(problem, gpu, is_full=False)
+    if problem.key_tokens <= undivided_keys or _most_visible_keys(problem) <= undivided_keys:
         return problem
+    keys = _keys_of_wave(problem, gpu, is_full=True)
     return replace(problem, max_step_keys=keys, max_launch_keys=keys)
 
 
-def _keys_of_wave(problem: Problem, gpu: Gpu) -> int:
-    """Return the most keys of a launch for which a wave is short enough on every GPU of this compute capability."""
+def _keys_of_wave(problem: Problem, gpu: Gpu, *, is_full: bool) -> int:
+    """Return the most keys of a launch for which a wave is short enough on every GPU of this compute capability.
+
+    A wave that ``is_full`` has all blocks that a multiprocessor holds, and sets the size of divided launches. One block
+    decides whether to divide at all, because a call that is divided cannot be captured in a CUDA graph.
+    """
     step = _as_one_step(problem)
     sizes = step.residency
     block_rows = min(kernel_of(problem, step, gpu).block_rows, sizes.rows_per_key_head)
@@ -74,7 +79,7 @@ def _keys_of_wave(problem: Problem, gpu: Gpu) -> int:
     sharing = min(key_parts_of(problem, step, gpu), max(1, MIN_MULTIPROCESSORS // blocks))
     pair_s = gpu_pair_s(problem, step, _slowest(gpu))
     key_s = MIN_MULTIPROCESSORS * block_rows * pair_s / sharing
-    if blocks > MIN_MULTIPROCESSORS:  # blocks that share a multiprocessor slow each other down
+    if is_full and blocks > MIN_MULTIPROCESSORS:  # blocks that share a multiprocessor slow each other down
         key_s *= resident_blocks_of(problem, step, gpu)
     return max(1, int(MAX_WAVE_S / key_s) // DEVICE_TILE_TOKENS) * DEVICE_TILE_TOKENS
 
@@ -116,7 +121,7 @@ def launch_load(problem: Problem, gpu: Gpu) -> float:
     load = problem.pairs * gpu_pair_s(problem, _as_one_step(problem), gpu) / DEVICE_PART_S
     if Blocked.of(problem.reduction).block_rows(problem, gpu=True):
         return load
-    keys = _keys_of_wave(problem, gpu)
+    keys = _keys_of_wave(problem, gpu, is_full=False)
     visible_keys = problem.key_tokens if problem.key_tokens <= keys else _most_visible_keys(problem)
     return max(load, visible_keys / keys)
 

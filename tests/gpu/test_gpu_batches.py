@@ -63,7 +63,7 @@ def test_entries_and_heads_are_copied_together(place, layout, chunks):
 @pytest.mark.parametrize("queries", [3, 300])
 @pytest.mark.parametrize("name", ["attention", "attention_backward", "column_sums", "top_k"])
 def test_keys_that_are_cut_for_short_launches(monkeypatch, name, queries):
-    monkeypatch.setattr(launches, "_keys_of_wave", lambda *_: 1536 if queries == 3 else 128)
+    monkeypatch.setattr(launches, "_keys_of_wave", lambda *_, is_full: 1536 if queries == 3 else 128)
     monkeypatch.setattr(call_cache, "_CALLS", {})
     monkeypatch.setattr(whole_call, "_SHORT_CALLS", {})
     for cached in (launches.with_short_launches, whole_call._step):

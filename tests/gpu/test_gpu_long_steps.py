@@ -44,7 +44,7 @@ def launched_keys(monkeypatch):
 
     monkeypatch.setattr(recording, "launch", counted_launch)
     monkeypatch.setattr(self_test, "_run_trial", uncounted_trial)
-    monkeypatch.setattr(launches, "_keys_of_wave", lambda problem, gpu: LIMIT)
+    monkeypatch.setattr(launches, "_keys_of_wave", lambda problem, gpu, is_full: LIMIT)
     clear_plan_caches()
     yield counts
     clear_plan_caches()
@@ -111,7 +111,7 @@ def test_slices_of_long_values(launched_keys):
 
 @pytest.mark.parametrize("name", ["attention", "top_k"])
 def test_few_rows_whose_keys_are_divided_among_thread_blocks(launched_keys, monkeypatch, name):
-    monkeypatch.setattr(launches, "_keys_of_wave", lambda problem, gpu: 2048)
+    monkeypatch.setattr(launches, "_keys_of_wave", lambda problem, gpu, is_full: 2048)
     arrays = [cupy.asarray(normal(1, 1, tokens, DIM, seed=seed)) for seed, tokens in enumerate((2, 5000, 5000))]
     assert_like_cpu(OPERATIONS[name], arrays, cqsa.Options(chunks=1))
     assert max(launched_keys) == 2048

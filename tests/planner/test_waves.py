@@ -6,6 +6,7 @@ import pytest
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda.capabilities import RESIDENT_WARPS
 from cqsa_arrays.planner import kernel_of
+from cqsa_arrays.planner.launches import launch_load
 from cqsa_arrays.scoring.masking.tables import busiest_rows
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.system.devices import planned_device
@@ -49,3 +50,13 @@ def test_long_gradients_fill_an_a100(heads):
         blocks = plan.chosen.part_unit * sizes.query_heads / kernel_of(plan.problem, plan.chosen, gpu).block_rows
         warps = plan.problem.reduction._variant(plan.problem, sizes, gpu).warps
         assert blocks * warps == gpu.rates.multiprocessors * RESIDENT_WARPS
+
+
+def test_gradients_that_were_one_short_launch_in_0_9_still_are():
+    """Only such a call can be captured in a CUDA graph."""
+    q = np.broadcast_to(np.zeros(64, "f4"), (4096, 64))
+    k = np.broadcast_to(np.zeros(64, "f4"), (600_000, 64))
+    gpu = planned_device("cuda:a100", None)
+    for plan in cqsa.attention_backward.plan(q, k, k, q, device="cuda:a100", options=OPTIONS):
+        assert plan.problem.max_launch_keys is None
+        assert launch_load(plan.problem, gpu) <= 1
