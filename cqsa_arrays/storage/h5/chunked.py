@@ -157,6 +157,7 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         self.cell = self._grid.cell
         self.whole_cell: Shape4 | None = None  # a chunk, if ``cell`` is only a part of it
         self._box_bytes = self._grid.box_bytes
+        self._staged_grid = self._grid  # the boxes through which a block passes, if it has another type or order
         self._reads_strips = False  # whether strips go straight to their places in a block, and not through a box
         if stored.filters:  # the samples of a writable data set must not come from the cache, as tall chunks do
             self._cache_chunks(is_tall=is_tall(self._grid, self.shape) and not self.is_writable)
@@ -168,12 +169,14 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
     def _prepare_strips(self, chunks: PlainChunks) -> None:
         """Count only the memory that reading parts of ``chunks`` needs, and cache them if HDF5 reads them whole."""
         row_bytes = self._grid.box_bytes
-        self._reads_strips = self._grid.cell[3] < self.shape[3] or row_bytes > MAX_HELD_BOX_BYTES
+        self._reads_strips = self._grid.cell[3] < self.shape[3]
         if row_bytes > MAX_HELD_BOX_BYTES:  # a hash holds a row of cells
             rows = ChunkGrid(self.shape, None, self.dtype.itemsize, token_major=self.token_major)
             self.whole_cell = self.cell
             self.cell = rows.cell
             self._box_bytes = min(row_bytes, rows.box_bytes + STRIP_BYTES)
+            self._staged_grid = rows
+            self._reads_strips |= rows.cell[:2] != self._grid.cell[:2]  # rows would cut across the chunks
         if chunks.is_cached and row_bytes > self._chunk_cache_bytes:  # each block would evict the chunks of the next
             self._cache_on_demand(self._grid.cell, MAX_PLAIN_WASTE)
             self._box_bytes = max(self._box_bytes, chunks.chunk_bytes)
@@ -210,9 +213,10 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         if self._reads_strips or (self._plain is not None and needs_no_copy):
             self._read_slab(wanted, as_stored, f"tokens {tokens.start} to {tokens.stop}")
         elif not self._inflate(wanted, as_stored, self._threads):
-            stage_bytes = min(self._grid.box_bytes, len(batch) * len(heads) * len(tokens) * self._grid.row_bytes)
+            grid = self._staged_grid
+            stage_bytes = min(grid.box_bytes, len(batch) * len(heads) * len(tokens) * grid.row_bytes)
             stage = allocate(stage_bytes // self.dtype.itemsize, self.dtype)
-            for box, target in self._grid.targets(batch, heads, tokens, out):
+            for box, target in grid.targets(batch, heads, tokens, out):
                 copy_elements(target, self._read_box((*box, Range(0, self.shape[3])), stage))
         self.bytes_read += out.size * self.dtype.itemsize
 

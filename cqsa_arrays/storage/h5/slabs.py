@@ -19,7 +19,7 @@ from ..flat import raw
 from ..metadata.netcdf import is_variable, unwritten_element
 from ..opening.signatures import refuse_other_format
 from ..reading.strides import copy_rows
-from .strips import PlainChunks
+from .strips import PlainChunks, has_whole_rows
 
 METADATA_CACHE_BYTES = 96 << 10
 """Maximum size of HDF5's cache for the structure of a file, counted as stored; the default is up to 32 MiB. In memory
@@ -108,10 +108,13 @@ def read_slab(
         out[...] = np.array(unwritten_element(dataset), dataset.dtype).view(dtype)
     if 0 in lengths:
         return
-    if reader.chunks and set(step) == {1} and not dataset.id.get_create_plist().get_nfilters():
-        reader.read_strips(tuple(Range(first, first + n) for first, n in zip(start, lengths, strict=True)), out)
-    else:
-        reader.read(start, lengths, step, out)
+    if reader.chunks and set(step) == {1}:
+        box = tuple(Range(first, first + n) for first, n in zip(start, lengths, strict=True))
+        is_direct = has_whole_rows(box, reader.chunks) and reader.can_fill(box, out)
+        if not is_direct and not dataset.id.get_create_plist().get_nfilters():
+            reader.read_strips(box, out)
+            return
+    reader.read(start, lengths, step, out)
 
 
 class _SlabReader:
@@ -136,12 +139,15 @@ class _SlabReader:
             memory_space.select_hyperslab(in_memory, count)
             self._id.read(memory_space, self._file_space, out, self._memory_type)
 
+    def can_fill(self, box: Box, out: np.ndarray) -> bool:
+        """Whether HDF5 can put ``box`` straight into ``out``."""
+        return out.dtype == self._dtype and out.flags.c_contiguous and out.shape == shape_of(box)
+
     def read_strips(self, box: Box, out: np.ndarray) -> None:
         """Read chunks without filters strip by strip, and let NumPy put the elements in their places."""
         _, cache_bytes, _ = self._id.get_access_plist().get_chunk_cache()
         chunks = PlainChunks(self.shape, self.chunks, self._dtype.itemsize, cache_bytes)
-        is_plain_target = out.dtype == self._dtype and out.flags.c_contiguous and out.shape == shape_of(box)
-        if is_plain_target and chunks.has_long_runs(box):
+        if self.can_fill(box, out) and chunks.has_long_runs(box):
             self._read_box(box, out)
             return
         for strip in chunks.strips(box):

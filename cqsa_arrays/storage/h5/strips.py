@@ -54,11 +54,7 @@ class PlainChunks:
 
     def has_long_runs(self, box: Box) -> bool:
         """Whether ``box`` has the form of a strip, of any length. HDF5 then best reads it at once."""
-        inner_axes = range(self._long_axis(box) + 1, len(box))
-        is_one_chunk_wide = all(
-            len(box[axis]) == self.chunk[axis] and box[axis].start % self.chunk[axis] == 0 for axis in inner_axes
-        )
-        return is_one_chunk_wide and not self.prefers_whole_chunks(box)
+        return _is_one_chunk_wide(box, self.chunk, self._long_axis(box)) and not self.prefers_whole_chunks(box)
 
     def prefers_whole_chunks(self, strip: Box) -> bool:
         """Whether the chunks of ``strip`` are best read whole, because the array's edge cuts them into short runs."""
@@ -110,6 +106,21 @@ class PlainChunks:
     def _whole_chunks(self, indices: Range, axis: int) -> Range:
         length = self.chunk[axis]
         return Range(indices.start - indices.start % length, min(round_up(indices.stop, length), self.shape[axis]))
+
+
+def has_whole_rows(box: Box, chunk: Shape) -> bool:
+    """Whether ``box`` is one ``chunk`` wide after its first axis of several indices. No strip has longer runs.
+
+    >>> has_whole_rows((Range(3, 4), Range(5, 900), Range(0, 64)), (2, 128, 64))
+    True
+    """
+    long_axis = next((axis for axis, indices in enumerate(box) if len(indices) > 1), len(box))
+    return _is_one_chunk_wide(box, chunk, long_axis)
+
+
+def _is_one_chunk_wide(box: Box, chunk: Shape, long_axis: int) -> bool:
+    inner_axes = range(long_axis + 1, len(box))
+    return all(len(box[axis]) == chunk[axis] and box[axis].start % chunk[axis] == 0 for axis in inner_axes)
 
 
 def _chunks_along(indices: Range, chunk_length: int) -> int:

@@ -132,6 +132,17 @@ def test_default_chunks_take_few_system_calls(write, shape):
         assert read_calls() - before < x.nbytes // 1000
 
 
+@pytest.mark.parametrize("chunk_tokens", [8192, 40_000])
+def test_chunks_of_whole_rows_are_not_divided_into_strips(chunk_tokens, monkeypatch):
+    """Choosing and copying strips would only add time, also if the elements are converted."""
+    x = normal((40_000, 64)).astype("f2")
+    with h5py.File("x.h5", "w") as file:
+        file.create_dataset("x", data=x, chunks=(chunk_tokens, 64))
+    monkeypatch.delattr(slabs._SlabReader, "read_strips")
+    with closing(cqsa.open("x.h5:/x").source()) as source:
+        assert np.array_equal(read(source, "f4")[0, 0], x)
+
+
 def test_the_budget_does_not_grow_with_chunks_without_filters():
     with h5py.File("x.h5", "w") as file:
         file.create_dataset("dask", (40_000_000, 64), "f4", chunks=(524_288, 64))
