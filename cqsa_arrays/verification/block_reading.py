@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 import numpy as np
@@ -42,8 +42,7 @@ def read_block(array: Any, key: tuple[Any, ...], argument: str) -> np.ndarray:
 def block_reader(array: Any, block: Shape, argument: str) -> Iterator[BlockReader]:
     """Yield a reader for a pass over ``array`` in C order, in blocks of the shape ``block``."""
     chunk = _decoded_chunk(array)
-    is_wasteful = chunk is not None and _decodes(chunk, block) > MAX_DECODES
-    if chunk is None or not is_wasteful or array.dtype.kind != "f":  # blocks of integers may turn out to be floats
+    if chunk is None or _decodes(chunk, block) <= MAX_DECODES:
         yield lambda leading, part: read_block(array, (*leading, part.slice), argument)
         return
     source = _ComparedBoxes(array, chunk, argument)
@@ -51,10 +50,17 @@ def block_reader(array: Any, block: Shape, argument: str) -> Iterator[BlockReade
     def read(leading: tuple[int, ...], part: Range) -> np.ndarray:
         rest = whole(source.shape[len(leading) + 1 :])
         box = (*(Range(index, index + 1) for index in leading), part, *rest)
-        return copy.read(source, box).reshape(shape_of((part, *rest)))
+        if source.has_one_type:
+            with suppress(_OtherTypeError):
+                return copy.read(source, box).reshape(shape_of((part, *rest)))
+        return read_block(array, (*leading, part.slice), argument)
 
     with closing(TemporaryCopy(KEPT_LAYERS * source.layer_bytes)) as copy:
         yield read
+
+
+class _OtherTypeError(Exception):
+    """A box has another type than the first element. Integers become floats only where some are missing."""
 
 
 class _ComparedBoxes(BoxSource):
@@ -65,6 +71,7 @@ class _ComparedBoxes(BoxSource):
         self._argument = argument
         self.shape = tuple(array.shape)
         self.dtype = read_block(array, (slice(0, 1),) * len(chunk), argument).dtype  # it may declare another
+        self.has_one_type = True  # as far as it has been read
         self.tile: Shape = usual_tile(self.shape, self.dtype.itemsize, chunk)
 
     @property
@@ -74,7 +81,11 @@ class _ComparedBoxes(BoxSource):
         return self.tile[axis] * math.prod(self.shape[axis + 1 :]) * self.dtype.itemsize
 
     def read(self, box: Box) -> np.ndarray:
-        return read_block(self._array, key_of(box), self._argument).astype(self.dtype, copy=False)
+        elements = read_block(self._array, key_of(box), self._argument)
+        if elements.dtype != self.dtype:
+            self.has_one_type = False
+            raise _OtherTypeError
+        return elements
 
 
 def _decoded_chunk(array: Any) -> Shape | None:

@@ -207,6 +207,27 @@ def test_compare_decodes_each_chunk_once(write, x, decodes, monkeypatch):
     assert decodes.total() == len(decodes) + 1  # the first element is read for its type
 
 
+def test_compare_decodes_chunks_of_integers_once(decodes, monkeypatch):
+    monkeypatch.setattr(arrays, "_BLOCK_ELEMENTS", 10_000)
+    x = (100 * ROWS).astype("i2")
+    stored = by_dask(x)
+    decodes.clear()
+    assert cqsa.compare(stored, x + (x == 7)) == cqsa.compare(x, x + (x == 7))
+    assert decodes.total() == len(decodes) + 1
+
+
+def test_compare_keeps_the_digits_of_chunks_that_are_wider_than_the_first(monkeypatch):
+    monkeypatch.setattr(arrays, "_BLOCK_ELEMENTS", 10_000)
+    x = normal((40_000, 16), "f8")
+    x[:20_000] = x[:20_000].astype("f4")
+
+    def narrow_first(chunk, block_id=None):
+        return chunk if block_id[0] else chunk.astype("f4")
+
+    lazy = dask.array.from_array(x, (20_000, 16)).map_blocks(narrow_first, dtype="f4")
+    assert cqsa.compare(lazy, x, tolerance=0.0).passed
+
+
 @pytest.mark.parametrize("write", [by_h5py, by_zarr])
 def test_convert_decodes_each_chunk_once_without_a_temporary_file(write, decodes, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda path, usual=shutil.disk_usage: usual(path)._replace(free=5 << 20))
