@@ -11,7 +11,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
@@ -43,6 +43,7 @@ from ..storage.grids.patches import Patches
 from ..storage.grids.source import geometry_of
 from ..storage.layout import NO_LAYOUT
 from ..storage.metadata.default_dimensions import completed_dimensions
+from ..storage.parts.cache_space import leave_disk_space
 from ..storage.parts.outputs import COPY_OF, FIRST_PART
 from ..storage.reading.chunked_tokens import copied_cell
 from ..storage.stored_array import GridAxes
@@ -111,12 +112,11 @@ def convert(
         check_file_rank(output, out)
     if is_netcdf_name(out):
         outputs = _with_dimensions(outputs)
-    for source in sources.values():
-        unconverted(source).use_scratch(os.path.dirname(os.path.abspath(out)))
+    total_bytes = sum(output.size_bytes for output in outputs)
+    _use_folder_of(out, sources.values(), total_bytes)
     record = out + PART_SUFFIX + ".done"
     entries, mark = _choose_blocks(sources, outputs, record)  # a resumed copy must have the same mark
     file, done_blocks = _open_or_create(out, outputs, mark, record, _origin(sources, out), overwrite=overwrite)
-    total_bytes = sum(output.size_bytes for output in outputs)
     copied_bytes = 0
     committed_at = time.monotonic()
     try:
@@ -192,6 +192,15 @@ def _with_dimensions(outputs: list[Output]) -> list[Output]:
     if any(output.name in names for output in outputs for names in dimensions):
         return outputs
     return [replace(output, dimensions=names) for output, names in zip(outputs, dimensions, strict=True)]
+
+
+def _use_folder_of(out: str, sources: Collection[TokenSource], size_bytes: int) -> None:
+    """Put temporary files beside ``out``, as far as that leaves room for a copy of ``size_bytes``."""
+    folder = os.path.dirname(os.path.abspath(out))
+    for source in sources:
+        unconverted(source).use_scratch(folder)
+    is_reserved = os.path.exists(out + PART_SUFFIX)
+    leave_disk_space(sources, folder, 0 if is_reserved else size_bytes)
 
 
 def _choose_blocks(sources: Mapping[str, TokenSource], outputs: Sequence[Output], record: str) -> _Blocks:

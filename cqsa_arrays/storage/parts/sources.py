@@ -19,7 +19,7 @@ from ...scoring.ranges import Range
 from ...system.caches import lazy_attribute
 from ...system.errors import StorageError
 from ..dtypes import check_widening, copy_elements
-from ..reading.chunk_cache import Box, ChunkCache
+from ..reading.chunk_cache import Box, ChunkCache, DiskAllowance
 from ..reading.chunk_grid import ChunkGrid
 from ..reading.chunked_tokens import copied_cell
 from ..reading.contiguous import mapped
@@ -185,6 +185,7 @@ class JoinedInput(PartsInput, Generic[S]):
         assert files.spans is not None
         self._spans = files.spans
         self._starts = [0, *accumulate(span.length for span in self._spans)]
+        self.allowance: DiskAllowance | None = None  # for the caches of the parts that are opened from now on
         self._open_plain = open_source
         self._is_mapped = False
         self._threads: tuple[int, int] | None = None
@@ -231,6 +232,8 @@ class JoinedInput(PartsInput, Generic[S]):
         source = self._open_plain(part)
         stored = source.innermost
         stored.use_scratch(self.scratch)
+        if stored.chunk_cache is not None:
+            stored.chunk_cache.allowance = self.allowance
         if self._threads is not None and hasattr(stored, "use_threads"):
             stored.use_threads(*self._threads)
         return source

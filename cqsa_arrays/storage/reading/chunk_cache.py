@@ -63,6 +63,26 @@ def temporary_file(folder: str | None, disk_share: float = DISK_SHARE) -> tuple[
     return None, 0
 
 
+class DiskAllowance:
+    """The disk space that all caches of one call may take together. Any thread may use it."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self._left_bytes = max(0, size_bytes)
+        self._lock = threading.Lock()
+
+    def take(self, slots: int, slot_bytes: int) -> int:
+        """Take the space of at most ``slots``, and return their number. Leaves room for other caches if it can."""
+        with self._lock:
+            fitting = self._left_bytes // slot_bytes
+            slots = min(slots, math.ceil(fitting * DISK_SHARE))
+            self._left_bytes -= slots * slot_bytes
+            return slots
+
+    def give_back(self, size_bytes: int) -> None:
+        with self._lock:
+            self._left_bytes += size_bytes
+
+
 class ChunkCache:
     """Reads blocks of an array of logical ``shape`` in chunks of ``chunk``. ``decode`` returns the box of one chunk.
 
@@ -74,6 +94,7 @@ class ChunkCache:
         disk_share: float = DISK_SHARE,
     ) -> None:  # fmt: skip
         self.folder: str | None = None
+        self.allowance: DiskAllowance | None = None  # None if nothing else needs the disk
         self.threads = 1
         self._shape = shape
         self._chunk = chunk
@@ -88,6 +109,7 @@ class ChunkCache:
         self._file: RawFile | None = None
         self._slots: OrderedDict[int, int] = OrderedDict()  # by the number of each slab
         self._free_slots: list[int] | None = None  # None until the file is needed
+        self._taken_bytes = 0  # of the allowance
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         """Do what ``TokenSource.read`` does."""
@@ -129,16 +151,21 @@ class ChunkCache:
         self._file, other._file = other._file, self._file
         self._slots, other._slots = other._slots, self._slots
         self._free_slots, other._free_slots = other._free_slots, self._free_slots
+        self._taken_bytes, other._taken_bytes = other._taken_bytes, self._taken_bytes
 
     def detached(self) -> ChunkCache:
         """Move the decoded chunks to a new cache, which only keeps them, so that this one can be closed."""
         keeper = ChunkCache(self._shape, self._chunk, self._dtype, self._decode, self._disk_share)
+        keeper.allowance = self.allowance
         keeper.swap_chunks(self)
         return keeper
 
     def close(self) -> None:
         if self._file is not None:
             self._file.close()
+        if self.allowance is not None:
+            self.allowance.give_back(self._taken_bytes)
+        self._taken_bytes = 0
 
     def _slabs(self, block: Slab) -> Iterator[Slab]:
         ranges = []
@@ -194,7 +221,7 @@ class ChunkCache:
         if has_failed.is_set():  # give the space back, and do without
             free_slots.clear()
             self._slots.clear()
-            file.close()
+            self.close()
             return False
         self._slots[self._number(slab)] = slot
         return True
@@ -207,7 +234,11 @@ class ChunkCache:
             if self.sweep_slabs <= MAX_SLABS:
                 slots = max(slots, self.sweep_slabs)
             self._file, room_bytes = temporary_file(self.folder, self._disk_share)
-            slots = min(slots, room_bytes // (len(self._columns) * self._chunk_bytes))
+            slot_bytes = len(self._columns) * self._chunk_bytes
+            slots = min(slots, room_bytes // slot_bytes)
+            if self.allowance is not None:
+                slots = self.allowance.take(slots, slot_bytes)
+                self._taken_bytes = slots * slot_bytes
             self._free_slots = list(range(slots))[::-1]
         return self._free_slots
 
