@@ -27,6 +27,7 @@ from . import arguments
 from .chunk_advice import with_chunk_advice
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
 from .destinations import checked_outputs, describe_result
+from .disk_space import limit_caches
 from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
 from .grids import has_patches, share_missing_cells, watch_overflow
@@ -150,7 +151,7 @@ def plan_pass(checked: Pass) -> Job:
         gpus = checked.gpus
         plan = plan_problem(checked, problem, gpus)
 
-    return Job(
+    job = Job(
         request=request,
         inputs=checked.inputs,
         rows=checked.rows,
@@ -164,6 +165,8 @@ def plan_pass(checked: Pass) -> Job:
         values=checked.values,
         plan=plan,
     )
+    limit_caches(job)
+    return job
 
 
 def _slides_on_one_gpu(request: Request, plan: Plan) -> bool:

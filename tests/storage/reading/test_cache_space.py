@@ -85,3 +85,17 @@ def test_convert_leaves_room_for_its_copy(has_room, stored_slabs, monkeypatch):
         conversion.convert({"x": source}, "copy.npy")
     assert bool(stored_slabs) is has_room
     assert np.array_equal(np.load("copy.npy"), X)
+
+
+@pytest.mark.parametrize(
+    ("out", "free_copies", "is_cached"),
+    [("out.h5", 1, False), ("out.h5", 2, True), ("out.zarr", 2, False), ("out.zarr", 3, True)],
+)
+def test_a_call_leaves_room_for_its_output(out, free_copies, is_cached, stored_slabs, monkeypatch):
+    """A Zarr output is copied from a file while the inputs are still open."""
+    zarr.create_array("x.zarr", data=X, chunks=(8192, 8))
+    report_free(monkeypatch, free_copies * X.nbytes + X.nbytes // 2 + MARGIN_BYTES)
+    window = cqsa.window(8, 0)
+    result = cqsa.attention(X, "x.zarr", "x.zarr", mask=window, out=out, memory="10MiB", device="cpu")
+    assert bool(stored_slabs) is is_cached
+    assert np.allclose(result[...], cqsa.attention(X, X, X, mask=window, device="cpu"), atol=1e-5)
