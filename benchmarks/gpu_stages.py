@@ -77,7 +77,7 @@ def sanitizer_steps(tool: str) -> list[Step]:
         sanitizer = f"env FEW_THREAD_BLOCKS=1 {sanitizer}"
     return [
         Step(
-            f"{tool}-{name}", f"-m pytest -n 0 -q -x -p no:cacheprovider {gpu_files(files)} -k '{cases}'",
+            f"{tool}-{name}", f"-m pytest -n 0 -m '' -q -x -p no:cacheprovider {gpu_files(files)} -k '{cases}'",
             trial="--collect-only" if tool == "memcheck" else None, limit_s=300, one_core=True, tool=sanitizer,
         )
         for name, (files, cases) in selections.items()
@@ -130,7 +130,7 @@ STAGES = {
         Step("doctor", "-m cqsa_arrays doctor --check --quick --json", limit_s=400, all_gpus=True),
         pytest_step("tests", f"-n {{cores}} -m 'not whole_gpu' --ignore={RANDOM_CALLS} tests/gpu", FEW_TESTS),
         pytest_step("tests-whole-gpu", "-n 1 -m whole_gpu tests/gpu", "-k rows_lie_far_apart", journal="tests"),
-        pytest_step("random-calls", f"-n {{cores}} {RANDOM_CALLS}", "-k 'step.cu-0'", journal="tests"),
+        pytest_step("random-calls", f"-n {{cores}} -m '' {RANDOM_CALLS}", "-k 'step.cu-0'", journal="tests"),
         # Again those that have failed beside others.
         pytest_step("tests-alone", "-n 1 -m 'not whole_gpu' tests/gpu", FEW_TESTS, journal="tests"),
     ],

@@ -266,6 +266,7 @@ def test_verify_requires_exactly_the_missing_cells():
     assert cqsa.verify((scores, indices), cqsa.top_k, rows, rows, 1, score=SCORE, rows=None).verdict == "failed"
 
 
+@pytest.mark.slow
 def test_a_fill_keeps_the_kernel_and_takes_little_memory():
     field = np.broadcast_to(np.float32(1), (200, 400, 500))
     plans = []

@@ -189,6 +189,7 @@ def small_tiles(monkeypatch):
     clear_plan_caches()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kernel", ["auto", "numba"])
 def test_a_sliding_window_makes_each_row_once(kernel, small_tiles, monkeypatch):
     made = []

@@ -63,6 +63,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.slow
 @forks
 @pytest.mark.parametrize("kind", ["pattern", "virtual", "transposed", "one transposed file"])
 def test_a_killed_job_gives_the_same_bytes(kind):

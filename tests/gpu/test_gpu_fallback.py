@@ -256,6 +256,7 @@ def test_a_kernel_that_only_a_launch_chooses_is_replaced(sabotage, specialised, 
     assert "half.cu for float16 fails" in warning
 
 
+@pytest.mark.slow
 def test_without_any_kernel_only_auto_with_data_on_the_host_takes_the_cpu(sabotage, caplog):
     sabotage(*WRONG)
     for out, options in ((None, {}), ("out.h5", {}), ("job.h5", {"durable": True})):

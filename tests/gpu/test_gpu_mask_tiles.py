@@ -244,6 +244,7 @@ def test_a_call_neither_waits_nor_copies_from_the_gpu(name):
     np.testing.assert_array_equal(host(first), host(second))
 
 
+@pytest.mark.slow
 @on_the_mock
 @pytest.mark.mock_ci
 def test_work_follows_the_visible_tiles(monkeypatch):

@@ -22,7 +22,12 @@ MERGED = (
 
 
 @pytest.mark.parametrize(
-    ("source", "number"), [(source, number) for source in DRAWS for number in range(DRAWS[source])]
+    ("source", "number"),
+    [
+        pytest.param(source, number, marks=pytest.mark.slow if number else ())
+        for source in DRAWS
+        for number in range(DRAWS[source])
+    ],
 )
 @pytest.mark.mock_ci(90, cases=r"hopper\.cu-\d+|.*-0")
 @pytest.mark.mock_ci(80, cases=r"(half|gradients)\.cu-1")

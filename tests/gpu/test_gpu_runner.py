@@ -65,6 +65,7 @@ def test_steps_share_their_compiled_kernels(run, tmp_path, monkeypatch):
     assert (tmp_path / "cache.log").read_text().strip() == os.path.expanduser("~/.cupy/kernel_cache")
 
 
+@pytest.mark.slow
 def test_a_run_continues_where_it_was_cut_off(run, runner, tmp_path, monkeypatch):
     first = [step("good", "print('once')"), step("bad", "exit('again')")]
     assert run({"first": first}) == (1, {"good": "passed", "bad": "failed"})
@@ -92,6 +93,7 @@ def test_a_step_is_cut_off_at_the_end_of_its_stage(runner):
     assert outcomes == [None, "cut off"]
 
 
+@pytest.mark.slow
 def test_a_journal_leaves_out_the_tests_that_have_passed(tmp_path):
     (tmp_path / "conftest.py").write_text(
         "from support.journal import Journal\n"

@@ -66,6 +66,7 @@ def test_a_verdict_holds_for_one_model_and_driver(probes, monkeypatch, gpu):
     assert len(probes) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "call"),
     [

@@ -104,6 +104,7 @@ def test_without_cublas_only_its_operations_leave_the_gpu():
     assert text.count("cuBLAS, which this operation needs, cannot be loaded") == text.count("[ctk]") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.mock_ci
 def test_a_cache_that_cannot_be_written_is_named():
     text = printed("""

@@ -10,6 +10,7 @@ import h5py
 import numpy as np
 import pytest
 from support.random_calls.launches import record_launches
+from support.release_marks import marks_of
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.resumable.control import results_in
@@ -67,11 +68,12 @@ def test_resume_and_verify(unpack, monkeypatch, caplog, kind, name, budget, sour
 
 GRID_JOBS = ["volume", "small-budget", "small-budget-cqs", "packed", "no-centre", "top_k", "rows"]
 VERSIONS = {"d7eaeb2": "0.7.0", "389a88d": "0.8.0", "299b0d4": "0.9.0"}
+EVERY_GRID_JOB = [*product(VERSIONS, GRID_JOBS), *product(["389a88d", "299b0d4"], ["fill", "five-axes", "sliding"])]
 
 
 @pytest.mark.parametrize(
     ("release", "name"),
-    [*product(VERSIONS, GRID_JOBS), *product(["389a88d", "299b0d4"], ["fill", "five-axes", "sliding"])],
+    [pytest.param(release, name, marks=marks_of(release)) for release, name in EVERY_GRID_JOB],
 )
 def test_a_job_on_a_grid_resumes_within_its_budget(unpack, caplog, release, name):
     unpack(f"{release}-gpu-grids", name)

@@ -85,6 +85,7 @@ def test_from_several_threads_at_once(name):
             assert_equal(results, results_of(name, arguments))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_each_input_in_each_place(name):
     arrays = arrays_of(name)

@@ -22,6 +22,7 @@ def formula(q, k, v, score):
     return weights @ v / weights.sum(3, keepdims=True)
 
 
+@pytest.mark.slow
 @pytest.mark.mock_ci(80, 86, cases="(64|128|256)-float.*|64-bfloat16")
 @by_dtype
 @pytest.mark.parametrize("dim", [64, 128, 256])
@@ -63,6 +64,7 @@ def test_long_vectors(dtype, dims, chunks) -> None:
     assert error <= MAX_ERROR[dtype]
 
 
+@pytest.mark.slow
 @pytest.mark.mock_ci(90, cases="float16")
 @pytest.mark.parametrize("dtype", ["float16", "float32"])
 def test_softcap_has_the_same_bits_if_it_skips_the_large_branch(sabotage, dtype) -> None:

@@ -12,10 +12,10 @@ from pkgutil import resolve_name
 import h5py
 import numpy as np
 import pytest
-from release_marks import by_release
 from store_release import INPUTS, JOBS, RELEASES, STORED, command_flags, definitions, interface, parameters
 from support.api_reference import resolve
 from support.command_line import environment
+from support.release_marks import by_release
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli.parser import build_parser

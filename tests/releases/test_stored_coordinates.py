@@ -5,10 +5,10 @@ import json
 import numpy as np
 import pytest
 import xarray as xr
-from release_marks import by_release
 from scipy.special import softmax
 from store_coordinates import JOBS, attend, draw_series
 from support.command_line import run_command
+from support.release_marks import by_release
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set

@@ -6,9 +6,9 @@ import os
 import h5py
 import numpy as np
 import pytest
-from release_marks import by_release
 from store_cpu_modes import JOBS
 from support.command_line import run_command
+from support.release_marks import by_release
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import JobFolder, require_job

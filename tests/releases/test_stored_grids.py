@@ -8,12 +8,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 import xarray as xr
-from release_marks import marks_of
 from store_grids import JOBS, JOBS_OF_0_7, attend_small_grid, cells, pickled_values, plan_of, settings_of, small_grid
 from store_pickles import X
 from store_release import STORED
 from support.cases.patch_cases import rows_by_numpy
 from support.command_line import run_command
+from support.release_marks import marks_of
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.resumable.control import results_in

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from release_marks import by_release
 from store_operations import JOBS, options_of
 from support.cases.operation_calls import CALLS, call
 from support.command_line import run_command
+from support.release_marks import by_release
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.resumable.control import results_in

@@ -4,10 +4,10 @@ import json
 
 import numpy as np
 import pytest
-from release_marks import by_release
 from scipy.special import logsumexp
 from store_parts import JOBS, attend, draw_parts
 from support.command_line import run_command
+from support.release_marks import by_release
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set

@@ -84,6 +84,7 @@ def test_any_job(seed, save):
     assert compare_with_device("out.h5", "cpu", rows=16).passed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_many_computed_tiles(device):
     rng, (i, j) = np.random.default_rng(0), np.ogrid[:1600, :3200]

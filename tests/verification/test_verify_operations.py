@@ -123,6 +123,7 @@ def test_a_result_that_does_not_fit_its_arguments_is_refused(arguments, message)
         cqsa.verify(*arguments(np.ones((9, 4))))
 
 
+@pytest.mark.slow
 @each_call
 def test_outputs_are_compared_with_each_other_and_with_a_device(name, capsys):
     call(name, out="a.h5")

@@ -135,6 +135,7 @@ def smallest_budget(path, shape, chunks):
     return refusal.value.needed_bytes
 
 
+@pytest.mark.slow
 def test_the_smallest_budget_does_not_depend_on_the_axis_that_chunks_divide(tmp_path):
     shape = (128, 128, 128, 128)
     budgets = [

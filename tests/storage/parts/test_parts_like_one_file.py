@@ -114,6 +114,7 @@ def run_cases(change, seeds, tmp_path, caplog):
 by_change = pytest.mark.parametrize("change", HARMLESS | HARMFUL, ids=lambda change: change.__name__)
 
 
+@pytest.mark.slow
 @by_change
 def test_parts_give_the_result_of_one_file_or_name_the_part(change, tmp_path, caplog):
     run_cases(change, [0], tmp_path, caplog)
