@@ -87,6 +87,7 @@ PYTHON_ALONE = (
     ", dtype=",
     "To choose the weights, pass a score, such as score=cqsa.gaussian(1.0)."
     " To choose the code that the CPU runs, pass options=cqsa.Options(",
+    "For causal_upper_left, pass mask=cqsa.causal(). For causal_lower_right, pass mask=cqsa.causal(offset=",
     # The command checks its grids first, and has its own messages for these.
     "Pass cqsa.patches(array, 1), with an array or axes= that give the grid ",
     "Channels, such as the colours of an image, have no entry: name the other axes with axes=.",
