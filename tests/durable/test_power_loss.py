@@ -82,6 +82,7 @@ def survives(recording: Recording, expected: str, cut: int, rng: random.Random, 
 
 
 @pytest.mark.slow
+@pytest.mark.short_ci
 @pytest.mark.parametrize("case", SOME, ids=lambda case: case.name)
 def test_a_job_survives_the_loss_of_all_unsynced_writes(here, case, monkeypatch) -> None:
     expected = prepare(case)

@@ -52,7 +52,8 @@ def programs(page: Path) -> list[str]:
 
 def pages_with(*languages: str) -> pytest.MarkDecorator:
     found = [page for page in PAGES if blocks(page, *languages)]
-    return pytest.mark.parametrize("page", found, ids=lambda page: str(page.relative_to(ROOT)))
+    cases = [pytest.param(page, marks=pytest.mark.short_ci if page == README else ()) for page in found]
+    return pytest.mark.parametrize("page", cases, ids=lambda page: str(page.relative_to(ROOT)))
 
 
 def run(command: list[str], folder: Path) -> None:
