@@ -58,3 +58,4 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: pip install ".[plot]" && cqsa demo
       - run: pip install ".[test]" && pytest
+      - run: pytest tests/api tests/calls tests/cli
