@@ -97,8 +97,8 @@ def attention(
     dtype : dtype_like, optional
         The dtype of the result. The default is the common dtype of the inputs.
     out : array or path, optional
-        An array to fill, or the path of a new file. The array may be a NumPy or CuPy array, a memory map, an h5py data
-        set, a netCDF4 variable or a Zarr array. A call that fills it cannot be resumed, and an error may leave it
+        An array to fill, or the path of a new file. The array may be a NumPy or CuPy array, a memory map, an h5py
+        dataset, a netCDF4 variable or a Zarr array. A call that fills it cannot be resumed, and an error may leave it
         partly written. A new file is HDF5, unless its extension is .nc (no 16-bit floats), .zarr (no bfloat16), .npy or
         .safetensors. It contains the result as /out, and the log-sum-exp of each query's scores as /lse. HDF5, netCDF
         and Zarr files also get the coordinates of the inputs.

@@ -148,7 +148,7 @@ def _advice_for_rule(given: Any) -> str | None:
         return "Pass it in the unit of the points, such as bandwidth.total_seconds()."
     if hasattr(type(given), "covariance_factor"):
         return f"For an estimate of SciPy, C is its covariance. {_COVARIANCE}"
-    # A word such as "scott", not the name of a file or data set.
+    # A word such as "scott", not the name of a file or dataset.
     is_word = isinstance(given, str) and not re.search(r"[/:]|\.[A-Za-z]", given) and not os.path.exists(given)
     if given is None or is_word or inspect.isroutine(given):
         return "Pass a number. Scott's rule for points k of shape (N, D) is k.std(axis=0) * N ** (-1 / (D + 4))."

@@ -408,7 +408,7 @@ def _whole_numbers(allowed: Range, remedy: str, **values: Any) -> dict[str, Any]
 
 
 def _is_array(value: object) -> bool:
-    """Whether ``value`` is an array of any kind, or the name of a data set."""
+    """Whether ``value`` is an array of any kind, or the name of a dataset."""
     if isinstance(value, str):
         return ":" in value or os.path.exists(value)
     if isinstance(value, (list, tuple, range, os.PathLike)):

@@ -2,7 +2,7 @@
 
     python -m benchmarks.cpu.billion [--directory DIR] [--keep-input] [--json benchmarks/results/billion_finished.json]
 
-q = k = v is one data set of 8 float16 numbers a token. A window of 128 is killed after a commit and resumed; then 16
+q = k = v is one dataset of 8 float16 numbers a token. A window of 128 is killed after a commit and resumed; then 16
 queries see all keys. DIR needs 37 bytes a token. Each job begins with its input on the disk, not in the page cache.
 
 With ``--parts 1024 --memory 256MiB``, the data are that many HDF5 files, and only the window is computed.

@@ -3,7 +3,7 @@
     python -m benchmarks.cpu.linear_attention [--tokens N | --input QKV.h5] [--memory 256MiB] [--json PATH]
     python -m benchmarks.cpu.linear_attention --peers [--json PATH]
 
-The job reads one data set of 8 float16 numbers per token as q, k and v. It gets SIGKILL once half of its work is
+The job reads one dataset of 8 float16 numbers per token as q, k and v. It gets SIGKILL once half of its work is
 committed. Times and peaks are those of whole processes, with Python and its libraries.
 
 The peers compute float32 heads of D = 64: NumPy in memory on all threads of its BLAS, and dask.array from file to file.

@@ -10,7 +10,7 @@
 the reads and pairs of sorted jobs with wide values, and needs 7 GiB in DIR.
 
 Each of the other two jobs is killed after a commit, resumed, and verified on 16 rows against all keys. DIR needs 37
-bytes a token for "alibi", whose q, k and v are one data set, and 28 for "density".
+bytes a token for "alibi", whose q, k and v are one dataset, and 28 for "density".
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ _NAMED_SCORES = {
 }
 _FACTORIES = ("cqsa_arrays.masks", "cqsa_arrays.biases", "cqsa_arrays.distances")
 _BROADCASTS = "Its axes are (batch, heads, Nq, Nk); the first may be missing, and each may have length 1."
-_OUT_ARRAYS = "a NumPy or CuPy array, a memory map, an h5py data set, a netCDF4 variable or a Zarr array"
+_OUT_ARRAYS = "a NumPy or CuPy array, a memory map, an h5py dataset, a netCDF4 variable or a Zarr array"
 _FILE_AXES = " For an array in a file, append .T to its name, as in file.h5:/x.T, or take .T of cqsa.open."
 
 
@@ -66,7 +66,7 @@ def score_advice(score: object) -> str:
 def refuse_other_mask(mask: object) -> None:
     """Raise ArgumentError for the common mistakes in ``mask``, such as a bias or a list of masks."""
     refuse_uncalled(mask, "mask")
-    expected = "a mask, such as causal(), a boolean array, or a data set"
+    expected = "a mask, such as causal(), a boolean array, or a dataset"
     if isinstance(mask, (DistanceBias, BiasSum)):
         raise ArgumentError("mask", "a bias", expected, "Pass it as the bias.")
     if isinstance(mask, Distance):

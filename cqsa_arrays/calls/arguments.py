@@ -74,7 +74,7 @@ LARGE_BUDGET_BYTES = 1 << 30
 
 
 def named_array(array: Any, argument: str, layout: str | Layout | None, options: Options) -> Any:
-    """Open the data set if ``array`` is a name such as "file.h5:/q". Return any other ``array`` as it is."""
+    """Open the dataset if ``array`` is a name such as "file.h5:/q". Return any other ``array`` as it is."""
     if not isinstance(array, (str, os.PathLike)):
         check_open(array, argument)
         return array

@@ -217,7 +217,7 @@ def describe_result(checked: Pass) -> Result:
 
 
 def _description_on_disk(checked: Pass) -> str:
-    """Name the output file and its data sets, or the caller's arrays on disk."""
+    """Name the output file and its datasets, or the caller's arrays on disk."""
     out = checked.request.out
     targets = disk_targets(out)
     if not targets:

@@ -313,7 +313,7 @@ def check_file_rank(output: Output, out: str) -> None:
     max_rank = max_file_rank(out)
     if len(shape) > max_rank:
         found = f"a path for {output.name} of shape {shape}"
-        remedy = "Leave it out, or pass an array of that shape, such as a memory map or an h5py data set."
+        remedy = "Leave it out, or pass an array of that shape, such as a memory map or an h5py dataset."
         if len(shape) == MAX_GRID_RANK:
             remedy = f"Name an HDF5, netCDF or Zarr file, which may have {MAX_GRID_RANK}."
         raise ArgumentError("out", found, f"at most {max_rank} dimensions in a new file", remedy)

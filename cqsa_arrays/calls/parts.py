@@ -26,7 +26,7 @@ def takes_call_layout(spec: Input) -> bool:
 
 
 def with_parts_opened(request: Request) -> Request:
-    """Return ``request`` with a DiskArray for each pattern and virtual data set. Raises as ``dataset``.
+    """Return ``request`` with a DiskArray for each pattern and virtual dataset. Raises as ``dataset``.
 
     If it continues the job of an earlier release, all its files are read as that release read them.
     """

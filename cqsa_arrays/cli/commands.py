@@ -322,11 +322,11 @@ def verify(arguments: Namespace) -> Verdict:
 
 
 def compare(arguments: Namespace) -> Verdict:
-    """Print the report on two outputs or data sets, or on an output and its recomputation on another device."""
+    """Print the report on two outputs or datasets, or on an output and its recomputation on another device."""
     if (arguments.reference is None) == (arguments.device is None):
         found = "both a reference and --against" if arguments.device else "none"
-        remedy = "Pass the output or data set with the expected values, or a device that computes them again."
-        raise ArgumentError("reference", found, "a data set, or --against cpu", remedy)
+        remedy = "Pass the output or dataset with the expected values, or a device that computes them again."
+        raise ArgumentError("reference", found, "a dataset, or --against cpu", remedy)
     shared = {"seed": arguments.seed, "locking": arguments.locking}
     if arguments.device is not None:
         if arguments.tolerance is not None:  # not an error, because releases have accepted both options together
@@ -450,7 +450,7 @@ def _warn_of_uncopied(arrays: dict[str, DiskArray]) -> None:
 
 
 def info(arguments: Namespace) -> None:
-    """Print the data sets of a file, and what it costs to read them."""
+    """Print the datasets of a file, and what it costs to read them."""
     file_info = describe(arguments.path, locking=arguments.locking, follow_links=arguments.follow_links)
     cost = None
     if arguments.json or not file_info.grid:  # a reader would take the cost for that of the patches that they plan

@@ -103,7 +103,7 @@ def convert(
         remedy = "Name an HDF5 or safetensors file, or convert one array at a time."
         raise ArgumentError("out", f"{out} for {len(sources)} arrays", "a file that can hold them", remedy)
     for name, source in sources.items():
-        if 0 in source.shape and not names_other_format(out):  # HDF5 gives an empty data set no offset
+        if 0 in source.shape and not names_other_format(out):  # HDF5 gives an empty dataset no offset
             found = f"an array of shape {tuple(source.layout.order(source.shape))}"
             raise ArgumentError(name, found, "at least one element in an HDF5 copy", "Name a .npy or safetensors file.")
     dtypes = _copy_dtypes(sources, dtype)

@@ -149,5 +149,5 @@ def _extension(reference: str) -> str:
 
 
 def input_references(arguments: Namespace) -> dict[str, str]:
-    """Return the data sets of the inputs by argument name, each as "file.h5:/q"."""
+    """Return the datasets of the inputs by argument name, each as "file.h5:/q"."""
     return {name: getattr(arguments, name) or f"{arguments.input}:/{name}" for name in arguments.arrays}

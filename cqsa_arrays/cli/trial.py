@@ -19,7 +19,7 @@ from ..verification.api import opened_inputs
 from .parser import has_declared_inputs, input_references
 
 CPU_SECONDS = 60
-"""Limit on processor time, without waits for the disk. Reading the structure of 100,000 data sets takes a quarter."""
+"""Limit on processor time, without waits for the disk. Reading the structure of 100,000 datasets takes a quarter."""
 
 
 def try_inputs(arguments: Namespace) -> None:

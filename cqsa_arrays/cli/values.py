@@ -88,7 +88,7 @@ def _axes(text: str) -> list[int | str]:
 
 
 def _list_or_array(parse: Callable[[str], Any], text: str) -> list[Any] | str:
-    """Return the numbers of a list, or the text itself if it names a data set."""
+    """Return the numbers of a list, or the text itself if it names a dataset."""
     try:
         return [parse(number) for number in text.split(",")]
     except ValueError:
@@ -131,9 +131,9 @@ AXES = Kind("AXIS,...", _axes, "numbers or names of axes, such as 0,1 or lat,lon
 NUMBER = Kind("X", float, "a number, such as 0.125 or 1e-3")
 TOLERANCE = Kind("X", _tolerance, "a number, at least 0, such as 1e-6")
 NUMBERS = Kind(
-    "N,...", partial(_list_or_array, parse_count), "whole numbers, such as 512,300, or a data set, such as file.h5:/n"
+    "N,...", partial(_list_or_array, parse_count), "whole numbers, such as 512,300, or a dataset, such as file.h5:/n"
 )
-FLOATS = Kind("X,...", partial(_list_or_array, float), "numbers, such as 0.5,0.25, or a data set, such as file.h5:/x")
+FLOATS = Kind("X,...", partial(_list_or_array, float), "numbers, such as 0.5,0.25, or a dataset, such as file.h5:/x")
 TIME = Kind("TIME", partial(parse_seconds, argument="time"), "seconds, or a time with s, min, h or d, such as 8h")
 TIME_LIMIT = Kind("TIME", _time_limit, "seconds, or a time such as 8h, 08:00:00 or 1-00:00:00")
 NAMED = Kind("NAME=FILE.h5:/PATH", _named, "a name and an array, such as x=file.h5:/x")

@@ -87,7 +87,7 @@ def _place_of_open(array: Any, argument: str) -> str | None:
 
 
 def _place_of_dataset(array: Any, argument: str) -> str | None:
-    """Return the name of an open HDF5 data set; None if its file is not on a disk."""
+    """Return the name of an open HDF5 dataset; None if its file is not on a disk."""
     from ..storage.h5.stored import inspect
 
     check_open(array, argument)

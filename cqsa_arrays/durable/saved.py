@@ -47,7 +47,7 @@ class Place:
 
 
 class SavedRows:
-    """A data set of the unfinished output, including bytes that are only in journals. It is read like a source."""
+    """A dataset of the unfinished output, including bytes that are only in journals. It is read like a source."""
 
     def __init__(self, output: OutputFile, rows: Rows, pages: CommittedOutput) -> None:
         self._output = output

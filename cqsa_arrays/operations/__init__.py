@@ -12,7 +12,7 @@ from ..system.lazy_loading import preload
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """A subcommand of ``cqsa`` that runs the public ``function`` on the data sets ``arrays``, as a durable job.
+    """A subcommand of ``cqsa`` that runs the public ``function`` on the datasets ``arrays``, as a durable job.
 
     ``summary`` is its line in ``cqsa --help``. ``description`` opens its own help, by default with the summary.
     ``options`` has the keywords of ``add_argument`` for each flag that only this command has. A flag sets the

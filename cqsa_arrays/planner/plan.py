@@ -100,7 +100,7 @@ class Plan:
     rate_source: str = "a typical server core"
     # Why ``device="auto"`` has not looked for a GPU.
     device_reason: str = ""
-    # How contiguous data sets were asked to be read; see ``read_methods``.
+    # How contiguous datasets were asked to be read; see ``read_methods``.
     reads: str = "auto"
     # What a run may skip after its first pass over the inputs. The plan counts every pair, so its time is a bound.
     may_skip: str = ""

@@ -1,4 +1,4 @@
-"""Choose how contiguous data sets are read: through windows of a memory map, or by position. The bits are the same."""
+"""Choose how contiguous datasets are read: through windows of a memory map, or by position. The bits are the same."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ TIME_SHARE = 0.65
 
 
 def q_is_k(inputs: Inputs) -> bool:
-    """Whether q and k are the same array or data set. Their elements are not read."""
+    """Whether q and k are the same array or dataset. Their elements are not read."""
     q, k = (inputs[name].content_key if name in inputs.named else None for name in "qk")
     return q is not None and q == k
 

@@ -30,7 +30,7 @@ CHECKSUM_BYTES = 64 << 10
 class RawFile:
     """An open file, accessed without HDF5. Any thread may use it.
 
-    ``label`` names the file and data set in errors. If ``is_temporary`` is set, the file is never flushed. Otherwise,
+    ``label`` names the file and dataset in errors. If ``is_temporary`` is set, the file is never flushed. Otherwise,
     if ``flushes_early`` is set, it is also flushed in the background while it is being written.
     ``archives.UnpackedFile`` extends it to compressed members of archives.
     """

@@ -24,7 +24,7 @@ from .source import TokenSource
 WHOLE_FILE = "/"
 """The name of the only array of a file that has no names, such as an .npy file."""
 
-# The kinds of arrays in parts: those of a pattern or a list, and the sources of a virtual data set.
+# The kinds of arrays in parts: those of a pattern or a list, and the sources of a virtual dataset.
 JOINED = "parts"
 VIRTUAL = "virtual"
 HDF5_KINDS = ("compact", "contiguous", "chunked")
@@ -113,11 +113,11 @@ class StoredArray:
     pattern: str = ""
     """The pattern that has matched the parts, as the user typed it."""
     virtual: Virtual | None = None
-    """Where the sources of a virtual data set lie."""
+    """Where the sources of a virtual dataset lie."""
     file_inode: int = field(default=0, compare=False)
     """The inode of its file, or 0. It means something only on the machine that has opened the file."""
     flaw: Flaw | None = field(default=None, compare=False)
-    """Why it would be misread as a part, or as a virtual data set. The first read raises this as an error."""
+    """Why it would be misread as a part, or as a virtual dataset. The first read raises this as an error."""
     is_recorded: bool = field(default=False, compare=False)
     """Whether a stored job or output has it as an input. It is then read whatever its flaws and labels are."""
     written_shape: tuple[int, ...] | None = None
@@ -347,7 +347,7 @@ class StoredArray:
 
     @property
     def identity(self) -> dict[str, object]:
-        """Values that distinguish this data set from others and from later versions, ready for JSON.
+        """Values that distinguish this dataset from others and from later versions, ready for JSON.
 
         If the data cannot be found again by ``path``, ``opened_as`` takes its place: the name under which the file was
         opened.

@@ -145,7 +145,7 @@ def dask_prototype(array: Any) -> Any:
 
 
 def h5py_viewed(view: Any) -> Any:
-    """Return the data set of a view of h5py, such as ``dataset.astype("f8")``; None for h5py's other objects."""
+    """Return the dataset of a view of h5py, such as ``dataset.astype("f8")``; None for h5py's other objects."""
     return getattr(view, "_dset", None)
 
 
@@ -157,7 +157,7 @@ def h5py_lock() -> Any:
 
 
 def h5netcdf_dataset(variable: Any) -> Any:
-    """Return the h5py data set of a variable of h5netcdf; None for a group or a file."""
+    """Return the h5py dataset of a variable of h5netcdf; None for a group or a file."""
     if not hasattr(type(variable), "shape"):
         return None
     return _required(variable, "_h5ds", "h5netcdf")

@@ -518,7 +518,7 @@ def test_data_sets_in_groups_are_opened_by_their_path(folder):
     opened = cqsa.open("groups.h5")
     assert np.array_equal(opened["/deep/keys"], opened["deep/keys"])
     assert opened["deep/keys"].shape == (5, 3)
-    with pytest.raises(AttributeError, match=r"data sets present: /deep/keys"):
+    with pytest.raises(AttributeError, match=r"datasets present: /deep/keys"):
         opened["deep/values"]
 
 

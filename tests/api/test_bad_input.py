@@ -167,7 +167,7 @@ CASES = [
     Case("scratch missing", option(scratch="nowhere"), "scratch: found 'nowhere'; expected an existing directory"),
     Case("scratch a file", option(scratch=__file__), "scratch: found .*; expected an existing directory"),
     Case("scratch a number", option(scratch=1), "scratch: found 1; expected an existing directory"),
-    Case("text without a data set", {"q": __file__}, "q: found .*; expected an existing file and a data set in it"),
+    Case("text without a dataset", {"q": __file__}, "q: found .*; expected an existing file and a dataset in it"),
 ]
 
 
@@ -408,14 +408,12 @@ class FileCase:
 
 FILE_CASES = [
     FileCase("missing file", lambda path: None, f"in.h5: {NOT_FOUND}. Check the path", StorageError),
-    FileCase(
-        "missing data set", without_q, r"q: found /q in .*in.h5 is missing \(data sets present: /k, /v\); expected"
-    ),
+    FileCase("missing dataset", without_q, r"q: found /q in .*in.h5 is missing \(datasets present: /k, /v\); expected"),
     FileCase("a directory", Path.mkdir, "in.h5 is a directory; expected an HDF5 file. Name the file", StorageError),
     FileCase(
         "not HDF5", lambda path: path.write_text("q,k,v" * 999), "in.h5 is not an HDF5 file; expected", StorageError
     ),
-    FileCase("empty", Path.touch, "in.h5 is not an HDF5 file; expected one with the data sets", StorageError),
+    FileCase("empty", Path.touch, "in.h5 is not an HDF5 file; expected one with the datasets", StorageError),
     FileCase("truncated", cut_in_half, "in.h5 is truncated: copy or write it again", StorageError),
     FileCase("damaged chunk", with_a_damaged_chunk, "in.h5:/k: tokens .* cannot be read", StorageError),
     FileCase("heads", writes(X[:1], X, X), "k: found 2 heads; expected 1 heads, as q has, or a number that divides it"),
@@ -666,12 +664,12 @@ COMMANDS = [
     ("offset", f"plan in.h5 --offset {2**63}", "offset: found 9223372036854775808; expected a whole number"),
     ("dtype of half a letter", "plan in.h5 --dtype \udcff", r"dtype: found '\\udcff'; expected one of float16"),
     ("half a letter", "info \udcff.h5", rf"\\udcff.h5: {NOT_FOUND}"),
-    ("a data set of half a letter", "plan in.h5 --q in.h5:\udcff", r"q: found \\udcff in in.h5 is missing"),
+    ("a dataset of half a letter", "plan in.h5 --q in.h5:\udcff", r"q: found \\udcff in in.h5 is missing"),
     ("a name that acts", "info \x1b[2J.h5", rf"\\x1b\[2J.h5: ({NOT_FOUND}|Invalid name)"),
     ("dtype", "plan in.h5 --dtype int8", "dtype: found int8; expected one of float16"),
     ("scratch", "plan in.h5 --scratch nowhere", "scratch: found 'nowhere'; expected an existing directory"),
     ("no output name", "attend in.h5 -o |", "--out: found ''; expected OUT.h5, not an empty value"),
-    ("data set", "plan in.h5 --q in.h5:/x", r"q: found /x in in.h5 is missing \(data sets present: /k, /q, /v\)"),
+    ("dataset", "plan in.h5 --q in.h5:/x", r"q: found /x in in.h5 is missing \(datasets present: /k, /q, /v\)"),
     ("verify a missing file", "verify no.h5", f"no.h5: {NOT_FOUND}. Check the path"),
     ("verify an input", "verify in.h5", "path: found in.h5 without a record .*; expected an output of cqsa attend"),
     ("verify no rows", "verify out.h5 --rows 0", "rows: found 0; expected a whole number, at least 1"),

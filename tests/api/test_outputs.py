@@ -205,10 +205,10 @@ def test_the_longest_file_counts_where_a_name_has_colons(capsys):
 
 @pytest.mark.parametrize("name", ["x.h5:/attn", "in.h5:/out", "x.hdf5:out", "x.h5:", "no/x.h5:/a/b"])
 def test_an_output_is_no_data_set_in_a_file(name, capsys):
-    with pytest.raises(ArgumentError, match=r"^out: found .*, a data set in a file; .* pass .*(h5|hdf5)\."):
+    with pytest.raises(ArgumentError, match=r"^out: found .*, a dataset in a file; .* pass .*(h5|hdf5)\."):
         cqsa.attention(X, X, X, out=name)
     for command in (["attend", "in.h5", "-o"], ["plan", "in.h5", "-o"], ["make", "--tokens", 9]):
-        assert "a data set in a file" in run_without_trial(capsys, *command, name).err
+        assert "a dataset in a file" in run_without_trial(capsys, *command, name).err
     assert names() == ["in.h5"]
 
 

@@ -61,7 +61,7 @@ def errors_of_all_kinds() -> list[errors.CqsaError]:
         errors.DeviceMemoryError("1 GiB left of 2", 1 << 30),
         errors.JobBusyError("lane 1 is computed by process 7"),
         errors.JobStopped("terminated"),
-        errors.MissingArrayError("k", "no such data set", "one of q, v", "Name one that is there."),
+        errors.MissingArrayError("k", "no such dataset", "one of q, v", "Name one that is there."),
         errors.StorageError("x.h5:/q: No space left on device"),
         CoverError("held twice", (3, 4)),
         CoverError("tasks are missing"),

@@ -47,7 +47,7 @@ def shown(folder: str) -> dict[str, object]:
         r"<OpenedFile .*kv.h5: k hnd\(2, 60, 8\) float32, v hnd\(2, 60, 8\) float32>": opened,
         r"<ErrorReport PASSED: relative Frobenius error .* over 120 rows>": cqsa.verify(f"{folder}/out.h5", rows=None),
         "<JobStatus '.*out.h5': 100.00% done, finished>": cqsa.status(f"{folder}/out.h5"),
-        "<FileInfo '.*kv.h5': 4 data sets, .*B>": describe(f"{folder}/kv.h5"),
+        "<FileInfo '.*kv.h5': 4 datasets, .*B>": describe(f"{folder}/kv.h5"),
         r"Options\(\)": Options(),
         r"Options\(threads=2, durable=True\)": Options(durable=True, threads=2),
     }
@@ -90,9 +90,7 @@ def test_a_file_gives_what_it_has(files) -> None:
     assert opened.k.shape == opened.v.shape == (2, 60, 8)
     assert not hasattr(opened, "q")
     assert {"k", "v"} <= set(dir(opened))
-    with pytest.raises(
-        AttributeError, match=r"q: found /q in .*kv.h5 is missing \(data sets present: .*/deep/q, .*/k,"
-    ):
+    with pytest.raises(AttributeError, match=r"q: found /q in .*kv.h5 is missing \(datasets present: .*/deep/q, .*/k,"):
         opened.q  # noqa: B018
     with pytest.raises(cqsa.ArgumentError, match="q: found /q"):
         opened.q  # noqa: B018

@@ -51,7 +51,7 @@ def test_a_data_set_of_a_closed_file_is_named(call, name, folder):
     with write(h5py.File("in.h5", "w")) as file:
         closed = file[name]
     operands = {one: closed if one == name else array for one, array in zip("qkv", arrays(), strict=True)}
-    with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: found a data set of a closed file; expected an open one"):
+    with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: found a dataset of a closed file; expected an open one"):
         call(**operands)
 
 
@@ -61,7 +61,7 @@ def test_compare_names_a_data_set_of_a_closed_file(place, folder):
         operands = [arrays()[0], arrays()[0]]
         operands[place] = file["q"]
     name = ("out", "reference")[place]
-    with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: found a data set of a closed file"):
+    with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: found a dataset of a closed file"):
         cqsa.compare(*operands)
 
 

@@ -1,4 +1,4 @@
-"""``out=`` takes the caller's own array on disk: an h5py data set, a netCDF4 variable, a Zarr array or a memory map."""
+"""``out=`` takes the caller's own array on disk: an h5py dataset, a netCDF4 variable, a Zarr array or a memory map."""
 
 import os
 from collections import Counter
@@ -249,7 +249,7 @@ def lazy(dataset):
 
 
 WAYS_TO_READ = {
-    "data set": lambda file: file["x"],
+    "dataset": lambda file: file["x"],
     "link": lambda file: file["link"],
     "view": lambda file: file["x"].astype("f4"),
     "name": lambda file: f"{file.filename}:/x",
@@ -275,13 +275,13 @@ def test_another_data_set_in_the_file_of_an_input(way, run_file):
 def test_the_file_of_an_input_need_not_be_flushed(way, run_file):
     out = run_file.create_dataset("new", X.shape, "f4")
     written = run_file["x"]
-    written[...] = -X  # HDF5 holds this back while the data set is open
+    written[...] = -X  # HDF5 holds this back while the dataset is open
     os.utime(run_file.filename, (1, 1))  # any later write shows, however coarse the clock is
     x = WAYS_TO_READ[way](run_file)
     assert_holds(cqsa.attention(x, x, x, out=out), -EXPECTED)
 
 
-@pytest.mark.parametrize("way", ["data set", "name"])
+@pytest.mark.parametrize("way", ["dataset", "name"])
 def test_gradients_in_the_file_of_their_inputs(way, run_file):
     x = WAYS_TO_READ[way](run_file)
     out = tuple(run_file.create_dataset(name, X.shape, "f4") for name in ("dq", "dk", "dv"))
@@ -441,7 +441,7 @@ def test_arrays_that_would_not_keep_the_result(targets, run_file):
     cases = [
         ("scale_factor", packed),
         ("copy-on-write", private),
-        ("other data sets", run_file["virtual"]),
+        ("other datasets", run_file["virtual"]),
         *(("closed file", out) for out in closed),
         ("a netCDF4 variable or a Zarr array", xarray.DataArray(X.copy())),
     ]

@@ -151,8 +151,8 @@ def lazy(array):
 
 WAYS_TO_READ = {
     "frame over a map": lambda file: pd.DataFrame(mapped_dataset(file), copy=False),
-    "view of a virtual data set": lambda file: file["virtual"].astype("f4"),
-    "dask over a virtual data set": lambda file: lazy(file["virtual"]),
+    "view of a virtual dataset": lambda file: file["virtual"].astype("f4"),
+    "dask over a virtual dataset": lambda file: lazy(file["virtual"]),
     "dask over an opened array": lambda file: lazy(cqsa.open("run.h5:/x")),
 }
 
@@ -171,7 +171,7 @@ def run_file():
 
 @pytest.mark.parametrize("way", WAYS_TO_READ)
 def test_a_data_set_is_recognised_behind_other_libraries(way, run_file):
-    if way == "view of a virtual data set":
+    if way == "view of a virtual dataset":
         require_h5py_views()
     x = WAYS_TO_READ[way](run_file)
     assert_refused(x, run_file["x"])

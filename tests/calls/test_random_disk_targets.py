@@ -1,4 +1,4 @@
-"""``out=`` fills random h5py data sets and netCDF4 variables. Their settings select other code in the libraries."""
+"""``out=`` fills random h5py datasets and netCDF4 variables. Their settings select other code in the libraries."""
 
 import math
 from collections import Counter

@@ -65,7 +65,7 @@ REFUSED = [
     ("verify part.h5", r"whose job is unfinished: 0.00% done; .*cqsa verify part.h5 --partial, .*cqsa resume part.h5."),
     ("verify part.h5 --partial", "nothing is committed yet; .*cqsa status part.h5 shows"),
     ("compare part.h5 --against cpu", "unfinished"),
-    ("compare out.h5", "reference: found none; expected a data set, or --against cpu"),
+    ("compare out.h5", "reference: found none; expected a dataset, or --against cpu"),
     ("compare out.h5 --against gpu", "--against: found 'gpu'"),
     ("resume in.h5", "found in.h5, which no job has written; expected the output of a job."),
     ("plan in.h5 --scale 1e38", "--scale: found 1e.38; expected a finite number of at most .* float32"),
@@ -104,7 +104,7 @@ LINES = {
     "plan": ["in.h5"], "verify": ["out.h5"], "compare": ["in.h5:/q", "in.h5:/k"],
     "make": ["new.h5", "--tokens", "5", "--chunk-tokens", "5"], "demo": ["--samples", "1"], "resume": ["out.h5"],
 }  # fmt: skip
-# Names of files and data sets are tried elsewhere.
+# Names of files and datasets are tried elsewhere.
 NAMES = ("q", "k", "v", "scratch", "out", "directory", "device")
 PARSER = build_parser()
 VALUED = [

@@ -40,7 +40,7 @@ QUERIES, KEYS, TOKENS = sized((1500, 2411, 2000), (500, 811, 700))
 
 
 def store(arrays, storage: str, layout: str = "bhnd") -> tuple[str, str, str]:
-    """The data sets of in.h5 that hold the arrays."""
+    """The datasets of in.h5 that hold the arrays."""
     options = {
         "contiguous": {},
         "chunked": {"chunks": True},

@@ -247,7 +247,7 @@ def resumed(
         moves = device is not None
     try:
         new_places = durable.named_inputs(named or {}, stored_inputs)
-        # An input without a data set was an array in memory, which cannot be found again.
+        # An input without a dataset was an array in memory, which cannot be found again.
         if any(record.dataset is None and name not in new_places for name, record in stored_inputs.items()):
             remedy = "Repeat the call that started it, with the same arrays."
             raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)

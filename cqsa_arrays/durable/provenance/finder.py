@@ -95,7 +95,7 @@ class Finder:
             try:
                 array = self._open(name, path, stored.dataset, stored)
                 different = self._differences(stored, array)
-            except CqsaError as error:  # the data set is missing or of another kind, or the file is unreadable
+            except CqsaError as error:  # the dataset is missing or of another kind, or the file is unreadable
                 if first_error is None:
                     first_error = error
                 continue
@@ -129,7 +129,7 @@ class Finder:
         """Open an input the way that the version that began the job read it: with or without decoding."""
         if _is_listed(stored):
             return self._open_parts(name, path, stored)
-        # The record of a virtual data set names its sources, and so may lead anywhere, like that of any input.
+        # The record of a virtual dataset names its sources, and so may lead anywhere, like that of any input.
         open_array = partial(
             dataset_in, path, dataset, layout=stored.opening_layout, locking=self.locking,
             argument=stored.opening_argument(name), follow_links=stored.virtual,
@@ -158,7 +158,7 @@ class Finder:
         return Opener(Layout(stored.layout), self.locking, argument, follow_links=True, output=self.out)
 
     def _open_reference(self, name: str, stored: KnownInput, text: str) -> DiskArray:
-        """Open what ``text`` names. Without a data set, the recorded one is meant."""
+        """Open what ``text`` names. Without a dataset, the recorded one is meant."""
         path, dataset, _ = parse_reference(text, self.locking)
         if is_pattern(path):
             folder, files = matches(path)
@@ -170,7 +170,7 @@ class Finder:
             return self._as_recorded(name, self._opener(name, stored).array(Reference(path, dataset, False)), stored)
         if stored.parts and os.path.isdir(path) and not is_store(path):
             return self._open_parts(name, path, stored)
-        single = replace(stored, virtual=True) if stored.parts else stored  # a virtual data set may join the parts now
+        single = replace(stored, virtual=True) if stored.parts else stored  # a virtual dataset may join the parts now
         return self._open(name, path, dataset or stored.dataset or only_name(path) or f"/{name}", single)
 
     @lazy_attribute
@@ -190,7 +190,7 @@ class Finder:
         return array.in_layout(Layout(stored.layout)) if array.ndim == len(stored.layout) else array
 
     def _open_named(self, name: str, stored: KnownInput, named: object) -> DiskArray:
-        """Open the array that the user has named; a file without a data set is opened at the recorded data set."""
+        """Open the array that the user has named; a file without a dataset is opened at the recorded dataset."""
         if isinstance(named, DiskArray) and named.stored.has_parts:
             named.stored.check_unchanged()
             array = self._as_recorded(name, named, stored)
@@ -230,7 +230,7 @@ class Finder:
 
 
 def _is_listed(stored: KnownInput) -> bool:
-    """Whether the record alone says which parts the input has. A virtual data set says that itself."""
+    """Whether the record alone says which parts the input has. A virtual dataset says that itself."""
     return bool(stored.parts) and not stored.virtual
 
 

@@ -116,7 +116,7 @@ def _refuse_output(setup: Setup, found: str, reason: str = "") -> NoReturn:
 
 
 def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:
-    """Whether an input is the file and data set that the output names, reached without a symbolic link."""
+    """Whether an input is the file and dataset that the output names, reached without a symbolic link."""
     if now.transposed != stored.transposed:
         return False
     if now.path is None or now.dataset is None or stored.relative is None:

@@ -108,12 +108,12 @@ class KnownInput:
 
     ``shape`` is the array's shape in its ``layout``. ``size`` is the file size in bytes, None for an array in memory.
     ``sample`` is the sampled hash, None only in files of earlier versions; ``full`` is the full hash, None unless it
-    was requested or is ``automatic``. The file with the data set ``dataset`` was at the path ``relative`` to the
+    was requested or is ``automatic``. The file with the dataset ``dataset`` was at the path ``relative`` to the
     output's folder; ``given`` is its path as the user typed it. ``path`` is the absolute path, which outputs omit so
     that their bytes do not depend on the folder.
 
-    The paths of an input with ``parts`` are those of the folder that contains them, unless it is a ``virtual`` data
-    set. Its size and hashes are combined from theirs. A ``transposed`` input has its ``shape`` after the reversal.
+    The paths of an input with ``parts`` are those of the folder that contains them, unless it is a ``virtual``
+    dataset. Its size and hashes are combined from theirs. A ``transposed`` input has its ``shape`` after the reversal.
 
     ``spread`` is the hash of further samples, which only some shapes of a single array have. ``quirks`` are those
     that the record has marks for: the input belongs to a call that an earlier release began.
@@ -247,7 +247,7 @@ def describe_inputs(
 ) -> dict[str, KnownInput]:
     """Describe the inputs of the output ``out`` by name; ``full``: compute full hashes, too.
 
-    ``given`` maps them to the arguments that named them, of which text and paths are recorded. A data set used for
+    ``given`` maps them to the arguments that named them, of which text and paths are recorded. A dataset used for
     several inputs is read once. ``check`` is called often, and may raise an error to stop.
     """
     # Records describe the elements as stored, not in the type in which the call reads them.
@@ -263,7 +263,7 @@ def describe_inputs(
             continue
         path = source.identity.get("path")
         dataset = source.identity.get("dataset")
-        if not (isinstance(path, str) and isinstance(dataset, str)):  # no data set that could be opened again
+        if not (isinstance(path, str) and isinstance(dataset, str)):  # no dataset that could be opened again
             records[name] = describe_input(source, full=full, check=check)
             continue
         place = (path, dataset, _recorded_layout(source.innermost).name, "transposed" in source.identity)
@@ -283,7 +283,7 @@ def _with_location(known: KnownInput, source: Source, folder: str) -> KnownInput
     files = part_files(source)
     assert files is not None
     array = files.array
-    if not array.on_disk:  # a virtual data set in memory
+    if not array.on_disk:  # a virtual dataset in memory
         return known
     given_path: str | None = fixed_folder(array.pattern) or os.curdir
     if not array.pattern or os.path.abspath(str(given_path)) != array.path:
@@ -517,5 +517,5 @@ class _InputFields(Fields):
         raise self.wrong("parts")
 
     def _place(self, name: str) -> str | None:
-        """The name of a file or data set; None if the field is missing."""
+        """The name of a file or dataset; None if the field is missing."""
         return None if self.found.get(name) is None else self.file_name(name, r"[^\0]+")

@@ -100,7 +100,7 @@ class InputWatch:
             raise other_input_error(name, self._label(name), out, different, of_file=before.dataset is not None)
 
     def _times_show_writes(self, name: str) -> bool:
-        """False for an array in memory, a copy-on-write map, and a map or data set that is open for writing."""
+        """False for an array in memory, a copy-on-write map, and a map or dataset that is open for writing."""
         source = self._sources[name]
         if self.known[name].hints is None or getattr(source, "is_writable", False):
             return False
@@ -146,7 +146,7 @@ class InputWatch:
 
     def check(self) -> None:
         """Raise StorageError if a file is gone, or its content has changed since the run began."""
-        verified: set[object] = set()  # several inputs may be the same data set, which is hashed once
+        verified: set[object] = set()  # several inputs may be the same dataset, which is hashed once
         hints_of = cache(Hints.of)
         for name, known in self.known.items():
             files = part_files(self._sources[name])
@@ -239,7 +239,7 @@ class InputWatch:
         return known.full is None or full_hash(source, self._interrupted) == known.full
 
     def _label(self, name: str) -> str:
-        """The file and data set of an input, for error messages."""
+        """The file and dataset of an input, for error messages."""
         files = part_files(self._sources[name])
         if files is not None:
             return files.array.label

@@ -199,7 +199,7 @@ def windows_in(mask: Mask) -> list[GridWindow]:
 
 
 def as_mask(given: Any) -> Mask:
-    """Return the mask of a function, an array or the name of a data set. Raises ArgumentError for other things."""
+    """Return the mask of a function, an array or the name of a dataset. Raises ArgumentError for other things."""
     if isinstance(given, Mask):
         return given
     if _is_array(given):
@@ -207,12 +207,12 @@ def as_mask(given: Any) -> Mask:
     if callable(given):
         return Condition(trace_condition(given))
     found = repr(given) if isinstance(given, (str, int, float)) else f"type {type(given).__name__}"
-    expected = "a mask, such as causal(), a boolean array, or a data set, such as file.h5:/mask"
+    expected = "a mask, such as causal(), a boolean array, or a dataset, such as file.h5:/mask"
     raise ArgumentError("mask", found, expected, "Leave it out to see all keys.")
 
 
 def _is_array(given: Any) -> bool:
-    """Whether ``given`` is an array, or names a file or a data set."""
+    """Whether ``given`` is an array, or names a file or a dataset."""
     if isinstance(given, str):
         return ":" in given or os.path.exists(given)
     if isinstance(given, (list, tuple)):

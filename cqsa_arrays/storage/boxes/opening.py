@@ -74,7 +74,7 @@ def _memory_boxes(array: Any, argument: str) -> BoxSource:
 
 
 def _dataset_boxes(dataset: Any, argument: str) -> BoxSource:
-    """Return a source for an open h5py data set. Unless it is read by position, h5py may hold changes to it."""
+    """Return a source for an open h5py dataset. Unless it is read by position, h5py may hold changes to it."""
     from ..h5.boxes import Hdf5Boxes
     from ..h5.stored import inspect
 
@@ -93,7 +93,7 @@ def _dataset_boxes(dataset: Any, argument: str) -> BoxSource:
 
 def _sliced_boxes(array: Any, argument: str, expects_gaps: bool) -> BoxSource:
     dataset = viewed_dataset(array)
-    if dataset is not None:  # the attributes of a data set also apply to its views
+    if dataset is not None:  # the attributes of a dataset also apply to its views
         from ..h5.stored import check_view
 
         check_view(dataset, argument)

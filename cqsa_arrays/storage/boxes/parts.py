@@ -78,7 +78,7 @@ class JoinedBoxes(JoinedInput[BoxSource], BoxSource):
 
 
 class PlacedBoxes(PartsInput, BoxSource):
-    """A BoxSource for any mappings of a virtual data set. ``read_wanted`` opens the parts again for each tile."""
+    """A BoxSource for any mappings of a virtual dataset. ``read_wanted`` opens the parts again for each tile."""
 
     def __init__(self, files: PartFiles, read_wanted: Callable[[list[Indices]], np.ndarray]) -> None:
         super().__init__(files)

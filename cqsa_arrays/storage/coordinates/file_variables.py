@@ -135,7 +135,7 @@ def _opened_dataset(file_path: str, locking: Locking, path: str) -> Iterator[Any
 
 
 class _Hdf5Variable(FileVariable):
-    """A data set of h5py. ``reopen`` opens one by its path; it is None if the caller keeps the file open."""
+    """A dataset of h5py. ``reopen`` opens one by its path; it is None if the caller keeps the file open."""
 
     def __init__(self, dataset: Any, reopen: Callable[[str], Any] | None, file: Any = None) -> None:
         from ..h5.links import decoded

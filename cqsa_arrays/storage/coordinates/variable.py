@@ -33,7 +33,7 @@ class UnfitCoordinateError(CqsaError):
 
 
 class ExternalLabelsError(UnfitCoordinateError):
-    """A coordinate is a virtual data set, or has external storage."""
+    """A coordinate is a virtual dataset, or has external storage."""
 
 
 class Bounds(NamedTuple):

@@ -1,6 +1,6 @@
 """Arrays that lie in a file without HDF5: .npy, .npz and safetensors files, and raw elements that a name describes.
 
-They are read by position, like contiguous data sets. Another format of this kind is one more module like ``npy``.
+They are read by position, like contiguous datasets. Another format of this kind is one more module like ``npy``.
 """
 
 from __future__ import annotations

@@ -106,7 +106,7 @@ class Hdf5Input(Source):
         return not failed
 
     def _is_written(self, wanted: Sequence[Range]) -> bool:
-        """Whether the data set reaches to the end of these ranges. Beyond that, a chunk may hold anything."""
+        """Whether the dataset reaches to the end of these ranges. Beyond that, a chunk may hold anything."""
         ends = self._stored.written_shape or self._stored.shape
         return all(indices.stop <= end for indices, end in zip(wanted, ends, strict=True))
 
@@ -159,7 +159,7 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         self._box_bytes = self._grid.box_bytes
         self._staged_grid = self._grid  # the boxes through which a block passes, if it has another type or order
         self._reads_strips = False  # whether strips go straight to their places in a block, and not through a box
-        if stored.filters:  # the samples of a writable data set must not come from the cache, as tall chunks do
+        if stored.filters:  # the samples of a writable dataset must not come from the cache, as tall chunks do
             self._cache_chunks(is_tall=is_tall(self._grid, self.shape) and not self.is_writable)
         if self.is_tall:  # this much of a box is kept, so that several threads can decode
             self._box_bytes = min(self._box_bytes, max(stored.chunk_bytes, MAX_HELD_BOX_BYTES))
@@ -233,7 +233,7 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         return self._read_box(box, elements.reshape(-1))
 
     def _stored_ranges(self, batch: Range, heads: Range, tokens: Range) -> tuple[Range, ...]:
-        """Return the range of each axis of the data set that holds a block."""
+        """Return the range of each axis of the dataset that holds a block."""
         return self._stored.layout.order((batch, heads, tokens, Range(0, self.shape[3])))
 
     @property

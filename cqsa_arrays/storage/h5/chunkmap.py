@@ -1,4 +1,4 @@
-"""Map the stored chunks of a data set to byte ranges of its file, for read-ahead.
+"""Map the stored chunks of a dataset to byte ranges of its file, for read-ahead.
 
 To locate one chunk, HDF5 visits all of them, while h5py's lock is held: 30 ms for 100,000 chunks. The map is therefore
 built in a single pass, and its size is bounded.
@@ -15,7 +15,7 @@ import numpy as np
 from ...system.arithmetic import ceil_div
 
 MAX_CHUNKS = 1 << 18
-"""Data sets with more chunks are not read ahead: locating them would hold h5py's lock for a second."""
+"""Datasets with more chunks are not read ahead: locating them would hold h5py's lock for a second."""
 
 MIN_CHUNK_BYTES = 1024
 """Smaller chunks are not read ahead: HDF5 takes longer to locate one than to read it, and the system reads ahead by
@@ -26,7 +26,7 @@ MAX_EXTENTS = 4096
 
 MAX_SPARSITY = 4
 """An extent is not read ahead if it is more than this many times as long as its chunks together. It is three times as
-long if tokens were appended to three data sets in turn."""
+long if tokens were appended to three datasets in turn."""
 
 
 class ChunkMap:

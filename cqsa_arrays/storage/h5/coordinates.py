@@ -15,7 +15,7 @@ _CACHE_BYTES = 256 << 10
 
 
 def write_coordinate(file: h5py.File, variable: Variable, *, is_netcdf: bool) -> bool:
-    """Copy ``variable`` to a data set of its name. In netCDF, a _FillValue declares its gaps, if it has any.
+    """Copy ``variable`` to a dataset of its name. In netCDF, a _FillValue declares its gaps, if it has any.
 
     Returns False, with a warning, if it cannot be read.
     """

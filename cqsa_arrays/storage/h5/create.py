@@ -29,7 +29,7 @@ def write_structure(
     path: str, outputs: Sequence[Output], attributes: Mapping[str, object], links: Mapping[str, str],
     allocate: Callable[[Output, int], None], coordinates: Sequence[Variable] = (), *, is_netcdf: bool = False,
 ) -> list[int]:  # fmt: skip
-    """Give the empty file ``path`` a contiguous data set for each output, and return their byte offsets.
+    """Give the empty file ``path`` a contiguous dataset for each output, and return their byte offsets.
 
     ``allocate(output, offset)`` is called for each, before HDF5 writes anything behind it.
     """
@@ -66,7 +66,7 @@ def missing_root_attributes(path: str, outputs: Sequence[Output]) -> dict[str, s
 
 
 def read_structure(path: str, outputs: Sequence[Output], attribute_names: Iterable[str]) -> FlatFile:
-    """Return these attributes of the file, and the contiguous data sets of ``outputs``. Raises StorageError."""
+    """Return these attributes of the file, and the contiguous datasets of ``outputs``. Raises StorageError."""
     errors = as_storage_error(f"{path}: the unfinished output cannot be read", kinds=H5PY_ERRORS)
     with errors, h5py.File(path, "r", locking=False) as file:  # the job has its own lock
         arrays = {}
@@ -108,7 +108,7 @@ def _open_empty(path: str, is_netcdf: bool) -> h5py.File:
 
 
 def _create_dataset(file: h5py.File, output: Output, is_netcdf: bool) -> int:
-    """Create a contiguous data set without writing elements; return its byte offset in the file."""
+    """Create a contiguous dataset without writing elements; return its byte offset in the file."""
     dtype, attributes = stored_form(output, is_netcdf=is_netcdf)
     properties = h5p.create(h5p.DATASET_CREATE)
     properties.set_layout(h5d.CONTIGUOUS)
@@ -131,7 +131,7 @@ def _create_dataset(file: h5py.File, output: Output, is_netcdf: bool) -> int:
 def _create_dimensions(file: h5py.File, outputs: Sequence[Output], variables: Sequence[Variable]) -> dict[str, int]:
     """Store the dimensions of ``outputs`` and ``variables`` as netCDF-4 does, and return their numbers by name.
 
-    Each is a scale: its coordinate, or else an empty data set. See Appendix C of the NetCDF users' guide. Without the
+    Each is a scale: its coordinate, or else an empty dataset. See Appendix C of the NetCDF users' guide. Without the
     numbers, netCDF's library would confuse these dimensions with those that another program adds.
     """
     lengths: dict[str, int] = {}

@@ -1,4 +1,4 @@
-"""Decode the gzip chunks of an HDF5 data set outside h5py, whose lock lets only one thread decode at a time."""
+"""Decode the gzip chunks of an HDF5 dataset outside h5py, whose lock lets only one thread decode at a time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Find the HDF5 filters, such as compression, that a data set needs but that are not installed."""
+"""Find the HDF5 filters, such as compression, that a dataset needs but that are not installed."""
 
 from __future__ import annotations
 

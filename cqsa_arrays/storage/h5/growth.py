@@ -1,4 +1,4 @@
-"""Find what a growing virtual data set has lost. HDF5 derives its shape from the sources that it finds."""
+"""Find what a growing virtual dataset has lost. HDF5 derives its shape from the sources that it finds."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def warn_if_shrunk(dataset: h5py.Dataset, location: str, mappings: Sequence[Mapp
 
 
 def _present(series: Series, dataset: h5py.Dataset, search: SourceSearch) -> Iterator[tuple[int, str]]:
-    """Yield the number and the name of each file, or else data set, that has the form of the names of ``series``."""
+    """Yield the number and the name of each file, or else dataset, that has the form of the names of ``series``."""
     marked = series.source("\0")
     if "\0" in marked.file:
         for place in search.places(marked.file):

@@ -1,4 +1,4 @@
-"""Find data sets in an HDF5 file, link by link, so that no other file is opened without permission."""
+"""Find datasets in an HDF5 file, link by link, so that no other file is opened without permission."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def encoded(name: str) -> bytes:
     try:
         return name.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError as error:
-        raise ArgumentError("data set", ascii(name), "a name in UTF-8", "Correct the name.") from error
+        raise ArgumentError("dataset", ascii(name), "a name in UTF-8", "Correct the name.") from error
 
 
 def decoded(name: bytes | str) -> str:
@@ -54,9 +54,9 @@ def decoded(name: bytes | str) -> str:
 
 
 def find(file: h5py.File, name: str, argument: str) -> h5py.Dataset | External:
-    """Find the data set ``name`` of ``file``, through hard and soft links. Stops at an external link and returns it.
+    """Find the dataset ``name`` of ``file``, through hard and soft links. Stops at an external link and returns it.
 
-    Raises ArgumentError, listing the data sets present, if there is none of that name; StorageError for a damaged file.
+    Raises ArgumentError, listing the datasets present, if there is none of that name; StorageError for a damaged file.
     """
     location = f"{file.filename}:{name}"
     link_names = _link_names(encoded(name))  # the components of the path that remain to be followed
@@ -79,7 +79,7 @@ def find(file: h5py.File, name: str, argument: str) -> h5py.Dataset | External:
             return External(os.fsdecode(target_file), "/" + decoded(rest))
         soft_links += 1
         if kind != h5l.TYPE_SOFT:
-            raise StorageError(f"{location} leads through a link of an unknown type. Name the data set directly.")
+            raise StorageError(f"{location} leads through a link of an unknown type. Name the dataset directly.")
         if soft_links > MAX_LINKS:
             raise StorageError(f"{location} leads through more than {MAX_LINKS} soft links, probably in a cycle.")
         link_names = _link_names(target) + link_names
@@ -107,7 +107,7 @@ def _link_names(path: bytes) -> list[bytes]:
 
 
 def has_link(file: h5py.File, name: str) -> bool:
-    """Whether ``name`` is a data set of ``file``, or leads to another file."""
+    """Whether ``name`` is a dataset of ``file``, or leads to another file."""
     try:
         find(file, name, "array")
     except ArgumentError:
@@ -117,9 +117,9 @@ def has_link(file: h5py.File, name: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class SourceSearch:
-    """Finds the sources of a virtual data set in the last of the ``visited`` files. ``follow`` explains ``anywhere``.
+    """Finds the sources of a virtual dataset in the last of the ``visited`` files. ``follow`` explains ``anywhere``.
 
-    ``prefix`` is the folder that the access properties of the data set name.
+    ``prefix`` is the folder that the access properties of the dataset name.
     """
 
     visited: tuple[str, ...]
@@ -156,15 +156,15 @@ def follow(
 ) -> str:
     """Return the path of the file to which ``link`` leads from ``origin``, the last of the ``visited`` files.
 
-    ``is_source`` says that it is the source of a virtual data set. Raises StorageError if the file is missing or,
+    ``is_source`` says that it is the source of a virtual dataset. Raises StorageError if the file is missing or,
     unless links may lead ``anywhere``, outside the folder of the first file.
     """
     if len(visited) > MAX_LINKS:
-        links = "virtual data sets" if is_source else "external links"
+        links = "virtual datasets" if is_source else "external links"
         raise StorageError(f"{visited[0]} leads through more than {MAX_LINKS} {links}, probably in a cycle.")
     if is_source and link.file == ".":
         return origin
-    relation = "a virtual data set with the source" if is_source else "an external link to"
+    relation = "a virtual dataset with the source" if is_source else "an external link to"
     location = f"{origin} has {relation} {link.file}:{link.name}"
     places = _places(link.file, origin, "HDF5_VDS_PREFIX" if is_source else "HDF5_EXT_PREFIX", prefix)
     path = next(filter(os.path.exists, places), None)
@@ -176,7 +176,7 @@ def follow(
         return path
     home = os.path.dirname(os.path.realpath(visited[0]))
     if not os.path.realpath(path).startswith(os.path.join(home, "")):
-        remedy = "Pass " if is_source else "Name that file and data set directly, or pass "
+        remedy = "Pass " if is_source else "Name that file and dataset directly, or pass "
         raise StorageError(
             f"{location}, which is outside {home} and not followed. {remedy}", Choice("follow_links", True),
             " if you trust this file.",
@@ -204,7 +204,7 @@ def _places(name: str, origin: str, variable: str, own_prefix: str) -> Iterator[
 
 
 def datasets(file: h5py.File) -> Iterator[tuple[str, h5py.Dataset | External | StorageError]]:
-    """Yield the names of the data sets and external links of ``file`` in order, with the object or its error.
+    """Yield the names of the datasets and external links of ``file`` in order, with the object or its error.
 
     Each group is visited once, however many names it has. Raises StorageError if the root itself is damaged.
     """
@@ -252,5 +252,5 @@ def _missing(file: h5py.File, name: str, argument: str, what: str = "missing") -
     present = ", ".join(names[:MAX_NAMES]) if names else "none"
     if len(names) > MAX_NAMES:
         present += ", ..."
-    found = f"{name} in {file.filename} is {what} (data sets present: {present})"
-    return ArgumentError(argument, found, f"a data set {name}", "Name one that is present: file.h5:/path.")
+    found = f"{name} in {file.filename} is {what} (datasets present: {present})"
+    return ArgumentError(argument, found, f"a dataset {name}", "Name one that is present: file.h5:/path.")

@@ -1,6 +1,6 @@
-"""Describe the data sets of many similar files quickly.
+"""Describe the datasets of many similar files quickly.
 
-A full inspection takes h5py longer than attention over a part of a few megabytes. So only the first data set of each
+A full inspection takes h5py longer than attention over a part of a few megabytes. So only the first dataset of each
 form is inspected. The others differ from it in shape, chunks and place, which HDF5's low-level calls tell.
 """
 
@@ -24,7 +24,7 @@ from .links import H5PY_ERRORS, decoded, encoded
 
 
 class Outline(NamedTuple):
-    """The ``form`` of a data set, which is all that decides how it is interpreted, and what its lookalikes vary in."""
+    """The ``form`` of a dataset, which is all that decides how it is interpreted, and what its lookalikes vary in."""
 
     form: Hashable
     shape: tuple[int, ...]
@@ -33,7 +33,7 @@ class Outline(NamedTuple):
     status: os.stat_result
 
     def described_like(self, model: StoredArray, path: str) -> StoredArray | None:
-        """Return its description from that of another data set of its form; None if it is truncated."""
+        """Return its description from that of another dataset of its form; None if it is truncated."""
         size, mtime_ns = self.status.st_size, self.status.st_mtime_ns
         if self.offset is not None and size < self.offset + math.prod(self.shape) * model.dtype.itemsize:
             return None
@@ -44,7 +44,7 @@ class Outline(NamedTuple):
 
 
 def outline(path: str, name: str, locking: bool | str | None) -> Outline | None:
-    """Return the outline of a data set; None if it needs a full inspection, as after a link or an error."""
+    """Return the outline of a dataset; None if it needs a full inspection, as after a link or an error."""
     with suppress(*H5PY_ERRORS):
         status = os.stat(path)
         with _opened(path, locking) as file:
@@ -103,7 +103,7 @@ def _outline_in(file: h5f.FileID, name: str, status: os.stat_result) -> Outline 
 
 
 def _attributes(dataset: h5d.DatasetID) -> Hashable | None:
-    """Return the attributes that change the meaning of a data set; None if they refer to others of its file."""
+    """Return the attributes that change the meaning of a dataset; None if they refer to others of its file."""
     names: list[bytes] = []
     h5a.iterate(dataset, names.append)
     if b"DIMENSION_LIST" in names or b"NAME" in names:

@@ -1,4 +1,4 @@
-"""Virtual data sets that the caller has opened. HDF5 remembers where their files were, but does not tell."""
+"""Virtual datasets that the caller has opened. HDF5 remembers where their files were, but does not tell."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def path_of(file: h5py.File) -> str:
 
 
 def relocated(stored: StoredArray, file: h5py.File) -> StoredArray:
-    """Return the description of a data set of ``file`` with the ``path_of`` that file."""
+    """Return the description of a dataset of ``file`` with the ``path_of`` that file."""
     if stored.on_disk:
         return stored
     stored = replace(stored, path=path_of(file))
@@ -75,7 +75,7 @@ def check_same_sources(
 ) -> None:
     """Raise StorageError unless the sources that were ``found`` have the values that HDF5 reads from ``dataset``.
 
-    ``own`` describes the data set without its sources. Only samples are compared.
+    ``own`` describes the dataset without its sources. Only samples are compared.
     """
     assert found.virtual is not None
     placements = found.virtual.placements
@@ -88,7 +88,7 @@ def check_same_sources(
         actual = read(wanted)
         if not ((actual == expected) | (actual != actual)).all():  # only a source may mark an element as missing
             raise StorageError(
-                f"{own.place} is a virtual data set whose file has moved, or was opened in another folder. HDF5 does"
+                f"{own.place} is a virtual dataset whose file has moved, or was opened in another folder. HDF5 does"
                 f" not read it from {found.parts[placement.part].place}. Open it again by its absolute path."
             )
 

@@ -69,7 +69,7 @@ def _why_not_opened(path: str, message: str) -> str | Phrase:
         return f"{path} is truncated: copy or write it again ({message})"
     if "signature not found" in message:
         return (
-            f"{path} is not an HDF5 file; expected one with the data sets /q, /k and /v ({message}). If it has nothing"
+            f"{path} is not an HDF5 file; expected one with the datasets /q, /k and /v ({message}). If it has nothing"
             f" but elements, say which: {raw.EXAMPLE}"
         )
     if "unable to lock" in message or "file locking" in message:
@@ -104,7 +104,7 @@ def read_slab(
     lengths = tuple(min(wanted, len(range(first, end, stride))) for first, end, stride, wanted in axes)
     if lengths != out.shape:
         if not is_variable(dataset):
-            raise OSError(f"the data set ends at {reader.shape}")
+            raise OSError(f"the dataset ends at {reader.shape}")
         out[...] = np.array(unwritten_element(dataset), dataset.dtype).view(dtype)
     if 0 in lengths:
         return
@@ -196,7 +196,7 @@ def _split_axes(
         cell = max(chunk_length, stride)  # holds one of the chunks that are read, or one element
         cells_per_range = min(last // cell - first // cell + 1, max_chunks)
         width = cells_per_range * cell
-        borders = range(first // width * width, last + 1, width)  # indices in the data set
+        borders = range(first // width * width, last + 1, width)  # indices in the dataset
         # Cut before the first element that is read at or after each border.
         cuts = [max(0, -((first - border) // stride)) for border in borders] + [length]
         ranges_by_axis.append([range(a, b) for a, b in itertools.pairwise(cuts) if a < b])

@@ -1,4 +1,4 @@
-"""Collect and check the properties of a data set before it is read, while its file is open in h5py."""
+"""Collect and check the properties of a dataset before it is read, while its file is open in h5py."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ _BFLOAT16_FIELDS = (15, 7, 8, 0, 7)
 def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, undecoded: bool = False) -> StoredArray:
     """Return the properties of ``dataset``.
 
-    ``layout`` defaults to the data set's attribute ``layout``, or to the usual one for its rank. Raises ArgumentError
+    ``layout`` defaults to the dataset's attribute ``layout``, or to the usual one for its rank. Raises ArgumentError
     for elements that are not ordinary floats or integers, and for attributes of other programs whose
     meaning is in doubt. Raises StorageError for external storage and truncated files. ``undecoded`` takes the values as
-    they are stored, whatever attributes say. The sources of a virtual data set are left to ``with_sources``.
+    they are stored, whatever attributes say. The sources of a virtual dataset are left to ``with_sources``.
     """
     location = _location(dataset)
     with storage_errors(location):
@@ -162,7 +162,7 @@ def check_view(dataset: h5py.Dataset, argument: str) -> None:
         refuse_decoded_values(dataset, location, argument)
         if dataset.dtype.kind in "iu" and _is_text(dataset.attrs.get("dtype"), "bfloat16"):
             found = f"a view of {location}, whose integers an attribute marks as bfloat16"
-            raise ArgumentError(argument, found, "numbers, not their bits", "Pass the data set itself.")
+            raise ArgumentError(argument, found, "numbers, not their bits", "Pass the dataset itself.")
 
 
 def view_layout(dataset: h5py.Dataset, rank: int, argument: str, layout: str | Layout | None) -> Layout:
@@ -224,7 +224,7 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
 
 
 def _conversion_advice(dataset: h5py.Dataset, kind: int, argument: str) -> str:
-    """Return how to get real numbers from a data set whose type is of the class ``kind``."""
+    """Return how to get real numbers from a dataset whose type is of the class ``kind``."""
     opened = f"Open it with h5py as {argument}."
     if kind == h5t.ARRAY:
         return f"{opened} Pass its elements: {argument}[:]."
@@ -235,7 +235,7 @@ def _conversion_advice(dataset: h5py.Dataset, kind: int, argument: str) -> str:
 
 
 def _check_opaque(stored: h5t.TypeOpaqueID, attribute: object, name: str, argument: str) -> None:
-    """Raise ArgumentError unless these opaque values are bfloat16. ``attribute`` is the data set's attribute dtype."""
+    """Raise ArgumentError unless these opaque values are bfloat16. ``attribute`` is the dataset's attribute dtype."""
     tag = stored.get_tag()
     size = stored.get_size()
     if size == 2 and (_is_text(attribute, "bfloat16") or (attribute is None and tag.lower() in (b"", b"bfloat16"))):
@@ -259,7 +259,7 @@ def _is_text(value: object, text: str) -> bool:
 
 
 def _layout(attribute: object, asked: str | Layout | None, rank: int, argument: str, location: str) -> Layout:
-    """The layout that the caller asked for, else that of the data set's attribute, else the default for its rank."""
+    """The layout that the caller asked for, else that of the dataset's attribute, else the default for its rank."""
     if asked is not None or attribute is None:
         return parse_layout(asked, rank, argument)
     name = attribute.reshape(())[()] if isinstance(attribute, np.ndarray) and attribute.size == 1 else attribute
@@ -273,7 +273,7 @@ def _layout(attribute: object, asked: str | Layout | None, rank: int, argument: 
 
 def _refuse_external_storage(location: str, external_count: int) -> None:
     if external_count:
-        remedy = "Copy it to a regular data set."
+        remedy = "Copy it to a regular dataset."
         raise StorageError(f"{location} keeps its data in external files, which are not followed. {remedy}")
 
 

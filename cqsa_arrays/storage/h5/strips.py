@@ -28,7 +28,7 @@ MAX_EDGE_CHUNK_BYTES = 16 << 20
 class PlainChunks:
     """The ``chunk`` without filters of an array of ``shape``, whose elements have ``itemsize`` bytes.
 
-    ``cache_bytes`` is the size of HDF5's cache of chunks, which only the caller's own data sets have.
+    ``cache_bytes`` is the size of HDF5's cache of chunks, which only the caller's own datasets have.
     """
 
     def __init__(self, shape: Shape, chunk: Shape, itemsize: int, cache_bytes: int = 0) -> None:

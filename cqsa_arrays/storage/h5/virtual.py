@@ -1,4 +1,4 @@
-"""Read the mappings of a virtual data set. HDF5 never reads its elements: it would fill in for a missing source."""
+"""Read the mappings of a virtual dataset. HDF5 never reads its elements: it would fill in for a missing source."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ..parts.placement import Placement, Runs, whole
 from .links import External, decoded
 
 _SUBSTITUTION = re.compile("%([%b])")
-_COPY_IT = "Copy it to a regular data set with h5py."
+_COPY_IT = "Copy it to a regular dataset with h5py."
 
 Selection = list[list[Runs]]
 """The runs of each axis. An axis has several only in an irregular selection."""
@@ -36,7 +36,7 @@ class Mapping(NamedTuple):
 
 
 class Series(NamedTuple):
-    """The sources of a mapping with "%b" in its ``names``, of which the data set holds the first ``length``."""
+    """The sources of a mapping with "%b" in its ``names``, of which the dataset holds the first ``length``."""
 
     names: tuple[str, str]
     length: int
@@ -159,7 +159,7 @@ def placements(mapping: Mapping, part: int, part_shape: tuple[int, ...], locatio
         needed = " x ".join(str(_length(axis)) for axis in target)
         raise StorageError(
             f"{subject} of shape {part_shape}, which does not fit the {needed} elements that are mapped from it."
-            " Restore that source, or create the virtual data set again."
+            " Restore that source, or create the virtual dataset again."
         )
     if all(len(axis) == 1 for axis in (*target, *origin)):
         return [Placement(part, tuple(runs for [runs] in target), tuple(runs for [runs] in origin))]
@@ -167,7 +167,7 @@ def placements(mapping: Mapping, part: int, part_shape: tuple[int, ...], locatio
 
 
 def falls_short(mapping: Mapping, part_shape: tuple[int, ...], shape: tuple[int, ...]) -> bool:
-    """Whether the source of a growing mapping ends before the data set of ``shape``, which other sources extend."""
+    """Whether the source of a growing mapping ends before the dataset of ``shape``, which other sources extend."""
     if not mapping.grows or mapping.origin is None:
         return False
     return _count_within(mapping.origin, part_shape) < _count_within(mapping.target, shape)

@@ -1,6 +1,6 @@
 """Hash the elements of an input: either sampled blocks, or all of them.
 
-Both hashes cover the stored elements in logical order, so they do not depend on how a data set is read. They do not
+Both hashes cover the stored elements in logical order, so they do not depend on how a dataset is read. They do not
 include the layout, the element type or the shape. An array that is read in boxes has the same hashes as its tokens
 would have in a ``layout``, which by default is its ``recorded_layout``.
 """

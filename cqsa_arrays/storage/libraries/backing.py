@@ -64,7 +64,7 @@ def sliced_by_dask(array: Any) -> Iterator[Any]:
 
 
 def backing_datasets(array: Any) -> Iterator[Any]:
-    """Yield the open h5py data sets behind ``array``, as far as they can be traced."""
+    """Yield the open h5py datasets behind ``array``, as far as they can be traced."""
     for backing in backing_arrays(array):
         if library_of(backing) == "h5py":
             yield backing
@@ -74,7 +74,7 @@ def backing_datasets(array: Any) -> Iterator[Any]:
 
 
 def _datasets_of_netcdf(variable: Any) -> Iterator[Any]:
-    """Yield the data set of a variable of netCDF4. That package hides its handles, so the file is opened again."""
+    """Yield the dataset of a variable of netCDF4. That package hides its handles, so the file is opened again."""
     import h5py
 
     from ..h5.links import H5PY_ERRORS

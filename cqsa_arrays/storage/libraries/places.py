@@ -57,7 +57,7 @@ class FileBytes(NamedTuple):
 class FileRegion(NamedTuple):
     """The ``file`` that holds an array, and its ``name`` there or its ``elements``, as far as they are known.
 
-    The file of a Zarr array is its folder, or its URL. ``dataset`` is the open h5py data set, which knows its other
+    The file of a Zarr array is its folder, or its URL. ``dataset`` is the open h5py dataset, which knows its other
     names.
     """
 
@@ -182,7 +182,7 @@ def places_of_source(source: Source) -> Iterator[FileRegion]:
     elif isinstance(source, SlicedInput):
         for array in source.backing_arrays():
             yield from _places_of_array(array)
-    else:  # an array in memory, or an open data set whose name does not lead to its file
+    else:  # an array in memory, or an open dataset whose name does not lead to its file
         yield from _places_of_array(getattr(source, "dataset" if "opened_as" in source.identity else "array", None))
 
 

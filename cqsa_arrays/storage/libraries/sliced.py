@@ -286,7 +286,7 @@ def element_type(array: Any, argument: str) -> np.dtype:
     # netCDF4 shows the attributes of a variable as its ``__dict__``.
     attributes = array.__dict__ if library_of(array) == "netCDF4" else getattr(array, "attrs", None)
     if dtype.kind in "iu" and isinstance(attributes, Mapping) and str(attributes.get("dtype")) == "bfloat16":
-        remedy = f"Pass an HDF5 data set by name, or np.asarray({argument}).view(ml_dtypes.bfloat16)."
+        remedy = f"Pass an HDF5 dataset by name, or np.asarray({argument}).view(ml_dtypes.bfloat16)."
         raise ArgumentError(argument, "integers that an attribute marks as bfloat16", "numbers, not their bits", remedy)
     return dtype
 

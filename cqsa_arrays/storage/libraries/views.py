@@ -10,7 +10,7 @@ from ...system.library_internals import h5py_viewed
 
 
 def viewed_dataset(array: object) -> Any:
-    """Return the data set of a view of h5py, such as ``dataset.astype("f8")``; None for everything else."""
+    """Return the dataset of a view of h5py, such as ``dataset.astype("f8")``; None for everything else."""
     if not type(array).__module__.startswith("h5py."):
         return None
     return h5py_viewed(array)

@@ -82,7 +82,7 @@ def describe_encoding(array: Any) -> str:
 
 
 def _value_attributes(array: Any) -> dict[str, Any]:
-    """Return ``unapplied_attributes``, with netCDF's default fill value if an HDF5 data set has it."""
+    """Return ``unapplied_attributes``, with netCDF's default fill value if an HDF5 dataset has it."""
     array = owner_of_attributes(array)
     attributes = unapplied_attributes(array)
     fill = prefilled_default(array) if dataset_behind(array) is array else None
@@ -90,13 +90,13 @@ def _value_attributes(array: Any) -> dict[str, Any]:
 
 
 def owner_of_attributes(array: Any) -> Any:
-    """Return the data set of a view of h5py, and any other ``array`` itself."""
+    """Return the dataset of a view of h5py, and any other ``array`` itself."""
     dataset = viewed_dataset(array)
     return array if dataset is None else dataset
 
 
 def dataset_behind(array: Any) -> Any:
-    """Return the h5py data set that ``array`` is, or of which it is a view or a variable of h5netcdf; else None."""
+    """Return the h5py dataset that ``array`` is, or of which it is a view or a variable of h5netcdf; else None."""
     dataset = h5netcdf_dataset(array) if library_of(array) == "h5netcdf" else owner_of_attributes(array)
     return dataset if library_of(dataset) == "h5py" and hasattr(dataset, "attrs") else None
 
@@ -234,7 +234,7 @@ def changes_values(attribute: str) -> bool:
 
 
 def changes_meaning(attribute: str) -> bool:
-    """Whether an attribute of this name may decide how the elements or axes of an HDF5 data set are read."""
+    """Whether an attribute of this name may decide how the elements or axes of an HDF5 dataset are read."""
     name = normalize(attribute)
     others = ("layout", "dtype", "units", *_OTHER_PACKING)
     return name in _VALUE_ATTRIBUTES or name in others or name.startswith("matlab")
@@ -285,10 +285,10 @@ def refuse_group(group: h5py.Group, location: str, argument: str) -> None:
         raise ArgumentError(argument, found, "a full array", "Save full(x) instead.")
     if shown(group.attrs.get("encoding-type")) in ("'csr_matrix'", "'csc_matrix'"):
         remedy = "Open the group with h5py, and pass anndata.io.sparse_dataset(group), which is read block by block."
-        raise ArgumentError(argument, f"{location}, a sparse matrix of AnnData", "a data set", remedy)
+        raise ArgumentError(argument, f"{location}, a sparse matrix of AnnData", "a dataset", remedy)
     if "OCTAVE_NEW_FORMAT" in group.attrs:
         found = f"{location}, a group that holds an Octave variable (attribute OCTAVE_NEW_FORMAT)"
-        raise ArgumentError(argument, found, "a data set", f"Name the data set with its values: {location}/value.")
+        raise ArgumentError(argument, found, "a dataset", f"Name the dataset with its values: {location}/value.")
 
 
 def shown(value: Any) -> str:

@@ -92,14 +92,14 @@ def stored_labels_of(array: Any) -> list[StoredLabels | None]:
 
 
 def is_file_name(name: object) -> bool:
-    """Whether a dimension or a coordinate can have this name. It becomes a data set, or a folder of a Zarr store."""
+    """Whether a dimension or a coordinate can have this name. It becomes a dataset, or a folder of a Zarr store."""
     return is_storable_name(name) and name not in RESERVED_NAMES
 
 
 def file_dimensions(q: Any, v: Any, q_source: TokenSource, v_source: TokenSource) -> tuple[str, ...]:
     """Return the names of dimensions that an HDF5 file stores for a result: those of ``result_dimensions``.
 
-    HDF5 stores each name as a data set beside /out and /lse. If any name is unfit for that, no names are returned.
+    HDF5 stores each name as a dataset beside /out and /lse. If any name is unfit for that, no names are returned.
     """
     names = result_dimensions(q, v, q_source, v_source) or ()
     return names if all(map(is_file_name, names)) and len(set(names)) == len(names) else ()

@@ -1,7 +1,7 @@
-"""What netCDF-4 makes of an HDF5 data set: its dimensions, their lengths, and the value of unwritten elements.
+"""What netCDF-4 makes of an HDF5 dataset: its dimensions, their lengths, and the value of unwritten elements.
 
 A dimension is a dimension scale. An unlimited one is as long as its longest variable, and HDF5 stores only the written
-records of each. See "NetCDF-4 Format" in the NetCDF users' guide. The functions here take data sets of h5py.
+records of each. See "NetCDF-4 Format" in the NetCDF users' guide. The functions here take datasets of h5py.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ DEFAULT_FILLS = {
 
 # Unwritten bytes have these values, but netCDF does not take them for missing.
 _UNWRITTEN_BYTES = {"int8": -127, "uint8": 255}
-# Only the libraries of netCDF write these attributes of a data set, and of a file.
+# Only the libraries of netCDF write these attributes of a dataset, and of a file.
 _VARIABLE_MARKS = ("_Netcdf4Dimid", "_Netcdf4Coordinates")
 _FILE_MARKS = ("_NCProperties", "_nc3_strict")
-# What h5py raises for a reference that leads nowhere, as those of a data set that was copied from another file do.
+# What h5py raises for a reference that leads nowhere, as those of a dataset that was copied from another file do.
 _REFERENCE_ERRORS = (OSError, RuntimeError, LookupError, ValueError, TypeError, AttributeError)
 
 
@@ -51,7 +51,7 @@ def is_variable(dataset: Any) -> bool:
 
 
 def netcdf_shape(dataset: Any) -> tuple[int, ...]:
-    """Return the lengths of the dimensions of a variable. Any other data set keeps its shape."""
+    """Return the lengths of the dimensions of a variable. Any other dataset keeps its shape."""
     shape = dataset.shape
     if not shape or None not in dataset.maxshape or dataset.is_virtual or not is_variable(dataset):
         return shape

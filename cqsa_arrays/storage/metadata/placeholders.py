@@ -1,4 +1,4 @@
-"""netCDF-4 stores a dimension without a coordinate variable as a data set that has a shape, but no data."""
+"""netCDF-4 stores a dimension without a coordinate variable as a dataset that has a shape, but no data."""
 
 from __future__ import annotations
 

@@ -123,7 +123,7 @@ def labels_of_axis(coordinates: Coordinates, axis: int) -> StoredLabels | None:
     name, group = coordinates.dimensions[axis]
     try:
         variable = coordinates.read(name)
-    except ExternalLabelsError:  # a virtual data set takes the labels of its sources instead
+    except ExternalLabelsError:  # a virtual dataset takes the labels of its sources instead
         return None
     except CqsaError as error:
         logger.warning("the labels %s:%s are ignored, because %s", coordinates.file, posixpath.join(group, name), error)

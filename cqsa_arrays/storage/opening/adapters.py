@@ -1,4 +1,4 @@
-"""Create token sources from user arrays: NumPy, memory maps, h5py data sets, DLPack and the array interface."""
+"""Create token sources from user arrays: NumPy, memory maps, h5py datasets, DLPack and the array interface."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def _sliced_source(
 ) -> TokenSource:
     rank = len(array.shape if is_sparse(array) else sliceable(array, argument).shape)
     dataset = viewed_dataset(array)
-    if dataset is not None:  # the attributes of a data set also apply to its views
+    if dataset is not None:  # the attributes of a dataset also apply to its views
         from ..h5.stored import view_layout
 
         layout = view_layout(dataset, rank, argument, layout)
@@ -150,7 +150,7 @@ def _sliced_source(
 
 
 def warn_of_backing_datasets(array: Any, argument: str) -> None:
-    """Warn if the library of ``array`` would misread the h5py data sets behind it."""
+    """Warn if the library of ``array`` would misread the h5py datasets behind it."""
     _warn_of_lost_records(array, argument)
     for backing in backing_datasets(array):
         flaw = flaw_of_sources(backing)
@@ -163,7 +163,7 @@ def _warn_of_lost_records(array: Any, argument: str) -> None:
     wrapped = sliced_by_dask(array) if library_of(array) == "dask" else [viewed_dataset(array)]
     for dataset in filter(is_dataset, wrapped):
         if dataset and is_short(dataset):
-            text = "%s is a view of %s, which lacks the last records of its netCDF dimension. Pass the data set itself"
+            text = "%s is a view of %s, which lacks the last records of its netCDF dimension. Pass the dataset itself"
             logger.warning(text, argument, dataset.name)
 
 
@@ -195,7 +195,7 @@ def _is_plain_class(kind: Any) -> bool:
 
 
 def is_dataset(array: object) -> bool:
-    """Whether ``array`` is an h5py data set. Does not import h5py."""
+    """Whether ``array`` is an h5py dataset. Does not import h5py."""
     h5py = sys.modules.get("h5py")
     return h5py is not None and isinstance(array, h5py.Dataset)
 
@@ -208,7 +208,7 @@ def check_open(array: object, argument: str) -> None:
     remedy = 'Use it while its file is open, or pass "file.h5:/name".'
     dataset = array if is_dataset(array) else viewed_dataset(array)
     if dataset is not None and not dataset:
-        raise ArgumentError(argument, "a data set of a closed file", "an open one", remedy)
+        raise ArgumentError(argument, "a dataset of a closed file", "an open one", remedy)
     if library_of(array) == "dask" and type(array).__name__.startswith("Delayed"):  # it claims every attribute
         remedy = f"Pass dask.array.from_delayed({argument}, shape, dtype)."
         raise ArgumentError(argument, "a delayed value of dask", "an array with a shape", remedy)
@@ -227,8 +227,8 @@ def check_open(array: object, argument: str) -> None:
 def check_comparable(array: object, argument: str) -> None:
     """Raise ArgumentError, naming ``argument``, if the values of ``array`` are not simply its stored elements.
 
-    This is so for masked arrays, and for h5py data sets whose attributes change the meaning of the elements. Raises
-    StorageError for a data set that cannot be read here.
+    This is so for masked arrays, and for h5py datasets whose attributes change the meaning of the elements. Raises
+    StorageError for a dataset that cannot be read here.
     """
     refuse_mask(array, argument)
     dataset = array if is_dataset(array) else viewed_dataset(array)
@@ -320,7 +320,7 @@ def _has_masked_elements(array: object, argument: str) -> bool:
 
 
 def _dataset_source(dataset: object, argument: str, layout: str | Layout | None, quirks: Quirks) -> TokenSource:
-    """Return a token source for an open h5py data set.
+    """Return a token source for an open h5py dataset.
 
     Contiguous data in a file that is open read-only are read by position. All others are read through h5py, which may
     hold changes that are not in the file yet.
@@ -345,7 +345,7 @@ def _dataset_source(dataset: object, argument: str, layout: str | Layout | None,
 def virtual_array(
     dataset: Any, argument: str, layout: str | Layout | None = None, *, follow_links: bool = False
 ) -> DiskArray | None:
-    """Return an open h5py data set as the array of its sources; None unless it is virtual. Raises as ``dataset``."""
+    """Return an open h5py dataset as the array of its sources; None unless it is virtual. Raises as ``dataset``."""
     if not (dataset and dataset.is_virtual):
         return None
     from ..h5.open_virtual import check_same_sources, may_have_other_sources, relocated

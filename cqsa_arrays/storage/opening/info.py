@@ -1,4 +1,4 @@
-"""Describe the contents of a file, as a table or JSON, with the properties that decide how each data set is read."""
+"""Describe the contents of a file, as a table or JSON, with the properties that decide how each dataset is read."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ UNSUPPORTED = "unsupported dtype"
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class DatasetInfo:
-    """One data set. ``note`` says why it is not mapped or cannot be used here; None if it is mapped.
+    """One dataset. ``note`` says why it is not mapped or cannot be used here; None if it is mapped.
 
     ``parts`` are the places of its parts or sources, and ``link`` is the target of its external link, as it is stored.
     ``dimensions`` are the names of its axes, if it has any.
@@ -86,7 +86,7 @@ class FileInfo:
         return json.dumps(asdict(self), indent=2)
 
     def __str__(self) -> str:
-        rows = [("data set", "shape", "layout", "dtype", "storage", "offset", "size", "can be mapped")]
+        rows = [("dataset", "shape", "layout", "dtype", "storage", "offset", "size", "can be mapped")]
         long_notes = []
         grid = self.grid
         for info in self.datasets:
@@ -127,7 +127,7 @@ class FileInfo:
         return "\n".join(lines)
 
     def __repr__(self) -> str:
-        return f"<FileInfo {self.path!r}: {len(self.datasets)} data sets, {format_bytes(self.size_bytes)}>"
+        return f"<FileInfo {self.path!r}: {len(self.datasets)} datasets, {format_bytes(self.size_bytes)}>"
 
     def _repr_html_(self) -> str:
         return html_of_text(str(self))
@@ -150,7 +150,7 @@ def describe(path: str | os.PathLike[str], *, locking: Locking = None, follow_li
 
     ``path`` may also say what a raw file holds, as ``flat.raw`` describes. Raises StorageError for a file that cannot
     be read. Arrays that cannot be used here are listed with the reason. A pattern describes the arrays of its parts.
-    External links and virtual data sets are followed as by ``open_file``.
+    External links and virtual datasets are followed as by ``open_file``.
 
     >>> print(describe("qkv.h5"))                                     # doctest: +SKIP
     """
@@ -279,7 +279,7 @@ def _describe_array(path: str, name: str, kind: str, array: flat.FlatArray) -> D
 
 
 def _is_dimension_only(dataset: Any) -> bool:
-    """Whether an h5py data set only names a dimension of others, and has no elements."""
+    """Whether an h5py dataset only names a dimension of others, and has no elements."""
     from ..h5.links import H5PY_ERRORS, External
 
     if isinstance(dataset, (CqsaError, External)):
@@ -290,7 +290,7 @@ def _is_dimension_only(dataset: Any) -> bool:
 
 
 def _describe_dataset(path: str, name: str, dataset: Any, locking: Locking, follow_links: bool) -> DatasetInfo:
-    """Describe an h5py data set of the file ``path``, an external link, or the error of opening either."""
+    """Describe an h5py dataset of the file ``path``, an external link, or the error of opening either."""
     from ..h5.links import External, storage_errors
     from ..h5.stored import inspect, storage_kind
     from ..h5.virtual import source_names

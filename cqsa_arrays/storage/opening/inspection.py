@@ -1,4 +1,4 @@
-"""Find an array in a file of any format, through links and virtual data sets, and describe it. No data is read."""
+"""Find an array in a file of any format, through links and virtual datasets, and describe it. No data is read."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def inspect_array(
 
 
 class PartInspector:
-    """Inspects the parts of one array, which are mostly HDF5 data sets of one form; see ``h5.lookalikes``."""
+    """Inspects the parts of one array, which are mostly HDF5 datasets of one form; see ``h5.lookalikes``."""
 
     def __init__(self, inspect: Callable[[str, str], StoredArray], locking: Locking) -> None:
         self._inspect = inspect
@@ -108,7 +108,7 @@ class PartInspector:
         stored = model and seen.described_like(model, path)
         if stored is None:
             stored = self._inspect(path, name)
-            # Whether a packing follows the CF conventions depends on more than the form of the data set.
+            # Whether a packing follows the CF conventions depends on more than the form of the dataset.
             is_packed = stored.encoding is not None and stored.encoding.is_packed
             if stored.offset == seen.offset and stored.unreadable is None and not is_packed:
                 self._models[seen.form] = stored
@@ -186,7 +186,7 @@ def naming_file(path: str, role: str) -> Iterator[None]:
 def _bits_flaw(
     stored: StoredArray, dataset: h5py.Dataset, sources: Sequence[StoredArray], locking: Locking
 ) -> Flaw | None:
-    """Return the flaw that an attribute marks integers as bfloat16 either in a virtual data set or in a source."""
+    """Return the flaw that an attribute marks integers as bfloat16 either in a virtual dataset or in a source."""
     from ..h5.links import encoded
 
     for source in sources:
@@ -204,7 +204,7 @@ def _bits_flaw(
 
 
 def _sources_are_decoded(stored: StoredArray, sources: Sequence[StoredArray], argument: str) -> bool:
-    """Whether the sources of a virtual data set repeat its encoding, which must then be applied only to them.
+    """Whether the sources of a virtual dataset repeat its encoding, which must then be applied only to them.
 
     Raises ArgumentError if they have another one. HDF5 would ignore it, and mix numbers of different meanings.
     """
@@ -214,14 +214,14 @@ def _sources_are_decoded(stored: StoredArray, sources: Sequence[StoredArray], ar
     for source in sources:
         if (source.identity.get("encoding"), source.dtype) != (own, stored.dtype) or own is None:
             found = f"{stored.place}, whose source {source.place} has another encoding ({source.encoding or 'none'})"
-            expected = f"that of the virtual data set ({stored.encoding or 'none'})"
+            expected = f"that of the virtual dataset ({stored.encoding or 'none'})"
             remedy = "Pass a pattern or a list of the sources: each is then decoded by its own attributes."
             raise ArgumentError(argument, found, expected, remedy)
     return True
 
 
 def _decoded_fill(stored: StoredArray, fill: bytes) -> bytes:
-    """Return the value that stands where a virtual data set has no source."""
+    """Return the value that stands where a virtual dataset has no source."""
     assert stored.encoding is not None
     return replace(stored.encoding, limits=()).decoded(np.frombuffer(fill, stored.dtype), stored.label).tobytes()
 
@@ -291,7 +291,7 @@ def array_names(path: str) -> list[str] | None:
 
 
 def hdf5_names(path: str, locking: Locking) -> list[str]:
-    """Return the paths of the data sets of an HDF5 file, without the dimensions of netCDF that have no elements."""
+    """Return the paths of the datasets of an HDF5 file, without the dimensions of netCDF that have no elements."""
     with opened(path, locking) as file:
         from ..h5.links import External, datasets, storage_errors
 

@@ -124,7 +124,7 @@ class Opener(NamedTuple):
         """Return the matches of ``pattern`` without the call's own output. Raises ArgumentError if none is left."""
         inputs = [file for file in files if not self._is_own_output(file, name, files)]
         if not inputs:
-            remedy = "Check the pattern, and name a data set after it, such as part-*.h5:/x."
+            remedy = "Check the pattern, and name a dataset after it, such as part-*.h5:/x."
             raise ArgumentError(self.argument, f"{pattern!r}, which matches no file", "a file or its parts", remedy)
         if name is None or raw.described(name) is None:
             _refuse_tiff_slices(pattern, inputs[0], self.argument)
@@ -183,7 +183,7 @@ class Opener(NamedTuple):
         if not real.startswith(os.path.join(output, "")):
             return False
         try:
-            if name is not None or not is_hdf5(path):  # else any of its data sets may be meant
+            if name is not None or not is_hdf5(path):  # else any of its datasets may be meant
                 self._in_file(path, name, is_part=True)
         except CqsaError:
             return True
@@ -198,7 +198,7 @@ def _refuse_tiff_slices(pattern: str, first: str, argument: str) -> None:
 
 
 def _warn_of_repeats(parts: Sequence[StoredArray], argument: str) -> None:
-    """Warn if two parts lead to the same array, as a link or a virtual data set beside its sources does."""
+    """Warn if two parts lead to the same array, as a link or a virtual dataset beside its sources does."""
     first_by_array: dict[object, StoredArray] = {}
     for part in parts:
         for file in part.files:
@@ -208,7 +208,7 @@ def _warn_of_repeats(parts: Sequence[StoredArray], argument: str) -> None:
                 else os.path.realpath(file.path)
             )
             first = first_by_array.setdefault((place, file.name), part)
-            # Two virtual data sets may show different slices of one source.
+            # Two virtual datasets may show different slices of one source.
             if first is not part and 0 not in file.shape and (first.kind, part.kind) != (VIRTUAL, VIRTUAL):
                 names = (one.linked_from[0] if one.linked_from else one.place for one in (first, part))
                 logger.warning("%s: the parts %s and %s lead to the same data, which is read twice", argument, *names)
@@ -220,7 +220,7 @@ def refuse_parts(stored: StoredArray, argument: str) -> None:
     if stored.kind == JOINED:
         expected = f"one array, because {argument} has no single token axis along which parts could be joined"
         raise ArgumentError(
-            argument, f"{stored.label}, {stored.parts_summary}", expected, "Join them by a virtual data set."
+            argument, f"{stored.label}, {stored.parts_summary}", expected, "Join them by a virtual dataset."
         )
 
 

@@ -46,7 +46,7 @@ def as_whole(value: Any, argument: str, allowed: Range, remedy: str) -> int:
 
 
 def as_integers(values: Any, argument: str, remedy: str) -> NDArray[np.int64]:
-    """Return ``values`` as int64: a list, an array of any library, an h5py data set, or one named "file.h5:/ids".
+    """Return ``values`` as int64: a list, an array of any library, an h5py dataset, or one named "file.h5:/ids".
 
     Raises ArgumentError, naming ``argument`` and the ``remedy``, unless they are integers; StorageError if the file
     cannot be read.
@@ -129,7 +129,7 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
 
 
 def _read_dataset(dataset: Any, argument: str) -> np.ndarray:
-    """Return the values of an h5py data set, with any records that a short netCDF variable lacks."""
+    """Return the values of an h5py dataset, with any records that a short netCDF variable lacks."""
     with read_errors(argument, ...):
         shape = netcdf_shape(dataset)
         if shape == dataset.shape:
@@ -176,7 +176,7 @@ def _stored_unit(reference: str, argument: str) -> Any:
 
 
 def _indirect_array(reference: str, argument: str) -> DiskArray | None:
-    """Open a pattern, a name with ".T", an external link or a virtual data set. Return None for other names."""
+    """Open a pattern, a name with ".T", an external link or a virtual dataset. Return None for other names."""
     path, name, transposed = parse_reference(reference)
     is_virtual = False
     if not (transposed or is_pattern(path)):
@@ -189,7 +189,7 @@ def _indirect_array(reference: str, argument: str) -> DiskArray | None:
             is_virtual = not isinstance(target, External) and target.is_virtual
             if not (is_virtual or isinstance(target, External)):
                 return None
-    # The functions that take such names have no argument follow_links, and have always read any virtual data set.
+    # The functions that take such names have no argument follow_links, and have always read any virtual dataset.
     array = named_dataset(reference, argument=argument, follow_links=is_virtual)
     return _joined_along_tokens(array, argument)
 

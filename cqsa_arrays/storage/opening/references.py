@@ -43,7 +43,7 @@ def parse_reference(reference: str, locking: Locking = None) -> Reference:
 
 
 def split_reference(reference: str) -> tuple[str, str | None]:
-    """Split "file.h5:/path" into file and data set. The data set is None if the text is itself the name of a file.
+    """Split "file.h5:/path" into file and dataset. The dataset is None if the text is itself the name of a file.
 
     Either part may contain colons: the longest text before a colon that names a file is used.
 
@@ -55,13 +55,13 @@ def split_reference(reference: str) -> tuple[str, str | None]:
     colons = [i for i, letter in enumerate(reference) if letter == ":"]
     for i in reversed(colons):
         if _is_store(reference[:i]):
-            # On Windows, a Path turns the slashes of the data set's name into backslashes.
+            # On Windows, a Path turns the slashes of the dataset's name into backslashes.
             return reference[:i], reference[i + 1 :].replace(os.sep, "/")
     for i in (len(reference), *reversed(colons)):  # the same for a pattern, and for a file with ".T"
         path = reference[:i]
         if _names_files(path) or (path.endswith(TRANSPOSE) and _names_files(path.removesuffix(TRANSPOSE))):
             return path, reference[i + 1 :].replace(os.sep, "/") if i < len(reference) else None
-    drive, rest = os.path.splitdrive(reference)  # on Windows, the colon of "C:" names no data set
+    drive, rest = os.path.splitdrive(reference)  # on Windows, the colon of "C:" names no dataset
     path, colon, name = rest.rpartition(":")
     return (drive + path, name) if colon else (reference, None)
 
@@ -89,7 +89,7 @@ def resolve_reference(reference: str, argument: str) -> tuple[str, str]:
 def only_name(path: str, argument: str, locking: Locking = None) -> str:
     """Return the name of the array that the file ``path`` stands for. Raises ArgumentError or StorageError."""
     if not os.path.exists(path):
-        remedy = "Check the path, and name a data set after its file, such as file.h5:/q."
+        remedy = "Check the path, and name a dataset after its file, such as file.h5:/q."
         raise ArgumentError(argument, f"{path!r}, which does not exist", "an existing file", remedy)
     names = array_names(path)
     if names is not None:
@@ -100,8 +100,8 @@ def only_name(path: str, argument: str, locking: Locking = None) -> str:
     if os.path.isfile(path):
         _refuse_without_name(path, argument, locking)
     refuse_other_format(path)
-    remedy = f"Name the data set after the file, such as file.h5:/q, or say what a raw file holds: {flat.raw.EXAMPLE}."
-    raise ArgumentError(argument, repr(path), "an existing file and a data set in it", remedy)
+    remedy = f"Name the dataset after the file, such as file.h5:/q, or say what a raw file holds: {flat.raw.EXAMPLE}."
+    raise ArgumentError(argument, repr(path), "an existing file and a dataset in it", remedy)
 
 
 def _refuse_without_name(path: str, argument: str, locking: Locking) -> None:

@@ -1,1 +1,1 @@
-"""Arrays that consist of parts: the files of a pattern or a list, and the sources of a virtual data set."""
+"""Arrays that consist of parts: the files of a pattern or a list, and the sources of a virtual dataset."""

@@ -37,7 +37,7 @@ class PartLabels:
         self._checked_axes = set(checked_axes)
 
     def labels(self, array: StoredArray) -> list[StoredLabels | None]:
-        """Return the labels of each axis as it is stored. Those of a virtual data set precede those of its sources."""
+        """Return the labels of each axis as it is stored. Those of a virtual dataset precede those of its sources."""
         stored = array.as_stored
         own = [None] * len(stored.shape) if array.kind == JOINED else labels_in_file(stored, self._locking)
         axes = zip(own, self._pieces_of(array), stored.shape, strict=True)

@@ -132,7 +132,7 @@ class PartFiles:
             now = inspect_array(
                 before.path, before.name, layout=before.layout, locking=self._locking, follow_links=True, is_part=True
             )
-            if before.written_shape is None:  # a source of a virtual data set is read without further records
+            if before.written_shape is None:  # a source of a virtual dataset is read without further records
                 now = now.as_written()
             now = now.with_quirks(before.quirks)
             is_same_form = (now.shape, now.dtype, now.offset) == (before.shape, before.dtype, before.offset)
@@ -147,7 +147,7 @@ class PartFiles:
         check()
         if 0 in part.shape:
             return PartContent(part.file_size, _short(""), _short("") if full else None, "")
-        if part.parts:  # a virtual data set
+        if part.parts:  # a virtual dataset
             nested = PartFiles(part, self._locking, self._open_source)
             whole = combined(nested.contents(full=full, check=check), nested.arrangement())
             whole_hash = whole.full and _short(whole.full)

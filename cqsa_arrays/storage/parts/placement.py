@@ -146,7 +146,7 @@ class PlacementIndex:
 
 @dataclass(frozen=True, slots=True)
 class Virtual:
-    """The mappings of a virtual data set, on its axes as HDF5 has them. Elements without one have the ``fill``."""
+    """The mappings of a virtual dataset, on its axes as HDF5 has them. Elements without one have the ``fill``."""
 
     placements: tuple[Placement, ...]
     fill: bytes

@@ -1,4 +1,4 @@
-"""Choose boxes of a virtual data set that suit the way in which its sources are stored. Does no input or output."""
+"""Choose boxes of a virtual dataset that suit the way in which its sources are stored. Does no input or output."""
 
 from __future__ import annotations
 

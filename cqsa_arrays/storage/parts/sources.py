@@ -37,7 +37,7 @@ MAX_KEPT_CACHES = 32
 # What HDF5 needs for one open file, and the copies of a chunk that its filters make.
 LIBRARY_BYTES = 2 << 20
 CHUNK_COPIES = 6
-# The indices of an element, for the mappings of a virtual data set.
+# The indices of an element, for the mappings of a virtual dataset.
 INDEX_BYTES = 96
 # Boxes are sized as if elements had this many bytes, which leaves room for these indices.
 BOX_ITEMSIZE = 32
@@ -73,7 +73,7 @@ class PartsInput(Source):
         return {"shape": list(array.shape), "dtype": array.dtype.name, "linked_from": array.paths}
 
     def _gathering_itemsize(self) -> int:
-        """Return the bytes that gathering a box of a virtual data set takes for each element."""
+        """Return the bytes that gathering a box of a virtual dataset takes for each element."""
         files = self.files.array.files
         placements = [placement for file in files if file.virtual for placement in file.virtual.placements]
         if not all(placement.is_evenly_spaced for placement in placements):
@@ -342,7 +342,7 @@ def _chunks_note(array: StoredArray) -> str:
 
 
 class PlacedSource(PartsInput, TokenSource):
-    """A TokenSource for any mappings of a virtual data set. ``read_wanted`` opens the parts again for each box.
+    """A TokenSource for any mappings of a virtual dataset. ``read_wanted`` opens the parts again for each box.
 
     Sources with tall chunks or few features are gathered in tall boxes, which a ``ChunkCache`` keeps.
     """

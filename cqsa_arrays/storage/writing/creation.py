@@ -52,7 +52,7 @@ def create_contiguous(
 ) -> list[int]:  # fmt: skip
     """Create the file ``part`` in the format of ``extension``, and return the byte offsets of its ``outputs``.
 
-    ``links`` are further names of data sets, and only HDF5 has them and the ``coordinates``. On return, all but the
+    ``links`` are further names of datasets, and only HDF5 has them and the ``coordinates``. On return, all but the
     elements of the outputs is on disk if ``sync``. If the disk is full, raises StorageError with the size needed.
     After an error or an interrupt, no file is left.
     """

@@ -156,7 +156,7 @@ class OutputFile:
 
     @property
     def place(self) -> Range:
-        """The byte range of the file from the first element of any data set to the last one."""
+        """The byte range of the file from the first element of any dataset to the last one."""
         places = [rows.place for rows in self.data_sets]
         return Range(min(place.start for place in places), max(place.stop for place in places))
 

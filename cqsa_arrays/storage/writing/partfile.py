@@ -70,7 +70,7 @@ def target_of(path: str) -> str:
 
 
 def check_name(path: str) -> None:
-    """Raise ArgumentError if ``path`` cannot name an output: it names another format, or a data set in a file."""
+    """Raise ArgumentError if ``path`` cannot name an output: it names another format, or a dataset in a file."""
     expected = "the name of a new HDF5, netCDF-4, .npy or safetensors file, or Zarr store"
     if not can_name_a_file(path):
         raise ArgumentError("out", ascii(path), expected, "No file can have that name: choose another one.")
@@ -82,17 +82,17 @@ def check_name(path: str) -> None:
         remedy = f"Write {os.path.splitext(path)[0]}.h5, and convert it afterwards."
         found = f"{path}, which has the extension of {_OTHER_FORMATS[extension]} files"
         raise ArgumentError("out", found, expected, remedy)
-    # "out.h5:/result" names a data set, as for an input. "a.h5:b.h5" is only a file with a colon in its name.
+    # "out.h5:/result" names a dataset, as for an input. "a.h5:b.h5" is only a file with a colon in its name.
     file, colon, rest = path.rpartition(":")
     if colon and file.lower().endswith(_HDF5_EXTENSIONS) and not rest.lower().endswith(_HDF5_EXTENSIONS):
         instead = file
         if os.path.lexists(file):
             instead = f"a new name, such as {os.path.splitext(file)[0]}-out.h5"
         remedy = (
-            "To fill a data set of your own, pass it as an open h5py data set in Python. "
-            f"A named output is a separate file, with fixed names for its data sets: pass {instead}."
+            "To fill a dataset of your own, pass it as an open h5py dataset in Python. "
+            f"A named output is a separate file, with fixed names for its datasets: pass {instead}."
         )
-        raise ArgumentError("out", f"{path}, a data set in a file", expected, remedy)
+        raise ArgumentError("out", f"{path}, a dataset in a file", expected, remedy)
     fault = host.name_fault(os.path.basename(path.rstrip(SEPARATORS)))
     if fault is not None:
         raise ArgumentError("out", path, expected, f"{fault}: choose another one.")

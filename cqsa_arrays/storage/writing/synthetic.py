@@ -53,7 +53,7 @@ _Where = tuple[Range, Range, Range]  # the batch entries, heads and tokens of a 
 class InputSpec:
     """The inputs to create. ``key_tokens``, ``key_heads`` and ``value_dim`` default to the values for queries.
 
-    ``shared`` gives one data set the three names /q, /k and /v. ``chunk_tokens`` creates chunked data sets with that
+    ``shared`` gives one dataset the three names /q, /k and /v. ``chunk_tokens`` creates chunked datasets with that
     many tokens per chunk, compressed by ``compression`` ("gzip" or "lzf"); without it they are contiguous.
     """
 
@@ -117,18 +117,18 @@ class InputSpec:
 
     @property
     def arrays(self) -> list[Output]:
-        """The data sets that are stored."""
+        """The datasets that are stored."""
         names = "q" if self.shared else "qkv"
         return [Output(name, self.shapes[name], SUPPORTED[self.dtype], Layout(self.layout)) for name in names]
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all data sets, before compression."""
+        """Bytes of all datasets, before compression."""
         return sum(array.size_bytes for array in self.arrays)
 
     @property
     def shapes(self) -> dict[str, Shape4]:
-        """Logical shape of each data set."""
+        """Logical shape of each dataset."""
         key_heads = self.key_heads or self.heads
         key_tokens = self.key_tokens or self.tokens
         value_dim = self.value_dim or self.head_dim
@@ -154,7 +154,7 @@ def make_inputs(
         found = f"{path}, which has the extension of another format"
         raise ArgumentError("out", found, "the name of a new HDF5 file", "Choose another extension.")
     warn_of_image_name(path)
-    links = {"/k": "/q", "/v": "/q"} if spec.shared else {}  # further names of the one data set
+    links = {"/k": "/q", "/v": "/q"} if spec.shared else {}  # further names of the one dataset
     create = partial(OutputFile.create, path, attributes={"synthetic": asdict(spec)}, overwrite=overwrite)
     written_bytes = 0
     total_bytes = spec.size_bytes
@@ -165,7 +165,7 @@ def make_inputs(
         if progress is not None:
             progress(written_bytes, total_bytes)
 
-    # Chunked data sets are added to an empty file; contiguous ones are allocated with it.
+    # Chunked datasets are added to an empty file; contiguous ones are allocated with it.
     file = create([]) if spec.chunk_tokens else create(spec.arrays, links=links)
     with file:
         if spec.chunk_tokens:
@@ -177,7 +177,7 @@ def make_inputs(
 
 
 def normal_block(spec: InputSpec, name: str, batch: int, heads: Range, tokens: Range) -> np.ndarray:
-    """Generate a block of data set ``name``: (1, heads, tokens, dim), float32, or float64 if stored so."""
+    """Generate a block of dataset ``name``: (1, heads, tokens, dim), float32, or float64 if stored so."""
     _, all_heads, _, dim = spec.shapes[name]
     wide = np.dtype("f8") if spec.dtype == "float64" else np.dtype("f4")
     first_block = tokens.start // BLOCK_TOKENS
@@ -214,7 +214,7 @@ def _threads(rows: Rows, tokens_at_once: int) -> int:
 
 
 def _write_contiguous(file: OutputFile, array: Output, spec: InputSpec, report: _Report) -> None:
-    """Fill a contiguous data set. Each thread generates a block and writes it."""
+    """Fill a contiguous dataset. Each thread generates a block and writes it."""
     rows = array.rows(0)
 
     def write(where: _Where) -> None:
@@ -231,7 +231,7 @@ def _write_contiguous(file: OutputFile, array: Output, spec: InputSpec, report: 
 
 
 def _write_chunks(dataset: Any, array: Output, spec: InputSpec, report: _Report) -> None:
-    """Fill an h5py data set. The threads also compress gzip chunks, which HDF5 would do on one core."""
+    """Fill an h5py dataset. The threads also compress gzip chunks, which HDF5 would do on one core."""
     layout = array.layout
     rows = array.rows(0)
     level = dataset.compression_opts
@@ -267,7 +267,7 @@ def _write_chunks(dataset: Any, array: Output, spec: InputSpec, report: _Report)
 
 
 def _write_chunked(path: str, links: dict[str, str], spec: InputSpec, report: _Report) -> None:
-    """Add the data sets to the file through h5py, chunk by chunk."""
+    """Add the datasets to the file through h5py, chunk by chunk."""
     import h5py
 
     from ..h5.attributes import write_attributes

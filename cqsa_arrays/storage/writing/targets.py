@@ -190,7 +190,7 @@ class ArrayTarget(DiskTarget):
 
 
 class Hdf5Target(DiskTarget):
-    """An h5py data set."""
+    """An h5py dataset."""
 
     def __init__(self, dataset: Any) -> None:
         from ..h5.filters import missing_filters
@@ -210,10 +210,10 @@ class Hdf5Target(DiskTarget):
         if dataset.file.mode == "r":
             raise self._read_only_error("Open its file with the mode 'r+'.")
         if dataset.is_virtual or dataset.external:
-            found = f"{self.label}, whose elements are in other data sets or files"
-            raise ArgumentError("out", found, "a data set that holds its elements", "Create an ordinary data set.")
+            found = f"{self.label}, whose elements are in other datasets or files"
+            raise ArgumentError("out", found, "a dataset that holds its elements", "Create an ordinary dataset.")
         if self._missing_filters is not None:
-            raise ArgumentError("out", self.label, "a data set that can be encoded", f"{self._missing_filters}.")
+            raise ArgumentError("out", self.label, "a dataset that can be encoded", f"{self._missing_filters}.")
         self._refuse_packing(dataset.attrs)
 
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
@@ -228,7 +228,7 @@ class Hdf5Target(DiskTarget):
             return
         path = os.path.realpath(self.place.file)
         missing_bytes = dataset.size * dataset.dtype.itemsize - dataset.id.get_storage_size()
-        if not has_free_space(os.path.dirname(path), missing_bytes):  # only then visit all data sets of the file
+        if not has_free_space(os.path.dirname(path), missing_bytes):  # only then visit all datasets of the file
             require_room(path, missing_bytes - _reusable_bytes(dataset.file))
 
     def flush(self) -> None:
@@ -240,7 +240,7 @@ class Hdf5Target(DiskTarget):
             block = block.astype(stored) if stored.kind == "f" else block.view(stored)
         self.array[key] = block
         if self.chunks is not None and not self._has_one_chunk:
-            # HDF5 would keep the chunks in a cache of 8 MiB, which only the first opening of a data set can size.
+            # HDF5 would keep the chunks in a cache of 8 MiB, which only the first opening of a dataset can size.
             # Reading the stored bytes of a chunk makes it encode the chunk, write it and drop it from that cache.
             starts = (range(part.start, part.stop, step) for part, step in zip(key, self.chunks, strict=True))
             for start in product(*starts):
@@ -259,7 +259,7 @@ class NetcdfTarget(DiskTarget):
             super().__init__(variable, variable.dtype)
             chunking = variable.chunking()  # a list, "contiguous", or None in a classic file
             self.chunks = tuple(chunking) if isinstance(chunking, list) else None
-            # To change a cache, netCDF's library opens the data set again by the variable's name. If a dimension has
+            # To change a cache, netCDF's library opens the dataset again by the variable's name. If a dimension has
             # that name, and the variable is not its coordinate, it opens the dimension instead.
             is_namesake = variable.name in variable.group().dimensions and variable.dimensions[:1] != (variable.name,)
             self._kept_cache_bytes = variable.get_var_chunk_cache()[0] if is_namesake and self.chunks else 0
@@ -350,7 +350,7 @@ class ZarrTarget(DiskTarget):
 
 
 def _reusable_bytes(file: Any) -> int:
-    """Return an upper limit for the space that HDF5 can use again in ``file``: all but the elements of its data sets.
+    """Return an upper limit for the space that HDF5 can use again in ``file``: all but the elements of its datasets.
 
     HDF5's own count of free space leaves out what was deleted at the end of the file.
     """
@@ -375,7 +375,7 @@ def _hdf5_bytes(write_bytes: int, chunk_count: int) -> int:
 
 
 def is_on_disk(array: Any) -> bool:
-    """Whether ``array`` is an h5py data set, a variable of netCDF4, a Zarr array or a memory map."""
+    """Whether ``array`` is an h5py dataset, a variable of netCDF4, a Zarr array or a memory map."""
     if isinstance(array, np.ndarray):  # a copy of a map has its class, but no file
         return isinstance(array, np.memmap) and base_memmap(array) is not None
     return is_dataset(array) or is_netcdf_variable(array) or is_zarr_array(array)

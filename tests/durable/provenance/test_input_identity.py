@@ -140,7 +140,7 @@ def test_inputs_elsewhere_are_named_to_verify(here) -> None:
     refused("cqsa verify out.h5 --q FILE.h5:/PATH", *VERIFY)
     assert "ompute it again" not in log()
     assert run([*VERIFY, *NAMED]) == 0, log()
-    assert run([*VERIFY, *(word.partition(":")[0] for word in NAMED)]) == 0, log()  # the data sets of the same names
+    assert run([*VERIFY, *(word.partition(":")[0] for word in NAMED)]) == 0, log()  # the datasets of the same names
 
 
 def test_they_are_named_in_python(begun) -> None:

@@ -257,7 +257,7 @@ REFUSED = [
     pytest.param(_compound, ArgumentError, "compound", id="compound"),
     pytest.param(_empty, ArgumentError, "without any elements", id="empty"),
     pytest.param(_group, ArgumentError, "/q in .* is a group", id="group"),
-    pytest.param(_missing, ArgumentError, r"/q in .* is missing \(data sets present: /other\)", id="missing"),
+    pytest.param(_missing, ArgumentError, r"/q in .* is missing \(datasets present: /other\)", id="missing"),
     pytest.param(_odd_layout, ArgumentError, "the attribute layout = 'dn' of .*x.h5:/q", id="odd-layout"),
 ]
 

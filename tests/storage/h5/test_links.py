@@ -132,7 +132,7 @@ def test_links_to_what_is_no_file_are_refused(home, target, says):
 
 def test_a_missing_data_set_at_the_end_of_a_link_is_named_where_it_is_missing(home):
     qkv(home / "y.h5", X)
-    with pytest.raises(ArgumentError, match=r"q: found /no in .*y.h5 is missing \(data sets present: /k, /q, /v\)"):
+    with pytest.raises(ArgumentError, match=r"q: found /no in .*y.h5 is missing \(datasets present: /k, /q, /v\)"):
         dataset(f"{linked(home / 'x.h5', 'y.h5', '/no')}:/q", argument="q")
 
 

@@ -1,4 +1,4 @@
-"""Data sets of many tiny chunks: what a read of them holds is small and counted, and every element is right."""
+"""Datasets of many tiny chunks: what a read of them holds is small and counted, and every element is right."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Virtual data sets give what HDF5 reads, but never a fill value for a missing source. Files are found as by HDF5."""
+"""Virtual datasets give what HDF5 reads, but never a fill value for a missing source. Files are found as by HDF5."""
 
 import os
 import shutil
@@ -33,7 +33,7 @@ def source(stem, array, form="h5"):
 
 
 def low_level(shape, file_name, target, origin):
-    """A virtual data set that grows. Both selections are the arguments of ``select_hyperslab``."""
+    """A virtual dataset that grows. Both selections are the arguments of ``select_hyperslab``."""
     spaces = [h5s.create_simple(shape, (h5s.UNLIMITED, 8)) for _ in range(2)]
     for space, slab in zip(spaces, (target, origin), strict=True):
         space.select_hyperslab(*slab)
@@ -112,7 +112,7 @@ def test_a_file_that_is_open_for_writing_may_hold_the_sources():
         assert np.array_equal(x, X)
 
 
-@pytest.mark.parametrize("fault", ["no file", "no data set", "too short"])
+@pytest.mark.parametrize("fault", ["no file", "no dataset", "too short"])
 def test_a_missing_source_is_named_on_every_way(fault, capsys):
     save_parts(X, (50, 70))
     name = join_virtually("all.h5", X, (50, 70))

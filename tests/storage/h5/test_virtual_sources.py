@@ -1,4 +1,4 @@
-"""The sources of a virtual data set are those that HDF5 reads, none is lost in silence, and reads take linear time."""
+"""The sources of a virtual dataset are those that HDF5 reads, none is lost in silence, and reads take linear time."""
 
 import os
 import shutil
@@ -175,7 +175,7 @@ def test_a_lost_numbered_source_is_named(names, lost, caplog):
     with h5py.File("all.h5", "a") as file:
         h5d.create(file.id, b"x", h5t.NATIVE_FLOAT, space, properties)
     missing = ":/".join(names).replace("%b", str(lost))
-    if lost == 3:  # the data set may have been planned with room to grow
+    if lost == 3:  # the dataset may have been planned with room to grow
         assert np.array_equal(read("all.h5:/x"), X[:30])
         assert missing in caplog.text
         return

@@ -1,4 +1,4 @@
-"""Attributes of netCDF, MATLAB and others that give a data set a doubtful meaning: refused by name everywhere."""
+"""Attributes of netCDF, MATLAB and others that give a dataset a doubtful meaning: refused by name everywhere."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ VALUES = [
 
 
 def every_way(path: Path) -> list[Callable[[], object]]:
-    """Each public way to inputs in the file ``path``, by name and as open h5py data sets."""
+    """Each public way to inputs in the file ``path``, by name and as open h5py datasets."""
 
     def with_datasets(call: Callable[..., object]) -> object:
         with h5py.File(path) as file:

@@ -1,4 +1,4 @@
-"""An array in parts, or a virtual data set, gives what the same array in one file gives, or a message about the part.
+"""An array in parts, or a virtual dataset, gives what the same array in one file gives, or a message about the part.
 
 No test here knows what a change should do. One file is the reference.
 """

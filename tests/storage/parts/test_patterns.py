@@ -105,7 +105,7 @@ def test_stores_and_folders_without_the_array_are_named(caplog):
 
 
 def test_a_name_that_no_part_has_lists_those_that_are_present():
-    with pytest.raises(ArgumentError, match=r"data sets present: /x"):
+    with pytest.raises(ArgumentError, match=r"datasets present: /x"):
         cqsa.open(save_parts(X, (10, 14)).replace("/x", "/y"))
 
 

@@ -1,4 +1,4 @@
-"""Contiguous data sets by positioned reads: every offset, layout, type and range, straight or widened."""
+"""Contiguous datasets by positioned reads: every offset, layout, type and range, straight or widened."""
 
 import itertools
 import os

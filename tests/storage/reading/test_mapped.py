@@ -1,4 +1,4 @@
-"""Jobs read contiguous data sets through windows of a memory map: with the same bits, and never with SIGBUS."""
+"""Jobs read contiguous datasets through windows of a memory map: with the same bits, and never with SIGBUS."""
 
 import json
 import os

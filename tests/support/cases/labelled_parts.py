@@ -82,7 +82,7 @@ def write_whole(case: PartsCase) -> str:
 
 
 def write_parts(case: PartsCase) -> str | list[str]:
-    """Write the parts, and return their pattern, their list, or the name of their virtual data set."""
+    """Write the parts, and return their pattern, their list, or the name of their virtual dataset."""
     for number, piece in enumerate(case.pieces):
         _save(piece, case.path(number))
     if case.container in VIRTUAL:

@@ -1,4 +1,4 @@
-"""Write an array as parts in any format, and as a virtual data set."""
+"""Write an array as parts in any format, and as a virtual dataset."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def save_parts(array: np.ndarray, lengths, form: str = "h5", stem: str = "part",
 
 
 def save_virtual(path: str, shape, dtype, mappings, fill=0) -> str:
-    """Write a virtual data set of ``mappings``, each a key and an ``h5py.VirtualSource``."""
+    """Write a virtual dataset of ``mappings``, each a key and an ``h5py.VirtualSource``."""
     layout = h5py.VirtualLayout(shape, dtype)
     for key, source in mappings:
         layout[key] = source
@@ -61,7 +61,7 @@ def save_virtual(path: str, shape, dtype, mappings, fill=0) -> str:
 
 
 def join_virtually(path: str, array: np.ndarray, lengths, stem: str = "part") -> str:
-    """Write the virtual data set of the HDF5 parts that ``save_parts`` has written."""
+    """Write the virtual dataset of the HDF5 parts that ``save_parts`` has written."""
     ends = itertools.accumulate(lengths)
     mappings = [
         (slice(end - length, end), h5py.VirtualSource(f"{stem}-{number}.h5", "x", (length, *array.shape[1:])))

@@ -54,7 +54,7 @@ def qkv(path: Path, array: np.ndarray, **options: object) -> Path:
 
 
 def create_low_level(file: h5py.File, name: str, stored: object, shape: tuple[int, ...], layout: int, alloc: int):
-    """A data set with a choice of HDF5's own types, layout and allocation time."""
+    """A dataset with a choice of HDF5's own types, layout and allocation time."""
     properties = h5p.create(h5p.DATASET_CREATE)
     properties.set_layout(layout)
     properties.set_alloc_time(alloc)

@@ -91,7 +91,7 @@ def _numbers(rng, kind, shape, dtype, position=None, max_decades=None):
             return normal + 10 ** rng.uniform(1, min(decades - 1, 7)), 1.0
         case "outlier":
             normal[rng.integers(shape[0], size=_pick(rng, (1, 3)))] *= 10 ** rng.uniform(1, min(decades - 1, 12))
-        case "fill":  # as data sets mark missing rows
+        case "fill":  # as datasets mark missing rows
             normal[rng.integers(shape[0], size=2)] = _pick(rng, (-9999, 1e20, 9.96921e36, 10.0 ** (decades - 1)))
         case "wide":
             normal *= 10 ** (rng.uniform(-1, 1, (shape[0], 1)) * min(decades - 1, _pick(rng, (3, 8, 30))))

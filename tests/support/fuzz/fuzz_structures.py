@@ -51,7 +51,7 @@ def odd_shape(rng: Random) -> tuple[int, ...]:
 
 
 def odd_dataset(file: h5py.File, name: object, rng: Random, dtype: object, shape: tuple[int, ...]) -> None:
-    """A data set of these, stored one way or another."""
+    """A dataset of these, stored one way or another."""
     options: dict[str, object] = {}
     if shape and rng.random() < 0.4 and 0 not in shape:
         options["chunks"] = tuple(int(rng.integers(1, length + 1)) for length in shape)
