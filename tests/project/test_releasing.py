@@ -42,7 +42,7 @@ def test_the_weekly_workflow_and_tox_test_the_libraries_on_the_oldest_and_newest
 
 
 def test_the_changelog_begins_with_this_version_and_dates_every_release():
-    newest, *earlier = re.findall(r"^## (\S+)(?: \((.*)\))?$", text_of("CHANGELOG.md"), re.MULTILINE)
+    newest, *earlier = re.findall(r"^## ([^\s,]+)[^(\n]*(?:\((.*)\))?$", text_of("CHANGELOG.md"), re.MULTILINE)
     assert newest[0] == cqsa_arrays.__version__
     dates = [date for _, date in earlier]
     assert all(re.fullmatch(r"\d{4}-\d\d-\d\d", date) for date in dates)
