@@ -8,7 +8,7 @@ from typing import NamedTuple
 from benchmarks.pages.markup import Row, cell, duration, speed, table
 from benchmarks.pages.stored import find, load, select
 
-BESIDE_ITSELF = ("Job", "Baseline, also cqsa_arrays", "Relative speed")
+BESIDE_ITSELF = ("Job", "Baseline in cqsa_arrays", "Relative speed")
 
 
 class FinishedJob(NamedTuple):

@@ -42,47 +42,70 @@ def estimates() -> str:
     return table(("Hardware and dtype", *sizes), rows)
 
 
+def headline_row(result: str, task: str, time: str, comparison: str) -> tuple[str, ...]:
+    """Return a row of the README's table, with the hardware of its stored result."""
+    stored = load(result)
+    machine = stored["machine"]
+    if "gpu" in stored:  # a GPU is seldom at hand, so its figures can be several releases old
+        device = f"{hardware(result).removeprefix('NVIDIA ')}, version {machine['cqsa_arrays']}"
+    else:
+        device = f"{machine['cores']} cores"
+    return task, device, time, comparison
+
+
 def headline() -> str:
-    """Return the table of the README. Each row states its own conditions."""
-    density = find("skipping", call="density of 200,000 points, D = 2, h = 0.001")
-    volume = finished_job("billion_voxels", "clean.h5")
-    cpu = find("large_calls_cpu", call="4096 tokens, causal, float32")
+    """Return the table of the README: jobs on files, then calls that beat another library, then calls that lose."""
     gpu = read_dense_job()
-
-    def row(result: str, task: str, time: str, comparison: str) -> tuple[str, ...]:
-        stored = load(result)
-        machine = stored["machine"]
-        if "gpu" in stored:  # a GPU is seldom at hand, so its figures can be several releases old
-            device = f"{hardware(result)}, with version {machine['cqsa_arrays']}"
-        else:
-            device = f"{machine['cores']} CPU cores"
-        return task, device, time, comparison
-
+    volume = finished_job("billion_voxels", "clean.h5")
+    chunked = find("large_chunked", input="`chunks=True`")
+    contiguous = find("large_chunked", input="contiguous")
+    density = find("skipping", call="density of 200,000 points, D = 2, h = 0.001")
+    causal = find("large_calls_cpu", call="4096 tokens, causal, float32")
+    decoding = find("calls_cpu", call="decoding: one more key each call, from 512")
+    gradients = find("gpu_backward", call="gradients, bfloat16, D = 128, N = 32768")
     rows = [
-        row(
+        headline_row(
             "gpu_dense",
-            "Causal attention over 16.8 million tokens (dimension 64, float16), from an HDF5 file of 6 GiB "
-            "through 1 GiB of GPU memory, under CQS Divide",
+            "Causal attention by CQS Divide, 16.8 million tokens (float16, 6 GiB of HDF5), "
+            f"in 1 GiB of GPU memory and {gpu.peak_mib / 1024:.1f} GiB of RAM",
             duration(gpu.streamed_s),
-            f"with all arrays on the GPU: {duration(gpu.resident_s)}",
+            f"all arrays on the GPU: {duration(gpu.resident_s)}",
         ),
-        row(
+        headline_row(
             "billion_voxels",
-            "Denoising a billion voxels (1024³, patches of 3³ within 7³, float32) from HDF5, killed and resumed",
+            f"Denoising 1024³ voxels from HDF5, killed and resumed, in {volume.peak_mib} MiB of RAM",
             duration(volume.seconds, 2),
-            f"{volume.peak_mib} MiB of RAM",
+            "-",
         ),
-        row(
+        headline_row(
+            "large_chunked",
+            f"Window of 128 over 4 GiB in h5py's default chunks, one thread, in {chunked['peak MiB']} MiB of RAM",
+            duration(chunked["s"]),
+            f"contiguous file: {duration(contiguous['s'])}",
+        ),
+        headline_row(
             "skipping",
-            "Kernel density of 200,000 points in 2-D, narrow Gaussian, float64",
+            "Kernel density, 200,000 points in 2-D, narrow Gaussian",
             duration(density["ours, s"]),
-            f"scikit-learn's `KernelDensity`, which uses one core: {duration(density['peer, s'])}",
+            f"scikit-learn, one core: {duration(density['peer, s'])}",
         ),
-        row(
+        headline_row(
             "large_calls_cpu",
-            "Causal attention, 4 heads of 4096 tokens (dimension 64, float32)",
-            duration(cpu["ours, ms"] / 1e3),
-            f"PyTorch: {duration(cpu['peer, ms'] / 1e3)}",
+            "Causal attention, 4 heads of 4096 tokens",
+            duration(causal["ours, ms"] / 1e3),
+            f"PyTorch: {duration(causal['peer, ms'] / 1e3)}",
+        ),
+        headline_row(
+            "calls_cpu",
+            "**Slower:** decoding one token, 512 to 961 keys",
+            duration(decoding["ours, ms"] / 1e3, 2),
+            f"PyTorch: {duration(decoding['torch, ms'] / 1e3, 2)}",
+        ),
+        headline_row(
+            "gpu_backward",
+            "**Slower:** gradients, 32,768 tokens, bfloat16",
+            duration(gradients["ms"] / 1e3),
+            f"{gradients['fastest peer']}: {duration(gradients['peer ms'] / 1e3)}",
         ),
     ]
-    return grid(("Task", "Hardware", "Time", "Peak memory or comparison"), rows)
+    return grid(("Task", "Hardware", "Time", "For comparison"), rows)

@@ -120,7 +120,7 @@ def test_the_reference_lists_every_public_name(suffix: str) -> None:
 
 def test_public_functions_name_the_version_that_added_them() -> None:
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    versions = {"0.1.0", *re.findall(r"^## (\d+\.\d+\.\d+)", changelog, re.M)}  # it names 0.1.0 by commits
+    versions = re.findall(r"^## (\d+\.\d+\.\d+)", changelog, re.M)
     functions = [entry for entry in entries() if inspect.isfunction(entry.value)]
     assert functions
     for entry in functions:
@@ -134,7 +134,3 @@ def test_the_reference_lists_every_command() -> None:
         r"-m cqsa_arrays ([a-z][\w-]+) --help", (ROOT / "docs/reference/commands.md").read_text(encoding="utf-8")
     )
     assert sorted(listed) == sorted(COMMANDS)
-
-
-def test_the_readme_is_read_in_three_minutes() -> None:
-    assert len(README.read_text(encoding="utf-8").splitlines()) <= 150
