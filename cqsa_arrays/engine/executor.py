@@ -5,9 +5,8 @@ On a GPU the same loop runs ahead of the device: it waits until copies are queue
 
 from __future__ import annotations
 
-import itertools
+import threading
 import time
-from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 
@@ -89,7 +88,7 @@ def run(
                 resident.begin(work.group)
             if work.step is not None:  # None: the task only completes rows that see no key
                 with span("load blocks"):
-                    part = resident.load(work, _progress_callback(plan, work, pace, progress))
+                    part = resident.load(work, _PairCounter(plan, work, pace, progress))
                 ahead.request()  # after load(), which decides what this step evicts
                 pace.submitted(work.pairs(plan.problem.attention))
                 with span("compute"):
@@ -121,16 +120,23 @@ def run(
     )
 
 
-def _progress_callback(plan: Plan, work: Work, pace: Pace, progress: Progress) -> Callable[[Range], None]:
-    """Return a callback, for any thread, that counts the pairs of ``work`` when one head has finished some rows."""
-    heads = len(work.group.batch) * len(work.group.query_heads)
-    reports = itertools.count()
+class _PairCounter:
+    """The ``RowsDone`` of a part: it passes the pairs of finished rows to ``pace`` and ``progress``, in any thread."""
 
-    def done(rows: Range) -> None:
-        # Each head counts an equal share of the pairs of all heads, whose masks may differ. The heads report together,
-        # so the counter spreads the remainder of the division over them.
-        pairs = (work.pairs_of(plan.problem.attention, rows) + next(reports) % heads) // heads
-        pace.done(pairs)
-        progress.advance(pairs)
+    def __init__(self, plan: Plan, work: Work, pace: Pace, progress: Progress) -> None:
+        self._attention = plan.problem.attention
+        self._work = work
+        self._pace = pace
+        self._progress = progress
+        self._all_heads = len(work.group.batch) * len(work.group.query_heads)
+        self._remainder = 0
+        self._lock = threading.Lock()
 
-    return done
+    def __call__(self, rows: Range, heads: int = 1) -> None:
+        # Each head counts an equal share of the pairs of all heads, whose masks may differ. The remainder of that
+        # division goes to the next report, so that the total is exact.
+        shares = self._work.pairs_of(self._attention, rows) * heads
+        with self._lock:
+            pairs, self._remainder = divmod(shares + self._remainder, self._all_heads)
+        self._pace.done(pairs)
+        self._progress.advance(pairs)

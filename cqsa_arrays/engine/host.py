@@ -11,6 +11,7 @@ from typing import cast
 
 import numpy as np
 
+from ..kernels.base import ignore_rows
 from ..planner import Group, Plan
 from ..planner.enumeration import cpu_mixes_masks
 from ..planner.groups import COLUMNS
@@ -128,7 +129,7 @@ class HostResident(Resident):
                 columns=[block.of_heads(batch, key_heads) for block in part.columns],
                 whole=part.whole,
                 attention=group.share(self.problem.attention),
-                done=lambda rows: None,
+                done=ignore_rows,
             )
             self._kernel.accumulate(subpart, part_of_state(state, batch, query_heads))
         part.report(part.rows.tokens)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
+from ..kernels.base import RowsDone
 from ..planner import Group, Problem
 from ..planner.groups import COLUMNS, ROWS, WHOLE
 from ..planner.kernel import InputBlock, Part
@@ -37,7 +38,7 @@ class Resident(ABC):
                 for name in self.problem.along(along):
                     yield self.pages[name], self._needed(work, name, tokens)
 
-    def load(self, work: Work, done: Callable[[Range], None]) -> Part:
+    def load(self, work: Work, done: RowsDone) -> Part:
         """Return the blocks of ``work``. Those that are not resident are read."""
         assert work.step is not None
         query_chunk = self._block(work, ROWS, work.step.queries)

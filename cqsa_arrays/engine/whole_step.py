@@ -107,6 +107,10 @@ class HostStep:
         arrays_along: dict[Any, dict[str, Any]] = {ROWS: {}, COLUMNS: dict(sums), WHOLE: {}}
         for name, axis in problem.axes.items():
             arrays_along[axis][name] = inputs[name]
+
+        def count_rows(finished: Range, heads: int = 1) -> None:
+            progress.advance(len(finished) * heads)
+
         for group in self.groups:
             part = Part(
                 group=group,
@@ -114,7 +118,7 @@ class HostStep:
                 columns=[InputBlock(columns, self._share(arrays_along[COLUMNS], group, COLUMNS))],
                 whole=arrays_along[WHOLE],
                 attention=group.share(problem.attention),
-                done=lambda rows: progress.advance(len(rows)),
+                done=count_rows,
             )
             yield part, self._share(row_outputs, group, ROWS)
 

@@ -1,15 +1,25 @@
-"""The blocks of keys that all kernels take, on the CPU and on GPUs."""
+"""The blocks of keys that all kernels take, on the CPU and on GPUs, and how kernels report their progress."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from ..scoring.masking.base import IntervalMask, Mask
 from ..scoring.ranges import Range
+
+
+class RowsDone(Protocol):
+    """Hears that some ``heads`` have finished ``rows``. Heads are counted over all batch entries."""
+
+    def __call__(self, rows: Range, heads: int = 1, /) -> None: ...
+
+
+def ignore_rows(rows: Range, heads: int = 1) -> None:
+    """A ``RowsDone`` for work whose progress is reported elsewhere."""
 
 
 class KeyBlock(NamedTuple):

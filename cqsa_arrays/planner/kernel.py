@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any, Protocol, runtime_checkable
 
-from ..kernels.base import KeyBlock, StoredBlock
+from ..kernels.base import KeyBlock, RowsDone, StoredBlock
 from ..scoring.attention import Attention
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State
@@ -67,8 +67,8 @@ class InputBlock:
 class Part:
     """The work of one call of a kernel: some ``rows`` of a group of heads against blocks of ``columns``.
 
-    ``attention`` is that of the group. The kernel calls ``done(rows)``, from any thread, each time one head has
-    finished some rows. On the CPU, floats have the type of the arithmetic; on a GPU they are as stored.
+    ``attention`` is that of the group. The kernel calls ``done(rows, heads)``, from any thread, when that many heads
+    have finished some rows. On the CPU, floats have the type of the arithmetic; on a GPU they are as stored.
     """
 
     group: Group
@@ -76,12 +76,11 @@ class Part:
     columns: Sequence[InputBlock]  # in token order
     whole: Mapping[str, Any]
     attention: Attention
-    done: Callable[[Range], None]
+    done: RowsDone
 
     def report(self, rows: Range) -> None:
         """Say that all heads have finished some ``rows``."""
-        for _ in range(len(self.group.batch) * len(self.group.query_heads)):
-            self.done(rows)
+        self.done(rows, len(self.group.batch) * len(self.group.query_heads))
 
 
 class HostKernel(Protocol):

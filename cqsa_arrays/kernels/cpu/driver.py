@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import lru_cache
 
 import numpy as np
@@ -10,6 +9,7 @@ import numpy as np
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
+from ..base import RowsDone
 from .addresses import state_fields
 from .code import address_of, host_tile
 from .codegen.attend import attend_panels
@@ -33,8 +33,8 @@ EXP_FLOPS = 32
 READING_ROWS = 4
 # acc, m and l of a state; or the output, any log-sum-exp, and None.
 Targets = tuple[np.ndarray, np.ndarray | None, np.ndarray | None]
-# A callback that receives each range of rows that a head has finished.
-Done = Callable[[Range], None] | None
+# The callback for finished rows, if the caller wants to hear of them.
+Done = RowsDone | None
 
 
 @lru_cache
@@ -120,9 +120,12 @@ def compute(
 
 
 class ItemProgress:
-    """Reports each row of each head to ``done`` exactly once, in ranges that are as long as possible."""
+    """Reports each row of each head to ``done`` exactly once, in ranges that are as long as possible.
 
-    def __init__(self, done: Callable[[Range], None], inputs: Descriptor, item_rows: int) -> None:
+    Heads that have finished the same rows are reported together.
+    """
+
+    def __init__(self, done: RowsDone, inputs: Descriptor, item_rows: int) -> None:
         self._done = done
         self._heads = inputs.shape[0] * inputs.shape[1]
         self._item_rows = item_rows
@@ -135,13 +138,15 @@ class ItemProgress:
         self._reported = finished
         # Each run of new items within a head has two edges: its start and its stop.
         edges = np.diff(new.reshape(self._heads, -1), prepend=False, append=False).nonzero()[1]
-        for start, stop in sorted((self._rows.start + edges.reshape(-1, 2) * self._item_rows).tolist()):
-            self._done(Range(start, stop) & self._rows)
+        edge_count = new.size // self._heads + 1
+        runs, heads_of_runs = np.unique(edges[::2] * edge_count + edges[1::2], return_counts=True)
+        for run, heads in zip(runs.tolist(), heads_of_runs.tolist(), strict=True):
+            start, stop = (self._rows.start + edge * self._item_rows for edge in divmod(run, edge_count))
+            self._done(Range(start, stop) & self._rows, heads)
 
     def finish(self) -> None:
         """Report all rows that have not been reported yet."""
         if self._reported is not None:
             self.report(np.ones_like(self._reported))
             return
-        for _ in range(self._heads):
-            self._done(self._rows)
+        self._done(self._rows, self._heads)

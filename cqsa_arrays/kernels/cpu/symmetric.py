@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import cast
 
 import numpy as np
@@ -12,7 +12,7 @@ from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, Score
 from ...system.arithmetic import ceil_div
-from ..base import KeyBlock
+from ..base import KeyBlock, RowsDone
 from .addresses import state_fields
 from .code import address_of
 from .codegen.symmetric_ir import SymmetricCall, sum_tiles, write_rows
@@ -67,9 +67,8 @@ class SymmetricKernel:
         return offset, chunk.keys, chunk.values
 
     def accumulate(
-        self, rows: Range, blocks: Sequence[KeyBlock], state: BlockStatistics, attention: Attention,
-        done: Callable[[Range], None],
-    ) -> None:  # fmt: skip
+        self, rows: Range, blocks: Sequence[KeyBlock], state: BlockStatistics, attention: Attention, done: RowsDone
+    ) -> None:
         """Update the ``state`` of ``rows``. Rows must come in order, and ``blocks`` in the order of their steps.
 
         In the first step of a task, the rows' own chunk is the first block. In other steps it is the last block, and
@@ -122,11 +121,10 @@ class SymmetricKernel:
         reported = rows.start
 
         def report(stop: int) -> None:
-            """Report the rows before ``stop`` that have not been reported, once for each head."""
+            """Report the rows before ``stop`` that have not been reported, for all heads."""
             nonlocal reported
             if stop > reported:
-                for _ in range(heads):
-                    done(Range(reported, stop))
+                done(Range(reported, stop), heads)
                 reported = stop
 
         def progress(finished: np.ndarray) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from ...kernels.base import StoredBlock
+from ...kernels.base import StoredBlock, ignore_rows
 from ...kernels.cpu import driver, join, self_test, symmetric
 from ...kernels.cpu.code import address_of, host_tile
 from ...kernels.cpu.codegen.rows import suits
@@ -141,7 +141,7 @@ class HostAttention(PanelKernel):
         if keys >= step_keys:
             self.share([(part, state)], max_rows)
             return
-        segments = [replace(part, columns=blocks, done=lambda _: None) for blocks in _segments(part.columns, keys)]
+        segments = [replace(part, columns=blocks, done=ignore_rows) for blocks in _segments(part.columns, keys)]
         sums = BlockStatistics.empty((len(segments), batches, heads, rows), value_dim, tile.dtype)
         states = ({"acc": sums.acc[i], "m": sums.m[i], "l": sums.l[i]} for i in range(len(segments)))
         self.share(list(zip(segments, states, strict=True)), max_rows)

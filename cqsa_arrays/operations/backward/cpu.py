@@ -10,6 +10,7 @@ from itertools import product
 
 import numpy as np
 
+from ...kernels.base import ignore_rows
 from ...kernels.cpu.addresses import NO_ARRAY, array_fields, bytes_address, strided
 from ...kernels.cpu.code import address_of, host_tile
 from ...kernels.cpu.codegen.formula import program_of
@@ -164,8 +165,8 @@ class HostSums:
                 for inputs in launches(rows, key_blocks, attention, self._sizes.query_chunk):
                     self._launch(inputs, rows, blocks, None if by_tiles else done)
             if by_tiles and done:
-                for _ in np.ndindex(rows["q"].shape[:2]):  # once for each head
-                    done(rows.tokens)
+                batches, heads = rows["q"].shape[:2]
+                done(rows.tokens, batches * heads)
 
     def _launch(self, inputs: Descriptor, queries: InputBlock, keys: Sequence[InputBlock], done: Done) -> None:
         """Pack a ``GradientCall``, or a ``KeySumsCall`` if there are no values, and run its work items."""
@@ -197,7 +198,7 @@ class HostSums:
             call = KeySumsCall.layout.pack(*fields)
         # A rough estimate, for the thread pool.
         flops = batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS)
-        progress = ItemProgress(done or (lambda _: None), inputs, self._item_rows)
+        progress = ItemProgress(done or ignore_rows, inputs, self._item_rows)
         run_items(
             self._code.function, call, passed.size, self._sizes.threads, flops, LAYER_BYTES * inputs.layer_count,
             self._addresses, in_parts=False,

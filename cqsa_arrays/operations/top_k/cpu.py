@@ -8,6 +8,7 @@ from typing import NamedTuple, cast
 
 import numpy as np
 
+from ...kernels.base import ignore_rows
 from ...kernels.cpu.addresses import NO_ARRAY, strided
 from ...kernels.cpu.code import address_of, host_tile
 from ...kernels.cpu.codegen.panels import LAYER_BYTES
@@ -156,7 +157,7 @@ class HostTopK(PanelKernel):
         )  # fmt: skip
         flops = items * item_rows * keys * 2 * head_dim
         # Rows are done when all their shares are.
-        progress = ItemProgress(done or (lambda _: None), inputs, item_rows)
+        progress = ItemProgress(done or ignore_rows, inputs, item_rows)
         run_items(
             self._code.search, call, shares * items, threads, flops, LAYER_BYTES * inputs.layer_count, addresses,
             in_parts=False,

@@ -313,12 +313,19 @@ def test_nothing_to_do(rng, dtype):
     kernel = PoisonedKernel(dtype, rows=60, head_dim=4, value_dim=4, threads=2)
     state = BlockStatistics(before.acc.copy(), before.m.copy(), before.l.copy())
     told = []
-    kernel.accumulate(queries, 0, [], state, attention=attention_of(FULL, 1.0), done=told.append)
+    kernel.accumulate(
+        queries, 0, [], state, attention=attention_of(FULL, 1.0), done=lambda *report: told.append(report)
+    )
     assert same_bits(state, before)
-    assert sum(len(part) for part in told) == 2 * 60
+    assert sum(len(part) * heads for part, heads in told) == 2 * 60
     none = BlockStatistics.empty((1, 2, 0), 4, dtype)
     kernel.accumulate(
-        queries[:, :, :0], 0, blocks_of(keys, values), none, attention=attention_of(0, 1.0), done=told.append
+        queries[:, :, :0],
+        0,
+        blocks_of(keys, values),
+        none,
+        attention=attention_of(0, 1.0),
+        done=lambda *report: told.append(report),
     )
     kernel.close()
 

@@ -58,8 +58,8 @@ def test_each_row_is_told_once_and_only_when_it_is_finished(rows, threads, repor
     queries, blocks = problem("float32", rows=rows)
     state, told, finished = BlockStatistics.empty(queries.shape[:3], 24, "float32"), np.zeros(rows, int), []
 
-    def done(part):
-        told[part.start - 1000 : part.stop - 1000] += 1
+    def done(part, heads):
+        told[part.start - 1000 : part.stop - 1000] += heads
         assert (told <= (state.l > 0).sum((0, 1))).all()
         finished.append((state.l > 0).all())
 
@@ -145,7 +145,7 @@ def test_an_error_in_a_report_reaches_the_caller_and_the_kernel_works_on(dtype, 
     wanted = run_fast(queries, 0, blocks, **ARGUMENTS)
     kernel = PoisonedKernel(dtype, rows=900, head_dim=24, value_dim=24, threads=threads)
 
-    def done(part):
+    def done(part, heads):
         if failing is None or next(calls) == failing:
             raise DoneError(part)
 

@@ -95,7 +95,7 @@ def test_a_call_of_one_thread_leaves_the_helpers_to_others(own_pool, monkeypatch
     """Many threads finalize rows behind the kernel, which would otherwise start its helpers in each pool."""
     monkeypatch.setattr(thread_pool, "SLICE_NS", 0)
     inputs, is_idle = inputs_of(4, 1), []
-    with_progress(1, inputs, np.empty_like(inputs[0]), lambda _: is_idle.append(own_pool in thread_pool._IDLE))
+    with_progress(1, inputs, np.empty_like(inputs[0]), lambda *_: is_idle.append(own_pool in thread_pool._IDLE))
     assert set(is_idle) == {True}
 
 
@@ -115,7 +115,7 @@ def test_without_new_threads_the_caller_computes_alone(monkeypatch) -> None:
 
 @pytest.mark.parametrize("threads", [1, 3])
 def test_after_an_interrupt_nothing_is_written(own_pool, threads, monkeypatch) -> None:
-    def interrupt(rows) -> None:
+    def interrupt(rows, heads) -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr(thread_pool, "SLICE_NS", 0)

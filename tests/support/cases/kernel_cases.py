@@ -37,7 +37,7 @@ TOLERANCE = {"float32": 1e-6, "float64": 2e-14}
 FIELDS = ("acc", "m", "l")
 
 
-def nothing(_part):
+def nothing(_part, _heads=1):
     """A ``done`` for runs that do not ask."""
 
 
@@ -141,10 +141,10 @@ def run_fast(queries, query_start, blocks, *, diagonal, scale, state=None, threa
     )
     told, lock = [], threading.Lock()
 
-    def count(part):
+    def count(part, heads=1):
         with lock:
-            told.append(part)
-        done(part)
+            told.extend([part] * heads)
+        done(part, heads)
 
     try:
         kernel.accumulate(
