@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterator, Sequence
 
 import h5py
@@ -11,9 +12,10 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
 from ...system.errors import StorageError
-from ...system.maps import allocate
+from ...system.maps import allocate, heap_bytes
 from ...system.workers import reusable_workers
-from ..dtypes import check_widening, copy_elements
+from ..boxes.tiles import tile_shape
+from ..dtypes import SLICE_BYTES, check_widening, copy_elements
 from ..layout import Shape4
 from ..rawfile import RawFile, coalesce
 from ..reading.chunk_cache import Box, is_tall
@@ -174,12 +176,18 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
             rows = ChunkGrid(self.shape, None, self.dtype.itemsize, token_major=self.token_major)
             self.whole_cell = self.cell
             self.cell = rows.cell
-            self._box_bytes = min(row_bytes, rows.box_bytes + STRIP_BYTES)
-            self._staged_grid = rows
-            self._reads_strips |= rows.cell[:2] != self._grid.cell[:2]  # rows would cut across the chunks
+            self._reads_strips |= not self.layout.has_rows
+            self._staged_grid = rows if self._reads_strips else self._pieces_of_chunks()
+            self._box_bytes = min(row_bytes, max(rows.box_bytes, self._staged_grid.box_bytes) + STRIP_BYTES)
         if chunks.is_cached and row_bytes > self._chunk_cache_bytes:  # each block would evict the chunks of the next
             self._cache_on_demand(self._grid.cell, MAX_PLAIN_WASTE)
             self._box_bytes = max(self._box_bytes, chunks.chunk_bytes)
+
+    def _pieces_of_chunks(self) -> ChunkGrid:
+        """Return a grid of small boxes, each of which is one run of a chunk of whole rows."""
+        piece = tile_shape(self.layout.order(self._grid.cell), self.dtype.itemsize, max_bytes=SLICE_BYTES)
+        chunk = self.layout.logical_shape(piece)
+        return ChunkGrid(self.shape, chunk, self.dtype.itemsize, token_major=self.token_major)
 
     @property
     def _thread_bytes(self) -> int:
@@ -215,7 +223,7 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         elif not self._inflate(wanted, as_stored, self._threads):
             grid = self._staged_grid
             stage_bytes = min(grid.box_bytes, len(batch) * len(heads) * len(tokens) * grid.row_bytes)
-            stage = allocate(stage_bytes // self.dtype.itemsize, self.dtype)
+            stage = _new_stage(stage_bytes, self.dtype)
             for box, target in grid.targets(batch, heads, tokens, out):
                 copy_elements(target, self._read_box((*box, Range(0, self.shape[3])), stage))
         self.bytes_read += out.size * self.dtype.itemsize
@@ -254,7 +262,7 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         layout = self._stored.layout
         _, _, tokens, _ = box
         count = [len(axis) for axis in layout.order(box)]
-        block = stage[: int(np.prod(count))].reshape(count)
+        block = stage[: math.prod(count)].reshape(count)
         self._read_slab(layout.order(box), block, f"tokens {tokens.start} to {tokens.stop}")
         return layout.logical(block)
 
@@ -290,6 +298,13 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
             requested |= new_extents
             yield from coalesce(map(self._map.span, new_extents - previous))
         self._read_ahead = requested
+
+
+def _new_stage(size_bytes: int, dtype: np.dtype) -> np.ndarray:
+    """Return a buffer for one read. A small map would get no huge page, and its page faults outlast the read."""
+    if size_bytes <= SLICE_BYTES:
+        return heap_bytes(size_bytes).view(dtype)
+    return allocate(size_bytes // dtype.itemsize, dtype)
 
 
 def open_dataset(stored: StoredArray, locking: bool | str | None) -> h5py.Dataset:

@@ -19,7 +19,7 @@ from ..flat import raw
 from ..metadata.netcdf import is_variable, unwritten_element
 from ..opening.signatures import refuse_other_format
 from ..reading.strides import copy_rows
-from .strips import PlainChunks, has_whole_rows
+from .strips import LONG_RUN_BYTES, PlainChunks, has_whole_rows, run_elements
 
 METADATA_CACHE_BYTES = 96 << 10
 """Maximum size of HDF5's cache for the structure of a file, counted as stored; the default is up to 32 MiB. In memory
@@ -110,7 +110,8 @@ def read_slab(
         return
     if reader.chunks and set(step) == {1}:
         box = tuple(Range(first, first + n) for first, n in zip(start, lengths, strict=True))
-        is_direct = has_whole_rows(box, reader.chunks) and reader.can_fill(box, out)
+        is_long_run = run_elements(box, reader.chunks) * dtype.itemsize >= LONG_RUN_BYTES
+        is_direct = (is_long_run or has_whole_rows(box, reader.chunks)) and reader.can_fill(box, out)
         if not is_direct and not dataset.id.get_create_plist().get_nfilters():
             reader.read_strips(box, out)
             return

@@ -21,6 +21,8 @@ STRIP_BYTES = 256 << 10
 CALL_BYTES = 96 << 10
 RUN_BYTES = 2 << 10
 CACHED_RUN_BYTES = 64
+# HDF5 reads runs of this size straight to their places sooner than they are copied out of strips.
+LONG_RUN_BYTES = 16 << 10
 # A chunk at the edge of an array is read whole only up to this size, because the budget must hold it.
 MAX_EDGE_CHUNK_BYTES = 16 << 20
 
@@ -116,6 +118,20 @@ def has_whole_rows(box: Box, chunk: Shape) -> bool:
     """
     long_axis = next((axis for axis, indices in enumerate(box) if len(indices) > 1), len(box))
     return _is_one_chunk_wide(box, chunk, long_axis)
+
+
+def run_elements(box: Box, chunk: Shape) -> int:
+    """Return the most elements of ``box`` that are adjacent both in a ``chunk`` and in an array of the box's shape.
+
+    >>> run_elements((Range(0, 4), Range(0, 2048), Range(0, 64)), (4, 1024, 64))
+    65536
+    """
+    elements = 1
+    for indices, length in zip(reversed(box), reversed(chunk), strict=True):
+        elements *= min(len(indices), length)
+        if len(indices) != length or indices.start % length:
+            break
+    return elements
 
 
 def _is_one_chunk_wide(box: Box, chunk: Shape, long_axis: int) -> bool:

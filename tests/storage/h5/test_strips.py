@@ -18,7 +18,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import as_source, full_hash
 from cqsa_arrays.storage.boxes.tiles import intersection, key_of, shape_of
-from cqsa_arrays.storage.h5 import slabs, strips
+from cqsa_arrays.storage.h5 import chunked, slabs, strips
 
 MIB = 1 << 20
 COUNTERS = Path("/proc/self/io")
@@ -132,15 +132,35 @@ def test_default_chunks_take_few_system_calls(write, shape):
         assert read_calls() - before < x.nbytes // 1000
 
 
-@pytest.mark.parametrize("chunk_tokens", [8192, 40_000])
-def test_chunks_of_whole_rows_are_not_divided_into_strips(chunk_tokens, monkeypatch):
-    """Choosing and copying strips would only add time, also if the elements are converted."""
-    x = normal((40_000, 64)).astype("f2")
+@pytest.mark.parametrize(
+    ("layout", "shape", "chunk"),
+    [
+        ("nd", (40_000, 64), (8192, 64)),
+        ("nd", (40_000, 64), (40_000, 64)),
+        ("hnd", (4, 10_000, 64), (4, 1024, 64)),
+        ("hnd", (4, 10_000, 64), (4, 9000, 64)),
+        ("nhd", (20_000, 4, 64), (20_000, 2, 64)),
+    ],
+)
+def test_chunks_of_whole_rows_need_neither_strips_nor_new_pages(layout, shape, chunk, monkeypatch):
+    """Both would only add time, even if the elements are converted."""
+    x = normal(shape).astype("f2")
     with h5py.File("x.h5", "w") as file:
-        file.create_dataset("x", data=x, chunks=(chunk_tokens, 64))
+        file.create_dataset("x", data=x, chunks=chunk)
     monkeypatch.delattr(slabs._SlabReader, "read_strips")
-    with closing(cqsa.open("x.h5:/x").source()) as source:
-        assert np.array_equal(read(source, "f4")[0, 0], x)
+    monkeypatch.delattr(chunked, "allocate")
+    with closing(cqsa.open("x.h5:/x", layout=layout).source()) as source:
+        assert np.array_equal(source.layout.physical(read(source, "f4")), x)
+        assert source.staging_bytes(np.dtype("f4")) < 2 * MIB
+
+
+def test_large_chunks_with_the_tokens_last_are_read_in_little_memory():
+    x = normal((64, 40_000)).astype("f2")
+    with h5py.File("x.h5", "w") as file:
+        file.create_dataset("x", data=x, chunks=x.shape)
+    with closing(cqsa.open("x.h5:/x").T.source()) as source:
+        assert np.array_equal(read(source, "f4")[0, 0], x.T)
+        assert source.staging_bytes(np.dtype("f4")) < 2 * MIB
 
 
 def test_the_budget_does_not_grow_with_chunks_without_filters():
