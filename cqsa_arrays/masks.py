@@ -12,14 +12,14 @@ from numpy.typing import NDArray
 
 from .scoring.expressions.tree import Node, Table
 from .scoring.masking import intervals as masks
-from .scoring.masking.algebra import per_head
 from .scoring.masking.base import ANY, FAR, Mask, building_mask
 from .scoring.masking.condition import Condition
 from .scoring.masking.diagonals import has_one_layer
 from .scoring.masking.entry_bands import MAX_LIMIT, EntryBands, EntryCall, Limits, limits_of
+from .scoring.masking.entry_segments import segments_of_entries
 from .scoring.masking.head_masks import head_masks
 from .scoring.masking.intervals import MAX_REACH, Causal, Window
-from .scoring.masking.patterns import common_segments, first_tokens, visible_blocks
+from .scoring.masking.patterns import first_tokens, visible_blocks
 from .scoring.masking.segment_ids import remember_ids
 from .scoring.ranges import Range
 from .scoring.recipes import keeps_labels
@@ -216,10 +216,8 @@ def segments(query_ids: Any, key_ids: Any = None) -> Mask:
     """
     queries = _ids(query_ids, "query_ids")
     keys = queries if key_ids is None else _ids(key_ids, "key_ids")
-    batch = _batch_size(query_ids=queries, key_ids=keys)
-    intervals, is_exact = per_head(
-        lambda b, _: common_segments(queries[b % len(queries)], keys[b % len(keys)]), batch, 1
-    )
+    _batch_size(query_ids=queries, key_ids=keys)  # refuses different ones
+    intervals, is_exact = segments_of_entries(queries, keys)
     if is_exact:
         if not has_one_layer(intervals):  # beside a window in a grid, kernels compare the ids instead
             remember_ids(intervals, queries, keys)

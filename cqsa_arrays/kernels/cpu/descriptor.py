@@ -12,7 +12,7 @@ from ...scoring.attention import Attention
 from ...scoring.masking.band import Band
 from ...scoring.masking.base import IntervalMask, Mask
 from ...scoring.masking.condition import grid_of
-from ...scoring.masking.entry_bands import EntryBands
+from ...scoring.masking.entry_bands import EntryTables
 from ...scoring.masking.grid import GridWindow
 from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Full, PiecewiseMask
@@ -104,8 +104,9 @@ class Descriptor:
 
         Masks of heads are padded with empty layers, so that all have the same number.
         """
-        if type(mask) is EntryBands:
-            return self._layers_of_entries(mask), 1, 1, 0
+        if isinstance(mask, EntryTables):
+            count = int(mask.layer_counts.max())
+            return self._layers_of_entries(mask, count), count, count, 0
         grid = grid_of(mask)
         if grid is not None:
             return self._layers_of_grid(grid, Range(start, start + rows)), len(grid.layers), 0, 0
@@ -120,8 +121,8 @@ class Descriptor:
         head_stride = count if mask.by_head else 0
         return self._keep(padded), count, batch_stride, head_stride
 
-    def _layers_of_entries(self, mask: EntryBands) -> int:
-        """Return the address of a ``Layer`` for each batch entry."""
+    def _layers_of_entries(self, mask: EntryTables, count: int) -> int:
+        """Return the address of ``count`` ``Layer`` records for each batch entry."""
         pieces, counts = mask.joined_tables
         field_stride, piece_stride = pieces.strides
         records = np.empty((len(counts), 4), np.int64)
@@ -129,7 +130,11 @@ class Descriptor:
         records[:, 1] = counts
         records[:, 2:] = field_stride, piece_stride
         self._owners.append(pieces)
-        return self._keep(records.tobytes())
+        if len(records) == mask.shape[0] * count:
+            return self._keep(records.tobytes())
+        padded = np.tile(np.frombuffer(_NO_KEYS, np.int64), (mask.shape[0], count, 1))
+        padded[np.arange(count) < mask.layer_counts[:, None]] = records
+        return self._keep(padded.tobytes())
 
     def _layers_of_grid(self, grid: GridWindow, rows: Range) -> int:
         """Return the address of a ``Layer`` for each line of the window."""

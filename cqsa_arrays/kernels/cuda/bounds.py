@@ -13,6 +13,7 @@ from ...scoring.masking.band import Band, Line
 from ...scoring.masking.base import FAR, IntervalMask, Mask
 from ...scoring.masking.condition import intervals_of
 from ...scoring.masking.entry_bands import EntryBands
+from ...scoring.masking.entry_layers import EntryLayers
 from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.ranges import Range
 from ...system.caches import plan_cache
@@ -63,6 +64,8 @@ def _head_bounds(mask: HeadMasks, number: int, rows: Range) -> Bounds:
     are_diagonals = _has_only_diagonals(mask)
     if isinstance(mask, EntryBands):
         return Bounds(mask.bounds(Range(0, 1) if are_diagonals else rows)[:, :, None], are_diagonals)
+    if isinstance(mask, EntryLayers):
+        return Bounds(mask.bounds(number, rows)[:, :, None])
     array = np.empty((2, *mask.shape, 1 if are_diagonals else len(rows)), np.int64)
     bounds_by_mask: dict[Mask, NDArray[np.int64]] = {}  # many batch entries have the same mask
     for batch, head in np.ndindex(array.shape[1:3]):
@@ -85,6 +88,8 @@ _cached_head_bounds = plan_cache(maxsize=2)(_head_bounds)
 def _has_only_diagonals(mask: HeadMasks) -> bool:
     if isinstance(mask, EntryBands):
         return mask.has_only_diagonals
+    if isinstance(mask, EntryLayers):
+        return False
     return all(diagonals_of(layer) for row in mask.masks for head_mask in row for layer in head_mask.layers)
 
 

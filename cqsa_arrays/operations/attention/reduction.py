@@ -30,6 +30,7 @@ from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import intervals_of, is_computed
 from ...scoring.masking.diagonals import Diagonals, diagonals_of, mask_obstacle
 from ...scoring.masking.entry_bands import EntryBands
+from ...scoring.masking.entry_layers import EntryLayers
 from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.masking.intervals import Causal, Full, Layers, Pieces, Window
 from ...scoring.state_layout import Field, State
@@ -56,7 +57,7 @@ else:
 # Longer vectors need a plan. After a whole call the threads keep their scratch, which would be many megabytes.
 MAX_DIM = 1024
 # Other masks take memory for the bounds of each row.
-TABULATED_MASKS = frozenset((Full, Causal, Window, Pieces, Layers, HeadMasks, EntryBands))
+TABULATED_MASKS = frozenset((Full, Causal, Window, Pieces, Layers, HeadMasks, EntryBands, EntryLayers))
 _INPUTS = Input("q", ROWS), Input("k", COLUMNS), Input("v", COLUMNS)
 
 

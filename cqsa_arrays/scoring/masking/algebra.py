@@ -16,9 +16,10 @@ from itertools import product
 import numpy as np
 
 from ..ranges import Range
-from . import tables
+from . import joined_tables, tables
 from .base import ANY, Mask, common_sizes
-from .entry_bands import EntryBands, EntryCall, limits_of
+from .entry_bands import MAX_LIMIT, EntryBands, EntryCall, limits_of
+from .entry_layers import MAX_ENTRY_PIECES, EntryLayers, JoinedLayers
 from .grid import GridWindow
 from .head_masks import HeadMasks, head_masks
 from .intervals import Full, PiecewiseMask, layered, piecewise
@@ -53,6 +54,9 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
         if first_limits and second_limits:
             call = EntryCall(_common_entry, (one, other))
             return Outline(EntryBands(first_limits & second_limits, (batch, heads, queries, keys), call), True)
+        common = _common_layers(one, other, batch.start)
+        if common is not None:
+            return Outline(EntryLayers(common, (queries, keys)), True)
 
     if (batch, heads) != (ANY, ANY) and is_listed(one) and is_listed(other):  # head by head, each distinct pair once
         combine = cache(lambda a, b: combined(operation, layered(a.layers), layered(b.layers)))
@@ -77,6 +81,44 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
     if len(first) <= FEW_LAYERS:
         return Outline(_union(first, second, tokens), True)
     return Outline(_union(fewer, more, tokens), True)
+
+
+def _common_layers(one: Mask, other: Mask, batch: int) -> JoinedLayers | None:
+    """Intersect the masks of all batch entries at once. Return None if they must be combined one by one."""
+    if not any(map(_fixes_tokens, (one, other))):
+        return None
+    first, second = _joined_layers(one), _joined_layers(other)
+    if first is None or second is None:
+        return None
+    fewer = np.minimum(first.layer_counts, second.layer_counts)
+    layer_pairs = first.layer_counts * second.layer_counts
+    if ((fewer > _CHEAP_LAYERS) & (layer_pairs > _MAX_LAYER_PAIRS)).any():
+        return None
+    entry_pieces = int(layer_pairs.mean() * (first.table_pieces + second.table_pieces))
+    if entry_pieces > MAX_ENTRY_PIECES:
+        return None
+    return JoinedLayers.in_slices(lambda entries: first.among(entries) & second.among(entries), batch, entry_pieces)
+
+
+def _fixes_tokens(mask: Mask) -> bool:
+    """Whether all batch entries of a mask allow the same single number of queries, and of keys, as segments do."""
+    _, _, queries, keys = mask.sizes
+    return isinstance(mask, EntryLayers) or (not mask.by_batch and len(queries) == len(keys) == 1)
+
+
+def _joined_layers(mask: Mask) -> JoinedLayers | None:
+    """Return the layers of each batch entry, or of one for all; None for masks of other kinds, or with huge numbers."""
+    if isinstance(mask, EntryLayers):
+        return mask.joined
+    if isinstance(mask, EntryBands):
+        return JoinedLayers(mask.joined_tables[0], mask.layer_counts)
+    layers = _layers(mask)
+    if not layers or sum(layer.table.shape[1] for layer in layers) > MAX_ENTRY_PIECES:
+        return None
+    pieces = np.concatenate([layer.table for layer in layers], axis=1)
+    if ((abs(pieces) >= MAX_LIMIT) & (abs(pieces) != tables.END)).any():
+        return None
+    return JoinedLayers(pieces, np.array([len(layers)]))
 
 
 def _with_grid(operation: str, one: Mask, other: Mask) -> Outline:
@@ -115,6 +157,12 @@ def transposed(mask: Mask) -> Outline:
     if isinstance(mask, EntryBands) and mask.limits.low is None:
         call = EntryCall(_transposed_entry, (mask,))
         return Outline(EntryBands(mask.limits.transposed(), (batch, heads, keys, queries), call), True)
+    if isinstance(mask, EntryLayers):
+        pieces, falls = joined_tables.transposed(mask.joined.pieces)
+        if not falls.any():
+            return Outline(
+                EntryLayers(JoinedLayers(pieces, mask.layer_counts).without_empty_layers(), (keys, queries)), True
+            )
     if (batch, heads) != (ANY, ANY) and is_listed(mask):
         return per_head(lambda b, h: transposed(mask.of(b, h)), batch.start or 1, heads.start or 1)
     layers = _layers(mask)
@@ -140,8 +188,10 @@ def is_listed(mask: Mask) -> bool:
 
 def _layers(mask: Mask) -> list[PiecewiseMask]:
     """Return the layers if they are tables, and the same for all heads; else none."""
+    if mask.by_batch or mask.by_head:
+        return []
     layers = [layer for layer in mask.layers if isinstance(layer, PiecewiseMask)]
-    return [] if mask.by_batch or mask.by_head or len(layers) < len(mask.layers) else layers
+    return [] if len(layers) < len(mask.layers) else layers
 
 
 def _common(one: PiecewiseMask, other: PiecewiseMask) -> PiecewiseMask:

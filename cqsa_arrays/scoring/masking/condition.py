@@ -22,6 +22,7 @@ from ..ranges import Range
 from . import algebra
 from .base import IntervalMask, Mask, Operators, Sizes, joined
 from .entry_bands import EntryBands
+from .entry_layers import EntryLayers
 from .grid import GridWindow
 from .head_masks import HeadMasks
 from .intervals import Causal, Full
@@ -276,6 +277,8 @@ def causal_offsets(mask: Mask) -> tuple[int, ...]:
             return tuple(mask.call.arguments[0])
         if "_causal_offsets" in vars(mask) or not mask.may_be_causal:
             return tuple(vars(mask).get("_causal_offsets", ()))
+    if isinstance(mask, EntryLayers):  # its entries fit one number of tokens, so none is a ``Causal``
+        return tuple(vars(mask).get("_causal_offsets", ()))
     masks = [row[0] for row in mask.masks] if isinstance(mask, HeadMasks) and not mask.by_head else [mask]
     offsets = tuple(entry.offset for entry in masks if isinstance(entry, Causal))
     return offsets if len(offsets) == len(masks) else vars(mask).get("_causal_offsets", ())

@@ -118,7 +118,7 @@ def _condition_obstacle(condition: Node) -> str:
 def has_one_layer(mask: Mask) -> bool:
     """Whether a mask is made of tables, and shows each query at most one interval of keys."""
     if isinstance(mask, EntryTables):
-        return True
+        return bool(mask.layer_counts.max() == 1)
     if isinstance(mask, HeadMasks):  # its own layers are envelopes, which take long to compute
         return all(len(head_mask.layers) == 1 for row in mask.masks for head_mask in row)
     return is_listed(mask) and len(mask.layers) == 1

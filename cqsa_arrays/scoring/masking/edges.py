@@ -11,12 +11,14 @@ from itertools import product
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ...system.caches import plan_cache
 from ..ranges import Range
-from . import tables
+from . import joined_tables, tables
 from .base import ANY, IntervalMask, Mask
 from .entry_bands import EntryTables
+from .entry_layers import EntryLayers, JoinedLayers
 from .head_masks import HeadMasks
 from .intervals import PiecewiseMask
 from .patterns import TILE, Integers, consecutive
@@ -94,7 +96,7 @@ def is_scattered(mask: Mask) -> bool:
 
     Each layer is a pass over all rows, in which a thread block computes all keys between the intervals of its rows.
     """
-    if isinstance(mask, EntryTables):
+    if isinstance(mask, EntryTables) and not isinstance(mask, EntryLayers):
         return False
     if len(mask.layers) == 1 and not isinstance(mask, HeadMasks):  # the usual case, which needs no hash of the mask
         layer = mask.layers[0]
@@ -105,12 +107,14 @@ def is_scattered(mask: Mask) -> bool:
 
 @plan_cache(maxsize=8)  # the planner asks for each candidate
 def _is_scattered(mask: Mask) -> bool:
+    if isinstance(mask, EntryLayers):
+        return _has_scattered_entry(mask.joined)
     if isinstance(mask, HeadMasks):
         return any(is_scattered(head_mask) for head_mask in dict.fromkeys(each for row in mask.masks for each in row))
     layers = [layer.table for layer in mask.layers if isinstance(layer, PiecewiseMask)]
     if len(layers) < len(mask.layers):
         return False
-    if sum(map(_has_rectangle, layers)) > _MAX_BLOCK_LAYERS:
+    if sum(bool(_are_rectangles(table).any()) for table in layers) > _MAX_BLOCK_LAYERS:
         return True
 
     # Where a layer jumps from one piece to the next, a thread block computes the keys between the two.
@@ -129,7 +133,30 @@ def _is_scattered(mask: Mask) -> bool:
     return bool(hidden_pairs > _MAX_HIDDEN_SHARE * visible_pairs)
 
 
-def _has_rectangle(table: Table) -> bool:
-    """Whether a piece with constant bounds shows keys."""
+def _has_scattered_entry(joined: JoinedLayers) -> bool:
+    """Whether the mask of any batch entry ``is_scattered``."""
+    pieces = joined.pieces
+    first_tables = joined.table_borders[:-1]
+    has_rectangle = np.logical_or.reduceat(_are_rectangles(pieces), joined.piece_borders[:-1])
+    if np.add.reduceat(has_rectangle, first_tables, dtype=np.int64).max() > _MAX_BLOCK_LAYERS:
+        return True
+
+    table_entries = joined.table_entries
+    last_starts = np.maximum.reduceat(pieces[tables.START], joined.piece_borders[first_tables])
+    row_limits = (last_starts.clip(0) + TILE)[table_entries[joined_tables.owners(pieces)]]
+    piece_ends = np.minimum(joined_tables.ends(pieces), row_limits)
+    (first_rows, row_stops), keys, _, owners = joined_tables.rectangles(pieces, piece_ends)
+    low, high = keys.clip(0).astype(float)
+    gaps = np.maximum(low[1:] - high[:-1], low[:-1] - high[1:]).clip(0)
+    is_near = (owners[1:] == owners[:-1]) & (first_rows[1:] - row_stops[:-1] < TILE)
+    entries = table_entries[owners]
+    hidden_pairs = TILE * np.bincount(entries[1:], gaps * is_near, minlength=len(first_tables))
+    visible_pairs = np.bincount(entries, (row_stops - first_rows) * (high - low), minlength=len(first_tables))
+    return bool((hidden_pairs > _MAX_HIDDEN_SHARE * visible_pairs).any())
+
+
+def _are_rectangles(pieces: Table) -> NDArray[np.bool_]:
+    """Return for each piece whether it has constant bounds and shows keys."""
     (low, low_slope), (high, high_slope) = LOW, HIGH
-    return bool(((table[low_slope] == 0) & (table[high_slope] == 0) & (table[low] < table[high])).any())
+    are_constant: NDArray[np.bool_] = (pieces[low_slope] == 0) & (pieces[high_slope] == 0)
+    return are_constant & (pieces[low] < pieces[high])

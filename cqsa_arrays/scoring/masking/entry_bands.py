@@ -15,11 +15,11 @@ from numpy.typing import NDArray
 
 from ...system.caches import lazy_attribute
 from ..ranges import Range
-from . import tables
+from . import joined_tables, tables
 from .base import ANY, IntervalMask, Mask, Sizes
 from .head_masks import HeadMasks
 from .intervals import PiecewiseMask, piecewise
-from .tables import END, MAX_TOKENS, NOTHING, Table
+from .tables import END, MAX_TOKENS, NOTHING, SLICE_PIECES, Table
 
 # The finite numbers of ``Limits`` are smaller than this, so that no sum of them comes near ``END``.
 MAX_LIMIT = 1 << 56
@@ -114,7 +114,7 @@ def _of_entry(argument: Any, entry: int) -> Any:
 
 
 class EntryTables(HeadMasks):
-    """The masks of several batch entries, each of one layer, whose tables lie in one array.
+    """The masks of several batch entries, whose tables lie in one array.
 
     ``call`` makes the mask of an entry when it is needed, for example for a record. This object equals the
     ``HeadMasks`` of all of them, and is pickled as that.
@@ -127,7 +127,12 @@ class EntryTables(HeadMasks):
     @property
     @abstractmethod
     def joined_tables(self) -> tuple[Table, NDArray[np.int64]]:
-        """The tables of all entries side by side, and the number of pieces of each."""
+        """The tables of all entries side by side, and the number of pieces of each table."""
+
+    @property
+    def layer_counts(self) -> NDArray[np.int64]:
+        """The number of tables of each entry. A subclass whose entries have several also overrides ``layers``."""
+        return np.ones(self.shape[0], np.int64)
 
     @property
     @abstractmethod
@@ -158,14 +163,14 @@ class EntryTables(HeadMasks):
         pieces, ends = self._pieces
         if self.shape[0] * len(queries) * len(keys) >= 1 << 62:  # the sum may overflow int64
             pieces = pieces.astype(object)
-        return tables.pairs_of_pieces(pieces, ends, queries, keys)
+        slices = Range(0, len(ends)).split(SLICE_PIECES)
+        return sum(tables.pairs_of_pieces(pieces[:, some.slice], ends[some.slice], queries, keys) for some in slices)
 
     @lazy_attribute
     def _pieces(self) -> tuple[Table, Table]:
         """The pieces of all entries, and the row at which each ends."""
         pieces, _ = self.joined_tables
-        next_starts = np.append(pieces[tables.START, 1:], -END)
-        return pieces, np.where(next_starts == -END, MAX_TOKENS, next_starts)  # each table begins at -END
+        return pieces, joined_tables.ends(pieces)
 
     @lazy_attribute
     def _hash(self) -> int:
@@ -190,7 +195,8 @@ class EntryTables(HeadMasks):
         return twin
 
     def __reduce__(self) -> tuple[Any, ...]:
-        attached = {name: vars(self)[name] for name in ("_causal_offsets", "_label_recipe") if name in vars(self)}
+        names = "_causal_offsets", "_label_recipe", "_factors"
+        attached = {name: vars(self)[name] for name in names if name in vars(self)}
         return HeadMasks, (self.masks,), attached
 
 

@@ -21,6 +21,8 @@ FEW_LAYERS = 8
 NEAR_KEYS = 32
 # Inexact intervals are shared by groups of about this many rows.
 TILE = 128
+# They may grow by this factor if their bounds then never fall.
+MAX_WIDENING = 1.25
 _MAX_RECTANGLES = 1 << 22
 
 
@@ -67,10 +69,10 @@ def common_segments(query_ids: Integers, key_ids: Integers) -> Outline:
     groups, _ = runs_of(row_starts // TILE)  # the first run of rows in each tile
     low = np.minimum.reduceat(np.where(counts, low.take(first, mode="clip"), END), groups)
     high = np.maximum.reduceat(np.where(counts, high[last - 1], -END), groups)
-    # Bounds that never fall have a transpose of one layer. Use them if they add at most a quarter of the keys.
+    # Bounds that never fall have a transpose of one layer. Use them if they add few keys.
     rising_low = np.minimum.accumulate(low[::-1])[::-1]
     rising_high = np.maximum.accumulate(high)
-    if (rising_high - rising_low).clip(0).sum() <= 1.25 * (high - low).clip(0).sum():
+    if (rising_high - rising_low).clip(0).sum() <= MAX_WIDENING * (high - low).clip(0).sum():
         low, high = rising_low, rising_high
     return Outline(piecewise(table_of(row_starts[groups], low, high), tokens), False)
 

@@ -50,7 +50,7 @@ def simplified(table: Table) -> Table:
     ends = _ends(table)
     for some in Range(0, len(ends)).split(SLICE_PIECES):
         pieces = table[:, some.slice]
-        start, end = _rows_with_keys(pieces, ends[some.slice])
+        start, end = rows_with_keys(pieces, ends[some.slice])
         pieces[1:, start >= end] = np.array(NOTHING)[:, None]
     changes = np.concatenate([[True], (table[1:, 1:] != table[1:, :-1]).any(axis=0)])
     return table if changes.all() else table[:, changes]
@@ -70,11 +70,12 @@ def rectangles(layers: Sequence[Table], rows: Range) -> tuple[Table, Table, Tabl
 
     The results are the rows (start, stop), the keys (start, stop) and the slopes (low, high), each (2, pieces).
     """
-    return _rectangles(*_pieces_within(layers, rows), rows)
+    return rectangles_of_pieces(*_pieces_within(layers, rows), rows)
 
 
-def _rectangles(pieces: Table, ends: Table, rows: Range) -> tuple[Table, Table, Table]:
-    start, end = _rows_with_keys(pieces, np.minimum(ends, rows.stop), rows.start)
+def rectangles_of_pieces(pieces: Table, ends: Table, rows: Range) -> tuple[Table, Table, Table]:
+    """Return ``rectangles`` for pieces of any tables, which end at the rows ``ends``."""
+    start, end = rows_with_keys(pieces, np.minimum(ends, rows.stop), rows.start)
     _, low, low_slope, high, high_slope = pieces
     columns = np.array([start, end, low + low_slope * start, high + high_slope * (end - 1), low_slope, high_slope])
     columns = columns[:, start < end]
@@ -151,7 +152,7 @@ def pairs_of_pieces(pieces: Table, ends: Table, queries: Range, keys: Range) -> 
     """Return ``pairs`` for pieces of any tables, which end at the rows ``ends``."""
     if len(queries) * len(keys) >= 1 << 62:  # the count may overflow int64
         pieces = pieces.astype(object)
-    start, end = _rows_with_keys(pieces, np.minimum(ends, queries.stop), queries.start)
+    start, end = rows_with_keys(pieces, np.minimum(ends, queries.stop), queries.start)
     high, low = (_keys_below(pieces[at], pieces[slope], start, end, keys) for at, slope in (HIGH, LOW))
     return int((high - low).sum())
 
@@ -172,7 +173,7 @@ def envelope(layers: Sequence[Table], rows: Range) -> Table:
 
 def envelope_of_pieces(pieces: Table, ends: Table, rows: Range) -> Table:
     """Return ``envelope`` for pieces of any tables, which end at the rows ``ends``."""
-    (start, end), (low, high), (low_slope, high_slope) = _rectangles(pieces, ends, rows)
+    (start, end), (low, high), (low_slope, high_slope) = rectangles_of_pieces(pieces, ends, rows)
     # The extremes of key - row. A constant lower bound reaches its own at the last row, an upper one at the first.
     lowest = (low - np.where(low_slope, start, end - 1)).min(initial=END)
     highest = (high - np.where(high_slope, end - 1, start)).max(initial=-END)
@@ -187,7 +188,7 @@ def outside(table: Table) -> tuple[Table, Table]:
     If the interval of a row is empty, all keys count as before it.
     """
     # Also cut the pieces where their intervals become empty, or stop being so.
-    changes = np.concatenate(_rows_with_keys(table, _ends(table)))
+    changes = np.concatenate(rows_with_keys(table, _ends(table)))
     starts = distinct(table[START], changes[abs(changes) < MAX_TOKENS])
     _, low, low_slope, high, high_slope = _pieces_at(table, starts)
     rows = np.maximum(starts, -MAX_TOKENS)
@@ -261,19 +262,26 @@ def common(one: Table, other: Table) -> Table:
 
 def _common(one: Table, other: Table, starts: Table, ends: Table) -> Table:
     """Return the pieces of ``common`` for the rows from ``starts`` to ``ends``, within which no piece begins."""
-    # Cut the ranges where a sloped bound of one table crosses a constant bound of the other.
-    crossings = [starts]
-    for at, slope in (LOW, HIGH):
-        first_at, first_slope = _pieces_at(one, starts)[[at, slope]]
-        second_at, second_slope = _pieces_at(other, starts)[[at, slope]]
-        row = (second_at - first_at) * (first_slope - second_slope)  # dividing by 1 or -1 is the same as multiplying
-        crossings.append(row[(first_slope != second_slope) & (row > np.maximum(starts, -MAX_TOKENS)) & (row < ends)])
-    starts = distinct(*crossings)
+    starts = distinct(starts, *crossings(_pieces_at(one, starts), _pieces_at(other, starts), starts, ends))
+    return narrower(_pieces_at(one, starts), _pieces_at(other, starts), starts)
 
-    # In each range, take the higher of the lower bounds and the lower of the upper bounds. Compare them at the first
-    # row. If they are equal there, their slopes decide, as they would at the next row.
+
+def crossings(first: Table, second: Table, starts: Table, ends: Table) -> Iterator[Table]:
+    """Yield for each bound the row at which it crosses in each pair of pieces, of which one has a slope.
+
+    If that is not within the range from ``starts`` to ``ends``, the start takes its place.
+    """
+    for at, slope in (LOW, HIGH):
+        row = (second[at] - first[at]) * (first[slope] - second[slope])  # dividing by 1 or -1 is like multiplying
+        crosses = (first[slope] != second[slope]) & (row > np.maximum(starts, -MAX_TOKENS)) & (row < ends)
+        yield np.where(crosses, row, starts)
+
+
+def narrower(first: Table, second: Table, starts: Table) -> Table:
+    """Return the intersection of each pair of pieces, for a range of rows from ``starts`` on without a crossing."""
+    # Take the higher of the lower bounds and the lower of the upper bounds. Compare them at the first row. If they are
+    # equal there, their slopes decide, as they would at the next row.
     rows = np.maximum(starts, -MAX_TOKENS)
-    first, second = _pieces_at(one, starts), _pieces_at(other, starts)
     result = [starts]
     for (at, slope), choose in ((LOW, np.maximum), (HIGH, np.minimum)):
         # Twice the value plus the slope orders the bounds by value, and then by slope.
@@ -340,7 +348,7 @@ def _pieces_within(layers: Sequence[Table], rows: Range) -> tuple[Table, Table]:
     return np.concatenate(pieces, axis=1), np.concatenate(ends)
 
 
-def _rows_with_keys(pieces: Table, ends: Table, first: int = -MAX_TOKENS) -> tuple[Table, Table]:
+def rows_with_keys(pieces: Table, ends: Table, first: int = -MAX_TOKENS) -> tuple[Table, Table]:
     """Return the first row from ``first`` on that sees a key in each piece, and the one after the last: equal if none.
 
     ``ends`` are the rows after the last of each piece.

@@ -1,0 +1,102 @@
+"""The intervals of segments whose ids differ between batch entries."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from ..ranges import Range
+from . import tables
+from .algebra import per_head
+from .entry_layers import MAX_ENTRY_PIECES, EntryLayers, JoinedLayers, of_intervals
+from .joined_tables import running_maximum
+from .patterns import FEW_LAYERS, MAX_LAYERS, MAX_WIDENING, TILE, Integers, Outline, common_segments
+from .tables import END
+
+
+class _Runs(NamedTuple):
+    """The runs of equal ids in some batch entries, in order."""
+
+    entries: Integers
+    starts: Integers
+    stops: Integers
+    ids: Integers
+
+    @classmethod
+    def of(cls, ids: Integers) -> _Runs:
+        """Return the runs of ``ids`` (batch, tokens)."""
+        tokens = ids.shape[1]
+        is_start = np.ones(ids.shape, bool)
+        np.not_equal(ids[:, 1:], ids[:, :-1], out=is_start[:, 1:])
+        places = np.flatnonzero(is_start)
+        entries, starts = np.divmod(places, tokens)
+        return cls(entries, starts, starts + np.diff(places, append=ids.size), ids[entries, starts])
+
+
+def segments_of_entries(query_ids: Integers, key_ids: Integers) -> Outline:
+    """Return ``common_segments`` of each batch entry. The ids are (batch, tokens); a batch of 1 is broadcast."""
+    batch = max(len(query_ids), len(key_ids))
+    if batch == 1:
+        return common_segments(query_ids[0], key_ids[0])
+    runs = max(_mean_runs(query_ids), _mean_runs(key_ids))
+    query_ids = np.broadcast_to(query_ids, (batch, query_ids.shape[1]))
+    key_ids = np.broadcast_to(key_ids, (batch, key_ids.shape[1]))
+    if runs * FEW_LAYERS > MAX_ENTRY_PIECES:
+        return per_head(lambda entry, _: common_segments(query_ids[entry], key_ids[entry]), batch, 1)
+    are_exact = []
+
+    def build(entries: Range) -> JoinedLayers:
+        joined, is_exact = _layers(query_ids[entries.slice], key_ids[entries.slice])
+        are_exact.append(is_exact)
+        return joined
+
+    joined = JoinedLayers.in_slices(build, batch, runs)
+    queries, keys = query_ids.shape[1], key_ids.shape[1]
+    return Outline(EntryLayers(joined, (Range(queries, queries + 1), Range(keys, keys + 1))), all(are_exact))
+
+
+def _mean_runs(ids: Integers) -> int:
+    return 1 + int(np.count_nonzero(ids[:, 1:] != ids[:, :-1])) // len(ids)
+
+
+def _layers(query_ids: Integers, key_ids: Integers) -> tuple[JoinedLayers, bool]:
+    """Return the layers that ``common_segments`` gives to each entry, and whether all of them are exact."""
+    rows = _Runs.of(query_ids)
+    columns = _Runs.of(key_ids)
+    # Sort the runs of keys by entry and id. Each run of rows then sees ``counts`` of them, from ``firsts`` on.
+    all_ids = tables.distinct(rows.ids, columns.ids)
+    row_labels, key_labels = (runs.entries * len(all_ids) + all_ids.searchsorted(runs.ids) for runs in (rows, columns))
+    order = np.argsort(key_labels, kind="stable")
+    firsts, stops = (key_labels[order].searchsorted(row_labels, side) for side in ("left", "right"))
+    counts = stops - firsts
+    keys = np.stack([columns.starts[order], columns.stops[order]])
+
+    max_intervals = np.minimum(MAX_LAYERS, FEW_LAYERS * query_ids.shape[1] // np.bincount(rows.entries))
+    is_exact = np.maximum.reduceat(counts, np.flatnonzero(rows.starts == 0)) <= max_intervals
+    if is_exact.all():
+        return of_intervals(rows.starts, counts, firsts, keys), True
+
+    # In the other entries, the rows of each tile get one interval, from the first key that any sees to the last.
+    tiles = np.flatnonzero((rows.starts == 0) | (np.diff(rows.starts // TILE, prepend=0) != 0))  # their first runs
+    low = np.minimum.reduceat(np.where(counts, keys[0].take(firsts, mode="clip"), END), tiles)
+    high = np.maximum.reduceat(np.where(counts, keys[1, stops - 1], -END), tiles)
+    tile_keys = _rising(low, high, rows.entries[tiles])
+    # The first run of such a tile stands for all of its runs.
+    is_kept = is_exact[rows.entries]
+    inexact_tiles = np.flatnonzero(~is_kept[tiles])
+    first_runs = tiles[inexact_tiles]
+    is_kept[first_runs] = True
+    counts[first_runs] = 1
+    firsts[first_runs] = keys.shape[1] + inexact_tiles
+    keys = np.concatenate([keys, tile_keys], axis=1)
+    return of_intervals(rows.starts[is_kept], counts[is_kept], firsts[is_kept], keys), False
+
+
+def _rising(low: Integers, high: Integers, entries: Integers) -> Integers:
+    """Return the bounds (2, n), widened so that they never fall in those ``entries`` where that adds few keys."""
+    rising_low = -running_maximum(-low[::-1], entries[-1] - entries[::-1])[::-1]
+    rising_high = running_maximum(high, entries)
+    rising_keys = np.bincount(entries, (rising_high - rising_low).clip(0))
+    is_cheap = rising_keys <= MAX_WIDENING * np.bincount(entries, (high - low).clip(0))
+    return np.where(is_cheap[entries], [rising_low, rising_high], [low, high])
