@@ -151,8 +151,7 @@ class Pages(Blocks):
         if located is None:
             return None
         stored, targets = located
-        head_addresses = range(block.ctypes.data, block.ctypes.data + block.nbytes, block[0, 0].nbytes)
-        if [target.ctypes.data for target in targets] != list(head_addresses):
+        if targets.shape[:2] != block.shape[:2]:  # a run has several heads
             return None
         return block, stored
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from ..kernels.base import StoredBlock
+from ..kernels.base import StoredBlock, run_starts
 from ..planner import Plan
 from ..scoring.ranges import Range
 from ..storage import TokenSource
@@ -46,32 +46,33 @@ def _has_reader() -> bool:
 
 def locate(
     source: TokenSource, where: tuple[Range, Range, Range], out: np.ndarray
-) -> tuple[StoredBlock, list[np.ndarray]] | None:
-    """Return where a block is stored, and the part of ``out`` for each run; None if compiled code cannot read it.
+) -> tuple[StoredBlock, np.ndarray] | None:
+    """Return where a block is stored, and a view of ``out`` by runs; None if compiled code cannot read it.
 
-    ``where`` has the block's batch entries, heads and tokens. A run is a stretch that is contiguous in the source.
+    ``where`` has the block's batch entries, heads and tokens. A run is a stretch that is contiguous in the source. The
+    first two axes of the view number the runs.
     """
     # Only sources of uncompressed elements have ``plain_runs``, and compiled code never narrows elements.
     if out.nbytes < MIN_BLOCK_BYTES or not hasattr(source, "plain_runs") or source.dtype.itemsize > out.itemsize:
         return None
-    plain: PlainRuns | None = source.plain_runs(*where, out)
+    targets = out.swapaxes(1, 2)[:, None] if source.token_major else out
+    if not targets[0, 0].flags.c_contiguous or targets[0, 0].nbytes < MIN_RUN_BYTES:
+        return None
+    plain: PlainRuns | None = source.plain_runs(*where)
     widen: Any = load_conversions().get((source.dtype, out.dtype))  # the loop for 16-bit floats, or None
     if plain is None:
         return None
     is_file = plain.descriptor >= 0
     if widen is None and (source.dtype != out.dtype or not is_file):
         return None  # without such a loop, it reads only files whose elements need no conversion
-    positions, targets = zip(*plain.runs, strict=True)
-    if not all(target.flags.c_contiguous and target.nbytes >= MIN_RUN_BYTES for target in targets):
-        return None
     stored = StoredBlock(
         descriptor=host.native_file(plain.descriptor) if is_file else -1,
         itemsize=source.dtype.itemsize,
         widen=ctypes.cast(widen, ctypes.c_void_p).value or 0,
-        positions=np.array(positions, np.int64),
+        positions=run_starts(plain.position, targets.shape, plain.strides),
         count_read=partial(plain.count_read, out.size * source.dtype.itemsize),
     )
-    return stored, list(targets)
+    return stored, targets
 
 
 def read_compiled(source: TokenSource, where: tuple[Range, Range, Range], out: np.ndarray, threads: int) -> bool:

@@ -59,6 +59,17 @@ class StoredBlock:
         return self.descriptor, self.itemsize, self.widen, self.positions.ctypes.data
 
 
+def run_starts(first: int, shape: Sequence[int], strides: Sequence[int]) -> np.ndarray:
+    """Return where each run begins, if the first two axes of an array number its runs.
+
+    >>> run_starts(1000, (2, 3, 5), (100, 20, 4)).tolist()
+    [1000, 1020, 1040, 1100, 1120, 1140]
+    """
+    entries = np.arange(shape[0], dtype=np.int64) * strides[0]
+    heads = np.arange(shape[1], dtype=np.int64) * strides[1]
+    return (first + entries[:, None] + heads).ravel()
+
+
 def in_token_order(blocks: Sequence[KeyBlock]) -> list[KeyBlock]:
     """Return ``blocks`` in token order, the order in which every kernel processes them.
 

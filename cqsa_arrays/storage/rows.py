@@ -10,12 +10,14 @@ from itertools import product
 import numpy as np
 
 from ..scoring.ranges import Range
-from .dtypes import block_rows
+from .dtypes import SLICE_BYTES, block_rows
 from .layout import Shape4
 
 # This many rows fill whole pages of a file if the size of a row is a multiple of 4 bytes. A job must journal the bytes
 # of pages that it writes only in part.
 PAGE_ROWS = 1024
+# Short runs are converted together in a buffer of this size. It fits in the memory that plans count for each thread.
+JOINED_BYTES = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +64,13 @@ class Rows:
         return heads * head_dim * self.dtype.itemsize
 
     @property
+    def strides(self) -> tuple[int, int]:
+        """The bytes from one batch entry to the next, and from one head to the next."""
+        _, heads, tokens, head_dim = self.shape
+        vector_bytes = head_dim * self.dtype.itemsize
+        return heads * tokens * vector_bytes, vector_bytes if self.token_major else tokens * vector_bytes
+
+    @property
     def slice_tokens(self) -> int:
         """Number of tokens converted at a time: at most 1 MiB of rows, but at least one token."""
         return min(self.shape[2], block_rows(self.row_bytes))
@@ -93,9 +102,54 @@ class Rows:
                 yield entry, group, Range(start, min(start + max_tokens, tokens))
 
     def spans(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[int, int]]:
-        """First and past-the-last byte of each run."""
-        size = len(tokens) * self.row_bytes
-        return ((run.position, run.position + size) for run in self.runs(batch, heads, tokens))
+        """Yield the first and the past-the-last byte of each run. Adjacent runs give one span."""
+        entry_bytes, head_bytes = self.strides
+        if len(tokens) < self.shape[2]:
+            for run in self.runs(batch, heads, tokens):
+                yield run.position, run.position + len(tokens) * self.row_bytes
+        elif self.token_major or len(heads) == self.shape[1]:
+            yield self.offset + batch.start * entry_bytes, self.offset + batch.stop * entry_bytes
+        else:
+            for entry in range(batch.start, batch.stop):
+                position = self.offset + entry * entry_bytes
+                yield position + heads.start * head_bytes, position + heads.stop * head_bytes
+
+    def has_short_runs(self, heads: Range, tokens: Range) -> bool:
+        """Whether the runs of these heads and tokens are adjacent, and so short that ``joined_runs`` joins some."""
+        _, all_heads, all_tokens, _ = self.shape
+        has_whole_rows = not self.token_major or len(heads) == all_heads
+        return has_whole_rows and len(tokens) == all_tokens and 0 < all_tokens * self.row_bytes <= JOINED_BYTES // 2
+
+    def joined_runs(self, batch: Range, heads: Range, block: np.ndarray) -> Iterator[tuple[int, np.ndarray]]:
+        """Cut a logical ``block`` that ``has_short_runs`` into slices that are contiguous in the file.
+
+        Yield the position of each slice, and its view with the file's order of axes. Unless the block ``is_as_stored``,
+        a slice takes at most ``JOINED_BYTES`` in the file.
+
+        >>> rows = Rows((100, 2, 8, 64), np.dtype("f4"), 0, token_major=False)
+        >>> runs = rows.joined_runs(Range(0, 20), Range(0, 2), np.empty((20, 2, 8, 64), "f8"))
+        >>> [(position, view.shape) for position, view in runs]
+        [(0, (16, 2, 8, 64)), (65536, (4, 2, 8, 64))]
+        """
+        max_bytes = SLICE_BYTES if self.is_as_stored(block) else JOINED_BYTES
+        entry_bytes, head_bytes = self.strides
+        for entries, some_heads in self.joined_heads(batch, heads, max_bytes):
+            position = self.offset + entries.start * entry_bytes + some_heads.start * head_bytes
+            yield position, self._in_file_order(block[entries.within(batch), some_heads.within(heads)])
+
+    def joined_heads(self, batch: Range, heads: Range, max_bytes: int) -> Iterator[tuple[Range, Range]]:
+        """Yield the batch entries and heads of adjacent short runs, which take at most ``max_bytes`` in the file."""
+        entry_bytes, head_bytes = self.strides
+        if len(heads) == self.shape[1] and entry_bytes <= max_bytes:
+            return product(batch.split(max_bytes // entry_bytes), [heads])
+        return product(batch.split(1), heads.split(max_bytes // head_bytes))
+
+    def is_as_stored(self, block: np.ndarray) -> bool:
+        """Whether a logical ``block`` has the file's element type, and is contiguous in the file's order of axes."""
+        return block.dtype == self.dtype and self._in_file_order(block).flags.c_contiguous
+
+    def _in_file_order(self, block: np.ndarray) -> np.ndarray:
+        return block.swapaxes(1, 2) if self.token_major else block
 
     def is_whole_row(self, run: RowRun) -> bool:
         """Whether ``run`` selects every head of its rows, so that its bytes are contiguous."""

@@ -196,12 +196,14 @@ class MemorySource(TokenSource):
 class PlainRuns(NamedTuple):
     """Where the elements of a block are stored, for compiled code that reads them. Returned by ``plain_runs``.
 
-    Each run is a pair of a position and a part of the block, whose elements are stored contiguously from that position.
+    A run has the tokens of one head, or of all heads if the source is token-major, and is stored contiguously. The
+    first run begins at ``position``. ``strides`` are the bytes to that of the next batch entry, and of the next head.
     The position is a byte offset in the file ``descriptor``, or a memory address if ``descriptor`` is -1. The reader
     calls ``count_read`` with the number of bytes that it has read. The descriptor must stay open until then, so an
     array in parts, which closes its files as it goes, has no plain runs.
     """
 
     descriptor: int
-    runs: list[tuple[int, np.ndarray]]
+    position: int
+    strides: tuple[int, ...]
     count_read: Callable[[int], None]

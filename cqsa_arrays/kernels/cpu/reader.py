@@ -9,14 +9,12 @@ and fetching it again would take as long.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import numpy as np
 
 from ...system.arithmetic import ceil_div
 from ...system.ir_builder import I8, I64, POINTER, Builder, Field, Record, Value, subroutine
 from ...system.platforms.compiled_calls import calls
-from ..base import StoredBlock
+from ..base import StoredBlock, run_starts
 from .code import address_of
 from .codegen.emitter import Emitter
 from .codegen.work_queue import Work
@@ -102,19 +100,19 @@ def load() -> int:
     return address_of(read_piece, "float32")
 
 
-def read_runs(stored: StoredBlock, targets: Sequence[np.ndarray], threads: int) -> bool:
-    """Fill a contiguous array for each run, all of one size. Returns False if a conversion or a read failed."""
-    table = np.array([target.ctypes.data for target in targets], np.int64)
-    out = targets[0]
+def read_runs(stored: StoredBlock, targets: np.ndarray, threads: int) -> bool:
+    """Fill ``targets``, whose first two axes number contiguous runs. Returns False if a conversion or read failed."""
+    table = run_starts(targets.ctypes.data, targets.shape, targets.strides)
+    out = targets[0, 0]
     pieces = ceil_div((out.size - MIN_ELEMENTS) * stored.itemsize, ITEM_BYTES)
     failed = np.zeros(1, np.int64)
     call = ReadCall.layout.pack(
-        len(targets) * pieces, pieces, out.size, out.itemsize, table.ctypes.data, failed.ctypes.data, *stored.fields
+        len(table) * pieces, pieces, out.size, out.itemsize, table.ctypes.data, failed.ctypes.data, *stored.fields
     )
-    flops = ELEMENT_FLOPS * len(targets) * out.size
+    flops = ELEMENT_FLOPS * len(table) * out.size
     stage_bytes = ITEM_BYTES + MIN_ELEMENTS * stored.itemsize
     # Items are taken in order, not in parts, so that the disk sees a single sequential reader.
-    run_items(load(), call, len(targets) * pieces, threads, flops, scratch=stage_bytes, in_parts=False)
+    run_items(load(), call, len(table) * pieces, threads, flops, scratch=stage_bytes, in_parts=False)
     return not failed[0]
 
 

@@ -64,17 +64,13 @@ class HostSource(MemorySource):
         self.bytes_read += block.nbytes
         return block
 
-    def plain_runs(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> PlainRuns | None:
+    def plain_runs(self, batch: Range, heads: Range, tokens: Range) -> PlainRuns | None:
         """See ``PlainRuns``."""
         block = self.array[batch.slice, heads.slice, tokens.slice]
-        # Give both arrays two outer axes that number the runs: (1, batch) if token-major, else (batch, heads).
-        if self.token_major:
-            block = block.swapaxes(1, 2)[None]
-            out = out.swapaxes(1, 2)[None]
-        if not block[0, 0].flags.c_contiguous:
+        first_run = block[0].swapaxes(0, 1) if self.token_major else block[0, 0]
+        if not first_run.flags.c_contiguous:
             return None
-        runs = [(block[index].ctypes.data, out[index]) for index in np.ndindex(block.shape[:2])]
-        return PlainRuns(-1, runs, self._count_read)
+        return PlainRuns(-1, block.ctypes.data, block.strides[:2], self._count_read)
 
     def _count_read(self, size_bytes: int) -> None:
         self.bytes_read += size_bytes

@@ -16,7 +16,7 @@ from ...system.platforms import host
 from ..boxes.strided import StridedArray
 from ..dtypes import SLICE_BYTES, check_widening, copy_elements
 from ..opening.archives import UnpackedFile
-from ..rawfile import RawFile, coalesce
+from ..rawfile import RawFile
 from ..rows import RowRun, Rows
 from ..source import MapSupport, PlainRuns, Source, TokenSource
 from ..stored_array import StoredArray
@@ -124,6 +124,9 @@ class ContiguousSource(ContiguousInput, TokenSource):
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._file.label)
+        if self._rows.has_short_runs(heads, tokens):
+            self._read_joined(batch, heads, out)
+            return
         stage: np.ndarray | None = None
         for run in self._rows.runs(batch, heads, tokens):
             target = run.of(out)
@@ -140,13 +143,25 @@ class ContiguousSource(ContiguousInput, TokenSource):
         self._elements.read(box, block, self._read_into)
         return self.layout.logical(block)
 
-    def plain_runs(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> PlainRuns | None:
+    def plain_runs(self, batch: Range, heads: Range, tokens: Range) -> PlainRuns | None:
         """See ``PlainRuns``."""
-        runs = list(self._rows.runs(batch, heads, tokens))
+        first_run = next(self._rows.runs(batch, heads, tokens))
         is_plain = type(self) is ContiguousSource and type(self._file) is RawFile and not self._window_bytes
-        if not (is_plain and self._rows.is_whole_row(runs[0])):
+        if not (is_plain and self._rows.is_whole_row(first_run)):
             return None
-        return PlainRuns(self._file.descriptor, [(run.position, run.of(out)) for run in runs], self._file.count_read)
+        return PlainRuns(self._file.descriptor, first_run.position, self._rows.strides, self._file.count_read)
+
+    def _read_joined(self, batch: Range, heads: Range, out: np.ndarray) -> None:
+        """Read all tokens of short sequences, many runs at a time."""
+        is_as_stored = self._rows.is_as_stored(out)
+        for position, target in self._rows.joined_runs(batch, heads, out):
+            if is_as_stored:
+                self._read_into(target, position)
+                continue
+            stage = np.empty(target.shape, self.dtype)
+            self._read_into(stage, position)
+            copy_elements(target, stage)
+            del stage  # before the next one is allocated
 
     def _stage(self, tokens: int) -> np.ndarray:
         """Return a buffer for at most ``tokens`` rows. It has at most STAGE_BYTES, but at least one row."""
@@ -161,7 +176,7 @@ class ContiguousSource(ContiguousInput, TokenSource):
             copy_elements(target[tokens.slice], rows[:, run.pick])
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
-        return self._file.read_ahead(coalesce(self._rows.spans(batch, heads, tokens)))
+        return self._file.read_ahead(self._rows.spans(batch, heads, tokens))
 
 
 class TransposedSource(ContiguousSource):

@@ -20,7 +20,7 @@ from ...system.platforms import host
 from ..coordinates.variable import Variable
 from ..dtypes import NAMES, SUPPORTED, copy_elements
 from ..rawfile import RawFile
-from ..rows import Rows, paged_pieces
+from ..rows import JOINED_BYTES, Rows, paged_pieces
 from ..stored_array import Output
 from ..zarr import output as zarr_output
 from .creation import contiguous_offsets, create_contiguous, extension_of, require_room
@@ -243,8 +243,12 @@ def copy_output(output: Output, sink: Sink) -> None:
     """Write the source of ``output`` to ``sink``, a slice at a time."""
     assert output.source is not None
     rows = output.rows(0)
-    for b, h, n in rows.blocks(rows.slice_tokens):
-        block = np.empty((1, len(h), len(n), output.shape[3]), output.source.dtype)
+    batch, heads, tokens = (Range(0, length) for length in rows.shape[:3])
+    blocks = rows.blocks(rows.slice_tokens)
+    if rows.has_short_runs(heads, tokens):
+        blocks = ((*joined, tokens) for joined in rows.joined_heads(batch, heads, JOINED_BYTES))
+    for b, h, n in blocks:
+        block = np.empty((len(b), len(h), len(n), output.shape[3]), output.source.dtype)
         output.source.read(b, h, n, block)
         sink.write(output.name, b, h, n, block)
 
@@ -256,6 +260,9 @@ def write_rows(file: Writer, rows: Rows, where: tuple[Range, Range, Range], bloc
     row, each token is written separately, because the bytes between belong to other heads.
     """
     batch, heads, tokens = where
+    if rows.has_short_runs(heads, tokens):
+        _write_joined(file, rows, batch, heads, block)
+        return
     for run in rows.runs(batch, heads, tokens):
         source = run.of(block)
         contiguous = rows.is_whole_row(run)
@@ -273,6 +280,19 @@ def write_rows(file: Writer, rows: Rows, where: tuple[Range, Range, Range], bloc
                 vector_bytes = stored[0, 0].nbytes
                 file.write_strided(stored, position + run.pick.start * vector_bytes, rows.row_bytes)
             del stored  # before the next slice is allocated: the plan counts one
+
+
+def _write_joined(file: Writer, rows: Rows, batch: Range, heads: Range, block: np.ndarray) -> None:
+    """Write all tokens of short sequences, many runs at a time."""
+    is_as_stored = rows.is_as_stored(block)
+    for position, source in rows.joined_runs(batch, heads, block):
+        if is_as_stored:
+            file.write_from(source, position)
+            continue
+        stored = np.empty(source.shape, rows.dtype)
+        copy_elements(stored, source)
+        file.write_from(stored, position)
+        del stored  # before the next one is allocated
 
 
 def require_output_space(path: str, outputs: Sequence[Output], other_bytes: int = 0) -> None:
