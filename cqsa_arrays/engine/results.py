@@ -9,7 +9,7 @@ from typing import Self
 import numpy as np
 
 from ..planner import Group, Plan, Problem
-from ..planner.memory_table import finishes_in_place, output_block_rows
+from ..planner.memory_table import finishes_in_place, output_block_entries, output_block_rows
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, part_of_state
 from ..storage import Sink
@@ -20,19 +20,20 @@ from ..system.workers import Workers
 class OutputResults:
     """Receives every row of every head exactly once, after the row has seen its last key, and writes its outputs.
 
-    Each of ``threads`` threads writes at most ``block_rows`` rows at a time. If it ``overwrites`` states, they cannot
-    be used afterwards. ``accumulator`` is the output buffer, (B, H, Nq, Dv), if unfinished states may keep their first
-    field there.
+    Each of ``threads`` threads writes at most ``block_rows`` rows of ``block_entries`` batch entries at a time. If it
+    ``overwrites`` states, they cannot be used afterwards. ``accumulator`` is the output buffer, (B, H, Nq, Dv), if
+    unfinished states may keep their first field there.
     """
 
     def __init__(
         self, problem: Problem, sink: Sink, block_rows: int, threads: int, accumulator: np.ndarray | None,
-        overwrites: bool = False,
+        overwrites: bool = False, block_entries: int = 1,
     ) -> None:  # fmt: skip
         self.sink = sink
         self.accumulator = accumulator
         self._problem = problem
         self._block_rows = block_rows
+        self._block_entries = block_entries
         self._overwrites = overwrites
         self._workers = Workers(threads, "output")
 
@@ -41,8 +42,15 @@ class OutputResults:
         """Return results that take the memory which ``plan`` counts for them."""
         problem = plan.problem
         sizes = plan.chosen.residency
-        block_rows = output_block_rows(problem, sizes)
-        return cls(problem, sink, block_rows, sizes.threads, accumulator, overwrites=finishes_in_place(problem, sizes))
+        return cls(
+            problem,
+            sink,
+            output_block_rows(problem, sizes),
+            sizes.threads,
+            accumulator,
+            overwrites=finishes_in_place(problem, sizes),
+            block_entries=output_block_entries(problem, sizes),
+        )
 
     def take(self, group: Group, rows: Range, state: State, *, in_place: bool) -> None:
         """Write the finished ``state``, (batch, heads, rows). ``in_place``: its first field is in ``accumulator``."""
@@ -58,7 +66,7 @@ class OutputResults:
                 if not is_in_result:
                     self.sink.write(output.name, batch, group.query_heads, tokens, block)
 
-        items = product(group.batch.split(1), paged_pieces(rows, self._block_rows))
+        items = product(group.batch.split(self._block_entries), paged_pieces(rows, self._block_rows))
         if len(group.batch) * len(rows) > self._block_rows:
             self._workers.run(items, write)
             return

@@ -49,18 +49,40 @@ def output_block_rows(problem: Problem, residency: Residency) -> int:
     return max(1, piece_bytes // (heads * max(field.row_bytes for field in problem.state.fields)))
 
 
+def output_block_entries(problem: Problem, residency: Residency) -> int:
+    """Return how many batch entries of a group are finished at once: several, if they are short."""
+    if not _joins_entries(problem, residency) or output_block_rows(problem, residency) < residency.query_chunk:
+        return 1
+    entry_bytes = problem.query_heads * residency.query_chunk * problem.state.row_bytes
+    return max(1, OUTPUT_PIECE_BYTES // entry_bytes)
+
+
+def _joins_entries(problem: Problem, residency: Residency) -> bool:
+    """Whether a piece of the output may have several batch entries."""
+    return residency.query_heads > problem.query_heads and not residency.lean_scratch
+
+
+def _output_piece_bytes(problem: Problem, sizes: Residency) -> int:
+    """Return the memory in which one thread finishes rows."""
+    copied_fields = problem.state.without_first if finishes_in_place(problem, sizes) else problem.state
+    rows = min(sizes.query_heads, problem.query_heads) * min(output_block_rows(problem, sizes), sizes.query_chunk)
+    piece_bytes = rows * copied_fields.row_bytes
+    if not _joins_entries(problem, sizes):
+        return piece_bytes
+    chunk_bytes = sizes.query_heads * sizes.query_chunk * copied_fields.row_bytes
+    return max(piece_bytes, min(chunk_bytes, OUTPUT_PIECE_BYTES))
+
+
 def terms_of(problem: Problem, sizes: Residency, buffers: Iterable[Buffer], *, gpu: bool) -> tuple[MemoryTerm, ...]:
     """Return the memory table of the computing device."""
     resident = [buffer for buffer in buffers if buffer.place == MEMORY]
     if gpu:
         terms = [MemoryTerm(buffer.term, aligned(buffer.size_bytes)) for buffer in resident]
         return _table(*terms, MemoryTerm("earlier passes", problem.result.earlier_device_bytes))
-    piece_rows = min(sizes.query_heads, problem.query_heads) * min(output_block_rows(problem, sizes), sizes.query_chunk)
-    copied_fields = problem.state.without_first if finishes_in_place(problem, sizes) else problem.state
     tile_bytes = sizes.threads * _tile_bytes(mask_tile_bytes(problem, sizes))
     return _table(
         *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in resident),
-        MemoryTerm("output pieces", sizes.threads * piece_rows * copied_fields.row_bytes),
+        MemoryTerm("output pieces", sizes.threads * _output_piece_bytes(problem, sizes)),
         *_process_terms(problem, sizes, tile_bytes, readers=1, writers=sizes.threads, threads=2 * sizes.threads + 1),
     )
 

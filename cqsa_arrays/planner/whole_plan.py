@@ -92,6 +92,7 @@ def overhead_bytes(dtype: str, shape: tuple[int, ...], value_dim: int, threads: 
     itemsize = 8 if dtype == "float64" else 4
     token_bytes = heads * (value_dim + 2) * itemsize
     piece_bytes = min(rows * token_bytes, 3 * OUTPUT_PIECE_BYTES + token_bytes)
+    piece_bytes = max(piece_bytes, min(batch * rows * token_bytes, OUTPUT_PIECE_BYTES))  # of several short entries
     scratch_bytes = largest_scratch_bytes(dtype, 1 << rows.bit_length(), head_dim, value_dim)
     shared_bytes = batch * rows * token_bytes + THREAD_BYTES + CHUNK_TABLE_BYTES
     return threads * (scratch_bytes + piece_bytes + 2 * THREAD_BYTES) + shared_bytes

@@ -84,13 +84,13 @@ CASES = {
             "output pieces": 2 * 4 * 96 * (32 + 2) * 4, "threads": THREADS, "cover": 7 * 80,
         },
     ),
-    # Statistics: the result is acc, m and l of every row.
+    # Statistics: the result is acc, m and l of every row. A piece of the output has both short batch entries.
     "statistics": (
         problem(batch=2, queries=384, dim=8, dtype="float64", in_place=True, place="new array", row_scalars=2,
                 holds_states=True),
         lambda one: cqs_candidate(one, MACHINE, (2, 1), "memory", 1),
         {
-            "states": 2 * 384 * 2 * 8, "kernel scratch": 2 * SCRATCH_384, "output pieces": 2 * 384 * (8 + 2) * 8,
+            "states": 2 * 384 * 2 * 8, "kernel scratch": 2 * SCRATCH_384, "output pieces": 2 * 2 * 384 * (8 + 2) * 8,
             "threads": THREADS, "result": 2 * 384 * (8 + 2) * 8, "cover": 80,
         },
     ),
