@@ -15,7 +15,9 @@ from math import gcd, inf
 from typing import NamedTuple
 
 from ..cover import perfect_sizes
+from ..kernels.cpu.tiles import PROBLEM_KEYS_PER_SEGMENT
 from ..scoring.masking.condition import is_computed
+from ..scoring.masking.head_masks import HeadMasks
 from ..system.arithmetic import ceil_div, round_up
 from .candidates import Candidate, cqs_candidate, cqs_residency, rectangular_candidate, rectangular_residency
 from .lane_division import group_count
@@ -24,7 +26,7 @@ from .memory_table import needed_bytes
 from .problem import Problem
 from .protocols import Blocked, Compiled, Reshaping
 from .sizes import DISK, HOST, MEMORY
-from .streaming import has_few_keys, short_tiles, sliding_parts
+from .streaming import MARGIN_KEYS, has_few_keys, short_tiles, sliding_parts
 
 # More chunks than this never pay on one machine, and larger difference sets take longer to find than to use.
 MAX_CHUNKS = 1 << 20
@@ -45,6 +47,11 @@ MAX_RESIDENT_BLOCKS = 64
 DEVICE_CHUNK_TILES = 256
 # With fewer tiles, lanes that get one more would take much longer than the others.
 MIN_SHORT_TILES_PER_LANE = 16
+# A group reads the keys that any of its batch entries sees. If an entry has more elements in its keys and values, a
+# group of its own may save more time than it costs.
+MAX_MIXED_ELEMENTS = 1 << 19
+# A group gets a copy of the masks of its batch entries, which no budget counts. This many take less than 1 MiB.
+MAX_MIXED_ENTRIES = 2048
 
 
 def head_groups(problem: Problem, *, gpu: bool = False) -> list[tuple[int, int]]:
@@ -61,6 +68,8 @@ def head_groups(problem: Problem, *, gpu: bool = False) -> list[tuple[int, int]]
     if by_head and not mixes_masks:
         return [(1, 1)]
     max_batches = 1 if by_batch and not mixes_masks else problem.batch
+    if by_batch and not gpu:
+        max_batches = min(max_batches, MAX_MIXED_ENTRIES)
     groups = _whole_key_heads(problem, max_batches)
     if by_head and (1, 1) not in groups:
         groups.append((1, 1))
@@ -68,8 +77,18 @@ def head_groups(problem: Problem, *, gpu: bool = False) -> list[tuple[int, int]]
 
 
 def cpu_mixes_masks(problem: Problem) -> bool:
-    """Whether the CPU's kernel takes heads that differ in their masks, as the diagonal kernel does in a grid."""
-    return problem.grid is not None and Compiled.of(problem.reduction).diagonals(problem) is not None
+    """Whether the CPU's kernel gets heads that differ in their masks: in a grid, or in a batch of short sequences."""
+    compiled = Compiled.of(problem.reduction)
+    if compiled.diagonals(problem) is not None:
+        return problem.grid is not None
+    mask = problem.attention.mask
+    has_panels = bool(compiled.cpu_kernels) and not compiled.uses_numba
+    if not has_panels or not isinstance(mask, HeadMasks) or mask.by_head or problem.skipping is not None:
+        return False
+    if problem.key_tokens >= PROBLEM_KEYS_PER_SEGMENT:  # groups would decide the segments of the keys, and so the bits
+        return False
+    entry_elements = problem.key_heads * problem.key_tokens * problem.column_dim
+    return problem.keys_in_place or problem.key_tokens <= 2 * MARGIN_KEYS or entry_elements <= MAX_MIXED_ELEMENTS
 
 
 def _whole_key_heads(problem: Problem, batches: int) -> list[tuple[int, int]]:

@@ -56,7 +56,7 @@ class Group:
         return array[batch.slice, heads.slice]
 
     def share(self, attention: Attention) -> Attention:
-        """Return the attention of the group's heads. Their masks may differ only in a plan for a GPU."""
+        """Return the attention of the group's heads. Their masks differ only if the kernel takes several."""
         return attention.among(self.batch, self.query_heads)
 
     def by_mask(self, mask: Mask) -> Iterator[Group]:

@@ -32,6 +32,7 @@ from ...scoring.attention import Attention
 from ...scoring.expressions.derivative import derivative
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import is_computed
+from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
 from ...scoring.state_layout import State, StateLayout
@@ -120,7 +121,7 @@ class HostSums:
             part.report(tokens)
 
     def _queries_that_see(self, part: Part, keys: InputBlock) -> Iterator[tuple[InputBlock, InputBlock, Attention]]:
-        """Yield the queries that see ``keys``, with their keys and attention, for each set of heads that share a mask.
+        """Yield the queries that see ``keys``, with their keys and attention, for each set of heads of one launch.
 
         The columns of ``part`` are queries here, so the ``key_heads`` of its group are query heads.
         """
@@ -128,10 +129,11 @@ class HostSums:
         group = part.group
         mask = problem.definition.mask
         query_runs = part.attention.mask.runs(keys.tokens)  # the plan's mask is transposed
-        # One launch has one mask, so heads and batch entries whose masks differ are yielded one by one.
+        # A launch has a table for each batch entry, but only one of other masks: these are yielded one by one.
         has_arrays_by_head = is_computed(mask) and any(array.shape[:2] != (1, 1) for array in problem.masks)
         separates_heads = mask.by_head or has_arrays_by_head
-        batches = group.batch.split(1 if separates_heads or mask.by_batch else len(group.batch))
+        separates_entries = separates_heads or (mask.by_batch and not isinstance(mask, HeadMasks))
+        batches = group.batch.split(1 if separates_entries else len(group.batch))
         head_ranges = group.key_heads.split(1) if separates_heads else [group.key_heads]
         for batch, heads, block in product(batches, head_ranges, part.columns):
             overlaps = [run & block.tokens for run in query_runs]
@@ -146,7 +148,7 @@ class HostSums:
             yield (
                 block.part(tokens).of_heads(batch_slice, head_slice),
                 keys.of_heads(batch_slice, key_head_slice),
-                problem.definition.of(batch.start, heads),
+                problem.definition.among(batch, heads),
             )
 
     def _compute(self, queries: InputBlock, keys: Sequence[InputBlock], attention: Attention, done: Done) -> None:
