@@ -1,0 +1,27 @@
+"""The design page shows the stack of a real call. ``tests/gpu/test_gpu_call_outline.py`` checks the GPU's part."""
+
+from support.call_outline import Function, outline, trace_attention, wrong_lines
+
+from cqsa_arrays.kernels.cpu import driver
+from cqsa_arrays.kernels.cpu.code import address_of
+from cqsa_arrays.kernels.cpu.codegen.attend import attend_panels
+
+
+def test_ordinary_and_durable_jobs_reach_the_executor_as_outlined(tmp_path):
+    stacks = trace_attention(tmp_path, "cpu") | trace_attention(tmp_path, "cpu", durable=True)
+    assert wrong_lines(outline("From the call to the executor"), stacks) == []
+
+
+def test_the_executor_reaches_the_cpu_kernel_as_outlined(tmp_path, monkeypatch):
+    addresses = set()
+    run_items = driver.run_items
+
+    def record_address(function, *arguments, **keywords):
+        addresses.add(function)
+        return run_items(function, *arguments, **keywords)
+
+    monkeypatch.setattr(driver, "run_items", record_address)
+    chains = outline("On the CPU")
+    assert wrong_lines(chains, trace_attention(tmp_path, "cpu")) == []
+    assert Function("[attend_panels]", "kernels/cpu/codegen/attend.py") in [chain[-1] for chain in chains]
+    assert addresses == {address_of(attend_panels, "float32")}
