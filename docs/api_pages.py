@@ -1,7 +1,8 @@
 """Give each public name a page of its own.
 
 ``reference/api.md`` lists the names as directives of autodoc, where the tests read them too. This extension writes each
-directive to a page in ``reference/api/``, and puts a table of links in its place.
+directive to a page in ``reference/api/``, and puts a table of links in its place. Each section gets a page too, under
+which the sidebar groups its names.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ PAGE = "reference/api"
 DIRECTIVE = re.compile(
     r"^\.\. auto(?P<kind>function|class|exception):: (?:cqsa_arrays\.)?(?P<name>[\w.]+).*\n(?: +:.*\n)*", re.MULTILINE
 )
-RUN_OF_DIRECTIVES = re.compile(rf"(?:{DIRECTIVE.pattern})+", re.MULTILINE)
+# A title, an optional paragraph, and consecutive directives.
+SECTION = re.compile(
+    rf"^(?P<heading>(?P<title>.+)\n-+\n\n(?:\w.*\n\n)?)(?P<directives>(?:{DIRECTIVE.pattern})+)", re.MULTILINE
+)
 
 
 def page_name(directive: re.Match[str]) -> str:
@@ -23,14 +27,34 @@ def page_name(directive: re.Match[str]) -> str:
     return directive["name"] if directive["kind"] == "function" else f"{directive['name']}-class"
 
 
+def section_page_name(section: re.Match[str]) -> str:
+    """Return the name of a section's page."""
+    return f"{section['title'].lower().replace(' ', '-')}-section"
+
+
+def page_text(title: str, body: str) -> str:
+    """Return a page on which names refer to the package."""
+    return f"{title}\n{'=' * len(title)}\n\n.. currentmodule:: cqsa_arrays\n\n{body}"
+
+
+def table_of(section: re.Match[str], pages: list[str]) -> str:
+    """Return the table of a section's names, and make ``pages`` the entries below it in the navigation."""
+    names = "".join(f"   {directive['name']}\n" for directive in DIRECTIVE.finditer(section["directives"]))
+    entries = "".join(f"   {page}\n" for page in pages)
+    return f".. autosummary::\n   :nosignatures:\n\n{names}\n.. toctree::\n   :hidden:\n\n{entries}"
+
+
 def write_pages(app: Sphinx) -> None:
-    """Write the pages that have changed, and remove those of names that are no longer listed."""
+    """Write the pages that have changed, and remove those that are no longer listed."""
     folder = Path(app.srcdir, PAGE)
     folder.mkdir(exist_ok=True)
     texts = {}
-    for directive in DIRECTIVE.finditer(Path(app.srcdir, f"{PAGE}.md").read_text(encoding="utf-8")):
-        title = f"{directive['name']}\n{'=' * len(directive['name'])}"
-        texts[folder / f"{page_name(directive)}.rst"] = f"{title}\n\n.. currentmodule:: cqsa_arrays\n\n{directive[0]}"
+    for section in SECTION.finditer(Path(app.srcdir, f"{PAGE}.md").read_text(encoding="utf-8")):
+        directives = list(DIRECTIVE.finditer(section["directives"]))
+        for directive in directives:
+            texts[folder / f"{page_name(directive)}.rst"] = page_text(directive["name"], directive[0])
+        table = table_of(section, [page_name(directive) for directive in directives])
+        texts[folder / f"{section_page_name(section)}.rst"] = page_text(section["title"], table)
     for path in set(folder.glob("*.rst")) - texts.keys():
         path.unlink()
     for path, text in texts.items():
@@ -38,18 +62,15 @@ def write_pages(app: Sphinx) -> None:
             path.write_text(text, encoding="utf-8")
 
 
-def table_of(run: re.Match[str]) -> str:
-    """Return the table, and the entries of the navigation, for consecutive directives."""
-    directives = list(DIRECTIVE.finditer(run[0]))
-    names = "".join(f"   {directive['name']}\n" for directive in directives)
-    pages = "".join(f"   api/{page_name(directive)}\n" for directive in directives)
-    return f".. autosummary::\n   :nosignatures:\n\n{names}\n.. toctree::\n   :hidden:\n\n{pages}"
+def overview_of(section: re.Match[str]) -> str:
+    """Return a section with a table in place of its directives."""
+    return section["heading"] + table_of(section, [f"api/{section_page_name(section)}"])
 
 
 def replace_directives(app: Sphinx, page: str, source: list[str]) -> None:
     """Turn the list of names into tables while Sphinx reads it."""
     if page == PAGE:
-        source[0] = RUN_OF_DIRECTIVES.sub(table_of, source[0])
+        source[0] = SECTION.sub(overview_of, source[0])
 
 
 def setup(app: Sphinx) -> dict[str, bool]:

@@ -92,7 +92,7 @@ html_theme_options = {
     "navigation_with_keys": False,
     "show_toc_level": 2,
     "navbar_align": "left",
-    "header_links_before_dropdown": 6,
+    "header_links_before_dropdown": 7,
     "secondary_sidebar_items": {"*": ["page-toc"], "reference/*": ["page-toc"]},
 }
 
@@ -111,6 +111,7 @@ sphinx_gallery_conf = {
     "examples_dirs": ["../examples"],
     "gallery_dirs": ["gallery"],
     "filename_pattern": r"\.py$",
+    "backreferences_dir": "gallery/backreferences",  # the directive "minigallery" warns without this folder
     "download_all_examples": False,
     "show_memory": False,
     "min_reported_time": 1e9,
@@ -127,6 +128,13 @@ def _mathml(self: HTML5Translator, node: nodes.math | nodes.math_block) -> None:
     raise nodes.SkipNode
 
 
+def _group_gallery(app: Sphinx, page: str, source: list[str]) -> None:
+    """Show only the gallery's header, which has the examples in groups. Sphinx-Gallery would list them all again."""
+    if page == "gallery/index":
+        source[0] = (HERE.parent / "examples" / "GALLERY_HEADER.rst").read_text(encoding="utf-8")
+
+
 def setup(app: Sphinx) -> None:
-    """Register the writer of formulas."""
+    """Register the writer of formulas, and the gallery's front page."""
+    app.connect("source-read", _group_gallery)
     app.add_html_math_renderer("mathml", (_mathml, None), (_mathml, None))

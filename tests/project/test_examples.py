@@ -65,6 +65,15 @@ def test_with_a_screen_a_picture_is_shown_and_not_saved(tmp_path: Path, monkeypa
     assert (shown, os.listdir(tmp_path)) == ([True], [])
 
 
+def test_the_gallery_shows_every_example_once_and_cqs_divide_first() -> None:
+    index = EXAMPLES[0].with_name("GALLERY_HEADER.rst").read_text(encoding="utf-8")
+    thumbnails = re.findall(r"^   \.\./examples/(\w+)\.py$", index, re.MULTILINE)
+    navigation = re.findall(r"^   (\w+)$", index, re.MULTILINE)
+    assert sorted(thumbnails) == [path.stem for path in EXAMPLES]
+    assert thumbnails[0] == "cqs_divide"
+    assert navigation == thumbnails
+
+
 @by_example
 def test_imports_only_public_names(path: Path) -> None:
     names = set()
