@@ -15,7 +15,7 @@ from support.python_calls import python_calls
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cuda import bounds
-from cqsa_arrays.scoring.masking import entry_layers
+from cqsa_arrays.scoring.masking import entry_layers, joined_tables
 from cqsa_arrays.scoring.masking.algebra import per_head
 from cqsa_arrays.scoring.masking.condition import Condition, causal_offsets, intervals_of
 from cqsa_arrays.scoring.masking.edges import edges_of, is_scattered
@@ -132,7 +132,8 @@ def test_arrays_and_entries_agree(monkeypatch):
         if type(mask) is EntryLayers:
             kinds["one layer" if len(mask.layers) == 1 else "layers"] += 1
             kinds["scattered"] += is_scattered(mask)
-            kinds["transposed"] += type(transposed) is EntryLayers
+            assert type(transposed) is EntryLayers
+            kinds["falling bounds"] += joined_tables.transposed(mask.joined.pieces)[1].any()
     assert len(kinds) == 5
     assert min(kinds.values()) >= 2
 
@@ -192,6 +193,22 @@ PATTERNS = {
     "own ids": lambda rng, batch: cqsa.segments(packed_ids(rng, batch), packed_ids(rng, batch)) & cqsa.window(5, 5),
     "unsorted": lambda rng, batch: cqsa.segments(np.tile(rng.integers(0, 8, (batch, 8)).argsort(), 2)),
 }
+
+
+@pytest.mark.parametrize("name", PATTERNS)
+def test_what_a_gpu_needs_runs_no_python_for_each_entry(name):
+    rng = np.random.default_rng(0)
+    rows = Range(0, 16)
+
+    def prepare(batch):
+        mask = PATTERNS[name](rng, batch) & cqsa.causal()
+        for each in mask, mask.transposed():
+            is_scattered(each)
+            bounds._head_bounds(each, 0, rows)
+            edges_of(each, Range(0, batch), Range(0, 1), rows)
+
+    few, many = (python_calls(lambda batch=batch: prepare(batch)) for batch in (32, 256))
+    assert many - few < 100
 
 
 @pytest.mark.parametrize("name", PATTERNS)

@@ -10,20 +10,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, reduce
-from heapq import heappop, heappush
 from itertools import product
 
 import numpy as np
 
 from ..ranges import Range
-from . import joined_tables, tables
+from . import tables
 from .base import ANY, Mask, common_sizes
 from .entry_bands import MAX_LIMIT, EntryBands, EntryCall, limits_of
-from .entry_layers import MAX_ENTRY_PIECES, EntryLayers, JoinedLayers
+from .entry_layers import MAX_ENTRY_PIECES, EntryLayers, JoinedLayers, entry_slices
+from .entry_transposes import transposed_layers
 from .grid import GridWindow
 from .head_masks import HeadMasks, head_masks
 from .intervals import Full, PiecewiseMask, layered, piecewise
-from .patterns import FEW_LAYERS, MAX_LAYERS, Outline, everything, of_rectangles
+from .patterns import FEW_LAYERS, MAX_LAYERS, Outline, disjoint_groups, everything, of_rectangles
 
 # Combining two masks takes an operation on tables for each pair of their layers. This many pairs are cheap.
 _MAX_LAYER_PAIRS = 128
@@ -97,7 +97,8 @@ def _common_layers(one: Mask, other: Mask, batch: int) -> JoinedLayers | None:
     entry_pieces = int(layer_pairs.mean() * (first.table_pieces + second.table_pieces))
     if entry_pieces > MAX_ENTRY_PIECES:
         return None
-    return JoinedLayers.in_slices(lambda entries: first.among(entries) & second.among(entries), batch, entry_pieces)
+    slices = entry_slices(batch, entry_pieces)
+    return JoinedLayers.concatenated([first.among(some) & second.among(some) for some in slices])
 
 
 def _fixes_tokens(mask: Mask) -> bool:
@@ -158,11 +159,8 @@ def transposed(mask: Mask) -> Outline:
         call = EntryCall(_transposed_entry, (mask,))
         return Outline(EntryBands(mask.limits.transposed(), (batch, heads, keys, queries), call), True)
     if isinstance(mask, EntryLayers):
-        pieces, falls = joined_tables.transposed(mask.joined.pieces)
-        if not falls.any():
-            return Outline(
-                EntryLayers(JoinedLayers(pieces, mask.layer_counts).without_empty_layers(), (keys, queries)), True
-            )
+        with suppress(ValueError):  # raised if an entry would have too many pieces or layers
+            return Outline(EntryLayers(transposed_layers(mask.joined), (keys, queries)), True)
     if (batch, heads) != (ANY, ANY) and is_listed(mask):
         return per_head(lambda b, h: transposed(mask.of(b, h)), batch.start or 1, heads.start or 1)
     layers = _layers(mask)
@@ -225,20 +223,15 @@ def _transposed_by_pieces(layers: list[tables.Table], tokens: tuple[Range, Range
     is_sloped = slopes.any(axis=0)
     rectangular, is_exact = of_rectangles(keys[:, ~is_sloped], rows[:, ~is_sloped], tokens)
 
-    heap: list[tuple[int, list[int]]] = []  # for each new layer: the key at which it ends, and its pieces
-    sloped_pieces = np.flatnonzero(is_sloped & (first_key < key_stop)).tolist()
-    for piece in sorted(sloped_pieces, key=first_key.item):
-        group: list[int] = []
-        if heap and heap[0][0] <= first_key[piece]:  # the layer that ends first has room
-            _, group = heappop(heap)
-        group.append(piece)
-        heappush(heap, (key_stop[piece], group))
+    sloped_pieces = np.flatnonzero(is_sloped & (first_key < key_stop))
+    ranges = np.stack([first_key, key_stop])[:, sloped_pieces]
+    groups = [sloped_pieces[group] for group in disjoint_groups(ranges, np.zeros_like(sloped_pieces))]
 
-    if not is_exact or len(heap) + len(rectangular.layers) > MAX_LAYERS:
+    if not is_exact or len(groups) + len(rectangular.layers) > MAX_LAYERS:
         envelope = tables.envelope(layers, Range(0, tokens[1].stop))
         return Outline(piecewise(tables.transposed(envelope), tokens), False)
     sloped = (
         piecewise(tables.transposed_pieces(rows[:, group], keys[:, group], slopes[:, group]), tokens)
-        for _, group in heap
+        for group in groups
     )
     return Outline(layered([*_layers(rectangular), *sloped]), True)

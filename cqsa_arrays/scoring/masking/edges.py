@@ -21,6 +21,7 @@ from .entry_bands import EntryTables
 from .entry_layers import EntryLayers, JoinedLayers
 from .head_masks import HeadMasks
 from .intervals import PiecewiseMask
+from .joined_tables import Rectangles
 from .patterns import TILE, Integers, consecutive
 from .tables import END, HIGH, LOW, Table
 
@@ -47,40 +48,77 @@ class Edges(NamedTuple):
 @plan_cache(maxsize=16)  # every layer of a model, and every group of heads, needs the same edges
 def edges_of(mask: Mask, batch: Range, heads: Range, rows: Range) -> Edges:
     """Return the edges of a mask of intervals for these batch entries, heads and rows."""
-    masks = [mask.of(*position) for position in product(range(batch.start, batch.stop), range(heads.start, heads.stop))]
-    by_mask = {head_mask: _edges_of_head(head_mask, rows) for head_mask in dict.fromkeys(masks)}
-    lists = [edges.words for edges in by_mask.values()]
-    list_starts = dict(zip(by_mask, np.cumsum([len(masks), *map(len, lists)]), strict=False))
-    words = np.concatenate([[list_starts[head_mask] for head_mask in masks], *lists])
-    return Edges(words, tables.distinct(*(edges.group_starts for edges in by_mask.values())))
+    if isinstance(mask, EntryLayers):
+        distinct, numbers = mask.joined.among(batch).distinct()
+        numbers = numbers.repeat(len(heads))
+        pieces = joined_tables.rectangles(distinct.pieces, joined_tables.ends(distinct.pieces), rows)
+        pieces = pieces._replace(owners=distinct.table_entries[pieces.owners])
+    else:
+        positions = product(range(batch.start, batch.stop), range(heads.start, heads.stop))
+        first_uses: dict[Mask, int] = {}
+        numbers = np.array([first_uses.setdefault(mask.of(*position), len(first_uses)) for position in positions])
+        pieces = _rectangles_of_masks(list(first_uses), rows)
+    lists = _lists_of_edges(pieces, int(numbers.max()) + 1, rows)
+    return Edges(np.concatenate([len(numbers) + lists.starts[numbers], lists.words]), lists.group_starts)
 
 
-def _edges_of_head(mask: Mask, rows: Range) -> Edges:
-    """Return the list of one mask, and its groups."""
-    layers = [_table_of(layer, rows) for layer in mask.layers]
-    (first_rows, row_stops), (low, high), slopes = tables.rectangles(layers, rows)
+def _rectangles_of_masks(masks: list[Mask], rows: Range) -> Rectangles:
+    """Return the rectangles of all layers, with the numbers of the ``masks`` as their owners."""
+    parts = [np.array(tables.rectangles([_table_of(layer, rows) for layer in mask.layers], rows)) for mask in masks]
+    piece_rows, keys, slopes = np.concatenate(parts, axis=2)
+    return Rectangles(piece_rows, keys, slopes, np.arange(len(masks)).repeat([part.shape[2] for part in parts]))
+
+
+class _Lists(NamedTuple):
+    """The ``words`` of the lists of several masks, the index at which each list ``starts``, and their groups."""
+
+    words: Integers
+    starts: Integers
+    group_starts: Integers
+
+
+def _lists_of_edges(pieces: Rectangles, masks: int, rows: Range) -> _Lists:
+    """Return the lists of this many ``masks``, which own the ``pieces``."""
+    (first_rows, row_stops), (low, high), slopes, owners = pieces
     at = np.stack([low - slopes[0] * first_rows, high - slopes[1] * (row_stops - 1)]).clip(-END, END)
-    borders = tables.distinct(np.array([rows.start, rows.stop]), first_rows, row_stops)
-    starts = borders[:-1]
+    # Lay the rows of the masks end to end. The last border of each mask begins a segment that stays empty.
+    stride = len(rows) + 1
+    origins = np.arange(masks) * stride
+    piece_places = pieces.rows - rows.start + origins[owners]
+    places = tables.distinct(origins, origins + len(rows), *piece_places)
+    border_masks, borders = np.divmod(places, stride)
+    borders += rows.start
 
     # A piece gives an interval to each segment that it covers. Layers do not overlap, so the order of the intervals in
     # the first row of a segment holds for all its rows.
-    first_segments, segment_stops = np.searchsorted(borders, (first_rows, row_stops))
+    first_segments, segment_stops = np.searchsorted(places, piece_places)
     heights = segment_stops - first_segments
     segments = consecutive(first_segments, heights)
     at = at.repeat(heights, 1)
     slopes = slopes.repeat(heights, 1)
-    order = np.lexsort((at[0] + slopes[0] * starts[segments], segments))
+    order = np.lexsort((at[0] + slopes[0] * borders[segments], segments))
     edges = (2 * at + slopes)[:, order].T.ravel()
     first_edges = 2 * np.searchsorted(segments[order], np.arange(len(borders)))
-    words = np.concatenate([[len(starts)], starts, first_edges + 2 * len(borders), edges])
+
+    # A list has two words for each border of its mask, and then its edges.
+    first_borders = np.searchsorted(places, origins)
+    border_counts = np.diff(first_borders, append=len(borders))
+    mask_edges = first_edges[first_borders]
+    list_starts = 2 * first_borders + mask_edges
+    words = np.empty(2 * len(borders) + len(edges), np.int64)
+    words[list_starts] = border_counts - 1
+    words[consecutive(list_starts + 1, border_counts - 1)] = borders[borders < rows.stop]
+    edge_indices = first_edges + (2 * border_counts - mask_edges)[border_masks]
+    words[consecutive(list_starts + border_counts, border_counts)] = edge_indices
+    words[consecutive(list_starts + 2 * border_counts, np.diff(mask_edges, append=len(edges)))] = edges
 
     # If an inner edge of a segment moves, each of its rows is a group.
     edge_segments = segments[order].repeat(2)
     numbers = np.arange(len(edges))
     is_inner = (numbers > first_edges[edge_segments]) & (numbers < first_edges[edge_segments + 1] - 1)
     moving = np.unique(edge_segments[is_inner & (edges % 2 == 1)])
-    return Edges(words, tables.distinct(borders, consecutive(starts[moving], np.diff(borders)[moving])))
+    group_starts = tables.distinct(borders, consecutive(borders[moving], np.diff(borders)[moving]))
+    return _Lists(words, list_starts, group_starts)
 
 
 def _table_of(layer: IntervalMask, rows: Range) -> Table:
@@ -108,7 +146,7 @@ def is_scattered(mask: Mask) -> bool:
 @plan_cache(maxsize=8)  # the planner asks for each candidate
 def _is_scattered(mask: Mask) -> bool:
     if isinstance(mask, EntryLayers):
-        return _has_scattered_entry(mask.joined)
+        return any(map(_has_scattered_entry, mask.joined.slices()))
     if isinstance(mask, HeadMasks):
         return any(is_scattered(head_mask) for head_mask in dict.fromkeys(each for row in mask.masks for each in row))
     layers = [layer.table for layer in mask.layers if isinstance(layer, PiecewiseMask)]

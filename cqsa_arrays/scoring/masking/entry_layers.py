@@ -5,7 +5,7 @@ A batch may have thousands of short sequences. Python for each of them would tak
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -25,6 +25,11 @@ from .tables import END, NOTHING, SLICE_PIECES, Table
 MAX_ENTRY_PIECES = 2048
 
 
+def entry_slices(batch: int, entry_pieces: int) -> Sequence[Range]:
+    """Split a ``batch`` whose entries have about this many pieces, so that temporary arrays stay small."""
+    return Range(0, batch).split(max(1, SLICE_PIECES // entry_pieces))
+
+
 @dataclass(frozen=True, eq=False)  # no slots: lazy attributes live in the instance's dictionary
 class JoinedLayers:
     """The tables of the layers of several batch entries, entry after entry; see ``joined_tables``.
@@ -36,11 +41,14 @@ class JoinedLayers:
     layer_counts: Integers
 
     @classmethod
-    def in_slices(cls, build: Callable[[Range], JoinedLayers], batch: int, entry_pieces: int) -> JoinedLayers:
-        """Join the results of ``build`` for a few entries at a time, which bounds the size of temporary arrays."""
-        parts = [build(entries) for entries in Range(0, batch).split(max(1, SLICE_PIECES // entry_pieces))]
+    def concatenated(cls, parts: Sequence[JoinedLayers]) -> JoinedLayers:
         pieces = np.concatenate([part.pieces for part in parts], axis=1)
         return cls(pieces, np.concatenate([part.layer_counts for part in parts]))
+
+    def slices(self) -> Iterator[JoinedLayers]:
+        """Yield the layers of a few entries at a time."""
+        batch = len(self.layer_counts)
+        return map(self.among, entry_slices(batch, self.pieces.shape[1] // batch))
 
     @property
     def table_pieces(self) -> float:
@@ -68,10 +76,23 @@ class JoinedLayers:
 
     def among(self, batch: Range) -> JoinedLayers:
         """Return the layers of some entries. A single entry is broadcast."""
+        if len(self.layer_counts) == len(batch):
+            return self
         if len(self.layer_counts) == 1:
             return JoinedLayers(np.tile(self.pieces, len(batch)), self.layer_counts.repeat(len(batch)))
         start, stop = self.piece_borders[self.table_borders[[batch.start, batch.stop]]]
         return JoinedLayers(self.pieces[:, start:stop], self.layer_counts[batch.slice])
+
+    def distinct(self) -> tuple[JoinedLayers, Integers]:
+        """Return the entries that differ from all before them, and which of these each entry equals."""
+        data = self.pieces.T.tobytes()
+        borders = self.piece_borders[self.table_borders] * self.pieces[:, 0].nbytes
+        first_uses: dict[bytes, int] = {}
+        numbers = [first_uses.setdefault(data[a:b], len(first_uses)) for a, b in pairwise(borders.tolist())]
+        _, entries = np.unique(numbers, return_index=True)
+        layer_counts = self.layer_counts[entries]
+        pieces = joined_tables.taken(self.pieces, consecutive(self.table_borders[entries], layer_counts))
+        return JoinedLayers(pieces, layer_counts), np.array(numbers)
 
     def layer(self, number: int) -> Table:
         """Return the table with this ``number`` of each entry that has so many."""
@@ -128,12 +149,14 @@ class EntryLayers(EntryTables):
     @lazy_attribute
     def layers(self) -> tuple[IntervalMask, ...]:
         _, _, queries, keys = self.sizes
-        envelopes = []
-        for number in range(self.layer_counts.max()):
-            pieces = self.joined.layer(number)
-            envelope = tables.envelope_of_pieces(pieces, joined_tables.ends(pieces), Range(0, queries.stop))
-            envelopes.append(piecewise(envelope, (queries, keys)))
-        return tuple(envelopes)
+        rows = Range(0, queries.stop)
+        envelopes: list[list[Table]] = [[] for _ in range(self.layer_counts.max())]  # of each layer, for each slice
+        for some in self.joined.slices():
+            for number in range(some.layer_counts.max()):
+                pieces = some.layer(number)
+                envelopes[number].append(tables.envelope_of_pieces(pieces, joined_tables.ends(pieces), rows))
+        merged = (parts[0] if len(parts) == 1 else tables.envelope(parts, rows) for parts in envelopes)
+        return tuple(piecewise(table, (queries, keys)) for table in merged)
 
     def part(self, batch: Range, heads: Range) -> Mask:
         if len(batch) == 1:

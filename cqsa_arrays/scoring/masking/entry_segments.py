@@ -9,7 +9,7 @@ import numpy as np
 from ..ranges import Range
 from . import tables
 from .algebra import per_head
-from .entry_layers import MAX_ENTRY_PIECES, EntryLayers, JoinedLayers, of_intervals
+from .entry_layers import MAX_ENTRY_PIECES, EntryLayers, JoinedLayers, entry_slices, of_intervals
 from .joined_tables import running_maximum
 from .patterns import FEW_LAYERS, MAX_LAYERS, MAX_WIDENING, TILE, Integers, Outline, common_segments
 from .tables import END
@@ -44,16 +44,11 @@ def segments_of_entries(query_ids: Integers, key_ids: Integers) -> Outline:
     key_ids = np.broadcast_to(key_ids, (batch, key_ids.shape[1]))
     if runs * FEW_LAYERS > MAX_ENTRY_PIECES:
         return per_head(lambda entry, _: common_segments(query_ids[entry], key_ids[entry]), batch, 1)
-    are_exact = []
-
-    def build(entries: Range) -> JoinedLayers:
-        joined, is_exact = _layers(query_ids[entries.slice], key_ids[entries.slice])
-        are_exact.append(is_exact)
-        return joined
-
-    joined = JoinedLayers.in_slices(build, batch, runs)
+    parts = [_layers(query_ids[some.slice], key_ids[some.slice]) for some in entry_slices(batch, runs)]
+    joined = JoinedLayers.concatenated([layers for layers, _ in parts])
+    is_exact = all(is_exact for _, is_exact in parts)
     queries, keys = query_ids.shape[1], key_ids.shape[1]
-    return Outline(EntryLayers(joined, (Range(queries, queries + 1), Range(keys, keys + 1))), all(are_exact))
+    return Outline(EntryLayers(joined, (Range(queries, queries + 1), Range(keys, keys + 1))), is_exact)
 
 
 def _mean_runs(ids: Integers) -> int:

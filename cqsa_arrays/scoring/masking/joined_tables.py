@@ -115,6 +115,26 @@ def transposed(pieces: Table) -> tuple[Table, NDArray[np.bool_]]:
     return simplified(np.concatenate([starts[None], first_rows[1:], stop_rows[1:]])), high_falls | low_falls
 
 
+def transposed_pieces(rows: Table, keys: Table, slopes: Table, counts: Integers) -> Table:
+    """Return transposed tables, each of ``counts[i]`` pieces in the form of ``rectangles``.
+
+    The keys of these pieces must ascend without overlap.
+    """
+    is_first = consecutive(np.zeros_like(counts), counts) == 0
+    low_slope, high_slope = slopes
+    new_low = np.where(high_slope, rows[1] - keys[1], -END)
+    new_high = np.where(low_slope, rows[0] - keys[0] + 1, END)
+    bands = np.stack([np.where(is_first, -END, keys[0]), new_low, high_slope, new_high, low_slope])
+
+    # Each rectangle is followed by an empty gap, unless the next begins at once. Another gap precedes the first.
+    first_keys, key_stops = keys.clip(0, MAX_TOKENS - 1)
+    boxes = np.zeros((5, len(first_keys), 3), np.int64)
+    boxes[START] = np.stack([np.full_like(first_keys, -END), first_keys, key_stops], axis=1)
+    boxes[[LOW[0], HIGH[0]], :, 1] = rows
+    has_gap = np.roll(is_first, -1) | (key_stops < np.roll(first_keys, -1))
+    return common(bands, simplified(boxes[:, np.stack([is_first, np.ones_like(is_first), has_gap], axis=1)]))
+
+
 def running_maximum(values: Integers, groups: Integers) -> Integers:
     """Return ``np.maximum.accumulate`` of the ``values`` in each group. The numbers in ``groups`` must ascend.
 

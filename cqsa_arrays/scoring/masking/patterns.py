@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from heapq import heappop, heappush
+from itertools import groupby
 from typing import NamedTuple
 
 import numpy as np
@@ -82,6 +84,23 @@ def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...], dep
 
     ``tokens`` are the sizes of the mask. If it takes too many pieces or layers, it shows all pairs, and is inexact.
     """
+    strips = strips_of(rows, keys, depth)
+    if strips is None:
+        return Outline(everything(tokens), False)
+    return Outline(of_intervals(*strips, tokens), True)
+
+
+class Strips(NamedTuple):
+    """The rows from ``starts[i]`` on see ``counts[i]`` intervals of keys. ``low`` and ``high`` list them in order."""
+
+    starts: Integers
+    counts: Integers
+    low: Integers
+    high: Integers
+
+
+def strips_of(rows: Integers, keys: Integers, depth: int = 1) -> Strips | None:
+    """Return the pairs of ``of_rectangles`` as strips of rows; None if they take too many pieces or layers."""
     rows = rows.clip(0, ANY.stop - 1)
     keys = keys.clip(0, ANY.stop - 1)
     # The sides of all rectangles form a grid: strips of rows begin at ``starts``, and columns of keys at ``edges``.
@@ -90,7 +109,7 @@ def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...], dep
     first, last = np.searchsorted(starts, rows)
     heights = (last - first) * (keys[0] < keys[1])  # in strips; 0 for a rectangle without keys
     if heights.sum() > _MAX_RECTANGLES:
-        return Outline(everything(tokens), False)
+        return None
 
     # With the strips laid end to end, a rectangle is one interval of cells in each of its strips. Once all starts and
     # all stops are sorted, the cells from start i + depth - 1 up to stop i lie in at least ``depth`` intervals.
@@ -101,9 +120,31 @@ def of_rectangles(rows: Integers, keys: Integers, tokens: tuple[Range, ...], dep
     # Turn the cells back into strips and keys.
     counts = np.bincount(low // len(edges), minlength=len(starts))  # the intervals of each strip
     if counts.max() > MAX_LAYERS:
-        return Outline(everything(tokens), False)
-    low, high = edges[low % len(edges)], edges[high % len(edges)]
-    return Outline(of_intervals(starts, counts, low, high, tokens), True)
+        return None
+    return Strips(starts, counts, edges[low % len(edges)], edges[high % len(edges)])
+
+
+def disjoint_groups(keys: Integers, entries: Integers) -> list[list[int]]:
+    """Divide the ranges ``keys`` (2, n) of each of their batch ``entries`` into few groups without overlap.
+
+    Return the indices of each group, entry after entry. A range joins a group that has ended, or starts one.
+
+    >>> disjoint_groups(np.array([[0, 1, 3, 5], [3, 4, 6, 7]]), np.array([0, 0, 0, 1]))
+    [[1], [0, 2], [3]]
+    """
+    starts, stops = keys.tolist()
+    groups = []
+    for _, indices in groupby(np.lexsort((keys[0], entries)).tolist(), key=entries.item):
+        heap: list[tuple[int, list[int]]] = []  # for each group: the key at which it ends, and its indices
+        for index in indices:
+            group: list[int] = []
+            if heap and heap[0][0] <= starts[index]:  # the group that ends first has room
+                _, group = heappop(heap)
+            group.append(index)
+            heappush(heap, (stops[index], group))
+        for _, group in heap:
+            groups.append(group)
+    return groups
 
 
 def visible_blocks(where: tuple[Integers, ...], blocks: tuple[int, int], size: tuple[int, int]) -> Mask:

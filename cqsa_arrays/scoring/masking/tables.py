@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
+from operator import lt
 from typing import Any
 
 import numpy as np
@@ -379,8 +380,9 @@ def is_table(rows: list[Any]) -> bool:
     """Whether ``rows``, from a record, are those of a table."""
     if len(rows) != 5 or not all(isinstance(row, list) and len(row) == len(rows[0]) > 0 for row in rows):
         return False
-    if not all(type(x) is int and abs(x) <= 2 * END for row in rows for x in row):
+    # A table may have millions of numbers, so only built-in functions loop over them.
+    if not all(set(map(type, row)) == {int} and min(row) >= -2 * END and max(row) <= 2 * END for row in rows):
         return False
     starts = rows[START]
     slopes = {*rows[LOW[1]], *rows[HIGH[1]]}
-    return starts[0] == -END and starts == sorted(set(starts)) and slopes <= {0, 1}
+    return starts[0] == -END and all(map(lt, starts, starts[1:])) and slopes <= {0, 1}
