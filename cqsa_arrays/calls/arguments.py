@@ -36,6 +36,7 @@ from ..storage import (
 )
 from ..storage.boxes.memory import HostBoxes
 from ..storage.boxes.source import BoxSource
+from ..storage.converted import unrepeated
 from ..storage.dtypes import dtype_name
 from ..storage.grids.source import patches_in
 from ..storage.layout import PAIR_INPUTS, Layout
@@ -489,6 +490,7 @@ def check_copied(source: TokenSource) -> None:
 
 def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
     """Describe one input to the planner. A GPU reads elements as stored, and uses arrays in its memory in place."""
+    paged = source  # the source of the blocks
     if gpu is not None:
         read_as = source.dtype
         in_place = source.device_index is not None and source.device_index == gpu.index  # a model has no index
@@ -496,7 +498,8 @@ def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
             check_copied(source)  # raises if it is on another GPU, and cannot be copied from there
     else:  # a CPU converts all but masks to the type of the arithmetic
         read_as = source.dtype if source.dtype == np.bool_ else np.dtype(compute)
-        in_place = source.in_place and source.dtype == read_as
+        paged = unrepeated(source)
+        in_place = paged.in_place and source.dtype == read_as
     window_bytes, map_obstacle = source.mapping()  # for a file: the window of its memory map, or why it has none
     return Operand(
         shape=source.shape,
@@ -506,12 +509,13 @@ def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
         token_major=source.token_major,
         staging_bytes=source.staging_bytes(read_as),
         held_bytes=source.held_bytes,
-        description=source.description,
+        description=paged.description,
         on_disk=not isinstance(source.innermost, (HostSource, HostBoxes)),
         touched_bytes=source.touched_bytes,
         window_bytes=window_bytes,
         map_obstacle=map_obstacle,
         stored_share=_stored_share(source),
+        head_repeats=1 if paged is source else source.shape[1] // paged.shape[1],
     )
 
 

@@ -33,7 +33,7 @@ from ..planner.whole_plan import (
 from ..scoring.masking.intervals import Full
 from ..scoring.ranges import Range
 from ..storage import SUPPORTED, HostSource, MatchedArray, Output, TokenSource, like, unconverted
-from ..storage.converted import RepeatedHeads
+from ..storage.converted import RepeatedHeads, unrepeated
 from ..storage.dtypes import SLICE_BYTES
 from ..storage.halves import load_conversions
 from ..storage.inputs import PAIRS
@@ -391,6 +391,12 @@ def _has_foreign_array(last: Pass) -> bool:
     return False
 
 
+def _kernel_sources(checked: Pass) -> Mapping[str, TokenSource]:
+    """Return the inputs of a pass by name. Only the kernels of a GPU need repeated heads."""
+    sources = checked.inputs.named
+    return sources if checked.gpus else {name: unrepeated(source) for name, source in sources.items()}
+
+
 def _input_keys(checked: Pass) -> dict[str, InputKey] | None:
     """Return the ``InputKey`` of each input that the kernel reads; None if the pass needs the executor."""
     device_index = checked.gpus[0].index if checked.gpus else None
@@ -399,7 +405,7 @@ def _input_keys(checked: Pass) -> dict[str, InputKey] | None:
     dtype = _compute_dtype(checked)
     keys: dict[str, InputKey] = {}
     copied: dict[str, TokenSource] = {}
-    for name, source in checked.inputs.named.items():
+    for name, source in _kernel_sources(checked).items():
         is_read_by_kernel = checked.request.reduction.axis_of(name) is not None
         if _is_read_in_place(source, device_index, dtype):
             # A ``Pending`` input is the result of an earlier pass, which stores it under the name of its output.
@@ -416,7 +422,7 @@ def _input_keys(checked: Pass) -> dict[str, InputKey] | None:
 
 def _given_sources(checked: Pass, keys: Mapping[str, InputKey]) -> dict[InputKey, TokenSource]:
     """Return the source for each of the ``keys`` whose input comes from the caller, not from an earlier pass."""
-    sources = checked.inputs.named
+    sources = _kernel_sources(checked)
     return {key: sources[name] for name, key in keys.items() if type(sources[name]) is not Pending}
 
 

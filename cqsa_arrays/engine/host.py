@@ -14,7 +14,7 @@ import numpy as np
 from ..kernels.base import ignore_rows
 from ..planner import Group, Plan
 from ..planner.enumeration import cpu_mixes_masks
-from ..planner.groups import COLUMNS
+from ..planner.groups import COLUMNS, distinct_heads
 from ..planner.kernel import InputBlock, Part, QueueingKernel, StreamingKernel
 from ..planner.protocols import Blocked
 from ..planner.symmetry import is_symmetric
@@ -119,13 +119,15 @@ class HostResident(Resident):
 
     def _accumulate_by_mask(self, part: Part, state: State) -> None:
         """Compute a part whose heads differ in their masks, as in a plan for a GPU. The kernel takes one mask."""
+        repeats = self.problem.rows.head_repeats
         for group in part.group.by_mask(part.attention.mask):
             batch = group.batch.within(part.group.batch)
             query_heads = group.query_heads.within(part.group.query_heads)
             key_heads = group.key_heads.within(part.group.key_heads)
+            row_heads = distinct_heads(group.query_heads, repeats)
             subpart = Part(
                 group=group,
-                rows=part.rows.of_heads(batch, query_heads),
+                rows=part.rows.of_heads(batch, row_heads.within(distinct_heads(part.group.query_heads, repeats))),
                 columns=[block.of_heads(batch, key_heads) for block in part.columns],
                 whole=part.whole,
                 attention=group.share(self.problem.attention),

@@ -16,6 +16,7 @@ from ..planner import Buffer, Group, Plan
 from ..planner.groups import WHOLE
 from ..scoring.ranges import Range
 from ..storage import TokenSource
+from ..storage.converted import unrepeated
 from ..storage.inputs import Inputs
 from ..system.maps import allocate
 from .reads import locate, read_compiled
@@ -34,8 +35,9 @@ def unflattened(flat: Any, shape: tuple[int, ...], *, token_major: bool) -> Any:
 class Blocks(ABC):
     """The resident blocks of ``source``, whose tokens lie ``along`` an axis, on the CPU or a GPU."""
 
-    def __init__(self, source: TokenSource, along: str | None) -> None:
+    def __init__(self, source: TokenSource, along: str | None, head_repeats: int = 1) -> None:
         self._source = source
+        self._head_repeats = head_repeats  # how many heads of a group use each head of the source
         self._along = along
         self._group: Group | None = None
 
@@ -69,7 +71,7 @@ class Blocks(ABC):
         return self._group
 
     def _place(self, group: Group, tokens: Range) -> BlockRanges:
-        return group.block_of(self._along, tokens, self._source.shape)
+        return group.block_of(self._along, tokens, self._source.shape, self._head_repeats)
 
     def _block(self, memory: Any, *outer: int) -> Any:
         """The start of ``memory`` as a block, in the axis order of the source, so that each read is one long run."""
@@ -84,8 +86,10 @@ class Pages(Blocks):
     ``threads`` share the reads of large blocks.
     """
 
-    def __init__(self, source: TokenSource, buffer: Buffer, along: str | None, threads: int = 1) -> None:
-        super().__init__(source, along)
+    def __init__(
+        self, source: TokenSource, buffer: Buffer, along: str | None, threads: int = 1, head_repeats: int = 1
+    ) -> None:
+        super().__init__(source, along, head_repeats)
         self._threads = threads
         self._in_place = source.in_place and source.dtype == buffer.dtype
         self._resident: OrderedDict[Range, int] = OrderedDict()
@@ -187,6 +191,8 @@ def open_pages(plan: Plan, inputs: Inputs) -> dict[str, Pages]:
     pages: dict[str, Pages] = {}
     for names, buffer in shared_buffers(plan, across_axes=sizes.is_square):
         first = names[0]
-        shared = Pages(inputs[first], buffer, problem.axes[first], threads)
+        repeats = problem.named[first].head_repeats
+        source = unrepeated(inputs[first]) if repeats > 1 else inputs[first]
+        shared = Pages(source, buffer, problem.axes[first], threads, repeats)
         pages |= dict.fromkeys(names, shared)
     return pages

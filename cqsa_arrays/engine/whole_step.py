@@ -32,6 +32,7 @@ class HostStep:
         self.plan = plan
         self.problem = plan.problem
         self.groups = list(plan.groups)
+        self._head_repeats = {name: operand.head_repeats for name, operand in plan.problem.inputs}
         self.size_bytes = plan.workspace_bytes
         if not plan.no_states:  # ``finalize`` may copy the results
             self.size_bytes += plan.problem.output_bytes
@@ -125,7 +126,8 @@ class HostStep:
     def _share(self, arrays: dict[str, Any], group: Group, axis: str) -> dict[str, Any]:
         if len(self.groups) == 1:
             return arrays
-        return {name: group.part_of(array, axis) for name, array in arrays.items()}
+        repeats = self._head_repeats
+        return {name: group.part_of(array, axis, repeats.get(name, 1)) for name, array in arrays.items()}
 
     def new_state(
         self, empty: Callable[..., Any], layout: StateLayout, part: Part, outputs: Mapping[str, Any]

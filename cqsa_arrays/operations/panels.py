@@ -48,19 +48,21 @@ def untabulated_rows(mask: Mask) -> int:
 
 
 def launches(
-    queries: InputBlock, blocks: Sequence[KeyBlock], attention: Attention, chunk_rows: int, by_rows: bool = False
-) -> Iterator[Descriptor]:
+    queries: InputBlock, blocks: Sequence[KeyBlock], attention: Attention, chunk_rows: int,
+    *, by_rows: bool = False, folds_heads: bool = False,
+) -> Iterator[Descriptor]:  # fmt: skip
     """Yield one launch for all pairs. For a computed mask, yield one for each tile of booleans; all heads share it."""
     mask = attention.mask
     tokens = queries.tokens
     q = queries["q"]
     bias = queries.arrays.get("bias")
     if not (isinstance(mask, Condition) and is_computed(mask)):
-        yield Descriptor(q, tokens.start, blocks, attention, bias, next(iter(queries.masks), None), 0, by_rows)
+        booleans = next(iter(queries.masks), None)
+        yield Descriptor(q, tokens.start, blocks, attention, bias, booleans, 0, by_rows, folds_heads)
         return
     arrays = [array[0, 0] for array in queries.masks]
     for block, shown in computed_tiles(mask, tokens, blocks, arrays, chunk_rows=chunk_rows):
-        yield Descriptor(q, tokens.start, [block], attention, bias, shown, block.start, by_rows)
+        yield Descriptor(q, tokens.start, [block], attention, bias, shown, block.start, by_rows, folds_heads)
 
 
 class PanelKernel(ABC):

@@ -14,6 +14,7 @@ from ..kernels.cuda.parts import kept_scores, part_keys
 from ..kernels.selection import HOST_TILE_ROWS, tile_keys
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import is_computed
+from ..system.arithmetic import ceil_div
 from .groups import COLUMNS, ROWS, WHOLE
 from .operands import MASKS, Operand
 from .problem import Problem
@@ -132,7 +133,7 @@ def _chunks(problem: Problem, sizes: Residency, terms: Mapping[str, str], dtype:
             slot_heads = heads
             if Reshaping.of(problem.reduction).mixed_heads:  # a block has all heads of its batch entries
                 slot_heads = heads // problem.query_heads * input_heads
-            slot_heads = min(slot_heads, input_batch * input_heads)
+            slot_heads = _distinct_heads(min(slot_heads, input_batch * input_heads), operand)
             slot_tokens = min(math.ceil(tokens * problem.tokens_per_row[name]), input_tokens)
             term = terms.get(name, f"chunks of {name}")
             # Masks stay boolean.
@@ -144,6 +145,15 @@ def _chunks(problem: Problem, sizes: Residency, terms: Mapping[str, str], dtype:
     for name, operand in problem.along(WHOLE).items():  # such as weights, which are resident in full
         shape = math.prod(operand.shape[:2]), *operand.shape[2:]
         yield Buffer(name, name, MEMORY, (0 if operand.in_place else 1, *shape), dtype or operand.dtype)
+
+
+def _distinct_heads(heads: int, operand: Operand) -> int:
+    """Return how many heads a block of ``operand`` holds at most, for groups of this many ``heads``."""
+    repeats = operand.head_repeats
+    if heads % repeats == 0 or repeats % heads == 0:
+        return ceil_div(heads, repeats)
+    # A group of one batch entry may begin at the last repetition of a head.
+    return min(1 + ceil_div(heads - 1, repeats), operand.shape[1] // repeats)
 
 
 def _state_rows(name: str, term: str, place: str, sizes: Residency, rows: int) -> Iterator[Buffer]:

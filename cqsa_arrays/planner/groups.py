@@ -18,6 +18,15 @@ COLUMNS = "columns"
 WHOLE = "whole"
 
 
+def distinct_heads(heads: Range, repeats: int) -> Range:
+    """Return the heads of an array that ``heads`` use, if each serves ``repeats`` consecutive ones.
+
+    >>> distinct_heads(Range(3, 9), 4)
+    Range(start=0, stop=3)
+    """
+    return Range(heads.start // repeats, ceil_div(heads.stop, repeats))
+
+
 @dataclass(frozen=True, slots=True)
 class Group:
     """Heads that go through the cover together: query heads, and the key heads that they use.
@@ -35,24 +44,27 @@ class Group:
         """Return the heads of an input ``along`` that axis."""
         return self.query_heads if along == ROWS else self.key_heads
 
-    def block_of(self, along: str | None, tokens: Range, shape: tuple[int, ...]) -> tuple[Range, Range, Range]:
+    def block_of(
+        self, along: str | None, tokens: Range, shape: tuple[int, ...], head_repeats: int = 1
+    ) -> tuple[Range, Range, Range]:
         """Return the batch entries, heads and tokens of a block of an input ``along`` that axis, of this ``shape``.
 
-        An axis of length 1 is broadcast.
+        An axis of length 1 is broadcast. Each head of the input serves ``head_repeats`` of the group.
         """
         if along == WHOLE:
             return Range(0, shape[0]), Range(0, shape[1]), Range(0, shape[2])
+        heads = distinct_heads(self.heads_of(along), head_repeats)
         batch, heads, tokens = (
             Range(0, 1) if length == 1 else wanted & Range(0, length)
-            for length, wanted in zip(shape, (self.batch, self.heads_of(along), tokens), strict=False)
+            for length, wanted in zip(shape, (self.batch, heads, tokens), strict=False)
         )
         if self.all_heads:
             heads = Range(0, shape[1])
         return batch, heads, tokens
 
-    def part_of(self, array: Any, along: str) -> Any:
+    def part_of(self, array: Any, along: str, head_repeats: int = 1) -> Any:
         """Return the group's batch entries and heads of a complete ``array`` that lies ``along`` that axis."""
-        batch, heads, _ = self.block_of(along, Range(0, 0), array.shape)
+        batch, heads, _ = self.block_of(along, Range(0, 0), array.shape, head_repeats)
         return array[batch.slice, heads.slice]
 
     def share(self, attention: Attention) -> Attention:

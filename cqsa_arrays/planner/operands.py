@@ -35,12 +35,14 @@ class Operand:
     map_obstacle: str = ""
     # The bytes that are read for each byte of the input. Patches are made from a smaller array.
     stored_share: float = 1.0
+    # This many consecutive heads are the same head of the caller's array, and a block holds it only once.
+    head_repeats: int = 1
 
     @property
     def file_bytes(self) -> int:
         """Bytes to read for one pass over the input; 0 for an array that is used in place."""
         batch, heads, tokens, dim = self.shape
-        return 0 if self.in_place else batch * heads * tokens * dim * self.itemsize
+        return 0 if self.in_place else batch * (heads // self.head_repeats) * tokens * dim * self.itemsize
 
 
 @defaults_for_new_fields

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from ..kernels.cpu.tiles import folded_heads
 from ..scoring.attention import Attention
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import grid_of, intervals_of
@@ -194,6 +195,13 @@ class Problem:
         return max(1, self.key_heads // self.query_heads)
 
     @lazy_attribute
+    def folded_heads(self) -> int:
+        """Number of heads of ``q`` that share a work item of the CPU kernel, whichever side owns the rows."""
+        _, heads, queries, _ = self.q.shape
+        key_heads = self.k.shape[1] // self.k.head_repeats
+        return folded_heads(queries, heads // key_heads, mask_by_head=self.definition.mask.by_head)
+
+    @lazy_attribute
     def query_tokens(self) -> int:
         return self.reduction.row_count(self.rows.shape[2])
 
@@ -290,7 +298,7 @@ class Problem:
         """Return the problem as JSON-compatible values."""
         operands = {name: asdict(operand) for name, operand in self.named.items()}
         for entry in operands.values():  # outputs store this, and must not depend on the file system of an input
-            del entry["window_bytes"], entry["map_obstacle"]
+            del entry["window_bytes"], entry["map_obstacle"], entry["head_repeats"]
         names = [output.name for output in (*self.result.outputs, *self.result.column_outputs)]
         result = asdict(self.result)
         del result["column_outputs"], result["writer_bytes"]

@@ -58,7 +58,7 @@ class HasWholeKernel:
 
 def whole_candidate(problem: Problem, machine: Machine) -> Candidate | None:
     """Return the candidate with one chunk, whatever its memory; None if data must be streamed, or that is faster."""
-    copied_elements = sum(math.prod(operand.shape) for operand in problem.operands if not operand.in_place)
+    copied_elements = sum(operand.file_bytes // operand.itemsize for operand in problem.operands)
     if machine.gpu:
         if _copies_only_small_pairs(problem):
             copied_elements = 0

@@ -208,6 +208,11 @@ def converted(source: TokenSource, dtype: np.dtype, argument: str) -> TokenSourc
     return ConvertedSource(source, dtype)
 
 
+def unrepeated(source: TokenSource) -> TokenSource:
+    """Return the source with each head only once, as the CPU kernel takes it."""
+    return source.original if isinstance(source, RepeatedHeads) else source
+
+
 def as_given(source: TokenSource) -> TokenSource:
     """Return the source of the values in their own type: decoded, but not converted for a call."""
     is_converted = isinstance(source, ConvertedSource) and not isinstance(source, DecodedSource)

@@ -47,9 +47,15 @@ class Descriptor:
     Arrays have four axes, one dtype and a contiguous last axis; ``blocks`` are (first token, keys, values), in token
     order. ``bias`` and ``booleans`` are broadcast to (batch, heads, rows, keys), with any strides. The booleans begin
     at ``first_key``. ``by_rows`` skips compiling the score code, which the row kernel does not call.
+
+    With ``folds_heads``, the query heads of a key head share their work items, so they must have the same mask.
+    ``folded_shape`` is ``shape`` with these heads counted as the rows of one.
     """
 
-    __slots__ = ("_owners", "by_rows", "dtype", "fields", "key_tokens", "layer_count", "shape", "start", "variant")
+    __slots__ = (
+        "_owners", "by_rows", "dtype", "fields", "folded_heads", "folded_shape", "key_tokens", "layer_count", "shape",
+        "start", "variant",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -61,6 +67,7 @@ class Descriptor:
         booleans: np.ndarray | None = None,
         first_key: int = 0,
         by_rows: bool = False,
+        folds_heads: bool = False,
     ) -> None:
         batches, heads, rows, head_dim = queries.shape
         dtype = DTYPE_NAMES[queries.dtype]
@@ -82,6 +89,9 @@ class Descriptor:
         self.variant = variant_of(dtype, attention, head_dim, bias is not None, booleans is not None)
         self.start = query_start
         self.shape = (batches, heads, rows, head_dim, value_dim)
+        heads_per_key = heads // key_heads
+        self.folded_heads = folded = heads_per_key if folds_heads else 1
+        self.folded_shape = (batches, heads // folded, rows * folded, head_dim, value_dim)
         bias_fields = NO_ARRAY if bias is None else strided(bias)
         boolean_fields = NO_ARRAY if booleans is None else strided(booleans)
         if first_key:  # the kernel indexes the booleans from key 0
@@ -89,7 +99,7 @@ class Descriptor:
             boolean_fields = address - first_key * strides[-1], *strides
         score_code = 0 if by_rows else address_of(score_block, dtype, self.variant)
         self.fields = (
-            batches, heads, rows, head_dim, value_dim, heads // key_heads, query_start,
+            batches, heads, rows, head_dim, value_dim, heads_per_key, folded, query_start,
             bytes_address(key_records), len(blocks), *mask_fields,
             score_code, *self._score(attention, head_dim), *array_fields(queries), *bias_fields, *boolean_fields,
         )  # fmt: skip

@@ -8,7 +8,7 @@ import numpy as np
 
 from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
-from ...system.arithmetic import ceil_div
+from ...system.arithmetic import ceil_div, round_up
 from ..base import RowsDone
 from .addresses import state_fields
 from .code import address_of, host_tile
@@ -47,7 +47,7 @@ def load_item_code(dtype: str, by_rows: bool, biased: bool) -> int:
 def work_items(dtype: str, shape: tuple[int, ...], threads: int, max_panels: int = 0) -> tuple[int, int, int]:
     """Return the rows of a work item, the panels of its scratch, and the bytes of its scratch.
 
-    ``shape`` is a ``Descriptor.shape``. With ``max_panels`` 0, the scratch gets its default size.
+    ``shape`` is a ``Descriptor.folded_shape``. With ``max_panels`` 0, the scratch gets its default size.
     """
     batches, heads, rows, *dims = shape
     tile = host_tile(dtype)
@@ -63,6 +63,14 @@ def work_items(dtype: str, shape: tuple[int, ...], threads: int, max_panels: int
         groups += -groups % (threads // all_heads)  # round up to a multiple of the threads of a head
     item_rows = ceil_div(panels, groups) * tile.rows
     return item_rows, max_panels, tile.panel_bytes(max_panels, *dims)
+
+
+def folded_item_rows(inputs: Descriptor, item_rows: int, all_heads: int, threads: int) -> int:
+    """Shorten work items of folded heads to less than a panel, if threads would otherwise have no item."""
+    _, _, rows, _, _ = inputs.folded_shape
+    rows_per_thread = ceil_div(rows, ceil_div(threads, all_heads))
+    min_rows = 1 if inputs.by_rows else host_tile(inputs.dtype).lanes
+    return min(item_rows, round_up(rows_per_thread, min_rows))
 
 
 def compute(
@@ -82,21 +90,27 @@ def compute(
     ``scratches`` has the address of each thread's scratch, for ``max_panels`` panels; the default is the pool's memory.
     With a ``stream``, ``inputs`` has a single key block, of which only the shapes and strides are used.
     """
-    batches, heads, rows, head_dim, value_dim = shape = inputs.shape
+    batches, heads, rows, head_dim, value_dim = shape = inputs.folded_shape
+    folded_heads = inputs.folded_heads
     acc, m, normalizer = targets
     step_rows, problem_keys = whole
     keys = inputs.key_tokens or 1  # the keys in each segment
     segments = 1
     if problem_keys >= PROBLEM_KEYS_PER_SEGMENT:
-        keys = segment_keys(host_tile(inputs.dtype), batches * heads, step_rows, value_dim, problem_keys, keys)
+        tile = host_tile(inputs.dtype)
+        keys = segment_keys(tile, batches * heads, step_rows * folded_heads, value_dim, problem_keys, keys)
         segments = ceil_div(inputs.key_tokens, keys) or 1
     if segments > 1:  # each segment gets its own state, as if it were another batch entry
-        segment_states = BlockStatistics.empty((segments, batches, heads, rows), value_dim, inputs.dtype)
+        segment_states = BlockStatistics.empty((segments, *inputs.shape[:3]), value_dim, inputs.dtype)
         shape = segments * batches, *shape[1:]
         arrays = segment_states.acc, segment_states.m, segment_states.l
         acc, m, normalizer = (x.reshape(shape[0], *x.shape[2:]) for x in arrays)
+    if folded_heads > 1 and not max_panels:  # budgets count the scratch for the rows of one head
+        max_panels = scratch_panels(host_tile(inputs.dtype), rows // folded_heads, head_dim, value_dim)
     item_rows, max_panels, scratch_bytes = work_items(inputs.dtype, shape, threads, max_panels)
     all_heads = segments * batches * heads
+    if folded_heads > 1 and not stream:  # with a stream, each item would read the keys again
+        item_rows = folded_item_rows(inputs, item_rows, all_heads, threads)
     items = all_heads * ceil_div(rows, item_rows)
     layer_bytes = LAYER_BYTES * inputs.layer_count
     call = AttentionCall.layout.pack(
@@ -127,13 +141,17 @@ class ItemProgress:
 
     def __init__(self, done: RowsDone, inputs: Descriptor, item_rows: int) -> None:
         self._done = done
-        self._heads = inputs.shape[0] * inputs.shape[1]
-        self._item_rows = item_rows
+        batches, heads, rows, _, _ = inputs.folded_shape
+        self._heads = batches * heads
+        self._folded_heads = inputs.folded_heads
+        self._item_rows = item_rows if inputs.folded_heads == 1 else rows
         self._rows = Range(inputs.start, inputs.start + inputs.shape[2])
         self._reported: np.ndarray | None = None
 
     def report(self, finished: np.ndarray) -> None:
         """Report the newly finished items. ``finished`` has a boolean for each item, (heads, groups of rows)."""
+        if self._folded_heads > 1:  # they count as finished when all their items are
+            finished = np.logical_and.reduce(finished.reshape(self._heads, -1), axis=1)
         new = finished if self._reported is None else finished & ~self._reported
         self._reported = finished
         # Each run of new items within a head has two edges: its start and its stop.
@@ -142,11 +160,11 @@ class ItemProgress:
         runs, heads_of_runs = np.unique(edges[::2] * edge_count + edges[1::2], return_counts=True)
         for run, heads in zip(runs.tolist(), heads_of_runs.tolist(), strict=True):
             start, stop = (self._rows.start + edge * self._item_rows for edge in divmod(run, edge_count))
-            self._done(Range(start, stop) & self._rows, heads)
+            self._done(Range(start, stop) & self._rows, heads * self._folded_heads)
 
     def finish(self) -> None:
         """Report all rows that have not been reported yet."""
         if self._reported is not None:
             self.report(np.ones_like(self._reported))
             return
-        self._done(self._rows, self._heads)
+        self._done(self._rows, self._heads * self._folded_heads)

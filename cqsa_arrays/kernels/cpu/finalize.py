@@ -10,6 +10,7 @@ from ...system.ir_builder import Field, Record
 from .addresses import NO_ARRAY, strided
 from .code import address_of
 from .codegen.emitter import Emitter
+from .codegen.folding import evenly_spaced
 from .codegen.records import Strided
 from .codegen.totals import log_sum_exp
 from .codegen.transpose_ir import gather, scatter
@@ -78,6 +79,6 @@ def finalize_rows(e: Emitter, call: FinalizeCall, work: Work) -> None:
                 with e.when(saw_no_key), e.loop(stop, step, start) as d:
                     (out + row * out_stride + d * out_step).store(e.value(0, kind))
     with e.when(call.lse.data.is_set), e.loop(count, e.lanes) as row:
-        base = gather(e, m + row * m_stride, m_stride, count - row)
-        total = gather(e, normalizer + row * l_stride, l_stride, count - row)
-        scatter(e, log_sum_exp(e, base, total), lse + row * lse_stride, lse_stride, count - row)
+        base = gather(e, evenly_spaced(e, m + row * m_stride, m_stride, count - row))
+        total = gather(e, evenly_spaced(e, normalizer + row * l_stride, l_stride, count - row))
+        scatter(e, log_sum_exp(e, base, total), evenly_spaced(e, lse + row * lse_stride, lse_stride, count - row))

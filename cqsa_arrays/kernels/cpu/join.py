@@ -11,6 +11,7 @@ from .addresses import state_fields
 from .code import address_of, host_tile
 from .codegen import wide
 from .codegen.emitter import Emitter
+from .codegen.folding import Rows, evenly_spaced
 from .codegen.records import Item, JoinCall, Strided
 from .codegen.totals import merge_weights, merged_acc
 from .codegen.transpose_ir import gather, scatter
@@ -52,13 +53,13 @@ def join_rows(e: Emitter, call: JoinCall, work: Work) -> None:
     row = work.item % call.groups * e.lanes
     item.state_batch, item.head = head // call.heads, head % call.heads
 
-    def column_at(array: Strided, column: Value | int = 0, segment: Value | int = 0) -> tuple[Value, Value, Value]:
-        """Emit the address of a column, its row stride and the number of rows, for ``gather`` and ``scatter``."""
+    def column_at(array: Strided, column: Value | int = 0, segment: Value | int = 0) -> Rows:
+        """Emit the record of the item's rows of one column."""
         first = array.row(call.batches * segment + item.state_batch, item.head, row)
-        return first + array.column_stride * column, array.row_stride, call.rows - row
+        return evenly_spaced(e, first + array.column_stride * column, array.row_stride, call.rows - row)
 
     def read(array: Strided, segment: Value, column: Value | int = 0) -> Value:
-        return gather(e, *column_at(array, column, segment)).astype(F64)
+        return gather(e, column_at(array, column, segment)).astype(F64)
 
     top = e.variable(-np.inf, e.wide)
     total = e.variable(0, e.wide)
@@ -75,7 +76,7 @@ def join_rows(e: Emitter, call: JoinCall, work: Work) -> None:
         weighted = e.variable(0, e.wide)
         with e.loop(call.segments) as segment:
             weighted.value += read(call.part_acc, segment, column) * e.load(work.workspace, 0, segment, e.wide)
-        merged = merged_acc(e, gather(e, *column_at(call.acc, column)), weighted.value, factors)
+        merged = merged_acc(e, gather(e, column_at(call.acc, column)), weighted.value, factors)
         # A negative factor marks a row that saw no key.
         output = e.where(factors.new < 0, 0, (weighted.value * factors.new).astype(e.scalar) / factors.normalizer)
-        scatter(e, e.where(call.normalizer.data.is_set, merged, output), *column_at(call.acc, column))
+        scatter(e, e.where(call.normalizer.data.is_set, merged, output), column_at(call.acc, column))

@@ -37,6 +37,8 @@ MAX_ITEMS = 64  # with this many work items, threads need no further segments
 MAX_SEGMENT_STATE_BYTES = 1 << 20  # the statistics of all segments together
 # Segments are shorter if a step has only some of the keys.
 MIN_SEGMENT_KEYS = 1 << 12
+# Query heads that share a key head are folded if each has at most this many rows. More rows fill vectors by themselves.
+MAX_FOLDED_ROWS = 16
 ALIGNMENT = 64
 # The forms of scores: products, products with a softcap, minus squared distances, or minus distances.
 PRODUCTS, CAPPED, SQUARES, DISTANCES = range(4)
@@ -128,6 +130,14 @@ def tile_for(instruction_set: str, dtype: str) -> Tile:
     """The tile of a family ("avx512", "avx2", "neon", "sse2") for "float32" or "float64" arithmetic."""
     vector_bytes, vectors, keys = _FAMILIES[instruction_set]
     return Tile(instruction_set, dtype, vector_bytes // (4 if dtype == "float32" else 8), vectors, keys)
+
+
+def folded_heads(rows: int, heads_per_key: int, *, mask_by_head: bool) -> int:
+    """Return how many query heads of ``rows`` rows share a work item; see ``codegen.folding``.
+
+    ``rows`` are those of the whole problem, because the answer decides bits.
+    """
+    return heads_per_key if rows <= MAX_FOLDED_ROWS and not mask_by_head else 1
 
 
 def group_panels(tile: Tile, rows: int, head_dim: int, value_dim: int) -> int:

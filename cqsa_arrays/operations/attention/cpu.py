@@ -24,7 +24,14 @@ from ...kernels.cpu.diagonals import DiagonalKernel, run_variant
 from ...kernels.cpu.finalize import finalize_rows
 from ...kernels.cpu.reader import KeyStream
 from ...kernels.cpu.thread_pool import load_queue
-from ...kernels.cpu.tiles import GROUP_PANELS, PROBLEM_KEYS_PER_SEGMENT, group_panels, scratch_panels, segment_keys
+from ...kernels.cpu.tiles import (
+    GROUP_PANELS,
+    PROBLEM_KEYS_PER_SEGMENT,
+    folded_heads,
+    group_panels,
+    scratch_panels,
+    segment_keys,
+)
 from ...planner import Problem
 from ...planner.kernel import InputBlock, Part, Slots
 from ...planner.symmetry import may_be_symmetric
@@ -47,14 +54,15 @@ def _uses_row_kernel(
 ) -> bool:
     """Whether the kernel computes single rows instead of panels of rows. ``shape`` is (rows, D, Dv, keys).
 
-    The two kernels round differently, so plans and whole calls must choose alike.
+    The rows are those of all folded heads. The two kernels round differently, so plans and whole calls must choose
+    alike.
     """
     return not needs_panels and attention.score.is_product and suits(dtype, *shape, is_biased)
 
 
 def by_rows(problem: Problem, needs_panels: bool) -> bool:
     """Whether a plan of ``problem`` uses the row kernel."""
-    shape = problem.query_tokens, problem.head_dim, problem.value_dim, problem.key_tokens
+    shape = problem.query_tokens * problem.folded_heads, problem.head_dim, problem.value_dim, problem.key_tokens
     is_biased = score_variant(problem).is_biased
     return _uses_row_kernel(
         problem.compute_dtype, shape, problem.attention, is_biased=is_biased, needs_panels=needs_panels
@@ -110,13 +118,15 @@ class HostAttention(PanelKernel):
     """
 
     def __init__(
-        self, dtype: str, shape: tuple[int, int, int], scratch: Sequence[np.ndarray], key_tokens: int, by_rows: bool
-    ) -> None:
+        self, dtype: str, shape: tuple[int, int, int], scratch: Sequence[np.ndarray], key_tokens: int, by_rows: bool,
+        folds_heads: bool = False,
+    ) -> None:  # fmt: skip
         chunk_rows, _, _ = shape
         super().__init__(scratch, chunk_rows)
         self._tile = host_tile(dtype)
         self._key_tokens = key_tokens
         self._by_rows = by_rows
+        self._folds_heads = folds_heads
         is_lean = scratch[0].nbytes < self._tile.scratch_bytes(*shape)
         self._max_panels = group_panels(self._tile, *shape) if is_lean else scratch_panels(self._tile, *shape)
 
@@ -127,7 +137,9 @@ class HostAttention(PanelKernel):
         step_shape = (0, 0) if is_computed(part.attention.mask) else (self.chunk_rows, self._key_tokens)
         targets = state["acc"], state["m"], state["l"]
         blocks = [block.key_block for block in part.columns]
-        for inputs in launches(part.rows, blocks, part.attention, self.chunk_rows, self._by_rows):
+        for inputs in launches(
+            part.rows, blocks, part.attention, self.chunk_rows, by_rows=self._by_rows, folds_heads=self._folds_heads
+        ):
             driver.compute(inputs, targets, len(addresses), step_shape, done, self._max_panels, addresses, stream)
 
     def accumulate_tiles(self, part: Part, state: State) -> None:
@@ -274,8 +286,8 @@ class HostWhole:
             out = q[..., :0]
         else:
             v = inputs["v"]
-        _, _, rows, head_dim = q.shape
-        _, _, keys, value_dim = v.shape
+        _, heads, rows, head_dim = q.shape
+        _, key_heads, keys, value_dim = v.shape
         acc = out
         if not q.strides[3] == k.strides[3] == v.strides[3] == out.strides[3] == q.itemsize:
             q, k, v, acc = map(_with_contiguous_rows, (q, k, v, out))
@@ -284,13 +296,14 @@ class HostWhole:
         bias = inputs.get("bias")
         booleans = inputs.get("mask1")
         variant = variant_of(dtype, attention, head_dim, bias is not None, booleans is not None)
+        folded = folded_heads(rows, heads // key_heads, mask_by_head=attention.mask.by_head)
         single_rows = _uses_row_kernel(
-            dtype, (rows, head_dim, value_dim, keys), attention, is_biased=variant.is_biased,
+            dtype, (rows * folded, head_dim, value_dim, keys), attention, is_biased=variant.is_biased,
             needs_panels=self.needs_panels,
         )  # fmt: skip
         self_test.require_self_test(dtype, single_rows, variant)  # first, because it remembers a failure to compile
         # The queries, their single block of keys and the booleans all begin at token 0.
-        launch = Descriptor(q, 0, ((0, k, v),), attention, bias, booleans, 0, single_rows)
+        launch = Descriptor(q, 0, ((0, k, v),), attention, bias, booleans, 0, single_rows, folded > 1)
 
         max_panels = 0  # the driver chooses
         if rows * keys * (head_dim + value_dim) > GROUP_PANELS * MAX_ITEM_PRODUCTS:

@@ -172,7 +172,9 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
             return cpu.DiagonalAttention(problem, diagonals, slots_of("scratch"))
         shape = sizes.query_chunk, problem.head_dim, problem.value_dim
         by_rows = cpu.by_rows(problem, self.needs_panels)
-        return cpu.HostAttention(problem.compute_dtype, shape, slots_of("scratch"), problem.key_tokens, by_rows)
+        scratch = slots_of("scratch")
+        folds_heads = problem.folded_heads > 1
+        return cpu.HostAttention(problem.compute_dtype, shape, scratch, problem.key_tokens, by_rows, folds_heads)
 
     def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
         batch, heads, rows, dim = inputs.q.shape

@@ -53,7 +53,10 @@ _INPUTS = Input("k", ROWS), Input("q", COLUMNS), _M, replace(_M, name="l")
 
 @dataclass(frozen=True)
 class ColumnSums(WeightedSums, Verified):
-    """The sum of ``exp(score - m) / l`` over the queries that see a key. Kernels get k once for each query head."""
+    """The sum of ``exp(score - m) / l`` over the queries that see a key.
+
+    Each query head has its own sums, so the plan's rows repeat the heads of k. Only a GPU copies them for that.
+    """
 
     kind = "column_sums"
     cuda_family = ColumnSumsVariant

@@ -25,7 +25,7 @@ from ...kernels.cpu.thread_pool import load_queue, run_items
 from ...kernels.cpu.tiles import GROUP_PANELS
 from ...kernels.selection import HOST_TILE_ROWS
 from ...planner import Problem
-from ...planner.groups import ROWS
+from ...planner.groups import ROWS, distinct_heads
 from ...planner.kernel import InputBlock, Part, Slots
 from ...planner.sizes import Residency
 from ...scoring.attention import Attention
@@ -134,7 +134,9 @@ class HostSums:
         separates_heads = mask.by_head or has_arrays_by_head
         separates_entries = separates_heads or (mask.by_batch and not isinstance(mask, HeadMasks))
         batches = group.batch.split(1 if separates_entries else len(group.batch))
-        head_ranges = group.key_heads.split(1) if separates_heads else [group.key_heads]
+        heads_per_key = problem.heads_per_row * problem.k.head_repeats
+        head_ranges = group.key_heads.split(1) if separates_heads else _in_equal_shares(group.key_heads, heads_per_key)
+        key_heads = distinct_heads(group.key_heads, heads_per_key)
         for batch, heads, block in product(batches, head_ranges, part.columns):
             overlaps = [run & block.tokens for run in query_runs]
             overlaps = [overlap for overlap in overlaps if len(overlap)]
@@ -143,17 +145,19 @@ class HostSums:
             tokens = _in_whole_items(Range(overlaps[0].start, overlaps[-1].stop), block.tokens)
             batch_slice = batch.within(group.batch)
             head_slice = heads.within(group.key_heads)
-            heads_per_key = problem.heads_per_row
-            key_head_slice = slice(head_slice.start // heads_per_key, ceil_div(head_slice.stop, heads_per_key))
+            own_keys = keys.of_heads(batch_slice, distinct_heads(heads, heads_per_key).within(key_heads))
+            if "sums" in keys.arrays:  # each query head has its own column sums
+                own_keys = InputBlock(keys.tokens, {"k": own_keys["k"], "sums": keys["sums"][batch_slice, head_slice]})
             yield (
                 block.part(tokens).of_heads(batch_slice, head_slice),
-                keys.of_heads(batch_slice, key_head_slice),
+                own_keys,
                 problem.definition.among(batch, heads),
             )
 
     def _compute(self, queries: InputBlock, keys: Sequence[InputBlock], attention: Attention, done: Done) -> None:
         """Launch the last queries first, as threads do within a launch: the order of a sum is then always the same."""
         by_tiles = is_computed(attention.mask)
+        folds_heads = self._problem.folded_heads > 1
         if by_tiles:
             launch_rows = HOST_TILE_ROWS
             block_groups: list[Sequence[InputBlock]] = [[block] for block in keys]
@@ -164,7 +168,7 @@ class HostSums:
             rows = queries.part(tokens)
             for blocks in block_groups:
                 key_blocks = [block.key_block for block in blocks]
-                for inputs in launches(rows, key_blocks, attention, self._sizes.query_chunk):
+                for inputs in launches(rows, key_blocks, attention, self._sizes.query_chunk, folds_heads=folds_heads):
                     self._launch(inputs, rows, blocks, None if by_tiles else done)
             if by_tiles and done:
                 batches, heads = rows["q"].shape[:2]
@@ -176,8 +180,11 @@ class HostSums:
         def array_of_queries(name: str) -> tuple[int, ...]:
             return strided(queries[name]) if name in queries.arrays else NO_ARRAY
 
-        batches, heads, rows, head_dim, value_dim = inputs.shape
-        items_per_head = ceil_div(len(queries.tokens), self._item_rows)
+        batches, heads, rows, head_dim, value_dim = inputs.folded_shape
+        item_rows = self._item_rows
+        if inputs.folded_heads > 1:  # an item has whole heads
+            item_rows -= item_rows % len(queries.tokens)
+        items_per_head = ceil_div(rows, item_rows)
         # A ``Keys`` record has room for two arrays, so column sums name theirs twice. A pass for dq alone has none.
         first, second = ("dk", "dv") if value_dim else ("sums", "sums")
         sum_records = b"".join(
@@ -187,10 +194,11 @@ class HostSums:
         )
         sums_address = bytes_address(sum_records) if sum_records else 0
         is_wide = bool(sum_records) and keys[0][first].itemsize == 8  # the sums are float64
+        heads_per_sum = queries["q"].shape[1] // keys[0]["k"].shape[1] if value_dim else 1
         passed = np.zeros((items_per_head, batches * heads), np.int64)  # each item's progress through the keys
         fields = [
-            self._item_rows, self._max_panels, inputs.key_tokens, *inputs.fields, *array_of_queries("m"),
-            *array_of_queries("l"), sums_address, is_wide, passed.size, array_fields(passed)[0],
+            item_rows, self._max_panels, inputs.key_tokens, *inputs.fields, *array_of_queries("m"),
+            *array_of_queries("l"), sums_address, is_wide, heads_per_sum, passed.size, array_fields(passed)[0],
         ]  # fmt: skip
         if value_dim:
             for name in ("grad_output", "acc", "delta", "dq"):
@@ -200,7 +208,7 @@ class HostSums:
             call = KeySumsCall.layout.pack(*fields)
         # A rough estimate, for the thread pool.
         flops = batches * heads * rows * inputs.key_tokens * (4 * (head_dim + value_dim) + EXP_FLOPS)
-        progress = ItemProgress(done or ignore_rows, inputs, self._item_rows)
+        progress = ItemProgress(done or ignore_rows, inputs, item_rows)
         run_items(
             self._code.function, call, passed.size, self._sizes.threads, flops, LAYER_BYTES * inputs.layer_count,
             self._addresses, in_parts=False,
@@ -238,6 +246,14 @@ class WholeSums(HostSums):
 @lru_cache(maxsize=8)
 def _wide_layout(layout: StateLayout) -> StateLayout:
     return StateLayout(tuple(replace(field, dtype="float64") for field in layout.fields), "float64")
+
+
+def _in_equal_shares(heads: Range, heads_per_key: int) -> list[Range]:
+    """Split query ``heads`` for launches, in which all key heads must have equally many."""
+    if heads.start % heads_per_key == 0 and heads.stop % heads_per_key == 0:
+        return [heads]
+    key_heads = distinct_heads(heads, heads_per_key)
+    return [key_head.scaled(heads_per_key) & heads for key_head in key_heads.split(1)]
 
 
 def _in_whole_items(tokens: Range, block: Range) -> Range:

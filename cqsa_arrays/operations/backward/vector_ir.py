@@ -21,7 +21,8 @@ import numpy as np
 from llvmlite import ir
 
 from ...kernels.cpu.codegen.emitter import Emitter
-from ...kernels.cpu.codegen.formula import Steps, formula
+from ...kernels.cpu.codegen.folding import Rows, evenly_spaced, rows_of, runs, vector_rows, vectors_of
+from ...kernels.cpu.codegen.formula import Steps, formula, uses_rows
 from ...kernels.cpu.codegen.key_sums import KeySumsCall, OrderedItem, clear, statistics_of, weights_of
 from ...kernels.cpu.codegen.records import CacheBlock, Item, Keys, Panel, Strided
 from ...kernels.cpu.codegen.transpose_ir import gather, scatter, to_lanes, to_rows
@@ -73,7 +74,8 @@ def gradient_panels(e: Emitter, call: GradientCall, work: Work, squares: bool) -
 
     def begin(block: CacheBlock) -> None:
         """Before the panels of a block of keys: copy the keys, and clear their dk and dv in the scratch."""
-        _copy_finite(e, keys, layout.q_stride, block.keys, block.key_stride, block.tokens, call.head_dim)
+        block_keys = evenly_spaced(e, block.keys, block.key_stride, block.tokens)
+        _copy_finite(e, keys, layout.q_stride, block_keys, call.head_dim)
         with e.when(call.sums.is_set):
             clear(e, dk, block.tokens * layout.q_stride)
             clear(e, dv, block.tokens * layout.v_stride)
@@ -127,15 +129,16 @@ def apply_slopes(
     bases = scratch + layout.slopes
     block.scores = bases
     all_products(e, call, block, panel.queries, keys, panel.vectors, squares=squares)
-    query = call.query_start + panel.first_row
     first_key = block.start + block.offset
     block.scores = scratch
-    with e.loop(panel.vectors) as v:
-        slope = formula(e, steps, call.slope_parameters, call.first_head + item.head, query + v * e.lanes)
+    with runs(e, call, item, panel, by_head=uses_rows(steps)) as run, vectors_of(e, run, panel) as (v, in_run):
+        query = run.token - run.start + v * e.lanes  # the token that the first lane would have in this head
+        slope = formula(e, steps, call.slope_parameters, call.first_head + run.head, query)
         with e.loop(block.count) as key:
             address = e.at(scratch + layout.dscores, key, v)
             gradient = address.load(e.vector)
-            address.store(e.where(gradient == 0, 0, gradient * slope(e.load(bases, key, v), first_key + key)))
+            product = e.where(gradient == 0, 0, gradient * slope(e.load(bases, key, v), first_key + key))
+            address.store(e.where(in_run, product, gradient) if uses_rows(steps) else product)
 
 
 @subroutine
@@ -145,18 +148,17 @@ def _begin_panel(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> No
     memory = panel.queries
     value_dim = call.value_dim
     with e.loop(panel.vectors) as v:
-        row = item.batch, item.head, panel.first_row + v * e.lanes
-        count = panel.rows - v * e.lanes  # the rows that are left, which may be fewer than the lanes
+        deltas = vector_rows(e, call, item, call.delta, panel, v)
         grad = e.at(memory + layout.grad, 0, v)
         acc = e.at(memory + layout.grad_rows, 0, v)  # borrows this array, which is filled later
-        to_lanes(e, grad, call.grad_output.row(*row), call.grad_output.row_stride, count, e.itemsize, value_dim)
+        to_lanes(e, grad, vector_rows(e, call, item, call.grad_output, panel, v), e.itemsize, value_dim)
         m, normalizer = statistics_of(e, call, item, panel, v)
         delta = e.variable(0, e.vector)
         factor = e.variable(e.splat(1) / normalizer)
         # A pass for dq computes delta = grad_output . acc / l and stores it. A pass for the keys alone reads it.
         with e.either(call.dq.data.is_set) as (computed, given):
             with computed:
-                to_lanes(e, acc, call.acc.row(*row), call.acc.row_stride, count, e.itemsize, value_dim)
+                to_lanes(e, acc, vector_rows(e, call, item, call.acc, panel, v), e.itemsize, value_dim)
                 # Sum in float64: an error of delta would be the same for all keys, and not average out.
                 total = e.variable(0, e.wide)
                 with e.loop(value_dim) as d:
@@ -164,9 +166,9 @@ def _begin_panel(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> No
                 delta.value = (total.value / normalizer.astype(F64)).astype(e.scalar)
                 saw_no_key = (m == -np.inf) & (normalizer == normalizer)  # the second term excludes NaN
                 delta.value = e.where(saw_no_key, 0, delta.value)
-                scatter(e, delta.value, call.delta.row(*row), call.delta.row_stride, count)
+                scatter(e, delta.value, deltas)
             with given:
-                delta.value = gather(e, call.delta.row(*row), call.delta.row_stride, count)
+                delta.value = gather(e, deltas)
         with e.loop(value_dim) as d:  # the weights carry a NaN of grad_output to dv
             factor.value += e.load(grad, d, 0) * 0
         for index, numbers in ((M, m), (FACTOR, factor.value), (DELTA, delta.value)):
@@ -178,8 +180,7 @@ def _begin_panel(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> No
             (call.queries, layout.q_rows, layout.q_stride, call.head_dim),
             (call.grad_output, layout.grad_rows, layout.v_stride, value_dim),
         ):
-            first = array.row(item.batch, item.head, panel.first_row)
-            _copy_finite(e, memory + rows, stride, first, array.row_stride, panel.rows, dim)
+            _copy_finite(e, memory + rows, stride, rows_of(e, call, item, array, panel.first_row, panel.rows), dim)
 
 
 @subroutine
@@ -201,16 +202,15 @@ def _finish(e: Emitter, call: GradientCall, item: Item, panel: Panel) -> None:
     layout = _layout(e, call)
     memory = panel.queries
     with e.loop(panel.vectors) as v:
-        rows = call.dq.row(item.batch, item.head, panel.first_row + v * e.lanes), call.dq.row_stride
+        rows = vector_rows(e, call, item, call.dq, panel, v)
         dq = e.at(memory + layout.dq, 0, v)
-        count = panel.rows - v * e.lanes
         m, delta = (e.load(memory + layout.numbers, index, v) for index in (M, DELTA))
-        to_lanes(e, dq, *rows, count, e.itemsize, call.head_dim)
+        to_lanes(e, dq, rows, e.itemsize, call.head_dim)
         with e.loop(call.head_dim) as d:
             scale = (call.scales + d * 8).load(F64)
             total = e.fma(e.load(memory + layout.totals, d, v, e.wide), scale, e.load(dq, d, 0).astype(F64))
             e.store(e.where((m == -np.inf) & (delta == 0), 0, total.astype(e.scalar)), dq, d, 0)
-        to_rows(e, dq, *rows, count, call.head_dim)
+        to_rows(e, dq, rows, call.head_dim)
 
 
 @subroutine
@@ -349,12 +349,10 @@ def _coordinates(e: Emitter, dim: Value) -> Iterator[tuple[Value, ir.Type, ir.Ty
 
 
 @subroutine
-def _copy_finite(
-    e: Emitter, out: Value, stride: Value, rows: Value, row_stride: Value, count: Value, dim: Value
-) -> None:
-    """Copy ``count`` rows, with 0 in place of NaN and infinities, and pad each with zeros to a full vector."""
-    with e.loop(count) as i:
-        source = rows + i * row_stride
+def _copy_finite(e: Emitter, out: Value, stride: Value, rows: Rows, dim: Value) -> None:
+    """Copy ``rows``, with 0 in place of NaN and infinities, and pad each with zeros to a full vector."""
+    with e.loop(rows.count) as i:
+        source = rows.at(e, i)
         target = out + i * stride
         (target + ((dim - 1) & -e.lanes) * e.itemsize).store(e.splat(0))
         for d, kind, _ in _coordinates(e, dim):

@@ -30,7 +30,7 @@ from ..panels import PanelKernel, launches, score_variant
 from .candidates import SearchCall
 from .pairs import score_rows
 from .search import search
-from .sizes import SearchScratch
+from .sizes import SearchScratch, folded_heads
 
 # Keys are visited in scattered segments: in their given order, sorted keys would each beat the floor.
 MAX_SEGMENTS = 512
@@ -66,7 +66,8 @@ def load_kernel(problem: Problem, scratch: SearchScratch) -> Code:
     has_bias = attention.bias is not None or problem.bias is not None
     # Both single rows and the screen need the code of ``pairs``, which has only plain scores.
     suits_pairs = (bool(distance) or score.is_product) and not has_bias and problem.head_dim >= MIN_PAIR_DIM
-    by_rows = suits_pairs and problem.query_tokens <= MAX_SINGLE_ROWS and not isinstance(attention.mask, Condition)
+    rows = problem.query_tokens * folded_heads(problem)
+    by_rows = suits_pairs and rows <= MAX_SINGLE_ROWS and not isinstance(attention.mask, Condition)
     screened = distance if suits_pairs and not by_rows else ""
     load_queue()
     if not by_rows:
@@ -91,6 +92,7 @@ class HostTopK(PanelKernel):
         self._scratch = scratch
         self._code = load_kernel(problem, scratch)
         self._order = problem.order
+        self._folds_heads = folded_heads(problem) > 1
         self._tile = host_tile(problem.compute_dtype)
         score = problem.attention.score
         factors = score.factors(problem.head_dim) if isinstance(score, Distance) else cast(DotProduct, score).scale
@@ -107,7 +109,10 @@ class HostTopK(PanelKernel):
         blocks = [block.key_block for block in part.columns]
         by_rows = bool(self._code.score_rows)
         for launch_mask in masks:
-            for inputs in launches(part.rows, blocks, replace(attention, mask=launch_mask), self.chunk_rows, by_rows):
+            for inputs in launches(
+                part.rows, blocks, replace(attention, mask=launch_mask), self.chunk_rows,
+                by_rows=by_rows, folds_heads=self._folds_heads,
+            ):  # fmt: skip
                 self._search(inputs, state, order_fields, addresses, done if launch_mask is masks[-1] else None)
 
     def _order_fields(self, part: Part) -> tuple[int, ...]:
@@ -128,12 +133,12 @@ class HostTopK(PanelKernel):
         self, inputs: Descriptor, state: State, order_fields: tuple[int, ...], addresses: np.ndarray, done: Done
     ) -> None:
         """Divide one launch into work items, pack its ``SearchCall``, and run it."""
-        batches, heads, rows, count = state["scores"].shape
-        _, _, _, head_dim, _ = inputs.shape
+        count = state["scores"].shape[3]
+        batches, heads, rows, head_dim, _ = shape = inputs.folded_shape
         keys = inputs.key_tokens
         threads = len(addresses)
         panels = min(GROUP_PANELS, ceil_div(self._scratch.rows, self._tile.rows))
-        wanted_rows, _, _ = work_items(inputs.dtype, inputs.shape, threads, panels)  # the rows that balance the threads
+        wanted_rows, _, _ = work_items(inputs.dtype, shape, threads, panels)  # the rows that balance the threads
         item_rows = min(self._scratch.rows, wanted_rows)
         items = batches * heads * ceil_div(rows, item_rows)
 

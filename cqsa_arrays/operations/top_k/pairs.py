@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ...kernels.cpu.codegen.emitter import Emitter
+from ...kernels.cpu.codegen.folding import row_of
 from ...kernels.cpu.codegen.records import CacheBlock, Item, Layer, Panel, Reach
 from ...kernels.cpu.codegen.visible import apply_mask, find_visible
 from ...system.ir_builder import I32, Value
@@ -80,7 +81,7 @@ def score_rows(
     """Do what ``scores.score_block`` does, but row by row, and only for a mask of intervals. It sets no maxima."""
     find_visible(e, call, item, panel, layer, reach, block, has_booleans=False, has_bias=False)
     with e.range(0, block.count, e.lanes) as first, e.loop(panel.rows) as row:
-        query = call.queries.row(item.batch, item.head, panel.first_row + row)
+        query = row_of(e, call, item, call.queries, panel.first_row + row)
         out = e.at(block.scores, first)
         scores = key_scores(e, call, query, block, block.offset + first, kind)
         for lane in range(e.lanes):

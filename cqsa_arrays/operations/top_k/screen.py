@@ -12,6 +12,7 @@ from __future__ import annotations
 import numpy as np
 
 from ...kernels.cpu.codegen.emitter import Emitter
+from ...kernels.cpu.codegen.folding import row_of, vector_rows
 from ...kernels.cpu.codegen.records import CacheBlock, Item, KernelCall, Panel
 from ...kernels.cpu.codegen.transpose_ir import to_lanes
 from ...kernels.cpu.tiles import SEGMENT_DIM
@@ -41,7 +42,7 @@ def lower_bound(e: Emitter, call: KernelCall, upper: Value, query_error: Value) 
 def choose_centre(e: Emitter, call: KernelCall, item: Item, centre: Value) -> None:
     """Set each coordinate to the median of three queries. The centre affects only the speed."""
     rows = item.first_row, (item.first_row + item.stop_row) >> 1, item.stop_row - 1
-    queries = [call.queries.row(item.batch, item.head, row) for row in rows]
+    queries = [row_of(e, call, item, call.queries, row) for row in rows]
     with e.loop(call.head_dim * e.itemsize, e.itemsize) as offset:
         a, b, c = ((query + offset).load(e.scalar) for query in queries)
         median = e.clip(c, e.minimum(a, b), e.maximum(a, b))
@@ -50,12 +51,10 @@ def choose_centre(e: Emitter, call: KernelCall, item: Item, centre: Value) -> No
 
 def pack_queries(e: Emitter, call: SearchCall, item: Item, panel: Panel, centre: Value, rows: PanelRows) -> None:
     """Fill a panel with w in place of its queries, and set their terms and errors."""
-    queries = call.queries
     panel.is_packed = 1  # keeps ``scored_blocks`` from packing the plain queries
     with e.loop(panel.vectors) as v:
         packed = e.at(panel.queries, 0, v)
-        first = queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
-        to_lanes(e, packed, first, queries.row_stride, panel.rows - v * e.lanes, e.itemsize, call.head_dim)
+        to_lanes(e, packed, vector_rows(e, call, item, call.queries, panel, v), e.itemsize, call.head_dim)
         term = e.variable(0, e.vector)  # A + w . c
         size = e.variable(0, e.vector)  # the same with absolute values
         # Each segment of coordinates is summed from zero, as ``relative_error`` assumes.

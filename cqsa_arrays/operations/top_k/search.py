@@ -9,6 +9,7 @@ import numpy as np
 from llvmlite import ir
 
 from ...kernels.cpu.codegen.emitter import Emitter
+from ...kernels.cpu.codegen.folding import place_of, row_of
 from ...kernels.cpu.codegen.panels import PanelGroup, groups, scored_blocks
 from ...kernels.cpu.codegen.records import CacheBlock, Item, Keys, Panel, item_of
 from ...kernels.cpu.codegen.visible import parts
@@ -52,7 +53,7 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
     with groups(e, call, item, work.workspace, panels, panel_bytes) as group:
         # Each row begins without candidates. Its floor is the worst entry of its state.
         with _locked(e, call), each_row(group) as (panel, rows, row):
-            rows.set_floor(row, state_entry(e, *_state_row(call, item, panel, row), call.count - 1, bits))
+            rows.set_floor(row, state_entry(e, *_state_row(e, call, item, panel, row), call.count - 1, bits))
             (rows.sizes + row * 8).store(e.value(0))
         if distance:
             screen.choose_centre(e, call, item, centre)
@@ -84,9 +85,9 @@ def search(e: Emitter, call: SearchCall, work: Work, bits: int, distance: str) -
             _flush(e, call, item, panel, lists, row, bits=bits, distance=distance)
 
 
-def _state_row(call: SearchCall, item: Item, panel: Panel, row: Value) -> tuple[Value, Value]:
+def _state_row(e: Emitter, call: SearchCall, item: Item, panel: Panel, row: Value) -> tuple[Value, Value]:
     """Return the addresses of a row's scores and indices in the state."""
-    index = item.batch, item.head, panel.first_row + row
+    index = item.batch, *place_of(e, call, item, panel.first_row + row)
     return call.scores.row(*index), call.indices.row(*index)
 
 
@@ -156,7 +157,7 @@ def _score(
 ) -> None:  # fmt: skip
     """Replace the bounds of a row's candidates from token ``start`` to ``stop`` by their scores."""
     rows = PanelRows(e, call, item, panel, lists, bits)
-    query = call.queries.row(item.batch, item.head, panel.first_row + row)
+    query = row_of(e, call, item, call.queries, panel.first_row + row)
     entries = rows.candidates(row)
     size = rows.size(row)
     # Each candidate is ``pending`` until the next one is found, whose key is then prefetched. An extra turn of the
@@ -182,7 +183,7 @@ def _flush(
 ) -> None:
     """Move the candidates of a row to its state. With a ``distance``, ``_score`` must have scored them."""
     rows = PanelRows(e, call, item, panel, lists, bits)
-    state = _state_row(call, item, panel, row)
+    state = _state_row(e, call, item, panel, row)
     entries = rows.candidates(row)
     size = rows.size(row)
     if distance:  # replace tokens by the caller's indices, and keep only what beats the floor, ``entries[-1]``

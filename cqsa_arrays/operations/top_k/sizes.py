@@ -38,6 +38,11 @@ class SearchScratch:
         self.size_bytes = size_bytes + -size_bytes % ALIGNMENT
 
 
+def folded_heads(problem: Problem) -> int:
+    """Return how many query heads share a work item. Heads whose queries are sorted each have their own order."""
+    return problem.folded_heads if problem.order is None else 1
+
+
 def _item_rows(problem: Problem, sizes: Residency, query_bytes: int, list_bytes: int) -> int:
     """Return the most rows that a work item may have: whole panels, or else whole vectors."""
     rows = MAX_QUERY_BYTES // query_bytes
@@ -47,4 +52,7 @@ def _item_rows(problem: Problem, sizes: Residency, query_bytes: int, list_bytes:
         rows = max(PANEL_ROWS, min(WIDE_ITEM_ROWS, MAX_WIDE_QUERY_BYTES // query_bytes))
     rows = min(rows, MAX_ITEM_ROWS, MAX_CANDIDATE_BYTES // list_bytes)
     rows -= rows % (PANEL_ROWS if rows > PANEL_ROWS else VECTOR_ROWS)
-    return min(sizes.query_chunk, max(VECTOR_ROWS, rows))
+    head_rows = min(sizes.query_chunk, max(VECTOR_ROWS, rows))
+    if sizes.lean_scratch:
+        return head_rows
+    return max(head_rows, min(sizes.query_chunk * folded_heads(problem), PANEL_ROWS, rows))

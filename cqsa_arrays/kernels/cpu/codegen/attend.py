@@ -18,7 +18,7 @@ from . import wide
 from .emitter import Emitter
 from .panels import groups, scored_blocks
 from .records import AttentionCall, CacheBlock, Item, Panel, attention_item
-from .totals import merge_weights, merged_acc
+from .totals import merge_weights, merged_acc, state_rows
 from .transpose_ir import to_lanes, to_rows
 from .vector_ir import copy_values, values, weights
 from .work_queue import Work
@@ -53,8 +53,8 @@ def attend_panels(e: Emitter, call: AttentionCall, work: Work) -> None:
                     e.store(e.load(block.maxima, 0, v) + margins, block.maxima, 0, v)
                 # At a panel's first block, prefetch its output rows unless other rows are being prefetched.
                 with e.when((panel.span < 0) & (block.during_values.rows <= 0)):
-                    out = call.acc.row(item.state_batch, item.head, panel.first_row)
-                    block.during_values.request(e, out, call.acc.row_stride, panel.rows, call.value_dim)
+                    out = state_rows(e, call, item, call.acc, panel.first_row, panel.rows)
+                    block.during_values.request(e, out.first, out.stride, panel.rows, call.value_dim)
                 is_finite.value = _add_block(e, call, panel, block, alpha, is_finite.value)
             pending.value = 0
             with e.loop(group.size) as index, e.when(group.panels[index].is_pending != 0):
@@ -233,7 +233,7 @@ def _write_vector(
     value_dim = call.value_dim
     # The new acc is ``acc * old + totals * new``. A negative factor marks a side that has seen no key.
     factors = merge_weights(e, call, item, row, count, top.load(e.wide), high.load(e.wide), unit.load(e.wide))
-    out = call.acc.row(item.state_batch, item.head, row)
+    out = state_rows(e, call, item, call.acc, row, count)
     acc = e.at(panel.queries + layout.sums, 1, v)
     has_state = call.normalizer.data.is_set
     saw_no_key = factors.new < 0
@@ -249,7 +249,7 @@ def _write_vector(
             with merged:
                 with e.when(from_sums):
                     _begin_totals(e, e.at(acc, -1), unit, high, low, value_dim + 1)  # from l on
-                to_lanes(e, acc, out, call.acc.row_stride, count, e.itemsize, value_dim)
+                to_lanes(e, acc, out, e.itemsize, value_dim)
                 with e.loop(value_dim) as column:
                     e.store(merged_acc(e, e.load(acc, column, 0), total(column), factors), acc, column, 0)
             with fresh:
@@ -266,4 +266,4 @@ def _write_vector(
                         write(e.fma(e.load(acc, column, 0).astype(F64), factor, 0), column)
                     with of_totals, e.loop(value_dim) as column:
                         write(total(column) * factors.new, column)
-        to_rows(e, acc, out, call.acc.row_stride, count, value_dim)
+        to_rows(e, acc, out, value_dim)

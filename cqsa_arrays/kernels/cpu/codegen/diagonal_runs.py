@@ -216,7 +216,7 @@ def _transform(
     if variant.form == CAPPED:
         inverse_cap, cap = (e.splat((call.factors + i * e.itemsize).load(e.scalar)) for i in range(2))
     if variant.has_distance_bias:  # a diagonal has one distance; they are listed from the last diagonal to the first
-        by_distance = distance_biases(e, call, item, run.key - run.query + (width - 1), e.value(width))
+        by_distance = distance_biases(e, call, item.head, run.key - run.query + (width - 1), e.value(width))
 
     def scores_of(sums: list[Value], rows: Value) -> list[Value]:
         head = call.first_head + item.head

@@ -23,6 +23,7 @@ from ..diagonal_tiles import MAX_TILE_LINES, PADDING_KEYS, RUN_DIAGONALS
 from . import wide
 from .diagonal_runs import DiagonalCall, DiagonalRun, GridAxis, IdTable, query_layout
 from .emitter import Emitter
+from .folding import evenly_spaced
 from .records import Item, Keys, Strided, item_of
 from .totals import merge_weights, merged_acc
 from .transpose_ir import to_lanes, to_rows
@@ -278,7 +279,8 @@ def _pack_queries(e: Emitter, call: DiagonalCall, item: Item, line: QueryLine) -
         row_stride = call.queries.row_stride
         rows_left = line.count - rows_before
         # Transpose the rows, so that each lane of the scratch holds one query.
-        to_lanes(e, queries, first_row, row_stride, rows_left, e.itemsize, call.head_dim, factor, coordinate_bytes)
+        source = evenly_spaced(e, first_row, row_stride, rows_left)
+        to_lanes(e, queries, source, e.itemsize, call.head_dim, factor, coordinate_bytes)
         with e.when(~is_exact), e.loop(call.head_dim) as coordinate:  # scale in place, in float64
             pointer = queries + coordinate * coordinate_bytes
             scaled = pointer.load(e.vector).astype(F64) * call.query_factor
@@ -364,8 +366,8 @@ def _pack_keys(e: Emitter, call: DiagonalCall, item: Item, block: Keys, line: Ke
             (e.value(1), values, block.values.row_stride, value_dim, e.value(1, e.scalar)),
             (1 + value_dim, keys, block.keys.row_stride, call.head_dim, factor),
         ):
-            first = rows + key * row_stride
-            to_lanes(e, first_row + row * stride, first, row_stride, count - key, e.itemsize, columns, scale, stride)
+            source = evenly_spaced(e, rows + key * row_stride, row_stride, count - key)
+            to_lanes(e, first_row + row * stride, source, e.itemsize, columns, scale, stride)
     _hide(e, call, biases + count * e.itemsize)
     with e.when(call.selects_pairs != 0):
         id_of = _id_reader(e, call.key_ids, item)
@@ -455,14 +457,14 @@ def _write_line(e: Emitter, call: DiagonalCall, item: Item, line: QueryLine, pan
         m = e.where(is_shown, (queries + layout.m).load(e.vector).astype(F64), -np.inf)
         weights = e.where(is_shown, total(0), 0)
         factors = merge_weights(e, call, item, row, count, m, weights, e.value(1, e.wide))
-        out = call.acc.row(item.batch, item.head, row)
+        out = evenly_spaced(e, call.acc.row(item.batch, item.head, row), call.acc.row_stride, count)
         with e.when(value_dim != 0):
             with e.either(has_state) as (into_state, into_output):
                 with into_state:
-                    to_lanes(e, panel, out, call.acc.row_stride, count, e.itemsize, value_dim)
+                    to_lanes(e, panel, out, e.itemsize, value_dim)
                     with e.loop(value_dim) as column:
                         e.store(merged_acc(e, e.load(panel, column, 0), total(column + 1), factors), panel, column, 0)
                 with into_output, e.loop(value_dim) as column:
                     result = (total(column + 1) * factors.new).astype(e.scalar) / factors.normalizer
                     e.store(e.where(factors.new < 0, 0, result), panel, column, 0)
-            to_rows(e, panel, out, call.acc.row_stride, count, value_dim)
+            to_rows(e, panel, out, value_dim)

@@ -81,6 +81,17 @@ class Program:
 program_of = lru_cache(maxsize=64)(Program)
 
 
+def uses_rows(steps: Steps) -> bool:
+    """Return whether a formula depends on the query's token or head. This emits no code."""
+    for step in steps:
+        match step:
+            case ("head",) | ("table", _, _, _, True):
+                return True
+            case ("tokens" | "table", _, query_factor, *_) if query_factor:
+                return True
+    return False
+
+
 def formula(
     e: Emitter, steps: Steps, parameters: Value, head: Value, query: Value, key_rise: int = 0
 ) -> Callable[[Value, Value], Value]:

@@ -1,9 +1,9 @@
 """Emits kernels that sum over the queries of each key. Threads add to the shared sums in a fixed order.
 
-A work item is a range of queries of one head. It sums a cache block of keys in its own scratch. It adds the result to
-the shared sums once all earlier items of the same key head have passed that block. The items of one key head form a
+A work item is a range of queries of one head, or of folded heads. It sums a cache block of keys in its own scratch. It
+adds the result to the shared sums once all earlier items with the same sums have passed that block. These items form a
 chain. Threads take items from last to first, so the items that one waits for are already running. If there are several
-key heads, neighbouring items belong to different chains, and seldom wait.
+chains, neighbouring items belong to different ones, and seldom wait.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from ....system.exponentials import LOG2E
 from ....system.ir_builder import F64, I64, POINTER, Field, Value, subroutine
 from ..tiles import BLOCK_KEYS
 from .emitter import Emitter
+from .folding import runs, token_range, vector_rows
 from .panels import Around, PanelGroup, groups, scored_blocks
 from .records import CacheBlock, Item, KernelCall, Keys, Panel, Strided
 from .totals import normalized
@@ -35,6 +36,7 @@ class KeySumsCall(KernelCall):
     # A ``Keys`` record with the sums of each key block, if they are wanted, and whether they are float64.
     sums = Field(POINTER)
     is_wide = Field()
+    heads_per_sum = Field()  # how many query heads add to the same sums
     # For each item, the key before which it will add nothing more.
     items = Field()
     passed = Field(POINTER)
@@ -43,7 +45,7 @@ class KeySumsCall(KernelCall):
 class OrderedItem:
     """Emits the loops of a work item.
 
-    The item's number is the flat index of (row group, query head within its key head, batch, key head).
+    The item's number is the flat index of (row group, query head within its chain, batch, chain of that entry).
     """
 
     def __init__(self, e: Emitter, call: KeySumsCall, work: Work) -> None:
@@ -51,17 +53,16 @@ class OrderedItem:
         self._call = call
         self._work = work
         self.item = item = Item.on_stack(e)
-        heads_per_key = call.heads_per_key
-        key_heads = call.heads // call.heads_per_key
-        self._chains = call.batches * key_heads
+        chain_heads = e.maximum(call.heads_per_sum, call.folded_heads)
+        entry_chains = call.heads // chain_heads
+        members = chain_heads // call.folded_heads  # the items of a chain that have the same rows
+        self._chains = call.batches * entry_chains
         chain, position = work.item % self._chains, work.item // self._chains
-        batch = chain // key_heads
-        head = chain % key_heads * heads_per_key + position % heads_per_key
         item.segment = 0
-        item.batch = batch
-        item.head = head
-        item.first_row = position // heads_per_key * call.item_rows
-        item.stop_row = e.minimum(item.first_row + call.item_rows, call.rows)
+        item.batch = chain // entry_chains
+        item.head = chain % entry_chains * chain_heads + position % members
+        item.first_row = position // members * call.item_rows
+        item.stop_row = e.minimum(item.first_row + call.item_rows, call.rows * call.folded_heads)
         # The oldest item of this chain that may still be unfinished.
         self._oldest = e.variable(call.items - self._chains + chain)
 
@@ -74,7 +75,7 @@ class OrderedItem:
         e = self._e
         call = self._call
         lowest_key = self._e.variable(FAR)
-        start, stop = call.query_start + self.item.first_row, call.query_start + self.item.stop_row
+        start, stop = token_range(e, call, self.item.first_row, self.item.stop_row - self.item.first_row)
         with e.range(0, call.layer_count) as index:
             layer = self.item.layers(call)[index]
             with pieces(e, layer, piece_of(e, layer, start), start, stop) as (piece, token, _):
@@ -150,19 +151,16 @@ def _locate(e: Emitter, call: KeySumsCall, item: Item, target: Keys) -> None:
         sums = Keys(call.sums)[index]
         with e.when(sums.start <= target.start):
             for rows, array in ((target.keys, sums.keys), (target.values, sums.values)):
-                rows.data = array.row(item.batch, item.head // call.heads_per_key, target.start - sums.start)
+                rows.data = array.row(item.batch, item.head // call.heads_per_sum, target.start - sums.start)
                 rows.row_stride = array.row_stride
 
 
 def statistics_of(e: Emitter, call: KeySumsCall, item: Item, panel: Panel, v: Value) -> tuple[Value, Value]:
     """Emit loads of m and the normalizer for vector ``v`` of a panel."""
-    row = panel.first_row + v * e.lanes
-    count = panel.rows - v * e.lanes
     normalizer = e.variable(1, e.vector)
     with e.when(call.normalizer.data.is_set):
-        first = call.normalizer.row(item.batch, item.head, row)
-        normalizer.value = gather(e, first, call.normalizer.row_stride, count)
-    return gather(e, call.m.row(item.batch, item.head, row), call.m.row_stride, count), normalizer.value
+        normalizer.value = gather(e, vector_rows(e, call, item, call.normalizer, panel, v))
+    return gather(e, vector_rows(e, call, item, call.m, panel, v)), normalizer.value
 
 
 def weights_of(
@@ -204,6 +202,8 @@ def sum_weights(e: Emitter, call: KeySumsCall, work: Work, keeps_scores: bool = 
     With ``keeps_scores``, the call needs no statistics. A first loop over the keys stores the scores after the panels
     and finds the statistics, with the bits that attention gives for one span of keys. The second loop reads the stored
     scores, and multiplies nothing.
+
+    Folded heads have sums of their own, so their lanes cannot be summed together. Their items must have whole heads.
     """
     ordered = OrderedItem(e, call, work)
     vector_bytes = e.lanes * e.itemsize
@@ -211,16 +211,20 @@ def sum_weights(e: Emitter, call: KeySumsCall, work: Work, keeps_scores: bool = 
     lane_sums = e.at(work.scratch, padded_keys)
     row_bytes = e.tile.rows * e.itemsize
 
+    is_folded = call.folded_heads > 1
+
     def begin(block: CacheBlock) -> None:
-        clear(e, lane_sums, padded_keys * vector_bytes)
+        with e.when(~is_folded):
+            clear(e, lane_sums, padded_keys * vector_bytes)
 
     def add(target: Keys) -> None:
         """Emit code that sums the lanes of each key, and adds the result to the shared sums."""
         sums = e.stack(e.vector, BLOCK_KEYS // e.lanes)
-        with e.loop(target.tokens, e.lanes) as key:
+        keys = e.where(is_folded, 0, target.tokens)  # ``_add_by_head`` has added those of folded heads
+        with e.range(0, keys, e.lanes) as key:
             vectors = [(lane_sums + (key + j) * vector_bytes).load(e.vector) for j in range(e.lanes)]
             (sums + key * e.itemsize).store(e.sums(vectors))
-        with e.loop(target.tokens) as key:
+        with e.range(0, keys) as key:
             total = target.keys.data + key * target.keys.row_stride
             total.store(total.load(F64) + (sums + key * e.itemsize).load(e.scalar).astype(F64))
 
@@ -273,10 +277,33 @@ def sum_weights(e: Emitter, call: KeySumsCall, work: Work, keeps_scores: bool = 
             e.store(e.splat(1) / normalizer, panel.queries, call.head_dim + 1, v)
         # The main loop: add the weights of each block to the sums by lane, and these to the shared sums.
         around = [partial(next_kept, is_new=False)] if keeps_scores else []
-        with ordered.blocks(group, begin, add, *around) as (panel, block), e.loop(panel.vectors) as v:
-            m, factor = (e.load(panel.queries, call.head_dim + i, v) for i in range(2))
-            is_padding = ~e.below(panel.rows - v * e.lanes)  # lanes past the last row
-            first = lane_sums + block.offset * vector_bytes
-            for key, weight, is_hidden in weights_of(e, block, v, m, factor):
-                lane_sum = first + key * vector_bytes
-                lane_sum.store(lane_sum.load(e.vector) + e.where(is_hidden | is_padding, 0, weight))
+        with ordered.blocks(group, begin, add, *around) as (panel, block), e.either(is_folded) as (by_head, by_lane):
+            with by_head:
+                _add_by_head(e, call, ordered.item, panel, block)
+            with by_lane, e.loop(panel.vectors) as v:
+                m, factor = (e.load(panel.queries, call.head_dim + i, v) for i in range(2))
+                is_padding = ~e.below(panel.rows - v * e.lanes)  # lanes past the last row
+                first = lane_sums + block.offset * vector_bytes
+                for key, weight, is_hidden in weights_of(e, block, v, m, factor):
+                    lane_sum = first + key * vector_bytes
+                    lane_sum.store(lane_sum.load(e.vector) + e.where(is_hidden | is_padding, 0, weight))
+
+
+@subroutine
+def _add_by_head(e: Emitter, call: KeySumsCall, item: Item, panel: Panel, block: CacheBlock) -> None:
+    """Emit code that adds the weights of a panel of folded heads to the sums of each head, in the order of the rows.
+
+    The call has a single block of keys. No other item has these heads, so this one need not wait for its turn.
+    """
+    with e.loop(panel.vectors) as v:
+        m, factor = (e.load(panel.queries, call.head_dim + i, v) for i in range(2))
+        for key, weight, is_hidden in weights_of(e, block, v, m, factor):
+            e.store(e.where(is_hidden, 0, weight), block.scores, key, v)
+    sums = Keys(call.sums)
+    stride = sums.keys.row_stride
+    with runs(e, call, item, panel) as run, e.loop(run.stop, start=run.start) as row:
+        first_total = sums.keys.row(item.batch, run.head, block.start + block.offset - sums.start)
+        first_weight = block.scores + row * e.itemsize
+        with e.loop(block.count) as key:
+            total = first_total + key * stride
+            total.store(total.load(F64) + e.at(first_weight, key).load(e.scalar).astype(F64))

@@ -11,6 +11,7 @@ from ....scoring.masking.base import FAR
 from ....system.ir_builder import F64, Value, subroutine
 from ..tiles import BLOCK_KEYS, GROUP_PANELS, PART_KEYS, SPAN_KEYS
 from .emitter import Emitter
+from .folding import vector_rows
 from .records import CacheBlock, Item, KernelCall, Layer, Panel, Prefetch, Reach, key_blocks
 from .transpose_ir import to_lanes
 from .visible import cut_panel
@@ -163,11 +164,10 @@ def _pack(e: Emitter, call: KernelCall, item: Item, panel: Panel, prefetch: Pref
     is_exact = call.scale.astype(e.scalar).astype(F64) == call.scale
     factor = e.where(is_exact, call.scale.astype(e.scalar), 1)
     with e.when(prefetch.rows <= 0):
-        next_queries = queries.row(item.batch, item.head, panel.first_row + panel.rows)
-        prefetch.request(e, next_queries, queries.row_stride, 2 * e.tile.rows, call.head_dim)
+        own = vector_rows(e, call, item, queries, panel, e.value(0))
+        prefetch.request(e, own.at(e, panel.rows), own.stride, 2 * e.tile.rows, call.head_dim)
     with e.loop(panel.vectors) as v:
         packed = e.at(panel.queries, 0, v)
-        first = queries.row(item.batch, item.head, panel.first_row + v * e.lanes)
-        to_lanes(e, packed, first, queries.row_stride, panel.rows - v * e.lanes, e.itemsize, call.head_dim, factor)
+        to_lanes(e, packed, vector_rows(e, call, item, queries, panel, v), e.itemsize, call.head_dim, factor)
         with e.when(~is_exact), e.loop(call.head_dim) as d:
             e.store((e.load(packed, d, 0).astype(F64) * scale).astype(e.scalar), packed, d, 0)

@@ -63,6 +63,7 @@ class KernelCall(Record):
     head_dim = Field()
     value_dim = Field()
     heads_per_key = Field()
+    folded_heads = Field()  # how many query heads share a work item: 1 or ``heads_per_key``; see ``folding``
     query_start = Field()
 
     key_blocks = Field(POINTER)  # an array of ``Keys``
@@ -121,7 +122,7 @@ class JoinCall(Record):
 
 
 class Item(Record):
-    """A work item: some rows of one head against one segment of the keys."""
+    """A work item: some rows of one head, or of the folded heads from it on, against one segment of the keys."""
 
     segment = Field()
     batch = Field()
@@ -223,12 +224,13 @@ class CacheBlock(Record):
 def item_of(e: Builder, call: KernelCall, number: Value) -> Item:
     """Emit code that decodes a work item from its ``number``: the flat index of (segment, batch, head, row group)."""
     item = Item.on_stack(e)
-    groups = (call.rows + call.item_rows - 1) // call.item_rows
-    flat_head = number // groups
+    rows = call.rows * call.folded_heads
+    groups = (rows + call.item_rows - 1) // call.item_rows
+    flat_head = number // groups * call.folded_heads
     item.first_row = number % groups * call.item_rows
     item.state_batch, item.head = flat_head // call.heads, flat_head % call.heads
     item.segment, item.batch = item.state_batch // call.batches, item.state_batch % call.batches
-    item.stop_row = e.minimum(item.first_row + call.item_rows, call.rows)
+    item.stop_row = e.minimum(item.first_row + call.item_rows, rows)
     return item
 
 
@@ -280,7 +282,7 @@ def _read_piece(e: Builder, call: AttentionCall, item: Item, block: CacheBlock, 
     A piece ends between two cache blocks, so streaming changes no sum.
     """
     stream = call.stream
-    run = item.batch * call.heads + item.head
+    run = (item.batch * call.heads + item.head) // call.heads_per_key
     tokens = e.minimum(block.tokens, stream.piece_keys)
     stage = item.workspace + stream.stage_offset
     block.tokens = tokens

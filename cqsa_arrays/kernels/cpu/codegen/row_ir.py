@@ -12,6 +12,7 @@ from llvmlite import ir
 from ....system.ir_builder import F64, I8, POINTER, Field, Record, Value, subroutine
 from . import wide
 from .emitter import Emitter
+from .folding import place_of
 from .records import Item, KernelCall, Strided
 from .scores import distance_biases
 from .work_queue import LINE_BYTES
@@ -180,10 +181,11 @@ def read_biases(e: Emitter, call: KernelCall, item: Item, step: Step, row: Value
     ``biases`` are those of the call's bias array, or 0; keys that its booleans hide get -inf.
     """
     kind = ir.VectorType(e.scalar, STEP_KEYS)
+    place = place_of(e, call, item, row)
 
     def read(array: Strided, element: ir.Type, itemsize: int) -> Value:
         """Emit a load of the step's entries of ``array``. Lanes beyond the step repeat its last key."""
-        first = array.row(item.batch, item.head, row) + first_key * array.column_stride
+        first = array.row(item.batch, *place) + first_key * array.column_stride
         copy = e.stack(element, STEP_KEYS)
         is_full_vector = (array.column_stride == itemsize) & (step.count == STEP_KEYS)
         with e.when(~is_full_vector), e.loop(STEP_KEYS) as i:
@@ -198,8 +200,8 @@ def read_biases(e: Emitter, call: KernelCall, item: Item, step: Step, row: Value
         biases.value = e.where(read(call.booleans, I8, 1) != 0, biases.value, -np.inf)
     with e.when(call.distance_bias.data.is_set):
         # ``distance_biases`` counts down from the largest key - query, so reverse its result.
-        farthest = first_key + (STEP_KEYS - 1) - (call.query_start + row)
-        descending = distance_biases(e, call, item, farthest, e.value(STEP_KEYS)).load(kind)
+        farthest = first_key + (STEP_KEYS - 1) - (call.query_start + place.row)
+        descending = distance_biases(e, call, place.head, farthest, e.value(STEP_KEYS)).load(kind)
         by_distance.value = e.shuffled(descending, descending, list(range(STEP_KEYS))[::-1])
     step.biases.store(biases.value)
     step.distance_biases.store(by_distance.value)

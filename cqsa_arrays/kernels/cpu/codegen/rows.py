@@ -16,6 +16,7 @@ from ....system.ir_builder import F64, Field, Record, Value, subroutine
 from ..code import host_tile
 from . import wide
 from .emitter import Emitter
+from .folding import place_of, row_of
 from .records import AttentionCall, CacheBlock, Item, attention_item, key_blocks
 from .row_ir import STEP_KEYS, Step, add_step, read_biases, sum_bytes
 from .totals import Factors, merge_weights, merged_acc
@@ -87,7 +88,7 @@ def attend_rows(e: Emitter, call: AttentionCall, work: Work, biased: bool) -> No
         with e.loop(count * row_bytes, e.lanes * 8) as offset:  # clear the float64 sums
             (sums + offset).store(e.value(0, e.wide))
         with e.loop(count) as row:
-            query = call.queries.row(item.batch, item.head, first + row)
+            query = row_of(e, call, item, call.queries, first + row)
             packed = queries + row * query_bytes
             with e.loop(query_bytes, e.lanes * e.itemsize) as offset:
                 target = packed + offset
@@ -113,7 +114,7 @@ def _add_keys(
     block = CacheBlock.on_stack(e)
     with e.loop(call.layer_count) as index, e.loop(rows) as i:
         layer = item.layers(call)[index]
-        token = call.query_start + first_row + i
+        token = call.query_start + place_of(e, call, item, first_row + i).row
         interval = intervals[index * rows + i]
         interval.low, interval.high = bounds(layer, piece_of(e, layer, token), token)
         new_lowest = e.minimum(lowest_key.value, interval.low)
@@ -182,7 +183,7 @@ def _write_rows(
     factors = merge_weights(e, call, item, first_row, rows, tops.load(e.vector).astype(F64), weights.load(e.wide), unit)
     with e.loop(rows) as row:
         row_factors = Factors(*(Value(e, e.build.extract_element(vector, row)) for vector in factors))
-        out = call.acc.row(item.state_batch, item.head, first_row + row)
+        out = call.acc.row(item.state_batch, *place_of(e, call, item, first_row + row))
         has_state = call.normalizer.data.is_set
         with e.range(0, call.value_dim, e.lanes) as d:
             high = sums + row * row_bytes + (d + e.lanes) * 8

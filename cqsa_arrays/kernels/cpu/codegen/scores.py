@@ -15,7 +15,8 @@ from ....scoring.scores.score import Distance, DotProduct
 from ....system.ir_builder import F64, I32, Value
 from ..tiles import BLOCK_KEYS, CAPPED, DISTANCES, PRODUCTS, SEGMENT_DIM, SQUARES
 from .emitter import Emitter
-from .formula import Steps, formula, program_of
+from .folding import runs, vector_rows, vectors_of
+from .formula import Steps, formula, program_of, uses_rows
 from .records import CacheBlock, Item, KernelCall, Layer, Panel, Reach
 from .transpose_ir import to_lanes
 from .vector_ir import all_products
@@ -86,34 +87,40 @@ def _transform(e: Emitter, call: KernelCall, item: Item, panel: Panel, block: Ca
 
     It also recomputes the row maxima.
     """
-    query = call.query_start + panel.first_row
     first_key = block.start + block.offset
     count = block.count
     if variant.form == CAPPED:
         inverse_cap, cap = (e.splat((call.factors + i * e.itemsize).load(e.scalar)) for i in range(2))
-    if variant.has_distance_bias:
-        # Entry i is the bias at the largest key - query minus i. So the lanes of one key read consecutive entries.
-        diagonals = distance_biases(e, call, item, first_key + count - 1 - query, count + e.tile.rows)
-    with e.loop(panel.vectors) as v:
-        evaluate = formula(e, variant.steps, call.formula_parameters, call.first_head + item.head, query + v * e.lanes)
-        scores = e.at(block.scores, 0, v)
-        maxima = e.variable(-np.inf, e.vector)
-        with e.loop(count) as key:
-            score = e.load(scores, key, 0)
-            if variant.form == DISTANCES:
-                score = -e.intrinsic("sqrt", -score)  # it was minus the squared distance
-            if variant.form == CAPPED:
-                score = e.tanh(score * inverse_cap) * cap
-            if variant.steps:
-                score = evaluate(score, first_key + key)
-            if variant.has_distance_bias:
-                score += e.load(diagonals + (count - 1 - key) * e.itemsize, 0, v)
-            e.store(score, scores, key, 0)
-            maxima.value = e.maximum(score, maxima.value)
-        e.store(maxima.value, block.maxima, 0, v)
+    by_head = variant.has_distance_bias or uses_rows(variant.steps)
+    with runs(e, call, item, panel, by_head=by_head) as run:
+        query = run.token - run.start  # the token that the panel's first row would have in this head
+        if variant.has_distance_bias:
+            # Entry i is the bias at the largest key - query minus i. So the lanes of one key read consecutive entries.
+            diagonals = distance_biases(e, call, run.head, first_key + count - 1 - query, count + e.tile.rows)
+        with vectors_of(e, run, panel) as (v, in_run):
+            head = call.first_head + run.head
+            evaluate = formula(e, variant.steps, call.formula_parameters, head, query + v * e.lanes)
+            scores = e.at(block.scores, 0, v)
+            maxima = e.variable(-np.inf, e.vector)
+            with e.loop(count) as key:
+                before = e.load(scores, key, 0)
+                score = before
+                if variant.form == DISTANCES:
+                    score = -e.intrinsic("sqrt", -score)  # it was minus the squared distance
+                if variant.form == CAPPED:
+                    score = e.tanh(score * inverse_cap) * cap
+                if variant.steps:
+                    score = evaluate(score, first_key + key)
+                if variant.has_distance_bias:
+                    score += e.load(diagonals + (count - 1 - key) * e.itemsize, 0, v)
+                if by_head:
+                    score = e.where(in_run, score, before)
+                e.store(score, scores, key, 0)
+                maxima.value = e.maximum(score, maxima.value)
+            e.store(maxima.value, block.maxima, 0, v)  # the last run of a vector sees the final scores of all its lanes
 
 
-def distance_biases(e: Emitter, call: KernelCall, item: Item, farthest: Value, count: Value) -> Value:
+def distance_biases(e: Emitter, call: KernelCall, head: Value, farthest: Value, count: Value) -> Value:
     """Emit code that computes the biases of ``count`` distances, from ``farthest`` down. Return a pointer to them.
 
     A distance is key - query, so all pairs on a diagonal have the same bias. The numbers of a head are two slopes, for
@@ -122,7 +129,7 @@ def distance_biases(e: Emitter, call: KernelCall, item: Item, farthest: Value, c
     """
     diagonals = e.stack(e.scalar, BLOCK_KEYS + e.tile.rows)
     numbers = call.distance_bias
-    row = numbers.data + item.head * numbers.row_stride
+    row = numbers.data + head * numbers.row_stride
     step = numbers.column_stride
     last = call.last_distance
     slope_before = row.load(F64)
@@ -158,15 +165,16 @@ def _add_bias(e: Emitter, call: KernelCall, item: Item, panel: Panel, block: Cac
     with e.loop(panel.vectors) as v:
         scores = e.at(block.scores, 0, v)
         best = e.variable(-np.inf, e.vector)
-        first = bias.row(item.batch, item.head, panel.first_row + v * e.lanes)
-        first += (block.start + block.offset) * step
-        with e.either(bias.row_stride == 0) as (same_for_all_rows, by_row):
+        rows = vector_rows(e, call, item, bias, panel, v)
+        first = rows.first + (block.start + block.offset) * step
+        rows.first = first
+        with e.either(rows.are_one_row) as (same_for_all_rows, by_row):
             with same_for_all_rows, e.loop(count) as key:
                 score = e.load(scores, key, 0) + (first + key * step).load(e.scalar)
                 e.store(score, scores, key, 0)
                 best.value = e.maximum(score, best.value)
             with by_row:
-                to_lanes(e, scores, first, bias.row_stride, panel.rows - v * e.lanes, step, count, add=True)
+                to_lanes(e, scores, rows, step, count, add=True)
                 with e.loop(count) as key:
                     best.value = e.maximum(e.load(scores, key, 0), best.value)
         e.store(best.value, block.maxima, 0, v)

@@ -20,6 +20,7 @@ from ....system.ir_builder import F64, POINTER, Field, Value, subroutine
 from ..tiles import SQUARE_TOKENS, SYMMETRIC_TILE_TOKENS
 from . import wide
 from .emitter import Emitter
+from .folding import evenly_spaced
 from .key_sums import clear, wait_turn
 from .records import AttentionCall, CacheBlock, Keys, Strided, item_of
 from .totals import merge_weights, merged_acc
@@ -84,8 +85,9 @@ def sum_tiles(e: Emitter, call: SymmetricCall, work: Work, roots: bool, has_valu
     with e.loop(rows, e.tile.rows) as row, e.loop(e.tile.vectors) as v:
         first = e.minimum(row + v * e.lanes, rows - 1)  # vectors past the end repeat the last row
         packed = e.at(queries + row * call.head_dim * e.itemsize, 0, v)
-        source = row_chunk.keys.row(*batch_and_head, start + first)
-        to_lanes(e, packed, source, row_chunk.keys.row_stride, rows - first, e.itemsize, call.head_dim)
+        first_row = row_chunk.keys.row(*batch_and_head, start + first)
+        source = evenly_spaced(e, first_row, row_chunk.keys.row_stride, rows - first)
+        to_lanes(e, packed, source, e.itemsize, call.head_dim)
 
     def add_values(pair_weights: Value, values: Strided, token: Value, count: Value, sums: Value) -> None:
         first_value = values.row(*batch_and_head, token)
@@ -239,10 +241,10 @@ def write_rows(e: Emitter, call: SymmetricCall, work: Work) -> None:
         base = e.value(0, e.wide)  # the best score of every row is its own
         factors = merge_weights(e, call, item, row, count, base, weights, e.splat(call.unit))
         with e.when(call.value_dim > 0):
-            stored = call.acc.row(item.batch, item.head, row), call.acc.row_stride, count
-            to_lanes(e, acc, *stored, e.itemsize, call.value_dim)
+            stored = evenly_spaced(e, call.acc.row(item.batch, item.head, row), call.acc.row_stride, count)
+            to_lanes(e, acc, stored, e.itemsize, call.value_dim)
             with e.loop(call.value_dim) as column:
                 old_acc = e.load(acc, column, 0)
                 total = _load_total(e, call, head, column + 1, token)
                 e.store(merged_acc(e, old_acc, total, factors), acc, column, 0)
-            to_rows(e, acc, *stored, call.value_dim)
+            to_rows(e, acc, stored, call.value_dim)

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from ....system.ir_builder import I32, Value, subroutine
+from ....system.ir_builder import I32, POINTER, Value, subroutine
 from .emitter import Emitter
+from .folding import Rows
 
 
 @subroutine
 def to_lanes(
     e: Emitter,
     panel: Value,
-    rows: Value,
-    stride: Value,
-    count: Value,
+    rows: Rows,
     step: Value,
     columns: Value,
     factor: Value | None = None,
@@ -20,13 +19,12 @@ def to_lanes(
     *,
     add: bool = False,
 ) -> None:
-    """Emit code that transposes ``count`` rows into the lanes of ``panel``. Further lanes repeat the last row.
+    """Emit code that transposes ``rows`` into the lanes of ``panel``. Further lanes repeat the last row.
 
-    Rows are ``stride`` bytes apart, and their columns ``step`` bytes. They are multiplied by ``factor``, if given. With
-    ``add``, they are added to the panel. A ``panel_stride`` replaces the bytes between the columns of a panel array.
+    Their columns are ``step`` bytes apart. They are multiplied by ``factor``, if given. With ``add``, they are added to
+    the panel. A ``panel_stride`` replaces the bytes between the columns of a panel array.
     """
     column_bytes = e.tile.rows * e.itemsize if panel_stride is None else panel_stride
-    pointers = e.following(rows, e.value(0), count, stride, e.lanes)
     # Contiguous columns are transposed a vector at a time; their tail and all other columns, a scalar at a time.
     vector_columns = e.where(step == e.itemsize, columns & -e.lanes, 0)
     if not add:  # a tail of several columns is faster as a vector that overlaps the previous one
@@ -36,9 +34,10 @@ def to_lanes(
         vector = vector if factor is None else vector * factor
         target.store(target.load(e.vector) + vector if add else vector)
 
-    with e.when((stride == e.itemsize) & (columns == 1) & (count >= e.lanes)):  # the rows already are a vector
-        put(rows.load(e.vector), panel)
+    with e.when(_are_a_vector(e, rows) & (columns == 1)):
+        put(rows.first.load(e.vector), panel)
         e.leave()
+    pointers = _loaded(e, _lane_pointers(e, rows))
     with e.range(0, vector_columns, e.lanes) as start:
         column = e.minimum(start, columns - e.lanes)
         offset = column * e.itemsize
@@ -46,20 +45,18 @@ def to_lanes(
         for i, vector in enumerate(e.transposed([(pointer + offset).load(e.vector) for pointer in pointers])):
             put(vector, first + i * column_bytes)
     with e.range(vector_columns, columns) as column:
-        vector = e.splat(0)
-        offset = column * step
-        for i, pointer in enumerate(pointers):
-            vector = Value(e, e.build.insert_element(vector, (pointer + offset).load(e.scalar), I32(i)))
-        put(vector, panel + column * column_bytes)
+        put(_column(e, pointers, column * step), panel + column * column_bytes)
 
 
 @subroutine
-def to_rows(e: Emitter, panel: Value, rows: Value, stride: Value, count: Value, columns: Value) -> None:
-    """Emit code that transposes at most ``count`` lanes of ``panel`` into contiguous rows, ``stride`` bytes apart."""
-    with e.when((stride == e.itemsize) & (columns == 1) & (count >= e.lanes)):
-        rows.store(panel.load(e.vector))
+def to_rows(e: Emitter, panel: Value, rows: Rows, columns: Value) -> None:
+    """Emit code that transposes the lanes of ``panel`` into ``rows``, whose columns are contiguous."""
+    with e.when(_are_a_vector(e, rows) & (columns == 1)):
+        rows.first.store(panel.load(e.vector))
         e.leave()
-    pointers = e.following(rows, e.value(0), count, stride, e.lanes)
+    table = _lane_pointers(e, rows)
+    pointers = _loaded(e, table)
+    count = e.minimum(rows.count, e.lanes)
     vector_columns = columns & -e.lanes
     with e.range(0, vector_columns, e.lanes) as column:
         offset = column * e.itemsize
@@ -68,33 +65,82 @@ def to_rows(e: Emitter, panel: Value, rows: Value, stride: Value, count: Value, 
         # Lanes past ``count`` point to the last row. Storing backwards lets that row's own lane overwrite them.
         for i in reversed(range(e.lanes)):
             (pointers[i] + offset).store(vectors[i])
-    with e.range(vector_columns, columns) as column, e.loop(e.minimum(count, e.lanes)) as lane:
-        target = rows + lane * stride + column * e.itemsize
+    with e.range(vector_columns, columns) as column, e.loop(count) as lane:
+        target = (table + lane * 8).load(POINTER) + column * e.itemsize
         source = e.at(panel, column) + lane * e.itemsize
         target.store(source.load(e.scalar))
 
 
-def gather(e: Emitter, first: Value, stride: Value, count: Value) -> Value:
-    """Emit a load of at most ``count`` scalars, ``stride`` bytes apart. Further lanes repeat the last one."""
+def gather(e: Emitter, rows: Rows) -> Value:
+    """Emit a load of one scalar from each of the ``rows`` into a vector. Further lanes repeat the last one."""
     vector = e.stack(e.vector)
-    _copy_scalars(e, vector, e.itemsize, first, stride, e.lanes, count)
+    _load_scalars(e, vector, rows)
     return vector.load(e.vector)
 
 
-def scatter(e: Emitter, values: Value, first: Value, stride: Value, count: Value) -> None:
-    """Emit a store of at most ``count`` lanes of ``values``, ``stride`` bytes apart."""
+def scatter(e: Emitter, values: Value, rows: Rows) -> None:
+    """Emit a store of one lane of ``values`` to each of the ``rows``."""
     vector = e.stack(e.vector)
     vector.store(values)
-    _copy_scalars(e, first, stride, vector, e.itemsize, e.minimum(count, e.lanes), count)
+    _store_scalars(e, vector, rows)
 
 
 @subroutine
-def _copy_scalars(
-    e: Emitter, out: Value, out_stride: Value, source: Value, source_stride: Value, count: Value, valid: Value
-) -> None:
-    """Emit a strided copy of ``count`` scalars. The source has only ``valid`` of them; its last one is repeated."""
-    with e.when((out_stride == source_stride) & (valid >= e.lanes)):
-        out.store(source.load(e.vector))
+def _load_scalars(e: Emitter, vector: Value, rows: Rows) -> None:
+    with e.when(_are_a_vector(e, rows)):
+        vector.store(rows.first.load(e.vector))
         e.leave()
-    with e.loop(count) as i:
-        (out + i * out_stride).store((source + e.minimum(i, valid - 1) * source_stride).load(e.scalar))
+    vector.store(_column(e, _loaded(e, _lane_pointers(e, rows)), 0))
+
+
+@subroutine
+def _store_scalars(e: Emitter, vector: Value, rows: Rows) -> None:
+    with e.when(_are_a_vector(e, rows)):
+        rows.first.store(vector.load(e.vector))
+        e.leave()
+    table = _lane_pointers(e, rows)
+    with e.loop(e.minimum(rows.count, e.lanes)) as lane:
+        (table + lane * 8).load(POINTER).store((vector + lane * e.itemsize).load(e.scalar))
+
+
+def _are_a_vector(e: Emitter, rows: Rows) -> Value:
+    """Emit whether the first scalars of the ``rows`` lie side by side, and fill a vector."""
+    return (rows.stride == e.itemsize) & (rows.gap == 0) & (rows.count >= e.lanes)
+
+
+def _column(e: Emitter, pointers: list[Value], offset: Value | int) -> Value:
+    """Emit a load of the scalar at ``offset`` from each of the ``pointers`` into a vector."""
+    vector = e.splat(0)
+    for i, pointer in enumerate(pointers):
+        vector = Value(e, e.build.insert_element(vector, (pointer + offset).load(e.scalar), I32(i)))
+    return vector
+
+
+def _loaded(e: Emitter, table: Value) -> list[Value]:
+    """Emit loads of all ``_lane_pointers``."""
+    return [(table + lane * 8).load(POINTER) for lane in range(e.lanes)]
+
+
+def _lane_pointers(e: Emitter, rows: Rows) -> Value:
+    """Emit an array with a pointer to the row of each lane. Further lanes repeat the last row."""
+    table = e.stack(POINTER, e.lanes)
+    with e.either(rows.gap == 0) as (even, uneven):
+        with even:
+            for lane, pointer in enumerate(e.following(rows.first, e.value(0), rows.count, rows.stride, e.lanes)):
+                (table + lane * 8).store(pointer)
+        with uneven:
+            _walk_heads(e, table, rows)
+    return table
+
+
+@subroutine
+def _walk_heads(e: Emitter, table: Value, rows: Rows) -> None:
+    """Emit code that fills the ``table`` of ``_lane_pointers`` for rows that have a gap between their heads."""
+    pointer = e.variable(rows.first)
+    rows_left = e.variable(rows.head_rows - rows.skipped_rows)  # in the current head
+    with e.loop(e.lanes) as lane:
+        (table + lane * 8).store(pointer.value)
+        ends_head = rows_left.value == 1
+        step = rows.stride + e.where(ends_head, rows.gap, 0)
+        pointer.value += e.where(lane + 1 < rows.count, step, 0)
+        rows_left.value = e.where(ends_head, rows.head_rows, rows_left.value - 1)

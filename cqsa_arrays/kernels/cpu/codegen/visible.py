@@ -17,6 +17,7 @@ from ....scoring.masking.tables import HIGH, LOW, START
 from ....system.ir_builder import I1, I8, I32, I64, Value, subroutine
 from ..tiles import BLOCK_KEYS, PART_KEYS
 from .emitter import Emitter
+from .folding import Rows, rows_of, runs, token_range
 from .records import CacheBlock, Item, KernelCall, Layer, Panel, Reach, Strided
 
 
@@ -57,19 +58,19 @@ def cut_panel(e: Emitter, call: KernelCall, layers: Layer, reaches: Reach, first
     """Emit code that returns the number of rows of the panel at ``first_row``, and sets its reach in each layer.
 
     A panel computes every key that any of its rows sees. So it ends before a piece of at least one vector of rows whose
-    first row shares no key with the row before it.
+    first row shares no key with the row before it. A panel of folded heads is not cut, because their tokens repeat.
 
     A reach has the range of keys that any row sees, and the range that all rows see.
     """
-    start = call.query_start + first_row
-    stop = e.variable(start + max_rows)
+    start, uncut_stop = token_range(e, call, first_row, max_rows)
+    stop = e.variable(uncut_stop)
     with e.loop(call.layer_count) as index:
         layer = layers[index]
         reach = reaches[index]
         reach.piece = piece_of(e, layer, start)
         with (
             pieces(e, layer, reach.piece, start, stop.value) as (piece, token, end),
-            e.when((token > start) & (end - token >= e.lanes)),
+            e.when((token > start) & (end - token >= e.lanes) & (call.folded_heads == 1)),
         ):
             low, high = bounds(layer, piece, token)
             previous_low, previous_high = bounds(layer, piece - 1, token - 1)
@@ -88,7 +89,7 @@ def cut_panel(e: Emitter, call: KernelCall, layers: Layer, reaches: Reach, first
             reach.any_low, reach.all_high = e.minimum(reach.any_low, low), e.minimum(reach.all_high, high)
             low, high = bounds(layer, piece, e.minimum(end, stop.value) - 1)
             reach.all_low, reach.any_high = e.maximum(reach.all_low, low), e.maximum(reach.any_high, high)
-    return stop.value - start
+    return max_rows - (uncut_stop - stop.value)
 
 
 @subroutine
@@ -116,10 +117,10 @@ def find_visible(
             e.leave()
     selections = []
     if has_booleans:
-        selections.append(_read_flags(e, call.booleans, I8, 0, item, panel, block))
+        selections.append(_read_flags(e, call, call.booleans, I8, 0, item, panel, block))
     if has_bias:
-        selections.append(_read_flags(e, call.bias, e.scalar, -np.inf, item, panel, block))
-    row_bounds = _row_bounds(e, call, panel, layer, reach, block)
+        selections.append(_read_flags(e, call, call.bias, e.scalar, -np.inf, item, panel, block))
+    row_bounds = _row_bounds(e, call, item, panel, layer, reach, block)
     first, stop = e.variable(BLOCK_KEYS), e.variable(0)  # the range of the keys that any row sees
     common = e.variable(0)  # the number of keys that all rows see
     zero_is_poison = e.value(0, I1)  # the second argument of LLVM's cttz and ctlz
@@ -147,39 +148,44 @@ def find_visible(
 
 
 def _row_bounds(
-    e: Emitter, call: KernelCall, panel: Panel, layer: Layer, reach: Reach, block: CacheBlock
+    e: Emitter, call: KernelCall, item: Item, panel: Panel, layer: Layer, reach: Reach, block: CacheBlock
 ) -> list[Value]:
     """Emit two arrays of 32-bit integers: the low and the high bound of each row, counted from the block's start."""
     arrays = [e.stack(e.words, e.tile.vectors + 1) for _ in range(2)]
-    start = call.query_start + panel.first_row
-    stop = start + panel.rows
-    with (
-        pieces(e, layer, reach.piece, start, stop) as (piece, first, end),
-        e.loop(e.minimum(end, stop), e.lanes, first) as token,  # the next piece overwrites lanes past the end
-    ):
-        for array, bound, (_, slope) in zip(arrays, bounds(layer, piece, token), (LOW, HIGH), strict=True):
-            rise = e.where(layer.entry(slope, piece) != 0, e.lane_numbers(), 0)
-            keys = rise + e.clip(bound - block.start, -e.lanes, BLOCK_KEYS).astype(I32)
-            (array + (token - start) * 4).store(e.minimum(keys, block.tokens.astype(I32)))
+    with runs(e, call, item, panel) as run:
+        first_piece = e.variable(reach.piece)
+        with e.when((call.folded_heads > 1) & (run.token > call.query_start)):  # the reach begins at an earlier token
+            first_piece.value = piece_of(e, layer, run.token)
+        stop = run.token + (run.stop - run.start)
+        with (
+            pieces(e, layer, first_piece.value, run.token, stop) as (piece, first, end),
+            e.loop(e.minimum(end, stop), e.lanes, first) as token,  # the next piece overwrites lanes past the end
+        ):
+            row = run.start + (token - run.token)
+            for array, bound, (_, slope) in zip(arrays, bounds(layer, piece, token), (LOW, HIGH), strict=True):
+                rise = e.where(layer.entry(slope, piece) != 0, e.lane_numbers(), 0)
+                keys = rise + e.clip(bound - block.start, -e.lanes, BLOCK_KEYS).astype(I32)
+                (array + row * 4).store(e.minimum(keys, block.tokens.astype(I32)))
     return arrays
 
 
 def _read_flags(
-    e: Emitter, array: Strided, kind: ir.Type, hidden: float, item: Item, panel: Panel, block: CacheBlock
-) -> Value:
+    e: Emitter, call: KernelCall, array: Strided, kind: ir.Type, hidden: float, item: Item, panel: Panel,
+    block: CacheBlock,
+) -> Value:  # fmt: skip
     """Emit words like ``block.bits``, with a set bit for each pair whose entry in ``array`` is not ``hidden``.
 
     The entries have the type ``kind``. A stride of 0 broadcasts the array along rows or keys; only the first row or key
     is then read.
     """
-    row_stride = array.row_stride
+    rows = rows_of(e, call, item, array, panel.first_row, panel.rows)
+    are_one_row = rows.are_one_row
     key_stride = array.column_stride
     tokens = block.tokens
     bits = e.stack(e.words, e.tile.vectors * BLOCK_KEYS // PART_KEYS)
     itemsize = 1 if kind == I8 else e.itemsize
-    first = array.row(item.batch, item.head, panel.first_row) + block.start * key_stride
-    with e.loop(e.where(row_stride == 0, 1, panel.rows)) as row, e.loop(tokens, PART_KEYS) as key:
-        flags = first + row * row_stride
+    rows.first += block.start * key_stride
+    with _each_row(e, rows) as (row, flags), e.loop(tokens, PART_KEYS) as key:
         word = e.variable(0, I32)
         with e.either((key_stride == itemsize) & (tokens >= PART_KEYS)) as (at_once, one_by_one):
             with at_once:
@@ -192,10 +198,17 @@ def _read_flags(
                     word.value |= shown.astype(I32) << i.astype(I32)
                 word.value = e.where(key_stride == 0, -word.value, word.value)  # broadcast: 1 becomes all bits
         (e.at(bits, key // PART_KEYS, 0, e.words) + row * 4).store(word.value)  # the lane of this row
-        with e.when(row_stride == 0):
+        with e.when(are_one_row):
             for v in range(e.tile.vectors):
                 e.store(e.splat(word.value), bits, key // PART_KEYS, v)
     return bits
+
+
+@contextmanager
+def _each_row(e: Emitter, rows: Rows) -> Iterator[tuple[Value, Value]]:
+    """Emit a loop that yields the index and the address of each distinct row."""
+    with e.loop(e.where(rows.are_one_row, 1, rows.count)) as row:
+        yield row, rows.at(e, row)
 
 
 @contextmanager
