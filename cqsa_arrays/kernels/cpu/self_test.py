@@ -29,7 +29,7 @@ from ...scoring.scores.score import Distance, DotProduct, Score
 from ...system.errors import KernelError
 from ...system.lazy_loading import once
 from ...system.machine_code import code_file
-from ..base import KeyBlock
+from ..base import KeyBlock, ignore_rows
 from .code import source_folders
 from .codegen.scores import Variant
 from .descriptor import Descriptor
@@ -172,7 +172,7 @@ def symmetric_probe(dtype: str, kind: str, value_dim: int) -> float:
     scratch_bytes, shape = symmetric_sizes(x.itemsize, 1, 1, tokens, 3, value_dim)
     state = BlockStatistics.empty((1, 1, tokens), value_dim, dtype)
     kernel = SymmetricKernel([np.empty(scratch_bytes, np.uint8)], np.empty(shape), tokens)
-    kernel.accumulate(Range(0, tokens), [KeyBlock(0, x, v)], state, attention, lambda _: None)
+    kernel.accumulate(Range(0, tokens), [KeyBlock(0, x, v)], state, attention, ignore_rows)
     return _error(attention, 0.0, *(array[0, 0] for array in (x, x, v, state.output(), state.lse())))
 
 
