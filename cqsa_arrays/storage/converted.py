@@ -99,7 +99,7 @@ class RepeatedHeads(ConvertedSource):
 
     @property
     def is_on_gpu(self) -> bool:
-        """Whether a GPU can copy each head from its ``view``."""
+        """Whether a GPU can copy its heads from their ``views``."""
         return isinstance(self.original, DeviceSource) and self.original.in_order
 
     @property
@@ -107,9 +107,15 @@ class RepeatedHeads(ConvertedSource):
         """A copy with all repeated heads. The original must be on the current GPU."""
         return cast("DeviceSource", self.original).array.repeat(self._times, axis=1)
 
-    def view(self, batch: Range, heads: Range, tokens: Range) -> np.ndarray:
-        assert len(heads) == 1, "no stride leads through repeated heads"
-        return self.original.view(batch, self._original_heads(heads), tokens)
+    def views(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[slice, Any]]:
+        """Yield a block in parts, because no stride leads through repeated heads.
+
+        A part is a slice of the block's heads, and the view of the original that has them.
+        """
+        for index in range(min(self._times, len(heads))):
+            first = (heads.start + index) // self._times
+            count = ceil_div(len(heads) - index, self._times)
+            yield slice(index, None, self._times), self.original.view(batch, Range(first, first + count), tokens)
 
     def prefetch(self, batch: Range, heads: Range, tokens: Range) -> Iterator[None]:
         return self.original.prefetch(batch, self._original_heads(heads), tokens)

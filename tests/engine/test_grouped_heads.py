@@ -20,7 +20,9 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.calls.run import compute
-from cqsa_arrays.storage import Layout
+from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.storage import Layout, as_source
+from cqsa_arrays.storage.converted import RepeatedHeads
 from cqsa_arrays.verification.partial import verify_partial
 from cqsa_arrays.verification.recomputation import compare_with_device
 
@@ -118,6 +120,15 @@ def test_arrays_on_the_device_are_used_in_place(gpu, layout, heads) -> None:
     assert isinstance(out, simulated_cuda.Array)
     close(out.get(), Layout(layout).physical(exact(*arrays)))
     assert gpu.launches == 1
+
+
+@pytest.mark.parametrize("heads", [Range(0, 12), Range(2, 9), Range(5, 7), Range(3, 5)], ids=str)
+def test_the_views_of_repeated_heads_fill_their_block(heads) -> None:
+    k = np.arange(2 * 3 * 5 * 2, dtype="f4").reshape(2, 3, 5, 2)
+    block = np.zeros((2, len(heads), 5, 2))
+    for part, view in RepeatedHeads(as_source(k, "k", None), 4).views(Range(0, 2), heads, Range(0, 5)):
+        block[:, part] += view
+    assert np.array_equal(block, k.repeat(4, axis=1)[:, heads.slice])
 
 
 # ---- files

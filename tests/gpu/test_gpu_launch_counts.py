@@ -40,6 +40,19 @@ def test_grouped_keys_of_column_sums_stay_on_the_gpu(monkeypatch, layout):
     np.testing.assert_allclose(cqsa.column_sums(*map(cupy.asarray, (q, k)), layout=layout).get(), expected, rtol=2e-3)
 
 
+@pytest.mark.mock_ci
+def test_copies_of_grouped_keys_do_not_grow_with_the_key_heads():
+    def copies(key_heads):
+        q, k = (normal(2, heads, 8, 8, dtype="f2", seed=heads) for heads in (3 * key_heads, key_heads))
+        call = partial(cqsa.column_sums, cupy.asarray(q), cupy.asarray(k), options=cqsa.Options(chunks=1))
+        np.testing.assert_allclose(call().get(), cqsa.column_sums(q, k, device="cpu"), rtol=2e-3)
+        mock_cuda.calls.clear()
+        call()
+        return sum(count for name, count in mock_cuda.calls.items() if "Memcpy" in name)
+
+    assert copies(3) == copies(2)
+
+
 LAYERS = {
     "linear": (lambda x, w: cqsa.linear(x, w), {"gemm": 1}),
     "bias and residual": (lambda x, w: cqsa.linear(x, w, w[0], residual=x), {"gemm": 1, "attend": 1}),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
@@ -209,18 +209,19 @@ class DevicePages(Blocks):
     def _copy_directly(self, slot: Slot, place: BlockRanges) -> None:
         """Have the device copy a block, whose vectors may have gaps between them."""
         source = self._source
-        batch, heads, tokens = place
         in_slot = self._in_slot(slot, place)
-        heads_per_copy = 1 if _repeats_on_gpu(source) else len(heads)  # no stride leads through repeated heads
-        for copied_heads in heads.split(heads_per_copy):
-            if self._access is Access.PEER:
-                block = source.view(batch, copied_heads, tokens)
-                kind = runtime.memcpyDefault
-            else:
-                assert isinstance(source, HostSource), "only arrays are page-locked"
-                block = source.array[batch.slice, copied_heads.slice, tokens.slice]
-                kind = runtime.memcpyHostToDevice
-            target = in_stored_order(in_slot[:, copied_heads.within(heads)], token_major=source.token_major)
+        kind = runtime.memcpyDefault
+        parts: Iterable[tuple[slice, Any]]  # some heads of the block, and their elements
+        if isinstance(source, RepeatedHeads):
+            parts = source.views(*place)
+        elif self._access is Access.PEER:
+            parts = [(slice(None), source.view(*place))]
+        else:
+            assert isinstance(source, HostSource), "only arrays are page-locked"
+            parts = [(slice(None), source.array[tuple(axis.slice for axis in place)])]
+            kind = runtime.memcpyHostToDevice
+        for heads, block in parts:
+            target = in_stored_order(in_slot[:, heads], token_major=source.token_major)
             copy_strided(target, in_stored_order(block, token_major=source.token_major), kind, self._upload.copy_stream)
             original = unconverted(source)
             if isinstance(original, (DeviceSource, HostSource)):
