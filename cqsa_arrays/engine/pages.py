@@ -142,11 +142,12 @@ class Pages(Blocks):
     def unread(self, tokens: Range) -> tuple[np.ndarray, StoredBlock] | None:
         """Describe a block for a kernel that reads it itself: return an array like it, and where it is stored.
 
-        Return None if the block is resident, or unless each query head has one contiguous run of it.
+        Return None if the block is resident, or unless each key head of the group has one contiguous run of it.
         """
         place = self._place(self._current, tokens)
         shape = tuple(map(len, place))
-        if self.holds(self._current, tokens) or shape != self._current.rows_shape(tokens):
+        group = self._current
+        if self.holds(group, tokens) or shape != (len(group.batch), len(group.key_heads), len(tokens)):
             return None
         block = self._block(self._slots[0], *shape)
         if not block.flags.c_contiguous:

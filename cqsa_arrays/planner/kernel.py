@@ -110,7 +110,7 @@ class StreamingKernel(Protocol):
     def accumulate_stored(self, part: Part, stored: Mapping[str, StoredBlock], state: State) -> bool:
         """Do what ``accumulate`` does, with the same bits, or change nothing and return False.
 
-        The only block of columns was not read. ``stored`` has a run for each of its heads, which are those of the rows.
+        The only block of columns was not read. ``stored`` has a run for each of its heads.
         """
 
 

@@ -83,7 +83,7 @@ def _copies_only_small_pairs(problem: Problem) -> bool:
     return sum(math.prod(operand.shape) for operand in copied.values()) <= MAX_UPLOADED_ELEMENTS
 
 
-def overhead_bytes(dtype: str, shape: tuple[int, ...], value_dim: int, threads: int) -> int:
+def overhead_bytes(dtype: str, shape: tuple[int, ...], value_dim: int, threads: int, folded_heads: int) -> int:
     """Return a bound on the memory of the whole plan of attention on the CPU, without copies of inputs and the result.
 
     ``shape`` is that of the queries. The exact memory table takes longer to compute than a small call.
@@ -93,6 +93,6 @@ def overhead_bytes(dtype: str, shape: tuple[int, ...], value_dim: int, threads: 
     token_bytes = heads * (value_dim + 2) * itemsize
     piece_bytes = min(rows * token_bytes, 3 * OUTPUT_PIECE_BYTES + token_bytes)
     piece_bytes = max(piece_bytes, min(batch * rows * token_bytes, OUTPUT_PIECE_BYTES))  # of several short entries
-    scratch_bytes = largest_scratch_bytes(dtype, 1 << rows.bit_length(), head_dim, value_dim)
+    scratch_bytes = largest_scratch_bytes(dtype, 1 << (rows * folded_heads).bit_length(), head_dim, value_dim)
     shared_bytes = batch * rows * token_bytes + THREAD_BYTES + CHUNK_TABLE_BYTES
     return threads * (scratch_bytes + piece_bytes + 2 * THREAD_BYTES) + shared_bytes

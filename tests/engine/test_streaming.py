@@ -185,11 +185,18 @@ def test_a_step_that_the_kernel_cannot_read_is_added_once(streamed, monkeypatch)
     assert streamed(cqsa.attention, x[:5, :8], x[:, :8].copy(), x[:, 8:].copy(), dtype="f4") == [True, False, True]
 
 
-@pytest.mark.parametrize("spec", [{"layout": "bnhd", "heads": 2}, {"head_dim": 7}, {"heads": 1}])
-def test_the_kernel_reads_no_interleaved_short_or_grouped_heads(streamed, tmp_path, spec) -> None:
+@pytest.mark.parametrize("spec", [{"layout": "bnhd", "heads": 2}, {"head_dim": 7}])
+def test_the_kernel_reads_no_interleaved_or_short_heads(streamed, tmp_path, spec) -> None:
     _, k, v = stored(tmp_path, False, **{"heads": 2} | spec)
     q = np.random.default_rng(0).standard_normal((1, 2, 2, k.shape[3])).astype("f2")
     assert not any(streamed(cqsa.attention, q, k, v, layout=spec.get("layout")))
+
+
+@pytest.mark.parametrize(("group", "rows", "is_read"), [(2, 1, True), (3, 2, True), (50, 1, False), (2, 17, False)])
+def test_the_kernel_reads_grouped_heads_only_if_it_reads_them_once(streamed, tmp_path, group, rows, is_read) -> None:
+    _, k, v = stored(tmp_path, False, batch=2, heads=2)
+    q = np.random.default_rng(0).standard_normal((2, 2 * group, rows, k.shape[3])).astype("f2")
+    assert set(streamed(cqsa.attention, q, k, v)) == {is_read}
 
 
 def test_a_compiled_read_of_a_truncated_file_is_an_error(tmp_path, monkeypatch) -> None:

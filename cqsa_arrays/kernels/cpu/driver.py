@@ -105,8 +105,6 @@ def compute(
         shape = segments * batches, *shape[1:]
         arrays = segment_states.acc, segment_states.m, segment_states.l
         acc, m, normalizer = (x.reshape(shape[0], *x.shape[2:]) for x in arrays)
-    if folded_heads > 1 and not max_panels:  # budgets count the scratch for the rows of one head
-        max_panels = scratch_panels(host_tile(inputs.dtype), rows // folded_heads, head_dim, value_dim)
     item_rows, max_panels, scratch_bytes = work_items(inputs.dtype, shape, threads, max_panels)
     all_heads = segments * batches * heads
     if folded_heads > 1 and not stream:  # with a stream, each item would read the keys again

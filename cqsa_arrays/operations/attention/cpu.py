@@ -119,16 +119,17 @@ class HostAttention(PanelKernel):
 
     def __init__(
         self, dtype: str, shape: tuple[int, int, int], scratch: Sequence[np.ndarray], key_tokens: int, by_rows: bool,
-        folds_heads: bool = False,
+        folded_heads: int = 1,
     ) -> None:  # fmt: skip
-        chunk_rows, _, _ = shape
+        chunk_rows, *dims = shape
         super().__init__(scratch, chunk_rows)
         self._tile = host_tile(dtype)
         self._key_tokens = key_tokens
         self._by_rows = by_rows
-        self._folds_heads = folds_heads
-        is_lean = scratch[0].nbytes < self._tile.scratch_bytes(*shape)
-        self._max_panels = group_panels(self._tile, *shape) if is_lean else scratch_panels(self._tile, *shape)
+        self._folds_heads = folded_heads > 1
+        rows = chunk_rows * folded_heads
+        is_lean = scratch[0].nbytes < self._tile.scratch_bytes(rows, *dims)
+        self._max_panels = group_panels(self._tile, *shape) if is_lean else scratch_panels(self._tile, rows, *dims)
 
     def compute(
         self, part: Part, state: State, addresses: np.ndarray, done: driver.Done, stream: KeyStream | None = None
@@ -164,6 +165,10 @@ class HostAttention(PanelKernel):
         q = part.rows["q"]
         stream = KeyStream(stored["k"], stored.get("v", stored["k"]), q.shape[3], state["acc"].shape[3], q.itemsize)
         if not stream.is_possible or isinstance(part.attention.mask, Condition):
+            return False
+        heads_per_key = q.shape[1] // part.columns[0]["k"].shape[1]
+        is_one_panel = self._folds_heads and heads_per_key * q.shape[2] <= self._tile.rows
+        if heads_per_key > 1 and not is_one_panel:  # each work item would read the keys again
             return False
         updated = {name: array.copy() for name, array in state.items()}
         self.compute(part, updated, self.addresses, None, stream)

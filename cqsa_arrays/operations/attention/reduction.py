@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 import numpy as np
 
 from ...kernels.cpu.diagonal_tiles import Shape, best_tiling, least_tiling
-from ...kernels.cpu.tiles import largest_scratch_bytes, symmetric_sizes
+from ...kernels.cpu.tiles import folded_heads, largest_scratch_bytes, symmetric_sizes
 from ...kernels.cuda.mask_tiling import kernel_attention
 from ...kernels.cuda.variant import Variant
 from ...kernels.cuda.variants import variant_for
@@ -138,7 +138,8 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
                 Buffer("scratch", "kernel scratch", MEMORY, (sizes.threads, size_bytes), "uint8"),
                 Buffer("totals", "sums in float64", MEMORY, (1, *shape), "float64"),
             )
-        size_bytes = largest_scratch_bytes(dtype, sizes.query_chunk, *dims, sizes.lean_scratch)
+        rows = sizes.query_chunk if sizes.lean_scratch else sizes.query_chunk * problem.folded_heads
+        size_bytes = largest_scratch_bytes(dtype, rows, *dims, sizes.lean_scratch)
         diagonals = self.diagonals(problem)
         if diagonals and problem.grid is not None:  # a line fits that of panels
             shape = Shape(problem.compute_itemsize, *dims)
@@ -173,8 +174,9 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
         shape = sizes.query_chunk, problem.head_dim, problem.value_dim
         by_rows = cpu.by_rows(problem, self.needs_panels)
         scratch = slots_of("scratch")
-        folds_heads = problem.folded_heads > 1
-        return cpu.HostAttention(problem.compute_dtype, shape, scratch, problem.key_tokens, by_rows, folds_heads)
+        return cpu.HostAttention(
+            problem.compute_dtype, shape, scratch, problem.key_tokens, by_rows, problem.folded_heads
+        )
 
     def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
         batch, heads, rows, dim = inputs.q.shape
@@ -199,7 +201,9 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
             shapes = {name: source.shape for name, source in inputs.named.items()}
             if diagonals_for(attention, shapes, value_dim):
                 return None
-        size_bytes = overhead_bytes("float64" if q.dtype.itemsize == 8 else "float32", q.shape, value_dim, threads)
+        dtype = "float64" if q.dtype.itemsize == 8 else "float32"
+        folded = folded_heads(q.shape[2], q.shape[1] // inputs.k.shape[1], mask_by_head=mask.by_head)
+        size_bytes = overhead_bytes(dtype, q.shape, value_dim, threads, folded)
         return cpu.HostWhole(attention, threads, self.needs_panels, size_bytes)
 
     def walked_window(self, problem: Problem) -> WalkedWindow | None:
