@@ -2,13 +2,14 @@
 
 Rows are finished in any order, and a chunk may hold many heads. So the blocks of a chunked array are collected in a
 temporary file, in boxes of whole chunks. A box is written when it is full, and its slot of the file is then reused.
+
+On a disk with little room, the file shrinks before a box is written, so the file and the array together need no more
+than the uncompressed result. If even that is too much, rows go straight to the array, which then rewrites its chunks.
 """
 
 from __future__ import annotations
 
 import math
-import os
-import tempfile
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
@@ -22,8 +23,8 @@ from ...system.arithmetic import ceil_div
 from ...system.errors import as_storage_error
 from ..dtypes import block_rows, copy_elements
 from ..grids.boxes import boxes_of
-from ..rawfile import RawFile
 from ..stored_array import GridAxes, Output
+from .slot_file import BOX_INDEX_BYTES, NoRoomError, SlotFile
 from .targets import DiskTarget
 
 # Shapes and boxes have the axes (batch axes..., heads, tokens, features), whatever the layout. Those of an output with
@@ -32,8 +33,10 @@ Shape = tuple[int, ...]
 Box = tuple[Range, ...]
 # The size of a box, unless a chunk is larger.
 BOX_BYTES = 256 << 10
-# What is kept for each box: the number of its slot, and how many elements it has.
-_PROGRESS = np.dtype([("slot", np.int64), ("elements", np.int64)])
+# Disk space for the metadata of the arrays, and for blocks of the file system that are partly filled.
+MARGIN_BYTES = 1 << 20
+# Counts the elements that a box has so far.
+_ELEMENT_COUNT = np.dtype(np.int64)
 # What the libraries raise if a disk is full, a file is closed, or a filter fails.
 _WRITE_ERRORS = (OSError, RuntimeError, ValueError, KeyError)
 
@@ -95,7 +98,7 @@ def writer_bytes(target: DiskTarget, output: Output, *, may_miss_cells: bool = F
         chunk_bytes = math.prod(grid.chunk) * grid.itemsize
         write_bytes = math.prod(_counts(grid.piece, grid.chunk)) * chunk_bytes  # chunks at an edge are padded
         chunk_count = math.prod(_counts(grid.shape, grid.chunk))
-        progress_bytes = math.prod(_counts(grid.shape, grid.box)) * _PROGRESS.itemsize
+        progress_bytes = math.prod(_counts(grid.shape, grid.box)) * (_ELEMENT_COUNT.itemsize + BOX_INDEX_BYTES)
         total_bytes = grid.box_bytes + progress_bytes + target.library_bytes(write_bytes, chunk_count)
     if may_miss_cells:
         total_bytes += target.missing_cell_bytes(write_bytes)
@@ -155,58 +158,88 @@ class _Writer:
 
 
 class _ChunkWriter(_Writer):
-    """Collects the rows for a chunked ``target`` in slots of the temporary ``file``, and writes each full box."""
+    """Collects the rows for a chunked ``target`` in a temporary file in ``scratch``, and writes each full box.
 
-    def __init__(self, target: DiskTarget, output: Output, file: RawFile) -> None:
+    The file keeps its free slots only while its disk has ``needed_bytes`` to spare. The caller closes it.
+    """
+
+    def __init__(self, target: DiskTarget, output: Output, scratch: str | None, needed_bytes: int) -> None:
         super().__init__(target, output)
-        self._file = file
         self._grid = _grid_of(target, output)
-        self._progress = np.zeros(_counts(self._grid.shape, self._grid.box), _PROGRESS)
-        self._free_slots: list[int] = []
-        self._slot_count = 0
+        self._needed_bytes = needed_bytes
+        self._box_counts = _counts(self._grid.shape, self._grid.box)
+        self._collected = np.zeros(math.prod(self._box_counts), _ELEMENT_COUNT)
+        self._slots = SlotFile(scratch, len(self._collected), self._grid.box_bytes)
+        self._is_collecting = True
+
+    def stop_collecting(self) -> None:
+        """Write the unfinished boxes as they are, and from now on all rows as they come."""
+        self._is_collecting = False
+        number = self._slots.last_box()
+        while number is not None:
+            box = self._box(number)
+            elements = self._read_box(number)
+            self._slots.release(number)
+            number = self._slots.last_box()  # this frees the space that the box will take
+            self._store_pieces(box, elements)
+
+    def close(self) -> None:
+        self._slots.close()
 
     def _put(self, place: Box, rows: np.ndarray) -> None:
-        for part in product(*map(Range.split_at_multiples, place, self._grid.box)):
-            self._collect(part, rows[tuple(map(Range.within, part, place))[-rows.ndim :]])
+        if not self._is_collecting:
+            self._store_pieces(place, rows)
+            return
+        for part, part_rows in _parts(place, rows, self._grid.box):
+            self._collect(part, part_rows)
 
     def _collect(self, part: Box, rows: np.ndarray) -> None:
-        """Put ``rows``, a ``part`` of one box, into the slot of that box."""
+        """Put ``rows``, a ``part`` of one box, into the slot of that box. Raises NoRoomError."""
         grid = self._grid
         index = tuple(axis.start // length for axis, length in zip(part, grid.box, strict=True))
-        box = tuple(
-            Range(i * length, min((i + 1) * length, limit))
-            for i, length, limit in zip(index, grid.box, grid.shape, strict=True)
-        )
+        number = int(np.ravel_multi_index(index, self._box_counts))
+        box = self._box(number)
         shape = tuple(map(len, box))
-        progress = self._progress[index]  # a view
-        if not progress["elements"]:
-            progress["slot"] = self._free_slot()
-        slot = int(progress["slot"])
 
         # The rows of one head are adjacent in the slot, because a part has all features of its box. So are consecutive
         # cells of a grid.
         start = tuple(axis.start - whole.start for axis, whole in zip(part, box, strict=True))
-        position = slot * grid.box_bytes + int(np.ravel_multi_index(start, shape)) * grid.itemsize
+        offset_bytes = int(np.ravel_multi_index(start, shape)) * grid.itemsize
         head_bytes = math.prod(shape[-2:]) * grid.itemsize
         for head, head_rows in enumerate(rows if self._output.grid is None else [rows]):
-            self._file.write_from(_contiguous(head_rows, self._output.dtype), position + head * head_bytes)
+            self._slots.write(number, _contiguous(head_rows, self._output.dtype), offset_bytes + head * head_bytes)
 
-        progress["elements"] += rows.size
-        if progress["elements"] == math.prod(shape):
-            self._write_box(box, slot)
+        self._collected[number] += rows.size
+        if self._collected[number] == math.prod(shape):
+            self._write_box(number)
 
-    def _free_slot(self) -> int:
-        if self._free_slots:
-            return self._free_slots.pop()
-        self._slot_count += 1
-        return self._slot_count - 1
+    def _write_box(self, number: int) -> None:
+        elements = self._read_box(number)
+        self._slots.release(number)
+        try:
+            self._slots.leave_room(self._needed_bytes)
+        finally:  # the slot no longer has these elements
+            self._store_pieces(self._box(number), elements)
 
-    def _write_box(self, box: Box, slot: int) -> None:
-        elements = np.empty(tuple(map(len, box)), self._output.dtype)
-        self._file.read_into(elements, slot * self._grid.box_bytes)
-        for piece in product(*map(Range.split, box, self._grid.piece)):
-            self._store(piece, elements[tuple(map(Range.within, piece, box))])
-        self._free_slots.append(slot)
+    def _box(self, number: int) -> Box:
+        index = map(int, np.unravel_index(number, self._box_counts))
+        axes = zip(index, self._grid.box, self._grid.shape, strict=True)
+        return tuple(Range(i * length, min((i + 1) * length, limit)) for i, length, limit in axes)
+
+    def _read_box(self, number: int) -> np.ndarray:
+        elements = np.empty(tuple(map(len, self._box(number))), self._output.dtype)
+        self._slots.read(number, elements)
+        return elements
+
+    def _store_pieces(self, place: Box, elements: np.ndarray) -> None:
+        for piece, piece_elements in _parts(place, elements, self._grid.piece):
+            self._store(piece, piece_elements)
+
+
+def _parts(place: Box, elements: np.ndarray, shape: Shape) -> Iterator[tuple[Box, np.ndarray]]:
+    """Cut ``place`` at the multiples of ``shape``, and with it its ``elements``, which have its last axes."""
+    for part in product(*map(Range.split_at_multiples, place, shape)):
+        yield part, elements[tuple(map(Range.within, part, place))[-elements.ndim :]]
 
 
 def _contiguous(block: np.ndarray, dtype: np.dtype) -> np.ndarray:
@@ -233,7 +266,17 @@ class TargetSink:
         vectors = block if block.ndim == 4 else block[..., None]
         with self._lock:
             for entry, rows in enumerate(vectors, batch.start):
-                self._writers[name].write(entry, heads, tokens, rows)
+                try:
+                    self._writers[name].write(entry, heads, tokens, rows)
+                except NoRoomError:
+                    self._stop_collecting()
+                    self._writers[name].write(entry, heads, tokens, rows)
+
+    def _stop_collecting(self) -> None:
+        """Empty all temporary files, because they share a disk."""
+        for writer in self._writers.values():
+            if isinstance(writer, _ChunkWriter):
+                writer.stop_collecting()
 
 
 @contextmanager
@@ -243,14 +286,15 @@ def target_sink(targets: Sequence[DiskTarget], outputs: Sequence[Output], scratc
     Raises StorageError if a write fails. Any error that ends the writing gets a note of what is partly written.
     """
     writers: dict[str, _Writer] = {}
+    needed_bytes = sum(output.size_bytes for output in outputs) + MARGIN_BYTES
     try:
         with ExitStack() as stack:
             for target, output in zip(targets, outputs, strict=True):
                 if target.chunks is None:
                     writers[output.name] = _Writer(target, output)
                 else:
-                    file = stack.enter_context(closing(_temporary_file(scratch)))
-                    writers[output.name] = _ChunkWriter(target, output, file)
+                    writer = _ChunkWriter(target, output, scratch, needed_bytes)
+                    writers[output.name] = stack.enter_context(closing(writer))
                 with _write_errors(target):
                     target.require_space()
                     target.begin(stack, output.physical_shape)
@@ -262,10 +306,3 @@ def target_sink(targets: Sequence[DiskTarget], outputs: Sequence[Output], scratc
         if any(writer.has_written for writer in writers.values()):
             error.add_note(f"out is partly written: {', '.join(target.label for target in targets)}. Repeat the call.")
         raise
-
-
-def _temporary_file(scratch: str | None) -> RawFile:
-    with as_storage_error("scratch", "Choose a writable directory."), tempfile.TemporaryFile(dir=scratch) as file:
-        raw = RawFile.of_descriptor(os.dup(file.fileno()), "the temporary file of unfinished chunks of out")
-    raw.is_temporary = True
-    return raw

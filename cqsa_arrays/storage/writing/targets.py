@@ -120,7 +120,7 @@ class DiskTarget(ABC):
         """Have its library pass on to the system what it still holds."""
 
     def write(self, key: Key, block: np.ndarray) -> None:
-        """Store ``block`` at ``key``, which selects whole chunks if it has any."""
+        """Store ``block`` at ``key``, which selects whole chunks unless the disk had no room to collect them."""
         self.array[key] = block
 
     def _read_only_error(self, remedy: str) -> ArgumentError:
@@ -242,7 +242,8 @@ class Hdf5Target(DiskTarget):
         if self.chunks is not None and not self._has_one_chunk:
             # HDF5 would keep the chunks in a cache of 8 MiB, which only the first opening of a dataset can size.
             # Reading the stored bytes of a chunk makes it encode the chunk, write it and drop it from that cache.
-            starts = (range(part.start, part.stop, step) for part, step in zip(key, self.chunks, strict=True))
+            axes = zip(key, self.chunks, strict=True)
+            starts = (range(part.start - part.start % step, part.stop, step) for part, step in axes)
             for start in product(*starts):
                 self.array.id.read_direct_chunk(start)
 
