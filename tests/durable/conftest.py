@@ -20,8 +20,10 @@ from support.systems import IS_LINUX
 from cqsa_arrays.cli import main, trial
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.durable import running
+from cqsa_arrays.durable.provenance import inputs, watch
 from cqsa_arrays.durable.workers import claims
 from cqsa_arrays.engine import executor
+from cqsa_arrays.storage.parts import files
 
 _shared_parser = cache(build_parser)
 
@@ -82,6 +84,21 @@ def begun(here: Path) -> str:
     expected = unbroken(CASE)
     assert run(command(CASE), KilledAtCommit(5)) == -signal.SIGKILL
     return expected
+
+
+@pytest.fixture
+def hashed(monkeypatch):
+    """The sources that have been hashed in full."""
+    sources = []
+    full_hash = inputs.full_hash
+
+    def counted(source, *arguments):
+        sources.append(source)
+        return full_hash(source, *arguments)
+
+    for module in (inputs, watch, files):
+        monkeypatch.setattr(module, "full_hash", counted)
+    return sources
 
 
 def _open_outputs() -> set[str]:

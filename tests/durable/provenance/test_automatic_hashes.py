@@ -17,6 +17,8 @@ from support.cases.edited_inputs import (
     FILES,
     OPEN_ARRAYS,
     TOKENS,
+    attend,
+    backward,
     in_chunks,
     in_hdf5,
     in_memory,
@@ -34,43 +36,18 @@ from support.cases.edited_inputs import (
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls.prepare import Request, prepared
 from cqsa_arrays.durable import InputWatch, describe_inputs
-from cqsa_arrays.durable.provenance import inputs, watch
+from cqsa_arrays.durable.provenance import watch
 from cqsa_arrays.durable.provenance.hash_cost import cheap_to_hash
 from cqsa_arrays.durable.provenance.inputs import describe_input, with_full_hashes
-from cqsa_arrays.storage.parts import files
 
 pytestmark = pytest.mark.usefixtures("here")
 TOKEN = unsampled_token()
 REFUSAL = r"is not the input that the unfinished job of .*out.h5 was begun with \(different: (full|the part x-1.h5)\)"
 
 
-def attend(x, options, out="out.h5"):
-    return cqsa.attention(x, x, x, out=out, device="cpu", options=options)
-
-
-def backward(x, options):
-    """A call of several passes."""
-    return cqsa.attention_backward(x, x, x, x, out="out.h5", device="cpu", options=options)
-
-
 def recorded_inputs(out="out.h5"):
     with h5py.File(out) as file:
         return json.loads(file.attrs["inputs"])
-
-
-@pytest.fixture
-def hashed(monkeypatch):
-    """The sources that have been hashed in full."""
-    sources = []
-    full_hash = inputs.full_hash
-
-    def counted(source, *arguments):
-        sources.append(source)
-        return full_hash(source, *arguments)
-
-    for module in (inputs, watch, files):
-        monkeypatch.setattr(module, "full_hash", counted)
-    return sources
 
 
 @pytest.mark.parametrize("store", FILES + OPEN_ARRAYS)

@@ -10,6 +10,8 @@ from functools import partial
 import numpy as np
 import pytest
 from support.cases.edited_inputs import (
+    attend,
+    backward,
     in_chunks,
     in_memory,
     in_npy,
@@ -25,41 +27,16 @@ from support.command_line import run_without_trial
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import InputWatch, stored_request
-from cqsa_arrays.durable.provenance import hash_cost, inputs, watch
+from cqsa_arrays.durable.provenance import hash_cost, inputs
 from cqsa_arrays.engine import progress
-from cqsa_arrays.storage.parts import files
 
 pytestmark = pytest.mark.usefixtures("here")
-
-
-def attend(x, options):
-    return cqsa.attention(x, x, x, out="out.h5", device="cpu", options=options)
-
-
-def backward(x, options):
-    """A call of several passes."""
-    return cqsa.attention_backward(x, x, x, x, out="out.h5", device="cpu", options=options)
 
 
 def estimate(monkeypatch, hashing_s):
     """Give the hash this estimate, in a job that is long enough for it."""
     monkeypatch.setattr(hash_cost, "_hashing_s", lambda known: hashing_s)
     monkeypatch.setattr(hash_cost, "_computing_s", lambda plan: 1e9)
-
-
-@pytest.fixture
-def hashed(monkeypatch):
-    """The sources that have been hashed in full."""
-    sources = []
-    full_hash = inputs.full_hash
-
-    def counted(source, *arguments):
-        sources.append(source)
-        return full_hash(source, *arguments)
-
-    for module in (inputs, watch, files):
-        monkeypatch.setattr(module, "full_hash", counted)
-    return sources
 
 
 @pytest.mark.parametrize("call", [attend, backward])

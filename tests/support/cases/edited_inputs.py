@@ -126,6 +126,15 @@ def options(**more):
     return cqsa.Options(durable=True, threads=1, chunks=3, checkpoint=0, **more)
 
 
+def attend(x, options, out="out.h5"):
+    return cqsa.attention(x, x, x, out=out, device="cpu", options=options)
+
+
+def backward(x, options):
+    """A call of several passes."""
+    return cqsa.attention_backward(x, x, x, x, out="out.h5", device="cpu", options=options)
+
+
 def stop_early(call, **more):
     """Leave the job of ``call(options)`` unfinished."""
     with pytest.raises(cqsa.JobStopped):
