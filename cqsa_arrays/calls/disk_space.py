@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import math
 import os
 
-from ..scoring.scores.score import Distance
-from ..storage.inputs import PAIRS
+from ..planner import Plan
 from ..storage.parts.cache_space import leave_disk_space
 from ..storage.zarr.output import is_zarr_name
-from .out_arrays import disk_targets
+from .out_arrays import disk_targets, must_wait_for_inputs
 from .request import Job, is_begun
 
 
 def limit_caches(job: Job) -> None:
-    """Let the caches of the inputs leave room for the outputs, states and sorted inputs of ``job``."""
+    """Let the caches of the inputs leave room for the outputs, states and sorted inputs of ``job``.
+
+    Call it again whenever the plan changes.
+    """
     sources = job.inputs.named.values()
-    if not any(source.has_cache for source in sources):
+    if not any(source.innermost.has_cache for source in sources):
         return
-    needed_bytes = _output_bytes(job) + _temporary_bytes(job)
+    needed_bytes = _output_bytes(job) + _state_bytes(job.plan) + job.plan.skipping_disk_bytes
     if needed_bytes:
         leave_disk_space(sources, job.plan.budget.scratch, needed_bytes)
 
@@ -26,33 +27,36 @@ def limit_caches(job: Job) -> None:
 def _output_bytes(job: Job) -> int:
     """Return the space that the outputs have yet to take on the disk of the temporary files."""
     out = job.request.out
+    scratch = job.plan.budget.scratch
     size_bytes = sum(output.size_bytes for output in job.outputs)
-    if disk_targets(out):  # their unfinished chunks may wait in a temporary file
-        return 2 * size_bytes
-    if not isinstance(out, (str, os.PathLike)) or _is_on_another_disk(out, job.plan.budget.scratch):
+    targets = disk_targets(out)
+    if targets:  # their unfinished chunks give way by themselves
+        is_copied = job.plan.problem.order is not None or must_wait_for_inputs(targets, job.inputs)
+        are_elsewhere = all(_is_on_another_disk(target.folder, scratch) for target in targets)
+        file_bytes = size_bytes if is_copied else 0
+        return file_bytes + (0 if are_elsewhere else size_bytes)
+    if not isinstance(out, (str, os.PathLike)) or _is_on_another_disk(os.path.dirname(os.path.abspath(out)), scratch):
         return 0
     file_bytes = 0 if is_begun(job.request) else size_bytes
     copy_bytes = size_bytes if is_zarr_name(os.fspath(out)) else 0
     return file_bytes + copy_bytes
 
 
-def _temporary_bytes(job: Job) -> int:
-    """Return the space of the states, and of sorted copies of the inputs and outputs if points may be sorted."""
-    plan = job.plan
-    size_bytes = plan.chosen.scratch_bytes * plan.budget.devices
+def _state_bytes(plan: Plan) -> int:
+    """Return the space of the states that do not fit in memory, that lanes share, or that a job saves."""
+    devices = plan.budget.devices
     if plan.durability is not None:
-        size_bytes = max(size_bytes, plan.durability.disk_bytes)
-    elif plan.lanes_share_rows:  # two files for merging, and one for each device
-        size_bytes += (2 + plan.budget.devices) * plan.lane_states.size_bytes
-    if isinstance(job.attention.score, Distance):
-        rows = [source for name, source in job.inputs.named.items() if name not in PAIRS]
-        size_bytes += sum(math.prod(source.shape) * source.dtype.itemsize for source in rows)
-        size_bytes += sum(output.size_bytes for output in job.outputs)
+        return devices * max(plan.chosen.scratch_bytes, plan.durability.disk_bytes)
+    size_bytes = devices * plan.chosen.scratch_bytes
+    if plan.lanes_share_rows:  # two files for merging, and one for each device
+        size_bytes += (2 + devices) * plan.lane_states.size_bytes
     return size_bytes
 
 
-def _is_on_another_disk(out: str | os.PathLike[str], scratch: str | None) -> bool:
+def _is_on_another_disk(folder: str | None, scratch: str | None) -> bool:
+    if folder is None or scratch is None:
+        return False
     try:
-        return scratch is not None and os.stat(os.path.dirname(os.path.abspath(out))).st_dev != os.stat(scratch).st_dev
+        return os.stat(folder).st_dev != os.stat(scratch).st_dev
     except OSError:  # the run reports a missing folder
         return False

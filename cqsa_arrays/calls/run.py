@@ -197,10 +197,10 @@ def _run_jobs(jobs: list[Job], opened: ExitStack) -> dict[str, Any]:
             return results
         for job in jobs:
             watch.add(job.inputs)
+        opened.close()  # each pass opens its inputs again, and their caches must not count against the free space
         _check_output_file(jobs)
         for target in disk_targets(jobs[-1].request.out):
             target.require_space()
-        opened.close()  # each pass opens its inputs again
         folder = _folder_of_passes(jobs, opened)
         return _run_passes(jobs, folder, watch)
 

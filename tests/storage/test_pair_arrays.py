@@ -100,3 +100,26 @@ def test_only_the_strips_of_the_keys_are_read_and_only_once(form):
         for _ in range(9):
             pairs.read(0, Range(0, 1), np.arange(3), np.array([5, 6, 1500]))
         assert 0 < source.bytes_read <= 2 * 11 * 4
+
+
+def test_columns_of_a_virtual_dataset_are_gathered_in_small_boxes(monkeypatch):
+    """A source of another shape needs several indices for each element that is gathered."""
+    array = np.random.default_rng(0).standard_normal((40, 5000), "f4")
+    in_hdf5(array.reshape(5000, 40))
+    layout = h5py.VirtualLayout(array.shape, array.dtype)
+    layout[...] = h5py.VirtualSource("pairs.h5", "x", (5000, 40))
+    with h5py.File("virtual.h5", "w") as file:
+        file.create_virtual_dataset("x", layout)
+    sizes = []
+    gather = sources.PlacedSource._gather
+
+    def counted(source, box):
+        block = gather(source, box)
+        sizes.append(block.size)
+        return block
+
+    monkeypatch.setattr(sources.PlacedSource, "_gather", counted)
+    source = cqsa.open("virtual.h5:/x").source()
+    block = source.read_columns(Range(0, 1), Range(0, 1), Range(3, 40), Range(8, 5000))
+    assert np.array_equal(block[0, 0], array[3:, 8:])
+    assert max(sizes) * sources.INDEX_BYTES <= source.staging_bytes(array.dtype)

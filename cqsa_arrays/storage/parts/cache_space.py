@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from ...system.disks import free_disk_bytes
-from ..reading.chunk_cache import DiskAllowance
+from ..reading.chunk_cache import ChunkCache, DiskAllowance
 from ..source import Source
 from .sources import JoinedInput
 
@@ -18,20 +18,33 @@ MARGIN_BYTES = 1 << 20
 def leave_disk_space(sources: Iterable[Source], folder: str | None, needed_bytes: int) -> None:
     """Let the caches of ``sources`` leave ``needed_bytes`` of the space that is now free in ``folder``.
 
-    A ``folder`` of None is the system's temporary one.
+    A ``folder`` of None is the system's temporary one. Caches that have a file already keep it only if it fits.
     """
     stored = [source.innermost for source in sources]
-    caches = [source.chunk_cache for source in stored if source.chunk_cache is not None]
     joined = [source for source in stored if isinstance(source, JoinedInput)]
+    caches = {source.chunk_cache for source in stored if source.chunk_cache is not None}  # inputs may share one
+    caches.update(cache for source in joined for cache in source.chunk_caches())
     if not (caches or joined):
         return
-    free_bytes = None
-    with suppress(OSError):  # without a temporary folder, there are no caches either
-        free_bytes = free_disk_bytes(folder or tempfile.gettempdir())
-    if free_bytes is None:
+    spare_bytes = _spare_bytes(folder, needed_bytes, caches)
+    if spare_bytes is not None and spare_bytes < 0:
+        for cache in caches:
+            cache.clear()
+        spare_bytes = _spare_bytes(folder, needed_bytes, caches)
+    if spare_bytes is None:
         return
-    allowance = DiskAllowance(free_bytes - needed_bytes - MARGIN_BYTES)
+    allowance = DiskAllowance(spare_bytes)
     for cache in caches:
         cache.allowance = allowance
     for source in joined:
         source.allowance = allowance
+
+
+def _spare_bytes(folder: str | None, needed_bytes: int, caches: Iterable[ChunkCache]) -> int | None:
+    """Return the space that is left if the files of ``caches`` grow by their whole size; None if it is unknown."""
+    free_bytes = None
+    with suppress(OSError):  # without a temporary folder, there are no caches either
+        free_bytes = free_disk_bytes(folder or tempfile.gettempdir())
+    if free_bytes is None:
+        return None
+    return free_bytes - needed_bytes - MARGIN_BYTES - sum(cache.max_file_bytes for cache in caches)

@@ -10,14 +10,15 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from copy import copy
-from itertools import accumulate
-from typing import Generic, NamedTuple, Self, TypeVar
+from itertools import accumulate, product
+from typing import Generic, NamedTuple, Self, TypeVar, cast
 
 import numpy as np
 
 from ...scoring.ranges import Range
 from ...system.caches import lazy_attribute
 from ...system.errors import StorageError
+from ..boxes.tiles import shape_of, tile_shape, within
 from ..dtypes import check_widening, copy_elements
 from ..reading.chunk_cache import Box, ChunkCache, DiskAllowance
 from ..reading.chunk_grid import ChunkGrid
@@ -129,6 +130,11 @@ class _OpenParts(Generic[S]):
         with self._lock:
             return self._closed_bytes_read + sum(part.source.bytes_read for part in self._parts.values())
 
+    def chunk_caches(self) -> list[ChunkCache]:
+        with self._lock:
+            of_open_parts = [part.source.innermost.chunk_cache for part in self._parts.values()]
+            return [cache for cache in (*of_open_parts, *self._kept_caches.values()) if cache is not None]
+
     def is_open(self, number: int) -> bool:
         return number in self._parts
 
@@ -201,6 +207,10 @@ class JoinedInput(PartsInput, Generic[S]):
     @property
     def bytes_read(self) -> int:  # type: ignore[override]
         return self._open_parts.bytes_read
+
+    def chunk_caches(self) -> list[ChunkCache]:
+        """Return the caches of the parts that are open, and those that are kept."""
+        return self._open_parts.chunk_caches()
 
     def use_threads(self, threads: int, allowed_bytes: int) -> None:
         """Let each part decode its chunks on threads, as ``ChunkedSource.use_threads`` does."""
@@ -357,7 +367,7 @@ class PlacedSource(PartsInput, TokenSource):
         self.description += ", gathered block by block"
         self._box_bytes = math.prod(self._grid.box) * INDEX_BYTES
         self._chunk_bytes = max(part.chunk_bytes for part in files.array.files)
-        box = tall_box(files.array, self._grid.box, self._max_box_elements())
+        box = tall_box(files.array, self._grid.box, self._max_box_elements)
         if box is None:
             self.column_unit = GATHERED_COLUMNS
         else:  # the cache holds whole vectors
@@ -375,7 +385,12 @@ class PlacedSource(PartsInput, TokenSource):
             copy_elements(target, self._gather((*box, Range(0, self.shape[3]))))
 
     def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
-        return self._gather((batch, heads, tokens, columns))
+        wanted = batch, heads, tokens, columns
+        block = np.empty(shape_of(wanted), self.dtype)
+        box_shape = tile_shape(block.shape, itemsize=1, max_bytes=self._max_box_elements)
+        for box in product(*map(Range.split, wanted, box_shape)):
+            block[within(box, wanted)] = self._gather(cast("Box", box))
+        return block
 
     def close(self) -> None:
         if self.chunk_cache is not None:
@@ -386,6 +401,7 @@ class PlacedSource(PartsInput, TokenSource):
         self.bytes_read += block.nbytes
         return self.layout.logical(block)
 
+    @lazy_attribute
     def _max_box_elements(self) -> int:
-        """Return the size of the largest box that can be gathered within ``staging_bytes``."""
+        """The size of the largest box that can be gathered within ``staging_bytes``."""
         return (self._box_bytes + SPARE_CHUNK_COPIES * self._chunk_bytes) // self._gathering_itemsize()

@@ -109,7 +109,7 @@ class ChunkCache:
         self._file: RawFile | None = None
         self._slots: OrderedDict[int, int] = OrderedDict()  # by the number of each slab
         self._free_slots: list[int] | None = None  # None until the file is needed
-        self._taken_bytes = 0  # of the allowance
+        self._taken_bytes = 0  # the size of the file when all slots are full
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         """Do what ``TokenSource.read`` does."""
@@ -145,6 +145,19 @@ class ChunkCache:
         if head_step > 1:  # a group of heads may end in one slab, and begin in another
             return min(head_slabs, 2) * token_slabs
         return 1
+
+    @property
+    def max_file_bytes(self) -> int:
+        """The size to which the file may grow; 0 if there is none."""
+        return self._taken_bytes
+
+    def clear(self) -> None:
+        """Remove the file. The next one is sized for the space that is then left."""
+        with self._lock:
+            self.close()
+            self._file = None
+            self._slots.clear()
+            self._free_slots = None
 
     def swap_chunks(self, other: ChunkCache) -> None:
         """Exchange the files and their chunks with ``other``, a cache of the same array."""
@@ -238,7 +251,7 @@ class ChunkCache:
             slots = min(slots, room_bytes // slot_bytes)
             if self.allowance is not None:
                 slots = self.allowance.take(slots, slot_bytes)
-                self._taken_bytes = slots * slot_bytes
+            self._taken_bytes = slots * slot_bytes
             self._free_slots = list(range(slots))[::-1]
         return self._free_slots
 

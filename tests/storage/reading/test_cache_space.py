@@ -1,17 +1,22 @@
 """The temporary files of decoded chunks take only the disk space that a call does not need for its own files."""
 
+import os
 import shutil
+import tempfile
 from contextlib import ExitStack, closing
 
 import h5py
 import numpy as np
 import pytest
 import zarr
+from support.cases.skipping_cases import verdicts  # noqa: F401
 from support.cases.storage_files import normal, read
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls import disk_space
 from cqsa_arrays.cli import conversion
 from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.skipping.points import PointPass
 from cqsa_arrays.storage.parts.cache_space import MARGIN_BYTES, leave_disk_space
 from cqsa_arrays.storage.reading.chunk_cache import ChunkCache, DiskAllowance
 
@@ -99,3 +104,66 @@ def test_a_call_leaves_room_for_its_output(out, free_copies, is_cached, stored_s
     result = cqsa.attention(X, "x.zarr", "x.zarr", mask=window, out=out, memory="10MiB", device="cpu")
     assert bool(stored_slabs) is is_cached
     assert np.allclose(result[...], cqsa.attention(X, X, X, mask=window, device="cpu"), atol=1e-5)
+
+
+def limit_disk(monkeypatch, size_bytes):
+    """Report a disk of this size, on which only the files of caches take space. Return all caches."""
+    caches = []
+    create = ChunkCache.__init__
+    monkeypatch.setattr(ChunkCache, "__init__", lambda cache, *given: caches.append(cache) or create(cache, *given))
+    usage = shutil.disk_usage(".")
+
+    def disk_usage(path):
+        files = [cache._file for cache in caches if cache._file is not None and not cache._file.closed]
+        return usage._replace(free=size_bytes - sum(os.fstat(file.descriptor).st_size for file in files))
+
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+    monkeypatch.setattr(tempfile, "tempdir", os.getcwd())
+    return caches
+
+
+@pytest.mark.parametrize("name", ["x.zarr", "part-*.h5:/x"])
+@pytest.mark.parametrize("spare_chunks", [0, 2, 8])
+def test_a_cache_that_was_filled_earlier_keeps_its_chunks_only_if_they_fit(name, spare_chunks, monkeypatch):
+    zarr.create_array("x.zarr", data=X, chunks=CHUNK)
+    for number, part in enumerate(np.split(X, 4)):
+        with h5py.File(f"part-{number}.h5", "w") as file:
+            file.create_dataset("x", data=part, chunks=CHUNK, compression="lzf")
+    caches = limit_disk(monkeypatch, 1 << 30)
+    with closing(cqsa.open(name).source()) as source:
+        read_in_blocks(source)
+        filled = sum(len(cache._slots) for cache in caches)
+        assert filled
+        leave_disk_space([source], ".", (1 << 30) - MARGIN_BYTES - spare_chunks * CHUNK_BYTES)
+        assert sum(len(cache._slots) for cache in caches) == (filled if spare_chunks == 8 else 0)
+        assert np.array_equal(read_in_blocks(source), X)
+        assert min(spare_chunks, 1) <= sum(len(cache._slots) for cache in caches) <= spare_chunks
+
+
+def test_samples_that_are_read_before_the_plan_leave_room_for_the_output(stored_slabs, monkeypatch):
+    """Points of 64-bit integers are sampled, to see whether they would be rounded."""
+    points = zarr.create_array("points.zarr", data=np.arange(8192).reshape(-1, 1), chunks=(4096, 1))
+    keywords = {"score": cqsa.gaussian(2.0), "mask": cqsa.window(4, 4), "dtype": "f4", "device": "cpu"}
+    limit_disk(monkeypatch, X.nbytes + (96 << 10))
+    cqsa.attention(points, points, X, **keywords, out="out.h5")
+    assert stored_slabs
+
+
+@pytest.mark.parametrize(("copies", "is_cached"), [(1, False), (2, True)])
+def test_a_call_leaves_room_for_the_callers_array_once(copies, is_cached, stored_slabs, monkeypatch):
+    zarr.create_array("x.zarr", data=X, chunks=(8192, 8))
+    out = zarr.create_array("out.zarr", shape=X.shape, dtype=X.dtype)
+    report_free(monkeypatch, copies * X.nbytes + X.nbytes // 2 + MARGIN_BYTES)
+    cqsa.attention(X, "x.zarr", "x.zarr", mask=cqsa.window(8, 0), out=out, memory="14MiB", device="cpu")
+    assert bool(stored_slabs) is is_cached
+
+
+def test_caches_leave_room_for_sorting_before_it_begins(verdicts, monkeypatch):  # noqa: F811
+    points = zarr.create_array("points.zarr", data=X[:3000, :2], chunks=(1500, 2))
+    steps = []
+    run = PointPass.run
+    monkeypatch.setattr(PointPass, "disk_bytes", lambda *_, durable: 12345)
+    monkeypatch.setattr(PointPass, "run", lambda first: steps.append("sort") or run(first))
+    monkeypatch.setattr(disk_space, "leave_disk_space", lambda sources, folder, needed: steps.append(needed))
+    cqsa.attention(points, points, points, score=cqsa.gaussian(0.01), device="cpu")
+    assert steps == [12345, "sort", 12345]
