@@ -10,7 +10,10 @@ from typing import Any
 import numpy as np
 
 from ..scoring.expressions.integers import pair_bytes, values
+from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition
+from ..scoring.masking.head_masks import HeadMasks
+from ..scoring.masking.segment_ids import Segments, entry_segments_of
 from ..scoring.ranges import Range
 from .base import KeyBlock
 
@@ -20,6 +23,8 @@ HOST_TILE_ROWS = 192
 # Plans with the smallest query chunks have tiles of at most this area, so that a mask does not raise the least budget.
 _LEAN_ROWS, _LEAN_KEYS = 96, 384
 LEAN_TILE_BYTES = _LEAN_ROWS * _LEAN_KEYS
+# Looking up an id takes its index, its value as a float, and that as an integer.
+_ID_BYTES = 3 * 8
 
 
 def tile_keys(chunk_rows: int) -> int:
@@ -27,6 +32,23 @@ def tile_keys(chunk_rows: int) -> int:
     if chunk_rows > _LEAN_ROWS:
         return TILE_KEYS
     return min(TILE_KEYS, _LEAN_ROWS // chunk_rows * _LEAN_KEYS)
+
+
+def tile_entries(mask: Mask, queries: int, keys: int) -> int:
+    """Return for how many batch entries of this size a tile on the CPU may have booleans.
+
+    Short entries share a tile if their condition only compares ids, as that of scattered segments does.
+    """
+    if _compared_ids(mask) is None:
+        return 1
+    return max(1, HOST_TILE_ROWS * TILE_KEYS // max(1, queries * keys))
+
+
+def _compared_ids(mask: Mask) -> Segments | None:
+    """Return the ids that a condition compares within the intervals of each batch entry; None for other masks."""
+    if not isinstance(mask, Condition) or not isinstance(mask.intervals, HeadMasks) or mask.intervals.by_head:
+        return None
+    return entry_segments_of(mask.node)
 
 
 def temporary_bytes(tile_bytes: int) -> int:
@@ -52,9 +74,13 @@ def computed_tiles(
 
     ``arrays`` are the boolean arrays that the mask refers to, (rows, keys). Tiles begin at fixed keys of a block, so
     the sums of a row do not depend on the rows computed with it. ``chunk_rows`` is the length of the plan's query
-    chunks.
+    chunks. If ``mask`` has several batch entries (see ``tile_entries``), the booleans are (entries, 1, rows, keys).
     """
     width = tile_keys(chunk_rows)
+    segments = _compared_ids(mask)
+    if segments is not None:
+        yield from _tiles_of_ids(mask, segments, rows, blocks, width)
+        return
     memory = np.empty(len(rows) * min(width, max(len(block.tokens) for block in blocks)), bool)
     runs = mask.runs(rows)  # the mask's intervals hide all other keys from these rows
     _, peak_pair_bytes = pair_bytes(mask.node)
@@ -70,6 +96,24 @@ def computed_tiles(
                 shown[index, live.within(keys)] = values(mask.node, strip, live, parts)
             if shown.any():
                 yield block.part(keys), shown
+
+
+def _tiles_of_ids(
+    mask: Condition, segments: Segments, rows: Range, blocks: Sequence[KeyBlock], width: int
+) -> Iterator[tuple[KeyBlock, np.ndarray]]:
+    """Yield ``computed_tiles`` for all batch entries of a ``mask`` that compares the ids of these ``segments``."""
+    entries = Range(0, mask.sizes[0].start)
+    memory = np.empty(len(entries) * len(rows) * min(width, max(len(block.tokens) for block in blocks)), bool)
+    runs = mask.runs(rows)
+    for block in blocks:
+        for keys, _ in live_tiles(block.tokens, runs, width):
+            shown = memory[: len(entries) * len(rows) * len(keys)].reshape(len(entries), len(rows), len(keys))
+            entry_bytes = _ID_BYTES * (len(rows) + len(keys))
+            for some in entries.split(max(1, temporary_bytes(len(memory)) // entry_bytes)):
+                query_ids = segments.queries.of_entries(some, rows)
+                key_ids = segments.keys.of_entries(some, keys)
+                np.equal(query_ids[:, :, None], key_ids[:, None], out=shown[some.slice])
+            yield block.part(keys), shown[:, None]
 
 
 def live_tiles(tokens: Range, runs: Sequence[Range], width: int) -> Iterator[tuple[Range, Range]]:

@@ -11,7 +11,7 @@ import numpy as np
 from ..kernels.cuda.bounds import BOUND_SLOTS, bounded_layers, slot_shape
 from ..kernels.cuda.mask_tiling import MaskTiling, PairExtent, can_tile, lean_tiling, mask_grid, mask_tiling
 from ..kernels.cuda.parts import kept_scores, part_keys
-from ..kernels.selection import HOST_TILE_ROWS, tile_keys
+from ..kernels.selection import HOST_TILE_ROWS, tile_entries, tile_keys
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import is_computed
 from ..system.arithmetic import ceil_div
@@ -166,7 +166,18 @@ def mask_tile_bytes(problem: Problem, sizes: Residency) -> int:
     """Return the size of a computed tile on the CPU; 0 if the mask is not computed."""
     if not is_computed(problem.attention.mask):
         return 0
-    return min(sizes.query_chunk, HOST_TILE_ROWS) * min(sizes.key_chunk, tile_keys(sizes.query_chunk))
+    entry_bytes = min(sizes.query_chunk, HOST_TILE_ROWS) * min(sizes.key_chunk, tile_keys(sizes.query_chunk))
+    return entries_of_tile(problem, sizes) * entry_bytes
+
+
+def max_tile_entries(problem: Problem) -> int:
+    """Return for how many batch entries a computed tile on the CPU may have booleans."""
+    return tile_entries(problem.definition.mask, problem.query_tokens, problem.key_tokens)
+
+
+def entries_of_tile(problem: Problem, sizes: Residency) -> int:
+    """Return for how many batch entries a computed tile of these ``sizes`` has booleans."""
+    return min(max_tile_entries(problem), max(1, sizes.query_heads // problem.query_heads))
 
 
 def device_tiling(problem: Problem, sizes: Residency, mask: Mask, bounds_bytes: int) -> MaskTiling | None:

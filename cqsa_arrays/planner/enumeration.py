@@ -19,6 +19,7 @@ from ..kernels.cpu.tiles import PROBLEM_KEYS_PER_SEGMENT
 from ..scoring.masking.condition import is_computed
 from ..scoring.masking.head_masks import HeadMasks
 from ..system.arithmetic import ceil_div, round_up
+from .buffers import max_tile_entries
 from .candidates import Candidate, cqs_candidate, cqs_residency, rectangular_candidate, rectangular_residency
 from .lane_division import group_count
 from .machine import Machine
@@ -70,6 +71,8 @@ def head_groups(problem: Problem, *, gpu: bool = False) -> list[tuple[int, int]]
     max_batches = 1 if by_batch and not mixes_masks else problem.batch
     if by_batch and not gpu:
         max_batches = min(max_batches, MAX_MIXED_ENTRIES)
+        if is_computed(mask) and problem.grid is None:
+            max_batches = min(max_batches, max_tile_entries(problem))
     groups = _whole_key_heads(problem, max_batches)
     if by_head and (1, 1) not in groups:
         groups.append((1, 1))
@@ -83,7 +86,8 @@ def cpu_mixes_masks(problem: Problem) -> bool:
         return problem.grid is not None
     mask = problem.attention.mask
     has_panels = bool(compiled.cpu_kernels) and not compiled.uses_numba
-    if not has_panels or not isinstance(mask, HeadMasks) or mask.by_head or problem.skipping is not None:
+    has_entry_tables = isinstance(mask, HeadMasks) or max_tile_entries(problem) > 1
+    if not has_panels or not has_entry_tables or mask.by_head or problem.skipping is not None:
         return False
     if problem.key_tokens >= PROBLEM_KEYS_PER_SEGMENT:  # groups would decide the segments of the keys, and so the bits
         return False

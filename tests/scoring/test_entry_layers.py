@@ -14,8 +14,9 @@ import pytest
 from support.python_calls import python_calls
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.kernels import selection
 from cqsa_arrays.kernels.cuda import bounds
-from cqsa_arrays.scoring.masking import entry_layers, joined_tables
+from cqsa_arrays.scoring.masking import algebra, entry_layers, joined_tables, visible
 from cqsa_arrays.scoring.masking.algebra import per_head
 from cqsa_arrays.scoring.masking.condition import Condition, causal_offsets, intervals_of
 from cqsa_arrays.scoring.masking.edges import edges_of, is_scattered
@@ -192,6 +193,7 @@ PATTERNS = {
     "padded": lambda rng, batch: cqsa.lengths(rng.integers(1, 16, batch)) & cqsa.segments(packed_ids(rng, batch)),
     "own ids": lambda rng, batch: cqsa.segments(packed_ids(rng, batch), packed_ids(rng, batch)) & cqsa.window(5, 5),
     "unsorted": lambda rng, batch: cqsa.segments(np.tile(rng.integers(0, 8, (batch, 8)).argsort(), 2)),
+    "scattered": lambda rng, batch: cqsa.segments(scattered_ids(rng, batch)) & cqsa.causal(),
 }
 
 
@@ -201,7 +203,7 @@ def test_what_a_gpu_needs_runs_no_python_for_each_entry(name):
     rows = Range(0, 16)
 
     def prepare(batch):
-        mask = PATTERNS[name](rng, batch) & cqsa.causal()
+        mask = intervals_of(PATTERNS[name](rng, batch) & cqsa.causal())
         for each in mask, mask.transposed():
             is_scattered(each)
             bounds._head_bounds(each, 0, rows)
@@ -211,13 +213,53 @@ def test_what_a_gpu_needs_runs_no_python_for_each_entry(name):
     assert many - few < 100
 
 
+@pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize("name", PATTERNS)
-def test_attention_runs_no_python_for_each_entry(name):
+def test_an_operation_runs_no_python_for_each_entry(name, operation):
     rng = np.random.default_rng(0)
 
     def calls_for(batch):
-        q = np.ones((batch, 1, 16, 8), "f4")
-        return python_calls(lambda: cqsa.attention(q, q, q, mask=PATTERNS[name](rng, batch), device="cpu"))
+        q = np.ones((batch, 1, PATTERNS[name](rng, 2).sizes[2].start, 8), "f4")
+        options = cqsa.Options(threads=1)
+        return python_calls(lambda: results(operation, q, q, mask=PATTERNS[name](rng, batch), options=options))
 
-    few, many = (min(calls_for(batch) for _ in range(3)) for batch in (32, 256))
-    assert many - few < 100
+    few, many = (min(calls_for(batch) for _ in range(2)) for batch in (32, 128))
+    assert many - few < 0.25 * few + 100  # larger batches have a few more candidate plans
+
+
+def scattered_ids(rng, batch, tokens=64):
+    """Return ids that change at every token, so that their intervals are inexact."""
+    return rng.integers(1, 3, (batch, tokens)).cumsum(axis=1) % 3
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+def test_entries_with_scattered_ids_share_tiles(operation, monkeypatch):
+    monkeypatch.setattr(selection, "HOST_TILE_ROWS", 5)  # so that a tile has room for three of the seven entries
+    rng = np.random.default_rng(0)
+    query_ids, key_ids, counts = scattered_ids(rng, 7), scattered_ids(rng, 7, 70), rng.integers(1, 70, 7)
+    key_ids[2].sort()  # an entry with exact intervals
+    q, k = rng.standard_normal((7, 2, 64, 8), "f4"), rng.standard_normal((7, 1, 70, 8), "f4")
+    mask = cqsa.segments(query_ids, key_ids) & cqsa.lengths(counts)
+    assert selection.tile_entries(mask, 64, 70) == 3
+    shown = (query_ids[:, :, None] == key_ids[:, None]) & (np.arange(70) < counts[:, None, None])
+    found, expected = (uncached(results, operation, q, k, mask=each, causal=True) for each in (mask, shown[:, None]))
+    for array, expected_array in zip(found, expected, strict=True):
+        np.testing.assert_allclose(array, expected_array, rtol=1e-4, atol=1e-4, equal_nan=False)
+
+
+def test_scattered_ids_resolve_to_the_mask_that_jobs_have_stored(monkeypatch):
+    rng = np.random.default_rng(0)
+    lengths = {"batch": BATCH, "head": 2, "query": 48, "key": 48}
+    ids = scattered_ids(rng, BATCH, 48)
+    ids[1] = np.arange(48) // 2 % 2  # exact, in twelve layers
+    masks = [
+        cqsa.segments(ids),
+        cqsa.segments(ids) & cqsa.causal(),
+        cqsa.segments(ids[0], ids) & cqsa.lengths([9, 48, 20, 0]),
+        cqsa.segments(ids) & cqsa.segments(np.sort(ids)),
+    ]
+    assert all(type(visible.resolved(mask, lengths).intervals) is EntryLayers for mask in masks)
+    at_once = [visible.resolved(mask, lengths).to_dict() for mask in masks]
+    monkeypatch.setattr(visible, "entry_segments_of", lambda _: None)
+    monkeypatch.setattr(algebra, "_common_of_entries", lambda *_: None)
+    assert at_once == [visible.resolved(mask, lengths).to_dict() for mask in masks]

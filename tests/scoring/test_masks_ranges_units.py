@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.random_attention import pairs_of
 
+import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.masking.base import IntervalMask, Mask, joined
 from cqsa_arrays.scoring.masking.intervals import MAX_REACH, Causal, Full, Pieces, Window, piecewise
 from cqsa_arrays.scoring.masking.tables import END, simplified
@@ -266,3 +267,16 @@ def test_counts_pass_64_bits():
     everything = Range(0, 1 << 40)
     assert Causal().pairs(everything, everything) == (1 << 39) * ((1 << 40) + 1)
     assert Full().pairs(everything, everything) == 1 << 80
+
+
+@pytest.mark.parametrize(
+    ("field", "piece", "number"),
+    [(1, 1, 1.0), (1, 1, True), (3, 0, "2"), (3, 2, None), (1, 2, 1 << 63), (3, 1, -(1 << 62) - 1), (2, 1, 2),
+     (0, 0, 0), (0, 2, 2), (0, 2, 1)],
+)  # fmt: skip
+def test_a_damaged_table_is_refused(field, piece, number):
+    stored = cqsa.segments([0, 0, 1, 2]).to_dict()
+    assert Mask.from_dict(stored).table.shape == (5, 3)
+    stored["table"][field][piece] = number
+    with pytest.raises(ValueError, match="not a mask"):
+        Mask.from_dict(stored)

@@ -11,7 +11,7 @@ import numpy as np
 from ...scoring.attention import Attention
 from ...scoring.masking.band import Band
 from ...scoring.masking.base import IntervalMask, Mask
-from ...scoring.masking.condition import grid_of
+from ...scoring.masking.condition import grid_of, intervals_of
 from ...scoring.masking.entry_bands import EntryTables
 from ...scoring.masking.grid import GridWindow
 from ...scoring.masking.head_masks import HeadMasks
@@ -114,6 +114,7 @@ class Descriptor:
 
         Masks of heads are padded with empty layers, so that all have the same number.
         """
+        mask = intervals_of(mask)
         if isinstance(mask, EntryTables):
             count = int(mask.layer_counts.max())
             return self._layers_of_entries(mask, count), count, count, 0

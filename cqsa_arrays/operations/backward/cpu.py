@@ -25,6 +25,7 @@ from ...kernels.cpu.thread_pool import load_queue, run_items
 from ...kernels.cpu.tiles import GROUP_PANELS
 from ...kernels.selection import HOST_TILE_ROWS
 from ...planner import Problem
+from ...planner.buffers import max_tile_entries
 from ...planner.groups import ROWS, distinct_heads
 from ...planner.kernel import InputBlock, Part, Slots
 from ...planner.sizes import Residency
@@ -129,11 +130,11 @@ class HostSums:
         group = part.group
         mask = problem.definition.mask
         query_runs = part.attention.mask.runs(keys.tokens)  # the plan's mask is transposed
-        # A launch has a table for each batch entry, but only one of other masks: these are yielded one by one.
+        # A launch has a table for each batch entry, but a computed tile has few entries, or only one.
         has_arrays_by_head = is_computed(mask) and any(array.shape[:2] != (1, 1) for array in problem.masks)
         separates_heads = mask.by_head or has_arrays_by_head
         separates_entries = separates_heads or (mask.by_batch and not isinstance(mask, HeadMasks))
-        batches = group.batch.split(1 if separates_entries else len(group.batch))
+        batches = group.batch.split(max_tile_entries(problem) if separates_entries else len(group.batch))
         heads_per_key = problem.heads_per_row * problem.k.head_repeats
         head_ranges = group.key_heads.split(1) if separates_heads else _in_equal_shares(group.key_heads, heads_per_key)
         key_heads = distinct_heads(group.key_heads, heads_per_key)

@@ -7,6 +7,7 @@ from typing import Any
 from ...kernels.cpu.tiles import ALIGNMENT, BLOCK_KEYS
 from ...kernels.selection import HOST_TILE_ROWS, temporary_bytes
 from ...planner import Problem
+from ...planner.buffers import entries_of_tile
 from ...planner.groups import ROWS
 from ...planner.sizes import MEMORY, Buffer, Residency
 from ...scoring.masking.condition import is_computed
@@ -104,6 +105,7 @@ def host_workspace(problem: Problem, sizes: Residency) -> tuple[Buffer, ...]:
     # Keys own the rows, so the plan calls them queries and the reverse. A slice of them is summed at a time.
     keys = slice_keys(problem, sizes)
     tile_bytes = min(sizes.key_chunk, HOST_TILE_ROWS) * keys if is_computed(problem.definition.mask) else 0
+    tile_bytes *= entries_of_tile(problem, sizes)
     mask_bytes = tile_bytes + temporary_bytes(tile_bytes) if tile_bytes else 0
     return (
         scratch,

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, reduce
 from itertools import product
+from typing import Any
 
 import numpy as np
 
@@ -18,7 +19,7 @@ from ..ranges import Range
 from . import tables
 from .base import ANY, Mask, common_sizes
 from .entry_bands import MAX_LIMIT, EntryBands, EntryCall, limits_of
-from .entry_layers import MAX_ENTRY_PIECES, EntryLayers, JoinedLayers, entry_slices
+from .entry_layers import MAX_TABLE_PIECES, EntryLayers, JoinedLayers, entry_slices
 from .entry_transposes import transposed_layers
 from .grid import GridWindow
 from .head_masks import HeadMasks, head_masks
@@ -54,9 +55,9 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
         if first_limits and second_limits:
             call = EntryCall(_common_entry, (one, other))
             return Outline(EntryBands(first_limits & second_limits, (batch, heads, queries, keys), call), True)
-        common = _common_layers(one, other, batch.start)
-        if common is not None:
-            return Outline(EntryLayers(common, (queries, keys)), True)
+        outline = _common_of_entries(one, other, batch.start, (queries, keys))
+        if outline is not None:
+            return outline
 
     if (batch, heads) != (ANY, ANY) and is_listed(one) and is_listed(other):  # head by head, each distinct pair once
         combine = cache(lambda a, b: combined(operation, layered(a.layers), layered(b.layers)))
@@ -70,7 +71,7 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
         return Outline(everything(tokens), False)
 
     fewer, more = sorted((first, second), key=len)
-    if len(fewer) > _CHEAP_LAYERS and len(fewer) * len(more) > _MAX_LAYER_PAIRS:
+    if _have_many_pairs(len(fewer), len(more)):
         outline = _combine_rectangles(operation, first + second, tokens)
         if outline.is_exact or operation == "or":
             return outline
@@ -83,22 +84,38 @@ def combined(operation: str, one: Mask, other: Mask) -> Outline:
     return Outline(_union(fewer, more, tokens), True)
 
 
-def _common_layers(one: Mask, other: Mask, batch: int) -> JoinedLayers | None:
-    """Intersect the masks of all batch entries at once. Return None if they must be combined one by one."""
-    if not any(map(_fixes_tokens, (one, other))):
+def _have_many_pairs(layers: Any, other_layers: Any) -> Any:
+    """Whether masks with these numbers of layers take too long to combine layer by layer. Both may be arrays."""
+    return (layers > _CHEAP_LAYERS) & (other_layers > _CHEAP_LAYERS) & (layers * other_layers > _MAX_LAYER_PAIRS)
+
+
+def _common_of_entries(one: Mask, other: Mask, batch: int, tokens: tuple[Range, Range]) -> Outline | None:
+    """Intersect the masks of many batch entries at once. Return None if all must be combined one by one."""
+    if not (_fixes_tokens(one) or _fixes_tokens(other)):
         return None
     first, second = _joined_layers(one), _joined_layers(other)
     if first is None or second is None:
         return None
-    fewer = np.minimum(first.layer_counts, second.layer_counts)
-    layer_pairs = first.layer_counts * second.layer_counts
-    if ((fewer > _CHEAP_LAYERS) & (layer_pairs > _MAX_LAYER_PAIRS)).any():
+    is_costly = _have_many_pairs(first.layer_counts, second.layer_counts)
+    if is_costly.all() or (is_costly.any() and not (_fixes_tokens(one) and _fixes_tokens(other))):
         return None
+    if max(first.table_pieces, second.table_pieces) > MAX_TABLE_PIECES:
+        return None
+
+    layer_pairs = (first.layer_counts * second.layer_counts)[~is_costly]
     entry_pieces = int(layer_pairs.mean() * (first.table_pieces + second.table_pieces))
-    if entry_pieces > MAX_ENTRY_PIECES:
-        return None
-    slices = entry_slices(batch, entry_pieces)
-    return JoinedLayers.concatenated([first.among(some) & second.among(some) for some in slices])
+    cheap = np.flatnonzero(~is_costly)
+    parts = [
+        first.taken(cheap[some.slice]) & second.taken(cheap[some.slice])
+        for some in entry_slices(len(cheap), entry_pieces)
+    ]
+    if len(cheap) == batch:
+        return Outline(EntryLayers(JoinedLayers.concatenated(parts), tokens), True)
+    costly = np.flatnonzero(is_costly)
+    outlines = [combined("and", one.of(entry, 0), other.of(entry, 0)) for entry in costly.tolist()]
+    parts += [JoinedLayers.of(_layers(outline.intervals)) for outline in outlines]
+    joined = JoinedLayers.concatenated(parts).taken(np.concatenate([cheap, costly]).argsort())
+    return Outline(EntryLayers(joined, tokens), all(outline.is_exact for outline in outlines))
 
 
 def _fixes_tokens(mask: Mask) -> bool:
@@ -114,12 +131,11 @@ def _joined_layers(mask: Mask) -> JoinedLayers | None:
     if isinstance(mask, EntryBands):
         return JoinedLayers(mask.joined_tables[0], mask.layer_counts)
     layers = _layers(mask)
-    if not layers or sum(layer.table.shape[1] for layer in layers) > MAX_ENTRY_PIECES:
+    if not layers or max(layer.table.shape[1] for layer in layers) > MAX_TABLE_PIECES:
         return None
-    pieces = np.concatenate([layer.table for layer in layers], axis=1)
-    if ((abs(pieces) >= MAX_LIMIT) & (abs(pieces) != tables.END)).any():
-        return None
-    return JoinedLayers(pieces, np.array([len(layers)]))
+    joined = JoinedLayers.of(layers)
+    magnitudes = abs(joined.pieces)
+    return None if ((magnitudes >= MAX_LIMIT) & (magnitudes != tables.END)).any() else joined
 
 
 def _with_grid(operation: str, one: Mask, other: Mask) -> Outline:

@@ -16,13 +16,13 @@ from ..ranges import Range
 from . import joined_tables, tables
 from .base import ANY, IntervalMask, Mask
 from .entry_bands import EntryCall, EntryTables
-from .intervals import Layers, Pieces, piecewise
+from .intervals import Layers, Pieces, PiecewiseMask, piecewise
 from .patterns import Integers, consecutive
 from .tables import END, NOTHING, SLICE_PIECES, Table
 
-# For entries with more pieces than this on average, NumPy's work outweighs Python's. They get masks of their own, which
-# find the pieces of some rows by a binary search.
-MAX_ENTRY_PIECES = 2048
+# Entries whose tables have more pieces than this on average are long enough for Python's work not to matter. They get
+# masks of their own, which find the pieces of some rows by a binary search.
+MAX_TABLE_PIECES = 256
 
 
 def entry_slices(batch: int, entry_pieces: int) -> Sequence[Range]:
@@ -41,7 +41,13 @@ class JoinedLayers:
     layer_counts: Integers
 
     @classmethod
+    def of(cls, layers: Sequence[PiecewiseMask]) -> JoinedLayers:
+        """Return the ``layers`` of a single entry."""
+        return cls(np.concatenate([layer.table for layer in layers], axis=1), np.array([len(layers)]))
+
+    @classmethod
     def concatenated(cls, parts: Sequence[JoinedLayers]) -> JoinedLayers:
+        """Return the entries of all ``parts``, in order."""
         pieces = np.concatenate([part.pieces for part in parts], axis=1)
         return cls(pieces, np.concatenate([part.layer_counts for part in parts]))
 
@@ -71,17 +77,22 @@ class JoinedLayers:
         return np.arange(len(self.layer_counts)).repeat(self.layer_counts)
 
     def tables_of(self, entry: int) -> list[Table]:
+        """Return the tables of one ``entry``, as views."""
         borders = self.piece_borders[self.table_borders[entry] : self.table_borders[entry + 1] + 1].tolist()
         return [self.pieces[:, start:stop] for start, stop in pairwise(borders)]
 
     def among(self, batch: Range) -> JoinedLayers:
-        """Return the layers of some entries. A single entry is broadcast."""
+        """Return the layers of some consecutive entries, without a copy."""
         if len(self.layer_counts) == len(batch):
             return self
-        if len(self.layer_counts) == 1:
-            return JoinedLayers(np.tile(self.pieces, len(batch)), self.layer_counts.repeat(len(batch)))
         start, stop = self.piece_borders[self.table_borders[[batch.start, batch.stop]]]
         return JoinedLayers(self.pieces[:, start:stop], self.layer_counts[batch.slice])
+
+    def taken(self, entries: Integers) -> JoinedLayers:
+        """Return the layers of these ``entries``. A single entry is broadcast."""
+        entries = entries % len(self.layer_counts)
+        firsts, stops = self.piece_borders[self.table_borders[[entries, entries + 1]]]
+        return JoinedLayers(self.pieces[:, consecutive(firsts, stops - firsts)], self.layer_counts[entries])
 
     def distinct(self) -> tuple[JoinedLayers, Integers]:
         """Return the entries that differ from all before them, and which of these each entry equals."""
@@ -90,9 +101,7 @@ class JoinedLayers:
         first_uses: dict[bytes, int] = {}
         numbers = [first_uses.setdefault(data[a:b], len(first_uses)) for a, b in pairwise(borders.tolist())]
         _, entries = np.unique(numbers, return_index=True)
-        layer_counts = self.layer_counts[entries]
-        pieces = joined_tables.taken(self.pieces, consecutive(self.table_borders[entries], layer_counts))
-        return JoinedLayers(pieces, layer_counts), np.array(numbers)
+        return self.taken(entries), np.array(numbers)
 
     def layer(self, number: int) -> Table:
         """Return the table with this ``number`` of each entry that has so many."""

@@ -9,7 +9,7 @@ import numpy as np
 from ..ranges import Range
 from . import tables
 from .algebra import per_head
-from .entry_layers import MAX_ENTRY_PIECES, EntryLayers, JoinedLayers, entry_slices, of_intervals
+from .entry_layers import MAX_TABLE_PIECES, EntryLayers, JoinedLayers, entry_slices, of_intervals
 from .joined_tables import running_maximum
 from .patterns import FEW_LAYERS, MAX_LAYERS, MAX_WIDENING, TILE, Integers, Outline, common_segments
 from .tables import END
@@ -42,7 +42,7 @@ def segments_of_entries(query_ids: Integers, key_ids: Integers) -> Outline:
     runs = max(_mean_runs(query_ids), _mean_runs(key_ids))
     query_ids = np.broadcast_to(query_ids, (batch, query_ids.shape[1]))
     key_ids = np.broadcast_to(key_ids, (batch, key_ids.shape[1]))
-    if runs * FEW_LAYERS > MAX_ENTRY_PIECES:
+    if runs > MAX_TABLE_PIECES:
         return per_head(lambda entry, _: common_segments(query_ids[entry], key_ids[entry]), batch, 1)
     parts = [_layers(query_ids[some.slice], key_ids[some.slice]) for some in entry_slices(batch, runs)]
     joined = JoinedLayers.concatenated([layers for layers, _ in parts])

@@ -14,7 +14,8 @@ from typing import NamedTuple, cast
 
 import numpy as np
 
-from ..expressions.tree import Node, PackedTable, Table
+from ..expressions.tree import Node, PackedTable, Table, variables_of
+from ..ranges import Range
 from .base import Mask
 from .intervals import PiecewiseMask
 from .patterns import Integers, consecutive, runs_of
@@ -49,6 +50,12 @@ class Ids(NamedTuple):
         heads = np.arange(lengths["head"] if self.head_step else 1)[:, None]
         starts = self.first + batch * self.batch_step + heads * self.head_step
         ids: Integers = self.table.at(starts + np.arange(lengths[token])).astype(np.int64)
+        return ids
+
+    def of_entries(self, batch: Range, tokens: Range) -> Integers:
+        """Return the ids of some ``tokens`` in the first head of some entries: (entries, tokens)."""
+        starts = self.first + np.arange(batch.start, batch.stop)[:, None] * self.batch_step
+        ids: Integers = self.table.at(starts + np.arange(tokens.start, tokens.stop)).astype(np.int64)
         return ids
 
     def packed(self) -> Ids:
@@ -95,6 +102,14 @@ def segments_of_tree(node: Node) -> Segments | None:
                 if queries and keys:
                     return Segments(queries, keys)
     return None
+
+
+def entry_segments_of(node: Node) -> Segments | None:
+    """Return ``segments_of_tree`` if the ids differ between batch entries, but not between heads; else None."""
+    segments = segments_of_tree(node)
+    if segments is None or "head" in variables_of(node) or not any(ids.batch_step for ids in segments):
+        return None
+    return segments
 
 
 def _ids_of_tree(node: Node, token: str) -> Ids | None:
