@@ -263,3 +263,28 @@ def test_scattered_ids_resolve_to_the_mask_that_jobs_have_stored(monkeypatch):
     monkeypatch.setattr(visible, "entry_segments_of", lambda _: None)
     monkeypatch.setattr(algebra, "_common_of_entries", lambda *_: None)
     assert at_once == [visible.resolved(mask, lengths).to_dict() for mask in masks]
+
+
+def test_results_have_the_same_bits():
+    compared = 0
+    for seed in range(200, 216):
+        mask, listed, shown = random_masks(seed)
+        if type(mask) is not EntryLayers or not shown.any():
+            continue
+        rng = np.random.default_rng(seed)
+        q, k = (rng.standard_normal((BATCH, 2, tokens, 8), "f4") for tokens in shown.shape[1:])
+        found, expected = (uncached(cqsa.attention, q, k, k, mask=each, device="cpu") for each in (mask, listed))
+        assert found.tobytes() == expected.tobytes(), seed
+        compared += 1
+    assert compared >= 8
+
+
+def test_inexact_intervals_of_several_tiles_are_those_of_each_entry():
+    rng = np.random.default_rng(0)
+    # Two ids take turns in each quarter of the tokens. Queries and keys have these quarters in different orders.
+    turns = np.arange(512) // 3 % 2
+    query_ids, key_ids = 2 * rng.integers(0, 3, (2, 40, 4)).repeat(128, axis=2) + turns
+    listed, _ = per_head(lambda entry, _: common_segments(query_ids[entry], key_ids[entry]), 40, 1)
+    intervals = cqsa.segments(query_ids, key_ids).intervals
+    assert type(intervals) is EntryLayers
+    assert intervals.to_dict() == listed.to_dict()

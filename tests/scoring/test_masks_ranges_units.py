@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.random_attention import pairs_of
+from support.python_calls import python_calls
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.scoring.masking.base import IntervalMask, Mask, joined
@@ -280,3 +281,11 @@ def test_a_damaged_table_is_refused(field, piece, number):
     stored["table"][field][piece] = number
     with pytest.raises(ValueError, match="not a mask"):
         Mask.from_dict(stored)
+
+
+def test_the_check_of_a_table_runs_no_python_for_each_piece():
+    def calls_for(pieces):
+        stored = cqsa.segments(np.arange(pieces)).to_dict()
+        return python_calls(lambda: Mask.from_dict(stored))
+
+    assert calls_for(2000) - calls_for(10) < 20
