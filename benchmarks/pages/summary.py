@@ -79,7 +79,8 @@ def headline() -> str:
         ),
         headline_row(
             "large_chunked",
-            f"Window of 128 over 4 GiB in h5py's default chunks, one thread, in {chunked['peak MiB']} MiB of RAM",
+            "Sliding-window attention over 4 GiB in h5py's default chunks, "
+            f"one thread, in {chunked['peak MiB']} MiB of RAM",
             duration(chunked["s"]),
             f"contiguous file: {duration(contiguous['s'])}",
         ),
