@@ -19,7 +19,7 @@ from tqdm import trange
 
 import cqsa_arrays as cqsa
 
-sys.path.insert(0, str(Path(__file__).parent))  # also for runpy and notebooks
+sys.path.insert(0, str(Path(__file__).parent))  # runpy and notebooks do not add this folder
 from checkpoint import ACTIVATIONS, Weights, read_config, rotary_keywords
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
