@@ -103,7 +103,9 @@ def _whole_key_heads(problem: Problem, batches: int) -> list[tuple[int, int]]:
         batches = ceil_div(batches, 2)
         groups.append((batches, heads))
     while heads > 1 and not (problem.token_major or Reshaping.of(problem.reduction).mixed_heads):
-        heads = ceil_div(heads, 2)
+        # The heads that repeat one head of the rows' input stay together as long as possible, to read it once.
+        together = problem.rows.head_repeats if heads > problem.rows.head_repeats else 1
+        heads = together * ceil_div(heads // together, 2)
         groups.append((1, heads))
     return [(batches, key_heads * problem.heads_per_key) for batches, key_heads in groups]
 

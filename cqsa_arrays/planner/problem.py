@@ -194,12 +194,15 @@ class Problem:
         """Number of heads of columns that each head of rows sums: several if the rows are grouped keys."""
         return max(1, self.key_heads // self.query_heads)
 
+    @property
+    def q_heads_per_k(self) -> int:
+        """Number of heads of ``q`` that use each head of a block of ``k``, whichever side owns the rows."""
+        return self.q.shape[1] * self.k.head_repeats // self.k.shape[1]
+
     @lazy_attribute
     def folded_heads(self) -> int:
-        """Number of heads of ``q`` that share a work item of the CPU kernel, whichever side owns the rows."""
-        _, heads, queries, _ = self.q.shape
-        key_heads = self.k.shape[1] // self.k.head_repeats
-        return folded_heads(queries, heads // key_heads, mask_by_head=self.definition.mask.by_head)
+        """Number of heads of ``q`` that share a work item of the CPU kernel."""
+        return folded_heads(self.q.shape[2], self.q_heads_per_k, mask_by_head=self.definition.mask.by_head)
 
     @lazy_attribute
     def query_tokens(self) -> int:

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import h5py
 import numpy as np
 import pytest
+from support.call_sequences import empty_caches
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu import driver
 from cqsa_arrays.operations.backward import cpu as backward_cpu
 from cqsa_arrays.operations.top_k import cpu as top_k_cpu
 from cqsa_arrays.storage import HostSource
-from cqsa_arrays.system.caches import clear_plan_caches
 
 OPERATIONS = ["attention", "attention_backward", "top_k", "column_sums", "log_sum_exp"]
 MASKS = ["none", "causal", "window", "lengths", "segments", "formula", "shared array", "full array", "by head"]
@@ -104,16 +105,20 @@ def draw_mask(rng, kind, batch, heads, queries, keys):
     return array, array
 
 
-def draw(seed, dtypes=("f4", "f4", "f2")):
-    """Return a random case. Consecutive seeds go through all masks and all scores."""
+def draw(seed, sizes=None):
+    """Return a random case. Consecutive seeds go through all masks and all scores.
+
+    ``sizes`` are the heads of a group, the queries and the head dimension.
+    """
     rng = np.random.default_rng(seed)
     batch, key_heads = (int(number) for number in rng.integers(1, 4, 2))
     group = int(rng.choice([2, 3, 5, 8, 29]))
     queries = int(rng.choice([1, 1, 2, 3, 7, 16, 17]))
     keys = int(rng.choice([8, 31, 100, 230]))
     dim, value_dim = [(16, 16), (16, 32), (5, 19)][rng.integers(3)]
+    group, queries, dim = sizes or (group, queries, dim)
     heads = key_heads * group
-    arrays = inputs(rng, batch, key_heads, group, queries, keys, dim, value_dim, rng.choice(dtypes))
+    arrays = inputs(rng, batch, key_heads, group, queries, keys, dim, value_dim, rng.choice(["f4", "f4", "f2"]))
     for index in np.flatnonzero(rng.random(4) < 0.5):  # the heads of a token lie together
         arrays[index] = arrays[index].swapaxes(1, 2).copy().swapaxes(1, 2)
     mask, visible = draw_mask(rng, MASKS[seed % len(MASKS)], batch, heads, queries, keys)
@@ -164,6 +169,23 @@ def test_random_calls_agree_with_the_formula(operation) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("operation", OPERATIONS)
+def test_one_or_two_long_rows_agree_with_the_formula(operation) -> None:
+    for seed in range(20):
+        case = draw(seed, sizes=[(1, 1, 35), (2, 1, 64), (1, 2, 77), (1, 1, 32), (2, 1, 131)][seed % 5])
+        whole = case.run(operation)
+        assert_right(case, operation, whole)
+        executed = case.run(operation, options=cqsa.Options(chunks=1))
+        assert [array.tobytes() for array in executed] == [array.tobytes() for array in whole]
+
+
+@pytest.mark.parametrize(("group", "keys"), [(1, 100), (1, 2000), (2, 2000), (7, 2000)])
+def test_both_passes_of_column_sums_round_huge_scores_alike(group, keys) -> None:
+    q, k, _, _ = inputs(np.random.default_rng(0), 2, 2, group, 1, keys, dim=70)
+    np.testing.assert_allclose(cqsa.column_sums(q * 1e7, k, device="cpu").sum(-1), 1, rtol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("operation", OPERATIONS)
 def test_random_calls_in_small_budgets(operation) -> None:
     for seed in range(100, 118):
         case = draw(seed)
@@ -181,6 +203,40 @@ def test_bits_depend_neither_on_threads_nor_on_strides_nor_on_the_executor(opera
     contiguous = replace(case, arrays=[array.copy() for array in case.arrays])
     executed = contiguous.run(operation, options=cqsa.Options(threads=5, chunks=1))
     assert [array.tobytes() for array in executed] == [array.tobytes() for array in whole]
+
+
+def test_heads_that_are_launched_one_by_one_have_the_bits_of_the_executor() -> None:
+    rng = np.random.default_rng(0)
+    by_head, _ = draw_mask(rng, "by head", 1, 3, 1, 100)
+    case = Case(inputs(rng, 1, 1, 3, 1, 100, dim=35), {"mask": by_head & (rng.random((1, 100)) < 0.9)}, np.array(True))
+    [whole], [executed] = (case.run("attention", options=cqsa.Options(chunks=chunks)) for chunks in (None, 1))
+    assert whole.tobytes() == executed.tobytes()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("operation", OPERATIONS)
+def test_a_resumed_job_has_the_bits_of_an_unbroken_one(tmp_path, monkeypatch, operation) -> None:
+    monkeypatch.chdir(tmp_path)
+    rng = np.random.default_rng(0)
+    mask, visible = draw_mask(rng, "causal", 2, 10, 3, 700)
+    case = Case(inputs(rng, 2, 2, 5, 3, 700), {"mask": mask}, visible)
+    with h5py.File("in.h5", "w") as file:
+        file.update(zip("qkvg", case.arrays, strict=True))
+    stored = replace(case, arrays=[f"in.h5:/{name}" for name in "qkvg"])
+    options = cqsa.Options(durable=True, threads=2)
+    memory = smallest_budget(stored, operation, out="out.h5", options=options)
+    unbroken = stored.run(operation, out="unbroken.h5", memory=memory, options=options)
+    assert_right(case, operation, [np.asarray(array) for array in unbroken])
+    with pytest.raises(cqsa.JobStopped):
+        stored.run(operation, out="out.h5", memory=memory, options=replace(options, max_time_s=1e-9))
+    while not cqsa.status("out.h5").finished:
+        with suppress(cqsa.JobStopped):
+            cqsa.resume("out.h5", max_time=1e-9, memory="64MiB")  # with room for a larger scratch
+    with h5py.File("unbroken.h5") as expected, h5py.File("out.h5") as resumed:
+        datasets = [name for name in expected if isinstance(expected[name], h5py.Dataset)]
+        assert [resumed[name][...].tobytes() for name in datasets] == [
+            expected[name][...].tobytes() for name in datasets
+        ]
 
 
 @pytest.mark.parametrize("group", [2, 27], ids=["rows", "panels"])
@@ -236,6 +292,15 @@ def test_column_sums_copy_keys_at_most_once_in_each_pass(monkeypatch, queries, e
     assert sum(copied) == (0 if dtype == "f4" else (1 + executor) * k.size)
 
 
+@pytest.mark.parametrize("room", [1.5, 2, 3, 5])
+def test_a_small_budget_keeps_the_column_sums_of_a_key_head_together(room) -> None:
+    """Otherwise each group of heads would read its keys again."""
+    q, k = np.zeros((1, 15, 1, 64), "f2"), np.zeros((1, 3, 20_000, 64), "f2")
+    smallest = smallest_budget(Case([q, k, None, None], {}, np.array(True)), "column_sums")
+    *_, plan = cqsa.column_sums.plan(q, k, device="cpu", memory=int(room * smallest))
+    assert plan.chosen.heads % 5 == 0
+
+
 @pytest.mark.parametrize("queries", [2, 40])
 @pytest.mark.parametrize("layout", ["bhnd", "bnhd"])
 def test_column_sums_of_a_file_in_groups_that_divide_key_heads(tmp_path, queries, layout) -> None:
@@ -244,15 +309,26 @@ def test_column_sums_of_a_file_in_groups_that_divide_key_heads(tmp_path, queries
         file["q"], file["k"] = (array.swapaxes(1, 2) if layout == "bnhd" else array for array in case.arrays[:2])
     names = [f"{tmp_path}/in.h5:/{name}" for name in "qk"]
     for heads in (8, 4, 2):
-        with pytest.MonkeyPatch.context() as patch:
+        with pytest.MonkeyPatch.context() as patch, empty_caches():
             patch.setattr("cqsa_arrays.planner.enumeration._whole_key_heads", groups_of(heads))
-            clear_plan_caches()
             call = {"layout": layout, "device": "cpu"}
             assert cqsa.column_sums.plan(*names, **call)[-1].chosen.heads == heads
             assert_right(case, "column_sums", [cqsa.column_sums(*names, **call)])
-    clear_plan_caches()
 
 
 def groups_of(heads):
     """Return a function that offers the planner only groups of this many heads for the pass of the keys."""
     return lambda problem, batches: [(1, heads if problem.axes["k"] == "rows" else problem.query_heads)]
+
+
+def test_column_sums_of_a_group_whose_heads_have_different_masks(monkeypatch) -> None:
+    """A CPU meets such groups in the plan of a GPU."""
+    rng = np.random.default_rng(0)
+    mask, visible = draw_mask(rng, "by head", 2, 6, 2, 100)
+    case = Case(inputs(rng, 2, 2, 3, 2, 100), {"mask": mask}, visible)
+    monkeypatch.setattr("cqsa_arrays.planner.enumeration.head_groups", lambda problem, gpu: [(2, 6)])
+    options = cqsa.Options(chunks=1)
+    with empty_caches():
+        *_, plan = cqsa.column_sums.plan(*case.arrays[:2], mask=mask, device="cpu", options=options)
+        assert len(plan.groups) == 1
+        assert_right(case, "column_sums", case.run("column_sums", options=options))

@@ -99,6 +99,7 @@ class HostSums:
         self._problem = problem
         self._sizes = sizes
         self._code = Code(problem, keeps_scores)
+        self._variant = score_variant(problem)
         self._item_rows = item_rows(problem, sizes)
         self._scratch = slots_of("scratch")
         self._max_panels = min(GROUP_PANELS, self._item_rows // host_tile(problem.compute_dtype).rows)
@@ -135,7 +136,7 @@ class HostSums:
         separates_heads = mask.by_head or has_arrays_by_head
         separates_entries = separates_heads or (mask.by_batch and not isinstance(mask, HeadMasks))
         batches = group.batch.split(max_tile_entries(problem) if separates_entries else len(group.batch))
-        heads_per_key = problem.heads_per_row * problem.k.head_repeats
+        heads_per_key = problem.q_heads_per_k
         head_ranges = group.key_heads.split(1) if separates_heads else _in_equal_shares(group.key_heads, heads_per_key)
         key_heads = distinct_heads(group.key_heads, heads_per_key)
         for batch, heads, block in product(batches, head_ranges, part.columns):
@@ -158,7 +159,6 @@ class HostSums:
     def _compute(self, queries: InputBlock, keys: Sequence[InputBlock], attention: Attention, done: Done) -> None:
         """Launch the last queries first, as threads do within a launch: the order of a sum is then always the same."""
         by_tiles = is_computed(attention.mask)
-        folds_heads = self._problem.folded_heads > 1
         if by_tiles:
             launch_rows = HOST_TILE_ROWS
             block_groups: list[Sequence[InputBlock]] = [[block] for block in keys]
@@ -169,7 +169,10 @@ class HostSums:
             rows = queries.part(tokens)
             for blocks in block_groups:
                 key_blocks = [block.key_block for block in blocks]
-                for inputs in launches(rows, key_blocks, attention, self._sizes.query_chunk, folds_heads=folds_heads):
+                for inputs in launches(
+                    rows, key_blocks, attention, self._sizes.query_chunk,
+                    folds_heads=self._problem.folded_heads > 1, has_row_products=self._variant.has_row_products,
+                ):  # fmt: skip
                     self._launch(inputs, rows, blocks, None if by_tiles else done)
             if by_tiles and done:
                 batches, heads = rows["q"].shape[:2]
@@ -233,7 +236,6 @@ class WholeSums(HostSums):
         self._keys = Range(0, problem.query_tokens)
         # A number in place of addresses asks the thread pool for this much scratch.
         self._addresses = host_workspace(problem, sizes)[0].slot_bytes + kept_bytes
-        self._variant = score_variant(problem)
         self.size_bytes = plan_bytes + sizes.threads * kept_bytes
 
     def run(self, inputs: Mapping[str, np.ndarray], outputs: Mapping[str, np.ndarray]) -> None:

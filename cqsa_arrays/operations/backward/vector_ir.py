@@ -21,7 +21,7 @@ import numpy as np
 from llvmlite import ir
 
 from ...kernels.cpu.codegen.emitter import Emitter
-from ...kernels.cpu.codegen.folding import Rows, evenly_spaced, rows_of, runs, vector_rows, vectors_of
+from ...kernels.cpu.codegen.folding import Rows, blended, evenly_spaced, rows_of, runs, vector_rows, vectors_of
 from ...kernels.cpu.codegen.formula import Steps, formula, uses_rows
 from ...kernels.cpu.codegen.key_sums import KeySumsCall, OrderedItem, clear, statistics_of, weights_of
 from ...kernels.cpu.codegen.records import CacheBlock, Item, Keys, Panel, Strided
@@ -138,7 +138,7 @@ def apply_slopes(
             address = e.at(scratch + layout.dscores, key, v)
             gradient = address.load(e.vector)
             product = e.where(gradient == 0, 0, gradient * slope(e.load(bases, key, v), first_key + key))
-            address.store(e.where(in_run, product, gradient) if uses_rows(steps) else product)
+            address.store(blended(e, in_run, product, gradient) if uses_rows(steps) else product)
 
 
 @subroutine

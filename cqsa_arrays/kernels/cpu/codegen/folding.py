@@ -97,6 +97,12 @@ def rows_of(
     return rows
 
 
+def blended(e: Emitter, lanes: Value, new: Value, old: Value) -> Value:
+    """Emit a vector that is ``new`` in these ``lanes`` and ``old`` in the others, to be stored where ``old`` was."""
+    # Without the addition of 0, LLVM makes this a masked store, which is slow on AMD processors.
+    return e.where(lanes, new, old + 0)
+
+
 def vector_rows(e: Emitter, call: KernelCall, item: Item, array: Strided, panel: Panel, v: Value) -> Rows:
     """Emit the record of a panel's rows of an input, from its vector ``v`` on."""
     return rows_of(e, call, item, array, panel.first_row + v * e.lanes, panel.rows - v * e.lanes)

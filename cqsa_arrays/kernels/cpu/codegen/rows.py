@@ -26,8 +26,10 @@ from .work_queue import Work
 # With both more rows and more keys than these, panels are faster.
 MAX_ROWS = 8
 MAX_KEYS = 32
-# Rows with biases or booleans are computed one by one, not in pairs.
+# Rows with biases or booleans are computed one by one, not in pairs. From LONG_DIM on, that is still faster than a
+# panel for rows that fill half of a vector.
 MAX_BIASED_ROWS = 2
+LONG_DIM = 64
 # From MANY_KEYS on, a panel is faster once the rows fill over half of a vector, or over a quarter if the head dimension
 # is at most SHORT_DIM.
 MANY_KEYS = 1 << 16
@@ -46,7 +48,7 @@ class Interval(Record):
 
 def suits(dtype: str, rows: int, head_dim: int, value_dim: int, key_tokens: int, biased: bool = False) -> bool:
     """Return whether ``attend_rows`` should compute a dot-product problem: few rows or keys, and whole vectors."""
-    if biased and rows > MAX_BIASED_ROWS:
+    if biased and rows > MAX_BIASED_ROWS and (head_dim < LONG_DIM or rows > host_tile(dtype).lanes // 2):
         return False
     if key_tokens >= MANY_KEYS:
         max_rows = host_tile(dtype).lanes // (2 if head_dim > SHORT_DIM else 4)

@@ -15,9 +15,10 @@ from ....scoring.scores.score import Distance, DotProduct
 from ....system.ir_builder import F64, I32, Value
 from ..tiles import BLOCK_KEYS, CAPPED, DISTANCES, PRODUCTS, SEGMENT_DIM, SQUARES
 from .emitter import Emitter
-from .folding import runs, vector_rows, vectors_of
+from .folding import blended, runs, vector_rows, vectors_of
 from .formula import Steps, formula, program_of, uses_rows
 from .records import CacheBlock, Item, KernelCall, Layer, Panel, Reach
+from .row_products import row_products, suits_row_products
 from .transpose_ir import to_lanes
 from .vector_ir import all_products
 from .visible import apply_mask, find_visible
@@ -32,6 +33,7 @@ class Variant(NamedTuple):
     has_distance_bias: bool = False
     has_bias: bool = False
     has_booleans: bool = False
+    has_row_products: bool = False
 
     @property
     def is_biased(self) -> bool:
@@ -39,7 +41,14 @@ class Variant(NamedTuple):
         return self.has_distance_bias or self.has_bias or self.has_booleans
 
 
-def variant_of(dtype: str, attention: Attention, head_dim: int, has_bias: bool, has_booleans: bool) -> Variant:
+def uses_row_products(attention: Attention, rows_per_key_head: int, head_dim: int) -> bool:
+    """Return whether ``row_products`` computes the products of a problem. All its passes must round them alike."""
+    return suits_row_products(rows_per_key_head, head_dim) and isinstance(attention.score, DotProduct)
+
+
+def variant_of(
+    dtype: str, attention: Attention, head_dim: int, has_bias: bool, has_booleans: bool, has_row_products: bool = False
+) -> Variant:
     """Return the variant of a call."""
     score = attention.score
     if isinstance(score, DotProduct):
@@ -47,7 +56,8 @@ def variant_of(dtype: str, attention: Attention, head_dim: int, has_bias: bool, 
     else:
         form = DISTANCES if cast("Distance", score).kind == "laplacian" else SQUARES
     steps = () if score.formula is None else program_of(score.node, dtype).steps
-    return Variant(form, steps, head_dim > SEGMENT_DIM, attention.bias is not None, has_bias, has_booleans)
+    is_long = head_dim > SEGMENT_DIM
+    return Variant(form, steps, is_long, attention.bias is not None, has_bias, has_booleans, has_row_products)
 
 
 def score_block(
@@ -71,9 +81,11 @@ def score_block(
         e.leave()
     keys = block.keys + block.offset * block.key_stride
     squares = variant.form in (SQUARES, DISTANCES)
-    all_products(
-        e, call, block, panel.queries, keys, panel.vectors, squares=squares, is_long=variant.is_long, prefetches=True
-    )
+    if variant.has_row_products:
+        row_products(e, call, item, panel, block, keys)
+    else:
+        arrays = panel.queries, keys, panel.vectors
+        all_products(e, call, block, *arrays, squares=squares, is_long=variant.is_long, prefetches=True)
     if variant.form in (CAPPED, DISTANCES) or variant.steps or variant.has_distance_bias:
         _transform(e, call, item, panel, block, variant)
     if variant.has_bias:
@@ -114,7 +126,7 @@ def _transform(e: Emitter, call: KernelCall, item: Item, panel: Panel, block: Ca
                 if variant.has_distance_bias:
                     score += e.load(diagonals + (count - 1 - key) * e.itemsize, 0, v)
                 if by_head:
-                    score = e.where(in_run, score, before)
+                    score = blended(e, in_run, score, before)
                 e.store(score, scores, key, 0)
                 maxima.value = e.maximum(score, maxima.value)
             e.store(maxima.value, block.maxima, 0, v)  # the last run of a vector sees the final scores of all its lanes

@@ -45,8 +45,10 @@ def merge_weights(
     The caller applies the returned factors to acc; they compensate for the rounding of m and l. Afterwards l is near 1,
     and acc is a mean of values, which is finite if they are. Rows that saw no key in this call keep their bits.
     """
-    m_rows = state_rows(e, call, item, call.m, row, count)
-    l_rows = state_rows(e, call, item, call.normalizer, row, count)
+
+    def own(array: Strided) -> Rows:
+        return state_rows(e, call, item, array, row, count)
+
     has_state = call.normalizer.data.is_set
     # These initial values apply to a fresh row, whose state has seen no key. ``Factors`` explains the -1.
     top = e.variable(base)
@@ -55,7 +57,7 @@ def merge_weights(
     totals_factor = e.variable(1, e.wide)
     old_m, old_l = e.variable(-np.inf, e.vector), e.variable(0, e.vector)
     with e.when(has_state):
-        old_m.value, old_l.value = gather(e, m_rows), gather(e, l_rows)
+        old_m.value, old_l.value = gather(e, own(call.m)), gather(e, own(call.normalizer))
         wide_m, wide_l = old_m.value.astype(F64), old_l.value.astype(F64)
         is_fresh = (wide_m == -np.inf) & (wide_l == 0)
         with e.when(~e.reduce("and", is_fresh)):
@@ -74,10 +76,10 @@ def merge_weights(
     rounding = e.where(is_regular, normalizer.astype(F64) / unrounded_total, 1)
     saw_no_key = (base == -np.inf) & (weights == 0)
     with e.when(has_state):
-        scatter(e, e.where(saw_no_key, old_m.value, m), m_rows)
-        scatter(e, e.where(saw_no_key, old_l.value, normalizer), l_rows)
+        scatter(e, e.where(saw_no_key, old_m.value, m), own(call.m))
+        scatter(e, e.where(saw_no_key, old_l.value, normalizer), own(call.normalizer))
     with e.when(~has_state & call.m.data.is_set):
-        scatter(e, log_sum_exp(e, m, normalizer), m_rows)
+        scatter(e, log_sum_exp(e, m, normalizer), own(call.m))
     old_factor = e.where(acc_factor.value < 0, -1, acc_factor.value * rounding)
     new_factor = e.where(saw_no_key, -1, totals_factor.value * rounding / unit)
     return Factors(old_factor, new_factor, normalizer)

@@ -37,7 +37,7 @@ def to_lanes(
     with e.when(_are_a_vector(e, rows) & (columns == 1)):
         put(rows.first.load(e.vector), panel)
         e.leave()
-    pointers = _loaded(e, _lane_pointers(e, rows))
+    pointers = _lane_pointers(e, rows)
     with e.range(0, vector_columns, e.lanes) as start:
         column = e.minimum(start, columns - e.lanes)
         offset = column * e.itemsize
@@ -54,21 +54,20 @@ def to_rows(e: Emitter, panel: Value, rows: Rows, columns: Value) -> None:
     with e.when(_are_a_vector(e, rows) & (columns == 1)):
         rows.first.store(panel.load(e.vector))
         e.leave()
-    table = _lane_pointers(e, rows)
-    pointers = _loaded(e, table)
-    count = e.minimum(rows.count, e.lanes)
     vector_columns = columns & -e.lanes
-    with e.range(0, vector_columns, e.lanes) as column:
-        offset = column * e.itemsize
-        first = e.at(panel, column)
-        vectors = e.transposed([e.load(first, i, 0) for i in range(e.lanes)])
-        # Lanes past ``count`` point to the last row. Storing backwards lets that row's own lane overwrite them.
-        for i in reversed(range(e.lanes)):
-            (pointers[i] + offset).store(vectors[i])
-    with e.range(vector_columns, columns) as column, e.loop(count) as lane:
-        target = (table + lane * 8).load(POINTER) + column * e.itemsize
-        source = e.at(panel, column) + lane * e.itemsize
-        target.store(source.load(e.scalar))
+    with e.when(vector_columns > 0):
+        pointers = _lane_pointers(e, rows)
+        with e.loop(vector_columns, e.lanes) as column:
+            offset = column * e.itemsize
+            first = e.at(panel, column)
+            vectors = e.transposed([e.load(first, i, 0) for i in range(e.lanes)])
+            # Spare lanes point to the last row. Storing backwards lets that row's own lane overwrite them.
+            for i in reversed(range(e.lanes)):
+                (pointers[i] + offset).store(vectors[i])
+    with e.when(vector_columns < columns):
+        pointers = _lane_pointers(e, rows)
+        with e.loop(columns, start=vector_columns) as column:
+            _store_column(e, e.at(panel, column), pointers, column * e.itemsize)
 
 
 def gather(e: Emitter, rows: Rows) -> Value:
@@ -90,7 +89,7 @@ def _load_scalars(e: Emitter, vector: Value, rows: Rows) -> None:
     with e.when(_are_a_vector(e, rows)):
         vector.store(rows.first.load(e.vector))
         e.leave()
-    vector.store(_column(e, _loaded(e, _lane_pointers(e, rows)), 0))
+    vector.store(_column(e, _lane_pointers(e, rows), 0))
 
 
 @subroutine
@@ -98,9 +97,7 @@ def _store_scalars(e: Emitter, vector: Value, rows: Rows) -> None:
     with e.when(_are_a_vector(e, rows)):
         rows.first.store(vector.load(e.vector))
         e.leave()
-    table = _lane_pointers(e, rows)
-    with e.loop(e.minimum(rows.count, e.lanes)) as lane:
-        (table + lane * 8).load(POINTER).store((vector + lane * e.itemsize).load(e.scalar))
+    _store_column(e, vector, _lane_pointers(e, rows), 0)
 
 
 def _are_a_vector(e: Emitter, rows: Rows) -> Value:
@@ -116,26 +113,27 @@ def _column(e: Emitter, pointers: list[Value], offset: Value | int) -> Value:
     return vector
 
 
-def _loaded(e: Emitter, table: Value) -> list[Value]:
-    """Emit loads of all ``_lane_pointers``."""
-    return [(table + lane * 8).load(POINTER) for lane in range(e.lanes)]
+def _store_column(e: Emitter, vector: Value, pointers: list[Value], offset: Value | int) -> None:
+    """Emit a store of each lane at ``offset`` from its pointer: backwards, so that spare lanes are overwritten."""
+    for lane in reversed(range(e.lanes)):
+        (pointers[lane] + offset).store((vector + lane * e.itemsize).load(e.scalar))
 
 
-def _lane_pointers(e: Emitter, rows: Rows) -> Value:
-    """Emit an array with a pointer to the row of each lane. Further lanes repeat the last row."""
-    table = e.stack(POINTER, e.lanes)
-    with e.either(rows.gap == 0) as (even, uneven):
-        with even:
-            for lane, pointer in enumerate(e.following(rows.first, e.value(0), rows.count, rows.stride, e.lanes)):
-                (table + lane * 8).store(pointer)
-        with uneven:
-            _walk_heads(e, table, rows)
-    return table
+def _lane_pointers(e: Emitter, rows: Rows) -> list[Value]:
+    """Emit a pointer to the row of each lane. Further lanes repeat the last row."""
+    evenly_spaced = e.following(rows.first, e.value(0), rows.count, rows.stride, e.lanes)
+    pointers = [e.variable(pointer) for pointer in evenly_spaced]
+    with e.when(rows.gap != 0):
+        table = e.stack(POINTER, e.lanes)
+        _walk_heads(e, table, rows)
+        for lane, pointer in enumerate(pointers):
+            pointer.value = (table + lane * 8).load(POINTER)
+    return [pointer.value for pointer in pointers]
 
 
 @subroutine
 def _walk_heads(e: Emitter, table: Value, rows: Rows) -> None:
-    """Emit code that fills the ``table`` of ``_lane_pointers`` for rows that have a gap between their heads."""
+    """Emit code that fills a ``table`` with the ``_lane_pointers`` of rows that have a gap between their heads."""
     pointer = e.variable(rows.first)
     rows_left = e.variable(rows.head_rows - rows.skipped_rows)  # in the current head
     with e.loop(e.lanes) as lane:
