@@ -17,7 +17,6 @@ from typing import NamedTuple
 from ..cover import perfect_sizes
 from ..kernels.cpu.tiles import PROBLEM_KEYS_PER_SEGMENT
 from ..scoring.masking.condition import is_computed
-from ..scoring.masking.head_masks import HeadMasks
 from ..system.arithmetic import ceil_div, round_up
 from .buffers import max_tile_entries
 from .candidates import Candidate, cqs_candidate, cqs_residency, rectangular_candidate, rectangular_residency
@@ -86,7 +85,7 @@ def cpu_mixes_masks(problem: Problem) -> bool:
         return problem.grid is not None
     mask = problem.attention.mask
     has_panels = bool(compiled.cpu_kernels) and not compiled.uses_numba
-    has_entry_tables = isinstance(mask, HeadMasks) or max_tile_entries(problem) > 1
+    has_entry_tables = mask.shares_launches or max_tile_entries(problem) > 1
     if not has_panels or not has_entry_tables or mask.by_head or problem.skipping is not None:
         return False
     if problem.key_tokens >= PROBLEM_KEYS_PER_SEGMENT:  # groups would decide the segments of the keys, and so the bits

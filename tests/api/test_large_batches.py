@@ -107,14 +107,15 @@ def test_few_queries_read_the_keys_of_entries_of_different_lengths():
     assert_close(result, formula("attention", arrays, visible), "float16")
 
 
+@pytest.mark.parametrize("kind", ["both", "array"])
 @pytest.mark.parametrize("cover", ["auto", "rectangular"], ids=["whole", "executor"])
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_python_does_not_run_for_each_entry(operation, cover):
+def test_python_does_not_run_for_each_entry(operation, cover, kind):
     rng = np.random.default_rng(3)
 
     def counts(batch):
         arrays = arrays_of(rng, batch, 2, 2, 8, 8, "float16")
-        mask = cqsa.lengths(rng.integers(1, 9, batch))
+        mask, _ = random_mask(rng, kind, batch, 8, 8)
         options = cqsa.Options(cover=cover, threads=1)
         call(operation, arrays, mask=mask, options=options)  # plans are cached
         with patch.object(ArraySink, "write", autospec=True, side_effect=ArraySink.write) as write:

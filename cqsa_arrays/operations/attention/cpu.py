@@ -260,7 +260,7 @@ class HostWhole:
         if 0 in q.shape[:3]:
             return
         has_many_keys = inputs["k"].shape[2] >= PROBLEM_KEYS_PER_SEGMENT
-        if (mask.by_batch or mask.by_head) and (has_many_keys or type(mask) is Condition):
+        if (mask.by_batch or mask.by_head) and (has_many_keys or not mask.shares_launches):
             self._run_each_mask(inputs, outputs)
         elif result is None:  # the outputs are the state itself
             for name, array in outputs.items():

@@ -33,7 +33,6 @@ from ...scoring.attention import Attention
 from ...scoring.expressions.derivative import derivative
 from ...scoring.masking.base import Mask
 from ...scoring.masking.condition import is_computed
-from ...scoring.masking.head_masks import HeadMasks
 from ...scoring.ranges import Range
 from ...scoring.scores.score import Distance, DotProduct
 from ...scoring.state_layout import State, StateLayout
@@ -134,7 +133,7 @@ class HostSums:
         # A launch has a table for each batch entry, but a computed tile has few entries, or only one.
         has_arrays_by_head = is_computed(mask) and any(array.shape[:2] != (1, 1) for array in problem.masks)
         separates_heads = mask.by_head or has_arrays_by_head
-        separates_entries = separates_heads or (mask.by_batch and not isinstance(mask, HeadMasks))
+        separates_entries = separates_heads or (mask.by_batch and not mask.shares_launches)
         batches = group.batch.split(max_tile_entries(problem) if separates_entries else len(group.batch))
         heads_per_key = problem.q_heads_per_k
         head_ranges = group.key_heads.split(1) if separates_heads else _in_equal_shares(group.key_heads, heads_per_key)
