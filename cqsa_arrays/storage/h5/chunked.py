@@ -15,7 +15,7 @@ from ...system.errors import StorageError
 from ...system.maps import allocate, heap_bytes
 from ...system.workers import reusable_workers
 from ..boxes.tiles import tile_shape
-from ..dtypes import SLICE_BYTES, check_widening, copy_elements
+from ..dtypes import check_widening, copy_elements
 from ..layout import Shape4
 from ..rawfile import RawFile, coalesce
 from ..reading.chunk_cache import Box, is_tall
@@ -37,6 +37,8 @@ FILTER_COPIES = 4
 CHUNKS_PER_BATCH = 512
 # Reading a chunk without filters this many times takes about as long as passing it through a temporary file.
 MAX_PLAIN_WASTE = 4
+# Large chunks without filters are converted in pieces of this size. With half of it, the calls take a fifth longer.
+STAGE_BYTES = 2 << 20
 
 
 class Hdf5Input(Source):
@@ -176,7 +178,7 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
             rows = ChunkGrid(self.shape, None, self.dtype.itemsize, token_major=self.token_major)
             self.whole_cell = self.cell
             self.cell = rows.cell
-            self._reads_strips |= not self.layout.has_rows
+            self._reads_strips |= not self._stored.layout.has_rows
             self._staged_grid = rows if self._reads_strips else self._pieces_of_chunks()
             self._box_bytes = min(row_bytes, max(rows.box_bytes, self._staged_grid.box_bytes) + STRIP_BYTES)
         if chunks.is_cached and row_bytes > self._chunk_cache_bytes:  # each block would evict the chunks of the next
@@ -185,8 +187,9 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
 
     def _pieces_of_chunks(self) -> ChunkGrid:
         """Return a grid of small boxes, each of which is one run of a chunk of whole rows."""
-        piece = tile_shape(self.layout.order(self._grid.cell), self.dtype.itemsize, max_bytes=SLICE_BYTES)
-        chunk = self.layout.logical_shape(piece)
+        layout = self._stored.layout
+        piece = tile_shape(layout.order(self._grid.cell), self.dtype.itemsize, max_bytes=STAGE_BYTES)
+        chunk = layout.logical_shape(piece)
         return ChunkGrid(self.shape, chunk, self.dtype.itemsize, token_major=self.token_major)
 
     @property
@@ -302,7 +305,7 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
 
 def _new_stage(size_bytes: int, dtype: np.dtype) -> np.ndarray:
     """Return a buffer for one read. A small map would get no huge page, and its page faults outlast the read."""
-    if size_bytes <= SLICE_BYTES:
+    if size_bytes <= STAGE_BYTES:
         return heap_bytes(size_bytes).view(dtype)
     return allocate(size_bytes // dtype.itemsize, dtype)
 

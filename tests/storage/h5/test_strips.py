@@ -151,7 +151,20 @@ def test_chunks_of_whole_rows_need_neither_strips_nor_new_pages(layout, shape, c
     monkeypatch.delattr(chunked, "allocate")
     with closing(cqsa.open("x.h5:/x", layout=layout).source()) as source:
         assert np.array_equal(source.layout.physical(read(source, "f4")), x)
-        assert source.staging_bytes(np.dtype("f4")) < 2 * MIB
+        assert source.staging_bytes(np.dtype("f4")) <= 2 * MIB + strips.STRIP_BYTES
+
+
+def test_a_large_chunk_is_converted_in_few_reads(monkeypatch):
+    """Each call of HDF5 takes as long as reading several hundred KiB."""
+    x = normal((65_536, 64)).astype("f2")
+    with h5py.File("x.h5", "w") as file:
+        file.create_dataset("x", data=x, chunks=x.shape)
+    sizes = []
+    original = slabs._SlabReader.read
+    with closing(cqsa.open("x.h5:/x").source()) as source:
+        monkeypatch.setattr(slabs._SlabReader, "read", lambda *args: sizes.append(args[-1].nbytes) or original(*args))
+        assert np.array_equal(read(source, "f4")[0, 0], x)
+    assert sizes == [2 * MIB] * 4
 
 
 def test_large_chunks_with_the_tokens_last_are_read_in_little_memory():
