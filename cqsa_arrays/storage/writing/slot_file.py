@@ -1,16 +1,17 @@
-"""Keep unfinished boxes of an output in a temporary file, which can give its disk space back."""
+"""Keep unfinished boxes of an output in temporary files, which can give their disk space back."""
 
 from __future__ import annotations
 
+import errno
 import os
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 
 import numpy as np
 
 from ...scoring.ranges import Range
-from ...system.disks import has_free_space
+from ...system.disks import has_free_space, is_local
 from ...system.errors import as_storage_error
 from ...system.platforms import host
 from ..rawfile import RawFile
@@ -22,22 +23,25 @@ BOX_INDEX_BYTES = 2 * _INDEX.itemsize
 _NONE = -1
 # A box moves to another slot in pieces of this size.
 _MOVED_BYTES = 256 << 10
+# The disk is full, the user's quota is spent, or the file has reached its limit.
+_NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 class NoRoomError(Exception):
-    """A ``SlotFile`` cannot be written. It still holds all that was written before."""
+    """A ``SlotFile`` has no room in the folder that the message names. It still holds all that was written before."""
 
 
 class SlotFile:
-    """A file in ``folder`` with a slot of ``slot_bytes`` for each unfinished one of ``box_count`` numbered boxes.
+    """A file in ``folder`` with a slot of ``slot_bytes`` for each unfinished box of that size.
 
-    Raises StorageError if it cannot be created.
+    ``slot_of_box`` has an element for the number of each box, and is shared with the files for other sizes.
+    Raises StorageError if it cannot be created, or if its disk fails.
     """
 
-    def __init__(self, folder: str | None, box_count: int, slot_bytes: int) -> None:
+    def __init__(self, folder: str | None, slot_of_box: np.ndarray, slot_bytes: int) -> None:
         self._slot_bytes = slot_bytes
-        self._slot_of_box = np.full(box_count, _NONE, _INDEX)
-        self._box_in_slot = np.full(box_count, _NONE, _INDEX)
+        self._slot_of_box = slot_of_box
+        self._box_in_slot = np.empty(len(slot_of_box), _INDEX)  # only the used slots take memory
         self._slot_count = 0
         self._free_slots: list[int] = []  # some may have been cut off
         with as_storage_error("scratch", "Choose a writable directory."), tempfile.TemporaryFile(dir=folder) as file:
@@ -47,7 +51,7 @@ class SlotFile:
 
     def write(self, box: int, elements: np.ndarray, offset_bytes: int) -> None:
         """Write C-contiguous ``elements`` at this offset in the slot of ``box``. Raises NoRoomError."""
-        with _as_no_room_error():
+        with self._write_errors():
             if self._slot_of_box[box] == _NONE:
                 slot = self._take_free_slot()
                 self._assign(box, self._new_slot() if slot is None else slot)
@@ -81,7 +85,7 @@ class SlotFile:
             slot = self._take_free_slot()
             if box is None or slot is None:
                 return
-            with _as_no_room_error():
+            with self._write_errors():
                 self._copy(box, slot)
             self.release(box)
             self._assign(box, slot)
@@ -117,10 +121,28 @@ class SlotFile:
             self._file.read_into(data, self._position(box) + piece.start)
             self._file.write_from(data, slot * self._slot_bytes + piece.start)
 
+    @contextmanager
+    def _write_errors(self) -> Iterator[None]:
+        """Raise NoRoomError if a local disk is full, and StorageError for other failures.
 
-@contextmanager
-def _as_no_room_error() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise NoRoomError from error
+        A file server may report the failure of an earlier write only now, and then the elements of that write are lost.
+        """
+        with as_storage_error(self._file.label):
+            try:
+                yield
+            except OSError as error:
+                cause = error.__cause__ or error
+                if getattr(cause, "errno", None) in _NO_ROOM and is_local(self._folder):
+                    raise NoRoomError(self._folder) from error
+                raise
+
+
+def open_slot_files(
+    folder: str | None, box_count: int, sizes_bytes: Iterable[int], stack: ExitStack
+) -> dict[int, SlotFile]:
+    """Return a file for each size that ``box_count`` numbered boxes have. ``stack`` closes them.
+
+    In a single file, the small boxes at the edges of an array would take as much space as the others.
+    """
+    slot_of_box = np.full(box_count, _NONE, _INDEX)
+    return {size: stack.enter_context(closing(SlotFile(folder, slot_of_box, size))) for size in set(sizes_bytes)}

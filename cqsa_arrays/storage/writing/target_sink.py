@@ -4,15 +4,17 @@ Rows are finished in any order, and a chunk may hold many heads. So the blocks o
 temporary file, in boxes of whole chunks. A box is written when it is full, and its slot of the file is then reused.
 
 On a disk with little room, the file shrinks before a box is written, so the file and the array together need no more
-than the uncompressed result. If even that is too much, rows go straight to the array, which then rewrites its chunks.
+than the uncompressed result. If even that is too much for a local disk, rows go straight to the array, which then
+rewrites its chunks.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import product
 from typing import NamedTuple
 
@@ -24,8 +26,10 @@ from ...system.errors import as_storage_error
 from ..dtypes import block_rows, copy_elements
 from ..grids.boxes import boxes_of
 from ..stored_array import GridAxes, Output
-from .slot_file import BOX_INDEX_BYTES, NoRoomError, SlotFile
+from .slot_file import BOX_INDEX_BYTES, NoRoomError, SlotFile, open_slot_files
 from .targets import DiskTarget
+
+logger = logging.getLogger("cqsa_arrays")
 
 # Shapes and boxes have the axes (batch axes..., heads, tokens, features), whatever the layout. Those of an output with
 # a grid have its axes.
@@ -39,6 +43,10 @@ MARGIN_BYTES = 1 << 20
 _ELEMENT_COUNT = np.dtype(np.int64)
 # What the libraries raise if a disk is full, a file is closed, or a filter fails.
 _WRITE_ERRORS = (OSError, RuntimeError, ValueError, KeyError)
+_NO_ROOM_WARNING = (
+    "%s has no room for the unfinished chunks of out, so each is written several times. That is slower, and a lossy"
+    " filter rounds each time. To avoid it, choose a scratch directory with more room."
+)
 
 
 class _Grid(NamedTuple):
@@ -53,6 +61,12 @@ class _Grid(NamedTuple):
     @property
     def box_bytes(self) -> int:
         return math.prod(self.box) * self.itemsize
+
+    @property
+    def box_sizes_bytes(self) -> list[int]:
+        """The size of a box, and those of the boxes that the ends of the axes cut short."""
+        lengths = ({length, limit % length or length} for length, limit in zip(self.box, self.shape, strict=True))
+        return [math.prod(shape) * self.itemsize for shape in product(*lengths)]
 
 
 def _batch_axes(target: DiskTarget, output: Output) -> Shape:
@@ -103,6 +117,11 @@ def writer_bytes(target: DiskTarget, output: Output, *, may_miss_cells: bool = F
     if may_miss_cells:
         total_bytes += target.missing_cell_bytes(write_bytes)
     return total_bytes
+
+
+def may_collect_everything(target: DiskTarget, output: Output) -> bool:
+    """Whether the unfinished chunks of ``target`` may be as large as ``output``, because they span several heads."""
+    return target.chunks is not None and math.prod(_grid_of(target, output).box[:-2]) > 1
 
 
 class _Writer:
@@ -158,46 +177,57 @@ class _Writer:
 
 
 class _ChunkWriter(_Writer):
-    """Collects the rows for a chunked ``target`` in a temporary file in ``scratch``, and writes each full box.
+    """Collects the rows for a chunked ``target`` in temporary files in ``scratch``, and writes each full box.
 
-    The file keeps its free slots only while its disk has ``needed_bytes`` to spare. The caller closes it.
+    The files keep their free slots only while their disk has ``needed_bytes`` to spare. ``stack`` closes them.
     """
 
-    def __init__(self, target: DiskTarget, output: Output, scratch: str | None, needed_bytes: int) -> None:
+    def __init__(
+        self, target: DiskTarget, output: Output, scratch: str | None, needed_bytes: int, stack: ExitStack
+    ) -> None:
         super().__init__(target, output)
         self._grid = _grid_of(target, output)
         self._needed_bytes = needed_bytes
         self._box_counts = _counts(self._grid.shape, self._grid.box)
         self._collected = np.zeros(math.prod(self._box_counts), _ELEMENT_COUNT)
-        self._slots = SlotFile(scratch, len(self._collected), self._grid.box_bytes)
+        self._files = open_slot_files(scratch, len(self._collected), self._grid.box_sizes_bytes, stack)
         self._is_collecting = True
 
     def stop_collecting(self) -> None:
         """Write the unfinished boxes as they are, and from now on all rows as they come."""
         self._is_collecting = False
-        number = self._slots.last_box()
+        for file in self._files.values():
+            self._empty(file)
+
+    def _empty(self, file: SlotFile) -> None:
+        number = file.last_box()
         while number is not None:
             box = self._box(number)
-            elements = self._read_box(number)
-            self._slots.release(number)
-            number = self._slots.last_box()  # this frees the space that the box will take
+            elements = self._take_box(number)
+            number = file.last_box()  # this frees the space that the box will take
             self._store_pieces(box, elements)
 
-    def close(self) -> None:
-        self._slots.close()
-
     def _put(self, place: Box, rows: np.ndarray) -> None:
-        if not self._is_collecting:
-            self._store_pieces(place, rows)
-            return
         for part, part_rows in _parts(place, rows, self._grid.box):
-            self._collect(part, part_rows)
+            if self._is_collecting:
+                self._collect(part, part_rows)
+            else:
+                self._write_through(part, part_rows)
+
+    def _write_through(self, part: Box, rows: np.ndarray) -> None:
+        """Write ``rows``, a ``part`` of one box, straight to the array."""
+        number = self._number(part)
+        box = self._box(number)
+        if part != box and not self._collected[number]:
+            # A lossy filter would round the rows to the range of the elements that the array had before the call.
+            self._store_pieces(box, np.zeros(tuple(map(len, box)), self._output.dtype))
+        self._collected[number] += rows.size
+        self._store_pieces(part, rows)
 
     def _collect(self, part: Box, rows: np.ndarray) -> None:
         """Put ``rows``, a ``part`` of one box, into the slot of that box. Raises NoRoomError."""
         grid = self._grid
-        index = tuple(axis.start // length for axis, length in zip(part, grid.box, strict=True))
-        number = int(np.ravel_multi_index(index, self._box_counts))
+        number = self._number(part)
         box = self._box(number)
         shape = tuple(map(len, box))
 
@@ -206,29 +236,42 @@ class _ChunkWriter(_Writer):
         start = tuple(axis.start - whole.start for axis, whole in zip(part, box, strict=True))
         offset_bytes = int(np.ravel_multi_index(start, shape)) * grid.itemsize
         head_bytes = math.prod(shape[-2:]) * grid.itemsize
+        file = self._file_of(box)
         for head, head_rows in enumerate(rows if self._output.grid is None else [rows]):
-            self._slots.write(number, _contiguous(head_rows, self._output.dtype), offset_bytes + head * head_bytes)
+            file.write(number, _contiguous(head_rows, self._output.dtype), offset_bytes + head * head_bytes)
 
         self._collected[number] += rows.size
         if self._collected[number] == math.prod(shape):
             self._write_box(number)
 
     def _write_box(self, number: int) -> None:
-        elements = self._read_box(number)
-        self._slots.release(number)
+        box = self._box(number)
+        elements = self._take_box(number)
         try:
-            self._slots.leave_room(self._needed_bytes)
+            self._file_of(box).leave_room(self._needed_bytes)
         finally:  # the slot no longer has these elements
-            self._store_pieces(self._box(number), elements)
+            self._store_pieces(box, elements)
+
+    def _number(self, part: Box) -> int:
+        """Return the number of the box that holds ``part``."""
+        index = tuple(axis.start // length for axis, length in zip(part, self._grid.box, strict=True))
+        return int(np.ravel_multi_index(index, self._box_counts))
 
     def _box(self, number: int) -> Box:
         index = map(int, np.unravel_index(number, self._box_counts))
         axes = zip(index, self._grid.box, self._grid.shape, strict=True)
         return tuple(Range(i * length, min((i + 1) * length, limit)) for i, length, limit in axes)
 
-    def _read_box(self, number: int) -> np.ndarray:
-        elements = np.empty(tuple(map(len, self._box(number))), self._output.dtype)
-        self._slots.read(number, elements)
+    def _file_of(self, box: Box) -> SlotFile:
+        return self._files[math.prod(map(len, box)) * self._grid.itemsize]
+
+    def _take_box(self, number: int) -> np.ndarray:
+        """Return the elements of a box, and release its slot."""
+        box = self._box(number)
+        file = self._file_of(box)
+        elements = np.empty(tuple(map(len, box)), self._output.dtype)
+        file.read(number, elements)
+        file.release(number)
         return elements
 
     def _store_pieces(self, place: Box, elements: np.ndarray) -> None:
@@ -268,7 +311,8 @@ class TargetSink:
             for entry, rows in enumerate(vectors, batch.start):
                 try:
                     self._writers[name].write(entry, heads, tokens, rows)
-                except NoRoomError:
+                except NoRoomError as error:
+                    logger.warning(_NO_ROOM_WARNING, error)
                     self._stop_collecting()
                     self._writers[name].write(entry, heads, tokens, rows)
 
@@ -293,8 +337,7 @@ def target_sink(targets: Sequence[DiskTarget], outputs: Sequence[Output], scratc
                 if target.chunks is None:
                     writers[output.name] = _Writer(target, output)
                 else:
-                    writer = _ChunkWriter(target, output, scratch, needed_bytes)
-                    writers[output.name] = stack.enter_context(closing(writer))
+                    writers[output.name] = _ChunkWriter(target, output, scratch, needed_bytes, stack)
                 with _write_errors(target):
                     target.require_space()
                     target.begin(stack, output.physical_shape)

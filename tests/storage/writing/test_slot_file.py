@@ -5,10 +5,13 @@ import math
 import os
 import shutil
 
+import h5py
 import numpy as np
 import pytest
 from support.cases.disk_targets import CHUNKED, Targets, assert_holds
 from support.cases.storage_files import normal
+from support.fresh_process import in_fresh_process
+from support.peak import added_by
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage.writing import slot_file, target_sink
@@ -39,7 +42,7 @@ def report_free(monkeypatch, free_bytes):
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
 
 
-def limit_slots(monkeypatch, count):
+def limit_slots(monkeypatch, count, code=errno.ENOSPC, is_local=True):
     """Let the disk fill up after ``count`` slots. Return the list of refusals."""
     refusals = []
     numbers = iter(range(count))
@@ -48,10 +51,11 @@ def limit_slots(monkeypatch, count):
     def limited(file):
         if next(numbers, None) is None:
             refusals.append(file)
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            raise OSError(code, os.strerror(code))
         return new_slot(file)
 
     monkeypatch.setattr(SlotFile, "_new_slot", limited)
+    monkeypatch.setattr(slot_file, "is_local", lambda folder: is_local)
     return refusals
 
 
@@ -59,7 +63,7 @@ def test_boxes_keep_their_elements_while_the_file_shrinks(tmp_path, monkeypatch)
     monkeypatch.setattr(slot_file, "_MOVED_BYTES", 24)
     report_free(monkeypatch, 100)
     rng = np.random.default_rng(0)
-    file = SlotFile(str(tmp_path), box_count=20, slot_bytes=64)
+    file = SlotFile(str(tmp_path), np.full(20, -1), slot_bytes=64)
     held = {}
     for box in rng.integers(20, size=500).tolist():
         if box in held:
@@ -77,10 +81,11 @@ def test_boxes_keep_their_elements_while_the_file_shrinks(tmp_path, monkeypatch)
     file.close()
 
 
+@pytest.mark.parametrize("chunks", [(2, 200, 4), (2, 500, 5)], ids=str)
 @pytest.mark.parametrize("options", [{}, {"chunks": 7, "cover": "cqs"}], ids=str)
-def test_the_file_and_the_array_together_need_only_the_size_of_the_result(options, targets, slot_files, monkeypatch):
+def test_the_files_and_the_array_need_only_the_size_of_the_result(chunks, options, targets, slot_files, monkeypatch):
     x = normal((2, 600, 8))
-    out = targets.new("Zarr", x.shape, "f4", (2, 200, 4))
+    out = targets.new("Zarr", x.shape, "f4", chunks)
     report_free(monkeypatch, x.nbytes)
     written_bytes = []
     used_bytes = []
@@ -124,3 +129,54 @@ def test_a_disk_that_fills_up_loses_no_rows_of_any_output(kind, targets, slot_fi
     assert_holds(out, cqsa.attention_backward(x, x, x, x))
     assert refusals
     assert not any(sizes_at_the_end)
+
+
+def test_a_lossy_filter_does_not_round_rows_to_what_the_array_held_before(tmp_path, monkeypatch, caplog):
+    x = normal((2, 600, 8))
+    limit_slots(monkeypatch, 0)
+    with h5py.File(tmp_path / "out.h5", "w") as file:
+        out = file.create_dataset("out", data=x * 1e5, chunks=(2, 300, 8), scaleoffset=3)
+        cqsa.attention(x, x, x, out=out, options=cqsa.Options(chunks=3))
+        assert_holds(out, cqsa.attention(x, x, x), tolerance=2e-3)
+    assert caplog.text.count(f"{tmp_path} has no room for the unfinished chunks of out") == 1
+
+
+@pytest.mark.parametrize("kind", CHUNKED)
+def test_a_grid_goes_straight_to_the_array(kind, targets, monkeypatch):
+    cells = cqsa.patches(normal((20, 30)), 3)
+    expected = cqsa.attention(cells, cells, cells)
+    out = targets.like(kind, expected)
+    refusals = limit_slots(monkeypatch, 1)
+    cqsa.attention(cells, cells, cells, out=out, options=cqsa.Options(chunks=7))
+    assert_holds(out, expected)
+    assert refusals
+
+
+@pytest.mark.parametrize(("code", "is_local"), [(errno.EIO, True), (errno.EDQUOT, False)])
+def test_a_failure_that_may_have_lost_earlier_rows_ends_the_call(code, is_local, targets, monkeypatch):
+    x = normal((2, 500, 4))
+    out = targets.new("gzip", x.shape, "f4", (2, 100, 4))
+    limit_slots(monkeypatch, 0, code, is_local)
+    with pytest.raises(cqsa.StorageError, match=f"unfinished chunks of out: {os.strerror(code)}"):
+        cqsa.attention(x, x, x, out=out, options=cqsa.Options(chunks=3))
+
+
+def peak_and_plan_without_room(folder, kind):
+    """Write 16 MiB in chunks of 2 MiB that hold both batch entries."""
+    x = normal((2, 1, 1 << 16, 32))
+    keywords = {"mask": cqsa.window(3, 0), "memory": "32MiB", "device": "cpu"}
+    with Targets(folder) as targets, pytest.MonkeyPatch.context() as monkeypatch:
+        cqsa.attention(*[x[..., :9000, :]] * 3, **keywords, out=targets.new(kind, (2, 1, 9000, 32)))
+        out = targets.new(kind, x.shape, chunks=(1, 1, 4096, 16) if kind == "shards" else (2, 1, 8192, 32))
+        refusals = limit_slots(monkeypatch, 0)
+        peak_bytes = added_by(cqsa.attention, x, x, x, **keywords, out=out)
+        assert refusals
+        return peak_bytes, cqsa.plan(x, x, x, **keywords, out=out).memory_bytes
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not os.path.exists("/proc/self/clear_refs"), reason="needs /proc to measure peaks")
+@pytest.mark.parametrize("kind", ["gzip", "shards"])
+def test_chunks_are_rewritten_within_the_budget(kind, tmp_path):
+    peak_bytes, planned_bytes = in_fresh_process(peak_and_plan_without_room, tmp_path, kind, steady_heap=False)
+    assert peak_bytes <= planned_bytes
