@@ -6,6 +6,7 @@ import os
 
 from ..planner import Plan
 from ..storage.parts.cache_space import leave_disk_space
+from ..storage.writing.target_sink import may_collect_everything
 from ..storage.zarr.output import is_zarr_name
 from .out_arrays import disk_targets, must_wait_for_inputs
 from .request import Job, is_begun
@@ -30,11 +31,14 @@ def _output_bytes(job: Job) -> int:
     scratch = job.plan.budget.scratch
     size_bytes = sum(output.size_bytes for output in job.outputs)
     targets = disk_targets(out)
-    if targets:  # their unfinished chunks give way by themselves
+    if targets:
         is_copied = job.plan.problem.order is not None or must_wait_for_inputs(targets, job.inputs)
         are_elsewhere = all(_is_on_another_disk(target.folder, scratch) for target in targets)
+        may_wait = any(map(may_collect_everything, targets, job.outputs))
         file_bytes = size_bytes if is_copied else 0
-        return file_bytes + (0 if are_elsewhere else size_bytes)
+        # Unfinished chunks give way to the arrays, so both together count once.
+        array_bytes = size_bytes if may_wait or not are_elsewhere else 0
+        return file_bytes + array_bytes
     if not isinstance(out, (str, os.PathLike)) or _is_on_another_disk(os.path.dirname(os.path.abspath(out)), scratch):
         return 0
     file_bytes = 0 if is_begun(job.request) else size_bytes

@@ -13,6 +13,7 @@ from ..kernels.cuda.failures import warn_of_substitute
 from ..planner.protocols import Fusing, StateOutputs
 from ..planner.reduction import Reduction
 from ..storage import is_on_gpu
+from ..storage.parts.cache_space import clear_caches
 from ..storage.writing.partfile import PASSES_SUFFIX
 from ..storage.writing.target_sink import writer_bytes
 from ..system.errors import BudgetError, CqsaError, GpuKernelError
@@ -112,6 +113,7 @@ def _check_passes(
             placement = device_for(request, checked)
         place(checked, placement)
         if on_cpu and checked.gpus:
+            _abandon([*passes, checked])
             return []
         if not is_last:
             earlier.add(checked, request, in_file=folder is not None)
@@ -122,6 +124,12 @@ def _check_passes(
     if len(passes) > 1:
         _check_given_arrays(request, passes)
     return passes
+
+
+def _abandon(passes: list[Pass]) -> None:
+    """Free the disk space of passes that will not run. Their inputs stay open until the call ends."""
+    for checked in passes:
+        clear_caches(checked.inputs.named.values())
 
 
 def _check_given_arrays(request: Request, passes: list[Pass]) -> None:
@@ -213,6 +221,7 @@ def _plan_on_working_device(request: Request, passes: list[Pass], stack: ExitSta
         if not may_leave_gpu(request, passes[0]):
             raise
         warn_of_substitute(failure, "The CPU")
+    _abandon(passes)
     on_cpu = replace(request, device="cpu").with_state(device_reason="no kernel works on the GPU")
     return _plan_within_budget(on_cpu, check_call(on_cpu, stack), stack)
 
@@ -300,5 +309,6 @@ def _plan_each(passes: list[Pass]) -> _Attempt:
         except BudgetError as refusal:
             refusals.append(refusal)
     if refusals:
+        _abandon(passes)
         return _Attempt([], max(refusals, key=lambda refusal: (refusal.needed_bytes, refusal.needed_host_bytes)))
     return _Attempt(jobs)

@@ -22,14 +22,12 @@ def leave_disk_space(sources: Iterable[Source], folder: str | None, needed_bytes
     """
     stored = [source.innermost for source in sources]
     joined = [source for source in stored if isinstance(source, JoinedInput)]
-    caches = {source.chunk_cache for source in stored if source.chunk_cache is not None}  # inputs may share one
-    caches.update(cache for source in joined for cache in source.chunk_caches())
+    caches = _caches_of(stored)
     if not (caches or joined):
         return
     spare_bytes = _spare_bytes(folder, needed_bytes, caches)
     if spare_bytes is not None and spare_bytes < 0:
-        for cache in caches:
-            cache.clear()
+        clear_caches(stored)
         spare_bytes = _spare_bytes(folder, needed_bytes, caches)
     if spare_bytes is None:
         return
@@ -38,6 +36,22 @@ def leave_disk_space(sources: Iterable[Source], folder: str | None, needed_bytes
         cache.allowance = allowance
     for source in joined:
         source.allowance = allowance
+
+
+def clear_caches(sources: Iterable[Source]) -> None:
+    """Give back the disk space that the caches of ``sources`` have taken. They can still be read."""
+    for cache in _caches_of(source.innermost for source in sources):
+        cache.clear()
+
+
+def _caches_of(stored: Iterable[Source]) -> set[ChunkCache]:
+    caches: set[ChunkCache] = set()  # inputs may share one
+    for source in stored:
+        if isinstance(source, JoinedInput):
+            caches.update(source.chunk_caches())
+        if source.chunk_cache is not None:
+            caches.add(source.chunk_cache)
+    return caches
 
 
 def _spare_bytes(folder: str | None, needed_bytes: int, caches: Iterable[ChunkCache]) -> int | None:

@@ -13,7 +13,7 @@ from support.cases.skipping_cases import verdicts  # noqa: F401
 from support.cases.storage_files import normal, read
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import disk_space
+from cqsa_arrays.calls import disk_space, passes
 from cqsa_arrays.cli import conversion
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.skipping.points import PointPass
@@ -167,3 +167,47 @@ def test_caches_leave_room_for_sorting_before_it_begins(verdicts, monkeypatch): 
     monkeypatch.setattr(disk_space, "leave_disk_space", lambda sources, folder, needed: steps.append(needed))
     cqsa.attention(points, points, points, score=cqsa.gaussian(0.01), device="cpu")
     assert steps == [12345, "sort", 12345]
+
+
+@pytest.mark.parametrize(
+    ("is_elsewhere", "chunk_heads", "copies"), [(False, 1, 1), (False, 2, 1), (True, 1, 0), (True, 2, 1)]
+)
+def test_an_array_on_another_disk_needs_room_only_for_its_unfinished_chunks(
+    is_elsewhere, chunk_heads, copies, monkeypatch
+):
+    x = zarr.create_array("x.zarr", data=X.reshape(2, -1, 64), chunks=(1, 4096, 8))
+    os.mkdir("other")
+    out = zarr.create_array("other/out.zarr", shape=x.shape, dtype=x.dtype, chunks=(chunk_heads, 512, 64))
+    stat = os.stat
+
+    def stat_with_other_disk(path, **keywords):
+        status = stat(path, **keywords)
+        if is_elsewhere and str(path).endswith("other"):
+            return os.stat_result((*status[:2], status.st_dev + 1, *status[3:]))
+        return status
+
+    monkeypatch.setattr(os, "stat", stat_with_other_disk)
+    needed = []
+    monkeypatch.setattr(disk_space, "leave_disk_space", lambda sources, folder, size_bytes: needed.append(size_bytes))
+    cqsa.plan(x, x, x, out=out, device="cpu", options=cqsa.Options(scratch="."))
+    assert sum(needed) == copies * X.nbytes
+
+
+def test_inputs_that_planning_abandons_give_back_the_space_of_their_samples(stored_slabs, monkeypatch):
+    """The results of the first pass do not fit in memory, so the call is checked again with them in files."""
+    points = zarr.create_array("points.zarr", data=np.arange(32768).reshape(-1, 1), chunks=(4096, 1))
+    values = np.tile(X, (4, 1))
+    out = tuple(np.empty(array.shape, "f4") for array in (points, points, values))
+    caches = limit_disk(monkeypatch, 1 << 30)
+    held_bytes = []
+    check_again = passes._with_earlier_in_files
+
+    def listed(*arguments):
+        assert stored_slabs
+        held_bytes.append(sum(cache.max_file_bytes for cache in caches))
+        return check_again(*arguments)
+
+    monkeypatch.setattr(passes, "_with_earlier_in_files", listed)
+    keywords = {"score": cqsa.gaussian(2.0), "mask": cqsa.window(4, 4), "memory": "8MiB", "device": "cpu"}
+    cqsa.attention_backward(points, points, values, values, out=out, **keywords)
+    assert held_bytes == [0]
