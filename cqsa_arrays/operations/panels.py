@@ -11,7 +11,7 @@ from itertools import product
 import numpy as np
 
 from ..kernels.base import KeyBlock
-from ..kernels.cpu.codegen.scores import Variant, uses_row_products, variant_of
+from ..kernels.cpu.codegen.scores import Variant, variant_of
 from ..kernels.cpu.descriptor import Descriptor
 from ..kernels.cpu.driver import Done
 from ..kernels.selection import HOST_TILE_ROWS, computed_tiles
@@ -34,9 +34,7 @@ def score_variant(problem: Problem) -> Variant:
     """Return what the code of the scores of ``problem`` depends on."""
     has_bias = problem.bias is not None
     has_booleans = isinstance(problem.definition.mask, Condition)
-    attention = problem.definition
-    has_row_products = uses_row_products(attention, problem.q.shape[2] * problem.q_heads_per_k, problem.head_dim)
-    return variant_of(problem.compute_dtype, attention, problem.head_dim, has_bias, has_booleans, has_row_products)
+    return variant_of(problem.compute_dtype, problem.definition, problem.head_dim, has_bias, has_booleans)
 
 
 def has_tables(mask: Mask) -> bool:
@@ -51,21 +49,20 @@ def untabulated_rows(mask: Mask) -> int:
 
 def launches(
     queries: InputBlock, blocks: Sequence[KeyBlock], attention: Attention, chunk_rows: int,
-    *, by_rows: bool = False, folds_heads: bool = False, has_row_products: bool = False,
+    *, by_rows: bool = False, folds_heads: bool = False,
 ) -> Iterator[Descriptor]:  # fmt: skip
     """Yield one launch for all pairs. For a computed mask, yield one for each tile of booleans; all heads share it."""
     mask = attention.mask
     tokens = queries.tokens
     q = queries["q"]
     bias = queries.arrays.get("bias")
-    method = by_rows, folds_heads, has_row_products
     if not (isinstance(mask, Condition) and is_computed(mask)):
         booleans = next(iter(queries.masks), None)
-        yield Descriptor(q, tokens.start, blocks, attention, bias, booleans, 0, *method)
+        yield Descriptor(q, tokens.start, blocks, attention, bias, booleans, 0, by_rows, folds_heads)
         return
     arrays = [array[0, 0] for array in queries.masks]
     for block, shown in computed_tiles(mask, tokens, blocks, arrays, chunk_rows=chunk_rows):
-        yield Descriptor(q, tokens.start, [block], attention, bias, shown, block.start, *method)
+        yield Descriptor(q, tokens.start, [block], attention, bias, shown, block.start, by_rows, folds_heads)
 
 
 class PanelKernel(ABC):

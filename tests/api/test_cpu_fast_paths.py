@@ -11,7 +11,6 @@ from support.call_sequences import empty_caches
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu import driver
-from cqsa_arrays.kernels.cpu.codegen import scores as score_code
 from cqsa_arrays.kernels.cpu.tiles import PROBLEM_KEYS_PER_SEGMENT
 from cqsa_arrays.operations.attention import cpu, reduction
 from cqsa_arrays.operations.attention.diagonals import MIN_LINE_ROWS
@@ -40,13 +39,6 @@ def test_the_row_kernel_agrees_with_the_panels(rows, keys, causal):
     mask = cqsa.causal(offset=0) if causal else None
     switched_off = mock.patch.object(cpu, "suits", return_value=False)
     assert_same_but_for_rounding(switched_off, normal(2, rows, 32), k, v, mask=mask)
-
-
-@pytest.mark.parametrize(("rows", "dim", "softcap"), [(1, 37, None), (2, 64, 5.0), (1, 301, 5.0)])
-def test_row_products_agree_with_those_of_panels(rows, dim, softcap):
-    k, v = normal(2, 2, 203, dim, seed=1)
-    switched_off = mock.patch.object(score_code, "suits_row_products", return_value=False)
-    assert_same_but_for_rounding(switched_off, normal(2, rows, dim), k, v, softcap=softcap)
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,6 @@ class Descriptor:
         first_key: int = 0,
         by_rows: bool = False,
         folds_heads: bool = False,
-        has_row_products: bool = False,
     ) -> None:
         batches, heads, rows, head_dim = queries.shape
         dtype = DTYPE_NAMES[queries.dtype]
@@ -87,7 +86,7 @@ class Descriptor:
         self.dtype = dtype
         self.by_rows = by_rows
         self.key_tokens = key_tokens
-        self.variant = variant_of(dtype, attention, head_dim, bias is not None, booleans is not None, has_row_products)
+        self.variant = variant_of(dtype, attention, head_dim, bias is not None, booleans is not None)
         self.start = query_start
         self.shape = (batches, heads, rows, head_dim, value_dim)
         heads_per_key = heads // key_heads

@@ -54,10 +54,8 @@ _PLAIN = Variant()
 
 def require_self_test(dtype: str, by_rows: bool = False, variant: Variant = _PLAIN) -> None:
     """Raise KernelError unless this variant, without a user's formula, compiles and passes. Raises MemoryError."""
-    if variant.steps:
-        variant = variant._replace(steps=())
-    if by_rows and (variant.is_long or variant.has_row_products):  # the row kernel has its own products
-        variant = variant._replace(is_long=False, has_row_products=False)
+    if variant.steps or (by_rows and variant.is_long):
+        variant = variant._replace(steps=(), is_long=variant.is_long and not by_rows)
     failure = failure_of(probe, dtype, by_rows, variant)
     if failure:
         raise KernelError(failure)
@@ -101,9 +99,7 @@ def probe(dtype: str, by_rows: bool, variant: Variant) -> float:
     ``by_rows`` tests the row kernel instead of the panels. The scale, softcap, bandwidth and biases are arbitrary.
     """
     dim = DIM + SEGMENT_DIM if variant.is_long else DIM
-    if variant.has_row_products:
-        dim += DIM + 3  # several vectors, and a remainder
-    rows = 2 if by_rows or variant.has_row_products else ROWS
+    rows = 2 if by_rows else ROWS
     q, k, v, bias = _arrays(dtype, (rows, dim), (KEYS, dim), (KEYS, DIM), (1, KEYS))
     attention = _attention(Causal(KEYS - rows), variant, dim)  # the last row sees all keys
     booleans = bias > -0.5 if variant.has_booleans else np.ones(bias.shape, bool)
@@ -117,7 +113,6 @@ def probe(dtype: str, by_rows: bool, variant: Variant) -> float:
         bias=bias if variant.has_bias else None,
         booleans=booleans if variant.has_booleans else None,
         by_rows=by_rows,
-        has_row_products=variant.has_row_products,
     )
     threads = 1
     without_segments = 0, 0

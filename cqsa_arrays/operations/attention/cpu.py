@@ -17,7 +17,7 @@ from ...kernels.base import StoredBlock, ignore_rows
 from ...kernels.cpu import driver, join, self_test, symmetric
 from ...kernels.cpu.code import address_of, host_tile
 from ...kernels.cpu.codegen.rows import suits
-from ...kernels.cpu.codegen.scores import score_block, uses_row_products, variant_of
+from ...kernels.cpu.codegen.scores import score_block, variant_of
 from ...kernels.cpu.descriptor import DTYPE_NAMES, Descriptor
 from ...kernels.cpu.diagonal_tiles import run_widths
 from ...kernels.cpu.diagonals import DiagonalKernel, run_variant
@@ -119,7 +119,7 @@ class HostAttention(PanelKernel):
 
     def __init__(
         self, dtype: str, shape: tuple[int, int, int], scratch: Sequence[np.ndarray], key_tokens: int, by_rows: bool,
-        *, folded_heads: int = 1, has_row_products: bool = False,
+        folded_heads: int = 1,
     ) -> None:  # fmt: skip
         chunk_rows, *dims = shape
         super().__init__(scratch, chunk_rows)
@@ -127,7 +127,6 @@ class HostAttention(PanelKernel):
         self._key_tokens = key_tokens
         self._by_rows = by_rows
         self._folds_heads = folded_heads > 1
-        self._has_row_products = has_row_products
         rows = chunk_rows * folded_heads
         is_lean = scratch[0].nbytes < self._tile.scratch_bytes(rows, *dims)
         self._max_panels = group_panels(self._tile, *shape) if is_lean else scratch_panels(self._tile, rows, *dims)
@@ -140,9 +139,8 @@ class HostAttention(PanelKernel):
         targets = state["acc"], state["m"], state["l"]
         blocks = [block.key_block for block in part.columns]
         for inputs in launches(
-            part.rows, blocks, part.attention, self.chunk_rows,
-            by_rows=self._by_rows, folds_heads=self._folds_heads, has_row_products=self._has_row_products,
-        ):  # fmt: skip
+            part.rows, blocks, part.attention, self.chunk_rows, by_rows=self._by_rows, folds_heads=self._folds_heads
+        ):
             driver.compute(inputs, targets, len(addresses), step_shape, done, self._max_panels, addresses, stream)
 
     def accumulate_tiles(self, part: Part, state: State) -> None:
@@ -180,15 +178,6 @@ class HostAttention(PanelKernel):
             state[name][...] = array
         part.report(part.rows.tokens)
         return True
-
-
-def panel_kernel(problem: Problem, chunk_rows: int, scratch: Sequence[np.ndarray], needs_panels: bool) -> HostAttention:
-    """Return the kernel for chunks of ``chunk_rows`` queries of a ``problem``."""
-    shape = chunk_rows, problem.head_dim, problem.value_dim
-    return HostAttention(
-        problem.compute_dtype, shape, scratch, problem.key_tokens, by_rows(problem, needs_panels),
-        folded_heads=problem.folded_heads, has_row_products=score_variant(problem).has_row_products,
-    )  # fmt: skip
 
 
 def _segments(blocks: Sequence[InputBlock], keys: int) -> list[list[InputBlock]]:
@@ -250,7 +239,6 @@ class HostWhole:
     attention: Attention
     threads: int
     needs_panels: bool
-    heads_per_key: int  # of the whole call, even if its heads are launched one by one
     size_bytes: int
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
@@ -312,8 +300,7 @@ class HostWhole:
         dtype = DTYPE_NAMES[q.dtype]
         bias = inputs.get("bias")
         booleans = inputs.get("mask1")
-        has_row_products = uses_row_products(attention, rows * self.heads_per_key, head_dim)
-        variant = variant_of(dtype, attention, head_dim, bias is not None, booleans is not None, has_row_products)
+        variant = variant_of(dtype, attention, head_dim, bias is not None, booleans is not None)
         folded = folded_heads(rows, heads // key_heads, mask_by_head=attention.mask.by_head)
         single_rows = _uses_row_kernel(
             dtype, (rows * folded, head_dim, value_dim, keys), attention, is_biased=variant.is_biased,
@@ -321,7 +308,7 @@ class HostWhole:
         )  # fmt: skip
         self_test.require_self_test(dtype, single_rows, variant)  # first, because it remembers a failure to compile
         # The queries, their single block of keys and the booleans all begin at token 0.
-        launch = Descriptor(q, 0, ((0, k, v),), attention, bias, booleans, 0, single_rows, folded > 1, has_row_products)
+        launch = Descriptor(q, 0, ((0, k, v),), attention, bias, booleans, 0, single_rows, folded > 1)
 
         max_panels = 0  # the driver chooses
         if rows * keys * (head_dim + value_dim) > GROUP_PANELS * MAX_ITEM_PRODUCTS:

@@ -171,7 +171,12 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
         diagonals = self.diagonals(problem)
         if diagonals:
             return cpu.DiagonalAttention(problem, diagonals, slots_of("scratch"))
-        return cpu.panel_kernel(problem, sizes.query_chunk, slots_of("scratch"), self.needs_panels)
+        shape = sizes.query_chunk, problem.head_dim, problem.value_dim
+        by_rows = cpu.by_rows(problem, self.needs_panels)
+        scratch = slots_of("scratch")
+        return cpu.HostAttention(
+            problem.compute_dtype, shape, scratch, problem.key_tokens, by_rows, problem.folded_heads
+        )
 
     def max_work(self, inputs: Inputs, attention: Attention) -> tuple[int, int]:
         batch, heads, rows, dim = inputs.q.shape
@@ -197,10 +202,9 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
             if diagonals_for(attention, shapes, value_dim):
                 return None
         dtype = "float64" if q.dtype.itemsize == 8 else "float32"
-        heads_per_key = q.shape[1] // inputs.k.shape[1]
-        folded = folded_heads(q.shape[2], heads_per_key, mask_by_head=mask.by_head)
+        folded = folded_heads(q.shape[2], q.shape[1] // inputs.k.shape[1], mask_by_head=mask.by_head)
         size_bytes = overhead_bytes(dtype, q.shape, value_dim, threads, folded)
-        return cpu.HostWhole(attention, threads, self.needs_panels, heads_per_key, size_bytes)
+        return cpu.HostWhole(attention, threads, self.needs_panels, size_bytes)
 
     def walked_window(self, problem: Problem) -> WalkedWindow | None:
         if problem.grid is None or self.window_obstacle(problem, gpu=True):

@@ -98,7 +98,6 @@ class HostSums:
         self._problem = problem
         self._sizes = sizes
         self._code = Code(problem, keeps_scores)
-        self._variant = score_variant(problem)
         self._item_rows = item_rows(problem, sizes)
         self._scratch = slots_of("scratch")
         self._max_panels = min(GROUP_PANELS, self._item_rows // host_tile(problem.compute_dtype).rows)
@@ -158,6 +157,7 @@ class HostSums:
     def _compute(self, queries: InputBlock, keys: Sequence[InputBlock], attention: Attention, done: Done) -> None:
         """Launch the last queries first, as threads do within a launch: the order of a sum is then always the same."""
         by_tiles = is_computed(attention.mask)
+        folds_heads = self._problem.folded_heads > 1
         if by_tiles:
             launch_rows = HOST_TILE_ROWS
             block_groups: list[Sequence[InputBlock]] = [[block] for block in keys]
@@ -168,10 +168,7 @@ class HostSums:
             rows = queries.part(tokens)
             for blocks in block_groups:
                 key_blocks = [block.key_block for block in blocks]
-                for inputs in launches(
-                    rows, key_blocks, attention, self._sizes.query_chunk,
-                    folds_heads=self._problem.folded_heads > 1, has_row_products=self._variant.has_row_products,
-                ):  # fmt: skip
+                for inputs in launches(rows, key_blocks, attention, self._sizes.query_chunk, folds_heads=folds_heads):
                     self._launch(inputs, rows, blocks, None if by_tiles else done)
             if by_tiles and done:
                 batches, heads = rows["q"].shape[:2]
@@ -235,6 +232,7 @@ class WholeSums(HostSums):
         self._keys = Range(0, problem.query_tokens)
         # A number in place of addresses asks the thread pool for this much scratch.
         self._addresses = host_workspace(problem, sizes)[0].slot_bytes + kept_bytes
+        self._variant = score_variant(problem)
         self.size_bytes = plan_bytes + sizes.threads * kept_bytes
 
     def run(self, inputs: Mapping[str, np.ndarray], outputs: Mapping[str, np.ndarray]) -> None:

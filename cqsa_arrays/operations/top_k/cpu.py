@@ -71,11 +71,8 @@ def load_kernel(problem: Problem, scratch: SearchScratch) -> Code:
     screened = distance if suits_pairs and not by_rows else ""
     load_queue()
     if not by_rows:
-        variant = score_variant(problem)
-        if screened:  # the screen multiplies the vectors that it has put into the panels
-            scored = replace(problem, definition=_by_products(attention))
-            variant = score_variant(scored)._replace(has_row_products=False)
-        address_of(score_block, dtype, variant)
+        scored = replace(problem, definition=_by_products(attention)) if screened else problem
+        address_of(score_block, dtype, score_variant(scored))
     rows_code = address_of(score_rows, dtype, distance or "product") if by_rows else 0
     return Code(address_of(search, dtype, scratch.entry_bits, screened), rows_code, bool(screened))
 
@@ -95,7 +92,6 @@ class HostTopK(PanelKernel):
         self._scratch = scratch
         self._code = load_kernel(problem, scratch)
         self._order = problem.order
-        self._has_row_products = score_variant(problem).has_row_products
         self._folds_heads = folded_heads(problem) > 1
         self._tile = host_tile(problem.compute_dtype)
         score = problem.attention.score
@@ -115,7 +111,7 @@ class HostTopK(PanelKernel):
         for launch_mask in masks:
             for inputs in launches(
                 part.rows, blocks, replace(attention, mask=launch_mask), self.chunk_rows,
-                by_rows=by_rows, folds_heads=self._folds_heads, has_row_products=self._has_row_products,
+                by_rows=by_rows, folds_heads=self._folds_heads,
             ):  # fmt: skip
                 self._search(inputs, state, order_fields, addresses, done if launch_mask is masks[-1] else None)
 

@@ -105,7 +105,6 @@ def test_every_function_compiles_to_code_without_library_calls(dtype, processor)
         [finalize_rows],
         [join_rows],
         [score_block, everything],
-        [score_block, Variant(has_row_products=True)],
         [attend_diagonals],
         [add_run, everything, False, RUN_DIAGONALS],
     ):

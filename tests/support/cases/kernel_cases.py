@@ -112,8 +112,7 @@ def attend(q, k, v, attention, out, lse=None, *, threads, bias=None, booleans=No
     arrays = {"q": q, "k": k, "v": v, "bias": bias, "mask1": booleans}
     inputs = {name: array[(None,) * (4 - array.ndim)] for name, array in arrays.items() if array is not None}
     outputs = {name: array for name, array in (("out", out), ("lse", lse)) if array is not None}
-    heads_per_key = inputs["q"].shape[1] // inputs["k"].shape[1]
-    HostWhole(attention, threads, False, heads_per_key, 0).run(inputs, outputs)
+    HostWhole(attention, threads, False, 0).run(inputs, outputs)
 
 
 class PoisonedKernel:

@@ -18,7 +18,6 @@ from .emitter import Emitter
 from .folding import blended, runs, vector_rows, vectors_of
 from .formula import Steps, formula, program_of, uses_rows
 from .records import CacheBlock, Item, KernelCall, Layer, Panel, Reach
-from .row_products import row_products, suits_row_products
 from .transpose_ir import to_lanes
 from .vector_ir import all_products
 from .visible import apply_mask, find_visible
@@ -33,7 +32,6 @@ class Variant(NamedTuple):
     has_distance_bias: bool = False
     has_bias: bool = False
     has_booleans: bool = False
-    has_row_products: bool = False
 
     @property
     def is_biased(self) -> bool:
@@ -41,14 +39,7 @@ class Variant(NamedTuple):
         return self.has_distance_bias or self.has_bias or self.has_booleans
 
 
-def uses_row_products(attention: Attention, rows_per_key_head: int, head_dim: int) -> bool:
-    """Return whether ``row_products`` computes the products of a problem. All its passes must round them alike."""
-    return suits_row_products(rows_per_key_head, head_dim) and isinstance(attention.score, DotProduct)
-
-
-def variant_of(
-    dtype: str, attention: Attention, head_dim: int, has_bias: bool, has_booleans: bool, has_row_products: bool = False
-) -> Variant:
+def variant_of(dtype: str, attention: Attention, head_dim: int, has_bias: bool, has_booleans: bool) -> Variant:
     """Return the variant of a call."""
     score = attention.score
     if isinstance(score, DotProduct):
@@ -56,8 +47,7 @@ def variant_of(
     else:
         form = DISTANCES if cast("Distance", score).kind == "laplacian" else SQUARES
     steps = () if score.formula is None else program_of(score.node, dtype).steps
-    is_long = head_dim > SEGMENT_DIM
-    return Variant(form, steps, is_long, attention.bias is not None, has_bias, has_booleans, has_row_products)
+    return Variant(form, steps, head_dim > SEGMENT_DIM, attention.bias is not None, has_bias, has_booleans)
 
 
 def score_block(
@@ -81,11 +71,9 @@ def score_block(
         e.leave()
     keys = block.keys + block.offset * block.key_stride
     squares = variant.form in (SQUARES, DISTANCES)
-    if variant.has_row_products:
-        row_products(e, call, item, panel, block, keys)
-    else:
-        arrays = panel.queries, keys, panel.vectors
-        all_products(e, call, block, *arrays, squares=squares, is_long=variant.is_long, prefetches=True)
+    all_products(
+        e, call, block, panel.queries, keys, panel.vectors, squares=squares, is_long=variant.is_long, prefetches=True
+    )
     if variant.form in (CAPPED, DISTANCES) or variant.steps or variant.has_distance_bias:
         _transform(e, call, item, panel, block, variant)
     if variant.has_bias:
