@@ -121,15 +121,18 @@ class HostAttention(PanelKernel):
         self, dtype: str, shape: tuple[int, int, int], scratch: Sequence[np.ndarray], key_tokens: int, by_rows: bool,
         folded_heads: int = 1,
     ) -> None:  # fmt: skip
-        chunk_rows, *dims = shape
+        chunk_rows, head_dim, value_dim = shape
         super().__init__(scratch, chunk_rows)
         self._tile = host_tile(dtype)
         self._key_tokens = key_tokens
         self._by_rows = by_rows
         self._folds_heads = folded_heads > 1
         rows = chunk_rows * folded_heads
-        is_lean = scratch[0].nbytes < self._tile.scratch_bytes(rows, *dims)
-        self._max_panels = group_panels(self._tile, *shape) if is_lean else scratch_panels(self._tile, rows, *dims)
+        is_lean = scratch[0].nbytes < self._tile.scratch_bytes(rows, head_dim, value_dim)
+        if is_lean:
+            self._max_panels = group_panels(self._tile, *shape)
+        else:
+            self._max_panels = scratch_panels(self._tile, rows, head_dim, value_dim)
 
     def compute(
         self, part: Part, state: State, addresses: np.ndarray, done: driver.Done, stream: KeyStream | None = None
