@@ -67,7 +67,7 @@ def test_sizes_are_read(text, size_bytes) -> None:
 
 def test_the_command_takes_them(command) -> None:
     assert command("make made.h5 --tokens 1e2 --heads 2").code == 0
-    assert "/q        1 x 2 x 100 x 64" in command("info made.h5").out
+    assert "/q       1 x 2 x 100 x 64" in command("info made.h5").out
     planned = command("plan made.h5 --memory 1G --host-memory 1Gi --threads 1 --json")
     assert json.loads(planned.out)["budget"]["memory_bytes"] == 1 << 30
     assert command("attend made.h5 -o out.h5 --memory 64M --threads 2 --dtype half --offset 1k").code == 0
