@@ -52,6 +52,8 @@ MIN_SHORT_TILES_PER_LANE = 16
 MAX_MIXED_ELEMENTS = 1 << 19
 # A group gets a copy of the masks of its batch entries, which no budget counts. This many take less than 1 MiB.
 MAX_MIXED_ENTRIES = 2048
+# A launch gives each entry as many records as any has layers. This many take 256 KiB.
+MAX_MIXED_LAYERS = 8192
 
 
 def head_groups(problem: Problem, *, gpu: bool = False) -> list[tuple[int, int]]:
@@ -70,6 +72,8 @@ def head_groups(problem: Problem, *, gpu: bool = False) -> list[tuple[int, int]]
     max_batches = 1 if by_batch and not mixes_masks else problem.batch
     if by_batch and not gpu:
         max_batches = min(max_batches, MAX_MIXED_ENTRIES)
+        if max_batches > 1 and problem.grid is None:
+            max_batches = min(max_batches, ceil_div(MAX_MIXED_LAYERS, len(problem.definition.mask.layers)))
         if is_computed(mask) and problem.grid is None:
             max_batches = min(max_batches, max_tile_entries(problem))
     groups = _whole_key_heads(problem, max_batches)

@@ -1,5 +1,6 @@
 """Large batches of short sequences: right results, and no Python, read or write for each batch entry or head."""
 
+import tracemalloc
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -199,3 +200,23 @@ def test_a_resumed_batch_has_the_bits_of_an_unbroken_one(operation, tmp_path):
     with h5py.File(tmp_path / "out.h5") as resumed, h5py.File(tmp_path / "unbroken.h5") as unbroken:
         assert all(np.array_equal(resumed[name], unbroken[name]) for name in names)
         assert_close(tuple(resumed[name][...] for name in names), formula(operation, arrays, visible), "float32")
+
+
+def test_one_entry_of_many_layers_does_not_exceed_the_budget():
+    """A launch pads the layers of all its batch entries to the same number."""
+    batch, queries, keys, memory = 1500, 64, 128, 3 << 20
+    query_ids = np.tile(np.arange(queries) * 2 // queries, (batch, 1))
+    key_ids = np.tile(np.arange(keys) * 2 // keys, (batch, 1))
+    key_ids[5] = np.arange(keys) % 2
+    arrays = arrays_of(np.random.default_rng(7), batch, 1, 1, queries, keys, dim=2)
+    arguments = {"mask": cqsa.segments(query_ids, key_ids), "memory": memory, "out": np.empty_like(arrays[0])}
+    call("attention", arrays, **arguments)  # loads the kernel
+    tracemalloc.start()
+    try:
+        call("attention", arrays, **arguments)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 1 << 20  # the buffers of the plan are not traced
+    visible = query_ids[:8, None, :, None] == key_ids[:8, None, None]
+    assert_close(arguments["out"][:8], formula("attention", [array[:8] for array in arrays], visible), "float32")

@@ -145,7 +145,8 @@ class Descriptor:
             return self._keep(records.tobytes())
         padded = np.tile(np.frombuffer(_NO_KEYS, np.int64), (mask.shape[0], count, 1))
         padded[np.arange(count) < mask.layer_counts[:, None]] = records
-        return self._keep(padded.tobytes())
+        self._owners.append(padded)
+        return int(padded.ctypes.data)
 
     def _layers_of_grid(self, grid: GridWindow, rows: Range) -> int:
         """Return the address of a ``Layer`` for each line of the window."""
