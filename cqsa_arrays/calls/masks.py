@@ -117,6 +117,9 @@ def with_sorted_differences(mask: Mask, inputs: Inputs) -> Mask:
 
 def _intervals_cost_more(mask: Condition, inputs: Inputs) -> bool:
     """Whether the intervals of the differences in ``mask`` would take more time or memory than they are worth."""
+    # Only a computed mask gets plans for one head at a time. Without these, such an array needs a larger budget.
+    if any(array.shape[1] > 1 for array in inputs.masks):
+        return True
     batch, heads, queries, keys = inputs.lengths.values()
     searches = Condition(mask.node).count(batch, heads)  # one for each entry and head that the tree tells apart
     if searches > _FEW_SEARCHES and queries * keys < _PAIRS_PER_SEARCH:

@@ -130,3 +130,19 @@ def test_many_rows_that_see_few_keys_anyway_get_no_table(monkeypatch):
     assert isinstance(mask_of_batch(near & padding & cqsa.window(20, 20), 2, 1000), Condition)
     assert not isinstance(mask_of_batch(near & padding, 2, 1000), Condition)
     assert not isinstance(mask_of_batch(near & cqsa.window(20, 20), 2, 1000), Condition)
+
+
+@pytest.mark.parametrize(("layout", "key_heads"), [("bhnd", 1), ("bnhd", 16)])
+def test_intervals_do_not_raise_the_least_budget_beside_an_array_for_each_head(layout, key_heads):
+    q, k = (np.zeros((1, heads, 200, 64), "f2") for heads in (16, key_heads))
+    if layout == "bnhd":
+        q, k = (array.swapaxes(1, 2).copy() for array in (q, k))
+
+    def least_budget(positions):
+        mask = window(positions, positions, 25) & np.ones((16, 1, 200), bool)
+        with pytest.raises(cqsa.BudgetError) as refusal:
+            cqsa.plan(q, k, k, mask=mask, layout=layout, memory=1, device="cpu")
+        return refusal.value.needed_bytes
+
+    positions = 3 * np.arange(200)
+    assert least_budget(positions) <= least_budget(np.roll(positions, 1))
