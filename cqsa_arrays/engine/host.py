@@ -13,7 +13,7 @@ import numpy as np
 
 from ..kernels.base import ignore_rows
 from ..planner import Group, Plan
-from ..planner.enumeration import cpu_mixes_masks
+from ..planner.enumeration import cpu_mixes_masks, head_groups
 from ..planner.groups import COLUMNS, distinct_heads
 from ..planner.kernel import InputBlock, Part, QueueingKernel, StreamingKernel
 from ..planner.protocols import Blocked
@@ -79,7 +79,7 @@ class HostResident(Resident):
 
         # Choose how ``accumulate`` calls the kernel. A GPU's plan may have groups of more masks than it takes.
         has_several_masks = problem.attention.mask.count(chosen.batches, chosen.heads) > 1
-        self._mixes_masks = has_several_masks and not cpu_mixes_masks(problem)
+        self._mixes_masks = has_several_masks and not _kernel_takes_group(plan)
         state_bytes = sizes.query_heads * problem.query_tokens * problem.state.row_bytes
         has_few_rows = problem.query_tokens <= MAX_STREAMING_ROWS and state_bytes <= MAX_STREAMING_STATE_BYTES
         can_stream = isinstance(self._kernel, StreamingKernel) and not self._mixes_masks
@@ -206,6 +206,12 @@ class HostResident(Resident):
             tile = Blocked.of(problem.reduction).tile_rows or 1
             tokens &= Range(visible.start // tile * tile, round_up(visible.stop, tile))
         return super()._needed(work, name, tokens)
+
+
+def _kernel_takes_group(plan: Plan) -> bool:
+    """Whether the CPU's kernel gets the different masks of a group together. Those of many entries take memory."""
+    max_entries, _ = head_groups(plan.problem)[0]
+    return cpu_mixes_masks(plan.problem) and plan.chosen.batches <= max_entries
 
 
 def _host_states(plan: Plan, accumulator: np.ndarray | None, file: StateFile | None) -> HostStates:

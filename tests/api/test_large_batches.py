@@ -202,14 +202,20 @@ def test_a_resumed_batch_has_the_bits_of_an_unbroken_one(operation, tmp_path):
         assert_close(tuple(resumed[name][...] for name in names), formula(operation, arrays, visible), "float32")
 
 
-def test_one_entry_of_many_layers_does_not_exceed_the_budget():
-    """A launch pads the layers of all its batch entries to the same number."""
+@pytest.mark.parametrize("planned_for", ["cpu", "gpu"])
+def test_one_entry_of_many_layers_does_not_exceed_the_budget(planned_for, monkeypatch):
+    """A launch pads the layers of all its batch entries to the same number. The CPU may resume the job of a GPU."""
     batch, queries, keys, memory = 1500, 64, 128, 3 << 20
+    if planned_for == "gpu":
+        batch = 600
+        monkeypatch.setattr("cqsa_arrays.planner.enumeration.head_groups", lambda problem, gpu: [(batch, 1)])
     query_ids = np.tile(np.arange(queries) * 2 // queries, (batch, 1))
     key_ids = np.tile(np.arange(keys) * 2 // keys, (batch, 1))
     key_ids[5] = np.arange(keys) % 2
     arrays = arrays_of(np.random.default_rng(7), batch, 1, 1, queries, keys, dim=2)
     arguments = {"mask": cqsa.segments(query_ids, key_ids), "memory": memory, "out": np.empty_like(arrays[0])}
+    if planned_for == "gpu":  # not a whole call
+        arguments["options"] = cqsa.Options(cover="rectangular")
     call("attention", arrays, **arguments)  # loads the kernel
     tracemalloc.start()
     try:
