@@ -5,6 +5,7 @@ They cost no Python for each entry.
 
 import copy
 import pickle
+import tracemalloc
 from collections import Counter
 from functools import reduce
 from operator import and_
@@ -288,3 +289,15 @@ def test_inexact_intervals_of_several_tiles_are_those_of_each_entry():
     intervals = cqsa.segments(query_ids, key_ids).intervals
     assert type(intervals) is EntryLayers
     assert intervals.to_dict() == listed.to_dict()
+
+
+def test_a_call_looks_up_the_scattered_ids_of_few_entries_at_a_time():
+    """No budget counts the temporary arrays."""
+    mask = cqsa.segments(scattered_ids(np.random.default_rng(0), 1000, 128))
+    tracemalloc.start()
+    try:
+        visible.resolved(mask, {"batch": 1000, "head": 1, "query": 128, "key": 128})
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 2 << 20

@@ -12,7 +12,11 @@ from .algebra import per_head
 from .entry_layers import MAX_TABLE_PIECES, EntryLayers, JoinedLayers, entry_slices, of_intervals
 from .joined_tables import running_maximum
 from .patterns import FEW_LAYERS, MAX_LAYERS, MAX_WIDENING, TILE, Integers, Outline, common_segments
+from .segment_ids import Segments
 from .tables import END
+
+# A call looks up about this many ids at a time. Their temporary arrays, which no budget counts, take about 1 MiB.
+MAX_SLICE_TOKENS = 1 << 12
 
 
 class _Runs(NamedTuple):
@@ -45,9 +49,23 @@ def segments_of_entries(query_ids: Integers, key_ids: Integers) -> Outline:
     if runs > MAX_TABLE_PIECES:
         return per_head(lambda entry, _: common_segments(query_ids[entry], key_ids[entry]), batch, 1)
     parts = [_layers(query_ids[some.slice], key_ids[some.slice]) for some in entry_slices(batch, runs)]
+    return _outline(parts, query_ids.shape[1], key_ids.shape[1])
+
+
+def segments_of_tables(segments: Segments, batch: int, queries: int, keys: int) -> Outline:
+    """Return ``segments_of_entries`` for the ids of a condition. An entry has at most ``MAX_SLICE_TOKENS`` tokens."""
+    parts = []
+    for entries in Range(0, batch).split(MAX_SLICE_TOKENS // max(1, queries, keys)):
+        query_ids = segments.queries.of_entries(entries, Range(0, queries))
+        key_ids = segments.keys.of_entries(entries, Range(0, keys))
+        parts.append(_layers(query_ids, key_ids))
+    return _outline(parts, queries, keys)
+
+
+def _outline(parts: list[tuple[JoinedLayers, bool]], queries: int, keys: int) -> Outline:
+    """Join the ``_layers`` of consecutive batch entries."""
     joined = JoinedLayers.concatenated([layers for layers, _ in parts])
     is_exact = all(is_exact for _, is_exact in parts)
-    queries, keys = query_ids.shape[1], key_ids.shape[1]
     return Outline(EntryLayers(joined, (Range(queries, queries + 1), Range(keys, keys + 1))), is_exact)
 
 

@@ -16,7 +16,7 @@ from ..ranges import Range
 from . import algebra
 from .base import Mask
 from .condition import Condition, joined_by, true_runs, windows_in
-from .entry_segments import segments_of_entries
+from .entry_segments import MAX_SLICE_TOKENS, segments_of_tables
 from .grid import GridWindow
 from .intervals import Full, layered, piecewise
 from .patterns import FEW_LAYERS, MAX_LAYERS, NEAR_KEYS, TILE, Integers, Outline, common_segments
@@ -62,11 +62,9 @@ def resolved(mask: Condition, lengths: Mapping[str, int], *, with_differences: b
     batch_count = lengths["batch"] if "batch" in variables else 1
     head_count = lengths["head"] if "head" in variables else 1
     segments = entry_segments_of(node)
-    if segments is not None and batch_count > 1 and max(lengths["query"], lengths["key"]) <= _MAX_TOKENS:
+    if segments is not None and batch_count > 1 and max(lengths["query"], lengths["key"]) <= MAX_SLICE_TOKENS:
         _check_numbers(node, lengths)
-        query_ids = segments.queries.array(lengths, "query")[:, 0]
-        key_ids = segments.keys.array(lengths, "key")[:, 0]
-        intervals, is_exact = segments_of_entries(query_ids, key_ids)
+        intervals, is_exact = segments_of_tables(segments, batch_count, lengths["query"], lengths["key"])
     else:
         intervals, is_exact = algebra.per_head(of_head, batch_count, head_count)
     if not is_exact and windows_in(mask) and not isinstance(mask.intervals, Full):
