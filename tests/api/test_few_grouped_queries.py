@@ -292,13 +292,14 @@ def test_column_sums_copy_keys_at_most_once_in_each_pass(monkeypatch, queries, e
     assert sum(copied) == (0 if dtype == "f4" else (1 + executor) * k.size)
 
 
-@pytest.mark.parametrize("room", [1.5, 2, 3, 5])
+@pytest.mark.parametrize("room", [1.1, 1.2, 1.5])
 def test_a_small_budget_keeps_the_column_sums_of_a_key_head_together(room) -> None:
     """Otherwise each group of heads would read its keys again."""
-    q, k = np.zeros((1, 15, 1, 64), "f2"), np.zeros((1, 3, 20_000, 64), "f2")
-    smallest = smallest_budget(Case([q, k, None, None], {}, np.array(True)), "column_sums")
-    *_, plan = cqsa.column_sums.plan(q, k, device="cpu", memory=int(room * smallest))
-    assert plan.chosen.heads % 5 == 0
+    q, k = np.zeros((1, 15, 1, 1024), "f2"), np.zeros((1, 3, 96, 1024), "f2")
+    options = cqsa.Options(threads=1)
+    smallest = smallest_budget(Case([q, k, None, None], {}, np.array(True)), "column_sums", options=options)
+    *_, plan = cqsa.column_sums.plan(q, k, device="cpu", memory=int(room * smallest), options=options)
+    assert plan.chosen.heads in (5, 10)
 
 
 @pytest.mark.parametrize("queries", [2, 40])

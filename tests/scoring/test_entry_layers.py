@@ -301,3 +301,12 @@ def test_a_call_looks_up_the_scattered_ids_of_few_entries_at_a_time():
     finally:
         tracemalloc.stop()
     assert peak_bytes < 2 << 20
+
+
+def test_a_plan_counts_the_tile_of_all_entries_of_a_group():
+    q = np.zeros((40, 1, 64, 8), "f4")
+    mask = cqsa.segments(scattered_ids(np.random.default_rng(0), 40))
+    chosen = cqsa.plan(q, q, q, mask=mask, device="cpu", options=cqsa.Options(threads=1)).chosen
+    assert chosen.batches == 40
+    [tiles] = (term for term in chosen.terms if term.name == "mask tiles")
+    assert tiles.size_bytes >= 40 * 64 * 64
