@@ -104,10 +104,7 @@ def scored_blocks(
             span_before = first_span.value
             new_spans, _ = _span_at(e, span_keys.value, position.value + count)
             block.span = span_before + new_spans
-            # Prefetch this block's values while it is scored, and the next block's keys while its values are added.
-            block.during_scores.request(e, block.values, value_stride, count, call.value_dim)
-            next_keys = block.keys + count * block.key_stride
-            block.during_values.request(e, next_keys, block.key_stride, BLOCK_KEYS, call.head_dim)
+            _request_prefetches(e, call, block)
             next_key = e.variable(FAR)
             with e.loop(group.size) as index:
                 panel = group.panels[index]
@@ -124,6 +121,20 @@ def scored_blocks(
             position.value = next_position // BLOCK_KEYS * BLOCK_KEYS
         spans, span_keys.value = _span_at(e, span_keys.value, tokens)
         first_span.value += spans
+
+
+def _request_prefetches(e: Emitter, call: KernelCall, block: CacheBlock) -> None:
+    """Emit code that prefetches a block's values while it is scored, and the next block's keys while they are added.
+
+    Without values, the next keys are prefetched while the block is scored.
+    """
+    next_keys = block.keys + block.tokens * block.key_stride
+    block.during_values.request(e, next_keys, block.key_stride, BLOCK_KEYS, call.head_dim)
+    with e.either(call.value_dim != 0) as (with_values, without_values):
+        with with_values:
+            block.during_scores.request(e, block.values, block.value_stride, block.tokens, call.value_dim)
+        with without_values:
+            block.during_scores.request(e, next_keys, block.key_stride, BLOCK_KEYS, call.head_dim)
 
 
 @contextmanager
