@@ -33,7 +33,7 @@ def assert_same_but_for_rounding(switched_off, q, k, v, **keywords):
     assert 0 < np.linalg.norm(fast - general) <= 2e-6 * np.linalg.norm(general)
 
 
-@pytest.mark.parametrize(("rows", "keys", "causal"), [(3, 500, False), (200, 20, True)], ids=["few rows", "few keys"])
+@pytest.mark.parametrize(("rows", "keys", "causal"), [(3, 500, False), (12, 20, True)], ids=["few rows", "few keys"])
 def test_the_row_kernel_agrees_with_the_panels(rows, keys, causal):
     k, v = normal(2, 2, keys, 32, seed=1)
     mask = cqsa.causal(offset=0) if causal else None

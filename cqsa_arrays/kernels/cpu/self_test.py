@@ -40,10 +40,10 @@ from .symmetric import SymmetricKernel
 from .tiles import CAPPED, DISTANCES, SEGMENT_DIM, SPAN_KEYS, SQUARES, SYMMETRIC_TILE_TOKENS, symmetric_sizes
 
 TOLERANCES = {"float32": 1e-4, "float64": 1e-12}
-# More than one panel of rows and one span of keys, each with a remainder. The row kernel needs whole vectors.
+# More than one panel of rows and one span of keys, each with a remainder, and likewise more than one vector.
 ROWS = 53
 KEYS = SPAN_KEYS + 101
-DIM = 16
+DIM = 19
 # Three tiles, the last incomplete, and a value dimension that needs register tiles of every size.
 SYMMETRIC_TOKENS = 2 * SYMMETRIC_TILE_TOKENS + 53
 SYMMETRIC_DIM = 11
@@ -136,7 +136,7 @@ def diagonal_probe(dtype: str, variant: Variant, has_factors: bool, width: int) 
 
     It is computed a second time with padding and segments, which take other branches of the same code.
     """
-    dim = DIM + 3 + (SEGMENT_DIM if variant.is_long else 0)
+    dim = DIM + (SEGMENT_DIM if variant.is_long else 0)
     grid = GridWindow(GRID, before=(1, 1, width // 2), after=(0, 1, (width - 1) // 2), wraps=(True, False, False))
     q, k, v, bias = _arrays(dtype, (grid.cells, dim), (grid.cells, dim), (grid.cells, 2), (1, grid.cells))
     attention = _attention(grid, variant, dim)

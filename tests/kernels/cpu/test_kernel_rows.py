@@ -19,7 +19,7 @@ DTYPES = "float32", "float64"
 def test_any_shape_is_exact(data) -> None:
     dtype, rows = data.draw(st.sampled_from(DTYPES)), data.draw(st.integers(1, 60))
     tokens = data.draw(st.sampled_from([1, 7, STEP_KEYS, STEP_KEYS + 1, 100, 331]))
-    dims = data.draw(st.sampled_from([(16, 16), (64, 64), (80, 144), (256, 16), (16, 0)]))
+    dims = data.draw(st.sampled_from([(16, 16), (64, 64), (80, 144), (256, 16), (16, 0), (17, 31), (79, 145), (21, 0)]))
     diagonal = data.draw(st.sampled_from([FULL, 0, -3, 40, 90]))
     rng = np.random.default_rng(data.draw(st.integers(0, 999)))
     queries, keys, values = (
@@ -50,6 +50,25 @@ def test_a_row_has_the_same_bits_alone_and_beside_others(dtype) -> None:
             alone = run_fast(queries[:, :, row : row + 1], row, blocks_of(keys, values), **case)
             for field in FIELDS:
                 assert np.array_equal(getattr(alone, field)[0, 0, 0], getattr(together, field)[0, 0, row], True)
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("dim", [17, 22, 31])
+def test_columns_that_two_vectors_share_count_once_and_neighbours_not_at_all(dtype, dim) -> None:
+    """The last vector of a row overlaps the one before it. NaN lies between the rows, and -inf in each column once."""
+    rng = np.random.default_rng(3)
+    padded = [normal(rng, 1, 1, n, dim + 2, dtype=dtype) for n in (3, 70, 70)]
+    for array in padded:
+        array[..., [0, -1]] = np.nan
+    queries, keys, values = (array[..., 1:-1] for array in padded)
+    queries[...] = abs(queries)
+    keys[0, 0, np.arange(dim), np.arange(dim)] = -np.inf  # these keys get the weight 0, and 0 * -inf would be NaN
+    case = {"diagonal": FULL, "scale": 0.2}
+    state = None
+    for block in blocks_of(keys, values, [40]):
+        state = run_fast(queries, 0, [block], state=state, by_rows=True, **case)
+    out, _ = exact(queries, 0, blocks_of(keys[:, :, dim:], values[:, :, dim:]), **case)
+    assert relative_error(state.output(), out) <= TOLERANCE[dtype]
 
 
 def test_tiny_values_keep_their_digits() -> None:

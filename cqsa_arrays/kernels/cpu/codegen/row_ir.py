@@ -26,7 +26,7 @@ SUMS = 8
 class Step(Record):
     """At most ``STEP_KEYS`` keys. Unless ``ahead`` is 0, the keys that many tokens further on are prefetched.
 
-    Both dimensions are multiples of the number of lanes. All weights are multiplied by ``unit``.
+    All weights are multiplied by ``unit``.
     """
 
     keys = Field(POINTER)
@@ -43,13 +43,27 @@ class Step(Record):
     biases = Field(POINTER)
 
 
+def vector_start(e: Emitter, column: Value, dim: Value) -> Value:
+    """Emit the first column of the vector that covers a row of ``dim`` columns from ``column`` on.
+
+    The last vector of a row ends with the row, so that nothing beyond it is touched. It may overlap the one before.
+    """
+    return e.minimum(column, dim - e.lanes)
+
+
+def new_lanes(e: Emitter, column: Value, dim: Value) -> Value:
+    """Emit a mask of the lanes of that vector which the vector before it does not have."""
+    return ~e.below(column - vector_start(e, column, dim))
+
+
 def sum_bytes(e: Emitter, value_dim: Value) -> tuple[Value, Value]:
     """Emit the offset of the low-order parts within the sums of a row, and the total size of these sums.
 
-    The sums are float64: a vector for the weights, then ``value_dim`` weighted values. Only float64 arithmetic has
+    The sums are float64: a vector for the weights, then one for each vector of the values. Only float64 arithmetic has
     low-order parts.
     """
-    size = (value_dim + e.lanes) * 8
+    whole_vectors = (value_dim + (e.lanes - 1)) & -e.lanes
+    size = (whole_vectors + e.lanes) * 8
     return size, size * (e.itemsize // 4)
 
 
@@ -92,8 +106,9 @@ def add_step(e: Emitter, step: Step, queries: Value, tops: Value, sums: Value, *
     for start, stop, vectors in ((e.value(0), grouped_columns, SUMS // rows), (grouped_columns, value_dim, 1)):
         with e.range(start, stop, vectors * e.lanes) as d:  # taking many vectors at once reads memory in order
             totals = [[e.variable(0, e.vector) for _ in range(vectors)] for _ in range(rows)]
+            columns = values + vector_start(e, d, value_dim) * e.itemsize
             with e.loop(count) as i:
-                first = values + d * e.itemsize + i * stride
+                first = columns + i * stride
                 with e.when(ahead != 0):
                     for line in range(0, vectors * e.lanes * e.itemsize, LINE_BYTES):
                         e.prefetch(first + ahead + line)
@@ -146,10 +161,13 @@ def _scores(e: Emitter, step: Step, queries: Value, scores: list[Value], biased:
 def _products(e: Emitter, step: Step, queries: Value, pointers: list[Value], rows: int) -> list[Value]:
     """Emit, for each row and then each key, a vector whose lanes add up to their dot product."""
     totals = [[e.variable(0, e.vector) for _ in pointers] for _ in range(rows)]
-    row_bytes = step.head_dim * e.itemsize
+    head_dim = step.head_dim
+    row_bytes = head_dim * e.itemsize
     ahead = step.ahead * step.key_stride
     vector_bytes = e.lanes * e.itemsize
-    with e.loop(row_bytes, vector_bytes) as offset:
+
+    def add_products(offset: Value, lanes: Value | None = None) -> None:
+        """Emit code that multiplies the vectors at ``offset``, in all lanes or only in these."""
         with e.when(ahead != 0):  # prefetch in memory order, if keys are contiguous
             for line in range(0, len(pointers) * vector_bytes, LINE_BYTES):
                 e.prefetch(pointers[0] + ahead + offset * len(pointers) + line)
@@ -157,7 +175,14 @@ def _products(e: Emitter, step: Step, queries: Value, pointers: list[Value], row
         for row in range(rows):
             query = (queries + row_bytes * row + offset).load(e.vector)
             for key, total in zip(keys, totals[row], strict=True):
-                total.value = e.fma(query, key, total.value)
+                added = e.fma(query, key, total.value)
+                total.value = added if lanes is None else e.where(lanes, added, total.value)
+
+    tail = head_dim & -e.lanes
+    with e.loop(tail * e.itemsize, vector_bytes) as offset:
+        add_products(offset)
+    with e.when(tail < head_dim):
+        add_products(vector_start(e, tail, head_dim) * e.itemsize, new_lanes(e, tail, head_dim))
     return [total.value for row_totals in totals for total in row_totals]
 
 

@@ -1,4 +1,4 @@
-"""The row kernel: attention for few rows or few keys, as fast as the arithmetic or the memory allows.
+"""The row kernel: attention for few rows, as fast as the arithmetic or the memory allows.
 
 Other problems are computed in panels, whose lanes are rows. Panels transpose queries and results and copy values, and
 few rows would leave their lanes empty. Here lanes are coordinates, and rows are computed one by one, or in pairs if
@@ -18,22 +18,21 @@ from . import wide
 from .emitter import Emitter
 from .folding import place_of, row_of
 from .records import AttentionCall, CacheBlock, Item, attention_item, key_blocks
-from .row_ir import STEP_KEYS, Step, add_step, read_biases, sum_bytes
+from .row_ir import STEP_KEYS, Step, add_step, new_lanes, read_biases, sum_bytes, vector_start
 from .totals import Factors, merge_weights, merged_acc
 from .visible import bounds, piece_of
 from .work_queue import Work
 
-# With both more rows and more keys than these, panels are faster.
-MAX_ROWS = 8
-MAX_KEYS = 32
+# A panel is faster once the rows fill over half of a vector, or over a quarter if the head dimension is at most
+# SHORT_DIM.
+SHORT_DIM = 16
+# With longer dimensions and this few keys, more rows are faster one by one, because a panel must transpose them.
+FEW_KEYS = 32
+MAX_ROWS_OF_FEW_KEYS = 16
 # Rows with biases or booleans are computed one by one, not in pairs. From LONG_DIM on, that is still faster than a
 # panel for rows that fill half of a vector.
 MAX_BIASED_ROWS = 2
 LONG_DIM = 64
-# From MANY_KEYS on, a panel is faster once the rows fill over half of a vector, or over a quarter if the head dimension
-# is at most SHORT_DIM.
-MANY_KEYS = 1 << 16
-SHORT_DIM = 16
 # More than MEMORY_KEYS keys do not fit a cache, and are prefetched KEYS_AHEAD keys ahead. Processors do not prefetch
 # across pages.
 MEMORY_KEYS = 4096
@@ -47,26 +46,23 @@ class Interval(Record):
 
 
 def suits(dtype: str, rows: int, head_dim: int, value_dim: int, key_tokens: int, biased: bool = False) -> bool:
-    """Return whether ``attend_rows`` should compute a dot-product problem: few rows or keys, and whole vectors."""
-    if biased and rows > MAX_BIASED_ROWS and (head_dim < LONG_DIM or rows > host_tile(dtype).lanes // 2):
-        return False
-    if key_tokens >= MANY_KEYS:
-        max_rows = host_tile(dtype).lanes // (2 if head_dim > SHORT_DIM else 4)
-        is_few = rows <= max_rows or rows == 1
-    else:
-        is_few = 0 < key_tokens <= MAX_KEYS or rows <= MAX_ROWS
-    if not is_few:
-        return False
+    """Return whether ``attend_rows`` can compute a dot-product problem, and is faster than panels."""
     lanes = host_tile(dtype).lanes
-    return head_dim % lanes == 0 and value_dim % lanes == 0
+    if head_dim < lanes or 0 < value_dim < lanes:
+        return False
+    if biased and rows > MAX_BIASED_ROWS and (head_dim < LONG_DIM or rows > lanes // 2):
+        return False
+    if head_dim <= SHORT_DIM:
+        return rows <= max(1, lanes // 4)
+    return rows <= lanes // 2 or (0 < key_tokens <= FEW_KEYS and rows <= MAX_ROWS_OF_FEW_KEYS)
 
 
 def attend_rows(e: Emitter, call: AttentionCall, work: Work, biased: bool) -> None:
     """Emit the function that computes one work item, like ``attend_panels``.
 
-    Scores are dot products, and both dimensions are whole vectors. The sums of each ``STEP_KEYS`` keys are added up in
-    float64, together with their rounding errors. Keys outside a row's intervals are not read. Only the ``biased``
-    version reads biases and booleans.
+    Scores are dot products. A query fills at least one vector, and so does a value, if there are any. The sums of each
+    ``STEP_KEYS`` keys are added up in float64, together with their rounding errors. Keys outside a row's intervals are
+    not read. Only the ``biased`` version reads biases and booleans.
 
     The scratch holds the scaled queries, and then their sums. ``tops`` has the largest score of each row.
     """
@@ -92,7 +88,8 @@ def attend_rows(e: Emitter, call: AttentionCall, work: Work, biased: bool) -> No
         with e.loop(count) as row:
             query = row_of(e, call, item, call.queries, first + row)
             packed = queries + row * query_bytes
-            with e.loop(query_bytes, e.lanes * e.itemsize) as offset:
+            with e.loop(call.head_dim, e.lanes) as d:
+                offset = vector_start(e, d, call.head_dim) * e.itemsize
                 target = packed + offset
                 scaled = (query + offset).load(e.vector).astype(F64) * scale
                 target.store(scaled.astype(e.scalar))
@@ -189,11 +186,13 @@ def _write_rows(
         has_state = call.normalizer.data.is_set
         with e.range(0, call.value_dim, e.lanes) as d:
             high = sums + row * row_bytes + (d + e.lanes) * 8
-            target = out + d * e.itemsize
+            target = out + vector_start(e, d, call.value_dim) * e.itemsize
             total = wide.load_sum(e, high, high + low_offset)
             with e.either(has_state) as (state, output):
                 with state:
-                    target.store(merged_acc(e, target.load(e.vector), total, row_factors))
+                    old = target.load(e.vector)
+                    merged = merged_acc(e, old, total, row_factors)
+                    target.store(e.where(new_lanes(e, d, call.value_dim), merged, old))
                 with output:
                     saw_no_key = row_factors.new < 0
                     mean = (total * row_factors.new).astype(e.scalar) / row_factors.normalizer
