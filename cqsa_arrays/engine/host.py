@@ -75,7 +75,8 @@ class HostResident(Resident):
         # Read ahead into at most half of the unused budget: the page cache counts against a control group's limit,
         # which may be little more than the budget.
         unused_bytes = plan.budget.memory_bytes - plan.memory_bytes
-        self.read_ahead_bytes = max(0, min(READ_AHEAD_BYTES, unused_bytes // 2))
+        distance_bytes = max(0, min(READ_AHEAD_BYTES, unused_bytes // 2))
+        self.read_ahead_bytes = distance_bytes if problem.on_disk_bytes else None
 
         # Choose how ``accumulate`` calls the kernel. A GPU's plan may have groups of more masks than it takes.
         has_several_masks = problem.attention.mask.count(chosen.batches, chosen.heads) > 1

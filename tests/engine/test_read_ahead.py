@@ -7,8 +7,10 @@ import time
 from concurrent.futures import Future
 from itertools import count
 
+import numpy as np
 import pytest
 
+import cqsa_arrays as cqsa
 from cqsa_arrays.cover import Step
 from cqsa_arrays.engine import ahead
 from cqsa_arrays.engine.ahead import MAX_STEPS, ReadAhead
@@ -134,3 +136,15 @@ def test_read_ahead_neither_requests_nor_counts_resident_blocks() -> None:
     operands = Held(10)
     ReadAhead(works(12), operands.of, 30).request()
     assert operands.asked == [5, 6, 7]
+
+
+def test_only_inputs_on_disk_are_read_ahead(monkeypatch, tmp_path) -> None:
+    requests = []
+    monkeypatch.setattr(ReadAhead, "_prefetch", lambda _, wanted: requests.append(wanted))
+    x = np.random.default_rng(0).standard_normal((300, 8)).astype("f2")
+    np.save(tmp_path / "x.npy", x)
+    options = cqsa.Options(chunks=7)
+    cqsa.attention(x, x, x, device="cpu", options=options)
+    assert not requests
+    cqsa.attention(x, np.load(tmp_path / "x.npy", mmap_mode="r"), x, device="cpu", options=options)
+    assert requests
