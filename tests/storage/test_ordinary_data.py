@@ -134,7 +134,7 @@ def test_extreme_bandwidths_need_float64():
 def test_any_block_of_a_fortran_array(layout):
     array = normal((2, 3, 50_000, 2))
     in_npy("x", np.asfortranarray(array if layout == "bhnd" else array.swapaxes(1, 2)))
-    for given in (cqsa.open("x.npy"), np.load("x.npy", mmap_mode="r")):
+    for given in (cqsa.open("x.npy"), np.load("x.npy", mmap_mode="r"), np.load("x.npy")):
         with closing(as_source(given, "k", layout)) as source:
             assert np.array_equal(read(source), array)
             block = Range(1, 2), Range(1, 3), Range(77, 9000)

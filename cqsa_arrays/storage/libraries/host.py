@@ -56,7 +56,11 @@ class HostSource(MemorySource):
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._label)
         block = self.array[batch.slice, heads.slice, tokens.slice]
-        copy_elements(out, block)
+        if _has_fortran_order(block):  # each head would take a pass over the memory of all, unless that stays cached
+            for rows in Range(0, len(tokens)).split(block_rows(block[:, :, 0].nbytes)):
+                copy_elements(out[:, :, rows.slice], block[:, :, rows.slice])
+        else:
+            copy_elements(out, block)
         self.bytes_read += block.nbytes
 
     def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
@@ -78,6 +82,12 @@ class HostSource(MemorySource):
     def overlaps(self, array: np.ndarray) -> bool:
         owned = self.array, *self.copied_from
         return isinstance(array, np.ndarray) and any(share_elements(own, array) for own in owned)
+
+
+def _has_fortran_order(block: np.ndarray) -> bool:
+    """Whether the heads or batch entries of a block lie between its tokens, and these between its coordinates."""
+    _, _, token_stride, column_stride = map(abs, block.strides)
+    return block.size > 0 and block.itemsize < token_stride < column_stride
 
 
 class MappedInput(Source):
