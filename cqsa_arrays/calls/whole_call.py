@@ -293,7 +293,7 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
             steps = []
             inputs = {name: key for name, key in inputs.items() if key in sources}  # only the caller's
         steps.append(WholeStep.of(kernel, inputs, checked.outputs))
-        kernel_bytes = max(kernel_bytes, kernel.size_bytes)  # the passes run one after the other
+        kernel_bytes = max(kernel_bytes, _needed_bytes(kernel, checked))  # the passes run one after the other
 
     dtype = _compute_dtype(passes[0])
     copies = [source for key, source in sources.items() if key.is_copy]
@@ -321,6 +321,14 @@ def plan_whole(passes: Sequence[Pass]) -> tuple[WholeCall, dict[InputKey, TokenS
         has_unknown_cost=not gpus and Blocked.of(request.reduction).has_unknown_cost,
     ).with_steps(steps)
     return None if call is None else (call, sources)
+
+
+def _needed_bytes(kernel: WholeKernel, checked: Pass) -> int:
+    """Return the memory of the kernel of a pass. A new result in the type of the arithmetic holds its accumulator."""
+    accumulator_bytes = getattr(kernel, "accumulator_bytes", 0)
+    if accumulator_bytes and checked.request.out is None and checked.outputs[0].dtype == _compute_dtype(checked):
+        return kernel.size_bytes - accumulator_bytes
+    return kernel.size_bytes
 
 
 def _may_run_long(checked: Pass, threads: int) -> bool:

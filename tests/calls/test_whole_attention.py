@@ -63,6 +63,19 @@ def test_vectors_mixed_ranks_and_batch_axes(shapes) -> None:
     assert_same_both_ways(cqsa.log_sum_exp, q, k, device="cpu")
 
 
+def test_a_result_that_holds_the_accumulator_is_counted_once() -> None:
+    rng = np.random.default_rng(0)
+    q, k, v = (rng.standard_normal((8, 2, *shape), "f4") for shape in ((1024, 4), (4, 4), (4, 256)))
+    result_bytes = 16 << 20
+    keywords = {"device": "cpu", "memory": result_bytes + (8 << 20), "options": cqsa.Options(threads=1)}
+    assert_same_both_ways(cqsa.attention, q, k, v, **keywords)
+    assert cqsa.plan(q, k, v, **keywords).reason == "the whole problem fits the budget"
+    strided_out = np.empty((8, 2, 256, 1024), "f4").mT
+    for needs_accumulator in ({"dtype": "f2"}, {"out": strided_out, "memory": 8 << 20}):
+        with as_whole(), pytest.raises(PlannedError):
+            cqsa.attention(q, k, v, **(keywords | needs_accumulator))
+
+
 @pytest.mark.parametrize("rows", [1, 383, 385, 769, 2000])
 def test_groups_of_rows_of_every_size_with_special_values(rows) -> None:
     q, k, v = np.random.default_rng(rows).standard_normal((3, 2, rows, 8), "f4")

@@ -236,13 +236,15 @@ class SymmetricAttention:
 class HostWhole:
     """The ``WholeKernel`` of attention on the CPU: one launch in the thread pool's scratch, and without a state.
 
-    ``run`` raises KernelError if the kernel does not compile or fails its self-test.
+    Of its ``size_bytes``, it needs the ``accumulator_bytes`` only if it cannot compute in the result. ``run`` raises
+    KernelError if the kernel does not compile or fails its self-test.
     """
 
     attention: Attention
     threads: int
     needs_panels: bool
     size_bytes: int
+    accumulator_bytes: int
 
     def run(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
         q = inputs["q"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
@@ -204,7 +205,8 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
         dtype = "float64" if q.dtype.itemsize == 8 else "float32"
         folded = folded_heads(q.shape[2], q.shape[1] // inputs.k.shape[1], mask_by_head=mask.by_head)
         size_bytes = overhead_bytes(dtype, q.shape, value_dim, threads, folded)
-        return cpu.HostWhole(attention, threads, self.needs_panels, size_bytes)
+        accumulator_bytes = math.prod(q.shape[:3]) * value_dim * (8 if dtype == "float64" else 4)
+        return cpu.HostWhole(attention, threads, self.needs_panels, size_bytes, accumulator_bytes)
 
     def walked_window(self, problem: Problem) -> WalkedWindow | None:
         if problem.grid is None or self.window_obstacle(problem, gpu=True):

@@ -112,7 +112,7 @@ def attend(q, k, v, attention, out, lse=None, *, threads, bias=None, booleans=No
     arrays = {"q": q, "k": k, "v": v, "bias": bias, "mask1": booleans}
     inputs = {name: array[(None,) * (4 - array.ndim)] for name, array in arrays.items() if array is not None}
     outputs = {name: array for name, array in (("out", out), ("lse", lse)) if array is not None}
-    HostWhole(attention, threads, False, 0).run(inputs, outputs)
+    HostWhole(attention, threads, False, 0, 0).run(inputs, outputs)
 
 
 class PoisonedKernel:
