@@ -20,8 +20,7 @@ from ..scoring.ranges import Range
 from ..storage import LazyArray, as_source
 from ..storage.grids.column import CellColumn
 from ..system.errors import ArgumentError
-from ..version import __version__
-from .masks import with_sorted_differences
+from .masks import gives_differences, with_sorted_differences
 from .request import Request, unfinished_job
 
 _TILE_ROWS = 64
@@ -70,14 +69,14 @@ def adopt_mask(record: JobRecord, given: Mask, causal: bool, mask: Mask, inputs:
 
 
 def condition_of_earlier_call(request: Request, mask: Mask, inputs: Inputs) -> Mask:
-    """Return ``mask`` in the form that an unfinished call of several passes has recorded, for a pass without a record.
+    """Return ``mask`` in the form that the unfinished job, or call of several passes, has recorded.
 
-    The same holds for a pass that this release has begun for such a call.
+    Its windows over sorted positions are conditions if an earlier release began it, or if its budget was small.
     """
-    if not request.options.durable or request.options.restart:
+    if not request.options.durable or request.options.restart or not gives_differences(request):
         return mask
-    call = unfinished_passes(request.state.call_out or os.fspath(request.out))
-    if call is None or call.package == __version__:
+    call = unfinished_passes(request.state.call_out or os.fspath(request.out)) or unfinished_job(request)
+    if call is None:
         return mask
     try:
         stored = Mask.from_dict(call.problem.get("mask"))

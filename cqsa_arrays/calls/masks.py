@@ -86,10 +86,13 @@ def with_arrays(argument: Any, change: Callable[[Any], Any]) -> Mask:
     return mask.with_arrays(lambda given: replace(given, array=change(given.array)))
 
 
-def resolve_mask(causal: bool, mask: Mask, inputs: Inputs, *, for_diagonals: bool = False) -> Mask:
+def resolve_mask(
+    causal: bool, mask: Mask, inputs: Inputs, *, for_diagonals: bool = False, computes_differences: bool = False
+) -> Mask:
     """Return the mask for these ``inputs``, with each array replaced by its number. Raises ArgumentError.
 
     ``for_diagonals``: it has a window in a grid, and its other parts get the forms of the diagonal kernel.
+    ``computes_differences``: its windows over sorted positions stay conditions.
     """
     causal = checked_flag(causal, "causal", "For an offset pass mask=cqsa.causal(offset=...).")
     check_sizes(mask, inputs)
@@ -98,7 +101,14 @@ def resolve_mask(causal: bool, mask: Mask, inputs: Inputs, *, for_diagonals: boo
         mask = resolve(mask.with_arrays(mask.arrays.index), inputs.lengths)
     if causal and isinstance(mask, HeadMasks):
         return mask.with_causal
-    return with_sorted_differences(mask & Causal() if causal else mask, inputs)
+    if causal:
+        mask = mask & Causal()
+    return mask if computes_differences else with_sorted_differences(mask, inputs)
+
+
+def gives_differences(request: Request) -> bool:
+    """Whether the mask of a request whose inputs are open may have a window over sorted positions."""
+    return isinstance(request.mask, Condition) and has_differences(request.mask.node)
 
 
 def with_sorted_differences(mask: Mask, inputs: Inputs) -> Mask:
@@ -117,9 +127,6 @@ def with_sorted_differences(mask: Mask, inputs: Inputs) -> Mask:
 
 def _intervals_cost_more(mask: Condition, inputs: Inputs) -> bool:
     """Whether the intervals of the differences in ``mask`` would take more time or memory than they are worth."""
-    # Only a computed mask gets plans for one head at a time. Without these, such an array needs a larger budget.
-    if any(array.shape[1] > 1 for array in inputs.masks):
-        return True
     batch, heads, queries, keys = inputs.lengths.values()
     searches = Condition(mask.node).count(batch, heads)  # one for each entry and head that the tree tells apart
     if searches > _FEW_SEARCHES and queries * keys < _PAIRS_PER_SEARCH:

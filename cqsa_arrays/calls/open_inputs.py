@@ -283,7 +283,10 @@ def _open_pairs(
         }
         inputs = inputs.updated(bias=bias, **sources)
         check_patches(request, inputs)
-    resolved = masks.resolve_mask(request.causal, mask, inputs, for_diagonals=for_diagonals)
+    computes_differences = request.state.computes_differences
+    resolved = masks.resolve_mask(
+        request.causal, mask, inputs, for_diagonals=for_diagonals, computes_differences=computes_differences
+    )
     if record is not None:
         resolved, inputs = adopt_mask(record, mask, request.causal, resolved, inputs)
     elif request.mask is not None:

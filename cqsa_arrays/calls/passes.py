@@ -21,10 +21,11 @@ from ..system.gpu_scope import is_cupy
 from ..system.units import format_bytes, parse_bytes
 from ..system.wording import Choice
 from .destinations import gpu_of_results
+from .masks import gives_differences
 from .out_arrays import check_arrays, disk_targets, dtype_of, given_arrays
 from .placement import Placement, device_for, may_leave_gpu, place
 from .prepare import check_pass, checked_request, plan_pass
-from .request import Job, Pass, Pending, Request
+from .request import Job, Pass, Pending, Request, is_begun
 
 logger = logging.getLogger("cqsa_arrays")
 # The output file that a refusal proposes.
@@ -173,9 +174,23 @@ def _computed_targets(request: Request, targets: Sequence[Any]) -> tuple[Any, ..
 def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[Job]:
     """Return the job of each of the ``passes`` of ``request``. Raises the BudgetError of the one that needs most."""
     attempt = _plan_on_working_device(request, passes, stack)
+    if attempt.refusal is not None and gives_differences(passes[-1].request) and not is_begun(request):
+        attempt = _plan_with_conditions(request, stack, attempt.refusal)
     if attempt.refusal is not None:
         raise _with_advice(attempt.refusal, request, passes) from None
     return attempt.jobs
+
+
+def _plan_with_conditions(request: Request, stack: ExitStack, refusal: BudgetError) -> _Attempt:
+    """Plan windows over sorted positions as conditions, after the ``refusal`` of their intervals.
+
+    Conditions are slower, but have smaller plans, and a budget that was enough for version 0.9.0 must stay enough.
+    """
+    request = request.with_state(computes_differences=True)
+    attempt = _plan_on_working_device(request, check_call(request, stack), stack)
+    if attempt.refusal is None or 0 < attempt.refusal.needed_bytes < refusal.needed_bytes:
+        return attempt
+    return _Attempt([], refusal)
 
 
 def _with_advice(error: BudgetError, request: Request, passes: list[Pass]) -> BudgetError:

@@ -1,4 +1,4 @@
-"""The smallest budgets of commit 2f2028e are still enough on a GPU."""
+"""The smallest budgets of commit 2f2028e, and of later releases, are still enough on a GPU."""
 
 import numpy as np
 import pytest
@@ -27,3 +27,10 @@ def test_a_computed_mask():
     x = normal(400, 8, dtype="f2", seed=0)
     out = cqsa.attention(x, x, x, mask=cqsa.visible(strided), memory=34816, device="cuda:0")
     assert_close(out, dense(*[x.astype("f8")] * 3, strided(*np.ogrid[:400, :400])), 3e-3)
+
+
+def test_a_window_over_sorted_positions():
+    position = cqsa.table(3 * np.arange(1000))
+    mask = cqsa.visible(lambda query, key: abs(position[query] - position[key]) < 50)
+    q, k = np.zeros((2, 8, 1000, 64), "f2"), np.zeros((2, 1, 1000, 64), "f2")
+    assert cqsa.plan(q, k, k, mask=mask, memory=716_800, device="cuda:0").memory_bytes <= 716_800  # that of 0.9.0

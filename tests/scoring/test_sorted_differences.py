@@ -1,7 +1,10 @@
 """Conditions on a difference of positions become intervals if the keys are sorted, and keep their pairs in any case."""
 
 from collections import Counter
+from dataclasses import replace
+from functools import partial
 
+import h5py
 import numpy as np
 import pytest
 from support.cases.dense import assert_close, dense
@@ -146,3 +149,40 @@ def test_intervals_do_not_raise_the_least_budget_beside_an_array_for_each_head(l
 
     positions = 3 * np.arange(200)
     assert least_budget(positions) <= least_budget(np.roll(positions, 1))
+
+
+GRADIENTS = "gradients", "gradients of a forward file"
+
+
+@pytest.mark.parametrize("kind", ["attention", *(pytest.param(kind, marks=pytest.mark.slow) for kind in GRADIENTS)])
+def test_a_job_whose_budget_has_no_room_for_intervals_goes_on_with_a_larger_one(kind, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rng = np.random.default_rng(0)
+    with h5py.File("in.h5", "w") as file:
+        file.update({"q": rng.standard_normal((1, 8, 100, 64), "f4"), "k": rng.standard_normal((1, 1, 100, 64), "f4")})
+        file["keep"] = rng.random((8, 1, 100)) < 0.9
+    inputs = "in.h5:/q", "in.h5:/k", "in.h5:/k"
+    positions = 3 * np.arange(100)
+    call = {"mask": window(positions, positions, 25) & "in.h5:/keep", "device": "cpu"}
+    run = partial(cqsa.attention, *inputs, **call)
+    if kind == "gradients of a forward file":
+        run(out="forward.h5")  # with intervals
+        call["forward"] = "forward.h5"
+    if kind in GRADIENTS:
+        run = partial(cqsa.attention_backward, *inputs, "in.h5:/q", **call)
+
+    options = cqsa.Options(durable=True, sync=False)
+    with pytest.raises(cqsa.BudgetError) as refusal:
+        run(out="out.h5", memory=1, options=options)
+    with pytest.raises(cqsa.JobStopped):
+        run(out="out.h5", memory=refusal.value.needed_bytes, options=replace(options, max_time=1e-9))
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.resume("out.h5", max_time=1e-9)
+    results = run(out="out.h5", memory="64MiB", options=options)
+
+    pairs = zip(results, run(), strict=True) if kind in GRADIENTS else [(results, run())]
+    for result, expected in pairs:
+        np.testing.assert_allclose(result, expected, atol=1e-4)
+    with h5py.File("out.h5") as file:
+        assert any("absolute" in str(value) for value in file.attrs.values())  # the job has kept the condition
+    assert cqsa.verify("out.h5", rows=4).passed

@@ -6,7 +6,7 @@ import logging
 import os
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from itertools import product
+from itertools import permutations, product
 from typing import Any
 
 import numpy as np
@@ -88,7 +88,8 @@ def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attenti
         records = {}
     if not records or "reduction" in attributes:  # only other operations store a reduction
         raise ArgumentError("forward", path, "a file that attention has written", LEAVE_OUT)
-    if stored.mask != attention.mask and is_earlier_condition(stored.mask, attention.mask, inputs):
+    masks = stored.mask, attention.mask  # either call may have kept a window over sorted positions as a condition
+    if stored.mask != attention.mask and any(is_earlier_condition(*pair, inputs) for pair in permutations(masks)):
         stored = replace(stored, mask=attention.mask)
     stored_facts = stored.to_dict()
     facts = attention.to_dict()
