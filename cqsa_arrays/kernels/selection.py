@@ -23,6 +23,8 @@ HOST_TILE_ROWS = 192
 # Plans with the smallest query chunks have tiles of at most this area, so that a mask does not raise the least budget.
 _LEAN_ROWS, _LEAN_KEYS = 96, 384
 LEAN_TILE_BYTES = _LEAN_ROWS * _LEAN_KEYS
+# The bounds of a row may take as many bytes as this number of booleans.
+_MIN_COUNTED_KEYS = 48
 # Looking up an id takes its index, its value as a float, and that as an integer.
 _ID_BYTES = 3 * 8
 
@@ -32,6 +34,16 @@ def tile_keys(chunk_rows: int) -> int:
     if chunk_rows > _LEAN_ROWS:
         return TILE_KEYS
     return min(TILE_KEYS, _LEAN_ROWS // chunk_rows * _LEAN_KEYS)
+
+
+def rows_of_narrow_tile(mask: Mask, keys: int) -> int:
+    """Return how many rows a tile of so few ``keys`` may have, in multiples of ``HOST_TILE_ROWS``; 0 if they are many.
+
+    Python's time for each tile would exceed that of its pairs. Every thread has memory for the area of a lean tile.
+    """
+    if _compared_ids(mask) is not None:  # its tiles have several batch entries instead
+        return 0
+    return LEAN_TILE_BYTES // max(keys, _MIN_COUNTED_KEYS) // HOST_TILE_ROWS * HOST_TILE_ROWS
 
 
 def tile_entries(mask: Mask, queries: int, keys: int) -> int:

@@ -14,7 +14,7 @@ from ..kernels.base import KeyBlock
 from ..kernels.cpu.codegen.scores import Variant, variant_of
 from ..kernels.cpu.descriptor import Descriptor
 from ..kernels.cpu.driver import Done
-from ..kernels.selection import HOST_TILE_ROWS, computed_tiles
+from ..kernels.selection import HOST_TILE_ROWS, computed_tiles, rows_of_narrow_tile
 from ..planner import Problem
 from ..planner.kernel import InputBlock, Part
 from ..scoring.attention import Attention
@@ -105,7 +105,10 @@ class PanelKernel(ABC):
             part.report(tokens)
 
         first_part, _ = parts[0]
-        groups = first_part.rows.tokens.split(min(HOST_TILE_ROWS, max_rows))
+        rows = first_part.rows.tokens
+        keys = max(len(block.tokens) for part, _ in parts for block in part.columns)
+        narrow_rows = min(rows_of_narrow_tile(first_part.attention.mask, keys), ceil_div(len(rows), len(self.scratch)))
+        groups = rows.split(max(narrow_rows, min(HOST_TILE_ROWS, max_rows)))
         # Last rows first: under a causal mask they take longest, and a long item at the end would leave threads idle.
         self._workers.run(product(reversed(groups), parts), work)
 

@@ -23,7 +23,7 @@ from ...kernels.cpu.driver import EXP_FLOPS, Done, ItemProgress
 from ...kernels.cpu.self_test import require_self_test
 from ...kernels.cpu.thread_pool import load_queue, run_items
 from ...kernels.cpu.tiles import GROUP_PANELS
-from ...kernels.selection import HOST_TILE_ROWS
+from ...kernels.selection import HOST_TILE_ROWS, rows_of_narrow_tile
 from ...planner import Problem
 from ...planner.buffers import max_tile_entries
 from ...planner.groups import ROWS, distinct_heads
@@ -159,7 +159,8 @@ class HostSums:
         by_tiles = is_computed(attention.mask)
         folds_heads = self._problem.folded_heads > 1
         if by_tiles:
-            launch_rows = HOST_TILE_ROWS
+            block_keys = max((len(block.tokens) for block in keys), default=0)
+            launch_rows = max(HOST_TILE_ROWS, rows_of_narrow_tile(attention.mask, block_keys))
             block_groups: list[Sequence[InputBlock]] = [[block] for block in keys]
         else:
             launch_rows = LAUNCH_ROWS if has_tables(attention.mask) else _untabulated_launch_rows(attention.mask)
