@@ -88,8 +88,9 @@ def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attenti
         records = {}
     if not records or "reduction" in attributes:  # only other operations store a reduction
         raise ArgumentError("forward", path, "a file that attention has written", LEAVE_OUT)
-    masks = stored.mask, attention.mask  # either call may have kept a window over sorted positions as a condition
-    if stored.mask != attention.mask and any(is_earlier_condition(*pair, inputs) for pair in permutations(masks)):
+    # Either call may have kept a window over sorted positions as a condition.
+    orders = permutations((stored.mask, attention.mask))
+    if stored.mask != attention.mask and any(is_earlier_condition(first, second, inputs) for first, second in orders):
         stored = replace(stored, mask=attention.mask)
     stored_facts = stored.to_dict()
     facts = attention.to_dict()
