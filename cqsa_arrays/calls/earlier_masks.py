@@ -21,7 +21,7 @@ from ..storage import LazyArray, as_source
 from ..storage.grids.column import CellColumn
 from ..system.errors import ArgumentError
 from .masks import gives_differences, with_sorted_differences
-from .request import Request, unfinished_job
+from .request import Request, unfinished_call, unfinished_job
 
 _TILE_ROWS = 64
 _TILE_KEYS = 2048
@@ -73,9 +73,7 @@ def condition_of_earlier_call(request: Request, mask: Mask, inputs: Inputs) -> M
 
     Its windows over sorted positions are conditions if an earlier release began it, or if its budget was small.
     """
-    if not request.options.durable or request.options.restart or not gives_differences(request):
-        return mask
-    call = unfinished_passes(request.state.call_out or os.fspath(request.out)) or unfinished_job(request)
+    call = unfinished_call(request) if gives_differences(request) else None
     if call is None:
         return mask
     try:
@@ -91,6 +89,11 @@ def is_earlier_condition(stored: Mask, mask: Mask, inputs: Inputs) -> bool:
         return isinstance(stored, Condition) and with_sorted_differences(stored, inputs) == mask
     except ArgumentError:  # it was made for inputs of other shapes
         return False
+
+
+def is_other_form(stored: Mask, mask: Mask, inputs: Inputs) -> bool:
+    """Whether the masks differ at most in that one has kept its windows over sorted positions as conditions."""
+    return is_earlier_condition(stored, mask, inputs) or is_earlier_condition(mask, stored, inputs)
 
 
 def _as_boolean_array(given: Mask, causal: bool, inputs: Inputs) -> tuple[Mask, Inputs]:

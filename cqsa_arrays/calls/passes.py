@@ -25,7 +25,7 @@ from .masks import gives_differences
 from .out_arrays import check_arrays, disk_targets, dtype_of, given_arrays
 from .placement import Placement, device_for, may_leave_gpu, place
 from .prepare import check_pass, checked_request, plan_pass
-from .request import Job, Pass, Pending, Request, is_begun
+from .request import Job, Pass, Pending, Request, unfinished_call
 
 logger = logging.getLogger("cqsa_arrays")
 # The output file that a refusal proposes.
@@ -174,7 +174,7 @@ def _computed_targets(request: Request, targets: Sequence[Any]) -> tuple[Any, ..
 def plan_passes(request: Request, passes: list[Pass], stack: ExitStack) -> list[Job]:
     """Return the job of each of the ``passes`` of ``request``. Raises the BudgetError of the one that needs most."""
     attempt = _plan_on_working_device(request, passes, stack)
-    if attempt.refusal is not None and gives_differences(passes[-1].request) and not is_begun(request):
+    if attempt.refusal is not None and gives_differences(passes[-1].request) and unfinished_call(request) is None:
         attempt = _plan_with_conditions(request, stack, attempt.refusal)
     if attempt.refusal is not None:
         raise _with_advice(attempt.refusal, request, passes) from None

@@ -13,6 +13,7 @@ from numpy.typing import ArrayLike
 
 from ..durable import JobFolder, JobRecord
 from ..durable.opening import read_job
+from ..durable.records.call_record import PassesRecord, unfinished_passes
 from ..engine import Inputs
 from ..planner import INPUTS, MASKS, Plan
 from ..planner.reduction import Reduction
@@ -171,6 +172,13 @@ def unfinished_job(request: Request) -> JobRecord | None:
     if not is_begun(request) or request.options.restart:
         return None
     return read_job(JobFolder(target_of(os.fspath(request.out))))
+
+
+def unfinished_call(request: Request) -> PassesRecord | JobRecord | None:
+    """Return the record of the call of several passes that the request continues, or else ``unfinished_job``."""
+    if not request.options.durable or request.options.restart:
+        return None
+    return unfinished_passes(request.state.call_out or os.fspath(request.out)) or unfinished_job(request)
 
 
 def earlier_job(request: Request) -> JobRecord | None:

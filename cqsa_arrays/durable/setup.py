@@ -8,6 +8,7 @@ from typing import Any
 
 from ..engine import Inputs, Progress
 from ..planner import Plan
+from ..scoring.masking.base import Mask
 from ..storage import Layout, Output, OutputFile, check_target
 from ..storage.coordinates.variable import Variable
 from ..storage.dtypes import dtype_name
@@ -74,6 +75,8 @@ class Setup:
         If true, no new job is begun.
     adopt_plan
         ``adopt_plan(record)`` returns a plan with the choices of an existing job.
+    is_other_form
+        ``is_other_form(stored)`` returns whether another budget would give the job's mask the form ``stored``.
     smaller
         ``smaller(plan, error)`` returns a plan for the memory that a device has left.
     progress
@@ -102,6 +105,7 @@ class Setup:
     resumes: bool
     scratch: str | None
     adopt_plan: Callable[[JobRecord], Plan]
+    is_other_form: Callable[[Mask], bool]
     smaller: Callable[[Plan, DeviceMemoryError], Plan]
     progress: Callable[[int], Progress]
     lanes: int = 1

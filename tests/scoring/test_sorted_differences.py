@@ -152,11 +152,12 @@ def test_intervals_do_not_raise_the_least_budget_beside_an_array_for_each_head(l
 
 
 GRADIENTS = "gradients", "gradients of a forward file"
+KINDS = "attention", *(pytest.param(kind, marks=pytest.mark.slow) for kind in GRADIENTS)
+DURABLE = cqsa.Options(durable=True, sync=False)
 
 
-@pytest.mark.parametrize("kind", ["attention", *(pytest.param(kind, marks=pytest.mark.slow) for kind in GRADIENTS)])
-def test_a_job_whose_budget_has_no_room_for_intervals_goes_on_with_a_larger_one(kind, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def call_whose_condition_needs_less(kind):
+    """Return a call on files in the working directory, and its least budget, which has no room for intervals."""
     rng = np.random.default_rng(0)
     with h5py.File("in.h5", "w") as file:
         file.update({"q": rng.standard_normal((1, 8, 100, 64), "f4"), "k": rng.standard_normal((1, 1, 100, 64), "f4")})
@@ -170,15 +171,21 @@ def test_a_job_whose_budget_has_no_room_for_intervals_goes_on_with_a_larger_one(
         call["forward"] = "forward.h5"
     if kind in GRADIENTS:
         run = partial(cqsa.attention_backward, *inputs, "in.h5:/q", **call)
-
-    options = cqsa.Options(durable=True, sync=False)
     with pytest.raises(cqsa.BudgetError) as refusal:
-        run(out="out.h5", memory=1, options=options)
-    with pytest.raises(cqsa.JobStopped):
-        run(out="out.h5", memory=refusal.value.needed_bytes, options=replace(options, max_time=1e-9))
+        run(out="out.h5", memory=1, options=DURABLE)
+    return run, refusal.value.needed_bytes
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_job_whose_budget_has_no_room_for_intervals_goes_on_with_a_larger_one(kind, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run, least = call_whose_condition_needs_less(kind)
+    for restart in (False, True):
+        with pytest.raises(cqsa.JobStopped):
+            run(out="out.h5", memory=least, options=replace(DURABLE, max_time=1e-9, restart=restart))
     with pytest.raises(cqsa.JobStopped):
         cqsa.resume("out.h5", max_time=1e-9)
-    results = run(out="out.h5", memory="64MiB", options=options)
+    results = run(out="out.h5", memory="64MiB", options=DURABLE)
 
     pairs = zip(results, run(), strict=True) if kind in GRADIENTS else [(results, run())]
     for result, expected in pairs:
@@ -186,3 +193,29 @@ def test_a_job_whose_budget_has_no_room_for_intervals_goes_on_with_a_larger_one(
     with h5py.File("out.h5") as file:
         assert any("absolute" in str(value) for value in file.attrs.values())  # the job has kept the condition
     assert cqsa.verify("out.h5", rows=4).passed
+
+
+@pytest.mark.parametrize("kind", KINDS[:2])
+@pytest.mark.parametrize("begins_with_intervals", [False, True])
+def test_a_repeated_call_finds_its_result_in_either_form(kind, begins_with_intervals, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run, least = call_whose_condition_needs_less(kind)
+    first, second = ("64MiB", least) if begins_with_intervals else (least, "64MiB")
+    run(out="out.h5", memory=first, options=DURABLE)
+    written = (tmp_path / "out.h5").read_bytes()
+    run(out="out.h5", memory=second, options=DURABLE)
+    assert (tmp_path / "out.h5").read_bytes() == written
+
+    positions = 3 * np.arange(100)
+    narrower = window(positions, positions, 22) & "in.h5:/keep"
+    with pytest.raises(cqsa.ArgumentError, match="which exists"):
+        run(out="out.h5", memory=second, options=DURABLE, mask=narrower)
+
+
+def test_passes_that_began_with_intervals_name_the_budget_that_these_need(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run, least = call_whose_condition_needs_less("gradients")
+    with pytest.raises(cqsa.JobStopped):
+        run(out="out.h5", memory="64MiB", options=replace(DURABLE, max_time=1e-9))
+    with pytest.raises(cqsa.BudgetError):
+        run(out="out.h5", memory=least, options=DURABLE)

@@ -34,6 +34,7 @@ from ...system.errors import (
 from ...system.trace import recorded
 from ...system.units import parse_seconds
 from ..calibration import learn
+from ..earlier_masks import is_other_form
 from ..options import Options
 from ..origins import input_paths, known_inputs, output_attributes
 from ..output_coordinates import file_coordinates
@@ -188,6 +189,7 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
         resumes=request.resumes and not call,  # a resumed call may still have to begin a pass
         scratch=None if options.scratch is None else os.fspath(options.scratch),
         adopt_plan=partial(plan_of, job),
+        is_other_form=partial(is_other_form, mask=job.attention.mask, inputs=job.inputs),
         smaller=partial(smaller_plan, options=options, gpu=job.gpu),
         progress=progress,
         lanes=options.lanes,

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any, NoReturn
 
 from ...scoring.attention import Attention
+from ...scoring.masking.base import Mask
 from ...storage import describe
 from ...storage.integrity import coordinate_hash
 from ...storage.zarr import output as zarr_output
@@ -56,9 +57,10 @@ def is_result_of(setup: Setup, *, trust_samples: bool = False) -> bool:
     input_names: Any = setup.output.attributes["inputs"]
     current = {name: setup.watch.known[name] for name in input_names}
     dtypes = {dataset.name.strip("/"): dataset.dtype for dataset in output.datasets}
-    # ``stored_mask`` is the output's mask in today's form. Arrays with a ``source`` are copied, not computed.
+    # Arrays with a ``source`` are copied, not computed.
     is_same = (
-        _facts({**output.attributes, "mask": stored_mask}) == _facts(setup.output.attributes)
+        _facts(output.attributes) == _facts(setup.output.attributes)
+        and _has_mask(setup, stored_mask)
         and stored.keys() == current.keys()
         and all(dtypes.get(array.name) == array.dtype.name for array in setup.output.outputs if array.source is None)
         and not any(differences(stored[name], now) for name, now in current.items())
@@ -128,7 +130,17 @@ def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:
     return (os.path.realpath(now.path), now.dataset) == (recorded_path, stored.dataset)
 
 
+def _has_mask(setup: Setup, stored: object) -> bool:
+    """Whether the mask that ``read_call`` has found in an output is that of the job."""
+    if json.dumps(stored) == json.dumps(setup.output.attributes["mask"]):
+        return True
+    try:
+        return setup.is_other_form(Mask.from_dict(stored))
+    except ValueError:
+        return False
+
+
 def _facts(attributes: Mapping[str, object]) -> list[object]:
-    """The attributes of an output that describe its problem, without the inputs."""
-    facts = [attributes.get(name) for name in ("reduction", *Attention.facts)]
+    """The attributes of an output that describe its problem, without the inputs and the mask."""
+    facts = [attributes.get(name) for name in ("reduction", *Attention.facts) if name != "mask"]
     return [fact if isinstance(fact, (str, float)) else json.dumps(fact) for fact in facts]

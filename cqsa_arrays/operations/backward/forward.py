@@ -6,7 +6,7 @@ import logging
 import os
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from itertools import permutations, product
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -14,7 +14,7 @@ import numpy as np
 from ...calls.arguments import compute_dtype, shown
 from ...calls.batches import merged_batches
 from ...calls.call_cache import cached_check
-from ...calls.earlier_masks import is_earlier_condition
+from ...calls.earlier_masks import is_other_form
 from ...calls.open_inputs import open_inputs
 from ...calls.prepare import checked_request
 from ...calls.request import Request
@@ -88,9 +88,7 @@ def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attenti
         records = {}
     if not records or "reduction" in attributes:  # only other operations store a reduction
         raise ArgumentError("forward", path, "a file that attention has written", LEAVE_OUT)
-    # Either call may have kept a window over sorted positions as a condition.
-    orders = permutations((stored.mask, attention.mask))
-    if stored.mask != attention.mask and any(is_earlier_condition(first, second, inputs) for first, second in orders):
+    if stored.mask != attention.mask and is_other_form(stored.mask, attention.mask, inputs):
         stored = replace(stored, mask=attention.mask)
     stored_facts = stored.to_dict()
     facts = attention.to_dict()
