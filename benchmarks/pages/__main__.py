@@ -25,6 +25,7 @@ PARTS = {
     "headline": summary.headline,
     "large_calls": cpu_tables.large_calls,
     "small_calls": cpu_tables.small_calls,
+    "drawn_calls": cpu_tables.drawn_calls,
     "masks_and_scores": cpu_tables.masks_and_scores,
     "skipping_beside_trees": cpu_tables.skipping_beside_trees,
     "skipping_beside_all_pairs": cpu_tables.skipping_beside_all_pairs,

@@ -56,6 +56,26 @@ def small_calls() -> str:
     return table(BESIDE_PYTORCH, rows)
 
 
+def drawn_calls() -> str:
+    labels = {
+        "all": "All",
+        "long": "At least 48 queries and 48 keys",
+        "large batch": "A batch of 100 or more",
+        "grouped decoding": "At most 8 queries, with grouped heads",
+        "ungrouped decoding": "At most 8 queries, without grouped heads",
+        "few keys": "At most 16 keys",
+        "tight budget": "A budget of 16 MiB besides the results",
+        "formula": "A mask from a formula that shows every third key",
+        "transposed": "Transposed arrays, including Fortran order",
+    }
+    rows = []
+    for kind, label in labels.items():
+        row = find("drawn_calls", kind=kind)
+        slow_share = f"{100 * row['slow calls'] / row['calls']:.1f} %"
+        rows.append(Row("drawn_calls", label, row["calls"], speed(row["median"]), slow_share, speed(row["worst"])))
+    return table(("Kind of call", "Calls", "Median relative speed", "Below 0.5", "Lowest"), rows)
+
+
 def masks_and_scores() -> str:
     masks = {
         "window of 1024, causal": "Causal window of 1024, 16,384 tokens",
