@@ -60,12 +60,11 @@ def grid(headings: Iterable[str], rows: Iterable[Iterable[object]]) -> str:
 
 def origin(result: str) -> str:
     """Return the words that introduce the command of a result. They omit what the top of the page says."""
-    if is_older(result):
-        return f"{OLDER} Older version, on {hardware(result)}"
     if is_like_reference(result):
         return "Measured with"
     place = ", with all files in RAM" if load(result).get("file_system") == "tmpfs" else ""
-    return f"Commit {load(result)['commit']}, on {hardware(result)}{place}"
+    words = f"Commit {load(result)['commit']}, on {hardware(result)}{place}"
+    return f"{OLDER} {words}" if is_older(result) else words
 
 
 def caption(*results: str) -> str:

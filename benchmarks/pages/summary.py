@@ -61,6 +61,7 @@ def headline() -> str:
     contiguous = find("large_chunked", input="contiguous")
     density = find("skipping", call="density of 200,000 points, D = 2, h = 0.001")
     causal = find("large_calls_cpu", call="4096 tokens, causal, float32")
+    drawn = find("drawn_calls", kind="all")
     decoding = find("calls_cpu", call="decoding: one more key each call, from 512")
     gradients = find("gpu_backward", call="gradients, bfloat16, D = 128, N = 32768")
     rows = [
@@ -95,6 +96,13 @@ def headline() -> str:
             "Causal attention, 4 heads of 4096 tokens",
             duration(causal["ours, ms"] / 1e3),
             f"PyTorch: {duration(causal['peer, ms'] / 1e3)}",
+        ),
+        headline_row(
+            "drawn_calls",
+            f"{drawn['calls']} calls of random shapes and kinds, one thread",
+            "-",
+            f"the faster of PyTorch and NumPy takes {drawn['median']:.1f} times as long (median), "
+            f"but is over twice as fast in {100 * drawn['slow calls'] / drawn['calls']:.0f} % of them",
         ),
         headline_row(
             "calls_cpu",

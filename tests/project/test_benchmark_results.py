@@ -58,7 +58,7 @@ def test_only_older_rows_are_marked(markup, store):
     store("new")
     assert markup.table(["Task"], [markup.Row("old", "first"), markup.Row("new", "second")]) == (
         "| Task |\n| --- |\n| first † |\n| second |\n\n"
-        "<small>Measured with: `run new`<br>† Older version, on 2 cores of Intel Xeon (AVX-512): `run old`</small>"
+        "<small>Measured with: `run new`<br>† Commit 0000000, on 2 cores of Intel Xeon (AVX-512): `run old`</small>"
     )
 
 
