@@ -1,6 +1,6 @@
 """Calls that are drawn at random, beside the fastest of PyTorch and NumPy. Needs PyTorch.
 
-    python -m benchmarks.cpu.drawn_calls [--seeds 1 2 3] [--calls 200] [--json benchmarks/results/drawn_calls.json]
+    python -m benchmarks.cpu.drawn_calls [--seeds 11 12 13] [--calls 200] [--json benchmarks/results/drawn_calls.json]
 
 The peers are the formula in NumPy, the formula in PyTorch, and scaled_dot_product_attention where it applies. All
 start from the same arrays, so converting them and making the mask count. A time is the processor time of one thread,
@@ -228,7 +228,8 @@ def summary(kind: str, speeds: Sequence[float]) -> dict[str, object]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
+    # The library was tuned on lower seeds. Choose new ones after tuning it on these.
+    parser.add_argument("--seeds", type=int, nargs="+", default=[11, 12, 13])
     parser.add_argument("--calls", type=int, default=200, help="for each seed")
     parser.add_argument("--json", metavar="PATH")
     arguments = parser.parse_args()
