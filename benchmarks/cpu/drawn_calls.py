@@ -228,7 +228,7 @@ def summary(kind: str, speeds: Sequence[float]) -> dict[str, object]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    # The library was tuned on lower seeds. Choose new ones after tuning it on these.
+    # Do not tune the library on these seeds: they would then understate the share of slow calls.
     parser.add_argument("--seeds", type=int, nargs="+", default=[11, 12, 13])
     parser.add_argument("--calls", type=int, default=200, help="for each seed")
     parser.add_argument("--json", metavar="PATH")
