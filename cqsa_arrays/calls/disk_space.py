@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from ..planner import Plan
-from ..storage.parts.cache_space import leave_disk_space
+from ..storage.reading.cache_space import leave_disk_space
 from ..storage.writing.target_sink import may_collect_everything
 from ..storage.zarr.output import is_zarr_name
 from .out_arrays import disk_targets, must_wait_for_inputs

@@ -13,7 +13,7 @@ from ..kernels.cuda.failures import warn_of_substitute
 from ..planner.protocols import Fusing, StateOutputs
 from ..planner.reduction import Reduction
 from ..storage import is_on_gpu
-from ..storage.parts.cache_space import clear_caches
+from ..storage.reading.cache_space import clear_caches
 from ..storage.writing.partfile import PASSES_SUFFIX
 from ..storage.writing.target_sink import writer_bytes
 from ..system.errors import BudgetError, CqsaError, GpuKernelError

@@ -43,8 +43,8 @@ from ..storage.grids.patches import Patches
 from ..storage.grids.source import geometry_of
 from ..storage.layout import NO_LAYOUT
 from ..storage.metadata.default_dimensions import completed_dimensions
-from ..storage.parts.cache_space import leave_disk_space
 from ..storage.parts.outputs import COPY_OF, FIRST_PART
+from ..storage.reading.cache_space import leave_disk_space
 from ..storage.reading.chunked_tokens import copied_cell
 from ..storage.stored_array import GridAxes
 from ..storage.writing.creation import is_netcdf_name

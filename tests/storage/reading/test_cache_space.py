@@ -17,7 +17,7 @@ from cqsa_arrays.calls import disk_space, passes
 from cqsa_arrays.cli import conversion
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.skipping.points import PointPass
-from cqsa_arrays.storage.parts.cache_space import MARGIN_BYTES, leave_disk_space
+from cqsa_arrays.storage.reading.cache_space import MARGIN_BYTES, leave_disk_space
 from cqsa_arrays.storage.reading.chunk_cache import ChunkCache, DiskAllowance
 
 X = normal((8192, 64))

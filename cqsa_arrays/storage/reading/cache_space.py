@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from ...system.disks import free_disk_bytes
-from ..reading.chunk_cache import ChunkCache, DiskAllowance
+from ..parts.sources import JoinedInput
 from ..source import Source
-from .sources import JoinedInput
+from .chunk_cache import ChunkCache, DiskAllowance
 
 # Room for headers, records and partly filled blocks of the file system.
 MARGIN_BYTES = 1 << 20
