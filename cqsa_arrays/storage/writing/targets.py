@@ -21,6 +21,7 @@ from ...system.platforms import host
 from ..dtypes import SLICE_BYTES
 from ..grids.missing import MissingCells
 from ..libraries.host import WINDOW_BYTES, MappedPages, base_memmap
+from ..libraries.netcdf_cache import has_fixed_cache, limited_cache
 from ..libraries.places import is_netcdf_variable, is_zarr_array, place_of_array
 from ..libraries.sliced import LIBRARY_BYTES, NETCDF_LOCK
 from ..libraries.undecoded import without_decoding
@@ -260,10 +261,8 @@ class NetcdfTarget(DiskTarget):
             super().__init__(variable, variable.dtype)
             chunking = variable.chunking()  # a list, "contiguous", or None in a classic file
             self.chunks = tuple(chunking) if isinstance(chunking, list) else None
-            # To change a cache, netCDF's library opens the dataset again by the variable's name. If a dimension has
-            # that name, and the variable is not its coordinate, it opens the dimension instead.
-            is_namesake = variable.name in variable.group().dimensions and variable.dimensions[:1] != (variable.name,)
-            self._kept_cache_bytes = variable.get_var_chunk_cache()[0] if is_namesake and self.chunks else 0
+            keeps_cache = self.chunks is not None and has_fixed_cache(variable)
+            self._kept_cache_bytes = variable.get_var_chunk_cache()[0] if keeps_cache else 0
 
     def with_missing_cells(self, missing: MissingCells) -> Self:
         if self.dtype.kind != "f":  # indices are -1
@@ -303,10 +302,8 @@ class NetcdfTarget(DiskTarget):
         """
         if self._gaps is not None:
             self._gaps.declare()
-        if self.chunks is not None and not self._kept_cache_bytes:
-            with NETCDF_LOCK:
-                stack.callback(self._set_cache, *self.array.get_var_chunk_cache())
-            self._set_cache(1)  # one byte, which no chunk fits
+        if self.chunks is not None:
+            stack.enter_context(limited_cache(self.array, 1, NETCDF_LOCK))  # one byte, which no chunk fits
         if 0 in self.shape:
             last = tuple(slice(length - 1, length) for length in (*self.batch_axes, *shape[bool(self.batch_axes) :]))
             with without_decoding(self.array):  # netCDF4 cannot store a masked element if there are several marks
@@ -316,10 +313,6 @@ class NetcdfTarget(DiskTarget):
     def flush(self) -> None:
         with NETCDF_LOCK:
             self.array.group().sync()
-
-    def _set_cache(self, *settings: float) -> None:
-        with NETCDF_LOCK:
-            self.array.set_var_chunk_cache(*settings)
 
     def write(self, key: Key, block: np.ndarray) -> None:
         if self._gaps is not None:
