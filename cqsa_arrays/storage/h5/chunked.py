@@ -26,7 +26,15 @@ from ..stored_array import StoredArray
 from .chunkmap import ChunkMap, chunk_count, chunk_map
 from .deflate import chunk_inflater
 from .links import encoded, storage_errors
-from .slabs import CHUNK_BYTES, CHUNKS_AT_ONCE, INDEX_ENTRY_BYTES, METADATA_GROWTH, open_for_reading, read_slab
+from .slabs import (
+    CHUNK_BYTES,
+    CHUNKS_AT_ONCE,
+    INDEX_ENTRY_BYTES,
+    METADATA_GROWTH,
+    fills_unwritten,
+    open_for_reading,
+    read_slab,
+)
 from .strips import STRIP_BYTES, PlainChunks
 
 # Resident memory of HDF5's metadata cache and free lists for one open file, and of our chunk map.
@@ -53,6 +61,7 @@ class Hdf5Input(Source):
         self._owns_file = owns_file
         self.dtype = stored.dtype
         self._inflater = chunk_inflater(dataset, stored.dtype)  # None unless gzip can be decoded outside h5py
+        self._is_filled = fills_unwritten(dataset)
         self._threads = 1
         how = ", ".join((stored.not_mapped or stored.kind, *stored.filters))
         self.description = f"{stored.description}, {how}, block reads through h5py"
@@ -127,7 +136,7 @@ class Hdf5Input(Source):
         """
         try:
             self._keep_metadata_cache_size()
-            read_slab(self._dataset, [axis.start for axis in wanted], out, dtype=self.dtype)
+            read_slab(self._dataset, [axis.start for axis in wanted], out, dtype=self.dtype, is_filled=self._is_filled)
         except (OSError, RuntimeError, ValueError) as error:
             if not self._dataset:  # another thread closed it
                 raise StorageError(f"{self._stored.label}: its file was closed while it was read.") from error

@@ -11,7 +11,7 @@ import numpy as np
 
 from ..parts.placement import Indices
 from ..reading.selection import select
-from .slabs import read_slab
+from .slabs import fills_unwritten, read_slab
 
 
 def read_selection(dataset: h5py.Dataset, key: Any, dtype: np.dtype, shape: tuple[int, ...]) -> np.ndarray:
@@ -24,9 +24,10 @@ def read_indices(dataset: h5py.Dataset, wanted: Sequence[Indices], dtype: np.dty
     elements = np.empty([len(indices) for indices in wanted], dtype)
     gaps = dataset.chunks or (1,) * len(wanted)
     runs = [_runs(indices, gap) for indices, gap in zip(wanted, gaps, strict=True)]
+    is_filled = fills_unwritten(dataset)
     for box in itertools.product(*runs):
         parts = [indices[run] for indices, run in zip(wanted, box, strict=True)]
-        elements[box] = _read_box(dataset, parts, dtype)
+        elements[box] = _read_box(dataset, parts, dtype, is_filled=is_filled)
     return elements
 
 
@@ -38,13 +39,15 @@ def _runs(indices: range | np.ndarray, gap: int) -> list[slice]:
     return [slice(a, b) for a, b in itertools.pairwise([0, *cuts.tolist(), len(indices)])]
 
 
-def _read_box(dataset: h5py.Dataset, parts: list[range | np.ndarray], dtype: np.dtype) -> np.ndarray:
+def _read_box(
+    dataset: h5py.Dataset, parts: list[range | np.ndarray], dtype: np.dtype, *, is_filled: bool
+) -> np.ndarray:
     """Read the elements at ``parts`` of every axis, without conversion, in one read of the box around them."""
     steps = [part.step if isinstance(part, range) else 1 for part in parts]
     start = tuple(int(part[0]) for part in parts)
     count = tuple((int(part[-1]) - int(part[0])) // step + 1 for part, step in zip(parts, steps, strict=True))
     box = np.empty(count, dtype)
-    read_slab(dataset, start, box, step=steps)
+    read_slab(dataset, start, box, step=steps, is_filled=is_filled)
     if all(isinstance(part, range) for part in parts):
         return box
     in_box = [

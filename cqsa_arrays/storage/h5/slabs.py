@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import h5py
 import numpy as np
-from h5py import h5s
+from h5py import h5d, h5s
 
 from ...scoring.ranges import Range
 from ...system.errors import StorageError
@@ -87,19 +87,33 @@ def _why_not_opened(path: str, message: str) -> str | Phrase:
     return f"{path} cannot be opened: {message}"
 
 
+def fills_unwritten(dataset: h5py.Dataset) -> bool:
+    """Whether HDF5 returns a fill value for all unwritten elements. Otherwise it leaves the reader's buffer as it is.
+
+    In a virtual dataset, that depends on each source.
+    """
+    properties = dataset.id.get_create_plist()
+    if properties.get_layout() == h5d.VIRTUAL or properties.get_fill_time() == h5d.FILL_TIME_NEVER:
+        return False
+    return properties.fill_value_defined() != h5d.FILL_VALUE_UNDEFINED
+
+
 def read_slab(
     dataset: h5py.Dataset, start: Sequence[int], out: np.ndarray, *, step: Sequence[int] | None = None,
-    dtype: np.dtype | None = None,
+    dtype: np.dtype | None = None, is_filled: bool = False,
 ) -> None:  # fmt: skip
     """Fill ``out`` with the elements of ``dataset`` from ``start`` on, every ``step``-th of each axis.
 
     ``out`` has as many axes as ``dataset``. The stored bits are ``dtype``, by default that of ``out``. Only for chunks
     without filters, and without a ``step``, may ``out`` have another type, or be other than C-contiguous. Raises
     OSError as HDF5 does. A netCDF variable may end before ``out`` does.
+
+    Unwritten elements without a fill value are zeros, as in h5py. Pass ``fills_unwritten`` as ``is_filled``, to save
+    the time of clearing ``out``.
     """
     step = (1,) * len(start) if step is None else tuple(step)
     dtype = out.dtype if dtype is None else dtype
-    reader = _SlabReader(dataset, dtype)
+    reader = _SlabReader(dataset, dtype, is_filled=is_filled)
     axes = zip(start, reader.shape, step, out.shape, strict=True)
     lengths = tuple(min(wanted, len(range(first, end, stride))) for first, end, stride, wanted in axes)
     if lengths != out.shape:
@@ -121,8 +135,9 @@ def read_slab(
 class _SlabReader:
     """Makes the calls of HDF5 for one ``read_slab``. Its methods fill ``out`` from the first index of each axis on."""
 
-    def __init__(self, dataset: h5py.Dataset, dtype: np.dtype) -> None:
+    def __init__(self, dataset: h5py.Dataset, dtype: np.dtype, *, is_filled: bool) -> None:
         self._id = dataset.id
+        self._is_filled = is_filled
         self._dtype = dtype
         self._file_space = dataset.id.get_space()
         self._memory_type = dataset.id.get_type()
@@ -131,6 +146,8 @@ class _SlabReader:
 
     def read(self, start: Sequence[int], lengths: Sequence[int], step: tuple[int, ...], out: np.ndarray) -> None:
         """Let HDF5 put the elements in C-contiguous ``out``."""
+        if not self._is_filled:
+            out[tuple(map(slice, lengths))] = 0
         memory_space = h5s.create_simple(out.shape)
         for box in itertools.product(*_split_axes(self.chunks, start, lengths, step)):
             count = tuple(len(indices) for indices in box)
