@@ -68,6 +68,7 @@ def pytest_xdist_auto_num_workers() -> int:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--mock-gpus", metavar="90,90", help="run CuPy on mock GPUs of these compute capabilities")
     parser.addoption("--mock-ci", action="store_true", help="only the tests marked mock_ci for the first mock GPU")
+    parser.addoption("--real-sizes", action="store_true", help="give the mock GPUs the sizes that real ones get")
     parser.addoption("--tiles-of", metavar="86", help="run the kernels of this compute capability on a newer GPU")
     parser.addoption(
         "--nvrtc", metavar="12.4", help="tests/toolchain fails unless this compiler and CuPy are installed"
@@ -88,6 +89,8 @@ def pytest_configure(config: pytest.Config) -> None:
         mock_cuda.enable(architectures)
     elif config.getoption("--mock-ci"):
         raise pytest.UsageError("--mock-ci needs --mock-gpus")
+    if config.getoption("--real-sizes"):
+        mock_cuda.use_real_sizes()
     if architecture := config.getoption("--tiles-of"):
         older_gpu.pretend(int(architecture))
     if config.getoption("--journal"):

@@ -130,7 +130,7 @@ def test_idle_memory_of_a_pool_is_used(own_pool, split):
 
 
 @pytest.mark.whole_gpu
-@pytest.mark.parametrize("reserved_bytes", sized([None], [0, 3 << 20]))
+@pytest.mark.parametrize("reserved_bytes", [0, 3 << 20] if mock_cuda.enabled() else [None])
 def test_no_room_for_a_result(monkeypatch, reserved_bytes):
     if mock_cuda.enabled():
         monkeypatch.setattr(device_at(0), "reserved_bytes", reserved_bytes)

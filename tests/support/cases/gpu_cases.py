@@ -29,8 +29,8 @@ by_dtype = pytest.mark.parametrize("dtype", DTYPES, ids=lambda dtype: dtype.name
 
 
 def sized(full, small):
-    """``full`` on a real GPU, and ``small`` on the mock, whose kernels are emulated."""
-    return small if mock_cuda.enabled() else full
+    """``full`` on a real GPU or with ``--real-sizes``, else ``small``, because the mock's kernels are emulated."""
+    return small if mock_cuda.shrinks_cases() else full
 
 
 def coarser(*dtypes: np.dtype) -> np.dtype:

@@ -27,6 +27,16 @@ def enabled():
     return bool(os.environ.get("MOCK_GPUS"))
 
 
+def shrinks_cases():
+    """Whether tests take their small sizes, as they do on mock GPUs unless ``use_real_sizes`` was called."""
+    return enabled() and not os.environ.get("MOCK_REAL_SIZES")
+
+
+def use_real_sizes():
+    """Give the tests of this process and its children the sizes for a real GPU. Call it before they are imported."""
+    os.environ["MOCK_REAL_SIZES"] = "1"
+
+
 def enable(architectures):
     """Give this process and its children a GPU for each of ``architectures``, such as "80,90". Call it before CuPy."""
     from support.mock_cuda.linking import install
