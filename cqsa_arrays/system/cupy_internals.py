@@ -21,6 +21,8 @@ from .errors import CompilerError, KernelError
 from .platforms import host
 
 _OUT_OF_MEMORY = 2  # the status, in both the runtime and the driver
+# Drivers also refuse page-locked memory as an invalid value, or as a failed call of the operating system.
+_PAGE_LOCKING_REFUSALS = frozenset({1, _OUT_OF_MEMORY, 304})
 # The statuses that a kernel can cause, in both the runtime and the driver. Others come from the GPU, the driver or the
 # installation, such as an error of the memory's ECC.
 _KERNEL_STATUSES = frozenset({
@@ -191,6 +193,11 @@ def library_errors() -> tuple[Any, ...]:
 def is_out_of_memory(error: BaseException | None) -> bool:
     """Whether ``error`` is that of CUDA's runtime or driver for a lack of memory."""
     return getattr(error, "status", None) == _OUT_OF_MEMORY
+
+
+def is_page_locking_refused(error: BaseException) -> bool:
+    """Whether ``error``, which an allocation of page-locked memory has raised, means that the system grants no more."""
+    return getattr(error, "status", None) in _PAGE_LOCKING_REFUSALS
 
 
 def is_kernel_fault(error: BaseException) -> bool:

@@ -2,6 +2,7 @@
 
 import queue
 from collections import defaultdict
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -10,20 +11,22 @@ from support.cases.gpu_cases import normal
 import cqsa_arrays as cqsa
 
 cupy = pytest.importorskip("cupy")
-from cqsa_arrays.engine.cuda import arena  # noqa: E402 - it imports CuPy
+from cqsa_arrays.engine.cuda import arena  # noqa: E402 - these import CuPy
+from cqsa_arrays.kernels.cuda import uploads  # noqa: E402
 
 pytestmark = pytest.mark.usefixtures("gpu", "folder")
+by_status = pytest.mark.parametrize("status", [1, 2, 304], ids=["invalid value", "no memory", "operating system"])
 
 
 @pytest.fixture
 def limit_locking(monkeypatch):
     """``limit_locking(count)`` refuses all page-locked memory after that many states. It returns the refused sizes."""
 
-    def limit(count):
+    def limit(count, status=2):
         def pinned_memory(size_bytes):
             if len(states) >= count and (states or size_bytes < arena.STAGING_BYTES or count < 0):
                 refused.append(size_bytes)
-                raise cupy.cuda.runtime.CUDARuntimeError(2)
+                raise cupy.cuda.runtime.CUDARuntimeError(status)
             if size_bytes < arena.STAGING_BYTES:
                 states.append(size_bytes)
             return unlimited(size_bytes)
@@ -37,15 +40,15 @@ def limit_locking(monkeypatch):
     return limit
 
 
-@pytest.mark.mock_ci(cases="3")
-@pytest.mark.parametrize("count", [0, 3])
-def test_states_go_to_ordinary_memory(count, limit_locking):
+@pytest.mark.mock_ci(cases="3-304")
+@pytest.mark.parametrize(("count", "status"), [(0, 1), (0, 2), (3, 2), (3, 304)])
+def test_states_go_to_ordinary_memory(count, status, limit_locking):
     q, k, v = normal(3, 3968, 16, dtype="f2")
     settings = {"mask": cqsa.window(200, 0) | cqsa.global_tokens(1), "device": "cuda:0", "memory": "280KiB"}
     settings["options"] = cqsa.Options(chunks=31)
     assert cqsa.plan(q, k, v, **settings).chosen.states == "host"
     expected = cqsa.attention(q, k, v, **settings)
-    refused = limit_locking(count)
+    refused = limit_locking(count, status)
     np.testing.assert_array_equal(cqsa.attention(q, k, v, **settings), expected)
     assert len(refused) == 1
 
@@ -65,8 +68,25 @@ def test_states_pass_to_their_file_through_ordinary_memory(limit_locking):
 
 
 @pytest.mark.mock_ci
-def test_refused_staging_buffers_are_named(limit_locking):
+@by_status
+def test_refused_staging_buffers_are_named(limit_locking, status):
     q, k, v = normal(3, 300, 16, dtype="f2")
-    limit_locking(-1)
+    limit_locking(-1, status)
     with pytest.raises(cqsa.DeviceError, match="page-locked memory"):
         cqsa.attention(q, k, v, device="cuda:0", options=cqsa.Options(chunks=7))
+
+
+@pytest.mark.mock_ci
+@by_status
+def test_large_tables_go_to_ordinary_memory(monkeypatch, status):
+    refusal = Mock(side_effect=cupy.cuda.runtime.CUDARuntimeError(status))
+    monkeypatch.setattr(cupy.cuda, "alloc_pinned_memory", refusal)
+    assert uploads.staging_bytes(1 << 20).nbytes == 1 << 20
+    assert refusal.called
+
+
+@pytest.mark.mock_ci
+def test_a_crashed_gpu_is_not_taken_for_a_refusal(limit_locking):
+    limit_locking(-1, status=719)
+    with pytest.raises(cupy.cuda.runtime.CUDARuntimeError, match="LaunchFailure"):
+        arena.try_pinned(1 << 20)

@@ -17,7 +17,7 @@ from ...planner.buffers import OUTPUT_SLOTS, STAGING_BUFFERS, STAGING_BYTES
 from ...planner.sizes import DEVICE_ALIGNMENT, aligned
 from ...system.arithmetic import ceil_div
 from ...system.caches import lazy_attribute
-from ...system.cupy_internals import is_out_of_memory, pool_error, runtime_error
+from ...system.cupy_internals import is_out_of_memory, is_page_locking_refused, pool_error, runtime_error
 from ...system.devices import describe_gpu
 from ...system.errors import DeviceError, DeviceMemoryError
 from ...system.gpu_scope import USE_THE_CPU, release_device_caches
@@ -146,7 +146,7 @@ def allocate_pinned(size_bytes: int) -> np.ndarray:
     try:
         memory = cupy.cuda.PinnedMemory(size_bytes)
     except runtime_error() as error:
-        if not is_out_of_memory(error):
+        if not is_page_locking_refused(error):
             raise
         message = (
             f"the system refuses {format_bytes(size_bytes)} of page-locked memory in RAM, through which data passes to"

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import cupy
 import numpy as np
 
-from ...system.cupy_internals import is_out_of_memory, runtime_error
+from ...system.cupy_internals import is_page_locking_refused, runtime_error
 
 # CUDA copies this much from pageable memory asynchronously. Before a larger copy, it may wait for the stream.
 MAX_PAGEABLE_BYTES = 64 << 10
@@ -65,7 +65,7 @@ def staging_bytes(size_bytes: int) -> np.ndarray:
         try:
             return np.frombuffer(cupy.cuda.alloc_pinned_memory(size_bytes), np.uint8, size_bytes)
         except runtime_error() as error:
-            if not is_out_of_memory(error):
+            if not is_page_locking_refused(error):
                 raise
     return np.empty(size_bytes, np.uint8)
 
