@@ -15,6 +15,7 @@ from cqsa_arrays.calls.run import plan_call
 from cqsa_arrays.kernels.cuda.source import CSRC
 from cqsa_arrays.operations.backward.cpu import WholeSums
 from cqsa_arrays.operations.kernel_matrix.products import Products
+from cqsa_arrays.system.errors import BudgetError
 from cqsa_arrays.system.gpu_health import NO_CUPY, Obstacle
 from cqsa_arrays.verification import device_check
 from cqsa_arrays.verification.device_check import CASES
@@ -39,6 +40,32 @@ def test_the_cases_reach_every_kernel():
             sources |= {plan.kernel.partition(",")[0] for plan in plans}
             sources |= {"fill_mask.cu" for plan in plans if "mask tiles" in str(plan)}
     assert sources == {path.name for path in CSRC.parents[2].rglob("*.cu")}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", [one for one in CASES if one.route in ("memory", "file")], ids=lambda case: case.name)
+def test_a_case_is_valid_at_every_size_that_a_fast_machine_reaches(case, monkeypatch):
+    instant = device_check._Run((), "", elapsed_s=0.0, rate=1.0)
+    key_bytes = []
+
+    def zeros(grown, dtype, seed):
+        arrays = [np.zeros((1, 2, tokens, grown.dim), dtype) for tokens in (grown.queries, grown.keys, grown.keys)]
+        key_bytes.append(arrays[1].nbytes)
+        return arrays
+
+    def plan_only(_, request):
+        for device in ("cpu", "cuda:h200"):
+            try:
+                plan_call(replace(request, device=device))
+            except BudgetError as error:  # it would only end the doubling, and hide the larger sizes
+                pytest.fail(str(error))
+        return instant
+
+    monkeypatch.setattr(device_check, "_random_arrays", zeros)
+    monkeypatch.setattr(device_check, "_run", plan_only)
+    for dtype in case.dtypes:
+        device_check._rate(case, dtype, None, instant)
+        assert device_check.MAX_INPUT_BYTES / 2 < key_bytes[-1] <= device_check.MAX_INPUT_BYTES
 
 
 @pytest.mark.parametrize("model", ["h200", "a100", "t4"])

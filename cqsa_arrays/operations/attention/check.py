@@ -15,6 +15,9 @@ from ...system.arithmetic import ceil_div
 from .. import Case
 from .reduction import SoftmaxAttention
 
+# Along each axis. A mask limits the ranges of keys that a row sees, and near that limit planning takes seconds.
+MAX_BLOCKS = 216
+
 
 def _request(q: Any, k: Any, v: Any, **scoring: Any) -> Request:
     causal = not scoring and q.shape == k.shape
@@ -31,10 +34,11 @@ def _padded(q: Any, k: Any, v: Any) -> Request:
 
 
 def _blocks(q: Any, k: Any, v: Any) -> Request:
-    """Show every other block of 20 tokens, as on a chessboard, up to the diagonal."""
-    numbers = np.arange(ceil_div(k.shape[2], 20))
+    """Show every other block, as on a chessboard, up to the diagonal. Blocks have 20 tokens, or more in a long case."""
+    size = max(20, ceil_div(k.shape[2], MAX_BLOCKS))
+    numbers = np.arange(ceil_div(k.shape[2], size))
     blocks = (numbers[:, None] + numbers) % 2 == 0
-    return _request(q, k, v, mask=visible_blocks(np.nonzero(blocks), blocks.shape, (20, 20)) & Causal())
+    return _request(q, k, v, mask=visible_blocks(np.nonzero(blocks), blocks.shape, (size, size)) & Causal())
 
 
 def _strided(q: Any, k: Any, v: Any) -> Request:
