@@ -97,4 +97,5 @@ def test_a_kernel_matrix_multiplies_on_the_gpu(gpu, verdicts, bandwidth, skip, d
     u = np.zeros(len(x), dtype)
     u[rows] = 1
     np.testing.assert_allclose(u @ matrix, dense.sum(axis=0), atol=30 * np.finfo(dtype).eps * dense.sum(axis=0).max())
-    np.testing.assert_allclose((cupy.asarray(u) @ matrix).get(), u @ matrix)
+    report = cqsa.compare(cupy.asarray(u) @ matrix, u @ matrix)  # the executor may sum in another order
+    assert report.passed, report
