@@ -123,8 +123,6 @@ class Run:
         temporary = resources.enter_context(tempfile.TemporaryDirectory(dir=self.directory))
         environment = os.environ | {"TMPDIR": temporary, "PYTHONUNBUFFERED": "1"}
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-        # One cache for all steps. The tests would each look for it in a new home directory.
-        environment.setdefault("CUPY_CACHE_DIR", os.path.expanduser("~/.cupy/kernel_cache"))
         if not step.all_gpus:
             environment["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
         with open(self.folder / f"{step.name}.log", "a", encoding="utf-8") as log:

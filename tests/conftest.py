@@ -144,6 +144,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.fixture(scope="session", autouse=True)
 def nothing_measured(tmp_path_factory):
     """Plans use the shipped rates, in child processes too: none reads or stores what was measured on this machine."""
+    # GPU kernels take seconds to compile, so all workers and runs share the cache in the real home.
+    os.environ.setdefault("CUPY_CACHE_DIR", os.path.expanduser("~/.cupy/kernel_cache"))
     home = tmp_path_factory.mktemp("home")
     (home / ".cache").mkdir()
     (home / ".cache" / "cqsa_arrays").touch()  # a file, so that nothing can be stored in it

@@ -112,7 +112,7 @@ def sabotage(gpu, monkeypatch, tmp_path_factory):
 
 @pytest.fixture
 def large_device(request, gpu, monkeypatch):
-    """A mock GPU has 32 GiB during the test. Only what is used takes RAM."""
+    """A mock GPU has 32 GiB during the test. Only what is used takes RAM. A real one needs ``require_free_bytes``."""
     assert request.node.get_closest_marker("whole_gpu"), "it would take the memory of the tests beside it"
     if mock_cuda.enabled():
         monkeypatch.setattr(device_at(0), "total_bytes", 32 << 30)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from support.cases.gpu_cases import BFLOAT16, TOLERANCE, assert_lse_close, in_eighths, sized
+from support.cases.gpu_cases import BFLOAT16, TOLERANCE, assert_lse_close, in_eighths, require_free_bytes, sized
 from support.cases.kernel_launches import (
     EVERYTHING,
     FAMILIES,
@@ -324,9 +324,7 @@ def test_offsets_beyond_2_to_the_31_elements(family, large_device):
     """Every array of the call is spread over one large piece of memory: the last token is 1.2 * 2^31 elements off."""
     rows, dim, itemsize = 96, 64, np.dtype(state_dtype(family)).itemsize
     size_bytes = 5 * (1 << 29) * itemsize
-    cupy.get_default_memory_pool().free_all_blocks()
-    if cupy.cuda.runtime.memGetInfo()[0] < size_bytes + (1 << 30):
-        pytest.skip(f"{size_bytes >> 30} GiB of device memory are needed")
+    require_free_bytes(size_bytes)
     whole = cupy.cuda.MemoryPointer(cupy.cuda.Memory(size_bytes), 0)
     one = case(family, dim, rows=rows, heads=1, batch=1, pieces=((0, rows),), seed=14)
     taken = 0

@@ -4,6 +4,7 @@ import importlib
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -59,10 +60,18 @@ def test_a_step_that_falls_back_fails_until_it_does_not(run, runner):
     assert run({"only": [step("timed", "pass")]}, "--retry") == (0, {"timed": "passed"})
 
 
-def test_steps_share_their_compiled_kernels(run, tmp_path, monkeypatch):
-    monkeypatch.delenv("CUPY_CACHE_DIR", raising=False)
-    run({"only": [step("cache", "import os; print(os.environ['CUPY_CACHE_DIR'])")]})
-    assert (tmp_path / "cache.log").read_text().strip() == os.path.expanduser("~/.cupy/kernel_cache")
+@pytest.mark.slow
+def test_the_workers_of_pytest_keep_kernels_where_other_steps_do(tmp_path):
+    shutil.copy(TESTS / "conftest.py", tmp_path)
+    (tmp_path / "test_it.py").write_text(
+        "from cqsa_arrays.kernels.cuda.cache import cache_file\n"
+        "def test_saves(worker_id): assert cache_file(worker_id, 'cubin').save(b'code')\n"
+    )
+    environment = {name: value for name, value in os.environ.items() if name not in ("CUPY_CACHE_DIR", "MOCK_GPUS")}
+    environment |= {"HOME": str(tmp_path), "PYTHONPATH": os.pathsep.join(map(str, (TESTS.parent, TESTS)))}
+    command = [sys.executable, "-m", "pytest", "-p", "no:zarr", "-n", "2", "--dist", "each", "test_it.py"]
+    subprocess.run(command, cwd=tmp_path, env=environment, check=True)
+    assert len(list(tmp_path.glob(".cupy/kernel_cache/*.cubin"))) == 2
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from threading import Barrier
 import numpy as np
 import pytest
 from support.cases.budget_advice import follow_advice, random_call
-from support.cases.gpu_cases import host, normal
+from support.cases.gpu_cases import host, normal, require_free_bytes
 
 import cqsa_arrays as cqsa
 
@@ -140,6 +140,7 @@ def test_advice_on_budgets_works_wherever_the_inputs_are():
 @pytest.mark.whole_gpu
 def test_a_weight_whose_rows_lie_far_apart(large_device):
     rows = np.arange(16, dtype="f2").reshape(2, 8)
+    require_free_bytes(2 * (1 << 31) * 2)
     weight = cupy.empty((2, 1 << 31), "f2")[:, :8]
     for index, row in enumerate(rows):
         weight[index].set(row)

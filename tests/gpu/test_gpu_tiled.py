@@ -8,7 +8,16 @@ from itertools import count
 import h5py
 import numpy as np
 import pytest
-from support.cases.gpu_cases import GRANULARITY, assert_lse_close, by_cover, device_peak, host, normal, sized
+from support.cases.gpu_cases import (
+    GRANULARITY,
+    assert_lse_close,
+    by_cover,
+    device_peak,
+    host,
+    normal,
+    require_free_bytes,
+    sized,
+)
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import Stop
@@ -296,6 +305,7 @@ def test_two_gpus(operation):
 @pytest.mark.usefixtures("large_device")
 def test_offsets_beyond_32_bits(operation):
     arrays = inputs("f2", heads=(1, 1), tokens=(70, 70))
+    require_free_bytes(70 * (1 << 26) * 2)
     memory = cupy.empty((1, 1, 70, 1 << 26), "f2")
     views = [memory[..., 32 * i : 32 * i + 24] for i in range(4)]
     for view, array in zip(views, arrays, strict=True):

@@ -134,6 +134,14 @@ def device_free() -> int:
     return int(cupy.cuda.runtime.memGetInfo()[0])
 
 
+def require_free_bytes(size_bytes: int) -> None:
+    """Skip the test unless the GPU has room for ``size_bytes``, beside its kernels and small arrays."""
+    needed_bytes = size_bytes + (1 << 30)
+    free_bytes = device_free()
+    if free_bytes < needed_bytes:
+        pytest.skip(f"needs {needed_bytes / 2**30:.1f} GiB of GPU memory, and {free_bytes / 2**30:.1f} GiB are free")
+
+
 @contextmanager
 def device_peak() -> Iterator[Callable[[], int]]:
     """Gives a function: the most bytes that were taken from the device since, by the driver's count."""
