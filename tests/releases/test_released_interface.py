@@ -123,7 +123,9 @@ def test_plans_keep_their_json_keys(unpack, release):
     assert key_paths(json.loads(describe("finished.h5").attributes["plan"])) - key_paths(plan.to_dict()) == set()
 
 
-@by_release("2f2028e", "68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4")
+@by_release(
+    "2f2028e", "68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6"
+)
 @pytest.mark.parametrize("name", JOBS)
 def test_the_smallest_budgets_of_releases_are_still_enough(unpack, release, name):
     unpack(release, name)

@@ -2,20 +2,21 @@
 
 import pytest
 from store_hashes import JOBS, NAMED, X, attend, write
+from support.release_marks import by_release
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
-ARCHIVE = "299b0d4-hashes"
+pytestmark = by_release("299b0d4", "ccb3ea6")
 EDITED = X.copy()
 EDITED[1, 1525, 3] += 1  # no sample of the tokens has this row
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_a_job_refuses_an_edit_and_continues_with_a_new_copy_of_its_input(unpack, caplog, name):
+def test_a_job_refuses_an_edit_and_continues_with_a_new_copy_of_its_input(unpack, release, caplog, name):
     if this_instruction_set() != "avx2":
         pytest.skip("a repeated call does not move a job to another instruction set")
-    unpack(ARCHIVE, name)
+    unpack(f"{release}-hashes", name)
     status = cqsa.status("out.h5")
     assert 0 < status.done_pairs < status.pairs
 
@@ -31,8 +32,8 @@ def test_a_job_refuses_an_edit_and_continues_with_a_new_copy_of_its_input(unpack
 
 
 @pytest.mark.parametrize("name", NAMED)
-def test_an_output_has_the_hash_of_its_input(unpack, name):
-    unpack(ARCHIVE, name)
+def test_an_output_has_the_hash_of_its_input(unpack, release, name):
+    unpack(f"{release}-hashes", name)
     assert cqsa.verify("finished.h5", rows=8, check_inputs="full").passed
     write(name, EDITED)
     with pytest.raises(cqsa.CqsaError, match="hash"):

@@ -1,22 +1,23 @@
 """What a release has moved from the CPU to a GPU is still verified with the tolerances of a GPU."""
 
 import h5py
+from support.release_marks import by_release
 
 import cqsa_arrays as cqsa
 
-ARCHIVE = "299b0d4-moved"
+pytestmark = by_release("299b0d4", "ccb3ea6")
 
 
-def test_the_output_verifies_only_because_it_names_the_gpu(unpack):
-    unpack(ARCHIVE, "moved")
+def test_the_output_verifies_only_because_it_names_the_gpu(unpack, release):
+    unpack(f"{release}-moved", "moved")
     assert cqsa.verify("finished.h5").passed
     with h5py.File("finished.h5", "r+") as file:
         del file.attrs["moved_to"]
     assert not cqsa.verify("finished.h5").passed
 
 
-def test_the_job_ends_on_the_cpu_and_keeps_its_note(unpack):
-    unpack(ARCHIVE, "moved")
+def test_the_job_ends_on_the_cpu_and_keeps_its_note(unpack, release):
+    unpack(f"{release}-moved", "moved")
     status = cqsa.status("out.h5")
     assert 0 < status.done_pairs < status.pairs
     cqsa.resume("out.h5", device="cpu")

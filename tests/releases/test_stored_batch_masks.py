@@ -1,0 +1,61 @@
+"""Jobs under windows over positions, and of batches with segments or lengths, continue with the same records."""
+
+import json
+
+import h5py
+import numpy as np
+import pytest
+from store_batch_masks import JOBS, attend, backward
+from support.cases.dense import assert_close, dense
+
+import cqsa_arrays as cqsa
+
+ARCHIVE = "ccb3ea6-batch-masks"
+pytestmark = pytest.mark.parametrize("name", JOBS)
+needs_avx2 = pytest.mark.skipif(
+    "this_instruction_set() != 'avx2'", reason="a repeated call does not move a job to another instruction set"
+)
+
+
+def assert_attention(result, name):
+    x = np.load("x.npy")
+    assert_close(result, dense(x, x, x, JOBS[name][1]))
+
+
+def assert_gradients(gradients, name):
+    x = np.load("x.npy").astype("float64")
+    for gradient, expected in zip(gradients, cqsa.attention_backward(x, x, x, x, mask=JOBS[name][1]), strict=True):
+        assert_close(np.asarray(gradient), expected)
+
+
+def test_resume_and_verify(unpack, name):
+    unpack(ARCHIVE, name)
+    for out in ("out.h5", "gradients.h5"):
+        assert 0 < cqsa.status(out).share < 1
+        cqsa.resume(out, device="cpu")
+        assert cqsa.verify(out, rows=16).passed
+    assert cqsa.verify("finished.h5", rows=16).passed
+    assert_attention(cqsa.open("out.h5").out, name)
+
+
+@needs_avx2
+def test_the_released_calls_continue_their_jobs(unpack, name):
+    unpack(ARCHIVE, name)
+    assert_attention(attend(name, "out.h5"), name)
+    assert_gradients(backward(name, "gradients.h5"), name)
+
+
+def test_a_released_output_serves_as_the_forward_pass(unpack, name):
+    unpack(ARCHIVE, name)
+    assert_gradients(cqsa.attention_backward(*["x.npy"] * 4, mask=JOBS[name][0], forward="finished.h5"), name)
+
+
+@needs_avx2
+def test_a_new_output_has_the_released_records(unpack, name):
+    unpack(ARCHIVE, name)
+    attend(name, "new.h5")
+    with h5py.File("finished.h5") as released, h5py.File("new.h5") as new:
+        assert new.attrs["mask"] == released.attrs["mask"]
+        plan, released_plan = (json.loads(file.attrs["plan"]) for file in (new, released))
+    assert plan["identity"] == released_plan["identity"]
+    assert plan["problem"]["mask"] == released_plan["problem"]["mask"]
