@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pytest
 from hypothesis import given
@@ -9,7 +11,9 @@ from hypothesis import strategies as st
 from support.cases.kernel_cases import FIELDS, FULL, TOLERANCE, blocks_of, exact, normal, relative_error, run_fast
 from support.effort import examples
 
+from cqsa_arrays.kernels.cpu.codegen import rows as row_kernel
 from cqsa_arrays.kernels.cpu.codegen.row_ir import STEP_KEYS
+from cqsa_arrays.kernels.cpu.tiles import tile_for
 
 DTYPES = "float32", "float64"
 
@@ -93,3 +97,35 @@ def test_scores_that_grow_and_values_near_the_largest_number(dtype) -> None:
     out, lse = exact(queries, 0, blocks_of(keys, values), **case)
     np.testing.assert_allclose(found.output() / largest, out / largest, atol=TOLERANCE[dtype])
     np.testing.assert_allclose(found.lse(), lse, rtol=TOLERANCE[dtype])
+
+
+@pytest.mark.parametrize(
+    ("dtype", "shape", "biased", "with_avx512", "with_avx2"),
+    [
+        # (rows, head_dim, value_dim, keys): 9 to 16 rows against few keys need whole vectors of 512 bits.
+        ("float32", (16, 24, 24, 32), False, False, True),
+        ("float32", (9, 20, 20, 9), False, False, True),
+        ("float32", (12, 32, 24, 32), False, False, True),
+        ("float32", (12, 24, 32, 32), False, False, True),
+        ("float32", (16, 32, 64, 32), False, True, True),
+        ("float32", (12, 32, 0, 32), False, True, True),
+        ("float32", (12, 16, 16, 32), False, True, False),
+        ("float64", (12, 20, 20, 32), False, False, True),
+        ("float64", (12, 24, 24, 32), False, True, True),
+        ("float32", (8, 24, 24, 32), False, True, True),
+        ("float32", (17, 32, 32, 32), False, False, False),
+        ("float32", (16, 32, 32, 33), False, False, False),
+        # With 512 bits, only one or two rows may have a bias.
+        ("float32", (8, 64, 64, 1000), True, False, False),
+        ("float32", (3, 64, 64, 1000), True, False, True),
+        ("float64", (4, 64, 64, 1000), True, False, False),
+        ("float32", (12, 64, 64, 32), True, False, False),
+        ("float32", (2, 20, 20, 1000), True, True, True),
+        ("float32", (8, 64, 64, 1000), False, True, False),
+    ],
+    ids=str,
+)
+def test_the_limits_depend_on_the_width_of_vectors(dtype, shape, biased, with_avx512, with_avx2, monkeypatch) -> None:
+    for family, expected in (("avx512", with_avx512), ("avx2", with_avx2)):
+        monkeypatch.setattr(row_kernel, "host_tile", partial(tile_for, family))
+        assert row_kernel.suits(dtype, *shape, biased) == expected, family

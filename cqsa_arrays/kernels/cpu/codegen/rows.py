@@ -33,6 +33,11 @@ MAX_ROWS_OF_FEW_KEYS = 16
 # panel for rows that fill half of a vector.
 MAX_BIASED_ROWS = 2
 LONG_DIM = 64
+# These limits were measured with AVX2. A panel of wide vectors (AVX-512) computes twice as many rows at a time. It is
+# faster for more than MAX_BIASED_ROWS, and against FEW_KEYS for more than MAX_WIDE_ROWS, unless the dimensions are
+# whole vectors.
+WIDE_VECTOR_BYTES = 64
+MAX_WIDE_ROWS = 8
 # More than MEMORY_KEYS keys do not fit a cache, and are prefetched KEYS_AHEAD keys ahead. Processors do not prefetch
 # across pages.
 MEMORY_KEYS = 4096
@@ -47,14 +52,19 @@ class Interval(Record):
 
 def suits(dtype: str, rows: int, head_dim: int, value_dim: int, key_tokens: int, biased: bool = False) -> bool:
     """Return whether ``attend_rows`` can compute a dot-product problem, and is faster than panels."""
-    lanes = host_tile(dtype).lanes
+    tile = host_tile(dtype)
+    lanes = tile.lanes
+    is_wide = lanes * tile.itemsize >= WIDE_VECTOR_BYTES
+    has_few_keys = 0 < key_tokens <= FEW_KEYS and rows <= MAX_ROWS_OF_FEW_KEYS
     if head_dim < lanes or 0 < value_dim < lanes:
         return False
-    if biased and rows > MAX_BIASED_ROWS and (head_dim < LONG_DIM or rows > lanes // 2):
+    if biased and rows > MAX_BIASED_ROWS and (is_wide or head_dim < LONG_DIM or rows > lanes // 2):
         return False
+    if is_wide and has_few_keys and rows > MAX_WIDE_ROWS:
+        return head_dim % lanes == 0 and value_dim % lanes == 0
     if head_dim <= SHORT_DIM:
         return rows <= max(1, lanes // 4)
-    return rows <= lanes // 2 or (0 < key_tokens <= FEW_KEYS and rows <= MAX_ROWS_OF_FEW_KEYS)
+    return rows <= lanes // 2 or has_few_keys
 
 
 def attend_rows(e: Emitter, call: AttentionCall, work: Work, biased: bool) -> None:
