@@ -17,12 +17,22 @@ from ..storage.rows import paged_pieces
 from ..system.workers import Workers
 
 
+def heads_per_piece(problem: Problem, heads: Range, rows: Range, max_rows: int) -> int | None:
+    """Return how many heads with all ``rows`` fit in a piece that has room for ``max_rows`` of all ``heads``.
+
+    Return None if pieces should have all heads instead. A piece is cut so that it has few runs in a file.
+    """
+    if len(rows) <= max_rows or (problem.token_major and len(heads) <= len(rows)):
+        return None
+    return len(heads) * max_rows // len(rows) or None
+
+
 class OutputResults:
     """Receives every row of every head exactly once, after the row has seen its last key, and writes its outputs.
 
-    Each of ``threads`` threads writes at most ``block_rows`` rows of ``block_entries`` batch entries at a time. If it
-    ``overwrites`` states, they cannot be used afterwards. ``accumulator`` is the output buffer, (B, H, Nq, Dv), if
-    unfinished states may keep their first field there.
+    Each of ``threads`` threads writes at most ``block_rows`` rows for each head of a group, of ``block_entries`` batch
+    entries, at a time. If it ``overwrites`` states, they cannot be used afterwards. ``accumulator`` is the output
+    buffer, (B, H, Nq, Dv), if unfinished states may keep their first field there.
     """
 
     def __init__(
@@ -55,18 +65,24 @@ class OutputResults:
     def take(self, group: Group, rows: Range, state: State, *, in_place: bool) -> None:
         """Write the finished ``state``, (batch, heads, rows). ``in_place``: its first field is in ``accumulator``."""
 
-        def write(item: tuple[Range, Range]) -> None:
-            batch, tokens = item
-            finished = part_of_state(state, batch.within(group.batch), slice(None), tokens.within(rows))
+        def write(item: tuple[Range, Range, Range]) -> None:
+            batch, heads, tokens = item
+            index = batch.within(group.batch), heads.within(group.query_heads), tokens.within(rows)
+            finished = part_of_state(state, *index)
             for number, output in enumerate(self._problem.result.outputs):
                 # Only the first output can replace the first field of the state.
                 is_in_result = number == 0 and in_place
                 replaces_field = number == 0 and (in_place or self._overwrites)
                 block = self._problem.reduction.finalize(finished, output.name, in_place=replaces_field)
                 if not is_in_result:
-                    self.sink.write(output.name, batch, group.query_heads, tokens, block)
+                    self.sink.write(output.name, batch, heads, tokens, block)
 
-        items = product(group.batch.split(self._block_entries), paged_pieces(rows, self._block_rows))
+        entries = group.batch.split(self._block_entries)
+        max_heads = heads_per_piece(self._problem, group.query_heads, rows, self._block_rows)
+        if max_heads is None:
+            items = product(entries, [group.query_heads], paged_pieces(rows, self._block_rows))
+        else:
+            items = product(entries, group.query_heads.split(max_heads), [rows])
         if len(group.batch) * len(rows) > self._block_rows:
             self._workers.run(items, write)
             return

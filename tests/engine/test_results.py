@@ -46,7 +46,7 @@ def test_every_row_is_written_once_in_pieces(batch, heads, rows, piece, threads,
                 part = (of.batch.slice, of.query_heads.slice, slice(start, stop))
                 results.take(of, Range(start, stop), fields_of(rows_of(state, part)), in_place=False)
     sink.check_once()
-    assert sink.longest <= piece
+    assert sink.max_rows <= together * piece
     assert sink.out.tobytes() == state.output().tobytes()
     assert sink.lse.tobytes() == state.lse().tobytes()
 

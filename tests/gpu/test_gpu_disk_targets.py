@@ -6,6 +6,8 @@ from support.cases.disk_targets import Targets, assert_holds
 from support.cases.gpu_cases import normal
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.planner.buffers import output_slot
+from cqsa_arrays.storage.writing.target_sink import TargetSink
 
 cupy = pytest.importorskip("cupy")
 pytestmark = pytest.mark.usefixtures("gpu", "folder")
@@ -43,3 +45,24 @@ def test_results_go_to_arrays_on_disk(name, inputs_on, tmp_path):
 def test_arrays_on_disk_and_on_a_gpu_do_not_mix(tmp_path):
     with Targets(tmp_path) as targets, pytest.raises(cqsa.ArgumentError, match="several devices"):
         cqsa.top_k(Q, K, 3, out=(cupy.empty((1, 2, 150, 3), "f4"), targets.new("gzip", (1, 2, 150, 3), "i8")))
+
+
+@pytest.mark.parametrize("layout", ["hnd", "nhd"])
+def test_slices_of_many_heads_have_whole_sequences(layout, tmp_path, monkeypatch):
+    """A slot of the output holds only 2 tokens of all heads."""
+    x = normal(*{"hnd": (40, 6, 16), "nhd": (6, 40, 16)}[layout], dtype="float32")
+    tokens_of_writes = []
+    write = TargetSink.write
+
+    def noted(sink, name, batch, heads, tokens, block):
+        tokens_of_writes.append(len(tokens))
+        write(sink, name, batch, heads, tokens, block)
+
+    monkeypatch.setattr(TargetSink, "write", noted)
+    monkeypatch.setattr("cqsa_arrays.engine.cuda.results.output_slot", lambda *given: (2, output_slot(*given)[1] // 3))
+    expected = cqsa.top_k(x, x, 3, layout=layout, device="cpu")
+    with Targets(tmp_path) as targets:
+        out = cqsa.top_k(x, x, 3, layout=layout, device="cuda:0", out=targets.like("gzip", expected))
+        assert_holds(out, expected, 1e-4)
+    assert len(tokens_of_writes) > len(expected)
+    assert set(tokens_of_writes) == {6}

@@ -24,6 +24,7 @@ from ...system.arithmetic import round_up
 from ...system.gpu_scope import select_gpu
 from ...system.waits import next_of
 from ..pages import BlockRanges, unflattened
+from ..results import heads_per_piece
 from .kernel import DeviceState, QueuedKernel
 from .output_writer import OutputWriter, sleep_until_idle, slices_of
 from .strided import contiguous_places, copy_strided
@@ -100,15 +101,22 @@ class OutputSlices(_WrittenResults):
         ready = stream.record()
         max_rows, slot_bytes = output_slot(self._plan.problem, self._plan.chosen.residency)
         row_bytes = slot_bytes // max_rows
-        # A slice has either several batch entries with all rows, or some rows of one entry.
+        # A slice has either several batch entries with all rows, or some heads or some rows of one entry.
         batch_slices = slices_of(group.batch, len(rows) * row_bytes, max(1, max_rows // len(rows)))
         joins_entries = len(batch_slices) < len(group.batch)
-        token_slices = [rows] if joins_entries else slices_of(rows, row_bytes, max_rows)
-        slices = list(product(batch_slices, token_slices))
+        max_heads = heads_per_piece(self._plan.problem, group.query_heads, rows, max_rows)
+        head_slices = [group.query_heads]
+        token_slices = [rows]
+        if max_heads is not None:
+            head_slices = slices_of(group.query_heads, len(rows) * self._plan.problem.result.row_bytes, max_heads)
+        elif not joins_entries:
+            token_slices = slices_of(rows, row_bytes, max_rows)
+        slices = list(product(batch_slices, head_slices, token_slices))
         was_read = _after_calls(len(slices), lambda: release(None))
-        for batch, tokens in slices:
-            fields = part_of_state(state.fields, batch.within(group.batch), slice(None), tokens.within(rows))
-            place = batch, group.query_heads, tokens
+        for place in slices:
+            batch, heads, tokens = place
+            index = batch.within(group.batch), heads.within(group.query_heads), tokens.within(rows)
+            fields = part_of_state(state.fields, *index)
             self._writer.submit(self._write_slice, ready, DeviceState(fields, state.fresh), place, was_read)
 
     def _write_slice(self, ready: Event, state: DeviceState, place: BlockRanges, was_read: Callable[[], None]) -> None:

@@ -86,7 +86,7 @@ class CountingSink:
         self.out = np.full((*shape, value_dim), np.nan, dtype)
         self.lse = np.full(shape, np.nan, lse_dtype or dtype)
         self.out_times, self.lse_times = np.zeros(shape, int), np.zeros(shape, int)
-        self.longest = 0
+        self.max_rows = 0  # of one batch entry in one write
         self._lock = threading.Lock()
 
     def write(self, name, *block) -> None:
@@ -98,7 +98,7 @@ class CountingSink:
         self.out[part] = block
         with self._lock:
             self.out_times[part] += 1
-            self.longest = max(self.longest, len(tokens))
+            self.max_rows = max(self.max_rows, len(heads) * len(tokens))
 
     def write_lse(self, batch, heads, tokens, block) -> None:
         part = (batch.slice, heads.slice, tokens.slice)
