@@ -88,6 +88,7 @@ def test_each_chunk_is_written_once(seed, targets, monkeypatch):
     """Random layouts, chunks and covers, with boxes so small that there are many."""
     rng = np.random.default_rng(seed)
     monkeypatch.setattr(target_sink, "BOX_BYTES", int(rng.choice([64, 2000, 1 << 18])))
+    monkeypatch.setattr(target_sink, "JOINED_BYTES", target_sink.BOX_BYTES // 4)
     layout = str(rng.choice(["bhnd", "bnhd", "hnd", "nhd", "nd"]))
     lengths = {"b": 2, "h": 3, "n": int(rng.integers(400, 900)), "d": 6}
     x = normal(tuple(lengths[axis] for axis in layout), seed=seed)
@@ -180,6 +181,7 @@ def test_an_empty_unlimited_dimension_grows(file_format, tmp_path):
 @pytest.mark.parametrize("file_format", ["NETCDF4", "NETCDF3_64BIT_OFFSET"])
 def test_a_call_that_failed_while_a_dimension_grew_can_be_repeated(file_format, tmp_path, monkeypatch):
     monkeypatch.setattr(target_sink, "BOX_BYTES", 64)
+    monkeypatch.setattr(target_sink, "JOINED_BYTES", 64)
     x = Q[0].swapaxes(0, 1)
     write = NetcdfTarget.write
     count = Counter()

@@ -2,6 +2,7 @@
 
 Rows are finished in any order, and a chunk may hold many heads. So the blocks of a chunked array are collected in a
 temporary file, in boxes of whole chunks. A box is written when it is full, and its slot of the file is then reused.
+Short sequences are written many heads and batch entries at a time, with or without chunks.
 
 On a disk with little room, the file shrinks before a box is written, so the file and the array together need no more
 than the uncompressed result. If even that is too much for a local disk, rows go straight to the array, which then
@@ -13,9 +14,10 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import product
+from operator import mul
 from typing import NamedTuple
 
 import numpy as np
@@ -23,8 +25,9 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
 from ...system.errors import as_storage_error
-from ..dtypes import block_rows, copy_elements
+from ..dtypes import copy_elements
 from ..grids.boxes import boxes_of
+from ..rows import JOINED_BYTES
 from ..stored_array import GridAxes, Output
 from .slot_file import BOX_INDEX_BYTES, NoRoomError, SlotFile, open_slot_files
 from .targets import DiskTarget
@@ -37,6 +40,10 @@ Shape = tuple[int, ...]
 Box = tuple[Range, ...]
 # The size of a box, unless a chunk is larger.
 BOX_BYTES = 256 << 10
+# The axes along which a box of that size grows, in this order: the features, then the tokens.
+_SEQUENCE_AXES = (-1, -2)
+# The size of a write of short sequences that we need not copy. A library's own copies fit in its LIBRARY_BYTES.
+UNCONVERTED_BYTES = 256 << 10
 # Disk space for the metadata of the arrays, and for blocks of the file system that are partly filled.
 MARGIN_BYTES = 1 << 20
 # Counts the elements that a box has so far.
@@ -57,6 +64,10 @@ class _Grid(NamedTuple):
     piece: Shape
     box: Shape
     itemsize: int
+
+    @property
+    def chunk_bytes(self) -> int:
+        return math.prod(self.chunk) * self.itemsize
 
     @property
     def box_bytes(self) -> int:
@@ -83,17 +94,34 @@ def _grid_of(target: DiskTarget, output: Output) -> _Grid:
         shape = output.physical_shape
         chunk = target.chunks
     itemsize = output.dtype.itemsize
-    box = _grown(chunk, shape, BOX_BYTES // (math.prod(chunk) * itemsize))
-    return _Grid(shape, chunk, _grown(chunk, box, target.max_chunks), box, itemsize)
+    axes = _SEQUENCE_AXES[: len(shape)]
+    box = _grown(chunk, shape, BOX_BYTES // (math.prod(chunk) * itemsize), axes)
+    return _Grid(shape, chunk, _grown(chunk, box, target.max_chunks, axes), box, itemsize)
 
 
-def _grown(chunk: Shape, shape: Shape, max_chunks: int) -> Shape:
-    """Return the shape of up to ``max_chunks`` chunks, but at least one: first along the features, then the tokens."""
-    lengths = list(chunk)
-    for axis in (-1, -2)[: len(shape)]:
-        count = max(1, min(max_chunks, ceil_div(shape[axis], chunk[axis])))
+def _joined(grid: _Grid, max_chunks: int) -> _Grid:
+    """Return ``grid`` with more heads and batch entries in a box and a piece, if their chunks fit JOINED_BYTES.
+
+    Such a box, a piece of it and the library's copy fit in the memory that plans count for the writing thread.
+    """
+    axes = range(len(grid.shape))[::-1]
+    box = _grown(grid.chunk, grid.shape, JOINED_BYTES // grid.chunk_bytes, axes)
+    if box[:-2] == grid.box[:-2]:
+        return grid
+    return grid._replace(box=box, piece=_grown(grid.chunk, box, max_chunks, axes))
+
+
+def _grown(unit: Shape, shape: Shape, max_units: int, axes: Iterable[int]) -> Shape:
+    """Return the shape of up to ``max_units`` units within ``shape``, but at least one. It fills ``axes`` in turn.
+
+    >>> _grown((1, 1, 4), (100, 10, 8), 50, axes=(2, 1, 0))
+    (2, 10, 8)
+    """
+    lengths = list(unit)
+    for axis in axes:
+        count = max(1, min(max_units, ceil_div(shape[axis], unit[axis])))
         lengths[axis] *= count
-        max_chunks //= count
+        max_units //= count
     return tuple(map(min, lengths, shape))
 
 
@@ -109,8 +137,7 @@ def writer_bytes(target: DiskTarget, output: Output, *, may_miss_cells: bool = F
         total_bytes = target.library_bytes(write_bytes, 0)
     else:
         grid = _grid_of(target, output)
-        chunk_bytes = math.prod(grid.chunk) * grid.itemsize
-        write_bytes = math.prod(_counts(grid.piece, grid.chunk)) * chunk_bytes  # chunks at an edge are padded
+        write_bytes = math.prod(_counts(grid.piece, grid.chunk)) * grid.chunk_bytes  # chunks at an edge are padded
         chunk_count = math.prod(_counts(grid.shape, grid.chunk))
         progress_bytes = math.prod(_counts(grid.shape, grid.box)) * (_ELEMENT_COUNT.itemsize + BOX_INDEX_BYTES)
         total_bytes = grid.box_bytes + progress_bytes + target.library_bytes(write_bytes, chunk_count)
@@ -132,34 +159,39 @@ class _Writer:
         self._output = output
         self.has_written = False
 
-    def write(self, entry: int, heads: Range, tokens: Range, rows: np.ndarray) -> None:
-        """Write ``rows``, (heads, tokens, features), of one batch ``entry``."""
+    def write(self, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
+        """Write ``block``, (batch, heads, tokens, features)."""
         if self._output.grid is not None:
-            self._write_cells(self._output.grid, tokens, rows[0])
+            self._write_cells(self._output.grid, tokens, block[0, 0])
             return
-        index = np.unravel_index(entry, _batch_axes(self._target, self._output))
-        batch = [Range(int(i), int(i) + 1) for i in index]
-        self._put((*batch, heads, tokens, Range(0, rows.shape[2])), rows)
+        features = Range(0, block.shape[3])
+        for entries, box in boxes_of(batch, _batch_axes(self._target, self._output), len(batch)):
+            place = (*box, heads, tokens, features)
+            self._put(place, block[entries.within(batch)].reshape(_shape_of(place)))
 
     def _write_cells(self, grid: GridAxes, cells: Range, rows: np.ndarray) -> None:
         vector = [Range(0, length) for length in grid.vector]
         for part, box in boxes_of(cells, grid.cells, self._output.rows(0).slice_tokens):
             place = (*box, *vector)
             block = _contiguous(rows[part.within(cells)], self._output.dtype)
-            self._put(place, block.reshape(tuple(map(len, place))))
+            self._put(place, block.reshape(_shape_of(place)))
 
     def _put(self, place: Box, rows: np.ndarray) -> None:
-        """Write ``rows``, which have the last axes of ``place``."""
+        """Write ``rows``, the elements of ``place``, in pieces that are small enough to convert."""
         if self._output.grid is not None:
             self._store(place, rows)
             return
-        *batch, heads, tokens, features = place
-        # As in an output file, the heads of a token are written together if they are stored together.
-        stored_rows = self._output.rows(0)
-        together, _ = stored_rows.row_shape
-        for some_heads, some_tokens in product(heads.split(together), tokens.split(block_rows(stored_rows.row_bytes))):
-            block = rows[some_heads.within(heads), some_tokens.within(tokens)]
-            self._store((*batch, some_heads, some_tokens, features), block)
+        for piece in product(*map(Range.split, place, self._piece_shape(rows))):
+            self._store(piece, rows[tuple(map(Range.within, piece, place))])
+
+    def _piece_shape(self, rows: np.ndarray) -> Shape:
+        """Return the shape of one write of ``rows``. It grows in the order of storage, so that it has few runs."""
+        output = self._output
+        *batch, heads, tokens, features = range(rows.ndim)
+        stored_axes = (*batch, tokens, heads, features) if output.rows(0).token_major else range(rows.ndim)
+        is_as_stored = rows.dtype == output.dtype and rows.transpose(stored_axes).flags.c_contiguous
+        max_bytes = max(output.staging_bytes, UNCONVERTED_BYTES if is_as_stored else JOINED_BYTES)
+        return _grown((1,) * rows.ndim, rows.shape, max_bytes // output.dtype.itemsize, reversed(stored_axes))
 
     def _store(self, place: Box, block: np.ndarray) -> None:
         """Write ``block``, the elements of ``place``, in the layout and the type of the target."""
@@ -168,9 +200,9 @@ class _Writer:
             *outer, batch, heads, tokens, features = place
             layout = self._output.layout
             ranges = (*outer, *layout.order((batch, heads, tokens, features)))
-            # Several batch axes come only with layouts that keep the order of the axes.
-            block = layout.physical(block.reshape(-1, len(heads), len(tokens), len(features)))
-        block = _contiguous(block, self._output.dtype).reshape(tuple(map(len, ranges)))
+            if not outer:  # several batch axes come only with layouts that keep the order of the axes
+                block = layout.physical(block)
+        block = _contiguous(block, self._output.dtype).reshape(_shape_of(ranges))
         self.has_written = True
         with _write_errors(self._target):
             self._target.write(tuple(part.slice for part in ranges), block)
@@ -186,7 +218,8 @@ class _ChunkWriter(_Writer):
         self, target: DiskTarget, output: Output, scratch: str | None, needed_bytes: int, stack: ExitStack
     ) -> None:
         super().__init__(target, output)
-        self._grid = _grid_of(target, output)
+        grid = _grid_of(target, output)
+        self._grid = _joined(grid, target.max_chunks) if output.grid is None else grid
         self._needed_bytes = needed_bytes
         self._box_counts = _counts(self._grid.shape, self._grid.box)
         self._collected = np.zeros(math.prod(self._box_counts), _ELEMENT_COUNT)
@@ -220,25 +253,25 @@ class _ChunkWriter(_Writer):
         box = self._box(number)
         if part != box and not self._collected[number]:
             # A lossy filter would round the rows to the range of the elements that the array had before the call.
-            self._store_pieces(box, np.zeros(tuple(map(len, box)), self._output.dtype))
+            self._store_pieces(box, np.zeros(_shape_of(box), self._output.dtype))
         self._collected[number] += rows.size
         self._store_pieces(part, rows)
 
     def _collect(self, part: Box, rows: np.ndarray) -> None:
         """Put ``rows``, a ``part`` of one box, into the slot of that box. Raises NoRoomError."""
-        grid = self._grid
         number = self._number(part)
         box = self._box(number)
-        shape = tuple(map(len, box))
-
-        # The rows of one head are adjacent in the slot, because a part has all features of its box. So are consecutive
-        # cells of a grid.
-        start = tuple(axis.start - whole.start for axis, whole in zip(part, box, strict=True))
-        offset_bytes = int(np.ravel_multi_index(start, shape)) * grid.itemsize
-        head_bytes = math.prod(shape[-2:]) * grid.itemsize
+        shape = _shape_of(box)
         file = self._file_of(box)
-        for head, head_rows in enumerate(rows if self._output.grid is None else [rows]):
-            file.write(number, _contiguous(head_rows, self._output.dtype), offset_bytes + head * head_bytes)
+
+        # A run of adjacent elements spans the last axis on which the part is shorter than its box, and all later axes.
+        run_axis = max((axis for axis, length in enumerate(shape) if len(part[axis]) < length), default=0)
+        strides = [math.prod(shape[axis + 1 :]) * self._grid.itemsize for axis in range(len(shape))]
+        corner = (axis.start - whole.start for axis, whole in zip(part, box, strict=True))
+        start_bytes = sum(map(mul, corner, strides))
+        for index in product(*map(range, rows.shape[:run_axis])):
+            offset_bytes = start_bytes + sum(map(mul, index, strides))
+            file.write(number, _contiguous(rows[index], self._output.dtype), offset_bytes)
 
         self._collected[number] += rows.size
         if self._collected[number] == math.prod(shape):
@@ -269,7 +302,7 @@ class _ChunkWriter(_Writer):
         """Return the elements of a box, and release its slot."""
         box = self._box(number)
         file = self._file_of(box)
-        elements = np.empty(tuple(map(len, box)), self._output.dtype)
+        elements = np.empty(_shape_of(box), self._output.dtype)
         file.read(number, elements)
         file.release(number)
         return elements
@@ -279,10 +312,14 @@ class _ChunkWriter(_Writer):
             self._store(piece, piece_elements)
 
 
+def _shape_of(place: Box) -> Shape:
+    return tuple(map(len, place))
+
+
 def _parts(place: Box, elements: np.ndarray, shape: Shape) -> Iterator[tuple[Box, np.ndarray]]:
-    """Cut ``place`` at the multiples of ``shape``, and with it its ``elements``, which have its last axes."""
+    """Cut ``place`` at the multiples of ``shape``, and with it its ``elements``."""
     for part in product(*map(Range.split_at_multiples, place, shape)):
-        yield part, elements[tuple(map(Range.within, part, place))[-elements.ndim :]]
+        yield part, elements[tuple(map(Range.within, part, place))]
 
 
 def _contiguous(block: np.ndarray, dtype: np.dtype) -> np.ndarray:
@@ -308,13 +345,12 @@ class TargetSink:
     def write(self, name: str, batch: Range, heads: Range, tokens: Range, block: np.ndarray) -> None:
         vectors = block if block.ndim == 4 else block[..., None]
         with self._lock:
-            for entry, rows in enumerate(vectors, batch.start):
-                try:
-                    self._writers[name].write(entry, heads, tokens, rows)
-                except NoRoomError as error:
-                    logger.warning(_NO_ROOM_WARNING, error)
-                    self._stop_collecting()
-                    self._writers[name].write(entry, heads, tokens, rows)
+            try:
+                self._writers[name].write(batch, heads, tokens, vectors)
+            except NoRoomError as error:
+                logger.warning(_NO_ROOM_WARNING, error)
+                self._stop_collecting()
+                self._writers[name].write(batch, heads, tokens, vectors)
 
     def _stop_collecting(self) -> None:
         """Empty all temporary files, because they share a disk."""

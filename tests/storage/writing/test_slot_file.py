@@ -21,6 +21,7 @@ from cqsa_arrays.storage.writing.slot_file import SlotFile
 @pytest.fixture
 def targets(tmp_path, monkeypatch):
     monkeypatch.setattr(target_sink, "BOX_BYTES", 64)
+    monkeypatch.setattr(target_sink, "JOINED_BYTES", 64)
     with Targets(tmp_path) as targets:
         yield targets
 
@@ -129,6 +130,20 @@ def test_a_disk_that_fills_up_loses_no_rows_of_any_output(kind, targets, slot_fi
     assert_holds(out, cqsa.attention_backward(x, x, x, x))
     assert refusals
     assert not any(sizes_at_the_end)
+
+
+@pytest.mark.parametrize("slots", [0, 1])
+@pytest.mark.parametrize("kind", ["gzip", "netCDF"])
+def test_a_disk_that_fills_up_amid_many_entries_loses_none(kind, slots, targets, monkeypatch):
+    """A box has 12 entries, and the last has 2. That one needs a slot of its own, after the others are written."""
+    monkeypatch.setattr(target_sink, "BOX_BYTES", 4096)
+    monkeypatch.setattr(target_sink, "JOINED_BYTES", 4096)
+    x = normal((50, 2, 10, 4))
+    out = targets.new(kind, x.shape, "f4", (3, 1, 10, 4))
+    refusals = limit_slots(monkeypatch, slots)
+    cqsa.attention(x, x, x, out=out)
+    assert_holds(out, cqsa.attention(x, x, x))
+    assert refusals
 
 
 def test_a_lossy_filter_does_not_round_rows_to_what_the_array_held_before(tmp_path, monkeypatch, caplog):
