@@ -375,7 +375,7 @@ def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: S
     """
     limits = {"memory": memory, "host_memory": options.host_memory}
     limit_bytes = {name: parse_bytes(value, name) for name, value in limits.items() if value is not None}
-    scratch = _scratch_directory(options, out)
+    scratch = scratch_directory(options, out)
     host_total, host_owner = _host_total()  # bytes, and words such as "this machine's"
     default_host_bytes = int(host_total * DEFAULT_SHARE)
 
@@ -403,7 +403,7 @@ def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: S
     return Budget(device_bytes, origin, scratch, host_bytes, len(gpus), shared_bytes)
 
 
-def _scratch_directory(options: Options, out: Any) -> str | None:
+def scratch_directory(options: Options, out: Any) -> str | None:
     """Return the directory in the options, or else that of ``out``. None means the system's temporary one."""
     if options.scratch is not None:
         return os.fspath(options.scratch)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from ..planner import Plan
-from ..storage.reading.cache_space import leave_disk_space
+from ..storage.reading.cache_space import leave_disk_space, may_have_caches
 from ..storage.writing.target_sink import may_collect_everything
 from ..storage.zarr.output import is_zarr_name
 from .out_arrays import disk_targets, must_wait_for_inputs
@@ -18,11 +18,11 @@ def limit_caches(job: Job) -> None:
     Call it again whenever the plan changes.
     """
     sources = job.inputs.named.values()
-    if not any(source.innermost.has_cache for source in sources):
+    if not may_have_caches(sources):
         return
     needed_bytes = _output_bytes(job) + _state_bytes(job.plan) + job.plan.skipping_disk_bytes
-    if needed_bytes:
-        leave_disk_space(sources, job.plan.budget.scratch, needed_bytes)
+    budget = job.plan.budget
+    leave_disk_space(sources, budget.scratch, needed_bytes, budget.host_bytes or budget.memory_bytes)
 
 
 def _output_bytes(job: Job) -> int:

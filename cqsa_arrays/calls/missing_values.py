@@ -53,6 +53,7 @@ class FilledInput(NamedTuple):
     array: Any
     layout: Layout
     names: list[str]
+    scratch: str | None = None  # the folder for temporary files
 
 
 def filled_inputs(passes: Sequence[Pass]) -> list[FilledInput]:
@@ -65,7 +66,8 @@ def filled_inputs(passes: Sequence[Pass]) -> list[FilledInput]:
                 array = named_array(request.arrays[name], name, source.layout, request.options)
                 cells = cells_of(array)
                 key = cells.stored if isinstance(cells, DiskArray) else id(cells)
-                names = inputs.setdefault(key, FilledInput(array, source.layout, [])).names
+                filled = FilledInput(array, source.layout, [], source.innermost.scratch)
+                names = inputs.setdefault(key, filled).names
                 if name not in names:
                     names.append(name)
     return list(inputs.values())
@@ -140,7 +142,7 @@ class _Gap(NamedTuple):
 def _gaps(inputs: Iterable[FilledInput]) -> list[_Gap]:
     gaps = []
     for filled in inputs:
-        place = _first_missing_cell(filled.array) if isinstance(filled.array, Patches) else _first_missing(filled)
+        place = _first_missing_cell(filled) if isinstance(filled.array, Patches) else _first_missing(filled)
         if place is not None:
             gaps.append(_Gap(filled, place))
     return gaps
@@ -171,10 +173,12 @@ def _has_nan(results: Mapping[str, Any], inputs: Inputs) -> bool:
     return False
 
 
-def _first_missing_cell(patches: Patches) -> str | None:
-    """Describe the first cell with a missing element; None if there is none."""
+def _first_missing_cell(filled: FilledInput) -> str | None:
+    """Describe the first cell of patches with a missing element; None if there is none."""
+    patches = filled.array
     label = patches.array.stored.label if isinstance(patches.array, DiskArray) else "the array"
     with closing(patches.source()) as source:
+        source.use_scratch(filled.scratch)
         for cells, gaps in source.gap_blocks():
             if gaps.any():
                 token = cells.start + int(gaps.any(axis=1).argmax())
@@ -187,6 +191,7 @@ def _first_missing(filled: FilledInput) -> str | None:
     """Describe the first block with a missing value that is found; None if there is none."""
     for label, array in _arrays_in(filled):
         with closing(as_source(array, filled.names[0])) as source:
+            source.use_scratch(filled.scratch)
             stored = source.innermost
             if isinstance(stored, SlicedSource) and stored.may_be_masked:
                 token = stored.find_masked_token()

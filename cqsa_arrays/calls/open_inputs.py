@@ -145,11 +145,20 @@ def _open_sources(request: Request, arrays: Mapping[str, Any], stack: ExitStack)
                 rank = array.ndim if isinstance(array, DiskArray) else len(np.shape(array))
                 if 1 <= rank <= 3:  # its last axis has the tokens
                     array = MatchedArray(array, Layout("bhn"[-rank:]), {})
-            source = stack.enter_context(closing(as_source(array, name, layout)))
+            source = _opened_for(request, as_source(array, name, layout), stack)
             sources[name] = _shared(source, sources.values())
     inputs = Inputs(**sources)
     check_patches(request, inputs)
     return inputs
+
+
+def _opened_for(request: Request, source: TokenSource, stack: ExitStack) -> TokenSource:
+    """Let ``stack`` close a new ``source``, and name its scratch folder: samples are read before there is a plan."""
+    stack.enter_context(closing(source))
+    # The folder for the output of an earlier pass may not exist yet.
+    out = request.state.call_out if request.state.is_earlier_pass else request.out
+    source.use_scratch(arguments.scratch_directory(request.options, out))
+    return source
 
 
 def _shared(source: TokenSource, earlier: Iterable[TokenSource]) -> TokenSource:
@@ -242,7 +251,7 @@ def _open_pairs(
 
     def open_array(array: Any, name: str, transposed: bool = False, keeps_column: bool = False) -> TokenSource:
         source = masks.open_pairs(array, name, inputs, transposed=transposed, keeps_column=keeps_column)
-        return masks.usable_pairs(stack.enter_context(closing(source)), name, inputs)
+        return masks.usable_pairs(_opened_for(request, source, stack), name, inputs)
 
     def open_mask_array(name: str, part: GivenArray, keeps_column: bool) -> TokenSource:
         refuse_column_from_patches(part.array, "mask")

@@ -51,8 +51,8 @@ class Options:
         Budget for host memory (RAM), in bytes or as text such as "2GiB". When a GPU computes, the default is half of
         the host's memory. When the CPU computes, the smaller of ``host_memory`` and ``memory`` applies.
     scratch : path, optional
-        Directory for partial results that do not fit in memory. The default is the directory of the output file, or the
-        system's temporary directory if there is no output file.
+        Directory for partial results that do not fit in memory, and for decoded chunks of inputs. The default is the
+        directory of the output file, or the system's temporary directory if there is no output file.
     cover : {"auto", "cqs", "rectangular"}, default "auto"
         How the pairs of queries and keys are divided into tasks. With "auto", the planner chooses.
     chunks : int, optional

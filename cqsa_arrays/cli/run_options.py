@@ -39,7 +39,8 @@ def resources(devices: tuple[str, ...] = DEVICES) -> tuple[Option, ...]:
             "one per processor, or as many as fit the budget",
         ),
         option(
-            OptionGroup.RESOURCES, "--scratch", Kind("DIR"), "directory for partial results that do not fit in memory",
+            OptionGroup.RESOURCES, "--scratch", Kind("DIR"),
+            "directory for partial results that do not fit in memory, and for decoded chunks of inputs",
             "the directory of the output file",
         ),
     )  # fmt: skip

@@ -10,9 +10,11 @@ import time
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 
-from ..planner import Plan
+from ..planner import Group, Plan
 from ..scoring.ranges import Range
+from ..storage.converted import unconverted
 from ..storage.inputs import Inputs
+from ..storage.reading.cache_space import release_heads_before
 from ..storage.reading.contiguous import mapped
 from ..system.trace import span
 from .ahead import ReadAhead
@@ -86,6 +88,7 @@ def run(
             if work.group != current_group:
                 current_group = work.group
                 resident.begin(work.group)
+                _release_finished_heads(plan, inputs, work.group)
             if work.step is not None:  # None: the task only completes rows that see no key
                 with span("load blocks"):
                     part = resident.load(work, _PairCounter(plan, work, pace, progress))
@@ -118,6 +121,21 @@ def run(
         computed_pairs=computed_pairs,
         busy_s=busy_s,
     )
+
+
+def _release_finished_heads(plan: Plan, inputs: Inputs, group: Group) -> None:
+    """Let the caches of decoded chunks reuse the space of the heads that only the groups before ``group`` read."""
+    if plan.lanes > 1:  # the next lane reads them again
+        return
+    for name, along in plan.problem.axes.items():
+        if not inputs[name].innermost.has_cache:
+            continue
+        source = unconverted(inputs[name])
+        is_shared_with_later_entries = source.shape[0] == 1 and group.batch.stop < plan.problem.batch
+        if not is_shared_with_later_entries:
+            head_repeats = inputs[name].shape[1] // source.shape[1]
+            batch, heads, _ = group.block_of(along, Range(0, 0), source.shape, head_repeats)
+            release_heads_before(source, batch, heads.start)
 
 
 class _PairCounter:

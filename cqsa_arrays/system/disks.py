@@ -24,6 +24,11 @@ def is_local(path: str) -> bool:
     return host.file_system(path) in LOCAL_FILE_SYSTEMS
 
 
+def is_in_ram(path: str) -> bool:
+    """Whether ``path`` is known to lie in a file system that keeps its files in RAM."""
+    return host.file_system(path) in ("ramfs", "tmpfs")
+
+
 def free_disk_bytes(folder: str) -> int | None:
     """Return the free space on the disk of ``folder``; None if its file system does not report it."""
     try:

@@ -33,6 +33,7 @@ from ...system.errors import (
 )
 from ...system.trace import recorded
 from ...system.units import parse_seconds
+from ..arguments import scratch_directory
 from ..calibration import learn
 from ..earlier_masks import is_other_form
 from ..options import Options
@@ -256,10 +257,10 @@ def resumed(
         # The budget of a GPU says nothing about a host, so it is kept only on the same kind of device.
         is_same_kind = device is None or (device == "cpu") == (stored["device"] == "cpu")
         locking = stored["options"].get("locking") if options.locking is None else options.locking
-        finder = Finder(out, "resume", locking, depth)
-        arrays = {name: finder.find(name, record, new_places.get(name)) for name, record in stored_inputs.items()}
         options = replace(options, durable=True, overwrite=overwrite, restart=False, locking=locking)
         options = _with_stored_options(options, stored["options"])
+        finder = Finder(out, "resume", locking, depth, scratch_directory(options, out))
+        arrays = {name: finder.find(name, record, new_places.get(name)) for name, record in stored_inputs.items()}
         keeps_budget = memory is None and not moves and is_same_kind
         request = Request(
             reduction=Reduction.from_dict(stored),

@@ -43,6 +43,7 @@ class Finder:
     command: Literal["verify", "resume"]
     locking: Locking
     depth: Depth
+    scratch: str | None = None  # the folder for the temporary files of hashes
     # The parts and grids that were found. Several inputs are often the same, and take long to open or to hash.
     _found: dict[object, DiskArray] = field(default_factory=dict, compare=False)
 
@@ -215,6 +216,7 @@ class Finder:
         if self.depth == "structure":
             return []
         with closing(stored.open_source(array)) as source:
+            source.use_scratch(self.scratch)
             different = differences(stored, replace(describe_input(source), patches=stored.patches))
             if not different and self.depth == "full":
                 return differences(stored, replace(describe_input(source, full=True), patches=stored.patches))

@@ -228,6 +228,7 @@ class InputWatch:
             if known.transposed:
                 array = array.T
             with closing(known.open_source(array)) as replacement:
+                replacement.use_scratch(source.scratch)
                 is_same_form = array.shape == known.array_shape and array.stored.dtype.name == known.dtype
                 return is_same_form and self._hashes_agree(replacement, known)
         except CqsaError as error:

@@ -27,6 +27,7 @@ from ...system.errors import StorageError
 from ...system.platforms import host
 from ..rawfile import RawFile
 from ..reading.chunk_cache import temporary_file
+from ..reading.disk_allowance import DiskAllowance
 from ..reading.strides import in_c_order
 from ..source import NO_MAP, MapSupport
 from .source import BoxSource, WrappedBoxes
@@ -87,6 +88,8 @@ class TemporaryCopy:
     def __init__(self, max_bytes: int | None = None) -> None:
         self._max_bytes = max_bytes
         self.folder: str | None = None
+        self.allowance: DiskAllowance | None = None  # None until a call has a plan
+        self.expected_bytes = 0  # the size of the file when it is full
         self._lock = threading.Lock()
         self._division: Division | None = None  # None until the file is needed
         self._file: RawFile | None = None
@@ -129,9 +132,23 @@ class TemporaryCopy:
                 self._division = None  # later reads have no memory for such tiles
             host.release_free_memory()  # the heap would keep the slices, while a run takes the same budget again
 
+    @property
+    def max_growth_bytes(self) -> int:
+        """The most space that the file may still take."""
+        return len(self._free_offsets) * self._free_offsets.step
+
+    def clear(self) -> None:
+        """Remove the file. The next one is sized for the space that is then left."""
+        with self._lock:
+            self._remove_file()
+            self._division = None
+
     def close(self) -> None:
         if self._file is not None:
             self._file.close()
+        if self.allowance is not None:
+            self.allowance.give_back(self.expected_bytes, self.expected_bytes)
+        self.expected_bytes = 0
 
     def _band_count(self, source: BoxSource) -> int:
         assert self._division is not None
@@ -144,7 +161,12 @@ class TemporaryCopy:
         band_bytes = math.prod(self._division.band) * itemsize
         if self._max_bytes is not None:
             room_bytes = min(room_bytes, max(self._max_bytes, band_bytes))
-        self._free_offsets = range(0, room_bytes - band_bytes + 1, band_bytes)
+        bands = min(self._band_count(source), room_bytes // band_bytes)
+        if self.allowance is not None:
+            bands = self.allowance.take(bands, band_bytes, prefers_all=True)
+            self.allowance.expect(bands * band_bytes)
+        self.expected_bytes = bands * band_bytes
+        self._free_offsets = range(0, self.expected_bytes, band_bytes)
 
     def _remove_file(self) -> None:
         self.close()

@@ -299,14 +299,20 @@ def share_decoded_chunks(sources: Iterable[TokenSource]) -> None:
             stored.copy = first_by_array.setdefault((patches.array_key, stored.box_dtype), stored).copy
 
 
+def copied_arrays(sources: Iterable[Source]) -> Iterator[CopiedBoxes]:
+    """Yield the arrays behind the patches among ``sources`` that are read through a temporary copy."""
+    for patches in filter(None, map(patches_in, sources)):
+        stored = patches.cells.undecoded
+        if isinstance(stored, CopiedBoxes):
+            yield stored
+
+
 def copy_lazy_arrays(
     sources: Iterable[TokenSource], spare_bytes: int = UNPLANNED_BYTES, check: Check = never_stop
 ) -> None:
     """Copy the arrays of patches that are best read in large slices, while ``spare_bytes`` are free for these."""
-    for patches in filter(None, map(patches_in, sources)):
-        stored = patches.cells.undecoded
-        if isinstance(stored, CopiedBoxes):
-            stored.copy.fill(stored.original, spare_bytes, check)
+    for stored in copied_arrays(sources):
+        stored.copy.fill(stored.original, spare_bytes, check)
 
 
 def geometry_of(source: TokenSource | None) -> PatchGeometry | None:

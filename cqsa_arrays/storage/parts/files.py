@@ -48,6 +48,7 @@ class PartFiles:
     def __init__(self, array: StoredArray, locking: Locking, open_source: Callable[[StoredArray], Source]) -> None:
         self.array = array
         self.spans = token_spans(array)
+        self.scratch: str | None = None  # the folder for the temporary files of hashes
         self._locking = locking
         self._open_source = open_source
         self._described_again: dict[int, StoredArray] = {}
@@ -149,6 +150,7 @@ class PartFiles:
             return PartContent(part.file_size, _short(""), _short("") if full else None, "")
         if part.parts:  # a virtual dataset
             nested = PartFiles(part, self._locking, self._open_source)
+            nested.scratch = self.scratch
             whole = combined(nested.contents(full=full, check=check), nested.arrangement())
             whole_hash = whole.full and _short(whole.full)
             return PartContent(whole.size, _short(whole.sample), whole_hash, whole.spread and _short(whole.spread))
@@ -156,6 +158,7 @@ class PartFiles:
             sample, spread = _sampled_bytes(part)
         else:
             with closing(self._open_source(part)) as source:
+                source.use_scratch(self.scratch)
                 sample = sampled_hash(source, check, part.layout)
                 spread = spread_hash(source, check, part.layout)
         spread = spread and _short(spread)
@@ -163,6 +166,7 @@ class PartFiles:
         if not full:
             return PartContent(part.file_size, sample, None, spread)
         with closing(self._open_source(part)) as source:
+            source.use_scratch(self.scratch)
             return PartContent(part.file_size, sample, _short(full_hash(source, check, part.layout)), spread)
 
 

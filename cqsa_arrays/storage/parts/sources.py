@@ -20,10 +20,11 @@ from ...system.caches import lazy_attribute
 from ...system.errors import StorageError
 from ..boxes.tiles import shape_of, tile_shape, within
 from ..dtypes import check_widening, copy_elements
-from ..reading.chunk_cache import Box, ChunkCache, DiskAllowance
+from ..reading.chunk_cache import Box, ChunkCache
 from ..reading.chunk_grid import ChunkGrid
 from ..reading.chunked_tokens import copied_cell
 from ..reading.contiguous import mapped
+from ..reading.disk_allowance import DiskAllowance
 from ..source import MapSupport, Source, TokenSource
 from ..stored_array import StoredArray
 from .files import PartFiles
@@ -72,6 +73,10 @@ class PartsInput(Source):
     def identity(self) -> dict[str, object]:
         array = self.files.array
         return {"shape": list(array.shape), "dtype": array.dtype.name, "linked_from": array.paths}
+
+    def use_scratch(self, folder: str | None) -> None:
+        super().use_scratch(folder)
+        self.files.scratch = folder
 
     def _gathering_itemsize(self) -> int:
         """Return the bytes that gathering a box of a virtual dataset takes for each element."""

@@ -25,6 +25,7 @@ from ..dtypes import SLICE_BYTES
 from ..layout import Shape4
 from ..rawfile import RawFile
 from .chunk_grid import ChunkGrid
+from .disk_allowance import DISK_SHARE, DiskAllowance
 from .strides import MAX_GAP_BYTES, compact_slices, copy_rows
 
 # Blocks are rarely shorter than this, so shorter chunks are decoded for few of them.
@@ -33,8 +34,6 @@ MIN_TOKENS = 1024
 KEPT_POSITIONS = 4
 # It holds at most this many rows of chunks, whose list takes 0.6 MiB of memory.
 MAX_SLABS = 4096
-# It takes at most this share of the free space.
-DISK_SHARE = 0.5
 # Chunks are written and read in pieces of at most this size, and this many tokens, which stay in the processor's cache.
 PIECE_BYTES = 256 << 10
 PIECE_TOKENS = 8192
@@ -63,26 +62,6 @@ def temporary_file(folder: str | None, disk_share: float = DISK_SHARE) -> tuple[
     return None, 0
 
 
-class DiskAllowance:
-    """The disk space that all caches of one call may take together. Any thread may use it."""
-
-    def __init__(self, size_bytes: int) -> None:
-        self._left_bytes = max(0, size_bytes)
-        self._lock = threading.Lock()
-
-    def take(self, slots: int, slot_bytes: int) -> int:
-        """Take the space of at most ``slots``, and return their number. Leaves room for other caches if it can."""
-        with self._lock:
-            fitting = self._left_bytes // slot_bytes
-            slots = min(slots, math.ceil(fitting * DISK_SHARE))
-            self._left_bytes -= slots * slot_bytes
-            return slots
-
-    def give_back(self, size_bytes: int) -> None:
-        with self._lock:
-            self._left_bytes += size_bytes
-
-
 class ChunkCache:
     """Reads blocks of an array of logical ``shape`` in chunks of ``chunk``. ``decode`` returns the box of one chunk.
 
@@ -94,7 +73,8 @@ class ChunkCache:
         disk_share: float = DISK_SHARE,
     ) -> None:  # fmt: skip
         self.folder: str | None = None
-        self.allowance: DiskAllowance | None = None  # None if nothing else needs the disk
+        self.allowance: DiskAllowance | None = None  # None until a call has a plan
+        self.expected_bytes = 0  # the size of the file when it has all tokens of the heads that were begun
         self.threads = 1
         self._shape = shape
         self._chunk = chunk
@@ -104,11 +84,12 @@ class ChunkCache:
         self._slab_counts = tuple(map(ceil_div, shape[:3], chunk))
         self._columns = Range(0, shape[3]).split(chunk[3])
         self._chunk_bytes = math.prod(chunk) * dtype.itemsize
+        self._slot_bytes = len(self._columns) * self._chunk_bytes
         self._piece_tokens = max(1, min(PIECE_TOKENS, PIECE_BYTES // (chunk[3] * dtype.itemsize)))
         self._lock = threading.Lock()
         self._file: RawFile | None = None
         self._slots: OrderedDict[int, int] = OrderedDict()  # by the number of each slab
-        self._free_slots: list[int] | None = None  # None until the file is needed
+        self._free_slots: list[int] | None = None  # a stack, with used ones on top; None until the file is needed
         self._taken_bytes = 0  # the size of the file when all slots are full
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
@@ -147,9 +128,21 @@ class ChunkCache:
         return 1
 
     @property
-    def max_file_bytes(self) -> int:
-        """The size to which the file may grow; 0 if there is none."""
+    def max_growth_bytes(self) -> int:
+        """The most space that the file may still take. That is all of it, because any slot may have holes."""
         return self._taken_bytes
+
+    def release_heads_before(self, batch: Range, first_head: int) -> None:
+        """Free the slots of all entries before ``batch``, and of the heads before ``first_head`` in ``batch``."""
+        batch_step, head_step, _, _ = self._chunk
+        _, head_slabs, token_slabs = self._slab_counts
+        with self._lock:
+            for number in list(self._slots):
+                batch_slab, head_slab = divmod(number // token_slabs, head_slabs)
+                batch_stop = min((batch_slab + 1) * batch_step, self._shape[0])
+                head_stop = (head_slab + 1) * head_step
+                if batch_stop <= batch.start or (batch_stop <= batch.stop and head_stop <= first_head):
+                    self._available_slots().append(self._slots.pop(number))
 
     def clear(self) -> None:
         """Remove the file. The next one is sized for the space that is then left."""
@@ -165,6 +158,7 @@ class ChunkCache:
         self._slots, other._slots = other._slots, self._slots
         self._free_slots, other._free_slots = other._free_slots, self._free_slots
         self._taken_bytes, other._taken_bytes = other._taken_bytes, self._taken_bytes
+        self.expected_bytes, other.expected_bytes = other.expected_bytes, self.expected_bytes
 
     def detached(self) -> ChunkCache:
         """Move the decoded chunks to a new cache, which only keeps them, so that this one can be closed."""
@@ -177,8 +171,9 @@ class ChunkCache:
         if self._file is not None:
             self._file.close()
         if self.allowance is not None:
-            self.allowance.give_back(self._taken_bytes)
+            self.allowance.give_back(self._taken_bytes, self.expected_bytes)
         self._taken_bytes = 0
+        self.expected_bytes = 0
 
     def _slabs(self, block: Slab) -> Iterator[Slab]:
         ranges = []
@@ -214,6 +209,8 @@ class ChunkCache:
         if not (free_slots or self._slots):
             return False
         slot = free_slots.pop() if free_slots else self._slots.popitem(last=False)[1]
+        if slot * self._slot_bytes >= self.expected_bytes:
+            self._expect_more_heads()
         file = self._file
         assert file is not None
         has_failed = threading.Event()
@@ -239,6 +236,14 @@ class ChunkCache:
         self._slots[self._number(slab)] = slot
         return True
 
+    def _expect_more_heads(self) -> None:
+        """Tell the allowance that the file will grow by the slabs of all tokens, as far as it has room for them."""
+        _, _, token_slabs = self._slab_counts
+        more_bytes = min(token_slabs * self._slot_bytes, self._taken_bytes - self.expected_bytes)
+        self.expected_bytes += more_bytes
+        if self.allowance is not None:
+            self.allowance.expect(more_bytes)
+
     def _available_slots(self) -> list[int]:
         """Return the free slots of the file, which the first call creates."""
         if self._free_slots is None:
@@ -247,11 +252,10 @@ class ChunkCache:
             if self.sweep_slabs <= MAX_SLABS:
                 slots = max(slots, self.sweep_slabs)
             self._file, room_bytes = temporary_file(self.folder, self._disk_share)
-            slot_bytes = len(self._columns) * self._chunk_bytes
-            slots = min(slots, room_bytes // slot_bytes)
+            slots = min(slots, room_bytes // self._slot_bytes)
             if self.allowance is not None:
-                slots = self.allowance.take(slots, slot_bytes)
-            self._taken_bytes = slots * slot_bytes
+                slots = self.allowance.take(slots, self._slot_bytes)
+            self._taken_bytes = slots * self._slot_bytes
             self._free_slots = list(range(slots))[::-1]
         return self._free_slots
 

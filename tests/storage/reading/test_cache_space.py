@@ -18,7 +18,8 @@ from cqsa_arrays.cli import conversion
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.skipping.points import PointPass
 from cqsa_arrays.storage.reading.cache_space import MARGIN_BYTES, leave_disk_space
-from cqsa_arrays.storage.reading.chunk_cache import ChunkCache, DiskAllowance
+from cqsa_arrays.storage.reading.chunk_cache import ChunkCache
+from cqsa_arrays.storage.reading.disk_allowance import DiskAllowance
 
 X = normal((8192, 64))
 CHUNK = 2048, 64
@@ -61,6 +62,7 @@ def test_all_caches_together_stay_within_their_allowance():
     assert [allowance.take(8, 100) for _ in range(5)] == [5, 3, 1, 1, 0]
     allowance.give_back(300)
     assert allowance.take(1, 100) == 1
+    assert [DiskAllowance(size).take(8, 100, prefers_all=True) for size in (800, 799)] == [8, 4]
     assert DiskAllowance(-5).take(8, 100) == 0
 
 
@@ -164,9 +166,9 @@ def test_caches_leave_room_for_sorting_before_it_begins(verdicts, monkeypatch): 
     run = PointPass.run
     monkeypatch.setattr(PointPass, "disk_bytes", lambda *_, durable: 12345)
     monkeypatch.setattr(PointPass, "run", lambda first: steps.append("sort") or run(first))
-    monkeypatch.setattr(disk_space, "leave_disk_space", lambda sources, folder, needed: steps.append(needed))
+    monkeypatch.setattr(disk_space, "leave_disk_space", lambda sources, folder, needed, _: steps.append(needed))
     cqsa.attention(points, points, points, score=cqsa.gaussian(0.01), device="cpu")
-    assert steps == [12345, "sort", 12345]
+    assert steps == [0, 12345, "sort", 12345]
 
 
 @pytest.mark.parametrize(
@@ -188,7 +190,7 @@ def test_an_array_on_another_disk_needs_room_only_for_its_unfinished_chunks(
 
     monkeypatch.setattr(os, "stat", stat_with_other_disk)
     needed = []
-    monkeypatch.setattr(disk_space, "leave_disk_space", lambda sources, folder, size_bytes: needed.append(size_bytes))
+    monkeypatch.setattr(disk_space, "leave_disk_space", lambda sources, folder, size, _: needed.append(size))
     cqsa.plan(x, x, x, out=out, device="cpu", options=cqsa.Options(scratch="."))
     assert sum(needed) == copies * X.nbytes
 
@@ -204,7 +206,7 @@ def test_inputs_that_planning_abandons_give_back_the_space_of_their_samples(stor
 
     def listed(*arguments):
         assert stored_slabs
-        held_bytes.append(sum(cache.max_file_bytes for cache in caches))
+        held_bytes.append(sum(cache.max_growth_bytes for cache in caches))
         return check_again(*arguments)
 
     monkeypatch.setattr(passes, "_with_earlier_in_files", listed)
