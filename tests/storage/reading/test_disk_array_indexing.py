@@ -137,6 +137,6 @@ def test_indexing_distant_tokens_skips_the_chunks_between_them(tmp_path, monkeyp
     from cqsa_arrays.storage.h5 import indexing
 
     sizes, whole = [], indexing._read_box
-    monkeypatch.setattr(indexing, "_read_box", lambda *read: sizes.append(out := whole(*read)) or out)
+    monkeypatch.setattr(indexing, "_read_box", lambda *read, **more: sizes.append(out := whole(*read, **more)) or out)
     assert np.array_equal(q[[2999, 0, 3, 2999]], normal((3000, 8))[[2999, 0, 3, 2999]])
     assert [box.shape for box in sizes] == [(2, 8), (1, 8)]
