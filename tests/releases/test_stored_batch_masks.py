@@ -9,12 +9,16 @@ from store_batch_masks import JOBS, attend, backward
 from support.cases.dense import assert_close, dense
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.kernels.cpu.processor import this_instruction_set
 
 ARCHIVE = "ccb3ea6-batch-masks"
 pytestmark = pytest.mark.parametrize("name", JOBS)
-needs_avx2 = pytest.mark.skipif(
-    "this_instruction_set() != 'avx2'", reason="a repeated call does not move a job to another instruction set"
-)
+
+
+@pytest.fixture
+def _avx2():
+    if this_instruction_set() != "avx2":
+        pytest.skip("jobs and plans belong to an instruction set")
 
 
 def assert_attention(result, name):
@@ -38,7 +42,7 @@ def test_resume_and_verify(unpack, name):
     assert_attention(cqsa.open("out.h5").out, name)
 
 
-@needs_avx2
+@pytest.mark.usefixtures("_avx2")
 def test_the_released_calls_continue_their_jobs(unpack, name):
     unpack(ARCHIVE, name)
     assert_attention(attend(name, "out.h5"), name)
@@ -50,7 +54,7 @@ def test_a_released_output_serves_as_the_forward_pass(unpack, name):
     assert_gradients(cqsa.attention_backward(*["x.npy"] * 4, mask=JOBS[name][0], forward="finished.h5"), name)
 
 
-@needs_avx2
+@pytest.mark.usefixtures("_avx2")
 def test_a_new_output_has_the_released_records(unpack, name):
     unpack(ARCHIVE, name)
     attend(name, "new.h5")
