@@ -88,9 +88,8 @@ def masks_of_one_piece() -> Iterator[Case]:
         return cqsa.attention(q, k, v, mask=mask, **ONE_THREAD)
 
     def as_tables(one: list[int], other: list[int]) -> Any:
-        pieces = np.array([one]).T, np.array([other]).T
-        starts = np.array([-tables.END])
-        return tables.simplified(tables._common(*pieces, starts, np.array([tables.MAX_TOKENS])))
+        both = np.array([[*one, *other[1:]]]).T
+        return tables.simplified(tables._common(both, np.array([tables.MAX_TOKENS])))
 
     switched_off = replacing("scoring.masking.tables._common_of_pieces", as_tables)
     yield Case("masks of one piece", "decoding, `causal & window` with a new offset", loop(decode), switched_off)

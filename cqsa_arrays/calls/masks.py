@@ -19,9 +19,11 @@ from ..scoring.masking.condition import MAX_ARRAYS, Condition, GivenArray, as_ma
 from ..scoring.masking.head_masks import HeadMasks
 from ..scoring.masking.intervals import Causal, Full
 from ..scoring.masking.sorted_keys import has_differences
+from ..scoring.masking.tables import SLICE_PIECES
 from ..scoring.masking.visible import resolved
 from ..storage import DiskArray, Layout, LazyArray, MatchedArray, TokenSource, as_array, as_source, converted, is_on_gpu
 from ..storage.converted import DecodedSource
+from ..system.caches import clear_plan_caches, plan_cache
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
 from .advice import broadcast_advice, float_mask_advice, refuse_causal_bias, refuse_other_bias, refuse_other_mask
@@ -33,7 +35,7 @@ logger = logging.getLogger("cqsa_arrays")
 # The search for the intervals of one head takes as long as evaluating a condition for about this many pairs.
 _PAIRS_PER_SEARCH = 1 << 20
 _FEW_SEARCHES = 64
-# The intervals of this many rows take 10 MiB, and 50 MiB while they are computed.
+# The intervals of this many rows take 10 MiB.
 _FEW_ROWS = 1 << 18
 # Intervals for rows with fewer keys than this would not speed up a call much.
 _FEW_KEYS = 1024
@@ -120,9 +122,17 @@ def with_sorted_differences(mask: Mask, inputs: Inputs) -> Mask:
         return mask
     if _intervals_cost_more(mask, inputs):
         return mask
-    tighter = resolved(mask, inputs.lengths, with_differences=True)
+    tighter = _with_intervals(mask, tuple(inputs.lengths.items()))
     # A call refuses intervals without any pair, but accepts a condition that turns out to hide all.
     return tighter if visible_pairs(tighter, *inputs.lengths.values()) else mask
+
+
+@plan_cache(maxsize=1)  # each pass of a call resolves the mask more than once, and all must share one table
+def _with_intervals(mask: Condition, lengths: tuple[tuple[str, int], ...]) -> Mask:
+    axes = dict(lengths)
+    if axes["query"] > SLICE_PIECES:  # else the caches would collect the long tables of a loop of calls
+        clear_plan_caches()
+    return resolved(mask, axes, with_differences=True)
 
 
 def _intervals_cost_more(mask: Condition, inputs: Inputs) -> bool:

@@ -20,6 +20,7 @@ from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import Condition
 from ..scoring.masking.head_masks import head_masks
 from ..scoring.masking.intervals import Full, PiecewiseMask, Window, layered, piecewise
+from ..scoring.masking.table_parts import distinct
 from ..scoring.ranges import Range
 from ..scoring.scores.bias import DistanceBias
 from ..system.arithmetic import ceil_div
@@ -112,7 +113,7 @@ def _narrow_layer(
 
     # The width of the window changes wherever a piece or a block of rows begins.
     borders = np.array([block.start for block in blocks_of(rows)[1 : len(reaches)]], np.int64)
-    cuts = tables.distinct(starts, borders)
+    cuts = distinct(starts, borders)
     reach = np.take(reaches, borders.searchsorted(cuts, "right"))
     width = np.where(reach == UNBOUNDED, keys, reach) + distance[starts.searchsorted(cuts, "right") - 1]
     slopes = np.ones_like(cuts)

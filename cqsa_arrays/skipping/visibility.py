@@ -13,9 +13,9 @@ from ..scoring.expressions.tree import Node, nodes_of, substituted, variables_of
 from ..scoring.masking import tables
 from ..scoring.masking.algebra import is_listed
 from ..scoring.masking.base import Mask
-from ..scoring.masking.condition import Condition, grid_of, intervals_of
+from ..scoring.masking.condition import Condition, grid_of, intervals_of, parts_of
 from ..scoring.masking.intervals import PiecewiseMask, Window
-from ..scoring.masking.visible import parts_of, resolved
+from ..scoring.masking.visible import resolved
 from ..scoring.ranges import Range
 from ..storage import HostSource, TokenSource, unconverted
 from ..storage.inputs import Inputs

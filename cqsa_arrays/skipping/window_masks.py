@@ -8,6 +8,7 @@ import numpy as np
 
 from ..scoring.masking import tables
 from ..scoring.masking.intervals import PiecewiseMask, piecewise
+from ..scoring.masking.table_parts import distinct
 from ..scoring.scores.bias import DistanceBias
 
 # The reach of rows that skip nothing.
@@ -69,7 +70,7 @@ def _cut_pieces(layer: PiecewiseMask, borders: np.ndarray, bias: DistanceBias, r
     bends = np.concatenate([passes_high, passes_low])
     bends = bends[(bends > 0) & (bends < rows)]
 
-    starts = tables.distinct(uncut.start, borders, bends)
+    starts = distinct(uncut.start, borders, bends)
     origins = uncut.start.searchsorted(starts, "right") - 1
     return _Pieces(*table[:, origins])._replace(start=starts)
 

@@ -12,7 +12,7 @@ from support.cases.dense import assert_close, dense
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import masks
 from cqsa_arrays.scoring.expressions.integers import values
-from cqsa_arrays.scoring.masking import sorted_keys
+from cqsa_arrays.scoring.masking import sorted_keys, tables
 from cqsa_arrays.scoring.masking.condition import Condition, tree_of
 from cqsa_arrays.scoring.ranges import Range
 
@@ -33,6 +33,8 @@ FORMS = (
     "abs(a[query] // 9 - b[key] // 9) <= 1",
     "abs(query // 7 - key // 5) <= r // 9",
     "abs(2 * query - key) < r",
+    "(b[key] <= a[query]) & (a[query] - b[key] < r)",
+    "(a[query] - r <= b[key]) & (b[key] - a[query] < 5) & (b[key] < a[query] + s[query])",
 )
 
 
@@ -48,7 +50,8 @@ def booleans(mask, queries, keys):
 
 @pytest.mark.parametrize("form", FORMS)
 def test_random_positions(form, monkeypatch):
-    monkeypatch.setattr(sorted_keys, "_SLICE_TOKENS", 16)
+    monkeypatch.setattr(sorted_keys, "_SLICE_TOKENS", 7)
+    monkeypatch.setattr(tables, "SLICE_PIECES", 11)
     rng = np.random.default_rng(FORMS.index(form))
     reached = Counter()
     for order in ("rising", "falling", "unsorted") * 3:

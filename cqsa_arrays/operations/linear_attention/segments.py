@@ -11,6 +11,7 @@ import numpy as np
 from ...scoring.masking import tables
 from ...scoring.masking.base import Mask
 from ...scoring.masking.intervals import PiecewiseMask, piecewise
+from ...scoring.masking.table_parts import distinct
 from ...scoring.ranges import Range
 from ...system.errors import ArgumentError
 
@@ -84,7 +85,7 @@ def segments_of(mask: Mask, queries: int, keys: int) -> Segments:
         all_keys = np.array([[-tables.END, 0, 0, keys, 0]]).T
         table = _trimmed(tables.common(mask.table, all_keys), queries)
         (first, stop), (low, high), (low_slope, high_slope) = tables.rectangles([table], Range(0, queries))
-        starts = tables.distinct(np.array([0, keys]), low)
+        starts = distinct(np.array([0, keys]), low)
         has_sliding_start = (low_slope * (stop - first - 1)).any()  # as in a window
         if not has_sliding_start:
             segment_stops = starts[starts.searchsorted(low, "right")]

@@ -134,10 +134,26 @@ def values(node: Node, rows: Range, keys: Range, arrays: Sequence[Array] = ()) -
                 # The shortest type that holds both sides; the negative argument makes it signed. See _NARROWING_GAIN.
                 narrow = np.min_scalar_type(-1 - max(int(abs(part).max()) for part in parts))
                 parts = [part.astype(narrow) for part in parts]
-            if name in PREDICATES or name == "where":
-                return FUNCTIONS[name](*parts)
-            return FUNCTIONS[name](*parts, dtype=np.int64)  # arithmetic takes booleans as integers
+            return _applied(name, parts)
     return np.array(node, np.int64)
+
+
+def values_at(node: Node, tokens: Array) -> Array:
+    """Return the values of a tree of one head that depends only on the query, or only on the key, at any ``tokens``."""
+    match node:
+        case str():
+            return tokens
+        case ("table", index, table):
+            return table.at(values_at(index, tokens)).astype(np.int64)
+        case (name, *arguments):
+            return _applied(name, [values_at(argument, tokens) for argument in arguments])
+    return np.array(node, np.int64)
+
+
+def _applied(name: str, parts: Sequence[Array]) -> Array:
+    if name in PREDICATES or name == "where":
+        return FUNCTIONS[name](*parts)
+    return FUNCTIONS[name](*parts, dtype=np.int64)  # arithmetic takes booleans as integers
 
 
 def _within(mask: Any, query: Array, key: Array, batch: Array, head: Array) -> Array:

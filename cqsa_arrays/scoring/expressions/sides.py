@@ -18,18 +18,19 @@ class _Term(NamedTuple):
     node: Node
 
 
-def with_sides_apart(node: Node) -> Node | None:
+def with_sides_apart(node: Node, *, only_mixed: bool = True) -> Node | None:
     """Return a comparison of a difference, such as ``abs(a[query] - b[key]) <= c``, in another form; else None.
 
     The result joins comparisons ``("less", a function of the query, a function of the key)`` by "and" or "or". It is
-    the same condition as long as none of its numbers overflows.
+    the same condition as long as none of its numbers overflows. Unless ``only_mixed``, it also takes an inequality
+    such as ``b[key] <= a[query]``, whose sides each have one of the tokens.
     """
     match node:
         case ("not", ("not", comparison)):
             return with_sides_apart(comparison)
-        case ("less", a, b) if _mixes_tokens(node):
+        case ("less", a, b) if not only_mixed or _mixes_tokens(node):
             return _is_positive(_terms(("subtract", b, a)))
-        case ("not", ("less", a, b) as comparison) if _mixes_tokens(comparison):
+        case ("not", ("less", a, b) as comparison) if not only_mixed or _mixes_tokens(comparison):
             return _is_positive([*_terms(("subtract", a, b)), _Term(1.0, 1.0)])
         case ("equal", a, b) if _mixes_tokens(node):
             at_least = with_sides_apart(("not", ("less", a, b)))

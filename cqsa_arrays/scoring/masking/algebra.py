@@ -24,7 +24,7 @@ from .entry_transposes import transposed_layers
 from .grid import GridWindow
 from .head_masks import HeadMasks, head_masks
 from .intervals import Full, PiecewiseMask, layered, piecewise
-from .patterns import FEW_LAYERS, MAX_LAYERS, Outline, disjoint_groups, everything, of_rectangles
+from .patterns import FEW_LAYERS, MAX_LAYERS, Outline, disjoint_groups, everything, of_rectangles, strips_of
 
 # Combining two masks takes an operation on tables for each pair of their layers. This many pairs are cheap.
 _MAX_LAYER_PAIRS = 128
@@ -177,8 +177,10 @@ def transposed(mask: Mask) -> Outline:
     if isinstance(mask, EntryLayers):
         with suppress(ValueError):  # raised if an entry would have too many pieces or layers
             return Outline(EntryLayers(transposed_layers(mask.joined), (keys, queries)), True)
-    if (batch, heads) != (ANY, ANY) and is_listed(mask):
-        return per_head(lambda b, h: transposed(mask.of(b, h)), batch.start or 1, heads.start or 1)
+    if isinstance(mask, HeadMasks):  # head by head; equal batch entries share their result
+        first_equal = mask.first_equal()
+        transpose = cache(lambda b, h: transposed(mask.of(b, h)))
+        return per_head(lambda b, h: transpose(first_equal.item(b), h), *mask.shape)
     layers = _layers(mask)
     if not layers:
         return Outline(everything((keys, queries)), False)
@@ -233,6 +235,8 @@ def _transposed_by_pieces(layers: list[tables.Table], tokens: tuple[Range, Range
     Rectangular pieces are merged. Each sloped piece joins a layer whose keys end before its own begin, or starts a new
     layer. If there would be too many layers, the result is one inexact band.
     """
+    if _begins_too_scattered(layers):
+        return _transposed_envelope(layers, tokens)
     # The rectangle around each piece, and the slopes of its two bounds: each (2, pieces).
     rows, keys, slopes = np.array(tables.rectangles(layers, ANY))
     first_key, key_stop = keys.clip(0, ANY.stop - 1)
@@ -244,10 +248,27 @@ def _transposed_by_pieces(layers: list[tables.Table], tokens: tuple[Range, Range
     groups = [sloped_pieces[group] for group in disjoint_groups(ranges, np.zeros_like(sloped_pieces))]
 
     if not is_exact or len(groups) + len(rectangular.layers) > MAX_LAYERS:
-        envelope = tables.envelope(layers, Range(0, tokens[1].stop))
-        return Outline(piecewise(tables.transposed(envelope), tokens), False)
+        return _transposed_envelope(layers, tokens)
     sloped = (
         piecewise(tables.transposed_pieces(rows[:, group], keys[:, group], slopes[:, group]), tokens)
         for group in groups
     )
     return Outline(layered([*_layers(rectangular), *sloped]), True)
+
+
+def _begins_too_scattered(layers: list[tables.Table]) -> bool:
+    """Whether the first rows of long tables already have too many transposed pieces. They take less memory."""
+    starts = max((table[tables.START] for table in layers), key=len)
+    count = tables.SLICE_PIECES
+    while 2 * count <= len(starts):
+        rows, keys, slopes = np.array(tables.rectangles(layers, Range(0, max(int(starts[count]), 0))))
+        is_flat = ~slopes.any(axis=0)
+        if strips_of(keys[:, is_flat], rows[:, is_flat]) is None:
+            return True
+        count *= 2
+    return False
+
+
+def _transposed_envelope(layers: list[tables.Table], tokens: tuple[Range, Range]) -> Outline:
+    envelope = tables.envelope(layers, Range(0, tokens[1].stop))
+    return Outline(piecewise(tables.transposed(envelope), tokens), False)

@@ -14,10 +14,10 @@ from ..expressions.tracing import check_tables
 from ..expressions.tree import Node
 from .algebra import is_listed
 from .base import Mask
-from .condition import Condition, intervals_of, joined_by, tree_of
+from .condition import Condition, intervals_of, joined_by, parts_of, tree_of
 from .diagonals import bands_of, has_one_layer
 from .segment_ids import factors_of, intersection, segments_of_layers, segments_of_tree
-from .visible import parts_of, resolved
+from .visible import resolved
 
 
 def resolved_beside_grid(mask: Condition, lengths: Mapping[str, int]) -> Mask:

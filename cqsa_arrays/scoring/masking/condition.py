@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from ...system.caches import lazy_attribute
 from ...system.errors import ArgumentError
+from ...system.json_text import plain
 from ..expressions import tree as expression
 from ..expressions.integers import OPERATIONS, VARIABLES, values
 from ..expressions.tracing import trace_condition
@@ -151,7 +152,10 @@ class Condition(Mask):
         return what if self.intervals == _FULL else f"{what}, within {self.intervals}"
 
     def to_dict(self) -> dict[str, Any]:
-        return {"kind": self.kind, "node": to_json(self.node), "intervals": self.intervals.to_dict()}
+        return plain(self.record())
+
+    def record(self) -> dict[str, Any]:
+        return {"kind": self.kind, "node": to_json(self.node), "intervals": self.intervals.record()}
 
     @classmethod
     def from_fields(cls, stored: Mapping[str, Any]) -> Self:
@@ -234,6 +238,13 @@ def tree_of(mask: Mask) -> Node:
 def joined_by(operation: str, nodes: list[Node]) -> Node:
     """Return the tree that joins ``nodes`` by "and" or "or"."""
     return reduce(lambda a, b: (operation, a, b), nodes)
+
+
+def parts_of(operation: str, node: Node) -> list[Node]:
+    """Return the parts that ``operation``, "and" or "or", joins in ``node``."""
+    if isinstance(node, tuple) and node[0] == operation:
+        return [part for side in node[1:] for part in parts_of(operation, side)]
+    return [node]
 
 
 def combined(operation: str, one: Mask, other: Any) -> Mask:

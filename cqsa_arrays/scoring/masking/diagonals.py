@@ -10,7 +10,7 @@ from ..expressions.tree import Node, nodes_of
 from ..ranges import Range
 from .algebra import is_listed
 from .base import Mask, joined
-from .condition import Condition, grid_of, intervals_of
+from .condition import Condition, grid_of, intervals_of, parts_of
 from .entry_bands import EntryTables
 from .grid import GridWindow
 from .grid_axes import Axis, Reach, moved
@@ -18,7 +18,6 @@ from .head_masks import HeadMasks
 from .intervals import PiecewiseMask
 from .segment_ids import Segments, segments_of_tree
 from .tables import END, MAX_TOKENS
-from .visible import parts_of
 
 ALL_BANDS = (Range(-END, END),)
 _SINGLE_LINE = Axis(1, Range(0, 1), wraps=False)

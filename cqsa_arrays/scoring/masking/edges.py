@@ -23,6 +23,7 @@ from .head_masks import HeadMasks
 from .intervals import PiecewiseMask
 from .joined_tables import Rectangles
 from .patterns import TILE, Integers, consecutive
+from .table_parts import distinct
 from .tables import END, HIGH, LOW, Table
 
 # A mask is scattered if more than this many of its layers have rectangles,
@@ -49,10 +50,10 @@ class Edges(NamedTuple):
 def edges_of(mask: Mask, batch: Range, heads: Range, rows: Range) -> Edges:
     """Return the edges of a mask of intervals for these batch entries, heads and rows."""
     if isinstance(mask, EntryLayers):
-        distinct, numbers = mask.joined.among(batch).distinct()
+        joined, numbers = mask.joined.among(batch).distinct()
         numbers = numbers.repeat(len(heads))
-        pieces = joined_tables.rectangles(distinct.pieces, joined_tables.ends(distinct.pieces), rows)
-        pieces = pieces._replace(owners=distinct.table_entries[pieces.owners])
+        pieces = joined_tables.rectangles(joined.pieces, joined_tables.ends(joined.pieces), rows)
+        pieces = pieces._replace(owners=joined.table_entries[pieces.owners])
     else:
         positions = product(range(batch.start, batch.stop), range(heads.start, heads.stop))
         first_uses: dict[Mask, int] = {}
@@ -85,7 +86,7 @@ def _lists_of_edges(pieces: Rectangles, masks: int, rows: Range) -> _Lists:
     stride = len(rows) + 1
     origins = np.arange(masks) * stride
     piece_places = pieces.rows - rows.start + origins[owners]
-    places = tables.distinct(origins, origins + len(rows), *piece_places)
+    places = distinct(origins, origins + len(rows), *piece_places)
     border_masks, borders = np.divmod(places, stride)
     borders += rows.start
 
@@ -117,7 +118,7 @@ def _lists_of_edges(pieces: Rectangles, masks: int, rows: Range) -> _Lists:
     numbers = np.arange(len(edges))
     is_inner = (numbers > first_edges[edge_segments]) & (numbers < first_edges[edge_segments + 1] - 1)
     moving = np.unique(edge_segments[is_inner & (edges % 2 == 1)])
-    group_starts = tables.distinct(borders, consecutive(borders[moving], np.diff(borders)[moving]))
+    group_starts = distinct(borders, consecutive(borders[moving], np.diff(borders)[moving]))
     return _Lists(words, list_starts, group_starts)
 
 

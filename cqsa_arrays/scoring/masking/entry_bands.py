@@ -6,8 +6,9 @@ A decoder makes such a mask in every step. A call reads only the arrays, so it r
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
+from itertools import repeat
 from typing import Any, Self
 
 import numpy as np
@@ -17,7 +18,7 @@ from ...system.caches import lazy_attribute
 from ..ranges import Range
 from . import joined_tables, tables
 from .base import ANY, IntervalMask, Mask, Sizes
-from .head_masks import HeadMasks
+from .head_masks import HeadMasks, first_occurrences
 from .intervals import PiecewiseMask, piecewise
 from .tables import END, MAX_TOKENS, NOTHING, SLICE_PIECES, Table
 
@@ -97,6 +98,16 @@ class EntryCall:
     def arguments_of(self, entry: int) -> tuple[Any, ...]:
         return tuple(_of_entry(argument, entry) for argument in self.arguments)
 
+    def first_equal(self, batch: int) -> NDArray[np.int64]:
+        """Return for each entry of the ``batch`` the first one with the same arguments."""
+        columns: list[Iterable[Hashable]] = [repeat(None, batch)]
+        for argument in self.arguments:
+            if isinstance(argument, tuple):
+                columns.append(argument)
+            elif isinstance(argument, HeadMasks) and argument.by_batch:
+                columns.append(argument.first_equal().tolist())
+        return first_occurrences(zip(*columns, strict=True))
+
     def among(self, batch: Range) -> EntryCall:
         return EntryCall(self.function, tuple(_among_entries(argument, batch) for argument in self.arguments))
 
@@ -145,9 +156,12 @@ class EntryTables(HeadMasks):
 
     @lazy_attribute
     def masks(self) -> tuple[tuple[Mask, ...], ...]:
-        arguments = list(map(self.call.arguments_of, range(self.shape[0])))
-        distinct = {each: self.call.function(*each) for each in set(arguments)}
-        return tuple((distinct[each],) for each in arguments)
+        firsts = self.first_equal().tolist()
+        distinct = {entry: (self.of(entry, 0),) for entry in set(firsts)}
+        return tuple(distinct[entry] for entry in firsts)
+
+    def first_equal(self) -> NDArray[np.int64]:
+        return self.call.first_equal(self.shape[0])
 
     def of(self, batch: int, head: int) -> Mask:
         if "masks" in vars(self):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import chain, pairwise
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from ..ranges import Range
 from . import joined_tables, tables
 from .base import ANY, IntervalMask, Mask
 from .entry_bands import EntryCall, EntryTables
+from .head_masks import first_occurrences
 from .intervals import Layers, Pieces, PiecewiseMask, piecewise
 from .patterns import Integers, consecutive
 from .tables import END, NOTHING, SLICE_PIECES, Table
@@ -94,14 +95,19 @@ class JoinedLayers:
         firsts, stops = self.piece_borders[self.table_borders[[entries, entries + 1]]]
         return JoinedLayers(self.pieces[:, consecutive(firsts, stops - firsts)], self.layer_counts[entries])
 
-    def distinct(self) -> tuple[JoinedLayers, Integers]:
-        """Return the entries that differ from all before them, and which of these each entry equals."""
+    def first_equal(self) -> Integers:
+        """Return for each entry the first one with the same layers."""
+        return first_occurrences(chain.from_iterable(some._entry_bytes() for some in self.slices()))
+
+    def _entry_bytes(self) -> list[bytes]:
         data = self.pieces.T.tobytes()
         borders = self.piece_borders[self.table_borders] * self.pieces[:, 0].nbytes
-        first_uses: dict[bytes, int] = {}
-        numbers = [first_uses.setdefault(data[a:b], len(first_uses)) for a, b in pairwise(borders.tolist())]
-        _, entries = np.unique(numbers, return_index=True)
-        return self.taken(entries), np.array(numbers)
+        return [data[start:stop] for start, stop in pairwise(borders.tolist())]
+
+    def distinct(self) -> tuple[JoinedLayers, Integers]:
+        """Return the entries that differ from all before them, and which of these each entry equals."""
+        entries, numbers = np.unique(self.first_equal(), return_inverse=True)
+        return self.taken(entries), numbers
 
     def layer(self, number: int) -> Table:
         """Return the table with this ``number`` of each entry that has so many."""
@@ -150,6 +156,9 @@ class EntryLayers(EntryTables):
     @property
     def layer_counts(self) -> Integers:
         return self.joined.layer_counts
+
+    def first_equal(self) -> Integers:
+        return self.joined.first_equal()
 
     @property
     def digest(self) -> bytes:

@@ -7,12 +7,12 @@ from typing import NamedTuple
 import numpy as np
 
 from ..ranges import Range
-from . import tables
 from .algebra import per_head
 from .entry_layers import MAX_TABLE_PIECES, EntryLayers, JoinedLayers, entry_slices, of_intervals
 from .joined_tables import running_maximum
 from .patterns import FEW_LAYERS, MAX_LAYERS, MAX_WIDENING, TILE, Integers, Outline, common_segments
 from .segment_ids import Segments
+from .table_parts import distinct
 from .tables import END
 
 # A call looks up about this many ids at a time. Their temporary arrays, which no budget counts, take about 1 MiB.
@@ -78,7 +78,7 @@ def _layers(query_ids: Integers, key_ids: Integers) -> tuple[JoinedLayers, bool]
     rows = _Runs.of(query_ids)
     columns = _Runs.of(key_ids)
     # Sort the runs of keys by entry and id. Each run of rows then sees ``counts`` of them, from ``firsts`` on.
-    all_ids = tables.distinct(rows.ids, columns.ids)
+    all_ids = distinct(rows.ids, columns.ids)
     row_labels, key_labels = (runs.entries * len(all_ids) + all_ids.searchsorted(runs.ids) for runs in (rows, columns))
     order = np.argsort(key_labels, kind="stable")
     firsts, stops = (key_labels[order].searchsorted(row_labels, side) for side in ("left", "right"))

@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from . import joined_tables, tables
+from . import joined_tables
 from .entry_layers import JoinedLayers, of_intervals
 from .patterns import MAX_LAYERS, Integers, disjoint_groups, strips_of
+from .table_parts import distinct
 from .tables import MAX_TOKENS, Table
 
 
@@ -54,7 +55,7 @@ def _by_pieces(given: _Tables) -> list[_Tables]:
     entries = given.entries[owners]
     ranges = keys.clip(0, MAX_TOKENS - 1)
     is_sloped = slopes.any(axis=0)
-    all_entries = tables.distinct(given.entries)
+    all_entries = distinct(given.entries)
     rectangular = _of_rectangles(ranges[:, ~is_sloped], rows[:, ~is_sloped], entries[~is_sloped], all_entries)
 
     sloped = np.flatnonzero(is_sloped & (ranges[0] < ranges[1]))
@@ -70,7 +71,7 @@ def _by_pieces(given: _Tables) -> list[_Tables]:
 def _of_rectangles(rows: Integers, keys: Integers, entries: Integers, all_entries: Integers) -> _Tables:
     """Return ``patterns.of_rectangles`` for each of ``all_entries``. The rectangles belong to these ``entries``."""
     # Lay the rows of the entries end to end. They are replaced by their ranks, because some rectangles have no end.
-    all_rows = tables.distinct(np.zeros(1, np.int64), *rows)
+    all_rows = distinct(np.zeros(1, np.int64), *rows)
     places = entries * len(all_rows) + all_rows.searchsorted(rows)
     # An empty rectangle begins a strip at the first row of each entry.
     origins = np.stack([all_entries * len(all_rows)] * 2)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from itertools import zip_longest
 from operator import and_
 from typing import Any, ClassVar, Self
 
+import numpy as np
+from numpy.typing import NDArray
+
 from ...system.caches import lazy_attribute, plan_cache
+from ...system.json_text import Repeats, plain
 from ..ranges import Range
 from . import tables
 from .base import ANY, IntervalMask, Mask, Sizes
@@ -65,6 +69,10 @@ class HeadMasks(Mask):
     def of(self, batch: int, head: int) -> Mask:
         return self.masks[batch if self.by_batch else 0][head if self.by_head else 0]
 
+    def first_equal(self) -> NDArray[np.int64]:
+        """Return for each batch entry the first one that is known to have the same masks."""
+        return first_occurrences(self.masks)
+
     def among(self, batch: Range, heads: Range) -> Mask:
         return _among(self, batch if self.by_batch else Range(0, 1), heads if self.by_head else Range(0, 1))
 
@@ -92,7 +100,13 @@ class HeadMasks(Mask):
         return f"masks of each {' and '.join(name for name, differs in axes if differs)}, the first: {self.of(0, 0)}"
 
     def to_dict(self) -> dict[str, Any]:
-        return {"kind": self.kind, "masks": [[mask.to_dict() for mask in row] for row in self.masks]}
+        return plain(self.record())
+
+    def record(self) -> dict[str, Any]:
+        def of_entry(entry: int) -> list[dict[str, Any]]:
+            return [self.of(entry, head).record() for head in range(self.shape[1])]
+
+        return {"kind": self.kind, "masks": Repeats(of_entry, self.first_equal())}
 
     @classmethod
     def from_fields(cls, stored: Mapping[str, Any]) -> Self:
@@ -110,6 +124,16 @@ def _among(mask: HeadMasks, batch: Range, heads: Range) -> Mask:
     if (len(batch), len(heads)) == mask.shape:
         return mask
     return mask.part(batch, heads)
+
+
+def first_occurrences(values: Iterable[Hashable]) -> NDArray[np.int64]:
+    """Return for each value the index of the first one that equals it.
+
+    >>> first_occurrences("abab")
+    array([0, 1, 0, 1])
+    """
+    firsts: dict[Hashable, int] = {}
+    return np.array([firsts.setdefault(value, index) for index, value in enumerate(values)], np.int64)
 
 
 def head_masks(masks: Sequence[Sequence[Mask]]) -> Mask:

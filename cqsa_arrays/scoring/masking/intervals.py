@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...system.caches import lazy_attribute
+from ...system.json_text import plain
 from ..ranges import Range
 from . import tables
 from .band import Band, Line
@@ -162,8 +163,11 @@ class Pieces(PiecewiseMask):
         return f"intervals of keys, {self.table.shape[1]} pieces"
 
     def to_dict(self) -> dict[str, Any]:
+        return plain(self.record())
+
+    def record(self) -> dict[str, Any]:
         tokens = [[size.start, size.stop] for size in self.tokens]
-        return {"kind": self.kind, "tokens": tokens, "table": self.table.tolist()}
+        return {"kind": self.kind, "tokens": tokens, "table": self.table}
 
     @classmethod
     def from_fields(cls, stored: Mapping[str, Any]) -> Self:
@@ -242,7 +246,10 @@ class Layers(Mask):
         return f"up to {len(self.layers)} intervals of keys per row"
 
     def to_dict(self) -> dict[str, Any]:
-        return {"kind": self.kind, "layers": [layer.to_dict() for layer in self.layers]}
+        return plain(self.record())
+
+    def record(self) -> dict[str, Any]:
+        return {"kind": self.kind, "layers": [layer.record() for layer in self.layers]}
 
     @classmethod
     def from_fields(cls, stored: Mapping[str, Any]) -> Self:

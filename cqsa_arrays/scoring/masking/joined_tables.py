@@ -15,6 +15,7 @@ from ..ranges import Range
 from . import tables
 from .base import ANY
 from .patterns import Integers, consecutive
+from .table_parts import distinct
 from .tables import END, HIGH, LOW, MAX_TOKENS, NOTHING, START, Table
 
 
@@ -141,9 +142,9 @@ def running_maximum(values: Integers, groups: Integers) -> Integers:
     >>> running_maximum(np.array([5, 3, 1, 2, 0]), np.array([0, 0, 1, 1, 1]))
     array([5, 5, 1, 2, 2])
     """
-    distinct = tables.distinct(values)
-    offsets = groups * len(distinct)
-    return distinct[np.maximum.accumulate(distinct.searchsorted(values) + offsets) - offsets]
+    ordered = distinct(values)
+    offsets = groups * len(ordered)
+    return ordered[np.maximum.accumulate(ordered.searchsorted(values) + offsets) - offsets]
 
 
 def _aligned(one: Table, other: Table) -> tuple[Integers, Table, Table]:

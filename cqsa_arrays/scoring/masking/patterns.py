@@ -13,7 +13,8 @@ from ...system.errors import ArgumentError
 from ..ranges import Range
 from .base import ANY, Mask
 from .intervals import PiecewiseMask, layered, piecewise
-from .tables import END, NOTHING, bridged, distinct, table_of
+from .table_parts import distinct
+from .tables import END, NOTHING, bridged, table_of
 
 Integers = NDArray[np.int64]
 # The most intervals of keys that a row may see: each is a pass over the rows.

@@ -7,16 +7,17 @@ rows of the mask from its ``start`` to that of the next piece; the first piece s
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise, starmap
 from operator import lt
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ..ranges import Range
 from .base import ANY
+from .table_parts import aligned, distinct, joined, pieces_at, with_stops
 
 # int64; Python integers where numbers of pairs exceed 64 bits.
 Table = NDArray[Any]
@@ -48,13 +49,33 @@ def table_of(starts: NDArray[np.int64], low: NDArray[np.int64], high: NDArray[np
 
 def simplified(table: Table) -> Table:
     """Give all empty pieces the bounds ``NOTHING``, and merge neighbours with equal bounds. Overwrites ``table``."""
-    ends = _ends(table)
-    for some in Range(0, len(ends)).split(SLICE_PIECES):
-        pieces = table[:, some.slice]
-        start, end = rows_with_keys(pieces, ends[some.slice])
+    return of_parts(_parts(table))
+
+
+def of_parts(parts: Iterable[Table], *candidates: Table) -> Table:
+    """Return the ``simplified`` table of consecutive ``parts``, or one of the ``candidates`` that equals it."""
+    return joined(_simplified_parts(parts), *candidates)
+
+
+def _simplified_parts(parts: Iterable[Table]) -> Iterator[Table]:
+    last_bounds = None
+    for pieces, ends in _with_ends(parts):
+        start, end = rows_with_keys(pieces, ends)
         pieces[1:, start >= end] = np.array(NOTHING)[:, None]
-    changes = np.concatenate([[True], (table[1:, 1:] != table[1:, :-1]).any(axis=0)])
-    return table if changes.all() else table[:, changes]
+        first_changes = pieces[1:, 0].tolist() != last_bounds
+        last_bounds = pieces[1:, -1].tolist()
+        yield pieces[:, np.append(first_changes, (pieces[1:, 1:] != pieces[1:, :-1]).any(axis=0))]
+
+
+def _parts(table: Table) -> Iterator[Table]:
+    """Yield a few pieces of ``table`` at a time, as views."""
+    return (table[:, first : first + SLICE_PIECES] for first in range(0, table.shape[1], SLICE_PIECES))
+
+
+def _with_ends(parts: Iterable[Table]) -> Iterator[tuple[Table, Table]]:
+    """Yield each part, and the row at which each of its pieces ends."""
+    for pieces, stop in with_stops(parts, MAX_TOKENS):
+        yield pieces, np.append(pieces[START, 1:], stop)
 
 
 def bounds(table: Table, rows: Range) -> NDArray[np.int64]:
@@ -169,17 +190,35 @@ def shifted(table: Table, rows: int) -> Table:
 
 def envelope(layers: Sequence[Table], rows: Range) -> Table:
     """Return the narrowest band, cut to a range of keys, that holds all pairs that the layers show to ``rows``."""
-    return envelope_of_pieces(*_pieces_within(layers, rows), rows)
+    return _envelope([_extremes(*_pieces_within(layers, some), some) for some in slices(layers, rows)])
 
 
 def envelope_of_pieces(pieces: Table, ends: Table, rows: Range) -> Table:
     """Return ``envelope`` for pieces of any tables, which end at the rows ``ends``."""
+    return _envelope([_extremes(pieces, ends, rows)])
+
+
+class _Extremes(NamedTuple):
+    """Visible pairs have ``low_diagonal <= key - row < high_diagonal`` and ``low_key <= key < high_key``."""
+
+    low_diagonal: int
+    high_diagonal: int
+    low_key: int
+    high_key: int
+
+
+def _extremes(pieces: Table, ends: Table, rows: Range) -> _Extremes:
     (start, end), (low, high), (low_slope, high_slope) = rectangles_of_pieces(pieces, ends, rows)
-    # The extremes of key - row. A constant lower bound reaches its own at the last row, an upper one at the first.
-    lowest = (low - np.where(low_slope, start, end - 1)).min(initial=END)
-    highest = (high - np.where(high_slope, end - 1, start)).max(initial=-END)
-    band = np.array([(-END, lowest, 1, highest, 1)]).T
-    keys = np.array([(-END, low.min(initial=END), 0, high.max(initial=-END), 0)]).T
+    # A constant lower bound reaches its lowest diagonal at the last row, an upper one its highest at the first.
+    low_diagonal = (low - np.where(low_slope, start, end - 1)).min(initial=END)
+    high_diagonal = (high - np.where(high_slope, end - 1, start)).max(initial=-END)
+    return _Extremes(low_diagonal, high_diagonal, low.min(initial=END), high.max(initial=-END))
+
+
+def _envelope(extremes: Sequence[_Extremes]) -> Table:
+    low_diagonals, high_diagonals, low_keys, high_keys = zip(*extremes, strict=True)
+    band = np.array([(-END, min(low_diagonals), 1, max(high_diagonals), 1)]).T
+    keys = np.array([(-END, min(low_keys), 0, max(high_keys), 0)]).T
     return common(band.clip(-END, END), keys.clip(-END, END))
 
 
@@ -188,16 +227,23 @@ def outside(table: Table) -> tuple[Table, Table]:
 
     If the interval of a row is empty, all keys count as before it.
     """
-    # Also cut the pieces where their intervals become empty, or stop being so.
-    changes = np.concatenate(rows_with_keys(table, _ends(table)))
-    starts = distinct(table[START], changes[abs(changes) < MAX_TOKENS])
-    _, low, low_slope, high, high_slope = _pieces_at(table, starts)
-    rows = np.maximum(starts, -MAX_TOKENS)
-    flat = np.zeros_like(starts)
-    empty = low + low_slope * rows >= high + high_slope * rows
-    before = np.stack([starts, flat - END, flat, np.where(empty, END, low), np.where(empty, 0, low_slope)])
-    after = np.stack([starts, np.where(empty, END, high), np.where(empty, 0, high_slope), flat + END, flat])
-    return simplified(before), simplified(after)
+    before = of_parts(before for before, _ in _outside_parts(table))
+    after = of_parts(after for _, after in _outside_parts(table))
+    return before, after
+
+
+def _outside_parts(table: Table) -> Iterator[tuple[Table, Table]]:
+    for pieces, ends in _with_ends(_parts(table)):
+        # Also cut the pieces where their intervals become empty, or stop being so.
+        changes = np.concatenate(rows_with_keys(pieces, ends))
+        starts = distinct(pieces[START], changes[(abs(changes) < MAX_TOKENS) & (changes < ends[-1])])
+        _, low, low_slope, high, high_slope = pieces_at(pieces, starts)
+        rows = np.maximum(starts, -MAX_TOKENS)
+        flat = np.zeros_like(starts)
+        empty = low + low_slope * rows >= high + high_slope * rows
+        before = np.stack([starts, flat - END, flat, np.where(empty, END, low), np.where(empty, 0, low_slope)])
+        after = np.stack([starts, np.where(empty, END, high), np.where(empty, 0, high_slope), flat + END, flat])
+        yield before, after
 
 
 def transposed(table: Table) -> Table:
@@ -209,22 +255,8 @@ def transposed(table: Table) -> Table:
         new_high = 1 - low_at if low_slope else END
         return np.array([(start, new_low, high_slope, new_high, low_slope)]).T
 
-    # Move each empty piece to the highest bound before it, so that empty pieces make no bound fall.
-    table = table.copy()
-    low_at_row, _ = LOW
-    high_at_row, high_slope_row = HIGH
-    empty = table[low_at_row] == END
-    last_high = np.minimum(table[high_at_row] + table[high_slope_row] * (_ends(table) - 1), END)
-    table[1:, empty] = 0
-    table[[low_at_row, high_at_row]] += np.where(empty, np.maximum.accumulate(np.where(empty, -END, last_high)), 0)
-
     # A key is seen from the first row whose upper bound is above it, until the first whose lower bound is.
-    stop_rows = _first_rows_above(table[START], *table[list(LOW)])
-    first_rows = _first_rows_above(table[START], *table[list(HIGH)])
-    # Both are (first key, at, slope) for pieces of keys. Cut them at the same keys, and stack them as the two bounds.
-    starts = distinct(stop_rows[START], first_rows[START])
-    parts = (bound[1:, np.searchsorted(bound[START], starts, "right") - 1] for bound in (first_rows, stop_rows))
-    return simplified(np.concatenate([starts[None], *parts]))
+    return of_parts(aligned(_first_rows_above(table, HIGH), _first_rows_above(table, LOW)))
 
 
 def transposed_pieces(rows: Table, keys: Table, slopes: Table) -> Table:
@@ -245,26 +277,20 @@ def transposed_pieces(rows: Table, keys: Table, slopes: Table) -> Table:
     return common(bands, table_of(starts[kept], *boxes[:, kept]))
 
 
-def distinct(*values: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return the values of all arrays in ascending order, once each. ``np.unique`` takes ten times as long."""
-    merged = np.sort(np.concatenate(values), kind="stable")  # most arrays are sorted, which makes it a merge
-    return merged[np.append(True, merged[1:] != merged[:-1])] if len(merged) else merged
-
-
 def common(one: Table, other: Table) -> Table:
-    """Return the table of the pairs that both show."""
+    """Return the table of the pairs that both show. It is not a copy if it equals one of them."""
     if one.shape[1] == other.shape[1] == 1:
         return _common_of_pieces(one[:, 0].tolist(), other[:, 0].tolist())
-    starts = distinct(one[START], other[START])
-    ends = np.append(starts[1:], MAX_TOKENS)
-    slices = Range(0, len(starts)).split(SLICE_PIECES)
-    return simplified(np.concatenate([_common(one, other, starts[s.slice], ends[s.slice]) for s in slices], axis=1))
+    parts = _with_ends(aligned(_parts(one), _parts(other)))
+    return of_parts(starmap(_common, parts), one, other)
 
 
-def _common(one: Table, other: Table, starts: Table, ends: Table) -> Table:
-    """Return the pieces of ``common`` for the rows from ``starts`` to ``ends``, within which no piece begins."""
-    starts = distinct(starts, *crossings(_pieces_at(one, starts), _pieces_at(other, starts), starts, ends))
-    return narrower(_pieces_at(one, starts), _pieces_at(other, starts), starts)
+def _common(both: Table, ends: Table) -> Table:
+    """Return the pieces of ``common`` for a part of two ``aligned`` tables."""
+    first = both[:5]
+    second = both[[START, 5, 6, 7, 8]]
+    starts = distinct(both[START], *crossings(first, second, both[START], ends))
+    return narrower(pieces_at(first, starts), pieces_at(second, starts), starts)
 
 
 def crossings(first: Table, second: Table, starts: Table, ends: Table) -> Iterator[Table]:
@@ -315,28 +341,36 @@ def _common_of_pieces(one: list[int], other: list[int]) -> Table:
     return table if all_show_keys else simplified(table)
 
 
-def _pieces_at(table: Table, rows: Table) -> Table:
-    """Return the piece of each row."""
-    return table[:, np.searchsorted(table[START], rows, "right") - 1]
+def _first_rows_above(table: Table, bound: tuple[int, int]) -> Iterator[Table]:
+    """Invert a ``bound`` that never falls: yield for each key the first row at which the bound is above it.
 
-
-def _first_rows_above(start: Table, at: Table, slope: Table) -> Table:
-    """Invert a bound that never falls: return for each key the first row at which the bound is above it.
-
-    The bound is given by pieces of rows. The result (3, n) has pieces of keys: first key, ``at`` and ``slope``.
+    The parts (3, n) have pieces of keys: first key, ``at`` and ``slope``. Raises ValueError if the bound falls.
     """
-    begin = at + slope * np.maximum(start, -MAX_TOKENS)
-    end = np.minimum(at + slope * (np.append(start[1:], MAX_TOKENS) - 1), END)
-    before = np.append(-END, end[:-1])
-    if (begin[1:] < before[1:]).any():
-        raise ValueError("the rows that see a key are not an interval, because a bound of the mask falls")
-    # Each piece gives two. The keys that the bound jumps over map to its first row; later keys follow the slope.
-    keys = np.append(np.stack([before, begin], axis=1).ravel(), end[-1])
-    rows = np.append(np.stack([start, 1 - at], axis=1).ravel(), END)
-    slopes = np.append(np.stack([np.zeros_like(slope), np.ones_like(slope)], axis=1).ravel(), 0)
-    keys[0] = -END
-    kept = np.append(keys[1:] > keys[:-1], True)
-    return np.stack([keys, rows, slopes])[:, kept]
+    at_row, slope_row = bound
+    highest = -END  # of the upper bounds so far
+    reached = -END  # by this bound so far
+    for pieces, ends in _with_ends(_parts(table)):
+        start, low_at, _, high_at, high_slope = pieces
+        # Move each empty piece to the highest bound before it, so that empty pieces make no bound fall.
+        empty = low_at == END
+        last_high = np.where(empty, -END, np.minimum(high_at + high_slope * (ends - 1), END))
+        running_high = np.maximum.accumulate(last_high.clip(highest))
+        at = np.where(empty, running_high, pieces[at_row])
+        slope = np.where(empty, 0, pieces[slope_row])
+
+        begin = np.maximum(at + slope * np.maximum(start, -MAX_TOKENS), -END)
+        end = np.minimum(at + slope * (ends - 1), END)
+        before = np.append(reached, end[:-1])
+        if (begin < before).any():
+            raise ValueError("the rows that see a key are not an interval, because a bound of the mask falls")
+        # Each piece gives two. The keys that the bound jumps over map to its first row; later keys follow the slope.
+        jumps = np.stack([before, start, np.zeros_like(slope)])
+        rises = np.stack([begin, 1 - at, np.ones_like(slope)])
+        has_keys = np.stack([before < begin, begin < end], axis=1)
+        yield np.stack([jumps, rises], axis=2)[:, has_keys]
+        highest = running_high[-1]
+        reached = end[-1]
+    yield np.array([(reached, END, 0)]).T  # the keys that the bound never passes
 
 
 def _pieces_within(layers: Sequence[Table], rows: Range) -> tuple[Table, Table]:
@@ -361,10 +395,6 @@ def rows_with_keys(pieces: Table, ends: Table, first: int = -MAX_TOKENS) -> tupl
     start = np.where(widening > 0, np.maximum(start, 1 - gap), start)
     end = np.where(widening < 0, np.minimum(ends, gap), ends)
     return start, np.where((widening == 0) & (gap <= 0), start, np.maximum(start, end))
-
-
-def _ends(table: Table) -> Table:
-    return np.append(table[START, 1:], MAX_TOKENS)
 
 
 def _keys_below(at: Table, slope: Table, start: Table, end: Table, keys: Range) -> Table:

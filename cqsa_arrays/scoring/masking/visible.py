@@ -15,7 +15,7 @@ from ..expressions.tree import Node, nodes_of, substituted, variables_of
 from ..ranges import Range
 from . import algebra
 from .base import Mask
-from .condition import Condition, joined_by, true_runs, windows_in
+from .condition import Condition, joined_by, parts_of, true_runs, windows_in
 from .entry_segments import MAX_SLICE_TOKENS, segments_of_tables
 from .grid import GridWindow
 from .intervals import Full, layered, piecewise
@@ -130,13 +130,6 @@ def _only_variable(node: Node) -> str | None:
     if len(variables) < 2 and not nodes_of(node, "array"):
         return variables.pop() if variables else "query"
     return "difference" if is_of_difference(node) else None
-
-
-def parts_of(operation: str, node: Node) -> list[Node]:
-    """Return the parts that ``operation``, "and" or "or", joins in ``node``."""
-    if isinstance(node, tuple) and node[0] == operation:
-        return [part for side in node[1:] for part in parts_of(operation, side)]
-    return [node]
 
 
 def _grouped(operation: str, node: Node) -> list[Node]:

@@ -1,0 +1,105 @@
+"""Encode long records as ``json.dumps`` does, without a Python object for each of their numbers.
+
+A *record* is made of JSON-compatible values. It may also hold NumPy arrays, ``Repeats`` and ``Encoded`` values.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+# The items of a list up to this length may be long themselves. A longer list is encoded in at least this many slices.
+_FEW_ITEMS = 64
+_MAX_SLICE_ITEMS = 1 << 13
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Repeats:
+    """A list with many equal items. Item i is the record ``make(first_equal[i])``."""
+
+    make: Callable[[int], Any]
+    first_equal: NDArray[np.int64]
+
+
+@dataclass(frozen=True, slots=True)
+class Encoded:
+    """A value whose JSON ``text`` is known."""
+
+    text: str
+
+
+def plain(record: Any) -> Any:
+    """Return a record as JSON-compatible values. The equal items of ``Repeats`` are one object.
+
+    >>> plain({"table": np.arange(2), "rows": Repeats(lambda first: [first], np.array([0, 0, 2]))})
+    {'table': [0, 1], 'rows': [[0], [0], [2]]}
+    """
+    match record:
+        case dict():
+            return {name: plain(value) for name, value in record.items()}
+        case list() if record and isinstance(record[0], dict):
+            return list(map(plain, record))
+        case np.ndarray():
+            return record.tolist()
+        case Repeats(make, first_equal):
+            return list(map(cache(lambda first: plain(make(first))), first_equal.tolist()))
+        case Encoded(text):
+            return json.loads(text)
+    return record
+
+
+def json_text(record: Any) -> str:
+    """Return ``json.dumps(plain(record))``."""
+    return "".join(json_parts(record))
+
+
+def json_parts(record: Any, *, sort_keys: bool = False) -> Iterator[str]:
+    """Yield the text of ``json.dumps(plain(record), sort_keys=sort_keys)``, a part at a time."""
+    encode = json.JSONEncoder(sort_keys=sort_keys, default=plain).encode
+
+    def parts_of(value: Any) -> Iterator[str]:
+        match value:
+            case Encoded(text) if not sort_keys:
+                yield text
+            case dict():
+                names = sorted(value) if sort_keys else value
+                yield from _listed("{}", (member(name, value[name]) for name in names))
+            case Repeats(make, first_equal) if len(first_equal) <= _FEW_ITEMS:
+                yield from _listed("[]", (parts_of(make(first)) for first in first_equal.tolist()))
+            case Repeats(make, first_equal):
+                text_of = cache(lambda first: encode(make(first)))
+                yield from _listed("[]", ([", ".join(map(text_of, some.tolist()))] for some in _slices(first_equal)))
+            case list() | np.ndarray() if len(value) > _FEW_ITEMS:
+                yield from _listed("[]", ([encode(some)[1:-1]] for some in _slices(value)))
+            case list() | np.ndarray(ndim=2):
+                yield from _listed("[]", map(parts_of, value))
+            case _:
+                yield encode(value)
+
+    def member(name: str, value: Any) -> Iterator[str]:
+        yield f"{encode(str(name))}: "
+        yield from parts_of(value)
+
+    return parts_of(record)
+
+
+def _slices(items: Any) -> Iterator[Any]:
+    length = min(len(items) // _FEW_ITEMS, _MAX_SLICE_ITEMS)
+    return (items[start : start + length] for start in range(0, len(items), length))
+
+
+def _listed(brackets: str, items: Iterable[Iterable[str]]) -> Iterator[str]:
+    """Yield the parts of all ``items``, with commas between the items, in ``brackets``."""
+    opening, closing = brackets
+    yield opening
+    for number, parts in enumerate(items):
+        if number:
+            yield ", "
+        yield from parts
+    yield closing

@@ -1,0 +1,47 @@
+"""Records are encoded to the same text as their plain values, whatever their length."""
+
+import json
+
+import numpy as np
+import pytest
+
+from cqsa_arrays.system.json_text import Encoded, Repeats, json_parts, json_text, plain
+
+
+def draw(rng, depth=0):
+    """Return a record, and the plain values that it stands for."""
+    length = int(rng.choice([0, 1, 3, 64, 65, 200] if depth < 2 else [0, 2]))
+    match rng.integers(6 if depth < 3 else 2):
+        case 0:
+            value = [None, True, -3, 0.1, float("inf"), 'a "text", ü', [1.5] * length][rng.integers(7)]
+            return value, value
+        case 1:
+            array = rng.integers(-(2**62), 2**62, [(length,), (5, length), (length, 2)][rng.integers(3)])
+            return array, array.tolist()
+        case 2:
+            _, value = draw(rng, depth + 1)
+            return Encoded(json.dumps(value)), value
+        case 3:
+            items = [draw(rng, depth + 1) for _ in range(3)]
+            firsts = rng.integers(0, 3, length)
+            return Repeats(lambda first: items[first][0], firsts), [items[first][1] for first in firsts]
+        case 4:
+            record, value = draw(rng, depth + 2)
+            return [{"item": record}] * length, [{"item": value}] * length
+    members = {str(name): draw(rng, depth + 1) for name in rng.permutation(list('bé"a'))[:length]}
+    return tuple({name: pair[side] for name, pair in members.items()} for side in (0, 1))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_random_records(seed):
+    rng = np.random.default_rng(seed)
+    for _ in range(50):
+        record, value = draw(rng)
+        assert plain(record) == value
+        assert json_text(record) == json.dumps(value)
+        assert "".join(json_parts(record, sort_keys=True)) == json.dumps(value, sort_keys=True)
+
+
+def test_a_long_table_comes_in_short_parts():
+    lengths = list(map(len, json_parts({"layers": [{"table": np.arange(500_000).reshape(5, -1)}]})))
+    assert max(lengths) < sum(lengths) / 100
