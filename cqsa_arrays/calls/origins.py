@@ -10,6 +10,7 @@ from typing import Any
 from ..durable import KnownInput, describe_inputs
 from ..engine import Inputs
 from ..storage import Check, never_stop
+from ..system.json_text import Encoded, json_text
 from ..version import __version__
 from .request import Job
 
@@ -43,9 +44,9 @@ def output_attributes(job: Job, known: Mapping[str, KnownInput]) -> dict[str, ob
     # The results of earlier passes are left out: the other inputs determine them.
     derived = {spec.name for spec in problem.reduction.inputs if spec.made_by}
     inputs = {name: {**record.attributes, **locking} for name, record in known.items() if name not in derived}
-    return {
-        "creator": f"cqsa_arrays {__version__}",
-        "inputs": inputs,
-        **problem.facts,
-        "plan": replace(plan, budget=replace(plan.budget, scratch=None)).to_dict(),
-    }
+    # A mask may be long, so it is encoded once, and straight from its arrays.
+    facts = problem.facts_record()
+    facts["mask"] = json_text(facts["mask"])
+    plan_record = replace(plan, budget=replace(plan.budget, scratch=None)).record()
+    plan_record["problem"]["mask"] = Encoded(facts["mask"])
+    return {"creator": f"cqsa_arrays {__version__}", "inputs": inputs, **facts, "plan": json_text(plan_record)}

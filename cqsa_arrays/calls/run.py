@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+from collections.abc import Sequence
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from typing import Any
@@ -16,6 +17,7 @@ from ..engine.missing_rows import BlankingSink, MissingRows, missing_queries
 from ..planner import Plan
 from ..scoring.recipes import has_labels
 from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, dataset_in
+from ..storage.coordinates.variable import Variable
 from ..storage.integrity.changes import ChangeWatch
 from ..storage.integrity.coordinate_hash import coordinate_hash, hash_attributes
 from ..storage.writing.output import require_output_space
@@ -284,13 +286,10 @@ def _compute_file(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunRepo
     request = job.request
     outputs = file_outputs(job)
     coordinates = file_coordinates(job, outputs)
-    attributes = output_attributes(job, known_inputs(job))
-    if request.options.check_inputs == "full":
-        attributes |= hash_attributes(coordinate_hash(coordinates))
     file = OutputFile.create(
         request.out,
         outputs,
-        attributes=attributes,
+        attributes=_file_attributes(job, coordinates),
         coordinates=coordinates,
         overwrite=request.options.overwrite,
         inputs=input_paths(job.inputs),
@@ -301,6 +300,15 @@ def _compute_file(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunRepo
         watch.check()
         file.finish()
     return stored_results(request.out, request.reduction, request.locking), report
+
+
+def _file_attributes(job: Job, coordinates: Sequence[Variable]) -> dict[str, object]:
+    if job.request.state.is_earlier_pass:  # its file is temporary, and only its arrays are read
+        return {}
+    attributes = output_attributes(job, known_inputs(job))
+    if job.request.options.check_inputs == "full":
+        attributes |= hash_attributes(coordinate_hash(coordinates))
+    return attributes
 
 
 def _compute_targets(job: Job, watch: ChangeWatch) -> tuple[dict[str, Any], RunReport]:

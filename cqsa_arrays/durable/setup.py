@@ -132,7 +132,8 @@ class Setup:
         return {
             **{name: [list(source.shape), dtype_name(source.dtype)] for name, source in inputs.items()},
             "dtype": problem.result.dtype,
-            **problem.facts,
+            **problem.facts_record(),
+            "mask": self.request["mask"],  # it may be long, so it is converted only once
             "layout": self.output.layout.name,
             **({"skipping": problem.skipping.to_dict()} if problem.skipping else {}),
         }

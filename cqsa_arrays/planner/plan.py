@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from dataclasses import asdict, dataclass, field, replace
+from typing import Any
 
 from ..cover import Cover, RectangularCover, set_size
 from ..kernels.cuda.mask_tiling import can_tile
@@ -13,6 +14,7 @@ from ..scoring.ranges import Cut
 from ..system.deprecation import deprecated_property
 from ..system.errors import one_line
 from ..system.gpu_models import MODELS
+from ..system.json_text import json_parts, plain
 from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.units import counted, format_bytes, format_seconds
@@ -256,7 +258,7 @@ class Plan:
             "inputs": [[list(operand.shape), operand.dtype] for operand in problem.operands],
             "result": problem.result.dtype,
             "state": problem.compute_dtype,
-            "attention": problem.facts,
+            "attention": problem.facts_record(),
             "cover": [
                 chosen.cover,
                 chosen.query_parts,
@@ -279,17 +281,24 @@ class Plan:
             facts["skipping"] = problem.skipping.to_dict()
         if self.cpu_lanes:
             facts["lanes for processors"] = [self.cpu_lanes, self.cpu_arithmetic]
-        return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()[:16]
+        digest = hashlib.sha256()
+        for part in json_parts(facts, sort_keys=True):
+            digest.update(part.encode())
+        return digest.hexdigest()[:16]
 
     def to_dict(self) -> dict[str, object]:
         """Return the plan as JSON-compatible values."""
+        return plain(self.record())
+
+    def record(self) -> dict[str, Any]:
+        """Return ``to_dict`` as a record of ``system.json_text``."""
         values: dict[str, object] = {
             "identity": self.identity,
             "device": self.device,
             "device_reason": self.device_reason,
             "kernel": self.kernel,
             "arithmetic": self.arithmetic,
-            "problem": self.problem.to_dict(),
+            "problem": self.problem.record(),
             "budget": self.budget.to_dict(),
             "memory_bytes": self.memory_bytes,
             "flops": self.problem.flops,

@@ -24,6 +24,7 @@ from ..skipping.verdict import Verdict
 from ..storage.inputs import MASKS, PAIRS
 from ..system.caches import lazy_attribute, plan_cache
 from ..system.deprecation import deprecated_property
+from ..system.json_text import plain
 from .groups import COLUMNS, WHOLE
 from .operands import Operand, Result
 from .protocols import Fusing, Reshaping, Scored
@@ -285,7 +286,11 @@ class Problem:
     @property
     def facts(self) -> dict[str, Any]:
         """What is computed from the inputs, as JSON-compatible values."""
-        return self.asked.to_dict() | self.reduction.to_dict()
+        return plain(self.facts_record())
+
+    def facts_record(self) -> dict[str, Any]:
+        """Return ``facts`` as a record of ``system.json_text``."""
+        return self.asked.record() | self.reduction.to_dict()
 
     @property
     def asked(self) -> Attention:
@@ -299,6 +304,10 @@ class Problem:
 
     def to_dict(self) -> dict[str, object]:
         """Return the problem as JSON-compatible values."""
+        return plain(self.record())
+
+    def record(self) -> dict[str, Any]:
+        """Return ``to_dict`` as a record of ``system.json_text``."""
         operands = {name: asdict(operand) for name, operand in self.named.items()}
         for entry in operands.values():  # outputs store this, and must not depend on the file system of an input
             del entry["window_bytes"], entry["map_obstacle"], entry["head_repeats"]
@@ -309,7 +318,7 @@ class Problem:
             **operands,
             "result": result | {"outputs": names, "row_scalars": self.result.row_scalars},
             "compute_dtype": self.compute_dtype,
-            **self.facts,
+            **self.facts_record(),
         }
 
 

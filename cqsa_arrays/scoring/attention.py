@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+from ..system.json_text import plain
 from .masking.base import Mask
 from .ranges import Range
 from .scores.bias import DistanceBias
@@ -57,8 +58,12 @@ class Attention:
 
     def to_dict(self) -> dict[str, Any]:
         """Return JSON-compatible values, for plans, records and the attributes of outputs."""
+        return plain(self.record())
+
+    def record(self) -> dict[str, Any]:
+        """Return ``to_dict`` as a record of ``system.json_text``."""
         bias = {} if self.bias is None else {"distance_bias": self.bias.to_dict()}
-        return {"mask": self.mask.to_dict(), **self.score.to_dict(), **bias}
+        return {"mask": self.mask.record(), **self.score.to_dict(), **bias}
 
     @classmethod
     def from_dict(cls, stored: Mapping[str, Any]) -> Attention:

@@ -132,7 +132,7 @@ def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:
 
 def _has_mask(setup: Setup, stored: object) -> bool:
     """Whether the mask that ``read_call`` has found in an output is that of the job."""
-    if json.dumps(stored) == json.dumps(setup.output.attributes["mask"]):
+    if json.dumps(stored) == setup.output.attributes["mask"]:
         return True
     try:
         return setup.is_other_form(Mask.from_dict(stored))

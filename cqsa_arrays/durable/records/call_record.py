@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from ...storage.writing.partfile import PASSES_SUFFIX
@@ -16,7 +16,7 @@ from ...system.earlier_releases import Quirks
 from ...system.errors import START_OVER, ArgumentError
 from ...version import __version__
 from .folder import KEY, MAX_RETRIES, JobFolder
-from .record_file import exists_now, read_record, write_record, write_record_once
+from .record_file import exists_now, fields_of, read_record, write_record, write_record_once
 
 
 class PassSize(NamedTuple):
@@ -87,7 +87,7 @@ class PassesRecord:
         for _ in range(MAX_RETRIES):
             with suppress(FileNotFoundError):  # another process has removed the empty folder
                 os.makedirs(self.out + PASSES_SUFFIX, exist_ok=True)
-                write_record_once(record_path(self.out), asdict(self))
+                write_record_once(record_path(self.out), fields_of(self))
                 return
 
     def join(self) -> None:

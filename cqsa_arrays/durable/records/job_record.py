@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from ...planner import DISK, HOST, MAX_LANES, MEMORY, Plan
@@ -15,7 +15,7 @@ from ...system.errors import START_OVER, StorageError
 from ...version import __version__
 from .earlier_records import implied_fields, is_unbound, successor_of, upgraded
 from .folder import KEY, JobFolder, JobPaths
-from .record_file import Fields, read_record
+from .record_file import Fields, fields_of, read_record
 from .versions import VERSION
 
 # The fields of a plan's choice that another machine must adopt to use the same cover, chunks and states.
@@ -71,7 +71,7 @@ class JobRecord:
 
     def to_dict(self) -> dict[str, Any]:
         """The fields as ``write_record`` takes them."""
-        return asdict(self)
+        return fields_of(self)
 
     def paths(self, folder: JobFolder) -> JobPaths:
         """The paths of the job's files."""

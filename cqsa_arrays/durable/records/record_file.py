@@ -5,7 +5,9 @@ Records are untrusted input: ``Fields`` checks the type and range of each value 
 
 from __future__ import annotations
 
+import dataclasses
 import errno
+import hashlib
 import json
 import os
 import re
@@ -14,6 +16,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -37,6 +40,12 @@ NO_LINKS = (
 # Errors for a file that was removed: before it was opened, or by another machine afterwards.
 GONE = (errno.ENOENT, errno.ESTALE)
 _MAX_RECORD_BYTES = 1 << 30
+_MAX_SHARED_PIECES = 256
+
+
+def fields_of(record: Any) -> dict[str, Any]:
+    """Return the fields of a dataclass by name. ``asdict`` would copy them, and they may hold a long mask."""
+    return {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
 
 
 def write_record(path: str, facts: Mapping[str, Any]) -> None:
@@ -101,7 +110,7 @@ def read_record(path: str) -> Fields:
     if checksum != b"%08x" % zlib.crc32(text):
         raise damaged(path, "its checksum does not match its content")
     try:
-        values = json.loads(text)
+        values = json.loads(text, object_hook=partial(_shared_table, {}))
     except (ValueError, RecursionError) as error:
         raise damaged(path, f"it is not a record ({type(error).__name__})") from error
     if not isinstance(values, dict):
@@ -112,6 +121,14 @@ def read_record(path: str) -> Fields:
             " Resume the job with the version that began it. ", START_OVER,
         )  # fmt: skip
     return Fields(values, path)
+
+
+def _shared_table(earlier: dict[bytes, dict[str, Any]], value: dict[str, Any]) -> dict[str, Any]:
+    """Return ``value``, or an ``earlier`` equal one if it is the mask of a short sequence: batches repeat them."""
+    match value:
+        case {"table": [list() as starts, *_]} if len(starts) <= _MAX_SHARED_PIECES:
+            return earlier.setdefault(hashlib.sha256(repr(value).encode()).digest(), value)
+    return value
 
 
 def read_file(path: str, most_bytes: int) -> bytes:
