@@ -46,10 +46,20 @@ def peer_of(call: dict) -> str:
     return peer
 
 
+def compared_calls() -> dict[str, dict]:
+    """Return the measured calls that have a peer, by name."""
+    results = [f"gpu_{section}" for section in SECTIONS.split() if exists(f"gpu_{section}")]
+    return {call["call"]: call | {"result": result} for result in results for call in select(result) if call["ratio"]}
+
+
+def calls_below(ratio: float) -> int:
+    """Return the number of calls with less than this relative speed, as the tables round it."""
+    return sum(round(call["ratio"], 2) < ratio for call in compared_calls().values())
+
+
 def whole_calls() -> str:
     """Return the typical calls and the slowest ones, and a count of all."""
-    results = [f"gpu_{section}" for section in SECTIONS.split() if exists(f"gpu_{section}")]
-    calls = {call["call"]: call | {"result": result} for result in results for call in select(result) if call["ratio"]}
+    calls = compared_calls()
     slowest = sorted(calls, key=lambda name: calls[name]["ratio"])[:SLOWEST_SHOWN]
     rows = []
     for name in dict.fromkeys([*TYPICAL_CALLS, *reversed(slowest)]):
@@ -57,10 +67,9 @@ def whole_calls() -> str:
         ours = f"{call['ms']:.3g} ms"
         theirs = f"{call['peer ms']:.3g} ms"
         rows.append(Row(call["result"], name, ours, peer_of(call), theirs, speed(call["ratio"])))
-    ratios = [round(call["ratio"], 2) for call in calls.values()]
     return (
         f"Of {len(calls)} measured calls, the library is slower than the fastest other one in "
-        f"{sum(ratio < 1 for ratio in ratios)}, and less than half as fast in {sum(ratio < 0.5 for ratio in ratios)}.\n"
+        f"{calls_below(1)}, and less than half as fast in {calls_below(0.5)}.\n"
         f"The table includes the {SLOWEST_SHOWN} worst.\n\n"
         f"{table(('Call', 'Time', 'Fastest other library', 'Its time', 'Relative speed'), rows)}"
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.pages.file_tables import finished_job
-from benchmarks.pages.gpu_tables import read_dense_job
+from benchmarks.pages.gpu_tables import calls_below, compared_calls, read_dense_job
 from benchmarks.pages.markup import Row, duration, grid, table
 from benchmarks.pages.stored import REFERENCE, find, hardware, load
 
@@ -57,8 +57,8 @@ def headline() -> str:
     """Return the table of the README: jobs on files, then calls that beat another library, then calls that lose."""
     gpu = read_dense_job()
     volume = finished_job("billion_voxels", "clean.h5")
-    chunked = find("large_chunked", input="`chunks=True`")
-    contiguous = find("large_chunked", input="contiguous")
+    window = finished_job("billion_finished", "window.h5")
+    reading = find("billion_finished", step="plain reading of x.h5")
     density = find("skipping", call="density of 200,000 points, D = 2, h = 0.001")
     causal = find("large_calls_cpu", call="4096 tokens, causal, float32")
     drawn = find("drawn_calls", kind="all")
@@ -79,11 +79,11 @@ def headline() -> str:
             "-",
         ),
         headline_row(
-            "large_chunked",
-            "Sliding-window attention over 4 GiB in h5py's default chunks, "
-            f"one thread, in {chunked['peak MiB']} MiB of RAM",
-            duration(chunked["s"]),
-            f"contiguous file: {duration(contiguous['s'])}",
+            "billion_finished",
+            "Sliding-window attention, 2³⁰ tokens (16 GiB of HDF5), "
+            f"killed and resumed, in {window.peak_mib} MiB of RAM",
+            duration(window.seconds, 2),
+            f"only reading: {duration(reading['s'], 2)}",
         ),
         headline_row(
             "skipping",
@@ -101,8 +101,8 @@ def headline() -> str:
             "drawn_calls",
             f"{drawn['calls']} calls of random shapes and kinds, one thread",
             "-",
-            f"the faster of PyTorch and NumPy takes {drawn['median']:.1f} times as long (median), "
-            f"but is over twice as fast in {100 * drawn['slow calls'] / drawn['calls']:.0f} % of them",
+            f"median {drawn['median']:.1f} times as fast as the better of PyTorch and NumPy; "
+            f"under half its speed in {100 * drawn['slow calls'] / drawn['calls']:.0f} % of calls",
         ),
         headline_row(
             "calls_cpu",
@@ -112,7 +112,7 @@ def headline() -> str:
         ),
         headline_row(
             "gpu_backward",
-            "**Slower:** gradients, 32,768 tokens, bfloat16",
+            f"**Slower** in {calls_below(1)} of {len(compared_calls())} GPU calls: gradients, 32,768 tokens, bfloat16",
             duration(gradients["ms"] / 1e3),
             f"{gradients['fastest peer']}: {duration(gradients['peer ms'] / 1e3)}",
         ),
