@@ -94,13 +94,13 @@ FORWARD_REFERENCES = {
 }
 
 
-def import_graph() -> dict[str, set[str]]:
-    """The modules that each module imports: at its top, in functions, lazily, or only for annotations."""
+def import_graph(nodes_of=ast.walk) -> dict[str, set[str]]:
+    """The modules that each module imports. By default: at its top, in functions, lazily, or only for annotations."""
     paths = {path.relative_to(ROOT).with_suffix("").parts: path for path in ROOT.rglob("*.py")}
     graph = {}
     for module, path in paths.items():
         imported = set()
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        for node in nodes_of(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.ImportFrom) and node.level:
                 base = (*module[: -node.level], *(node.module.split(".") if node.module else ()))
                 for name in (alias.name for alias in node.names):
@@ -158,6 +158,41 @@ def test_the_map_lists_every_folder_in_the_order_of_imports() -> None:
     assert set(folders) == packages - {("data",)}
     heights = [HEIGHT[folder[0]] for folder in folders]
     assert heights == sorted(heights, reverse=True)
+
+
+def run_on_import(node: ast.AST) -> Iterator[ast.AST]:
+    """The statements of a module, but for those in functions and those for type checkers."""
+    children = node.orelse if is_for_checkers(node) else ast.iter_child_nodes(node)
+    for child in children:
+        if not isinstance(child, ast.FunctionDef):
+            yield child
+            yield from run_on_import(child)
+
+
+def test_the_main_job_imports_optional_folders_only_where_the_design_says() -> None:
+    section = (DESIGN / "index.md").read_text(encoding="utf-8").partition("## What you can ignore")[2]
+    _, folder_table, _, exception_table, *_ = section.strip().split("\n\n")
+
+    def paths_in(text: str) -> tuple[str, ...]:
+        return tuple(re.findall(r"`([\w/.]+)`", text))
+
+    optional = paths_in(folder_table)
+    assert all((ROOT / folder).is_dir() for folder in optional)
+    needed = {
+        (f"{module.replace('.', '/')}.py", f"{name.replace('.', '/')}.py")
+        for module, imported in import_graph(run_on_import).items()
+        for name in imported
+    }
+    crossing = {
+        (module, name) for module, name in needed if name.startswith(optional) and not module.startswith(optional)
+    }
+    excused = set()
+    for row in exception_table.splitlines()[2:]:
+        modules, names, *_ = map(paths_in, row.split("|")[1:])
+        matching = {pair for pair in crossing if pair[0].startswith(modules or "") and pair[1].startswith(names)}
+        assert matching, row
+        excused |= matching
+    assert crossing == excused
 
 
 def test_the_source_files_that_design_pages_name_exist() -> None:
