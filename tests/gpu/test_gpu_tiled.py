@@ -207,6 +207,7 @@ def test_a_visible_nan_reaches_only_its_pairs(dtype):
 @pytest.mark.parametrize(
     "tokens", [(1, sized(1 << 24, 1 << 16)), (sized(1 << 24, 1 << 16), 2)], ids=["keys", "queries"]
 )
+@pytest.mark.whole_gpu  # its plans take up to 6 GiB
 def test_long_sums_of_small_equal_terms(dtype, tokens):
     """Equal terms round alike, and these are far below the range of float16."""
     short = inputs(dtype, heads=(1, 1), tokens=(1, 2))
