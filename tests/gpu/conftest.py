@@ -59,6 +59,15 @@ def two_gpus(gpu) -> tuple[Gpu, ...]:
     return tuple(gpus()[:2])
 
 
+@pytest.fixture(scope="session")
+def torch(gpu):
+    """PyTorch, if it is installed and can use the GPU."""
+    module = pytest.importorskip("torch", reason="PyTorch is not installed")
+    if not module.cuda.is_available():
+        pytest.skip("this build of PyTorch cannot use the GPU")
+    return module
+
+
 @pytest.fixture(autouse=True)
 def small_calls_on_the_gpu(monkeypatch) -> None:
     """With "auto", the small problems of these tests would stay on the CPU."""

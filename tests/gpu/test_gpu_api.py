@@ -187,8 +187,7 @@ def test_arrays_on_a_gpu_are_not_computed_on_the_cpu_in_silence(gpu):
 
 
 @needs_torch_on_a_gpu
-def test_torch_tensors_come_back_as_tensors(gpu):
-    torch = pytest.importorskip("torch", reason="PyTorch is not installed")
+def test_torch_tensors_come_back_as_tensors(torch):
     tensors = [torch.from_numpy(array).cuda() for array in qkv(1, 2, 300, 64)]
     out = cqsa.attention(*tensors, causal=True)
     assert isinstance(out, torch.Tensor)
@@ -199,10 +198,9 @@ def test_torch_tensors_come_back_as_tensors(gpu):
 @pytest.mark.parametrize("wanted", DTYPES, ids=str)
 @by_dtype
 @needs_torch_on_a_gpu
-def test_torch_tensors_of_any_type_give_tensors_of_any_type(gpu, dtype, wanted):
+def test_torch_tensors_of_any_type_give_tensors_of_any_type(torch, dtype, wanted):
     import cupy
 
-    torch = pytest.importorskip("torch", reason="PyTorch is not installed")
     tensors = [torch.from_numpy(array).cuda().to(getattr(torch, dtype.name)) for array in qkv(1, 2, 300, 64)]
     out = cqsa.attention(*tensors, dtype=wanted)
     assert (type(out), out.dtype, out.is_cuda) == (torch.Tensor, getattr(torch, wanted.name), True)
@@ -212,8 +210,7 @@ def test_torch_tensors_of_any_type_give_tensors_of_any_type(gpu, dtype, wanted):
 
 
 @needs_torch_on_a_gpu
-def test_torch_tensors_that_require_a_gradient_are_refused_with_a_remedy(gpu):
-    torch = pytest.importorskip("torch", reason="PyTorch is not installed")
+def test_torch_tensors_that_require_a_gradient_are_refused_with_a_remedy(torch):
     q, k, v = (torch.from_numpy(array).cuda() for array in qkv(1, 1, 50, 8))
     with pytest.raises(cqsa.ArgumentError, match=r"k: found torch.*requires? grad.*k\.detach\(\)"):
         cqsa.attention(q, k.requires_grad_(), v)

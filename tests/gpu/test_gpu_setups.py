@@ -123,7 +123,7 @@ def test_a_cache_that_cannot_be_written_is_named():
 
 
 @pytest.mark.hardware("PyTorch has its own runtime of CUDA")
-@pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="PyTorch is not installed")
+@pytest.mark.usefixtures("torch")
 @pytest.mark.parametrize("per_thread", ["0", "1"])
 def test_a_call_waits_for_a_side_stream_of_pytorch(per_thread):
     printed("""
@@ -139,7 +139,10 @@ def test_a_call_waits_for_a_side_stream_of_pytorch(per_thread):
 
 @pytest.mark.hardware("JAX has its own runtime of CUDA")
 @pytest.mark.skipif(not importlib.util.find_spec("jax"), reason="JAX is not installed")
-def test_arrays_of_jax_come_back_as_such():
+def test_arrays_of_jax_come_back_as_such(monkeypatch):
+    monkeypatch.setenv("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
+    if "backend gpu" not in printed("import jax; print('backend', jax.default_backend())"):
+        pytest.skip("this build of JAX cannot use the GPU")
     printed("""
         import jax
         for dtype, tolerance in ("float32", 1e-5), ("float16", 1e-2), ("bfloat16", 5e-2):
@@ -149,4 +152,4 @@ def test_arrays_of_jax_come_back_as_such():
                 for own, exact in zip(*((a if count == 4 else [a]) for a in (result, expected))):
                     assert isinstance(own, jax.Array) and own.dtype == dtype and own.device.platform == "gpu"
                     assert np.linalg.norm(np.asarray(own, "f8") - exact) < tolerance * np.linalg.norm(exact)
-    """, XLA_PYTHON_CLIENT_PREALLOCATE="false")  # fmt: skip
+    """)
