@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from enum import StrEnum
-from typing import Any
+from typing import Any, Self
 
 from .wording import Choice, Phrase
 
-# The advice for a job that cannot continue.
-START_OVER = Phrase.of("Start the job over with ", Choice("restart", True, rare=True), ".")
+# The advice for a job that cannot continue: alone, and after another remedy.
+_RESTART = Choice("restart", True, rare=True)
+START_OVER = Phrase.of("Start the job over with ", _RESTART, ".")
+OR_START_OVER = Phrase.of("Otherwise, start the job over with ", _RESTART, ".")
 
 
 class CqsaError(Exception):
@@ -30,25 +32,63 @@ class CqsaError(Exception):
 
 
 class ArgumentError(CqsaError, ValueError):
-    """An argument is invalid. The message says what was found, what was expected and what to do.
+    """An argument is invalid. The message names it, says what is wrong, and then what to do.
 
+    Attributes
+    ----------
+    argument : str
+        The name of the argument.
+    found, expected : str
+        What the call has found, and what it needs instead. The message may say this in other words.
+    remedy : str
+        What to do. It is empty if there is nothing to add.
+
+    Examples
+    --------
     >>> str(ArgumentError("threads", 0, "at least 1", "Leave it out."))
     'threads: found 0; expected at least 1. Leave it out.'
+    >>> str(ArgumentError("out", "a read-only array", "a writable one", sentence="the array is read-only"))
+    'out: the array is read-only.'
     """
 
-    def __init__(self, argument: str, found: object, expected: str | Phrase, remedy: str | Phrase) -> None:
+    def __init__(
+        self,
+        argument: str,
+        found: object,
+        expected: str | Phrase,
+        remedy: str | Phrase = "",
+        sentence: str | Phrase | None = None,
+    ) -> None:
         # As text, because ``found`` may be an object that cannot be pickled.
         self._phrases = Phrase.of(found), Phrase.of(expected), Phrase.of(remedy)
+        self._sentence = sentence  # replaces "found ...; expected ...", where that would read badly
         self.argument = argument
         self.found, self.expected, self.remedy = map(str, self._phrases)
-        super().__init__(Choice(argument), ": found ", found, "; expected ", expected, ". ", remedy)
+        complaint = Phrase.of("found ", found, "; expected ", expected) if sentence is None else sentence
+        super().__init__(Choice(argument), ": ", complaint, ". " if self.remedy else ".", remedy)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self.argument, *self._phrases), self.__dict__
+        return type(self), (self.argument, *self._phrases, self._sentence), self.__dict__
 
-    def renamed(self, argument: str) -> ArgumentError:
+    @classmethod
+    def like(cls, error: ArgumentError) -> Self:
+        """Return an error of this class that says the same as ``error``."""
+        return cls(error.argument, *error._phrases, error._sentence)
+
+    def renamed(self, argument: str) -> Self:
         """Return this error for a function that calls the argument by another name."""
-        return type(self)(argument, *self._phrases)
+        return type(self)(argument, *self._phrases, self._sentence)
+
+    def with_remedy(self, remedy: str | Phrase) -> Self:
+        """Return this error with another remedy."""
+        found, expected, _ = self._phrases
+        return type(self)(self.argument, found, expected, remedy, self._sentence)
+
+    def located_in(self, place: str) -> Self:
+        """Return this error for something that was found in ``place``, such as "the part a.h5"."""
+        found, expected, remedy = self._phrases
+        sentence = None if self._sentence is None else Phrase.of(f"in {place}, ", self._sentence)
+        return type(self)(self.argument, Phrase.of(found, f" in {place}"), expected, remedy, sentence)
 
 
 class MissingArrayError(ArgumentError, AttributeError):

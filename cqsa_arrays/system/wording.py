@@ -6,8 +6,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from types import FunctionType, GeneratorType
 from typing import TypeAlias
 
 
@@ -90,3 +91,31 @@ class Phrase:
 
 
 Named: TypeAlias = Choice | Call
+
+_BUILTIN_TYPES = {
+    type(None): "None", bool: "a boolean", int: "an integer", float: "a float", complex: "a complex number",
+    str: "a string", bytes: "bytes", list: "a list", tuple: "a tuple", dict: "a dict", set: "a set", range: "a range",
+    slice: "a slice", FunctionType: "a function", GeneratorType: "a generator",
+}  # fmt: skip
+
+
+def type_phrase(value: object) -> str:
+    """Return what kind of object ``value`` is, as a noun phrase.
+
+    >>> type_phrase([1]), type_phrase(None), type_phrase(Choice("out"))
+    ('a list', 'None', 'an object of type cqsa_arrays.system.wording.Choice')
+    """
+    kind = type(value)
+    name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
+    return _BUILTIN_TYPES.get(kind, f"an object of type {name}")
+
+
+def joined_words(words: Sequence[str]) -> str:
+    """Return ``words`` as a list in a sentence.
+
+    >>> joined_words(["q"]), joined_words(["q", "k", "v"])
+    ('q', 'q, k and v')
+    """
+    if len(words) < 2:
+        return "".join(words)
+    return f"{', '.join(words[:-1])} and {words[-1]}"

@@ -16,7 +16,7 @@ from cqsa_arrays.calls.missing_values import FILL_ADVICE
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.cli.spelling import message_for, spelling_of
 from cqsa_arrays.storage.grids.missing import CHANNELS_ADVICE
-from cqsa_arrays.system.errors import START_OVER, DeviceMemoryError, JobStopped
+from cqsa_arrays.system.errors import START_OVER, DeviceMemoryError, JobStopped, MissingArrayError
 from cqsa_arrays.system.wording import Call, Choice, Phrase
 
 PACKAGE = Path(cqsa.__file__).parent
@@ -55,9 +55,13 @@ def test_an_option_of_another_command_is_named_with_it() -> None:
     assert START_OVER.spelled(spell) == "Start the job over with cqsa attend --restart."
 
 
+WITH_SENTENCE = cqsa.ArgumentError(
+    "chunks", 3, "none", "Leave it out.", sentence=Phrase.of("it does not suit ", Choice("cover", "rectangular"))
+)
 ERRORS = [
     cqsa.ArgumentError("out", "out.h5", "a new file", Phrase.of("Or ", Choice("overwrite", True, rare=True), ".")),
     cqsa.ArgumentError("chunks", 3, Phrase.of("no ", Choice("cover", "cqs")), "Leave it out."),
+    WITH_SENTENCE,
     cqsa.BudgetError(Choice("memory"), ": too small. Pass ", Choice("memory", 7), " or more."),
     cqsa.StorageError("damaged. ", START_OVER),
     DeviceMemoryError("too much", 3),
@@ -74,6 +78,25 @@ def test_an_error_that_travels_is_still_written_by_both(error) -> None:
         error, build_parser(), Namespace(command="attend")
     )
     assert getattr(again, "free_bytes", None) == getattr(error, "free_bytes", None)
+
+
+def test_a_sentence_replaces_the_pattern_but_not_the_attributes() -> None:
+    error = WITH_SENTENCE
+    assert str(error) == "chunks: it does not suit cover='rectangular'. Leave it out."
+    assert (error.argument, error.found, error.expected, error.remedy) == ("chunks", "3", "none", "Leave it out.")
+    spelled = message_for(error, build_parser(), Namespace(command="attend"))
+    assert spelled == "--chunks: it does not suit --cover rectangular. Leave it out."
+    assert pickle.loads(pickle.dumps(error)).args == error.args
+
+
+def test_a_rebuilt_error_keeps_its_sentence() -> None:
+    error = pickle.loads(pickle.dumps(WITH_SENTENCE))
+    assert str(error.renamed("parts")) == "parts: it does not suit cover='rectangular'. Leave it out."
+    assert error.with_remedy("").args == ("chunks: it does not suit cover='rectangular'.",)
+    assert str(MissingArrayError.like(error)) == str(error)
+    located = error.located_in("the part a.h5")
+    assert str(located).startswith("chunks: in the part a.h5, it does not suit")
+    assert located.found == "3 in the part a.h5"
 
 
 # Of arguments that the command line does not have, and of an attribute in a file.
