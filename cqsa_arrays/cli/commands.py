@@ -49,7 +49,7 @@ from ..storage.writing.creation import extension_of, is_netcdf_name
 from ..system.errors import ArgumentError, StorageError, one_line
 from ..system.units import counted, format_bytes, format_seconds
 from ..verification.api import verify as verify_file
-from ..verification.computed_by import computed_by
+from ..verification.computed_by import computed_by, origin_lines
 from ..verification.device_check import check_devices
 from ..verification.partial import verify_partial
 from ..verification.recomputation import compare_with_device
@@ -337,17 +337,21 @@ def compare(arguments: Namespace) -> Verdict:
             arguments.result, arguments.reference, tolerance=arguments.tolerance, layout=arguments.layout,
             follow_links=arguments.follow_links, **shared,
         )  # fmt: skip
-    print(_comparison_text(arguments, report))
+    if arguments.json:
+        print(_comparison_json(arguments, report))
+        return report.verdict
+    print(report)
+    if arguments.device is not None:  # the report on two files has these lines itself
+        for line in origin_lines([arguments.result], locking=arguments.locking):
+            print(f"  {line}")
     return report.verdict
 
 
-def _comparison_text(arguments: Namespace, report: Report) -> str:
-    """Return the ``report`` with what has computed each output, so that nobody takes the CPU's for a GPU's."""
+def _comparison_json(arguments: Namespace, report: Report) -> str:
+    """Return the ``report`` as JSON, with what has computed each output."""
     paths = {role: getattr(arguments, role) for role in ("result", "reference")}
     recorded = {role: computed_by(path, locking=arguments.locking) for role, path in paths.items() if path is not None}
     origins = {role: origin for role, origin in recorded.items() if origin is not None}
-    if not arguments.json:
-        return "\n".join([str(report), *(f"  {one_line(paths[role])}: {origin}" for role, origin in origins.items())])
     fields = json.loads(report.to_json())
     if origins:
         fields["computed_by"] = {role: asdict(origin) for role, origin in origins.items()}

@@ -34,6 +34,19 @@ def defaults_for_new_fields(cls: Class) -> Class:
     return cls
 
 
+def defaults_for_new_base_fields(cls: Class) -> Class:
+    """Decorate a subclass that adds one field to a class with ``defaults_for_new_fields``. Its value is the last."""
+    set_base_state = cls.__mro__[1].__setstate__  # type: ignore[attr-defined]
+
+    def set_state(self: Any, state: list[Any]) -> None:
+        *base_state, own_value = state
+        set_base_state(self, base_state)
+        object.__setattr__(self, fields(self)[-1].name, own_value)
+
+    cls.__setstate__ = set_state  # type: ignore[attr-defined]
+    return cls
+
+
 def without_stored_bytes(cls: Class) -> Class:
     """Decorate ``StoredArray``, so that it reads the pickles of release dc534db, which have 14 fields.
 

@@ -66,7 +66,8 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
     with nearly equal scores may change places.
 
     For two output files, all results in the files are compared. If they differ by more than the tolerance, a float64
-    reference is computed from their inputs to decide whether rounding explains the difference.
+    reference is computed from their inputs to decide whether rounding explains the difference. The printed report
+    ends with the device and the kernel that computed each file.
 
     Examples
     --------

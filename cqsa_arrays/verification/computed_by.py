@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from ..durable import read_call
@@ -47,6 +47,12 @@ def computed_by(reference: str, *, locking: Locking) -> ComputedBy | None:
         return ComputedBy(str(plan["device"]), _kernel_name(plan, attributes), moved_to)
     except (LookupError, TypeError, ValueError, RecursionError):  # the plan may be missing or damaged
         return None
+
+
+def origin_lines(references: Iterable[str], *, locking: Locking) -> tuple[str, ...]:
+    """Return a line for each output among ``references``, so that nobody takes a result of the CPU for one of a GPU."""
+    origins = [(reference, computed_by(reference, locking=locking)) for reference in references]
+    return tuple(f"{one_line(reference)}: {origin}" for reference, origin in origins if origin is not None)
 
 
 def _kernel_name(plan: Mapping[str, object], attributes: Mapping[str, object]) -> str:

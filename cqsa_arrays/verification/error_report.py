@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from ..scoring.ranges import Range
 from ..storage.grids.naming import cell_text
@@ -98,6 +98,8 @@ class ErrorReport(Report):
     input_note : str
         If `verify` of a file has failed, this names the inputs that have another hash or are newer than the file.
         Otherwise it is empty.
+    origins : tuple of str
+        If `compare` was given output files, a line for each that names the device and the kernel that computed it.
 
     Notes
     -----
@@ -124,6 +126,7 @@ class ErrorReport(Report):
     grid: Index = ()
     dimensions: tuple[str, ...] = ()
     input_note: str = ""
+    origins: tuple[str, ...] = field(default=(), kw_only=True)
 
     @property
     def verdict(self) -> Verdict:
@@ -191,7 +194,7 @@ class ErrorReport(Report):
             lse_tolerance = f"(tolerance {_tolerance_text(self.tolerance.lse, self.lse.inherent)})"
             place = self._place(self.lse.index)
             lines.append(f"  log-sum-exp, worst at {place}: error {self.lse.error:.3g} {lse_tolerance}")
-        return "\n".join([*lines, *self.undetermined_lines])
+        return "\n".join([*lines, *self.undetermined_lines, *(f"  {origin}" for origin in self.origins)])
 
 
 def cells_text(rows: Range, report: ErrorReport) -> str:

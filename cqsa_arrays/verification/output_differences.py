@@ -49,6 +49,8 @@ class OutputComparison(Report):
     ties : int
         For `top_k`, the number of rows in which only keys with nearly equal scores have changed places. They do not
         count as differences.
+    origins : tuple of str
+        A line for each file that names the device and the kernel that computed it.
     """
 
     subject: str
@@ -57,6 +59,7 @@ class OutputComparison(Report):
     note: str = ""
     unchecked: int = 0
     ties: int = 0
+    origins: tuple[str, ...] = ()
 
     @property
     def verdict(self) -> Verdict:
@@ -90,6 +93,7 @@ class OutputComparison(Report):
         if self.note:
             lines.append(f"  {self.note}")
         lines += [indent(f"{name}: {report}", "  ") for name, report in self.checks.items()]
+        lines += [f"  {origin}" for origin in self.origins]
         return "\n".join(lines)
 
 

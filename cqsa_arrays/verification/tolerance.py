@@ -100,7 +100,7 @@ def _for_json(value: Any) -> Any:
         value = {"frobenius": value.frobenius, "row": value.row, "lse": value.lse}
     elif is_dataclass(value):
         names: list[str] = ["passed", "verdict"] if isinstance(value, Report) else []
-        names += [field.name for field in fields(value)]
+        names += [field.name for field in fields(value) if field.name != "origins"]  # those are lines of text
         if not getattr(value, "grid", ()):  # only the reports of a grid describe it
             names = [name for name in names if name not in ("grid", "dimensions")]
         if not getattr(value, "input_note", ""):
@@ -166,7 +166,7 @@ def tolerance_of(dtype: Any) -> Tolerance:
     """Return the tolerance of ``dtype``, a NumPy dtype or its name. Raises ArgumentError if it has none."""
     name = dtype if isinstance(dtype, str) else np.dtype(dtype).name
     if name not in TOLERANCES:
-        remedy = Phrase.of("For other dtypes pass ", Choice("tolerance", ...), ".")
+        remedy = Phrase.of("For other dtypes, pass ", Choice("tolerance", ...), ".")
         raise ArgumentError("dtype", name, f"one of {', '.join(TOLERANCES)}", remedy)
     return TOLERANCES[name]
 

@@ -13,6 +13,7 @@ from ..scoring.block_statistics import BlockStatistics
 from ..storage import check_open
 from ..storage.metadata.pairing import axes_of, warn_of_other_axes
 from ..system.errors import ArgumentError
+from ..system.pickles import defaults_for_new_base_fields
 from .arrays import comparable, compare_arrays, is_integer
 from .block_reading import read_block
 from .error_report import ErrorReport
@@ -20,6 +21,7 @@ from .ties import find_ties, score_differences
 from .tolerance import HEADINGS, Tolerance, Verdict, worst_verdict
 
 
+@defaults_for_new_base_fields
 @dataclass(frozen=True, slots=True, repr=False)
 class TupleReport(ErrorReport):
     """The `Report` of `compare` for results that consist of several arrays, such as gradients.
@@ -43,6 +45,7 @@ class TupleReport(ErrorReport):
     def __str__(self) -> str:
         lines = [f"{HEADINGS[self.verdict]}: {len(self.arrays)} arrays, each by the tolerance of its type"]
         lines += [indent(f"[{position}] {report}", "  ") for position, report in enumerate(self.arrays)]
+        lines += [f"  {origin}" for origin in self.origins]
         return "\n".join(lines)
 
 

@@ -25,6 +25,7 @@ from ..storage.grids.patches import Patches
 from ..system.errors import ArgumentError, StorageError
 from .api import StoredCall, opened_inputs, stored_call
 from .checks import coarsest, tolerance_dtype
+from .computed_by import origin_lines
 from .error_report import ErrorReport
 from .grid_reports import with_grid
 from .output_differences import Differences, OutputComparison, OutputPair
@@ -56,6 +57,7 @@ def compare_files(
     given = {"result": result, "reference": reference}
     paths = {name: os.fspath(value) for name, value in given.items() if isinstance(value, (str, os.PathLike))}
     calls = {name: _call_in(path, locking) for name, path in paths.items()}
+    origins = origin_lines(paths.values(), locking=locking)
     for name, path in paths.items():
         try:
             given[name] = dataset(path, argument=name, layout=layout, locking=locking, follow_links=follow_links)
@@ -63,7 +65,7 @@ def compare_files(
             result_call = calls.get("result")
             reference_call = calls.get("reference")
             if result_call is not None and reference_call is not None:
-                report = _compare_outputs(result_call, reference_call, tolerance, seed)
+                report = replace(_compare_outputs(result_call, reference_call, tolerance, seed), origins=origins)
                 return with_grid(report, result_call.rows(report.differences[0].name))
             call = calls[name]
             if call is None:  # not an output file either
@@ -76,7 +78,7 @@ def compare_files(
                 for output in call.reduction.returns
             )
             given[name] = arrays if len(arrays) > 1 else arrays[0]
-    return compare_results(given["result"], given["reference"], tolerance)
+    return replace(compare_results(given["result"], given["reference"], tolerance), origins=origins)
 
 
 def _call_in(reference: str, locking: Locking) -> StoredCall | None:

@@ -195,6 +195,15 @@ def test_everything_copies(copied, folder):
         assert facts(copied(thing)) == facts(thing), name
 
 
+def test_a_report_on_tuples_loads_from_before_its_base_class_had_origins():
+    report = cqsa.compare((np.ones(3), np.ones(2)), (np.ones(3), np.zeros(2)))
+    *inherited, origins, arrays = report.__getstate__()
+    assert (origins, arrays) == ((), report.arrays)
+    loaded = object.__new__(type(report))
+    loaded.__setstate__([*inherited, arrays])
+    assert str(loaded) == str(report)
+
+
 def test_an_error_says_what_it_said_and_has_its_parts():
     error = pickle.loads(pickle.dumps(errors.ArgumentError("q", "dtype int32", "a float", "Convert it.")))
     assert str(error) == "q: found dtype int32; expected a float. Convert it."

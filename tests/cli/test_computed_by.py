@@ -30,12 +30,25 @@ def test_compare_names_what_has_computed_each_output(command):
     for array in "", ":/out":
         done = command(f"compare gpu.h5{array} cpu.h5{array}")
         assert done.code == 0
-        assert f"  gpu.h5{array}: {ON_GPU}" in done.out
+        assert done.out.count(f"  gpu.h5{array}: {ON_GPU}") == 1
         assert f"  cpu.h5{array}: {ON_CPU}" in done.out
     assert ON_GPU in command("compare gpu.h5 --against cpu").out
     origins = json.loads(command("compare gpu.h5 cpu.h5 --json").out)["computed_by"]
     assert (origins["result"]["device"], origins["reference"]["device"]) == ("cuda:0", "cpu")
     assert "computed" not in command("compare qkv.h5:/q qkv.h5:/q").out
+
+
+@pytest.mark.parametrize("name", ["{}.h5", "{}.h5:/out", "{}.zarr", "{}.safetensors", "{}.npy"])
+def test_a_printed_comparison_says_the_same_as_the_command(command, name):
+    gpu, cpu = name.format("gpu"), name.format("cpu")
+    command(f"attend qkv.h5 -o {gpu.removesuffix(':/out')} --device cuda")
+    command(f"attend qkv.h5 -o {cpu.removesuffix(':/out')} --device cpu")
+    report = cqsa.compare(gpu, cpu)
+    assert f"{report}\n" == command(f"compare {gpu} {cpu}").out
+    *_, first, second = str(report).splitlines()
+    assert first.startswith(f"  {gpu}: {ON_GPU}")
+    assert second.startswith(f"  {cpu}: {ON_CPU}")
+    assert "origins" not in json.loads(report.to_json())
 
 
 def test_a_finished_output_is_described_by_its_record_and_not_by_the_command(command):
