@@ -428,12 +428,14 @@ def share_threads(inputs: Inputs, memory: int | str | None, options: Options, *,
     If it ``may_spend``, a share of the budget goes to this. Tokens get it only from a large budget, because their
     blocks have room for a few threads. A grid holds a single chunk otherwise.
     """
-    for source in [source.innermost for source in inputs.named.values()]:
-        if hasattr(source, "use_threads"):
-            budget_bytes = resolve_budget(memory, options, None, ()).memory_bytes if may_spend else 0
-            gets_share = budget_bytes >= LARGE_BUDGET_BYTES or isinstance(source, BoxSource)
-            allowed_bytes = int(budget_bytes * DECODING_SHARE) if gets_share else 0
-            source.use_threads(max_threads(options, None), allowed_bytes)
+    sources = [source.innermost for source in inputs.named.values() if not source.in_place]
+    if not sources:
+        return
+    budget_bytes = resolve_budget(memory, options, None, ()).memory_bytes if may_spend else 0
+    for source in sources:
+        gets_share = budget_bytes >= LARGE_BUDGET_BYTES or isinstance(source, BoxSource)
+        allowed_bytes = int(budget_bytes * DECODING_SHARE) if gets_share else 0
+        source.use_threads(max_threads(options, None), allowed_bytes)
 
 
 def result_of_lanes(result: Result) -> Result:
@@ -456,7 +458,7 @@ def build_problem(
     for name, source in inputs.named.items():
         if not reduction.axis_of(name):  # kernels do not read it
             continue
-        operand = _operand(source, compute, gpu)
+        operand = operand_of(source, compute, gpu)
         if any(unconverted(inputs[earlier]) is unconverted(source) for earlier, _ in operands):
             operand = replace(operand, held_bytes=0)  # its caches are counted for the earlier input
         if shares_blocks and not operand.in_place:
@@ -488,7 +490,7 @@ def check_copied(source: TokenSource) -> None:
         raise ArgumentError("q, k, v", f"{source.description}, with tokens out of order", "an array in order", remedy)
 
 
-def _operand(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
+def operand_of(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
     """Describe one input to the planner. A GPU reads elements as stored, and uses arrays in its memory in place."""
     paged = source  # the source of the blocks
     if gpu is not None:

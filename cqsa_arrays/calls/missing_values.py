@@ -223,7 +223,7 @@ def _blocks(source: TokenSource) -> Iterator[tuple[Range, np.ndarray]]:
     """Yield all elements in small blocks, each with its tokens."""
     batch, heads, tokens, dim = source.shape
     grid = ChunkGrid(source.shape, source.cell, np.dtype(np.float64).itemsize, token_major=source.token_major)
-    for box in grid.boxes(Range(0, batch), Range(0, heads), Range(0, tokens)):
+    for box in grid.joined().boxes(Range(0, batch), Range(0, heads), Range(0, tokens)):
         block = np.empty((*map(len, box), dim), source.dtype)
         source.read(*box, block)
         yield box[2], block

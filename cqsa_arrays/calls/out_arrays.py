@@ -178,7 +178,7 @@ def _disturbs(target: DiskTarget, source: Source) -> bool:
         backing = list(backing_arrays(array))
         if not backing or any(map(is_netcdf_variable, backing)):
             return True
-    if getattr(source, "is_writable", False) or target.place is None:
+    if source.is_writable or target.place is None:
         return False
     # Any write to a file that we have opened for reading counts as a change of the input.
     return any(map(target.place.is_in_file_of, places_of_source(source)))

@@ -108,15 +108,19 @@ def with_kernel(plan: Plan, gpu: Gpu | None) -> Plan:
 
 
 def adopted_plan(
-    problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, device: str, job: JobRecord
-) -> Plan:
-    """Return the plan with the cover, lanes and assignment of the unfinished ``job``. Raises BudgetError."""
+    problem: Problem, budget: Budget, options: Options, gpu: Gpu | None, device: str, job: JobRecord, *,
+    may_exceed: bool = True,
+) -> Plan:  # fmt: skip
+    """Return the plan with the cover, lanes and assignment of the unfinished ``job``. Raises BudgetError.
+
+    That of another release ``may_exceed`` the budget a little.
+    """
     if gpu is not None:
         problem = with_short_launches(problem, gpu)
     threads = arguments.machine(options, gpu).threads
     if gpu is None and not options.threads:
         threads = min(threads, MAX_UPGRADE_THREADS)
-    allowance = threads * UPGRADE_BYTES_PER_THREAD if job.is_of_another_release else 0
+    allowance = threads * UPGRADE_BYTES_PER_THREAD if may_exceed and job.is_of_another_release else 0
     plan_on = partial(adopt_plan, problem, budget, device=device, stored=job.chosen, allowance_bytes=allowance)
     plan, machine = _with_threads(plan_on, options, gpu, job.lanes)
     return _completed(replace(plan, deal=job.deal), machine, options, gpu, job.lanes)

@@ -31,6 +31,7 @@ from .disk_space import limit_caches
 from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
 from .grids import has_patches, share_missing_cells, watch_overflow
+from .large_reads import plan_with_large_reads, with_reads
 from .open_inputs import open_inputs
 from .options import DEFAULTS
 from .out_arrays import with_disk_targets
@@ -199,13 +200,15 @@ def _plan_on(checked: Pass, gpus: tuple[Gpu, ...], problem: Problem) -> Plan:
     budget = arguments.resolve_budget(request.memory, options, request.out, gpus)
     for source in checked.inputs.named.values():
         source.use_scratch(budget.scratch)
+    plan_of = partial(plan_for, budget=budget, options=options, gpu=gpu, lanes=lanes, begun=is_begun(request))
     try:
-        plan = plan_for(problem, budget, options, gpu, lanes, begun=is_begun(request))
+        plan = plan_with_large_reads(checked, problem, budget, gpu, plan_of)
     except BudgetError as error:  # the budget may have been enough for the release that began the job
         record = earlier_job(request)
         if record is None:
             raise with_chunk_advice(error, checked.inputs) from None
-        plan = adopted_plan(problem, budget, options, gpu, gpu.name if gpu else "cpu", record)
+        lean = with_reads(problem, checked.inputs, gpu, has_room=False)
+        plan = adopted_plan(lean, budget, options, gpu, gpu.name if gpu else "cpu", record)
     if len(gpus) > 1:
         plan = replace(plan, device=",".join(gpu.name for gpu in gpus))
     return replace(plan, device_reason=checked.device_reason)

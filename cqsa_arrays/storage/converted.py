@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Hashable, Iterator
 from typing import Any, cast
 
@@ -15,7 +14,7 @@ from ..system.caches import lazy_attribute
 from ..system.errors import ArgumentError
 from ..system.maps import allocate
 from .dtypes import SLICE_BYTES, check_widening, copy_elements, dtype_name
-from .layout import Layout
+from .layout import Layout, Shape4
 from .libraries.device import DeviceSource
 from .metadata.encoding import Encoding
 from .reading.chunk_grid import ChunkGrid
@@ -24,6 +23,8 @@ from .source import COPIED, USED_IN_PLACE, TokenSource, WrappedSource
 logger = logging.getLogger("cqsa_arrays")
 # Arrays of booleans that ``Encoding.decode`` holds at a time.
 DECODING_FLAGS = 3
+# Boxes are sized for elements of float64.
+BOX_ITEMSIZE = 8
 
 
 class ConvertedSource(WrappedSource, TokenSource):
@@ -48,13 +49,21 @@ class ConvertedSource(WrappedSource, TokenSource):
         order = "" if original.dtype.isnative else "byte-swapped "
         self._how_read = original.description.replace(USED_IN_PLACE, COPIED)
         self.description = f"{self._how_read}, {order}{dtype_name(original.dtype)} read as {dtype_name(dtype)}"
-        self._grid = ChunkGrid(self.shape, self.cell, np.dtype(np.float64).itemsize, token_major=self.token_major)
+        self._grid = self._new_grid(self.cell, has_room=False)
 
     @lazy_attribute
     def content_key(self) -> Hashable | None:
         """None for subclasses, which change the elements in other ways."""
         key = self.original.content_key if type(self) is ConvertedSource else None
         return None if key is None else (key, self.dtype)
+
+    def _new_grid(self, chunk: Shape4 | None, *, has_room: bool) -> ChunkGrid:
+        grid = ChunkGrid(self.original.shape, chunk, BOX_ITEMSIZE, token_major=self.original.token_major)
+        return grid.joined() if has_room else grid
+
+    def use_large_reads(self, *, has_room: bool) -> None:
+        self.original.use_large_reads(has_room=has_room)
+        self._grid = self._new_grid(self.cell, has_room=has_room)
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """That of the original. Rounding also needs a box of float64, and a flag for each of its elements."""
@@ -139,12 +148,16 @@ class DecodedSource(ConvertedSource):
         self.has_fill_values |= bool(encoding.fills)
         self.description = ", ".join(filter(None, (self._how_read, str(encoding))))
         # Blocks are decoded in boxes that the processor's cache holds, whatever the size of the chunks.
-        self._small_grid = ChunkGrid(self.shape, None, np.dtype(np.float64).itemsize, token_major=self.token_major)
+        self._small_grid = self._new_grid(None, has_room=False)
 
     @lazy_attribute
     def content_key(self) -> Hashable | None:
         key = self.original.content_key
         return None if key is None else (key, self.encoding)
+
+    def use_large_reads(self, *, has_room: bool) -> None:
+        super().use_large_reads(has_room=has_room)
+        self._small_grid = self._new_grid(None, has_room=has_room)
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """That of the original, or the flags of a box, which are made after its buffer is freed.
@@ -153,8 +166,8 @@ class DecodedSource(ConvertedSource):
         """
         original_bytes = self.original.staging_bytes(compute_dtype)
         if self.encoding.decodes_in_place:
-            return max(original_bytes, DECODING_FLAGS * math.prod(self._small_grid.box))
-        elements = math.prod(self._grid.box)
+            return max(original_bytes, DECODING_FLAGS * self._small_grid.box_bytes // BOX_ITEMSIZE)
+        elements = self._grid.box_bytes // BOX_ITEMSIZE
         decoding_bytes = elements * (self.dtype.itemsize + DECODING_FLAGS)
         return elements * self.original.dtype.itemsize + max(original_bytes, decoding_bytes)
 

@@ -44,6 +44,8 @@ class Source(ABC):
     has_cache = False  # whether it keeps open parts or decoded chunks, which inputs of the same elements should share
     has_fill_values = False  # whether some stored numbers would be read as NaN
     chunk_cache: ChunkCache | None = None  # its decoded chunks, if they are much longer than a block
+    whole_cell: Shape4 | None = None  # a chunk, if the ``cell`` of its tokens is only a part of it
+    is_writable = False  # whether the caller has its file open for writing
     chunks_note = ""  # the shape of its chunks, for the error about a budget that is too small
     scratch: str | None = None  # the folder for temporary files; None is that of the system
 
@@ -68,6 +70,9 @@ class Source(ABC):
     def with_map(self) -> Self:
         """Return a copy that reads the same open files through a map. Works only if ``mapping`` gives a size."""
         return self
+
+    def use_threads(self, threads: int, allowed_bytes: int) -> None:  # noqa: B027 - most sources decode nothing
+        """Decode chunks on at most ``threads`` threads, which may take ``allowed_bytes``."""
 
     def use_scratch(self, folder: str | None) -> None:
         """Name the folder for temporary files."""
@@ -134,6 +139,12 @@ class TokenSource(Source):
     def token_major(self) -> bool:
         """Whether tokens come before heads, so that blocks should be (batch, tokens, heads, head_dim)."""
         return self.layout.tokens_outside_heads and self.shape[1] > 1
+
+    def use_large_reads(self, *, has_room: bool) -> None:
+        """Read many short sequences at a time, and in whole chunks, if the budget ``has_room`` for that.
+
+        This changes ``staging_bytes``. A new source takes the least memory. No thread may read meanwhile.
+        """
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """Maximum bytes that one ``read`` into a ``compute_dtype`` block uses besides that block and held_bytes."""

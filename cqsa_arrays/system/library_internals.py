@@ -101,6 +101,54 @@ def xarray_wrapped(array: Any) -> Any:
     return getattr(array, "array", None)
 
 
+def _xarray_layers(array: Any) -> Iterator[Any]:
+    """Yield the wrappers around the elements of a lazy DataArray or Variable, the outermost first. Opens no file."""
+    layer = xarray_contents(array)
+    while type(layer).__module__.startswith("xarray."):
+        yield layer
+        layer = getattr(layer, "array", None)
+
+
+def is_lazy_in_xarray(array: Any) -> bool:
+    """Whether ``array`` is a DataArray or Variable that xarray itself reads for each slice, without Dask."""
+    return next(_xarray_layers(array), None) is not None
+
+
+def xarray_vectorized_selection(array: Any) -> tuple[Any, tuple[np.ndarray, ...]] | None:
+    """Return a lazy Variable, and the indices by which ``array`` selects its elements as in NumPy; or else None.
+
+    That is how xarray records a lazy transposition.
+    """
+    layer = xarray_contents(array)
+    if type(layer).__name__ != "LazilyVectorizedIndexedArray":
+        return None
+    from xarray import Variable
+    from xarray.core.indexing import LazilyIndexedArray
+
+    names = [f"axis_{axis}" for axis in range(layer.array.ndim)]
+    return Variable(names, LazilyIndexedArray(layer.array)), layer.key.tuple
+
+
+def xarray_selected_indices(array: Any) -> Iterator[np.ndarray]:
+    """Yield the arrays of indices by which a lazy DataArray or Variable has been selected or transposed."""
+    for layer in _xarray_layers(array):
+        key = getattr(getattr(layer, "key", None), "tuple", ())
+        yield from (indices for indices in key if isinstance(indices, np.ndarray))
+
+
+def netcdf4_engine_handle(array: Any) -> Any:
+    """Return xarray's handle of the variable of netCDF4 behind a lazy array; None unless it keeps such a file open."""
+    for layer in _xarray_layers(array):
+        if type(layer).__name__ == "NetCDF4ArrayWrapper" and not layer.datastore.autoclose:
+            return layer
+    return None
+
+
+def netcdf4_engine_variable(handle: Any) -> tuple[Any, Any]:
+    """Return the variable of such a handle, and xarray's lock for it. This may open its file again."""
+    return handle.get_array(), handle.datastore.lock
+
+
 def is_of_scipy_engine(array: Any) -> bool:
     """Whether ``array`` is xarray's handle of a variable in a classic netCDF file that SciPy has opened."""
     return type(array).__name__ == "ScipyArrayWrapper"

@@ -14,7 +14,7 @@ from ..storage import DiskArray, as_numpy, is_on_gpu, is_sliced, masked_slice
 from ..storage.boxes.copied import TemporaryCopy
 from ..storage.boxes.source import BoxSource
 from ..storage.boxes.tiles import Box, Shape, key_of, shape_of, usual_tile, whole
-from ..storage.libraries.sliced import decoded_chunks_of
+from ..storage.libraries.chunk_shapes import decoded_chunks_of
 from ..storage.stored_array import HDF5_KINDS, JOINED
 from ..system.errors import ArgumentError
 

@@ -113,6 +113,20 @@ def test_xarray_wrapped_leads_through_lazy_indexers_to_the_file(xarray, tmp_path
         assert [dataset.name for dataset in backing_datasets(file["x"][1:])] == ["/x"]
 
 
+def test_lazy_selections_of_xarray_tell_their_indices_and_their_variable(xarray, tmp_path):
+    assert not internals.is_lazy_in_xarray(xarray.DataArray(X))
+    with xarray.open_dataset(write_netcdf(tmp_path / "x.nc"), engine="netcdf4") as file:
+        selected = file["x"][[3, 0, 1]]
+        assert internals.is_lazy_in_xarray(selected)
+        assert [indices.tolist() for indices in internals.xarray_selected_indices(selected)] == [[3, 0, 1]]
+        assert internals.xarray_vectorized_selection(selected) is None
+        whole, indices = internals.xarray_vectorized_selection(selected.transpose())
+        assert np.array_equal(whole.values[indices], X[[3, 0, 1]].T)
+        variable, lock = internals.netcdf4_engine_variable(internals.netcdf4_engine_handle(selected))
+        with lock:
+            assert np.array_equal(variable[...], X)
+
+
 def test_xarray_wrapped_leads_to_a_zarr_array(xarray, tmp_path):
     zarr = pytest.importorskip("zarr")
     xarray.Dataset({"x": (("time", "station"), X)}).to_zarr(tmp_path / "x.zarr", consolidated=False)

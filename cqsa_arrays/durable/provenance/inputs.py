@@ -31,6 +31,7 @@ from ...storage.grids.patches import ARRAY
 from ...storage.grids.source import geometry_of, patches_in
 from ...storage.integrity.content import Check, full_hash, never_stop, sampled_hash, spread_hash
 from ...storage.layout import MAX_FILE_RANK, NO_LAYOUT
+from ...storage.libraries.sliced import SlicedSource
 from ...storage.opening.references import parse_reference
 from ...storage.parts.files import HASH_DIGITS, PartContent, PartFiles, combined
 from ...storage.parts.patterns import fixed_folder
@@ -264,7 +265,11 @@ def describe_inputs(
         path = source.identity.get("path")
         dataset = source.identity.get("dataset")
         if not (isinstance(path, str) and isinstance(dataset, str)):  # no dataset that could be opened again
-            records[name] = describe_input(source, full=full, check=check)
+            stored = source.innermost
+            key = (stored.content_key if isinstance(stored, SlicedSource) else None) or name
+            if key not in by_place:
+                by_place[key] = describe_input(source, full=full, check=check)
+            records[name] = by_place[key]
             continue
         place = (path, dataset, _recorded_layout(source.innermost).name, "transposed" in source.identity)
         if place not in by_place:

@@ -102,7 +102,7 @@ class InputWatch:
     def _times_show_writes(self, name: str) -> bool:
         """False for an array in memory, a copy-on-write map, and a map or dataset that is open for writing."""
         source = self._sources[name]
-        if self.known[name].hints is None or getattr(source, "is_writable", False):
+        if self.known[name].hints is None or source.is_writable:
             return False
         return getattr(source, "is_shared", True)
 

@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...system.errors import StorageError
-from ..libraries.sliced import NETCDF_LOCK, chunks_of
+from ..libraries.chunk_shapes import chunks_of
+from ..libraries.sliced import NETCDF_LOCK
 from ..libraries.undecoded import without_decoding
 from ..metadata import netcdf
 from ..metadata.conventions import dataset_behind, joined_variables, library_of

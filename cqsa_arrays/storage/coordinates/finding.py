@@ -11,7 +11,8 @@ from typing import Any
 import numpy as np
 
 from ..disk_array import DiskArray
-from ..libraries.sliced import chunks_of, read_errors
+from ..libraries.chunk_shapes import chunks_of
+from ..libraries.sliced import read_errors
 from ..metadata.conventions import joined_variables, library_of
 from ..metadata.dimensions import own_dimensions
 from ..metadata.encoding import encoding_of

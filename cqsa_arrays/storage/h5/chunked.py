@@ -16,10 +16,9 @@ from ...system.maps import allocate, heap_bytes
 from ...system.workers import reusable_workers
 from ..boxes.tiles import tile_shape
 from ..dtypes import check_widening, copy_elements
-from ..layout import Shape4
 from ..rawfile import RawFile, coalesce
 from ..reading.chunk_cache import Box, is_tall
-from ..reading.chunk_grid import ChunkGrid
+from ..reading.chunk_grid import JOINED_BYTES, ChunkGrid
 from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
 from ..source import Source
 from ..stored_array import StoredArray
@@ -168,9 +167,9 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         self._map: ChunkMap | None = None  # where the chunks are in the file; built by the first ``prefetch``
         self._read_ahead: set[int] = set()  # the extents of the last block
         self.cell = self._grid.cell
-        self.whole_cell: Shape4 | None = None  # a chunk, if ``cell`` is only a part of it
         self._box_bytes = self._grid.box_bytes
         self._staged_grid = self._grid  # the boxes through which a block passes, if it has another type or order
+        self._joins_heads = False  # whether these boxes join short sequences
         self._reads_strips = False  # whether strips go straight to their places in a block, and not through a box
         if stored.filters:  # the samples of a writable dataset must not come from the cache, as tall chunks do
             self._cache_chunks(is_tall=is_tall(self._grid, self.shape) and not self.is_writable)
@@ -215,9 +214,13 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
             if self.chunk_cache is not None and self.is_tall:
                 self.chunk_cache.threads = self._threads
 
+    def use_large_reads(self, *, has_room: bool) -> None:
+        self._joins_heads = has_room and not (self.is_tall or self._reads_strips)
+
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         """One box, and the copies of a chunk that its filters make in buffers that grow by doubling."""
-        hdf5_bytes = self._box_bytes + self._chunk_copies_bytes()
+        joined_bytes = min(self._staged_grid.joined().box_bytes, JOINED_BYTES) if self._joins_heads else 0
+        hdf5_bytes = max(self._box_bytes, joined_bytes) + self._chunk_copies_bytes()
         if self._inflater is None or self._threads == 1:
             return hdf5_bytes
         return max(hdf5_bytes, self._threads * self._thread_bytes)
@@ -233,7 +236,7 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         if self._reads_strips or (self._plain is not None and needs_no_copy):
             self._read_slab(wanted, as_stored, f"tokens {tokens.start} to {tokens.stop}")
         elif not self._inflate(wanted, as_stored, self._threads):
-            grid = self._staged_grid
+            grid = self._staged_grid.joined() if self._joins_heads else self._staged_grid
             stage_bytes = min(grid.box_bytes, len(batch) * len(heads) * len(tokens) * grid.row_bytes)
             stage = _new_stage(stage_bytes, self.dtype)
             for box, target in grid.targets(batch, heads, tokens, out):
@@ -257,11 +260,8 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         return self._stored.layout.order((batch, heads, tokens, Range(0, self.shape[3])))
 
     @property
-    def column_unit(self) -> int | None:  # type: ignore[override]
-        if not self._stored.filters:
-            return 1
-        has_tall_chunks = self.cell[2] < self._grid.cell[2]  # their cache holds whole vectors
-        return None if has_tall_chunks else self._grid.cell[3]
+    def _decodes_whole_chunks(self) -> bool:
+        return bool(self._stored.filters)
 
     def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
         box = batch, heads, tokens, columns

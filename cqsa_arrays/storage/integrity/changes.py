@@ -160,7 +160,7 @@ class ChangeWatch:
 def _may_be_open_for_writing(source: Source) -> bool:
     if isinstance(source, SlicedInput):
         return source.is_watched_by_samples
-    return getattr(source, "is_writable", False)
+    return source.is_writable
 
 
 def _state_of_part(part: StoredArray, files: int) -> FileState:

@@ -19,8 +19,8 @@ from ...scoring.ranges import Range
 from ...system.maps import allocate
 from ..boxes.records import RecordedAxes, hashed_dtype, head_digests, read_samples, recorded_layout, recorded_source
 from ..boxes.source import BoxSource
-from ..dtypes import block_rows
 from ..layout import Layout, Shape4
+from ..reading.chunk_grid import ChunkGrid
 from ..reading.chunked_tokens import ChunkedTokens
 from ..source import Source, TokenSource
 
@@ -40,6 +40,9 @@ heads of BORDER_BATCHES batch entries."""
 
 GOLDEN_RATIO = 0.618
 """The golden ratio less 1. Its multiples, modulo 1, are spread evenly, however many there are."""
+
+MAX_JOINED_HEADS = 1024
+"""Short sequences that the hash of all elements reads at once. The hash of each takes half a KiB."""
 
 Check = Callable[[], None]
 """Called repeatedly during a long hash. Raises an exception to stop it."""
@@ -223,11 +226,10 @@ def full_hash(source: Source, check: Check = never_stop, layout: Layout | None =
 
 def _digests_of_tokens(source: TokenSource, check: Check) -> Iterator[bytes]:
     """Yield the SHA-256 of each head of each batch entry, in C order."""
-    batch, heads, tokens, dim = source.shape
-    batch_step, head_step, token_step, _ = source.cell
-    # Whole cells are read, so that each chunk is decoded once. All heads of a cell are therefore hashed side by side.
-    cell_bytes = batch_step * head_step * token_step * dim * source.dtype.itemsize
-    tokens_per_read = token_step * block_rows(cell_bytes)
+    batch, heads, tokens, _ = source.shape
+    # Whole cells are read, so that each chunk is decoded once. All heads of a box are therefore hashed side by side.
+    grid = ChunkGrid(source.shape, source.cell, source.dtype.itemsize, token_major=source.token_major)
+    batch_step, head_step, tokens_per_read, _ = grid.joined(MAX_JOINED_HEADS).box
     for entries in Range(0, batch).split(batch_step):
         digests = [b""] * (len(entries) * heads)
         for head_range in Range(0, heads).split(head_step):

@@ -2,34 +2,96 @@
 
 from __future__ import annotations
 
+import math
+import os
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
+
+import numpy as np
+
+from ...system.caches import lazy_attribute
+from ...system.library_internals import netcdf4_engine_handle, netcdf4_engine_variable, xarray_selected_indices
+from ..metadata.conventions import library_of
+from ..metadata.placeholders import NAMESAKE_PREFIX
+from .transposed import is_evenly_spaced
 
 
 def has_fixed_cache(variable: Any) -> bool:
     """Whether the cache of ``variable`` must not be changed. The caller holds the lock of netCDF's library.
 
-    To change a cache, that library opens the dataset again by the variable's name. If a dimension has that name, and
-    the variable is not its coordinate, it opens the dimension instead.
+    To change a cache, that library opens the dataset again by the variable's name. A variable that has the name of a
+    dimension, and is not its coordinate, is stored under another name, even after that dimension has been renamed.
     """
-    return variable.name in variable.group().dimensions and variable.dimensions[:1] != (variable.name,)
+    import h5py
+
+    from ..h5.links import H5PY_ERRORS
+
+    group = variable.group()
+    if variable.name in group.dimensions and variable.dimensions[:1] != (variable.name,):
+        return True
+    with suppress(*H5PY_ERRORS):
+        if os.path.isfile(group.filepath()):
+            with h5py.File(group.filepath(), locking=False) as file:  # netCDF4 may hold the lock
+                return NAMESAKE_PREFIX + variable.name in file[group.path]
+    return False
 
 
 @contextmanager
 def limited_cache(variable: Any, size_bytes: int, lock: AbstractContextManager[Any]) -> Iterator[None]:
-    """Limit the cache of a chunked ``variable``, unless it is fixed, and restore the caller's setting afterwards.
+    """Limit the cache of a chunked ``variable``, which is not fixed, and restore the caller's setting afterwards.
 
     ``lock`` is that of netCDF's library. It is not held in between.
     """
     with lock:
         own_bytes, *other_settings = variable.get_var_chunk_cache()
-        is_limited = own_bytes > size_bytes and not has_fixed_cache(variable)
-        if is_limited:
-            variable.set_var_chunk_cache(size_bytes)
+        variable.set_var_chunk_cache(min(size_bytes, own_bytes))
     try:
         yield
     finally:
-        if is_limited:
-            with lock:
-                variable.set_var_chunk_cache(own_bytes, *other_settings)
+        with lock:
+            variable.set_var_chunk_cache(own_bytes, *other_settings)
+
+
+class InputCache:
+    """The cache that the slices of an input fill. ``owner`` is a variable of netCDF4, or xarray's handle of one."""
+
+    def __init__(self, owner: Any) -> None:
+        self._owner = owner
+
+    def limited(self) -> AbstractContextManager[None]:
+        """Limit it while a slice is read. The caller holds ``NETCDF_LOCK``."""
+        if self._limit_bytes is None:
+            return nullcontext()
+        variable, lock = self._variable_and_lock()
+        return limited_cache(variable, self._limit_bytes, lock)
+
+    @lazy_attribute
+    def _limit_bytes(self) -> int | None:
+        """One chunk: with less, HDF5 would read each row of an uncompressed one by itself. None leaves it as it is."""
+        variable, lock = self._variable_and_lock()
+        with lock:
+            chunk = variable.chunking()  # a list, "contiguous", or None in a classic file
+            if not isinstance(chunk, list) or variable.group().disk_format != "HDF5":
+                return None
+            if variable.size <= math.prod(chunk) or has_fixed_cache(variable):
+                return None
+            return math.prod(chunk) * np.dtype(variable.dtype).itemsize
+
+    def _variable_and_lock(self) -> tuple[Any, AbstractContextManager[Any]]:
+        if library_of(self._owner) == "netCDF4":
+            return self._owner, nullcontext()
+        return netcdf4_engine_variable(self._owner)
+
+
+def input_cache(array: Any) -> InputCache | None:
+    """Return the cache behind ``array``. None if it cannot be reached, or if slices need all of it.
+
+    They do if their indices are unevenly spaced, because netCDF4 reads these one by one.
+    """
+    if library_of(array) == "netCDF4":
+        return InputCache(array) if hasattr(type(array), "get_var_chunk_cache") else None  # not of an MFDataset
+    handle = netcdf4_engine_handle(array)
+    if handle is None or not all(map(is_evenly_spaced, xarray_selected_indices(array))):
+        return None
+    return InputCache(handle)

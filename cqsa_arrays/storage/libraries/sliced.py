@@ -16,6 +16,7 @@ import numpy as np
 import numpy.ma  # NumPy imports it only on first use
 
 from ...scoring.ranges import Range
+from ...system.arithmetic import ceil_div
 from ...system.caches import lazy_attribute
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.library_internals import dask_prototype
@@ -31,11 +32,14 @@ from ..reading.chunk_cache import PIECE_BYTES, Box, is_tall
 from ..reading.chunk_grid import ChunkGrid
 from ..reading.chunked_tokens import MAX_HELD_BOX_BYTES, ChunkedTokens
 from ..source import Source
-from .backing import backing_arrays, sliced_by_dask
+from .backing import backing_arrays
+from .chunk_shapes import chunks_of, only_divides, stored_chunks_of
 from .dlpack import DLPACK_ERRORS, host_view
 from .gpu_import import as_numpy, is_on_gpu
+from .netcdf_cache import input_cache
 from .overlap import share_elements
 from .tensors import refuse_unreadable
+from .transposed import transposed_selection
 from .views import RowSliced, viewed_dataset
 from .wrappers import mask_of, without_unit
 
@@ -44,6 +48,8 @@ LIBRARY_BYTES = 1 << 20
 # Copies of a chunk that a library holds while it decodes it. Both were measured with zarr, whose threads rarely hold
 # this many copies at once.
 CHUNK_COPIES = 8
+# Short sequences are joined up to this many chunks, whose bookkeeping fits in LIBRARY_BYTES.
+MAX_JOINED_CHUNKS = 64
 # What an array raises if its file is damaged or closed, or if it takes no such slices.
 _SLICE_ERRORS = (*READ_ERRORS, AttributeError, LookupError, TypeError)
 # What an array raises for a key that it does not understand.
@@ -138,7 +144,7 @@ class FrameArray:
 
 
 def sliceable(array: Any, argument: str) -> Any:
-    """Return ``array`` with NumPy's slicing. A sparse matrix without fast slices is copied to compressed rows."""
+    """Return ``array`` with NumPy's slicing. A sparse matrix is copied, unless it has compressed rows."""
     if is_frame(array):
         return FrameArray(array, argument)
     if library_of(array) == "tensorstore":  # a slice of a store keeps the indices of the whole
@@ -147,7 +153,7 @@ def sliceable(array: Any, argument: str) -> Any:
         return RowSliced(array, 1)
     if isinstance(array.dtype, np.dtype) and array.dtype.shape:
         return RowSliced(array, len(array.shape))
-    return array.tocsr() if is_sparse(array) and array.format != "csc" else array
+    return array.tocsr() if is_sparse(array) else array
 
 
 def read_slice(array: Any, key: Any, argument: str) -> np.ndarray:
@@ -179,14 +185,13 @@ def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
         if library_of(array) == "h5py":
             dataset = viewed_dataset(array)
             refuse_placeholder(array if dataset is None else dataset, argument)
-        block = _stored_slice(array, key, argument)
+        block = _stored_slice(sliceable(array, argument), key, argument)
     encoding = encoding_of(array, block.dtype, argument)
     return block if encoding is None else encoding.decoded(block, argument)
 
 
 def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
-    """Return ``array[key]`` as a dense NumPy array, masked or not, without applying attributes."""
-    array = sliceable(array, argument)
+    """Return the slice of a ``sliceable`` array as a dense NumPy array, masked or not, without applying attributes."""
     if _is_foreign(array):
         return _foreign_slice(array, key, argument)
     return as_block(array[key], argument)
@@ -270,6 +275,8 @@ def _check_mask_shape(mask: Any, array: Any, argument: str) -> None:
 
 def element_type(array: Any, argument: str) -> np.dtype:
     """Return the type of the elements that slices have. Some libraries name the stored type, and decode the values."""
+    if is_sparse(array):
+        return np.dtype(array.dtype)
     array = sliceable(array, argument)
     if getattr(array.dtype, "kind", None) == "M":  # times; a slice would give objects if they have a time zone
         return np.dtype("datetime64[ns]")
@@ -312,25 +319,25 @@ class SlicedInput(Source):
     Only slices are ever computed. ``identity`` says where it is in a file, if that is known.
     """
 
-    is_writable = False
-
     def __init__(self, array: Any, dtype: np.dtype, label: str, identity: dict[str, object] | None) -> None:
         self.array = array  # as the caller passed it
-        self._array = sliceable(array, label)  # with NumPy's slicing
         self._label = label
         self.held_bytes = LIBRARY_BYTES
         self.dtype = dtype
+        described = array if is_sparse(array) else sliceable(array, label)  # a matrix is converted at its first read
         _require_known_lengths(array, label)
-        shape = tuple(map(int, self._array.shape))
+        shape = tuple(map(int, described.shape))
         self._array_shape = shape
-        self._lock = NETCDF_LOCK if library_of(array) == "netCDF4" else nullcontext()
+        self._netcdf_cache = input_cache(array)
+        self._limits_cache = True
+        uses_netcdf = library_of(array) == "netCDF4" or self._netcdf_cache is not None
+        self._lock = NETCDF_LOCK if uses_netcdf else nullcontext()
         dataset = viewed_dataset(array)  # None unless ``array`` is a view of h5py, such as dataset.astype("f8")
-        chunks = chunks_of(self._array)
+        chunks = chunks_of(described)
         if dataset is not None and dataset.chunks is not None:
             chunks = (*dataset.chunks, *shape[dataset.ndim :])  # a field of vectors has further axes, stored whole
         self.chunks = chunks
-        how = "" if chunks is None else f" in chunks of {' x '.join(map(str, chunks))}"
-        self.description = f"{label}, {library_of(array)}.{type(array).__name__}{how}, sliced block by block"
+        self.description = self._describe()
         self.identity = identity or {"shape": list(shape), "dtype": dtype.name}
         if library_of(array) == "zarr":
             self.chunks_note = f"{label} has chunks of {' x '.join(map(str, array.chunks))}"
@@ -339,6 +346,15 @@ class SlicedInput(Source):
         if dataset is not None:
             self.identity["linked_from"] = [os.path.abspath(dataset.file.filename)]
             self.is_writable = dataset.file.mode != "r"
+
+    @lazy_attribute
+    def _array(self) -> Any:
+        """The array with NumPy's slicing."""
+        return transposed_selection(self.array) or sliceable(self.array, self._label)
+
+    def _describe(self) -> str:
+        how = "" if self.chunks is None else f" in chunks of {' x '.join(map(str, self.chunks))}"
+        return f"{self._label}, {library_of(self.array)}.{type(self.array).__name__}{how}, sliced block by block"
 
     @property
     def is_watched_by_samples(self) -> bool:
@@ -358,13 +374,19 @@ class SlicedInput(Source):
 
     def _checked_slice(self, key: tuple[Any, ...], slices: tuple[slice, ...], expected: tuple[int, ...]) -> np.ndarray:
         """Do what ``_read_slice`` does, without counting the bytes."""
-        with read_errors(self._label, slices), self._lock:
-            block = self._without_mask(_stored_slice(self._array, key, self._label))
+        with read_errors(self._label, slices):
+            block = self._without_mask(self._library_slice(key))
         if block.shape != expected:
             raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape}, expected {expected}.")
         if block.dtype.kind in "cmMOSU" or block.dtype.names:
             raise StorageError(f"{self._label}: its slice {slices} has the type {block.dtype}, expected {self.dtype}.")
         return block
+
+    def _library_slice(self, key: tuple[Any, ...]) -> np.ndarray:
+        """Return the elements at ``key`` as the library gives them, masked or not."""
+        cache = self._netcdf_cache if self._limits_cache else None
+        with self._lock, nullcontext() if cache is None else cache.limited():
+            return _stored_slice(self._array, key, self._label)
 
     def _without_mask(self, block: np.ndarray) -> np.ndarray:
         """Return a slice as a plain array. Raises ArgumentError for masked elements that cannot be NaN."""
@@ -382,9 +404,9 @@ class SlicedInput(Source):
         traced = list(backing_arrays(self.array))
         if traced and not any(map(_is_foreign, traced)):
             return traced
-        key = (slice(0, 1),) * len(self._array.shape)
-        with read_errors(self._label, key), self._lock:
-            view = _stored_slice(self._array, key, self._label)
+        key = (slice(0, 1),) * len(self._array_shape)
+        with read_errors(self._label, key):
+            view = self._library_slice(key)
         while isinstance(view.base, np.ndarray):
             view = view.base
         return [*traced, view]
@@ -411,20 +433,54 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         self.held_bytes += sum(indices.nbytes for indices in self.positions.values())
         self.layout = layout
         self.shape = layout.logical_shape(self._array_shape)
-        chunk = None if self.chunks is None else layout.logical_shape(self.chunks)
-        self._grid = ChunkGrid(self.shape, chunk, dtype.itemsize, token_major=self.token_major)
+        self._lean_chunks = self.chunks  # without room for large reads
+        self._stored_chunks = self.chunks
+        if not positions:
+            original = array.variable if library_of(array) == "xarray" and hasattr(array, "variable") else array
+            self.content_key = id(original), layout, dtype  # each DataArray of a variable is a new object
+            self._stored_chunks = stored_chunks_of(array) or self.chunks
+        self.has_cache = self._stored_chunks != self.chunks or (is_sparse(array) and array.format != "csr")
+        if is_sparse(array) and array.format == "csc" and layout.name == "dn":  # its columns are the tokens
+            self._array = array
+        self._use_chunks(self.chunks)
+
+    def _use_chunks(self, chunks: tuple[int, ...] | None) -> None:
+        """Read the array as one that has these ``chunks``."""
+        self.close()
+        self.chunk_cache = None
+        self.is_tall = False
+        self.chunks = chunks
+        self.description = self._describe()
+        chunk = None if chunks is None else self.layout.logical_shape(chunks)
+        self._grid = ChunkGrid(self.shape, chunk, self.dtype.itemsize, token_major=self.token_major)
+        self._read_grid = self._grid
         self.cell = self._grid.cell
-        if positions:
+        # Slices that cut chunks would be slower without netCDF's cache.
+        self._limits_cache = chunks == self._stored_chunks and not self.positions
+        if self.positions:
             self.description += ", reordered by its labels"
-            return
-        original = array.variable if library_of(array) == "xarray" and hasattr(array, "variable") else array
-        self.content_key = id(original), layout, dtype  # each DataArray of a variable is a new object
-        if self.chunks is not None and not _only_divides(array):
+        elif chunks is not None and not only_divides(self.array):
             self._cache_chunks(is_tall=self._has_tall_chunks())
+            self.use_scratch(self.scratch)
+
+    def use_large_reads(self, *, has_room: bool) -> None:
+        chunks = self._stored_chunks if has_room else self._lean_chunks
+        if chunks != self.chunks:
+            self._use_chunks(chunks)
+        self._read_grid = self._joined_grid() if has_room and not self.is_tall else self._grid
+
+    def _joined_grid(self) -> ChunkGrid:
+        if self.chunks is None or 0 in self.shape:
+            return self._grid.joined()
+        entries, heads, _, _ = self._grid.box
+        chunks_per_box = math.prod(map(ceil_div, self._grid.box, self._grid.cell))
+        return self._grid.joined(max_heads=entries * heads * (MAX_JOINED_CHUNKS // chunks_per_box))
 
     def _has_tall_chunks(self) -> bool:
         """Whether to decode the chunks one by one. For other libraries than zarr, that pays only to save memory."""
         if self.is_watched_by_samples:  # these must not come from the cache
+            return False
+        if library_of(self.array) == "tables" and self.array._v_file.mode != "r":  # nor those of a durable job
             return False
         is_zarr = library_of(self.array) == "zarr" or "path" in self.identity
         return is_tall(self._grid, self.shape) and (is_zarr or self._grid.box_bytes > MAX_HELD_BOX_BYTES)
@@ -434,7 +490,7 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         chunk_bytes = math.prod(self._grid.cell) * self.dtype.itemsize
         if self.is_tall:
             return (CHUNK_COPIES + 1) * chunk_bytes + min(chunk_bytes, PIECE_BYTES)
-        return 2 * self._grid.box_bytes + CHUNK_COPIES * chunk_bytes
+        return 2 * self._read_grid.box_bytes + CHUNK_COPIES * chunk_bytes
 
     def read(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         check_widening(self.dtype, out.dtype, self._label)
@@ -447,7 +503,7 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         return self.layout.logical(self._checked_slice(slices, slices, expected))
 
     def read_uncached(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
-        for box, target in self._grid.targets(batch, heads, tokens, out):
+        for box, target in self._read_grid.targets(batch, heads, tokens, out):
             copy_elements(target, self._read_box(*box))
 
     def _read_box(self, batch: Range, heads: Range, tokens: Range, columns: Range | None = None) -> np.ndarray:
@@ -465,54 +521,19 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         return self.layout.order((batch.slice, heads.slice, tokens.slice, column_slice))
 
     @property
-    def column_unit(self) -> int | None:  # type: ignore[override]
-        if self.chunks is None:
-            return 1
-        has_tall_chunks = self.cell[2] < self._grid.cell[2]  # their cache holds whole vectors
-        return None if has_tall_chunks else self._grid.cell[3]
+    def _decodes_whole_chunks(self) -> bool:
+        return self.chunks is not None
 
     def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:
         return self._read_box(batch, heads, tokens, columns)
 
     def find_masked_token(self) -> int | None:
         """Return a token with a masked element, in the array's own order; None if there is none."""
-        for batch, heads, tokens in self._grid.boxes(*(Range(0, length) for length in self.shape[:3])):
+        for batch, heads, tokens in self._joined_grid().boxes(*(Range(0, length) for length in self.shape[:3])):
             slices = self._slices(batch, heads, tokens)
-            with read_errors(self._label, slices), self._lock:
-                block = _stored_slice(self._array, slices, self._label)
+            with read_errors(self._label, slices):
+                block = self._library_slice(slices)
             if np.ma.is_masked(block):
                 is_masked = self.layout.logical(np.ma.getmaskarray(block)).any(axis=(0, 1, 3))
                 return tokens.start + int(is_masked.argmax())
         return None
-
-
-def decoded_chunks_of(array: Any) -> tuple[int, ...] | None:
-    """Like ``chunks_of``, but None if a slice does not have to make whole chunks."""
-    return None if _only_divides(array) else chunks_of(array)
-
-
-def _only_divides(array: Any) -> bool:
-    """Whether ``array`` is Dask's ``from_array`` of an array without chunks. A slice then costs only its own size."""
-    if library_of(array) != "dask" or not str(getattr(array, "name", "")).startswith("array-"):
-        return False
-    return all(chunks_of(original) is None for original in sliced_by_dask(array))
-
-
-def chunks_of(array: Any) -> tuple[int, ...] | None:
-    """The shape of the largest chunks; None if the array names none."""
-    for get_chunks in _CHUNK_GETTERS:
-        with suppress(AttributeError, KeyError, TypeError, ValueError):
-            lengths = tuple(max(axis) if isinstance(axis, tuple) else axis for axis in get_chunks(array))
-            if len(lengths) == len(array.shape) and all(isinstance(length, int) and length > 0 for length in lengths):
-                return lengths
-    return None
-
-
-# How libraries name the shape of chunks. Dask lists the lengths of all chunks of an axis.
-_CHUNK_GETTERS: tuple[Callable[[Any], Any], ...] = (
-    lambda array: array.chunks,  # dask, zarr, and xarray over dask
-    lambda array: array.encoding["chunksizes"],  # xarray over netCDF
-    lambda array: array.encoding["chunks"],  # xarray over zarr
-    lambda array: array.chunking(),  # netCDF4
-    lambda array: array.chunk_layout.read_chunk.shape,  # tensorstore
-)

@@ -249,7 +249,7 @@ class JoinedInput(PartsInput, Generic[S]):
         stored.use_scratch(self.scratch)
         if stored.chunk_cache is not None:
             stored.chunk_cache.allowance = self.allowance
-        if self._threads is not None and hasattr(stored, "use_threads"):
+        if self._threads is not None:
             stored.use_threads(*self._threads)
         return source
 
@@ -277,6 +277,8 @@ class JoinedInput(PartsInput, Generic[S]):
 class JoinedSource(JoinedInput[TokenSource], TokenSource):
     """A TokenSource whose tokens are spans of its parts."""
 
+    _has_large_reads = False
+
     def __init__(self, files: PartFiles, open_source: Callable[[StoredArray], TokenSource]) -> None:
         super().__init__(files, open_source)
         self.shape = files.array.logical_shape
@@ -285,6 +287,18 @@ class JoinedSource(JoinedInput[TokenSource], TokenSource):
         self.whole_cell = self._needs.whole_cell
         self.held_bytes = self._needs.held_bytes * self._max_open
         self.touched_bytes = self._needs.touched_bytes
+
+    def use_large_reads(self, *, has_room: bool) -> None:
+        has_heads_to_join = math.prod(self.shape[:2]) > 1
+        if has_heads_to_join and has_room != self._has_large_reads:
+            self._has_large_reads = has_room
+            self._open_parts.close()
+            self._measure_parts()
+
+    def _open_part(self, part: StoredArray) -> TokenSource:
+        source = super()._open_part(part)
+        source.use_large_reads(has_room=self._has_large_reads)
+        return source
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         return self._needs.staging_bytes
@@ -370,13 +384,20 @@ class PlacedSource(PartsInput, TokenSource):
         self._grid = ChunkGrid(self.shape, None, BOX_ITEMSIZE, token_major=self.token_major)
         self.cell = self._grid.cell
         self.description += ", gathered block by block"
-        self._box_bytes = math.prod(self._grid.box) * INDEX_BYTES
+        self._read_grid = self._grid
         self._chunk_bytes = max(part.chunk_bytes for part in files.array.files)
         box = tall_box(files.array, self._grid.box, self._max_box_elements)
         if box is None:
             self.column_unit = GATHERED_COLUMNS
         else:  # the cache holds whole vectors
             self.chunk_cache = ChunkCache(self.shape, box, self.dtype, self._gather)
+
+    def use_large_reads(self, *, has_room: bool) -> None:
+        self._read_grid = self._grid.joined() if has_room and self.chunk_cache is None else self._grid
+
+    @property
+    def _box_bytes(self) -> int:
+        return self._read_grid.box_bytes // BOX_ITEMSIZE * INDEX_BYTES
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:
         return self._box_bytes + CHUNK_COPIES * self._chunk_bytes + LIBRARY_BYTES
@@ -386,7 +407,7 @@ class PlacedSource(PartsInput, TokenSource):
         if self.chunk_cache is not None:
             self.chunk_cache.read(batch, heads, tokens, out)
             return
-        for box, target in self._grid.targets(batch, heads, tokens, out):
+        for box, target in self._read_grid.targets(batch, heads, tokens, out):
             copy_elements(target, self._gather((*box, Range(0, self.shape[3]))))
 
     def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:

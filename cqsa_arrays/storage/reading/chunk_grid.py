@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterator
+from copy import copy
 
 import numpy as np
 
 from ...scoring.ranges import Range
-from ..dtypes import block_rows
+from ..boxes.tiles import tile_shape
+from ..dtypes import SLICE_BYTES, block_rows
 from ..layout import Shape4
+
+# Short sequences are joined into boxes of at most this size. The boxes of long ones are always larger.
+JOINED_BYTES = SLICE_BYTES // 2
 
 
 class ChunkGrid:
@@ -21,6 +27,7 @@ class ChunkGrid:
 
     def __init__(self, shape: Shape4, chunk: Shape4 | None, itemsize: int, *, token_major: bool) -> None:
         _, heads, tokens, dim = shape
+        self._shape = shape
         heads_per_row = heads if token_major else 1
         self.chunk = chunk or (1, heads_per_row, 1, dim)
         self.row_bytes = dim * itemsize
@@ -31,6 +38,26 @@ class ChunkGrid:
         box_tokens = max(1, min(tokens, token_step * chunks_per_box))
         self.box = batch_step, head_step, box_tokens, dim
         self.box_bytes = box_tokens * token_bytes
+
+    def joined(self, max_heads: int | None = None) -> ChunkGrid:
+        """Return a grid whose boxes join those of short sequences: along the heads first, and then along the batch.
+
+        They have at most ``max_heads`` heads in all, or those of one chunk. ``box_bytes`` is an upper limit that also
+        holds for fewer tokens.
+
+        >>> ChunkGrid((500, 8, 32, 32), None, 4, token_major=False).joined().box
+        (16, 8, 32, 32)
+        """
+        if self.box_bytes > JOINED_BYTES or 0 in self._shape:
+            return self
+        _, _, tokens, dim = self._shape
+        head_bytes = tokens * self.row_bytes
+        max_bytes = JOINED_BYTES if max_heads is None else min(JOINED_BYTES, max_heads * head_bytes)
+        entries, heads = tile_shape(self._shape[:2], head_bytes, self.box[:2], max_bytes=max_bytes)
+        grid = copy(self)
+        grid.box = entries, heads, tokens, dim
+        grid.box_bytes = min(JOINED_BYTES, math.prod(self._shape[:2]) * head_bytes)
+        return grid
 
     def boxes(self, batch: Range, heads: Range, tokens: Range) -> Iterator[tuple[Range, Range, Range]]:
         """Yield the boxes that hold these tokens, clipped to the requested ranges."""

@@ -32,6 +32,17 @@ class ChunkedTokens(TokenSource):
     _max_waste: float
     is_tall = False
 
+    @property
+    @abstractmethod
+    def _decodes_whole_chunks(self) -> bool:
+        """Whether reading any element of a chunk costs as much as reading all of it."""
+
+    @property
+    def column_unit(self) -> int | None:  # type: ignore[override]
+        if not self._decodes_whole_chunks:
+            return 1
+        return None if self.is_tall else self._grid.cell[3]  # the cache holds whole vectors
+
     @abstractmethod
     def read_uncached(self, batch: Range, heads: Range, tokens: Range, out: np.ndarray) -> None:
         """Do what ``read`` does, from the array itself. This sees any change to it, but may hold a row of chunks."""
@@ -92,4 +103,4 @@ def _waste(wanted: Range, chunk_length: int, length: int) -> float:
 
 def copied_cell(source: TokenSource) -> Shape4:
     """Return the unit in which all of ``source`` is best copied: its ``cell``, or the chunk that this is a part of."""
-    return getattr(source.innermost, "whole_cell", None) or source.cell
+    return source.innermost.whole_cell or source.cell

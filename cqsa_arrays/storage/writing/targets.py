@@ -302,7 +302,7 @@ class NetcdfTarget(DiskTarget):
         """
         if self._gaps is not None:
             self._gaps.declare()
-        if self.chunks is not None:
+        if self.chunks is not None and not self._kept_cache_bytes:
             stack.enter_context(limited_cache(self.array, 1, NETCDF_LOCK))  # one byte, which no chunk fits
         if 0 in self.shape:
             last = tuple(slice(length - 1, length) for length in (*self.batch_axes, *shape[bool(self.batch_axes) :]))

@@ -26,7 +26,8 @@ from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
 from ..integrity.content import BLOCKS
 from ..layout import NO_LAYOUT, Layout, is_grid_only, stored_layout
 from ..layout_attribute import stated_layout
-from ..libraries.sliced import SlicedInput, SlicedSource, chunks_of, element_type, read_errors, read_slice
+from ..libraries.chunk_shapes import chunks_of
+from ..libraries.sliced import SlicedInput, SlicedSource, element_type, read_errors, read_slice
 from ..metadata.conventions import describe_encoding
 from ..metadata.encoding import Encoding, encoding_of
 from ..metadata.quantities import stated_unit
