@@ -39,6 +39,7 @@ class FakeSource:
     """
 
     held_bytes = touched_bytes = 0
+    has_cache = False
 
     def __init__(self, name, array, log, *, in_place=False, token_major=False, fail_at=None, error=None) -> None:
         self.name, self.array, self.log = name, array, log
@@ -48,6 +49,10 @@ class FakeSource:
         self.description, self.identity = f"fake {name}", {"name": name}
         self.content_key = None
         self.bytes_read, self.reads, self.strides = 0, 0, []
+
+    @property
+    def innermost(self):
+        return self
 
     def staging_bytes(self, compute_dtype) -> int:
         return 0
