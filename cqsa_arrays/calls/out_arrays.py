@@ -12,6 +12,7 @@ import numpy as np
 
 from ..engine import Inputs
 from ..planner.buffers import STAGING_BYTES
+from ..planner.memory_table import THREAD_BYTES
 from ..scoring.ranges import Range
 from ..storage import (
     ArraySink,
@@ -35,6 +36,10 @@ from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy, scope_of, synchronize
 from ..system.units import counted
 from .arguments import FLOATS, resolve_dtype
+
+# Short sequences are copied to an array on disk in blocks of this size, because a block adds only a little to each of
+# the chunks that it meets. Plans count at least three threads, of which the copy needs only one.
+COPIED_BYTES = 2 * THREAD_BYTES
 
 
 def with_disk_targets(out: Any, *, of_grid: bool = False) -> Any:
@@ -196,7 +201,7 @@ def copy_result(result: Any, output: Output, out: Any, scratch: str | None = Non
             closing(as_source(result, output.name, output.layout)) as source,
             target_sink([out], [output], scratch) as sink,
         ):
-            copy_output(replace(output, source=source), sink)
+            copy_output(replace(output, source=source), sink, COPIED_BYTES)
     elif is_cupy(out):
         with scope_of(out):
             _copy_to_gpu(as_array(result, output.name), out)

@@ -239,18 +239,19 @@ class OutputFile:
         self.abandon()
 
 
-def copy_output(output: Output, sink: Sink) -> None:
-    """Write the source of ``output`` to ``sink``, a slice at a time."""
+def copy_output(output: Output, sink: Sink, joined_bytes: int = JOINED_BYTES) -> None:
+    """Write the source of ``output`` to ``sink``, a slice at a time, or ``joined_bytes`` of short sequences."""
     assert output.source is not None
     rows = output.rows(0)
     batch, heads, tokens = (Range(0, length) for length in rows.shape[:3])
     blocks = rows.blocks(rows.slice_tokens)
     if rows.has_short_runs(heads, tokens):
-        blocks = ((*joined, tokens) for joined in rows.joined_heads(batch, heads, JOINED_BYTES))
+        blocks = ((*joined, tokens) for joined in rows.joined_heads(batch, heads, joined_bytes))
     for b, h, n in blocks:
         block = np.empty((len(b), len(h), len(n), output.shape[3]), output.source.dtype)
         output.source.read(b, h, n, block)
         sink.write(output.name, b, h, n, block)
+        del block  # before the next one is allocated
 
 
 def write_rows(file: Writer, rows: Rows, where: tuple[Range, Range, Range], block: np.ndarray) -> None:

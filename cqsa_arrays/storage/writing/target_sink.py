@@ -44,6 +44,8 @@ BOX_BYTES = 256 << 10
 _SEQUENCE_AXES = (-1, -2)
 # The size of a write of short sequences that we need not copy. A library's own copies fit in its LIBRARY_BYTES.
 UNCONVERTED_BYTES = 256 << 10
+# One more write to a slot takes about as long as reading and writing this much more of it.
+RUN_BYTES = 16 << 10
 # Disk space for the metadata of the arrays, and for blocks of the file system that are partly filled.
 MARGIN_BYTES = 1 << 20
 # Counts the elements that a box has so far.
@@ -262,20 +264,37 @@ class _ChunkWriter(_Writer):
         number = self._number(part)
         box = self._box(number)
         shape = _shape_of(box)
-        file = self._file_of(box)
-
         # A run of adjacent elements spans the last axis on which the part is shorter than its box, and all later axes.
-        run_axis = max((axis for axis, length in enumerate(shape) if len(part[axis]) < length), default=0)
-        strides = [math.prod(shape[axis + 1 :]) * self._grid.itemsize for axis in range(len(shape))]
-        corner = (axis.start - whole.start for axis, whole in zip(part, box, strict=True))
-        start_bytes = sum(map(mul, corner, strides))
-        for index in product(*map(range, rows.shape[:run_axis])):
-            offset_bytes = start_bytes + sum(map(mul, index, strides))
-            file.write(number, _contiguous(rows[index], self._output.dtype), offset_bytes)
+        run_axis = max((axis for axis, length in enumerate(shape) if rows.shape[axis] < length), default=0)
+        run_count = math.prod(rows.shape[:run_axis])
+        if run_count > 1 and run_count * RUN_BYTES > self._grid.box_bytes:
+            self._rewrite_slot(number, box, part, rows)
+        else:
+            self._write_runs(number, box, part, rows, run_axis)
 
         self._collected[number] += rows.size
         if self._collected[number] == math.prod(shape):
             self._write_box(number)
+
+    def _write_runs(self, number: int, box: Box, part: Box, rows: np.ndarray, run_axis: int) -> None:
+        """Write ``rows`` to their slot, in a run for each index of the axes before ``run_axis``."""
+        shape = _shape_of(box)
+        strides = [math.prod(shape[axis + 1 :]) * self._grid.itemsize for axis in range(len(shape))]
+        corner = (axis.start - whole.start for axis, whole in zip(part, box, strict=True))
+        start_bytes = sum(map(mul, corner, strides))
+        file = self._file_of(box)
+        for index in product(*map(range, rows.shape[:run_axis])):
+            offset_bytes = start_bytes + sum(map(mul, index, strides))
+            file.write(number, _contiguous(rows[index], self._output.dtype), offset_bytes)
+
+    def _rewrite_slot(self, number: int, box: Box, part: Box, rows: np.ndarray) -> None:
+        """Read the whole slot, put ``rows`` into it, and write it back."""
+        file = self._file_of(box)
+        elements = np.zeros(_shape_of(box), self._output.dtype)
+        if self._collected[number]:
+            file.read(number, elements)
+        copy_elements(elements[tuple(map(Range.within, part, box))], rows)
+        file.write(number, elements, 0)
 
     def _write_box(self, number: int) -> None:
         box = self._box(number)

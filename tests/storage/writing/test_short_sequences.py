@@ -2,6 +2,7 @@
 
 from collections import Counter
 from functools import partial
+from itertools import product
 
 import numpy as np
 import pytest
@@ -12,6 +13,8 @@ from support.peak import added_by
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.planner import memory_table
+from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.storage import Layout, Output
 from cqsa_arrays.storage.rawfile import RawFile
 from cqsa_arrays.storage.writing import target_sink
 from cqsa_arrays.storage.writing.targets import ArrayTarget, Hdf5Target, NetcdfTarget, ZarrTarget
@@ -104,9 +107,19 @@ def test_new_files_of_many_heads_are_not_written_head_by_head(layout, extension,
     assert writes["files"] < 150
 
 
-def random_case(rng):
+@pytest.mark.parametrize("layout", SHAPES)
+def test_results_of_earlier_passes_are_copied_in_large_blocks(layout, targets, writes):
+    x = normal(SHAPES[layout])
+    expected = cqsa.attention_backward(x, x, x, x, layout=layout)
+    out = targets.like("lzf", expected)
+    cqsa.attention_backward(x, x, x, x, layout=layout, out=out, options=cqsa.Options(lanes=2))
+    assert_holds(out, expected, 1e-4)
+    assert writes["files"] < 140
+
+
+def random_case(rng, layouts):
     """Return an input of short sequences, and its layout."""
-    layout = list(SHAPES)[rng.integers(len(SHAPES))]
+    layout = layouts[rng.integers(len(layouts))]
     many, few = int(rng.integers(5, 40)), int(rng.integers(1, 5))
     lengths = {"a": int(rng.integers(2, 4)), "b": many, "h": few, "n": int(rng.integers(3, 70)), "d": 8}
     if layout in ("hnd", "nhd"):
@@ -136,8 +149,10 @@ def test_random_calls_write_the_results_in_memory(seed, targets, monkeypatch):
     for kind in 3 * KINDS:
         for name in ("BOX_BYTES", "JOINED_BYTES", "UNCONVERTED_BYTES"):
             monkeypatch.setattr(target_sink, name, int(rng.choice([500, 5000, 50_000])))
-        monkeypatch.setattr(memory_table, "OUTPUT_PIECE_BYTES", int(rng.choice([4000, 40_000, 1 << 19])))
-        x, layout = random_case(rng)
+        monkeypatch.setattr(target_sink, "RUN_BYTES", int(rng.choice([0, 16 << 10])))
+        monkeypatch.setattr(memory_table, "OUTPUT_PIECE_BYTES", int(rng.choice([1000, 10_000, 1 << 19])))
+        # Some operations refuse several batch axes in Fortran order.
+        x, layout = random_case(rng, [layout for layout in SHAPES if layout or kind != "Fortran map"])
         call = partial(list(OPERATIONS.values())[rng.integers(len(OPERATIONS))], x, layout=layout)
         expected = call()
         if isinstance(expected, tuple):
@@ -148,6 +163,23 @@ def test_random_calls_write_the_results_in_memory(seed, targets, monkeypatch):
         call(memory=int(smallest_budget(call) * rng.choice([1, 1.1, 2, 8])))
         assert_holds(out, expected, 1e-4)
     assert min(reached.values()) > 0, reached
+
+
+@pytest.mark.parametrize("run_bytes", [0, 1 << 20], ids=["runs", "whole slots"])
+def test_random_blocks_in_any_order_fill_the_chunks(run_bytes, targets, monkeypatch):
+    monkeypatch.setattr(target_sink, "RUN_BYTES", run_bytes)
+    rng = np.random.default_rng(0)
+    for layout in 5 * [Layout("bhnd"), Layout("bnhd")]:
+        monkeypatch.setattr(target_sink, "BOX_BYTES", int(rng.choice([200, 2000])))
+        monkeypatch.setattr(target_sink, "JOINED_BYTES", int(rng.choice([200, 2000])))
+        x = rng.standard_normal(rng.integers(2, 10, 4), "float32")
+        out = random_target(rng, targets, "lzf", layout.physical(x))
+        blocks = list(product(*(Range(0, length).split(int(rng.integers(2, 7))) for length in x.shape[:3])))
+        rng.shuffle(blocks)
+        with target_sink.target_sink([Hdf5Target(out)], [Output("out", x.shape, x.dtype, layout)], None) as sink:
+            for batch, heads, tokens in blocks:
+                sink.write("out", batch, heads, tokens, x[batch.slice, heads.slice, tokens.slice])
+        assert np.array_equal(out, layout.physical(x))
 
 
 def test_a_dtype_of_out_is_converted_in_small_pieces(targets, monkeypatch):
@@ -180,19 +212,21 @@ def test_no_smallest_budget_rises(kind, chunks, memory, targets):
     assert_holds(out, cqsa.attention(x, x, x))
 
 
-def peak_and_plan(folder, kind, chunks, factor):
-    x = normal((2000, 4, 16, 8))
-    attend = partial(cqsa.attention, x, x, x, device="cpu", options=cqsa.Options(threads=1))
+def peak_and_budget(folder, kind, chunks, factor):
+    """The first call, with fewer entries, loads the code."""
     with Targets(folder) as targets:
-        cqsa.attention(*[x[:9]] * 3, out=targets.new(kind, x[:9].shape, "f4", chunks))
-        out = targets.new(kind, x.shape, "f4", chunks)
-        memory = factor * smallest_budget(partial(attend, out=out))
-        return added_by(attend, out=out, memory=memory), memory
+        for entries in (100, 600):
+            x = normal((entries, 4, 16, 8))
+            out = targets.new(kind, x.shape, "f4", chunks)
+            attend = partial(cqsa.attention, x, x, x, out=out, device="cpu", options=cqsa.Options(threads=1))
+            memory = factor * smallest_budget(attend)
+            peak_bytes = added_by(attend, memory=memory)
+        return peak_bytes, memory
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("factor", [1, 2])
 @pytest.mark.parametrize(("kind", "chunks"), [case[:2] for case in BUDGETS], ids=str)
 def test_joined_writes_keep_the_budget(kind, chunks, factor, tmp_path):
-    peak_bytes, memory = in_fresh_process(peak_and_plan, tmp_path, kind, chunks, factor, steady_heap=False)
+    peak_bytes, memory = in_fresh_process(peak_and_budget, tmp_path, kind, chunks, factor, steady_heap=False)
     assert peak_bytes <= memory
