@@ -21,6 +21,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+import h5py
 import numpy as np
 
 import cqsa_arrays as cqsa
@@ -177,9 +178,29 @@ def error_bounds() -> Iterator[Case]:
     yield Case("compiled error bounds", "`verify` of 16 queries, 2^20 keys, D = 8", call, switched_off, threads=2)
 
 
+def sorted_positions() -> Iterator[Case]:
+    x = normal(20_000, 16)
+    times = cqsa.table(np.cumsum(np.random.default_rng(0).integers(1, 10, len(x))))
+    mask = cqsa.visible(lambda query, key: abs(times[query] - times[key]) <= 160)
+    call = partial(cqsa.attention, x, x, x, mask=mask, **ONE_THREAD)
+    switched_off = replacing("scoring.masking.visible.with_differences_as_intervals", lambda node, _: node)
+    yield Case("windows over sorted positions", "about 64 of 20,000 keys, D = 16", call, switched_off)
+
+
+def strips() -> Iterator[Case]:
+    x = normal(1 << 16, 64)
+    with tempfile.TemporaryDirectory() as folder:
+        with h5py.File(f"{folder}/x.h5", "w") as file:
+            file.create_dataset("x", data=x, chunks=True)
+        call = partial(cqsa.attention, *[f"{folder}/x.h5:/x"] * 3, mask=cqsa.window(32, 32), **ONE_THREAD)
+        switched_off = replacing("storage.h5.slabs.LONG_RUN_BYTES", 0)
+        yield Case("strips", "a window of 65 over 2^16 tokens in h5py's default chunks, D = 64", call, switched_off)
+
+
 KINDS = (
     masks_of_entries,
     masks_of_one_piece,
+    sorted_positions,
     thread_pool,
     divided_keys,
     diagonal_kernel,
@@ -187,6 +208,7 @@ KINDS = (
     gradients_and_column_sums,
     top_k,
     error_bounds,
+    strips,
 )
 
 
