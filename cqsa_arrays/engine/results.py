@@ -17,12 +17,15 @@ from ..storage.rows import paged_pieces
 from ..system.workers import Workers
 
 
-def heads_per_piece(problem: Problem, heads: Range, rows: Range, max_rows: int) -> int | None:
+def heads_per_piece(problem: Problem, heads: Range, rows: Range, max_rows: int, *, is_durable: bool) -> int | None:
     """Return how many heads with all ``rows`` fit in a piece that has room for ``max_rows`` of all ``heads``.
 
     Return None if pieces should have all heads instead. A piece is cut so that it has few runs in a file.
     """
-    if len(rows) <= max_rows or (problem.token_major and len(heads) <= len(rows)):
+    if len(rows) <= max_rows:
+        return None
+    # A durable job would put all bytes into its journal if it wrote only some heads of a token.
+    if problem.token_major and (is_durable or len(heads) <= len(rows)):
         return None
     return len(heads) * max_rows // len(rows) or None
 
@@ -37,7 +40,7 @@ class OutputResults:
 
     def __init__(
         self, problem: Problem, sink: Sink, block_rows: int, threads: int, accumulator: np.ndarray | None,
-        overwrites: bool = False, block_entries: int = 1,
+        overwrites: bool = False, block_entries: int = 1, is_durable: bool = False,
     ) -> None:  # fmt: skip
         self.sink = sink
         self.accumulator = accumulator
@@ -45,6 +48,7 @@ class OutputResults:
         self._block_rows = block_rows
         self._block_entries = block_entries
         self._overwrites = overwrites
+        self._is_durable = is_durable
         self._workers = Workers(threads, "output")
 
     @classmethod
@@ -60,6 +64,7 @@ class OutputResults:
             accumulator,
             overwrites=finishes_in_place(problem, sizes),
             block_entries=output_block_entries(problem, sizes),
+            is_durable=plan.durability is not None,
         )
 
     def take(self, group: Group, rows: Range, state: State, *, in_place: bool) -> None:
@@ -78,7 +83,9 @@ class OutputResults:
                     self.sink.write(output.name, batch, heads, tokens, block)
 
         entries = group.batch.split(self._block_entries)
-        max_heads = heads_per_piece(self._problem, group.query_heads, rows, self._block_rows)
+        max_heads = heads_per_piece(
+            self._problem, group.query_heads, rows, self._block_rows, is_durable=self._is_durable
+        )
         if max_heads is None:
             items = product(entries, [group.query_heads], paged_pieces(rows, self._block_rows))
         else:

@@ -104,7 +104,8 @@ class OutputSlices(_WrittenResults):
         # A slice has either several batch entries with all rows, or some heads or some rows of one entry.
         batch_slices = slices_of(group.batch, len(rows) * row_bytes, max(1, max_rows // len(rows)))
         joins_entries = len(batch_slices) < len(group.batch)
-        max_heads = heads_per_piece(self._plan.problem, group.query_heads, rows, max_rows)
+        is_durable = self._plan.durability is not None
+        max_heads = heads_per_piece(self._plan.problem, group.query_heads, rows, max_rows, is_durable=is_durable)
         head_slices = [group.query_heads]
         token_slices = [rows]
         if max_heads is not None:

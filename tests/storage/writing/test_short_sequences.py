@@ -12,6 +12,7 @@ from support.fresh_process import in_fresh_process
 from support.peak import added_by
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.durable.records.journal import Journal
 from cqsa_arrays.planner import memory_table
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import Layout, Output
@@ -105,6 +106,17 @@ def test_new_files_of_many_heads_are_not_written_head_by_head(layout, extension,
     out = cqsa.attention(x, x, x, layout=layout, out=tmp_path / f"out.{extension}", memory="32MiB")
     assert_holds(out, cqsa.attention(x, x, x, layout=layout))
     assert writes["files"] < 150
+
+
+@pytest.mark.parametrize("layout", ["hnd", "nhd"])
+def test_a_job_of_many_heads_writes_whole_pages(layout, tmp_path, monkeypatch):
+    x = normal(SHAPES[layout])
+    sizes_bytes = []
+    add = Journal.add_bytes
+    monkeypatch.setattr(Journal, "add_bytes", lambda *given: sizes_bytes.append(given[2].nbytes) or add(*given))
+    out = cqsa.attention(x, x, x, layout=layout, out=tmp_path / "out.h5", options=cqsa.Options(durable=True))
+    assert_holds(out, cqsa.attention(x, x, x, layout=layout))
+    assert 0 < sum(sizes_bytes) < x.nbytes // 4
 
 
 @pytest.mark.parametrize("layout", SHAPES)
