@@ -260,7 +260,7 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
         return self._stored.layout.order((batch, heads, tokens, Range(0, self.shape[3])))
 
     @property
-    def _decodes_whole_chunks(self) -> bool:
+    def decodes_whole_chunks(self) -> bool:
         return bool(self._stored.filters)
 
     def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:

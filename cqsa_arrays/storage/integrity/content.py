@@ -182,7 +182,7 @@ def _bytes_of_blocks(source: TokenSource, blocks: list[HeadBlock], check: Check)
     # Blocks are read group by group, but hashed in their own order. So the bytes of a block wait for all earlier ones.
     unhashed = blocks[::-1]  # a stack, with the next block on top
     bytes_by_block: dict[HeadBlock, bytes] = {}
-    for group in _group_by_cells(blocks, source.cell):
+    for group in _group_by_cells(blocks, _sampled_cell(source)):
         check()
         batch = _covering_range([block.batch for block in group])
         heads = _covering_range([block.head for block in group])
@@ -193,6 +193,13 @@ def _bytes_of_blocks(source: TokenSource, blocks: list[HeadBlock], check: Check)
             bytes_by_block[block] = elements[index].tobytes()
         while unhashed and unhashed[-1] in bytes_by_block:
             yield bytes_by_block.pop(unhashed.pop())
+
+
+def _sampled_cell(source: TokenSource) -> Shape4:
+    """Return the unit whose blocks are read together. In chunks without filters, each block is cheaper alone."""
+    if isinstance(source, ChunkedTokens) and not source.decodes_whole_chunks and source.chunk_cache is None:
+        return 1, 1, 1, source.shape[3]
+    return source.cell
 
 
 def _group_by_cells(blocks: list[HeadBlock], cell: Shape4) -> list[list[HeadBlock]]:

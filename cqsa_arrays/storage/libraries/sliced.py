@@ -313,6 +313,11 @@ def _require_known_lengths(array: Any, label: str) -> None:
     raise ArgumentError(label, f"shape {array.shape}", "known lengths", remedy)
 
 
+def _without_labels(array: Any) -> Any:
+    """Return the variable of a DataArray, whose slices take half the time; any other ``array`` as it is."""
+    return array.variable if library_of(array) == "xarray" and hasattr(array, "variable") else array
+
+
 class SlicedInput(Source):
     """An ``array`` that is read by slicing, of elements ``dtype``. Subclasses read its tokens or its boxes.
 
@@ -350,7 +355,7 @@ class SlicedInput(Source):
     @lazy_attribute
     def _array(self) -> Any:
         """The array with NumPy's slicing."""
-        return transposed_selection(self.array) or sliceable(self.array, self._label)
+        return transposed_selection(self.array) or sliceable(_without_labels(self.array), self._label)
 
     def _describe(self) -> str:
         how = "" if self.chunks is None else f" in chunks of {' x '.join(map(str, self.chunks))}"
@@ -436,8 +441,7 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         self._lean_chunks = self.chunks  # without room for large reads
         self._stored_chunks = self.chunks
         if not positions:
-            original = array.variable if library_of(array) == "xarray" and hasattr(array, "variable") else array
-            self.content_key = id(original), layout, dtype  # each DataArray of a variable is a new object
+            self.content_key = id(_without_labels(array)), layout, dtype  # each DataArray of a variable is a new object
             self._stored_chunks = stored_chunks_of(array) or self.chunks
         self.has_cache = self._stored_chunks != self.chunks or (is_sparse(array) and array.format != "csr")
         if is_sparse(array) and array.format == "csc" and layout.name == "dn":  # its columns are the tokens
@@ -521,7 +525,7 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         return self.layout.order((batch.slice, heads.slice, tokens.slice, column_slice))
 
     @property
-    def _decodes_whole_chunks(self) -> bool:
+    def decodes_whole_chunks(self) -> bool:
         return self.chunks is not None
 
     def read_columns(self, batch: Range, heads: Range, tokens: Range, columns: Range) -> np.ndarray:

@@ -34,12 +34,12 @@ class ChunkedTokens(TokenSource):
 
     @property
     @abstractmethod
-    def _decodes_whole_chunks(self) -> bool:
+    def decodes_whole_chunks(self) -> bool:
         """Whether reading any element of a chunk costs as much as reading all of it."""
 
     @property
     def column_unit(self) -> int | None:  # type: ignore[override]
-        if not self._decodes_whole_chunks:
+        if not self.decodes_whole_chunks:
             return 1
         return None if self.is_tall else self._grid.cell[3]  # the cache holds whole vectors
 

@@ -209,6 +209,12 @@ def test_an_array_that_is_q_k_and_v_is_sampled_once_for_an_output(stack, calls):
     assert 64 <= calls["_checked_slice"] < 2 * 64
 
 
+def test_samples_of_chunks_without_filters_read_nothing_between_them():
+    with opened(hdf5(SHORT, chunks=(100, 2, 4, 8)) + ":/x") as source:
+        assert sampled_hash(source) == sampled_hash(as_source(SHORT, "q"))
+        assert source.bytes_read <= 64 * SHORT[0, 0].nbytes
+
+
 def test_narrowing_reads_many_sequences_at_a_time(stack, calls):
     with opened(SOURCES["netCDF4"](SHORT.astype("f8"), stack)) as source:
         narrow = converted(source, np.dtype("f4"), "bias")
