@@ -96,10 +96,9 @@ def _slices(items: Any) -> Iterator[Any]:
 
 def _listed(brackets: str, items: Iterable[Iterable[str]]) -> Iterator[str]:
     """Yield the parts of all ``items``, with commas between the items, in ``brackets``."""
-    opening, closing = brackets
-    yield opening
+    yield brackets[0]
     for number, parts in enumerate(items):
         if number:
             yield ", "
         yield from parts
-    yield closing
+    yield brackets[1]

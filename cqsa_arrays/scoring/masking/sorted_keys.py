@@ -78,7 +78,7 @@ def _directions(function: Node, tokens: int, max_steps: int) -> set[int] | None:
     for some in Range(0, tokens).split(_SLICE_TOKENS):
         changes = np.diff(_numbers(function, np.arange(max(some.start - 1, 0), some.stop)))
         directions |= {sign for sign in (-1, 1) if (sign * changes > 0).any()}
-        steps += 1 + np.count_nonzero(changes[1:] if some.start else changes)  # each slice begins a step
+        steps += 1 + int(np.count_nonzero(changes[1:] if some.start else changes))  # each slice begins a step
         if steps > max_steps:
             return None
     return directions
