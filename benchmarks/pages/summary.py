@@ -112,7 +112,8 @@ def headline() -> str:
         ),
         headline_row(
             "gpu_backward",
-            f"**Slower** in {calls_below(1)} of {len(compared_calls())} GPU calls: gradients, 32,768 tokens, bfloat16",
+            f"**Slower** in {calls_below(1)} of {len(compared_calls())} GPU calls, "
+            "such as gradients of 32,768 bfloat16 tokens",
             duration(gradients["ms"] / 1e3),
             f"{gradients['fastest peer']}: {duration(gradients['peer ms'] / 1e3)}",
         ),

@@ -47,6 +47,6 @@ def output_attributes(job: Job, known: Mapping[str, KnownInput]) -> dict[str, ob
     # A mask may be long, so it is encoded once, and straight from its arrays.
     facts = problem.facts_record()
     facts["mask"] = json_text(facts["mask"])
-    plan_record = replace(plan, budget=replace(plan.budget, scratch=None)).record()
+    plan_record = replace(plan, budget=replace(plan.budget, scratch=None)).json_record()
     plan_record["problem"]["mask"] = Encoded(facts["mask"])
     return {"creator": f"cqsa_arrays {__version__}", "inputs": inputs, **facts, "plan": json_text(plan_record)}

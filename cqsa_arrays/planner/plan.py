@@ -288,9 +288,9 @@ class Plan:
 
     def to_dict(self) -> dict[str, object]:
         """Return the plan as JSON-compatible values."""
-        return plain(self.record())
+        return plain(self.json_record())
 
-    def record(self) -> dict[str, Any]:
+    def json_record(self) -> dict[str, Any]:
         """Return ``to_dict`` as a record of ``system.json_text``."""
         values: dict[str, object] = {
             "identity": self.identity,
@@ -298,7 +298,7 @@ class Plan:
             "device_reason": self.device_reason,
             "kernel": self.kernel,
             "arithmetic": self.arithmetic,
-            "problem": self.problem.record(),
+            "problem": self.problem.json_record(),
             "budget": self.budget.to_dict(),
             "memory_bytes": self.memory_bytes,
             "flops": self.problem.flops,

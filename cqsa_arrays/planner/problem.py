@@ -290,7 +290,7 @@ class Problem:
 
     def facts_record(self) -> dict[str, Any]:
         """Return ``facts`` as a record of ``system.json_text``."""
-        return self.asked.record() | self.reduction.to_dict()
+        return self.asked.json_record() | self.reduction.to_dict()
 
     @property
     def asked(self) -> Attention:
@@ -304,9 +304,9 @@ class Problem:
 
     def to_dict(self) -> dict[str, object]:
         """Return the problem as JSON-compatible values."""
-        return plain(self.record())
+        return plain(self.json_record())
 
-    def record(self) -> dict[str, Any]:
+    def json_record(self) -> dict[str, Any]:
         """Return ``to_dict`` as a record of ``system.json_text``."""
         operands = {name: asdict(operand) for name, operand in self.named.items()}
         for entry in operands.values():  # outputs store this, and must not depend on the file system of an input

@@ -58,12 +58,12 @@ class Attention:
 
     def to_dict(self) -> dict[str, Any]:
         """Return JSON-compatible values, for plans, records and the attributes of outputs."""
-        return plain(self.record())
+        return plain(self.json_record())
 
-    def record(self) -> dict[str, Any]:
+    def json_record(self) -> dict[str, Any]:
         """Return ``to_dict`` as a record of ``system.json_text``."""
         bias = {} if self.bias is None else {"distance_bias": self.bias.to_dict()}
-        return {"mask": self.mask.record(), **self.score.to_dict(), **bias}
+        return {"mask": self.mask.json_record(), **self.score.to_dict(), **bias}
 
     @classmethod
     def from_dict(cls, stored: Mapping[str, Any]) -> Attention:

@@ -43,7 +43,7 @@ def plain(record: Any) -> Any:
     match record:
         case dict():
             return {name: plain(value) for name, value in record.items()}
-        case list() if record and isinstance(record[0], dict):
+        case list():
             return list(map(plain, record))
         case np.ndarray():
             return record.tolist()

@@ -121,7 +121,8 @@ def excess_bytes(job, folder):
         stack.callback(tracemalloc.stop)
         results = run(memory=budget)
         peak = tracemalloc.get_traced_memory()[1]
-        np.testing.assert_allclose(results[0][...], expected[0], rtol=1e-3, atol=1e-3)
+        for result, in_memory in zip(results, expected, strict=True):
+            np.testing.assert_allclose(result[...], in_memory, rtol=1e-3, atol=1e-3)
     return peak - budget - mask_bytes(job)
 
 

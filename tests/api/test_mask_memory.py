@@ -82,6 +82,16 @@ def test_scattered_queries_are_not_transposed_all_at_once():
     assert bytes_each(measure, 100_000) < 100
 
 
+def test_the_record_of_a_condition_has_no_object_for_each_entry_of_its_table(tmp_path):
+    def measure(tokens):
+        position = cqsa.table(np.arange(tokens))
+        mask = cqsa.visible(lambda query, key: position[query] * key % 3 == 0)
+        q = np.ones((tokens, 4), "float32")
+        return allocated(cqsa.attention, q, q[:4], mask, tmp_path / "out.h5")
+
+    assert bytes_each(measure, 100_000) < 45
+
+
 def test_a_loop_keeps_only_the_last_long_table():
     tokens = 100_000
     x = np.zeros((tokens, 1), "float32")

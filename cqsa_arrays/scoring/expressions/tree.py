@@ -14,6 +14,8 @@ from typing import Any
 
 import numpy as np
 
+from ...system.json_text import plain
+
 Node = float | str | tuple[Any, ...]
 Array = Any  # numpy.ndarray, or a number
 DIFFERENCE = ("subtract", "key", "query")
@@ -157,14 +159,19 @@ def _linear(node: Node) -> tuple[int, int, int] | None:
 
 def to_json(node: Any) -> Any:
     """Return a tree as nested lists."""
+    return plain(json_record(node))
+
+
+def json_record(node: Any) -> Any:
+    """Return ``to_json`` as a record of ``system.json_text``, in which tables stay arrays."""
     match node:
         case ("table", index, PackedTable() as table):
-            return ["table", to_json(index), table.to_text()]
+            return ["table", json_record(index), table.to_text()]
         case ("table", index, table):
-            return ["table", "difference" if index == table.by_difference else to_json(index), table.numbers.tolist()]
+            return ["table", "difference" if index == table.by_difference else json_record(index), table.numbers]
         case tuple():
-            return [to_json(part) for part in node]
-    return node.to_dict() if hasattr(node, "to_dict") else node
+            return [json_record(part) for part in node]
+    return node.json_record() if hasattr(node, "json_record") else node
 
 
 def _argument_count(operation: str) -> int:

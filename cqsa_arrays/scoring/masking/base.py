@@ -203,7 +203,7 @@ class Mask(ABC):
         """Return JSON-compatible values, which ``from_dict`` reads."""
         return {"kind": self.kind, **asdict(self)}  # type: ignore[call-overload]
 
-    def record(self) -> dict[str, Any]:
+    def json_record(self) -> dict[str, Any]:
         """Return ``to_dict`` as a record of ``system.json_text``, which takes little memory for a long mask."""
         return self.to_dict()
 

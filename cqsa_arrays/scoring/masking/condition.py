@@ -18,7 +18,7 @@ from ...system.json_text import plain
 from ..expressions import tree as expression
 from ..expressions.integers import OPERATIONS, VARIABLES, values
 from ..expressions.tracing import trace_condition
-from ..expressions.tree import MAX_OPERATIONS, TRANSPOSED, Node, from_json, nodes_of, substituted, to_json, variables_of
+from ..expressions.tree import MAX_OPERATIONS, TRANSPOSED, Node, from_json, nodes_of, substituted, variables_of
 from ..ranges import Range
 from . import algebra
 from .base import IntervalMask, Mask, Operators, Sizes, joined
@@ -152,10 +152,10 @@ class Condition(Mask):
         return what if self.intervals == _FULL else f"{what}, within {self.intervals}"
 
     def to_dict(self) -> dict[str, Any]:
-        return plain(self.record())
+        return plain(self.json_record())
 
-    def record(self) -> dict[str, Any]:
-        return {"kind": self.kind, "node": to_json(self.node), "intervals": self.intervals.record()}
+    def json_record(self) -> dict[str, Any]:
+        return {"kind": self.kind, "node": expression.json_record(self.node), "intervals": self.intervals.json_record()}
 
     @classmethod
     def from_fields(cls, stored: Mapping[str, Any]) -> Self:

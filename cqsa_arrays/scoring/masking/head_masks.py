@@ -100,11 +100,11 @@ class HeadMasks(Mask):
         return f"masks of each {' and '.join(name for name, differs in axes if differs)}, the first: {self.of(0, 0)}"
 
     def to_dict(self) -> dict[str, Any]:
-        return plain(self.record())
+        return plain(self.json_record())
 
-    def record(self) -> dict[str, Any]:
+    def json_record(self) -> dict[str, Any]:
         def of_entry(entry: int) -> list[dict[str, Any]]:
-            return [self.of(entry, head).record() for head in range(self.shape[1])]
+            return [self.of(entry, head).json_record() for head in range(self.shape[1])]
 
         return {"kind": self.kind, "masks": Repeats(of_entry, self.first_equal())}
 

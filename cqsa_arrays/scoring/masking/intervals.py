@@ -163,9 +163,9 @@ class Pieces(PiecewiseMask):
         return f"intervals of keys, {self.table.shape[1]} pieces"
 
     def to_dict(self) -> dict[str, Any]:
-        return plain(self.record())
+        return plain(self.json_record())
 
-    def record(self) -> dict[str, Any]:
+    def json_record(self) -> dict[str, Any]:
         tokens = [[size.start, size.stop] for size in self.tokens]
         return {"kind": self.kind, "tokens": tokens, "table": self.table}
 
@@ -246,10 +246,10 @@ class Layers(Mask):
         return f"up to {len(self.layers)} intervals of keys per row"
 
     def to_dict(self) -> dict[str, Any]:
-        return plain(self.record())
+        return plain(self.json_record())
 
-    def record(self) -> dict[str, Any]:
-        return {"kind": self.kind, "layers": [layer.record() for layer in self.layers]}
+    def json_record(self) -> dict[str, Any]:
+        return {"kind": self.kind, "layers": [layer.json_record() for layer in self.layers]}
 
     @classmethod
     def from_fields(cls, stored: Mapping[str, Any]) -> Self:

@@ -158,7 +158,7 @@ def _bounds(node: Node, lengths: Mapping[str, int]) -> list[_Comparison]:
         if comparison is None:
             return []
         comparisons.append(comparison)
-    # Stored masks hold the complement of a plain upper bound in two layers, and must keep their form.
+    # ``a[query] <= b[key]`` becomes two layers by the general rule, and stored masks must keep that form.
     is_complement = isinstance(node, tuple) and node[0] == "not" and not has_differences(node)
     return [] if is_complement and comparisons[0].rises else comparisons
 
