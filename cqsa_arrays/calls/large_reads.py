@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
 from ..engine import Inputs
@@ -13,21 +14,26 @@ from .arguments import operand_of
 from .plans import adopted_plan
 from .request import Pass, Request, unfinished_job
 
+# Large reads leave less room for blocks. That may lengthen the estimate, which lacks their gain, by this factor.
+MAX_SLOWDOWN = 1.5
+
 
 def plan_with_large_reads(
     checked: Pass, problem: Problem, budget: Budget, gpu: Gpu | None, plan_of: Callable[[Problem], Plan]
 ) -> Plan:
-    """Return the plan with large reads if it fits, or else without. Raises BudgetError for the plan without them."""
+    """Return the plan with large reads if it has room, or else without. Raises BudgetError for that without them."""
+    lean = with_reads(problem, checked.inputs, gpu, has_room=False)
+    lean_plan = plan_of(lean)
     large = with_reads(problem, checked.inputs, gpu, has_room=True)
-    if not _suits_unfinished_job(checked.request, large, budget, gpu):
-        return plan_of(with_reads(problem, checked.inputs, gpu, has_room=False))
-    try:
-        return plan_of(large)
-    except BudgetError:
-        lean = with_reads(problem, checked.inputs, gpu, has_room=False)
-        if lean.inputs == large.inputs:
-            raise
-    return plan_of(lean)
+    if large.inputs == lean.inputs:
+        return lean_plan
+    if _suits_unfinished_job(checked.request, large, budget, gpu):
+        with suppress(BudgetError):
+            large_plan = plan_of(large)
+            if large_plan.chosen.estimated_s <= MAX_SLOWDOWN * lean_plan.chosen.estimated_s:
+                return large_plan
+    with_reads(problem, checked.inputs, gpu, has_room=False)
+    return lean_plan
 
 
 def with_reads(problem: Problem, inputs: Inputs, gpu: Gpu | None, *, has_room: bool) -> Problem:

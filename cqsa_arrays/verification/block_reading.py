@@ -15,6 +15,7 @@ from ..storage.boxes.copied import TemporaryCopy
 from ..storage.boxes.source import BoxSource
 from ..storage.boxes.tiles import Box, Shape, key_of, shape_of, usual_tile, whole
 from ..storage.libraries.chunk_shapes import decoded_chunks_of
+from ..storage.libraries.sliced import is_sparse, sliceable
 from ..storage.stored_array import HDF5_KINDS, JOINED
 from ..system.errors import ArgumentError
 
@@ -41,6 +42,8 @@ def read_block(array: Any, key: tuple[Any, ...], argument: str) -> np.ndarray:
 @contextmanager
 def block_reader(array: Any, block: Shape, argument: str) -> Iterator[BlockReader]:
     """Yield a reader for a pass over ``array`` in C order, in blocks of the shape ``block``."""
+    if is_sparse(array):  # else each slice would convert all of it
+        array = sliceable(array, argument)
     chunk = _decoded_chunk(array)
     if chunk is None or _decodes(chunk, block) <= MAX_DECODES:
         yield lambda leading, part: read_block(array, (*leading, part.slice), argument)

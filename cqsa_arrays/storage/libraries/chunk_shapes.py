@@ -12,8 +12,8 @@ from .backing import sliced_by_dask
 
 
 def decoded_chunks_of(array: Any) -> tuple[int, ...] | None:
-    """Like ``chunks_of``, but None if a slice does not have to make whole chunks."""
-    return None if only_divides(array) else chunks_of(array)
+    """The shape of the chunks that a slice has to make whole; None if there are none."""
+    return None if only_divides(array) else stored_chunks_of(array) or chunks_of(array)
 
 
 def only_divides(array: Any) -> bool:

@@ -334,7 +334,6 @@ class SlicedInput(Source):
         shape = tuple(map(int, described.shape))
         self._array_shape = shape
         self._netcdf_cache = input_cache(array)
-        self._limits_cache = True
         uses_netcdf = library_of(array) == "netCDF4" or self._netcdf_cache is not None
         self._lock = NETCDF_LOCK if uses_netcdf else nullcontext()
         dataset = viewed_dataset(array)  # None unless ``array`` is a view of h5py, such as dataset.astype("f8")
@@ -342,6 +341,7 @@ class SlicedInput(Source):
         if dataset is not None and dataset.chunks is not None:
             chunks = (*dataset.chunks, *shape[dataset.ndim :])  # a field of vectors has further axes, stored whole
         self.chunks = chunks
+        self._stored_chunks = stored_chunks_of(array) or chunks
         self.description = self._describe()
         self.identity = identity or {"shape": list(shape), "dtype": dtype.name}
         if library_of(array) == "zarr":
@@ -387,9 +387,13 @@ class SlicedInput(Source):
             raise StorageError(f"{self._label}: its slice {slices} has the type {block.dtype}, expected {self.dtype}.")
         return block
 
+    @property
+    def _reads_stored_chunks(self) -> bool:
+        return self.chunks is not None and self.chunks == self._stored_chunks
+
     def _library_slice(self, key: tuple[Any, ...]) -> np.ndarray:
         """Return the elements at ``key`` as the library gives them, masked or not."""
-        cache = self._netcdf_cache if self._limits_cache else None
+        cache = self._netcdf_cache if self._reads_stored_chunks else None  # slices that cut chunks need all of it
         with self._lock, nullcontext() if cache is None else cache.limited():
             return _stored_slice(self._array, key, self._label)
 
@@ -439,14 +443,19 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         self.layout = layout
         self.shape = layout.logical_shape(self._array_shape)
         self._lean_chunks = self.chunks  # without room for large reads
-        self._stored_chunks = self.chunks
-        if not positions:
+        if positions:
+            self._stored_chunks = self.chunks
+        else:
             self.content_key = id(_without_labels(array)), layout, dtype  # each DataArray of a variable is a new object
-            self._stored_chunks = stored_chunks_of(array) or self.chunks
+        # It may come to hold decoded chunks, or the copy of a matrix. Inputs of the same array must share them.
         self.has_cache = self._stored_chunks != self.chunks or (is_sparse(array) and array.format != "csr")
         if is_sparse(array) and array.format == "csc" and layout.name == "dn":  # its columns are the tokens
             self._array = array
         self._use_chunks(self.chunks)
+
+    @property
+    def _reads_stored_chunks(self) -> bool:
+        return super()._reads_stored_chunks and not self.positions
 
     def _use_chunks(self, chunks: tuple[int, ...] | None) -> None:
         """Read the array as one that has these ``chunks``."""
@@ -459,8 +468,6 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         self._grid = ChunkGrid(self.shape, chunk, self.dtype.itemsize, token_major=self.token_major)
         self._read_grid = self._grid
         self.cell = self._grid.cell
-        # Slices that cut chunks would be slower without netCDF's cache.
-        self._limits_cache = chunks == self._stored_chunks and not self.positions
         if self.positions:
             self.description += ", reordered by its labels"
         elif chunks is not None and not only_divides(self.array):
@@ -484,7 +491,7 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         """Whether to decode the chunks one by one. For other libraries than zarr, that pays only to save memory."""
         if self.is_watched_by_samples:  # these must not come from the cache
             return False
-        if library_of(self.array) == "tables" and self.array._v_file.mode != "r":  # nor those of a durable job
+        if library_of(self.array) == "tables" and self.array._v_file.mode != "r":  # a durable job samples these, too
             return False
         is_zarr = library_of(self.array) == "zarr" or "path" in self.identity
         return is_tall(self._grid, self.shape) and (is_zarr or self._grid.box_bytes > MAX_HELD_BOX_BYTES)

@@ -82,11 +82,12 @@ SELECTIONS = {
     "one head": (lambda x: x[1, 50:], CHUNK_BYTES),
     "transposed": (lambda x: x.transpose().transpose(), CHUNK_BYTES),
     "uneven": (lambda x: x[:, [0, 1, 500, 999]], OWN_CACHE[0]),
+    "unknown chunks": (lambda x: x.drop_encoding(), OWN_CACHE[0]),
 }
 
 
 @pytest.mark.parametrize("selection", SELECTIONS)
-def test_the_cache_behind_xarray_is_limited_unless_indices_are_read_one_by_one(path, selection, monkeypatch):
+def test_the_cache_behind_xarray_is_limited_only_if_slices_have_whole_chunks(path, selection, monkeypatch):
     select, size_bytes = SELECTIONS[selection]
     with xarray.open_dataset(path, drop_variables="feature") as dataset:
         variable = dataset["x"]

@@ -322,6 +322,23 @@ def test_chunks_of_pytables_are_read_once(stack, monkeypatch):
     assert counts[1:].max() <= 2  # the first element is also read to trace the array
 
 
+def test_no_budget_gives_the_room_of_the_blocks_to_large_reads():
+    x = lazy_zarr(normal((1, 8192, 16)), (1, 8192, 16), DIMS[1:])[0]
+    call = {"out": "out.npy", "device": "cpu", "options": ONE_THREAD}
+    plans = [cqsa.plan(x, x, x, memory=memory, **call) for memory in range(5 << 20, 10 << 20, 1 << 16)]
+    assert {"in chunks of" in plan.problem.q.description for plan in plans} == {False, True}
+    seconds = np.array([plan.chosen.estimated_s for plan in plans])
+    assert (seconds <= 2 * np.minimum.accumulate(seconds)).all()
+
+
+def test_compare_decodes_the_chunks_of_a_selection_once(decodes):
+    values = normal((1, 300_000, 8))
+    x = lazy_zarr(values, (1, 300_000, 1), DIMS[1:])[0]
+    decodes.clear()
+    assert cqsa.compare(x, values[0]).passed
+    assert max(decodes.values()) <= 2  # its first element also tells the type
+
+
 @pytest.mark.parametrize(("mode", "is_tall"), [("r", True), ("a", False)])
 def test_samples_of_a_writable_array_of_pytables_never_come_from_the_cache(mode, is_tall, stack):
     with opened(pytables(np.zeros((80_000, 16), "f4"), stack, (80_000, 1), mode)) as source:
@@ -363,6 +380,15 @@ def test_a_matrix_of_compressed_columns_is_converted_once_and_never_sliced(dtype
     count_calls(monkeypatch, used, type(x), "__getitem__")
     assert np.allclose(cqsa.attention(x, x, x, **WINDOW), cqsa.attention(dense, dense, dense, **WINDOW), atol=1e-5)
     assert used == {"tocsr": 1}
+
+
+def test_compare_converts_compressed_columns_once(monkeypatch):
+    dense = np.round(normal((100_000, 32)) * 0.3)
+    x = scipy.sparse.csc_matrix(dense)
+    used = Counter()
+    count_calls(monkeypatch, used, type(x), "tocsr")
+    assert cqsa.compare(x, dense).passed
+    assert used["tocsr"] <= 2
 
 
 def test_compressed_columns_that_are_the_tokens_are_not_converted():

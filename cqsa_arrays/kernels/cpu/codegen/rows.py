@@ -33,9 +33,9 @@ MAX_ROWS_OF_FEW_KEYS = 16
 # panel for rows that fill half of a vector.
 MAX_BIASED_ROWS = 2
 LONG_DIM = 64
-# These limits were measured with AVX2. A panel of wide vectors (AVX-512) computes twice as many rows at a time. It is
-# faster for more than MAX_BIASED_ROWS, and against FEW_KEYS for more than MAX_WIDE_ROWS, unless the dimensions are
-# whole vectors.
+# These limits were measured with AVX2. A panel of wide vectors (AVX-512) computes twice as many rows at a time. So it
+# gets all calls with more than MAX_BIASED_ROWS biased rows. It also gets more than MAX_WIDE_ROWS rows against few
+# keys, unless their dimensions are whole vectors.
 WIDE_VECTOR_BYTES = 64
 MAX_WIDE_ROWS = 8
 # More than MEMORY_KEYS keys do not fit a cache, and are prefetched KEYS_AHEAD keys ahead. Processors do not prefetch
