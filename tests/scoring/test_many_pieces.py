@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.scoring.masking import tables
+from cqsa_arrays.scoring.masking import intervals, tables
 from cqsa_arrays.scoring.ranges import Range
 
 
@@ -22,6 +22,28 @@ def test_slices_give_the_answers_of_a_dense_mask(seed, monkeypatch):
         assert mask.pairs(rows, Range(10, 100)) == dense[rows.slice, 10:100].sum()
         seen = [key for run in mask.runs(rows) for key in range(run.start, run.stop)]
         assert seen == np.flatnonzero(dense[rows.slice].any(axis=0)).tolist()
+
+
+@pytest.mark.parametrize("max_runs", [1, 16])
+def test_the_runs_of_blocks_give_those_of_any_rows(max_runs, monkeypatch):
+    monkeypatch.setattr(intervals, "BLOCK_PIECES", 3)
+    monkeypatch.setattr(intervals, "MAX_ANSWERS", max_runs)
+    rng = np.random.default_rng(0)
+    for _ in range(20):
+        mask = intervals.Pieces(random_table(rng))
+        for _ in range(20):
+            rows = Range(*sorted(rng.integers(0, 70, 2).tolist()))
+            assert mask.runs(rows) == tables.runs([mask.table], rows)
+
+
+def test_the_runs_of_many_rows_look_at_few_pieces(monkeypatch):
+    mask = cqsa.segments(np.arange(100_000))
+    mask.runs(Range(0, 1))
+    rows_seen = []
+    runs = tables.runs
+    monkeypatch.setattr(tables, "runs", lambda layers, rows: (rows_seen.append(len(rows)), runs(layers, rows))[1])
+    assert mask.runs(Range(5, 99_000)) == (Range(5, 99_000),)
+    assert sum(rows_seen) <= 2 * intervals.BLOCK_PIECES
 
 
 def random_table(rng):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Self, TypeVar
+from itertools import chain, pairwise
+from typing import Any, ClassVar, NamedTuple, Self, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,12 +17,14 @@ from ...system.json_text import plain
 from ..ranges import Range
 from . import tables
 from .band import Band, Line
-from .base import ANY, FAR, IntervalMask, Mask, Sizes
+from .base import ANY, FAR, IntervalMask, Mask, Sizes, joined
 from .tables import END, Table
 
 T = TypeVar("T")
 # A mask of several layers keeps at most this many of its counts and lists of runs, and only lists up to this length.
 MAX_ANSWERS = 16
+# A long table keeps the runs of each block of this many pieces.
+BLOCK_PIECES = 2048
 # The largest width and offset of a window, so that its bounds fit 64 bits at every row.
 MAX_REACH = FAR // 4
 _FIRST, _LAST = Line(-FAR), Line(FAR)
@@ -125,11 +129,18 @@ class Window(BandMask):
         return cls(**stored)
 
 
+class _BlockRuns(NamedTuple):
+    """The ``runs`` of the rows from each of the ``borders`` to the next."""
+
+    borders: list[int]
+    runs: list[tuple[Range, ...]]
+
+
 @dataclass(frozen=True, eq=False, slots=True)
 class Pieces(PiecewiseMask):
     """A mask that is given by its table; ``tokens`` are the numbers of queries and keys that it can be used for.
 
-    It takes 40 bytes per piece. A query about some rows takes time in proportion to their pieces.
+    It takes 40 bytes per piece. Counting the pairs of some rows takes time in proportion to their pieces.
     """
 
     table: Table
@@ -147,7 +158,28 @@ class Pieces(PiecewiseMask):
         return tables.bounds(self.table, rows)
 
     def runs(self, rows: Range) -> tuple[Range, ...]:
-        return tables.runs((self.table,), rows)
+        layers = (self.table,)
+        if self.table.shape[1] <= 2 * BLOCK_PIECES:
+            return tables.runs(layers, rows)
+        borders, block_runs = self._runs_of_blocks
+        first = bisect_left(borders, rows.start)
+        last = bisect_right(borders, rows.stop) - 1
+        if first >= last:
+            return tables.runs(layers, rows)
+        before = tables.runs(layers, Range(rows.start, borders[first]))
+        after = tables.runs(layers, Range(borders[last], rows.stop))
+        return joined(chain(before, *block_runs[first:last], after))
+
+    @lazy_attribute
+    def _runs_of_blocks(self) -> _BlockRuns:
+        """The planner asks for the runs of many long ranges of rows. Without blocks if one has many runs."""
+        borders = self.table[tables.START, 1::BLOCK_PIECES].tolist()
+        block_runs = []
+        for start, stop in pairwise(borders):
+            block_runs.append(tables.runs((self.table,), Range(start, stop)))
+            if len(block_runs[-1]) > MAX_ANSWERS:
+                return _BlockRuns([], [])
+        return _BlockRuns(borders, block_runs)
 
     def pairs(self, queries: Range, keys: Range) -> int:
         return tables.pairs((self.table,), queries, keys)

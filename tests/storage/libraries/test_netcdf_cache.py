@@ -82,7 +82,7 @@ SELECTIONS = {
     "one head": (lambda x: x[1, 50:], CHUNK_BYTES),
     "transposed": (lambda x: x.transpose().transpose(), CHUNK_BYTES),
     "uneven": (lambda x: x[:, [0, 1, 500, 999]], OWN_CACHE[0]),
-    "unknown chunks": (lambda x: x.drop_encoding(), OWN_CACHE[0]),
+    "unknown chunks": (lambda x: x if x is X else x.drop_encoding(), OWN_CACHE[0]),
 }
 
 
