@@ -372,7 +372,7 @@ def test_two_gpus_give_the_bits_of_one(two_gpus, folder):
         ("coordinate -= axis.length", "coordinate = 0"),
         ("distance < window.bands[n].high", "distance <= window.bands[n].high"),
         ("bool(flags.is_inverted)", "false"),
-        ("start + call.pieces[piece].tokens", "start + call.pieces[piece].tokens + 1"),
+        ("start + call.pieces[piece].tokens", "start + call.pieces[piece].tokens + (piece + 1 < call.piece_count)"),
         ("column.scale(factor)", "column.scale(1)"),
         ("window, call.query_start + row)", "window, row)"),
         ("key - (call.query_start + row)", "key - row"),
@@ -391,6 +391,7 @@ def test_a_broken_kernel_fails_its_self_test_and_the_tiled_one_computes(sabotage
     q, k, v = qkv(1, 1, IMAGE.cells, 3, value_dim=2)
     out = cqsa.attention(q, k, v, mask=IMAGE.mask, device="cuda")
     assert "window.cu for float32 fails its self-test" in caplog.text
+    assert "differ from float64" in caplog.text  # after a crash, a real GPU would compute nothing more
     assert_accurate(out, weighted_means(products(q, k), IMAGE.shown, v))
 
 
