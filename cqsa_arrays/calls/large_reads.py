@@ -23,17 +23,22 @@ def plan_with_large_reads(
 ) -> Plan:
     """Return the plan with large reads if it has room, or else without. Raises BudgetError for that without them."""
     lean = with_reads(problem, checked.inputs, gpu, has_room=False)
-    lean_plan = plan_of(lean)
     large = with_reads(problem, checked.inputs, gpu, has_room=True)
     if large.inputs == lean.inputs:
-        return lean_plan
+        return plan_of(large)
+    large_plan = None
     if _suits_unfinished_job(checked.request, large, budget, gpu):
         with suppress(BudgetError):
             large_plan = plan_of(large)
-            if large_plan.chosen.estimated_s <= MAX_SLOWDOWN * lean_plan.chosen.estimated_s:
-                return large_plan
+    if large_plan is not None and gpu is None and large_plan.memory_bytes <= budget.memory_bytes // 2:
+        return large_plan  # the budget has not limited its blocks
+
     with_reads(problem, checked.inputs, gpu, has_room=False)
-    return lean_plan
+    lean_plan = plan_of(lean)
+    if large_plan is None or large_plan.chosen.estimated_s > MAX_SLOWDOWN * lean_plan.chosen.estimated_s:
+        return lean_plan
+    with_reads(problem, checked.inputs, gpu, has_room=True)
+    return large_plan
 
 
 def with_reads(problem: Problem, inputs: Inputs, gpu: Gpu | None, *, has_room: bool) -> Problem:
