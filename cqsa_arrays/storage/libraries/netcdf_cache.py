@@ -12,9 +12,13 @@ import numpy as np
 
 from ...system.caches import lazy_attribute
 from ...system.library_internals import netcdf4_engine_handle, netcdf4_engine_variable, xarray_selected_indices
+from ...system.platforms import host
 from ..metadata.conventions import library_of
 from ..metadata.placeholders import NAMESAKE_PREFIX
 from .transposed import is_evenly_spaced
+
+# Dropped chunks leave holes in the heap that stay resident. They are given back after this many bytes.
+MAX_DROPPED_BYTES = 8 << 20
 
 
 def has_fixed_cache(variable: Any) -> bool:
@@ -58,11 +62,16 @@ class InputCache:
 
     def __init__(self, owner: Any) -> None:
         self._owner = owner
+        self._dropped_bytes = 0
 
     def limited(self) -> AbstractContextManager[None]:
         """Limit it while a slice is read. The caller holds ``NETCDF_LOCK``."""
         if self._limit_bytes is None:
             return nullcontext()
+        self._dropped_bytes += self._limit_bytes  # each change of the cache empties it
+        if self._dropped_bytes > MAX_DROPPED_BYTES:
+            self._dropped_bytes = 0
+            host.release_free_memory()
         variable, lock = self._variable_and_lock()
         return limited_cache(variable, self._limit_bytes, lock)
 

@@ -7,7 +7,7 @@ import xarray
 from support.cases.storage_files import normal
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.storage.libraries import sliced
+from cqsa_arrays.storage.libraries import netcdf_cache, sliced
 from cqsa_arrays.system.library_internals import xarray_wrapped
 
 X = normal((2, 1000, 16))
@@ -75,6 +75,18 @@ def test_the_cache_is_restored_after_an_error(path, monkeypatch):
             attend(file["x"])
         assert sizes == {CHUNK_BYTES}
         assert file["x"].get_var_chunk_cache() == OWN_CACHE
+
+
+def test_the_heap_gives_dropped_chunks_back_now_and_then(path, monkeypatch):
+    releases = []
+    monkeypatch.setattr(netcdf_cache, "MAX_DROPPED_BYTES", 4 * CHUNK_BYTES)
+    monkeypatch.setattr(netcdf_cache.host, "release_free_memory", lambda: releases.append(1))
+    with netCDF4.Dataset(path) as file:
+        cache = netcdf_cache.input_cache(file["x"])
+        for _ in range(12):
+            with cache.limited():
+                file["x"][0, :100]
+    assert len(releases) == 2
 
 
 SELECTIONS = {
