@@ -1,11 +1,15 @@
 """The mock and its emulator show the faults that the other tests rely on them to show."""
 
+import os
+import threading
+import time
 from contextlib import suppress
 
 import numpy as np
 import pytest
 from support import mock_cuda
 from support.cases.gpu_cases import BFLOAT16
+from support.mock_cuda import linking
 from support.mock_cuda.streams import recorded_races
 
 if not mock_cuda.enabled():
@@ -174,3 +178,22 @@ def test_rounding_at_every_tie_is_that_of_numpy(name, dtype):
     kernel((len(numbers) // 1024,), (1024,), (array,))
     with np.errstate(all="ignore"):
         assert np.array_equal(array.get(), numbers.astype(dtype).astype("f4"), equal_nan=True)
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+def test_a_child_that_is_forked_during_a_call_of_another_thread_does_not_hang(monkeypatch):
+    in_call = threading.Event()
+
+    def slow_call(*_):
+        in_call.set()
+        time.sleep(0.2)
+
+    monkeypatch.setitem(linking.FUNCTIONS, "cudaDeviceSynchronize", slow_call)
+    thread = threading.Thread(target=cupy.cuda.runtime.deviceSynchronize)
+    thread.start()
+    in_call.wait()
+    child = os.fork()
+    if not child:
+        os._exit(0 if linking._lock.acquire(blocking=False) else 1)
+    thread.join()
+    assert os.waitpid(child, 0)[1] == 0

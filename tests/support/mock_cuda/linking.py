@@ -54,6 +54,8 @@ def install():
         _redirect(name, address)
     compiler.stop_at_ptx(importlib.import_module("cupy_backends.cuda.libs.nvrtc"))
     atexit.register(_disconnect)
+    # A child would wait for ever if another thread held the lock during the fork.
+    os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release)
 
 
 def _driver_symbols():
