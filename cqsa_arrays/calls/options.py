@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, fields
 from functools import wraps
 from inspect import signature
@@ -183,7 +183,7 @@ DEFAULTS = Options()
 
 
 def with_option_advice(function: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a function that takes ``options``. Its TypeError for a keyword of ``Options`` says where that goes."""
+    """Decorate a function that takes ``options``. Its TypeError for a keyword of ``Options`` or PyTorch has a hint."""
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -191,16 +191,31 @@ def with_option_advice(function: Callable[P, T]) -> Callable[P, T]:
             return function(*args, **kwargs)
         except TypeError as error:
             own_names = signature(function).parameters
-            misplaced = [name for name in kwargs if name in signature(Options).parameters and name not in own_names]
-            if not misplaced:
+            unknown = [name for name in kwargs if name not in own_names]
+            advice = " ".join([*torch_advice(unknown, own_names), *_option_advice(unknown, own_names)])
+            if not advice:
                 raise
-            settings = ", ".join(f"{name}=..." for name in misplaced)
-            advice = f"Pass options=cqsa.Options({settings}) instead."
-            if "kernel" in misplaced and "score" in own_names:  # as in scikit-learn, where it gives the weights
-                advice = (
-                    "To choose the weights, pass a score, such as score=cqsa.gaussian(1.0)."
-                    f" To choose the code that the CPU runs, pass options=cqsa.Options({settings})."
-                )
             raise TypeError(f"{error}. {advice}") from None
 
     return call
+
+
+def torch_advice(unknown: Collection[str], own_names: Collection[str]) -> Iterator[str]:
+    """Yield what to pass for the keywords of PyTorch's attention among the ``unknown`` ones."""
+    if "is_causal" in unknown and "causal" in own_names:
+        yield "Pass causal=... instead of is_causal."
+    if "attn_mask" in unknown and "mask" in own_names:
+        yield "Pass mask=... instead of attn_mask."
+        if "bias" in own_names:
+            yield "If it holds numbers that are added to the scores, pass it as the bias."
+
+
+def _option_advice(unknown: Collection[str], own_names: Collection[str]) -> Iterator[str]:
+    """Yield where to pass the fields of ``Options`` among the ``unknown`` keywords."""
+    misplaced = [name for name in unknown if name in signature(Options).parameters]
+    settings = ", ".join(f"{name}=..." for name in misplaced)
+    if "kernel" in misplaced and "score" in own_names:  # as in scikit-learn, where it gives the weights
+        yield "To choose the weights, pass a score, such as score=cqsa.gaussian(1.0)."
+        yield f"To choose the code that the CPU runs, pass options=cqsa.Options({settings})."
+    elif misplaced:
+        yield f"Pass options=cqsa.Options({settings}) instead."

@@ -285,6 +285,30 @@ def test_the_keyword_kernel_is_directed_to_the_score_first(function):
         function(X, X, kernel="rbf")
 
 
+@pytest.mark.parametrize("function", [cqsa.attention, cqsa.plan, cqsa.statistics, cqsa.attention_backward.plan])
+def test_the_keywords_of_pytorch_are_translated(function):
+    with pytest.raises(TypeError, match=r"'is_causal'.*Pass causal=\.\.\. instead"):
+        function(X, X, Y, is_causal=True)
+    with pytest.raises(TypeError, match=r"'attn_mask'.*Pass mask=\.\.\. instead.*as the bias"):
+        function(X, X, Y, attn_mask=SEEN)
+
+
+def test_a_keyword_of_pytorch_gets_no_hint_that_would_fail_too():
+    with pytest.raises(TypeError, match=r"'is_causal'$"):
+        cqsa.linear(X, X, is_causal=True)
+    with pytest.raises(TypeError, match=r"Pass mask=\.\.\. instead of attn_mask\.$"):
+        cqsa.linear_attention(X, X, Y, attn_mask=SEEN)
+
+
+def test_verify_says_which_arguments_it_needs():
+    out = attend()
+    assert followed(
+        refusal(cqsa.verify, out), "verify(out, q, k, v)", verify=cqsa.verify, out=out, q=X, k=X, v=Y
+    ).passed
+    assert "verify(out, cqsa.top_k, q, k, count)" in refusal(cqsa.verify, out, cqsa.top_k, X)
+    assert "Pass causal=... instead" in refusal(cqsa.verify, out, X, X, Y, is_causal=True)
+
+
 def test_a_keyword_of_the_operations_in_the_options_says_where_it_belongs():
     with pytest.raises(TypeError, match=r"'memory'\. Pass memory=\.\.\., device=\.\.\. to the operation"):
         cqsa.Options(threads=1, memory="1GiB", device="cpu")
