@@ -19,7 +19,6 @@ import numpy as np
 from ..engine import Inputs
 from ..engine.missing_rows import missing_queries
 from ..scoring.ranges import Range
-from ..scoring.scores.score import Distance
 from ..storage import DiskArray, Layout, MatchedArray, TokenSource, as_source, is_on_gpu
 from ..storage.boxes.opening import open_boxes
 from ..storage.converted import DecodedSource
@@ -34,12 +33,10 @@ from ..system.errors import CqsaError
 from .arguments import named_array
 from .grids import has_same_cells
 from .request import Pass
+from .score_faults import nan_score_advice
 
 logger = logging.getLogger("cqsa_arrays")
 
-INFINITE_SCORE_ADVICE = (
-    "To leave out pairs at distance 0, let the score return np.where(squared_distance > 0, score, -np.inf)"
-)
 MASK_ADVICE = "To leave them out, hide their keys with a mask"
 FILL_ADVICE = (
     "They spoil every patch that contains them. To leave them out, pass patches(..., fill=NUMBER) as q and k, or --fill"
@@ -123,7 +120,7 @@ def explain_infinite_scores(results: Mapping[str, Any], passes: Sequence[Pass]) 
     with suppress(CqsaError):
         if not _has_nan(results, checked.inputs) or not all(map(is_finite, sources)):
             return
-        advice = INFINITE_SCORE_ADVICE if isinstance(score, Distance) else "Hide such pairs with a mask"
+        advice = nan_score_advice(score.formula)
         logger.warning(
             "the result has NaN, although the inputs are finite: the score is +inf or NaN for some pair. %s", advice
         )

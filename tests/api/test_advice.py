@@ -439,10 +439,45 @@ def test_a_score_that_is_infinite_at_distance_zero(operation, settings, caplog):
     assert "np.where(squared_distance > 0, score, -np.inf)" in message
 
 
-def test_a_score_of_products_that_is_nan(caplog):
-    cqsa.statistics(X, X, Y, score=lambda product: np.log(product))
+def test_a_floor_under_the_distance_interpolates(caplog):
+    attend(score=inverse_distance)
     [message] = caplog.messages
-    assert "mask" in message
+
+    def advised(squared_distance):
+        code = "np.maximum(squared_distance, 1e-30)"
+        return inverse_distance(followed(message, code, squared_distance=squared_distance))
+
+    np.testing.assert_allclose(attend(score=advised).ravel(), Y, atol=1e-12)
+
+
+def test_a_compact_kernel_that_is_negative_beyond_its_bandwidth(caplog):
+    assert np.isnan(attend(score=lambda squared_distance: np.log(1 - squared_distance / 4))).all()
+    [message] = caplog.messages
+
+    def advised(squared_distance):
+        return np.log(followed(message, "np.maximum(x, 0)", x=1 - squared_distance / 4))
+
+    weights = np.maximum(1 - SQUARES / 4, 0)
+    np.testing.assert_allclose(attend(score=advised).ravel(), weights @ Y / weights.sum(axis=1))
+
+
+@pytest.mark.parametrize(
+    ("score", "causes"),
+    [
+        (inverse_distance, {"distance 0"}),
+        (lambda squared_distance: np.log(1 - squared_distance), {"negative"}),
+        (lambda squared_distance: np.sqrt(squared_distance - 1), {"negative"}),
+        (lambda squared_distance: np.log(1 / squared_distance - 1), {"negative", "distance 0"}),
+        (lambda squared_distance: np.exp(1000 * squared_distance), {"overflow"}),
+        (lambda squared_distance, key: key - np.log(squared_distance), {"distance 0"}),
+        (lambda product: np.log(product), {"negative"}),
+        (lambda product, query, key: product + 1 / (query - key), {"overflow"}),
+    ],
+)
+def test_advice_on_nan_names_only_the_causes_that_the_score_allows(score, causes, caplog):
+    cqsa.statistics(X, X, Y, score=score)
+    [message] = caplog.messages
+    assert {cause for cause in ("negative", "distance 0", "overflow") if cause in message} == causes
 
 
 def test_a_kernel_is_not_blamed_for_a_point_that_is_nan(caplog):

@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...calls.arguments import compute_dtype, resolve_budget
-from ...calls.missing_values import INFINITE_SCORE_ADVICE, is_finite
+from ...calls.missing_values import is_finite
 from ...calls.placement import may_leave_gpu
 from ...calls.prepare import wait_for_inputs
 from ...calls.request import Pass
+from ...calls.score_faults import nan_score_advice
 from ...calls.whole_call import allows_whole
 from ...kernels.cuda.failures import warn_of_substitute
 from ...storage import converted
@@ -126,9 +127,9 @@ class Products:
         if is_nan.any() and all(map(is_finite, self._checked.inputs.named.values())):
             self._may_have_infinite_entries = False
             logger.warning(
-                "%d of the %d rows of the product are NaN, although the points and the vector are finite: the kernel is"
-                " infinite or NaN for some pair, as 1/r is for a point and itself. %s",
-                is_nan.sum(), len(is_nan), INFINITE_SCORE_ADVICE,
+                "%d of the %d rows of the product are NaN, although the points and the vector are finite: the score is"
+                " +inf or NaN for some pair. %s",
+                is_nan.sum(), len(is_nan), nan_score_advice(self._checked.attention.score.node),
             )  # fmt: skip
 
     def _product_on_gpu(self, multiplier: Multiplier, v: Any) -> Any | None:

@@ -1,0 +1,69 @@
+"""Advice for a score formula that is NaN or +inf for finite inputs. The formula shows which remedies can help."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from ..scoring.expressions.formula import SQUARE, evaluate
+from ..scoring.expressions.tree import Node, nodes_of, variables_of
+
+# Squared distances at which a formula is tried: 0, and then steps of about 7 %.
+_SQUARES = np.append(0.0, np.geomspace(1e-30, 1e30, 2001))
+
+_NEGATIVE_ARGUMENT = (
+    "If the score takes the logarithm or the root of a negative number, as a compact kernel does beyond its bandwidth,"
+    " replace that number x by np.maximum(x, 0)"
+)
+_ZERO_DISTANCE = (
+    "If the score is infinite or NaN at distance 0, there are two remedies. To interpolate, as in inverse distance"
+    " weighting, put a floor under the distance, such as np.maximum(squared_distance, 1e-30). If a point must not act"
+    " on itself, return np.where(squared_distance > 0, score, -np.inf)"
+)
+_OTHER_CAUSE = "Look for an overflow or a division by 0 in the score, and return -np.inf for pairs that must not count"
+
+
+def nan_score_advice(formula: Node) -> str:
+    """Return the remedies for the causes of NaN that ``formula`` does not rule out, without the final period.
+
+    >>> nan_score_advice(("log", ("subtract", 1.0, SQUARE))) == _NEGATIVE_ARGUMENT
+    True
+    >>> nan_score_advice(("negative", ("log", SQUARE))) == _ZERO_DISTANCE
+    True
+    """
+    arguments = [argument for name in ("log", "sqrt") for _, argument in nodes_of(formula, name)]
+    remedies = []
+    if _may_fail_at_positive_distance(formula) and any(map(_may_be_negative, arguments)):
+        remedies.append(_NEGATIVE_ARGUMENT)
+    if _may_fail_at_zero(formula):
+        remedies.append(_ZERO_DISTANCE)
+    return ". ".join(remedies) or _OTHER_CAUSE
+
+
+def _values(node: Node) -> np.ndarray | None:
+    """Return the values of ``node`` at ``_SQUARES``; None if it depends on more than the distance."""
+    if variables_of(node) - {SQUARE}:
+        return None
+    with np.errstate(all="ignore"):
+        values, _ = evaluate(node, {SQUARE: _SQUARES}, {})
+    return np.broadcast_to(values, _SQUARES.shape)
+
+
+def _may_be_negative(node: Node) -> bool:
+    values = _values(node)
+    return values is None or bool((values < 0).any())
+
+
+def _may_fail_at_positive_distance(formula: Node) -> bool:
+    values = _values(formula)
+    return values is None or bool(np.isnan(values[1:]).any())
+
+
+def _may_fail_at_zero(formula: Node) -> bool:
+    """Whether ``formula`` may be NaN or +inf at distance 0, but not just above it."""
+    if SQUARE not in variables_of(formula):
+        return False
+    values = _values(formula)
+    if values is None:
+        return True
+    at_zero, above_zero = values[:2]
+    return not at_zero < np.inf and not np.isnan(above_zero)
