@@ -16,7 +16,7 @@ from .system.untraced import untraced
 # Biases and slopes up to this size keep scores finite in float32, at any distance.
 _LARGEST = 2.0**32
 _OFFSETS = Range(-(1 << 60), (1 << 60) + 1)
-_OFFSET_ADVICE = "Nk - Nq aligns the last query with the last key."
+_OFFSET_ADVICE = "An offset of Nk - Nq aligns the last query with the last key."
 
 
 @untraced
@@ -118,8 +118,10 @@ def relative_bias(table: Any, offset: int = 0) -> DistanceBias:
     """
     numbers = as_floats(table, "table", _LARGEST)
     if numbers.ndim not in (1, 2) or not numbers.size or numbers.shape[-1] % 2 == 0:
-        expected = "2 r + 1 numbers, for the distances from -r to r, or as many for each head"
-        raise ArgumentError("table", f"an array of shape {numbers.shape}", expected, "Repeat an end to complete it.")
+        is_even = numbers.ndim in (1, 2) and numbers.size > 0
+        expected = "2 r + 1 numbers, for the distances from -r to r, or a row of them for each head"
+        remedy = "Repeat the first or the last number to make their count odd." if is_even else ""
+        raise ArgumentError("table", f"an array of shape {numbers.shape}", expected, remedy)
     entries = np.atleast_2d(numbers)
     first = as_whole(offset, "offset", _OFFSETS, _OFFSET_ADVICE) - entries.shape[1] // 2
     return DistanceBias(np.pad(entries, ((0, 0), (2, 0))), first)  # the slopes on both sides of the table are 0

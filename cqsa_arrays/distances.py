@@ -16,6 +16,7 @@ from .storage import as_floats
 from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError
 from .system.untraced import untraced
+from .system.wording import type_phrase
 
 # Squares of 1 / bandwidth, and of differences of points of moderate size times it, stay finite in float64.
 _MIN_BANDWIDTH = 2.0**-400
@@ -125,17 +126,17 @@ def _distance(kind: str, bandwidth: Any) -> Distance:
 
 def _bandwidths(given: Any) -> tuple[float, ...]:
     """Return one bandwidth, or one for each coordinate. Raises ArgumentError with advice for anything else."""
-    expected = "positive numbers from 2^-400 to 2^400: one, or one for each coordinate"
+    expected = "a positive number (from 2^-400 to 2^400), or one for each coordinate"
     remedy = _advice_for_rule(given)
     if remedy is not None:
-        found = repr(given) if isinstance(given, str) else f"type {type(given).__name__}"
+        found = repr(given) if isinstance(given, str) else type_phrase(given)
         raise ArgumentError("bandwidth", found, expected, remedy)
     widths = as_floats(given, "bandwidth", np.inf)
     if widths.ndim > 1 or not widths.size:
         raise ArgumentError("bandwidth", f"an array of shape {widths.shape}", expected, _advice_for_shape(widths.shape))
     out_of_range = widths[(widths < _MIN_BANDWIDTH) | (widths > _MAX_BANDWIDTH)]
     if out_of_range.size:
-        remedy = "It is in the units of the points."
+        remedy = "A bandwidth is a length, in the units of the points."
         if out_of_range[0] == 0 and widths.size > 1:
             remedy += " For a coordinate that does not vary, pass any positive number."
         raise ArgumentError("bandwidth", f"{out_of_range[0]:.6g}", expected, remedy)

@@ -58,7 +58,7 @@ class Division(Sequence[Task]):
         try:
             task = self._cover.task(self._indices[index])
         except IndexError:
-            raise IndexError(f"task {index} of {counted(len(self), 'task')}") from None
+            raise IndexError(f"there is no task {index} in a division of {counted(len(self), 'task')}") from None
         # All pairs of a chunk share one slice object: a task may have a million pairs, but only a thousand chunks.
         chunks = {chunk.start: chunk.slice for chunk in sorted({*task.query_ranges(), *task.key_ranges()})}
         pairs = ((chunks[step.queries.start], chunks[keys.start]) for step in task.steps() for keys in step.keys)

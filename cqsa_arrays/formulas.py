@@ -54,7 +54,7 @@ def table(values: Any) -> Table:
         numbers = as_floats(numbers, "values", _LARGEST)
     if numbers.ndim != 1 or not numbers.size:
         remedy = "Pass values.ravel() for one row or column. An array with an element for each pair is a mask or bias."
-        raise ArgumentError("values", f"an array of shape {numbers.shape}", "numbers in one axis", remedy)
+        raise ArgumentError("values", f"an array of shape {numbers.shape}", "a vector of numbers", remedy)
     result = Table(numbers)
     result.units = tuple(map(str, units_of(values, "values")))
     return result

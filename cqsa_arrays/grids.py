@@ -93,7 +93,7 @@ def grid_window(shape: Any, radius: Any, *, edges: str | Sequence[str] = "clip")
     rank = len(lengths)
     radius_remedy = "For a pair (before, after) along every axis, repeat it: [(before, after)] * len(shape)."
     before, after = zip(*map(_sides, _for_each_axis(radius, "radius", rank, radius_remedy)), strict=True)
-    all_edges = _for_each_axis(edges, "edges", rank, 'A single "clip" or "wrap" holds for all axes.')
+    all_edges = _for_each_axis(edges, "edges", rank, 'A single "clip" or "wrap" applies to all axes.')
     for edge in all_edges:
         if not isinstance(edge, str) or edge not in ("clip", "wrap"):
             remedy = '"clip" ends the window at the edge of the grid, and "wrap" continues it at the other edge.'
@@ -240,7 +240,7 @@ def patches(
     rank = len(grid_axes)
     channels_remedy = "Channels, such as the colours of an image, have no entry: name the other axes with axes=."
     sizes = tuple(map(_odd_size, _for_each_axis(size, "size", rank, channels_remedy)))
-    all_edges = _for_each_axis(edges, "edges", rank, 'A single "reflect" or "wrap" holds for all axes.')
+    all_edges = _for_each_axis(edges, "edges", rank, 'A single "reflect" or "wrap" applies to all axes.')
     for edge in all_edges:
         check_choice(edge, "edges", EDGES, "They mean the same as in np.pad.")
     dtype_name = None if dtype is None else resolve_dtype(dtype, np.dtype(float)).name
@@ -275,8 +275,15 @@ def _long_rows_error(geometry: PatchGeometry) -> ArgumentError:
     expected = f"at most {MAX_HEAD_DIM}"
     if math.prod(geometry.channels) > MAX_HEAD_DIM:
         remedy = "Make more of the axes part of the grid, or crop or coarsen the others."
-        return ArgumentError("axes", f"{found}, with {shape_text(geometry.channels)} channels", expected, remedy)
-    return ArgumentError("size", found, expected, "Choose a smaller size.")
+        sentence = (
+            f"each patch would have {geometry.row_length} elements, with its {shape_text(geometry.channels)} channels,"
+            f" but the limit is {MAX_HEAD_DIM}"
+        )
+        return ArgumentError(
+            "axes", f"{found}, with {shape_text(geometry.channels)} channels", expected, remedy, sentence=sentence
+        )
+    sentence = f"each patch would have {geometry.row_length} elements, but the limit is {MAX_HEAD_DIM}"
+    return ArgumentError("size", found, expected, "Choose a smaller size.", sentence=sentence)
 
 
 def _shape_of_cells(array: Any) -> tuple[int, ...]:
@@ -286,7 +293,7 @@ def _shape_of_cells(array: Any) -> tuple[int, ...]:
         raise ArgumentError(ARRAY, f"shape {array.shape}", "known lengths", remedy)
     shape = netcdf_shape(array) if is_dataset(array) else tuple(map(int, array.shape))
     if not shape or 0 in shape:
-        raise ArgumentError(ARRAY, f"shape {shape}", "at least one axis, and none that is empty", "Pass a grid.")
+        raise ArgumentError(ARRAY, f"shape {shape}", "at least one axis, and no axis of length 0")
     if len(shape) > MAX_GRID_RANK and is_on_disk(array) and not isinstance(array, np.ndarray):
         raise file_rank_error(len(shape), ARRAY)
     return shape
@@ -297,7 +304,7 @@ def axis_numbers(array: Any, rank: int, axes: Any, argument: str) -> tuple[int, 
     given = list(axes) if _is_sequence(axes) else [axes]
     numbers = sorted(_axis_number(array, rank, axis, argument) for axis in given)
     if not numbers or len(set(numbers)) < len(numbers):
-        raise ArgumentError(argument, f"{axes!r:.100}", "at least one axis, and each only once", "List them again.")
+        raise ArgumentError(argument, f"{axes!r:.100}", "at least one axis, and no axis twice")
     return tuple(numbers)
 
 
@@ -306,7 +313,7 @@ def _axis_number(array: Any, rank: int, axis: Any, argument: str) -> int:
         return as_whole(axis, argument, Range(-rank, rank), f"The array has {counted(rank, 'dimension')}.") % rank
     names = own_dimensions(array) or ()
     if names.count(axis) != 1:
-        expected = f"one of {', '.join(map(str, names))}" if names else "a number: the dimensions have no names"
+        expected = f"one of {', '.join(map(str, names))}" if names else "a number, because the dimensions have no names"
         raise ArgumentError(argument, repr(axis), expected, "Axes are numbered from 0.")
     return names.index(axis)
 

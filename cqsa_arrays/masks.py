@@ -68,7 +68,7 @@ def causal(offset: Any = 0) -> Mask:
     array([[1.],
            [3.]])
     """
-    remedy = "0 is top-left, Nk - Nq is bottom-right."
+    remedy = "An offset of 0 aligns the first query with the first key, and Nk - Nq the last with the last."
     return _moved_band(Causal, (), _whole_numbers(Range(-FAR, FAR + 1), remedy, offset=offset)["offset"])
 
 
@@ -120,7 +120,7 @@ def window(left: int | None, right: int | None, *, offset: Any = 0) -> Mask:
     before = None if left is None else as_whole(left, "left", _COUNTS, remedy)
     after = None if right is None else as_whole(right, "right", _COUNTS, remedy)
     offsets = Range(-MAX_REACH, MAX_REACH + 1)
-    offset_remedy = "Nk - Nq aligns the last query with the last key."
+    offset_remedy = "An offset of Nk - Nq aligns the last query with the last key."
     return _moved_band(Window, (before, after), _whole_numbers(offsets, offset_remedy, offset=offset)["offset"])
 
 
@@ -295,9 +295,9 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
         return visible_blocks((block_rows, indices), blocks.shape, block_shape)
     visible = read_whole(blocks, "blocks")
     if visible.dtype != bool or not 2 <= visible.ndim <= 4:
-        found = f"{visible.dtype} of shape {visible.shape}"
-        expected = "booleans of shape (query blocks, key blocks), with heads and batch before it or not"
-        remedy = "Pass blocks != 0 for a matrix of numbers. Make pairs of indices a scipy.sparse.csr_array."
+        found = f"an array of {visible.dtype} with the shape {visible.shape}"
+        expected = "booleans of shape (query blocks, key blocks), optionally after axes for batch and heads"
+        remedy = "For a matrix of numbers, pass blocks != 0. For pairs of indices, pass a scipy.sparse.csr_array."
         raise ArgumentError("blocks", found, expected, remedy)
     with_batch_and_heads = visible.reshape((1,) * (4 - visible.ndim) + visible.shape)
     shape = visible.shape[-2:]
@@ -352,7 +352,7 @@ def global_tokens(count: int, *, offset: Any = 0) -> Mask:
         global_columns = masks.piecewise(first_tokens(global_keys, None).table)
         return global_rows | global_columns
 
-    offsets = _whole_numbers(_COUNTS, "Pass Nk - Nq, as to the window.", offset=offset)["offset"]
+    offsets = _whole_numbers(_COUNTS, "Pass that of the window, such as Nk - Nq.", offset=offset)["offset"]
     return head_masks([[mask_of_entry(max(global_keys - first, 0))] for first in np.atleast_1d(offsets).tolist()])
 
 
@@ -416,11 +416,11 @@ def _is_array(value: object) -> bool:
 
 def _ids(ids: Any, argument: str) -> NDArray[np.int64]:
     """Return ids as (batch, tokens)."""
-    remedy = f"Number the labels: np.unique({argument}, return_inverse=True)[1], those of queries and keys together."
+    remedy = f"Number the labels of queries and keys together, as with np.unique({argument}, return_inverse=True)[1]."
     array = as_integers(ids, argument, remedy)
     if array.ndim not in (1, 2) or not array.size:
-        expected = "the segment of each token, (tokens,) or (batch, tokens)"
-        raise ArgumentError(argument, f"an array of shape {array.shape}", expected, "Pass one id per token.")
+        expected = "one id for each token, in the shape (tokens,) or (batch, tokens)"
+        raise ArgumentError(argument, f"an array of shape {array.shape}", expected)
     return array if array.ndim == 2 else array[None]
 
 
@@ -429,7 +429,9 @@ def _batch_size(**arrays: NDArray[Any]) -> int:
     sizes = {name: len(array) for name, array in arrays.items()}
     if len(set(sizes.values()) - {1}) > 1:
         found = " and ".join(map(str, sizes.values()))
-        raise ArgumentError(", ".join(sizes), f"{found} batch entries", "as many of each", "Pass one per batch entry.")
+        sentence = f"they have different numbers of batch entries, {found}"
+        remedy = "Pass a single number, or one for each batch entry."
+        raise ArgumentError(", ".join(sizes), f"{found} batch entries", "as many of each", remedy, sentence=sentence)
     return max(sizes.values())
 
 

@@ -18,6 +18,7 @@ from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..scoring.scores.score import Distance
 from ..storage import TokenSource
 from ..system.errors import ArgumentError
+from ..system.wording import type_phrase
 
 _GAUSSIAN = "Pass cqsa.gaussian(bandwidth)."
 _LAPLACIAN = "Pass cqsa.laplacian(bandwidth)."
@@ -36,7 +37,7 @@ _NAMED_SCORES = {
     "tophat": "Pass lambda squared_distance: np.log(squared_distance < h**2).",
 }
 _FACTORIES = ("cqsa_arrays.masks", "cqsa_arrays.biases", "cqsa_arrays.distances")
-_BROADCASTS = "Its axes are (batch, heads, Nq, Nk); the first may be missing, and each may have length 1."
+_BROADCASTS = "Leading axes may be missing, and any axis may have length 1."
 _OUT_ARRAYS = "a NumPy or CuPy array, a memory map, an h5py dataset, a netCDF4 variable or a Zarr array"
 _FILE_AXES = " For an array in a file, append .T to its name, as in file.h5:/x.T, or take .T of cqsa.open."
 
@@ -45,7 +46,8 @@ def refuse_uncalled(value: object, argument: str) -> None:
     """Raise ArgumentError if ``value`` is a function such as ``gaussian`` that the user forgot to call."""
     if inspect.isfunction(value) and value.__module__ in _FACTORIES:
         name = f"cqsa.{value.__name__}"
-        raise ArgumentError(argument, f"the function {name}", "its result", f"Call it: {name}(...).")
+        sentence = f"{name} is a function, and must be called first"
+        raise ArgumentError(argument, f"the function {name}", "its result", f"Pass {name}(...).", sentence=sentence)
 
 
 def score_advice(score: object) -> str:
@@ -72,13 +74,13 @@ def refuse_other_mask(mask: object) -> None:
     if isinstance(mask, Distance):
         raise ArgumentError("mask", "a score", expected, "Pass it as the score.")
     if _is_list_of(mask, Mask):
-        raise ArgumentError("mask", "several masks", "one", "Combine them with & or |.")
+        raise ArgumentError("mask", "several masks", "a single mask", "Combine them with & or |.")
     if isinstance(mask, str) and mask == "causal" and not os.path.exists(mask):
         raise ArgumentError("mask", repr(mask), expected, "Pass cqsa.causal().")
     if isinstance(mask, (slice, range, set)):
         keys = "np.arange(Nk)[mask]" if isinstance(mask, slice) else "list(mask)"
         remedy = f"To see only these keys, pass np.isin(np.arange(Nk), {keys})."
-        raise ArgumentError("mask", f"type {type(mask).__name__}", expected, remedy)
+        raise ArgumentError("mask", type_phrase(mask), expected, remedy)
 
 
 def refuse_other_bias(bias: object) -> None:
@@ -90,12 +92,13 @@ def refuse_other_bias(bias: object) -> None:
     if isinstance(bias, Distance):
         raise ArgumentError("bias", "a score", expected, "Pass it as the score.")
     if isinstance(bias, Table):
-        raise ArgumentError("bias", "a table", expected, "Pass its array. Tables are for functions.")
+        remedy = "Pass the array that it was made from. Tables are for score and mask functions."
+        raise ArgumentError("bias", "a table", expected, remedy)
     if inspect.isroutine(bias):
         remedy = "Write it into the score, such as lambda product, query, key: product - abs(query - key)."
         raise ArgumentError("bias", "a function", expected, remedy)
     if _is_list_of(bias, DistanceBias):
-        raise ArgumentError("bias", "several biases", "one", "Add them with +.")
+        raise ArgumentError("bias", "several biases", "a single bias", "Add them with +.")
 
 
 def refuse_causal_bias(array: object, argument: str, queries: int, keys: int) -> None:
@@ -106,7 +109,9 @@ def refuse_causal_bias(array: object, argument: str, queries: int, keys: int) ->
             "For causal_upper_left, pass mask=cqsa.causal(). For causal_lower_right, pass"
             f" mask=cqsa.causal(offset={keys - queries})."
         )
-        raise ArgumentError(argument, "a CausalBias of PyTorch, whose elements mean nothing", "stored values", remedy)
+        found = "a CausalBias of PyTorch, whose elements mean nothing"
+        sentence = "a CausalBias of PyTorch holds no values that could be read"
+        raise ArgumentError(argument, found, "stored values", remedy, sentence=sentence)
 
 
 def _is_list_of(value: object, kind: type) -> bool:
@@ -122,16 +127,15 @@ def broadcast_advice(source: TokenSource, argument: str, inputs: Inputs) -> str:
     keys = inputs.lengths["key"]
     rows, columns = source.shape[2:]
     vector_lengths = [opened.shape[3] for opened in inputs.named.values()]
-    hint = ""
     if source.shape == (1, 1, batch, keys):
-        hint = f" For a row of each batch entry, pass {argument}[:, None, None, :]."
-    elif (rows, columns) == (keys, 1):
-        hint = f" For one element of each key, pass {argument}[..., None, :, 0]."
-    elif argument == "mask" and source.dtype.kind in "iu" and source.shape[:3] == (1, 1, 1):
-        hint = f" To see only the keys with these indices, pass np.isin(np.arange({keys}), mask)."
-    elif argument == "mask" and rows == keys and columns in vector_lengths:
-        hint = " A mask hides whole keys, not single coordinates: pass mask.all(axis=-1)."
-    return _BROADCASTS + hint
+        return f"For one row per batch entry, pass {argument}[:, None, None, :]."
+    if (rows, columns) == (keys, 1):
+        return f"For one element per key, pass {argument}[..., None, :, 0]."
+    if argument == "mask" and source.dtype.kind in "iu" and source.shape[:3] == (1, 1, 1):
+        return f"To see only the keys with these indices, pass np.isin(np.arange({keys}), mask)."
+    if argument == "mask" and rows == keys and columns in vector_lengths:
+        return "A mask hides whole keys, not single coordinates: pass mask.all(axis=-1)."
+    return _BROADCASTS
 
 
 def float_mask_advice(source: TokenSource) -> str:
@@ -143,22 +147,46 @@ def float_mask_advice(source: TokenSource) -> str:
 
 def shape_advice(inputs: Inputs, name: str) -> str:
     """Return hints at the usual causes of an input ``name`` that does not fit the others, or ""."""
-    q_batch, q_heads, queries, q_dim = inputs.q.shape
-    k_batch, k_heads, keys, k_dim = inputs.k.shape
+    q_batch, q_heads, _, q_dim = inputs.q.shape
+    k_batch, k_heads, _, k_dim = inputs.k.shape
     if (k_batch, k_heads) != (1, 1):  # the hints are for plain matrices of points
         return ""
     if name == "v":
-        return f" If its tokens are along its last axis, pass v.T.{_FILE_AXES}" if inputs.v.shape[3] == keys else ""
+        return transposing_hint(inputs.v, "v") if inputs.v.shape[3] == inputs.k.shape[2] else ""
     if (q_batch, q_heads) != (1, 1):
         return f" For a grid of points, pass q.reshape(-1, {q_dim})." if q_dim == k_dim else ""
+    return _column_hints(inputs)
+
+
+def _column_hints(inputs: Inputs) -> str:
+    """Return the transpositions of the matrices q and k that would make all shapes agree, or ""."""
+    queries, q_dim = inputs.q.shape[2:]
+    keys, k_dim = inputs.k.shape[2:]
+    may_keep_k = may_transpose_k = True
+    if "v" in inputs.named:  # it needs a row for each key, perhaps after a transposition of its own
+        values, v_dim = inputs.v.shape[2:]
+        may_keep_k = keys in (values, v_dim)
+        may_transpose_k = values == k_dim or (v_dim == k_dim and values != keys)
     hints = ""
-    if queries == k_dim:
+    if queries == k_dim and may_keep_k:
         hints += " If the points of q are its columns, pass q.T."
-    if keys == q_dim:
+    if keys == q_dim and may_transpose_k:
         hints += " If the points of k are its columns, pass k.T."
-    if queries == keys:
+    if queries == keys and may_transpose_k:
         hints += " If all points are columns, as in SciPy's gaussian_kde, pass q.T and k.T."
-    return hints and hints + _FILE_AXES
+    if hints and (_is_in_file(inputs.q) or _is_in_file(inputs.k)):
+        hints += _FILE_AXES
+    return hints
+
+
+def transposing_hint(source: TokenSource, name: str) -> str:
+    """Return what to pass for the input ``name`` if its tokens are along its last axis."""
+    hint = f" If its tokens are along its last axis, pass {name}.T."
+    return hint + _FILE_AXES if _is_in_file(source) else hint
+
+
+def _is_in_file(source: TokenSource) -> bool:
+    return "path" in source.identity
 
 
 def shared_axis_advice(inputs: Inputs) -> str:
@@ -180,7 +208,8 @@ def shared_axis_advice(inputs: Inputs) -> str:
             return ""
         calls.append(_broadcast_call(name, source, batch, heads))
     advice = f" Axes of length 1 are not broadcast. To share them without a copy, pass {' and '.join(calls)}."
-    if k.shape[:2] == v.shape[:2] == (1, key_heads) and q.layout.name == "bhnd" and q.shape[1] == query_heads:
+    fits_as_heads = k.shape[:2] == v.shape[:2] == (1, key_heads) and q.shape[1] == query_heads
+    if fits_as_heads and q.layout.name == "bhnd" and _is_in_file(k):
         as_heads = (1, query_heads * batch, *q.shape[2:])
         advice += f" For keys in a file, pass q.swapaxes(0, 1).reshape{as_heads} instead, and undo that on the result."
     return advice

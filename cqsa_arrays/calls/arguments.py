@@ -6,7 +6,7 @@ import math
 import os
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from numbers import Integral, Number
@@ -25,7 +25,6 @@ from ..storage import (
     LAYOUTS,
     DeviceSource,
     HostSource,
-    Shape4,
     TokenSource,
     check_locking,
     common_dtype,
@@ -39,7 +38,7 @@ from ..storage.boxes.source import BoxSource
 from ..storage.converted import unrepeated
 from ..storage.dtypes import dtype_name
 from ..storage.grids.source import patches_in
-from ..storage.layout import PAIR_INPUTS, Layout
+from ..storage.layout import LETTERS, PAIR_INPUTS, Layout
 from ..storage.libraries.tensors import refuse_unreadable
 from ..storage.opening.adapters import check_open, is_plain
 from ..storage.opening.advice import number_advice
@@ -51,8 +50,8 @@ from ..system.gpu_scope import is_cupy
 from ..system.limits import THREADS_VARIABLE, machine_bytes, processors, room_bytes, thread_limit
 from ..system.trace import is_timeline
 from ..system.units import format_bytes, parse_bytes, parse_seconds
-from ..system.wording import Choice, Phrase
-from .advice import out_advice, shape_advice, shared_axis_advice
+from ..system.wording import Choice, Phrase, type_phrase
+from .advice import out_advice
 from .options import Options
 
 FLOATS = ("float16", "bfloat16", "float32", "float64")
@@ -60,9 +59,6 @@ FLOATS = ("float16", "bfloat16", "float32", "float64")
 MAX_HEAD_DIM = 1 << 15
 # The longest vectors that linear attention accepts: its state is a matrix.
 MAX_LINEAR_DIM = 1024
-_AXES = ("batch", "heads", "tokens", "head_dim")
-# (input, reference, axes): on these axes, the input's lengths must match those of the reference.
-_SHARED_AXES = (("k", "q", ("batch", "heads", "head_dim")), ("v", "k", ("batch", "heads", "tokens")))
 _FLOAT64 = np.dtype("float64")
 _ARITHMETIC = frozenset((np.dtype("float32"), _FLOAT64))
 MAX_THREADS = 1 << 16
@@ -90,7 +86,9 @@ def _check_local(path: str, argument: str) -> None:
     if not isinstance(path, str) or os.path.lexists(path.partition("/")[0]):
         return
     if path.startswith("~/"):
-        raise ArgumentError(argument, repr(path), "a path without ~", f"Pass {os.path.expanduser(path)!r}.")
+        sentence = f"the path {path!r} begins with ~, which is not expanded"
+        remedy = f"Pass {os.path.expanduser(path)!r}."
+        raise ArgumentError(argument, repr(path), "a path without ~", remedy, sentence=sentence)
     if re.match(r"(https?|ftp|s3|gs|gcs|az|abfs|hdfs|hf)://", path):
         remedy = "Open it with zarr or xarray and pass the array, or download the file."
         if argument == "out":
@@ -110,77 +108,13 @@ def matched_arguments(given: dict[str, Any], layout: str | None, options: Option
 def check_layout(layout: object) -> None:
     """Raise ArgumentError unless ``layout`` is one of the layouts, or None."""
     if layout is not None:
-        check_choice(layout, "layout", LAYOUTS, "b = batch, h = heads, n = tokens, d = head dim.")
+        check_choice(layout, "layout", LAYOUTS, LETTERS)
 
 
 def check_choice(value: object, argument: str, choices: Collection[str], remedy: str) -> None:
     """Raise ArgumentError unless ``value`` is one of the ``choices``."""
     if not (isinstance(value, str) and value in choices):
         raise ArgumentError(argument, shown(value), f"one of {', '.join(choices)}", remedy)
-
-
-def check_shapes(inputs: Inputs, max_dim: int) -> None:
-    """Raise ArgumentError unless the shapes of q, k and v match, and no vector is longer than ``max_dim``."""
-    q = inputs.q.shape
-    k = inputs.k.shape
-    v = inputs.named.get("v", inputs.k).shape  # without values, the keys stand in
-    # Most calls are valid, so test everything at once before looking for the error.
-    has_valid_lengths = 0 not in q + k + v and q[3] <= max_dim and v[3] <= max_dim
-    if has_valid_lengths and k[0] == q[0] and k[3] == q[3] and k[:3] == v[:3] and q[1] % k[1] == 0:
-        return
-    shapes = {"q": q, "k": k, "v": v}
-    _check_lengths(inputs, shapes, max_dim)
-    _refuse_single_vector(inputs, shapes)
-    _check_shared_axes(inputs, shapes)
-
-
-def _check_lengths(inputs: Inputs, shapes: Mapping[str, Shape4], max_dim: int) -> None:
-    """Raise ArgumentError for an empty axis, or for vectors longer than ``max_dim``."""
-    for name, shape in shapes.items():
-        for axis, length in zip(_AXES, shape, strict=True):
-            if length < 1:
-                raise ArgumentError(name, f"0 {axis}", f"at least 1 {axis}", "Pass arrays without empty axes.")
-        if shape[3] > max_dim:
-            remedy = "Check which axis holds the tokens, or project q and k to fewer dimensions."
-            if name == "v":
-                remedy = "Make a call for each slice of its last axis, and join the results."
-            elif "v" in inputs.named:
-                remedy = f"Split the vectors if they are joined heads. {remedy}"
-            remedy += f" If the tokens are last, pass {name}.T, or append .T to the name of a file's array."
-            raise ArgumentError(name, f"head_dim {shape[3]}", f"at most {max_dim}", remedy)
-
-
-def _refuse_single_vector(inputs: Inputs, shapes: Mapping[str, Shape4]) -> None:
-    """Raise ArgumentError if q or k is one vector, which was read as many tokens of one element."""
-    for name, other in (("q", "k"), ("k", "q")):
-        tokens = shapes[name][2]
-        other_dim = shapes[other][3]
-        if "d" not in inputs[name].layout.name and tokens == other_dim and tokens > 1:
-            found = f"1 dimension, which is read as {tokens} tokens"
-            raise ArgumentError(name, found, "(..., tokens, head_dim)", f"For a single vector, pass {name}[None].")
-
-
-def _check_shared_axes(inputs: Inputs, shapes: Mapping[str, Shape4]) -> None:
-    """Raise ArgumentError for the first axis on which k does not match q, or v does not match k."""
-    for name, reference, axes in _SHARED_AXES:
-        for axis in axes:
-            length = shapes[name][_AXES.index(axis)]
-            reference_length = shapes[reference][_AXES.index(axis)]
-            expected = f"{reference_length} {axis}, as {reference} has"
-            if name == "k" and axis == "heads":  # several query heads may share a key head
-                matches = reference_length % length == 0
-                expected += ", or a number that divides it"
-            else:
-                matches = length == reference_length
-            if not matches:
-                raise ArgumentError(name, f"{length} {axis}", expected, _shape_remedy(inputs, name))
-
-
-def _shape_remedy(inputs: Inputs, name: str) -> Phrase:
-    shapes = "Shapes are q (batch, heads, Nq, D), k (batch, key heads, Nk, D)"
-    shape_of_v = ", v (batch, key heads, Nk, Dv)" if "v" in inputs.named else ""
-    hints = shape_advice(inputs, name) + shared_axis_advice(inputs)
-    return Phrase.of(shapes, shape_of_v, ". Check ", Choice("layout"), ", too.", hints)
 
 
 def promoted(inputs: Inputs, reduction: Reduction, *min_dtypes: np.dtype) -> Inputs:
@@ -240,15 +174,15 @@ def gpu_of_arrays(inputs: Inputs, out: Any) -> int | None:
 def check_options(options: object, out: object) -> None:
     """Raise ArgumentError unless ``options`` is an Options object with valid values for a call that writes ``out``."""
     if not isinstance(options, Options):
-        raise ArgumentError("options", type(options).__name__, "cqsa.Options(...)", "Leave it out for the defaults.")
+        raise ArgumentError("options", shown(options), "an instance of cqsa.Options", "Leave it out for the defaults.")
     check_choice(options.cover, "cover", COVERS, "'auto' lets the planner choose.")
     check_choice(options.reads, "reads", READS, "'auto' lets the planner choose.")
     check_choice(options.kernel, "kernel", KERNELS, "Leave it out for 'auto'.")
-    checked_flag(options.skip, "skip", "Leave it out to skip where that pays.")
+    checked_flag(options.skip, "skip", "Leave it out to skip negligible pairs where that saves time.")
     check_locking(options.locking)
     check_depth(options.check_inputs)
-    checked_integer(options.lanes, "lanes", 1, "Leave it out for one.", MAX_LANES)
-    checked_integer(options.cpu_lanes, "cpu_lanes", 0, "Leave it out for none.", MAX_LANES)
+    checked_integer(options.lanes, "lanes", 1, "Leave it out for a single lane.", MAX_LANES)
+    checked_integer(options.cpu_lanes, "cpu_lanes", 0, "Leave it out to reserve no lanes for CPUs.", MAX_LANES)
     if options.threads is not None:
         checked_integer(options.threads, "threads", 1, "Leave it out to use every processor.", MAX_THREADS)
     if options.chunks is not None:
@@ -274,11 +208,16 @@ def _check_durable_options(options: Options, out: object) -> None:
     for name, default in (("max_time", None), ("restart", False)):
         if not options.durable and getattr(options, name) != default:
             found = shown(getattr(options, name))
-            raise ArgumentError(name, found, f"{default}, or a durable job", "Pass Options(durable=True) and out=.")
+            sentence = "only a durable job can use this option"
+            remedy = "Also pass Options(durable=True), and a path as out."
+            raise ArgumentError(name, found, f"{default}, or a durable job", remedy, sentence=sentence)
     if options.durable and not isinstance(out, (str, os.PathLike)):
-        found = "no out=" if out is None else f"out of type {type(out).__name__}"
-        remedy = "Pass out='out.h5', or leave durable out. A call that fills your own array cannot be resumed."
-        raise ArgumentError("durable", found, "the path of a new file", remedy)
+        found = "no output file" if out is None else f"{type_phrase(out)} as out"
+        remedy = "Pass a path, such as out='out.h5', or leave durable out."
+        sentence = "a durable job needs an output file"
+        if out is not None:
+            remedy += " A call that fills your own array cannot be resumed."
+        raise ArgumentError("durable", found, "the path of a new file", remedy, sentence=sentence)
 
 
 def _check_trace(path: object, out: object) -> None:
@@ -288,19 +227,19 @@ def _check_trace(path: object, out: object) -> None:
     elif isinstance(out, (str, os.PathLike)) and os.path.realpath(path) == os.path.realpath(out):
         found = "the output file"
     elif os.path.lexists(path) and not is_timeline(path):
-        found = f"{os.fspath(path)!r}, which exists and is no timeline"
+        found = f"{os.fspath(path)!r}, which exists and is not a timeline"
     elif not os.access(os.path.dirname(path) or ".", os.W_OK):
         found = f"{os.fspath(path)!r}, in a folder that cannot be written"
     else:
         return
-    remedy = Phrase.of("Pass ", Choice("trace", "trace.json"), ".")
+    remedy = Phrase.of("For example, pass ", Choice("trace", "trace.json"), ".")
     raise ArgumentError("trace", found, "the path of a new file", remedy)
 
 
 def check_depth(depth: object) -> None:
     """Raise ArgumentError unless ``depth``, how inputs are compared, is "sampled" or "full"."""
     if depth not in ("sampled", "full"):
-        remedy = "'full' compares all data of the inputs, 'sampled' some blocks."
+        remedy = "'full' compares all data of the inputs, and 'sampled' only some blocks."
         raise ArgumentError("check_inputs", shown(depth), "'sampled' or 'full'", remedy)
 
 
@@ -312,7 +251,9 @@ def check_durable_inputs(inputs: Inputs) -> None:
             place = f"{os.path.basename(str(identity['opened_as']))}:{identity['dataset']}"
             remedy = f"Copy it to a file on a disk, pass {name}[...], or leave durable out."
             expected = "a file on a disk, or an array in memory, for a durable job"
-            raise ArgumentError(name, f"{place}, which is not in a file of that name", expected, remedy)
+            found = f"{place}, which is not in a file of that name"
+            sentence = f"{place} is not stored in a file of that name, so a durable job could not open it again"
+            raise ArgumentError(name, found, expected, remedy, sentence=sentence)
 
 
 def machine(options: Options, gpu: Gpu | None) -> Machine:
@@ -442,7 +383,8 @@ def result_of_lanes(result: Result) -> Result:
     """Return ``result`` for several lanes, which keep their states outside of it. Raises ArgumentError if on a GPU."""
     if result.on_device:
         remedy = "Write the result to a file or a NumPy array, or use one GPU and leave lanes out."
-        raise ArgumentError("lanes", "several lanes for a result on the GPU", "one lane", remedy)
+        sentence = "a result on the GPU cannot be computed in several lanes"
+        raise ArgumentError("lanes", "several lanes for a result on the GPU", "one lane", remedy, sentence=sentence)
     return replace(result, holds_states=False)
 
 
@@ -486,8 +428,9 @@ def shared_problem(inputs: Inputs, problem: Problem) -> Problem:
 def check_copied(source: TokenSource) -> None:
     """Raise ArgumentError if ``source`` is on a GPU, and no other GPU can copy from it."""
     if isinstance(source, DeviceSource) and not source.in_order:
-        remedy = "Pass cupy.ascontiguousarray of it."
-        raise ArgumentError("q, k, v", f"{source.description}, with tokens out of order", "an array in order", remedy)
+        remedy = "Pass a copy made with cupy.ascontiguousarray."
+        found = f"{source.description}, whose tokens are not stored in order"
+        raise ArgumentError("q, k, v", found, "a contiguous array", remedy)
 
 
 def operand_of(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
@@ -534,7 +477,7 @@ def check_out_path(out: object) -> None:
     """Raise ArgumentError unless ``out`` is a valid path: not empty, with no character that the system rejects."""
     path = os.fspath(out) if isinstance(out, (str, os.PathLike)) else None
     if not (isinstance(path, str) and path and can_name_a_file(path)):
-        found = ascii(path) if isinstance(path, (str, bytes)) else f"type {type(out).__name__}"
+        found = ascii(path) if isinstance(path, (str, bytes)) else type_phrase(out)
         remedy = "No file can have that name: choose another one." if path else out_advice(out)
         raise ArgumentError("out", found, "an array to fill, a path or None", remedy)
     _check_local(str(path), "out")
@@ -542,4 +485,4 @@ def check_out_path(out: object) -> None:
 
 def shown(value: object) -> str:
     """Return ``value`` for an error message: text and numbers as their repr, other objects as their type."""
-    return repr(value) if value is None or isinstance(value, (str, Number)) else f"type {type(value).__name__}"
+    return repr(value) if value is None or isinstance(value, (str, Number)) else type_phrase(value)

@@ -54,7 +54,7 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
         models = {name: request.argument(request.reduction.labelled_like(name)[0]) for name in shaped}
         return {name: like(array, models[name]) for name, array in shaped.items()}
 
-    return replace(request.with_arrays(inputs), mask=mask, bias=bias, out=out), restore
+    return replace(request.with_arrays(inputs), mask=mask, bias=bias, out=out, batch_axes=axes), restore
 
 
 def _has_foreign_gpu_array(request: Request) -> bool:
@@ -73,8 +73,10 @@ def _check_pair_axes(request: Request, axes: tuple[int, ...]) -> None:
             pairs = (*request.q.shape[-3:-1], request.k.shape[-2])
             if any(length not in (1, full) for length, full in zip(array.shape[-3:], pairs, strict=True)):
                 expected = f"one that broadcasts to {(*axes, *pairs)}"
-                remedy = "Its last axes are (heads, Nq, Nk), and each may have length 1."
-                raise ArgumentError(name, f"an array of shape {tuple(array.shape)}", expected, remedy)
+                remedy = "The last axes are heads, queries and keys, and each may have length 1."
+                found = f"an array of shape {tuple(array.shape)}"
+                sentence = f"its shape {tuple(array.shape)} does not broadcast to {(*axes, *pairs)}"
+                raise ArgumentError(name, found, expected, remedy, sentence=sentence)
 
 
 def _merged_inputs(request: Request, axes: tuple[int, ...]) -> dict[str, Any]:
@@ -124,6 +126,10 @@ def _batch_axes(array: Any, name: str, inner_rank: int = 3) -> tuple[int, ...]:
     return tuple(shape)[:-inner_rank]
 
 
+def _axes_text(axes: tuple[int, ...]) -> str:
+    return f"it has the batch axes {axes}" if axes else "it has no batch axes"
+
+
 def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -> Any:
     """Return ``array`` as a NumPy or CuPy array over the same memory, with its batch ``axes`` merged into one."""
     array_axes = _batch_axes(array, name, inner_rank)
@@ -131,13 +137,16 @@ def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -
         remedy = "All arrays need the same axes before (heads, tokens, dim)."
         if 1 in (*array_axes, *axes) or len(array_axes) < len(axes):
             remedy += " To repeat an axis of length 1 or a missing one, pass np.broadcast_to(array, shape).copy()."
-        raise ArgumentError(name, f"batch axes {array_axes}", f"{axes}, as q has", remedy)
+        sentence = f"{_axes_text(array_axes)}, but q has the batch axes {axes}"
+        raise ArgumentError(name, f"batch axes {array_axes}", f"{axes}, as q has", remedy, sentence=sentence)
     plain = as_array(array, name)
     with scope_of(plain):
         merged = plain.reshape((math.prod(array_axes), *plain.shape[-inner_rank:]))
     if merged.size and not share_elements(plain, merged):
         expected = "batch axes that are next to each other in memory"
-        raise ArgumentError(name, "batch axes that can only be merged in a copy", expected, "Copy it, or transpose it.")
+        found = "batch axes that can only be merged in a copy"
+        sentence = "its batch axes are not next to each other in memory, so they cannot be merged without a copy"
+        raise ArgumentError(name, found, expected, "Pass a contiguous copy.", sentence=sentence)
     return merged
 
 
@@ -156,8 +165,9 @@ def _broadcast(array: Any, name: str, axes: tuple[int, ...]) -> Any:
         return _merged(plain, name, array_axes)
     aligned_lengths = zip(reversed(array_axes), reversed(axes), strict=False)
     if len(array_axes) > len(axes) or any(length not in (1, full) for length, full in aligned_lengths):
-        remedy = "Each of them may also have length 1."
-        raise ArgumentError(name, f"batch axes {array_axes}", f"{axes}, as q has", remedy)
+        remedy = "Each must have the same length as in q, or length 1."
+        sentence = f"its batch axes {array_axes} do not broadcast to those of q, {axes}"
+        raise ArgumentError(name, f"batch axes {array_axes}", f"{axes}, as q has", remedy, sentence=sentence)
 
     def read(key: tuple[slice, ...]) -> np.ndarray:
         batch, *inner = key

@@ -11,7 +11,7 @@ from ..planner.kernel import NUMBA, VECTOR
 from ..planner.protocols import Compiled
 from ..planner.symmetry import SYMMETRIC
 from ..storage import is_on_gpu
-from ..system.errors import START_OVER, ArgumentError, DeviceError, KernelError
+from ..system.errors import OR_START_OVER, ArgumentError, DeviceError, KernelError
 from ..system.wording import Choice, Phrase
 from .request import Request, unfinished_job
 
@@ -25,14 +25,20 @@ def with_kernel_device(request: Request) -> Request:
     if kernel == "auto":
         return request
     if kernel not in Compiled.of(request.reduction).cpu_kernels:
-        remedy = "Leave it out. Only attention, statistics and log_sum_exp have both kernels."
-        raise ArgumentError("kernel", repr(kernel), f"'auto': {_operation(request)} has no such kernel", remedy)
+        remedy = "Leave it out. Only attention, statistics and log_sum_exp offer a choice of kernels."
+        expected = f"'auto': {_operation(request)} has no such kernel"
+        sentence = f"{_operation(request)} has no {kernel!r} kernel"
+        raise ArgumentError("kernel", repr(kernel), expected, remedy, sentence=sentence)
     if request.device not in ("auto", "cpu"):
         use_cpu = Phrase.of("Leave it out, or pass ", Choice("device", "cpu"), ".")
-        raise ArgumentError("kernel", f"{kernel!r}, a kernel of the CPU", f"'auto' on {request.device}", use_cpu)
+        found = f"{kernel!r}, a kernel of the CPU"
+        sentence = f"{kernel!r} is a CPU kernel, but the device is {request.device}"
+        raise ArgumentError("kernel", found, f"'auto' on {request.device}", use_cpu, sentence=sentence)
     if any(map(is_on_gpu, request.arrays.values())):
         remedy = "Leave it out, or copy the arrays to the host first."
-        raise ArgumentError("kernel", f"{kernel!r}, a kernel of the CPU", "'auto' for arrays on a GPU", remedy)
+        found = f"{kernel!r}, a kernel of the CPU"
+        sentence = f"{kernel!r} is a CPU kernel, but the arrays are on a GPU"
+        raise ArgumentError("kernel", found, "'auto' for arrays on a GPU", remedy, sentence=sentence)
     return replace(request, device="cpu")
 
 
@@ -52,8 +58,10 @@ def with_cpu_kernel(request: Request, problem: Problem) -> Problem:
         if job_kernel == SYMMETRIC:  # a mode of the vector kernel
             job_kernel = VECTOR
         if kernel not in ("auto", job_kernel):
-            remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
-            raise ArgumentError("kernel", repr(kernel), f"{job_kernel!r}, as in the unfinished job", remedy)
+            remedy = Phrase.of("Leave it out to continue the job. ", OR_START_OVER)
+            expected = f"{job_kernel!r}, as in the unfinished job"
+            sentence = f"it is {kernel!r}, but the unfinished job uses {job_kernel!r}"
+            raise ArgumentError("kernel", repr(kernel), expected, remedy, sentence=sentence)
         kernel = job_kernel
     # Test the vector kernel, if the reduction has one. If it fails, fall back to Numba where that is allowed.
     if kernel != NUMBA and VECTOR in compiled.cpu_kernels and not request.dry_run:
@@ -74,7 +82,7 @@ def _require_fallback(request: Request, compiled: Compiled, cause: str, *, is_be
         raise DeviceError(f"cpu: {cause}, and {_operation(request)} has no Numba kernel. {_REPORT}") from None
     if is_begun:
         text = f"cpu: {cause}, but the job of {request.out} began with it. Continue on another machine. "
-        raise DeviceError(text, START_OVER) from None
+        raise DeviceError(text, OR_START_OVER) from None
     if request.options.kernel == VECTOR:
         raise DeviceError(f"cpu: {cause}. {_REPORT} Meanwhile pass ", Choice("kernel", NUMBA), ".") from None
 

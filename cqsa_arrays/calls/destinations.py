@@ -98,7 +98,12 @@ def _check_order(request: Request, outputs: list[Output]) -> None:
             row_input, _ = request.reduction.labelled_like(output.name)
             expected = f"the same order, which {output.name} will have on disk"
             remedy = "Reorder it first, with reindex."
-            raise ArgumentError(row_input, "labels in another order than the other inputs", expected, remedy)
+            found = "labels in another order than the other inputs"
+            sentence = (
+                f"its labels are in another order than those of the other inputs, but {output.name} needs one order on"
+                " disk"
+            )
+            raise ArgumentError(row_input, found, expected, remedy, sentence=sentence)
 
 
 def _check_library_has_dtype(request: Request, rows: TokenSource, dtype: np.dtype) -> None:

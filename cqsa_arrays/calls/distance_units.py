@@ -78,7 +78,7 @@ def _warn_of_other_units(what: str, units: list[Any], point: tuple[str, Any]) ->
     partner, wanted = point
     for unit in dict.fromkeys(map(str, units)):
         if not is_power(unit, wanted):
-            text = "%s of the score has the unit %r, and %s has %r: nothing is converted"
+            text = "%s of the score has the unit %r, but %s has %r. Nothing is converted"
             logger.warning(text, what, unit, partner, str(wanted))
 
 

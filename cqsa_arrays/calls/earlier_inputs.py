@@ -53,6 +53,6 @@ def frame_as_begun(array: Any, argument: str, request: Request) -> Any:
     plain.attrs = {}
     if labelled_source(plain, argument, None, None) is None:  # it was read in slices, which were decoded
         return array
-    text = "%s is read as the release that began %s read it: without %s. A new call applies this"
+    text = "%s is read in the same way as when an earlier release began %s: without %s. A new call applies it"
     logger.warning(text, argument, os.fspath(request.out), describe_encoding(frame))
     return array.with_array(plain) if isinstance(array, Patches) else plain

@@ -77,7 +77,7 @@ def _refusal_of_worker(request: Request, plan: Plan, failure: GpuKernelError) ->
         target = "the general kernel"
     return DeviceError(
         f"{failure.cause}. The job of {out} began with this kernel, so this process takes no lane. {failure.advice}"
-        f" To move the job to {target}, which changes last bits, stop all workers and use ",
+        f" To move the job to {target}, which changes the last bits, stop all workers and use ",
         Call("resume", out, (Choice("device", device),)),
         " here. On another machine, it can go on as it is.",
     )

@@ -59,9 +59,9 @@ def check_patches(request: Request, inputs: Inputs) -> None:
 def patches_refusal(argument: str) -> ArgumentError:
     """Return the error of an operation that takes no patches."""
     conversion = "np.ravel" if argument in ("mask", "bias") else "np.asarray"  # a column would apply to the queries
-    remedy = "Only attention, log_sum_exp and top_k take patches."
+    remedy = "Only attention, log_sum_exp and top_k do."
     remedy += f" If they fit in memory, pass {conversion}({argument})."
-    return ArgumentError(argument, "patches", "an array", remedy)
+    return ArgumentError(argument, "patches", "an array", remedy, sentence="this operation does not take patches")
 
 
 def _check_plain_values(values: TokenSource, keys: PatchGeometry) -> None:
@@ -80,7 +80,7 @@ def check_plain_pairs(source: TokenSource, argument: str, inputs: Inputs) -> Non
     if geometry is not None:
         raise _other_grid_error(argument, geometry, keys)
     if source.layout.physical_shape(source.shape) == keys.grid:
-        found = f"an array of the shape of the grid, {shape_text(keys.grid)}"
+        found = f"an array with the shape of the grid, {shape_text(keys.grid)}"
         raise ArgumentError(argument, found, "an element for each key", f"Pass cqsa.patches({argument}, 1).")
 
 
@@ -91,7 +91,11 @@ def refuse_column_from_patches(array: Any, argument: str) -> None:
         remedy = f"For the keys, apply it to the array first, as in cqsa.patches({example}, 1)."
         remedy += f" For the queries, pass {example}.reshape(-1, 1)."
         expected = "patches, or an array that is laid out for the keys or for the queries"
-        raise ArgumentError(argument, "the result of a ufunc on patches", expected, remedy)
+        sentence = (
+            "it is the result of a ufunc on patches, which does not show whether it applies to the keys or to the"
+            " queries"
+        )
+        raise ArgumentError(argument, "the result of a ufunc on patches", expected, remedy, sentence=sentence)
 
 
 def presence_of_keys(request: Request, inputs: Inputs) -> Patches | None:
@@ -138,7 +142,10 @@ def _other_grid_error(argument: str, geometry: PatchGeometry, keys: PatchGeometr
     if len(geometry.grid) < len(keys.grid):
         remedy += f" To repeat it along other axes, take np.broadcast_to(array, {keys.grid})."
     found = f"patches of the grid {shape_text(geometry.grid)}"
-    return ArgumentError(argument, found, f"the grid of k, {shape_text(keys.grid)}", remedy)
+    sentence = (
+        f"its patches have the grid {shape_text(geometry.grid)}, but those of k have the grid {shape_text(keys.grid)}"
+    )
+    return ArgumentError(argument, found, f"the grid of k, {shape_text(keys.grid)}", remedy, sentence=sentence)
 
 
 def check_windows(mask: Mask, inputs: Inputs) -> None:
@@ -151,7 +158,12 @@ def check_windows(mask: Mask, inputs: Inputs) -> None:
             if window.shape != geometry.grid:
                 found = f"a window in a grid of {shape_text(window.shape)}"
                 expected = f"the grid of {name}, {shape_text(geometry.grid)}"
-                raise ArgumentError("mask", found, expected, f"Pass cqsa.grid_window({geometry.grid}, radius).")
+                sentence = (
+                    f"the window is for a grid of {shape_text(window.shape)}, but {name} has the grid"
+                    f" {shape_text(geometry.grid)}"
+                )
+                remedy = f"Pass cqsa.grid_window({geometry.grid}, radius)."
+                raise ArgumentError("mask", found, expected, remedy, sentence=sentence)
 
 
 def check_grid_labels(arrays: Mapping[str, Any], mask: Mask) -> None:
@@ -245,13 +257,15 @@ def _grid_axes(patches: Patches) -> list[Axis]:
 
 
 def _check_axes(axes: list[Axis], key_axes: list[Axis], argument: str, *, of_channels: bool) -> None:
-    part, unit = ("channels", "channel") if of_channels else ("a grid", "cell")
+    part, unit = ("channels", "channel") if of_channels else ("grid", "cell")
     remedy = f"Patches are paired {unit} by {unit}. Transpose or reindex the array like that of k first."
     names = tuple(axis.name for axis in axes)
     key_names = tuple(axis.name for axis in key_axes)
     for axis, key_axis in zip(axes, key_axes, strict=False):
         if axis.name != key_axis.name and axis.name in key_names and not is_generated(axis.name):
-            raise ArgumentError(argument, f"{part} of {names}", f"the order of k, {key_names}", remedy)
+            expected = f"the order of k, {key_names}"
+            sentence = f"the axes of its {part} are {names}, but k has them in the order {key_names}"
+            raise ArgumentError(argument, f"the axes {names} of its {part}", expected, remedy, sentence=sentence)
         if axis.name is None or key_axis.name is None or axis.labels is None or key_axis.labels is None:
             continue
         if len(axis.labels) != len(key_axis.labels):  # such as channels of 4 x 3 beside channels of 12
@@ -259,7 +273,7 @@ def _check_axes(axes: list[Axis], key_axes: list[Axis], argument: str, *, of_cha
         try:
             check_positions(axis.labels, key_axis.labels, argument, "k", of_features=of_channels)
         except ArgumentError as error:
-            raise ArgumentError(argument, error.found, error.expected, remedy) from None
+            raise error.with_remedy(remedy) from None
 
 
 def with_grid(output: Output, inputs: Inputs, reduction: Reduction) -> Output:
@@ -315,5 +329,6 @@ def check_file_rank(output: Output, out: str) -> None:
         found = f"a path for {output.name} of shape {shape}"
         remedy = "Leave it out, or pass an array of that shape, such as a memory map or an h5py dataset."
         if len(shape) == MAX_GRID_RANK:
-            remedy = f"Name an HDF5, netCDF or Zarr file, which may have {MAX_GRID_RANK}."
-        raise ArgumentError("out", found, f"at most {max_rank} dimensions in a new file", remedy)
+            remedy = f"Name an HDF5, netCDF or Zarr file, which can hold {MAX_GRID_RANK}."
+        sentence = f"the result has the shape {shape}, but such a file can hold at most {max_rank} dimensions"
+        raise ArgumentError("out", found, f"at most {max_rank} dimensions in a new file", remedy, sentence=sentence)

@@ -74,9 +74,12 @@ def given_arrays(mask: Mask) -> list[GivenArray]:
     """Return the user's arrays in ``mask``. Raises ArgumentError for too many."""
     arrays = mask.arrays if isinstance(mask, Condition) else []
     if len(arrays) > MAX_ARRAYS:
-        raise ArgumentError("mask", f"{len(arrays)} arrays", f"at most {MAX_ARRAYS}", "Combine some of them before.")
+        remedy = "Combine some of them into one array first."
+        raise ArgumentError("mask", f"{len(arrays)} arrays", f"at most {MAX_ARRAYS}", remedy)
     if not all(isinstance(array, GivenArray) for array in arrays):
-        raise ArgumentError("mask", "the mask of a plan, without its arrays", "a whole mask", "Pass the original one.")
+        found = "the mask of a plan, without its arrays"
+        sentence = "it comes from a plan, which does not keep the arrays of a mask"
+        raise ArgumentError("mask", found, "a whole mask", "Pass the original mask.", sentence=sentence)
     return arrays
 
 
@@ -96,7 +99,7 @@ def resolve_mask(
     ``for_diagonals``: it has a window in a grid, and its other parts get the forms of the diagonal kernel.
     ``computes_differences``: its windows over sorted positions stay conditions.
     """
-    causal = checked_flag(causal, "causal", "For an offset pass mask=cqsa.causal(offset=...).")
+    causal = checked_flag(causal, "causal", "For an offset, pass mask=cqsa.causal(offset=...).")
     check_sizes(mask, inputs)
     if isinstance(mask, Condition):
         resolve = resolved_beside_grid if for_diagonals else resolved
@@ -159,11 +162,12 @@ def check_sizes(mask: Mask, inputs: Inputs) -> None:
         for axis, allowed, index in zip(AXES, part.sizes, ("batch", "head", query, key), strict=True):
             if index in lengths and not allowed.start <= lengths[index] < allowed.stop:
                 found = f"a mask for {numbers(allowed)} {axis}"
-                expected = f"one for q {inputs.q.shape} and k {inputs.k.shape}"
-                remedy = "Make it for these arrays."
+                expected = f"one for {lengths[index]}"
+                sentence = f"it was made for {numbers(allowed)} {axis}, but the inputs have {lengths[index]}"
+                remedy = ""
                 if index == "batch" and _may_mean_batch(inputs):
                     remedy = f"{_FIRST_AXIS_IS_HEADS}."
-                raise ArgumentError("mask", found, expected, remedy)
+                raise ArgumentError("mask", found, expected, remedy, sentence=sentence)
 
 
 def warn_of_missing_batch(request: Request, inputs: Inputs) -> None:
@@ -172,7 +176,7 @@ def warn_of_missing_batch(request: Request, inputs: Inputs) -> None:
     if not isinstance(mask, Condition) or request.layout is not None:
         return
     if _may_mean_batch(inputs) and _uses_batch(mask.node):
-        logger.warning("mask depends on batch, which is always 0 here. %s", _FIRST_AXIS_IS_HEADS)
+        logger.warning("the mask depends on batch, which is always 0 here. %s", _FIRST_AXIS_IS_HEADS)
 
 
 def _may_mean_batch(inputs: Inputs) -> bool:
@@ -240,9 +244,9 @@ def _check_broadcast(source: TokenSource, argument: str, inputs: Inputs) -> None
         check_plain_pairs(source, argument, inputs)
         remedy = broadcast_advice(source, argument, inputs)
         given_shape = source.layout.physical_shape(source.shape)
-        if given_shape != source.shape:
-            remedy = f"You passed the shape {given_shape}. {remedy}"
-        raise ArgumentError(argument, f"an array of shape {source.shape}", f"one that broadcasts to {pairs}", remedy)
+        found = f"an array of shape {given_shape}"
+        sentence = f"its shape {given_shape} does not broadcast to {pairs}, which is (batch, heads, queries, keys)"
+        raise ArgumentError(argument, found, f"one that broadcasts to {pairs}", remedy, sentence=sentence)
 
 
 def usable_pairs(source: TokenSource, argument: str, inputs: Inputs) -> TokenSource:
@@ -256,5 +260,5 @@ def usable_pairs(source: TokenSource, argument: str, inputs: Inputs) -> TokenSou
     holds_integers = isinstance(source, DecodedSource) and source.encoding.holds_integers
     if dtype.kind not in "biu" and not holds_integers:
         remedy = float_mask_advice(source)
-        raise ArgumentError(argument, f"{dtype} elements", "booleans, True where a key is seen", remedy)
+        raise ArgumentError(argument, f"{dtype} elements", "booleans that are True where a key is seen", remedy)
     return converted(source, np.dtype(bool), argument)

@@ -47,6 +47,7 @@ from .grids import (
 )
 from .parts import pairs_as_begun, takes_call_layout
 from .request import Pending, Request, earlier_job
+from .shapes import check_shapes
 
 # A reduction with these inputs takes a mask and a score.
 _SCORED = frozenset("qk")
@@ -88,7 +89,7 @@ def _layout_of_rank(spec: Input, array: Any) -> Layout:
     by_rank = {len(name): Layout(name) for name in spec.layouts}
     if len(shape) not in by_rank:
         ranks = " or ".join(f"{rank}-D" for rank in by_rank)
-        raise ArgumentError(spec.name, f"shape {shape}", f"{ranks} data", "Check the order of the arguments.")
+        raise ArgumentError(spec.name, f"shape {shape}", f"a {ranks} array", "Check the order of the arguments.")
     return by_rank[len(shape)]
 
 
@@ -196,7 +197,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     unpromoted = _open_sources(request, {**request.others, **matched}, stack)
     # Linear attention is the one without compiled kernels.
     max_dim = arguments.MAX_HEAD_DIM if Compiled.of(reduction).cpu_kernels else arguments.MAX_LINEAR_DIM
-    arguments.check_shapes(unpromoted, max_dim)
+    check_shapes(unpromoted, max_dim, request.batch_axes)
     inputs = arguments.promoted(unpromoted, reduction)
 
     # Resolve the score, which may need wider inputs.
@@ -320,7 +321,11 @@ def _result_positions(request: Request, matched: Mapping[str, Any]) -> dict[tupl
             if positions and isinstance(request.out, (str, os.PathLike)):
                 found = "labels in another order than the other inputs"
                 expected = f"the same order, which {output} will have in the file"
-                raise ArgumentError(name, found, expected, "Reorder it first, with reindex.")
+                sentence = (
+                    f"its labels are in another order than those of the other inputs, but {output} needs one order in"
+                    " the file"
+                )
+                raise ArgumentError(name, found, expected, "Reorder it first, with reindex.", sentence=sentence)
     return positions
 
 

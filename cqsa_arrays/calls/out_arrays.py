@@ -35,6 +35,7 @@ from ..storage.writing.targets import ArrayTarget, DiskTarget, disk_target, is_o
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy, scope_of, synchronize
 from ..system.units import counted
+from ..system.wording import joined_words, type_phrase
 from .arguments import FLOATS, resolve_dtype
 
 # Short sequences are copied to an array on disk in blocks of this size, because a block adds only a little to each of
@@ -81,26 +82,31 @@ def dtype_of(given: tuple[Any, ...], dtype: Any) -> np.dtype:
         if not isinstance(out, (np.ndarray, DiskTarget)) and not is_cupy(out):
             view = "cupy.from_dlpack(out)" if hasattr(out, "__dlpack__") else "cupy.asarray(out), made on its GPU"
             remedy = f"Pass {view}, which shares its memory."
-            raise ArgumentError("out", f"type {type(out).__name__} on a GPU", "a CuPy array there", remedy)
+            raise ArgumentError("out", f"{type_phrase(out)} on a GPU", "a CuPy array", remedy)
     out_dtype = given[0].dtype
     if dtype_name(out_dtype) not in FLOATS or not out_dtype.isnative:
-        raise ArgumentError("out", f"dtype {out_dtype}", f"one of {', '.join(FLOATS)}", "Pass a float array.")
+        raise ArgumentError("out", f"dtype {out_dtype}", f"one of {', '.join(FLOATS)}")
     if resolve_dtype(dtype, out_dtype) != out_dtype:
-        raise ArgumentError("dtype", repr(dtype), f"{out_dtype}, as out has", "Leave dtype out.")
+        sentence = f"it is {dtype!r}, but out has the dtype {out_dtype}"
+        raise ArgumentError("dtype", repr(dtype), f"{out_dtype}, as out has", "Leave dtype out.", sentence=sentence)
     return out_dtype
 
 
 def check_arrays(given: tuple[Any, ...], outputs: list[Output], inputs: Inputs) -> None:
     """Raise ArgumentError unless the arrays of ``out`` can take the ``outputs``."""
     if len(given) != len(outputs):
-        expected = f"one for each of {', '.join(output.name for output in outputs)}"
+        expected = f"{len(outputs)}, for {joined_words([output.name for output in outputs])}"
         raise ArgumentError("out", counted(len(given), "array"), expected, "Pass them as a tuple, or pass a path.")
     for out, output in zip(given, outputs, strict=True):
         _check_array(out, output, inputs)
     if len({out.device.id if is_cupy(out) else None for out in given}) > 1:
-        raise ArgumentError("out", "arrays on several devices", "arrays on one", "Allocate them in the same place.")
+        sentence = "its arrays are on different devices"
+        remedy = "Allocate them all on the same one."
+        raise ArgumentError("out", "arrays on several devices", "arrays on one", remedy, sentence=sentence)
     if any(_overlap(*pair) for pair in combinations(given, 2)):
-        raise ArgumentError("out", "arrays that share memory", "separate arrays", "Create one for each result.")
+        sentence = "its arrays share memory"
+        remedy = "Create a separate array for each result."
+        raise ArgumentError("out", "arrays that share memory", "separate arrays", remedy, sentence=sentence)
 
 
 def _overlap(first: Any, second: Any) -> bool:
@@ -126,15 +132,17 @@ def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
     if not is_target or isinstance(out, ArrayTarget):
         refuse_mask(array_of(out), "out")
     shape = output.physical_shape
-    axes = f"layout {output.layout}" if output.grid is None else "with the axes of the grid"
+    axes = f"in the layout {output.layout}" if output.grid is None else "with the axes of the grid"
     if not (out.fits(shape) if is_target else out.shape == shape):
         expected = f"{shape}, {axes}"
-        raise ArgumentError("out", f"shape {out.shape}", expected, "Pass an array of that shape.")
+        raise ArgumentError("out", f"shape {out.shape}", expected)
     if output.grid is not None and is_cupy(out) and not out.flags.c_contiguous:
-        raise ArgumentError("out", "a GPU array with gaps", "a contiguous one for a grid", "Pass cupy.empty(...).")
+        expected = "a contiguous one for a grid"
+        sentence = "the result for a grid needs a contiguous GPU array, but this one has gaps"
+        raise ArgumentError("out", "a GPU array with gaps", expected, "Create it with cupy.empty.", sentence=sentence)
     if out.dtype != output.dtype:
         expected = f"{output.dtype} for {output.name}"
-        raise ArgumentError("out", f"dtype {out.dtype}", expected, "Pass an array of that type.")
+        raise ArgumentError("out", f"dtype {out.dtype}", expected)
     if not is_target or isinstance(out, ArrayTarget):
         _check_memory(array_of(out), inputs)
     place = _place_of(out)
@@ -147,16 +155,20 @@ def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
 def _check_memory(out: Any, inputs: Inputs) -> None:
     """Check a NumPy or CuPy array, or a memory map."""
     if overlaps_itself(out):
-        raise ArgumentError("out", "an array whose elements overlap", "separate elements", "Pass np.empty(...).")
+        found = "an array whose elements overlap"
+        sentence = "some of its elements share the same memory"
+        raise ArgumentError("out", found, "separate elements", "Create it with np.empty.", sentence=sentence)
     if any(source.overlaps(out) for source in inputs.named.values()):
-        raise ArgumentError("out", "memory of an input", "an array of its own", "Inputs are never overwritten.")
+        sentence = "it shares memory with an input, and inputs are never overwritten"
+        remedy = "Pass a separate array."
+        raise ArgumentError("out", "memory of an input", "an array of its own", remedy, sentence=sentence)
     if isinstance(out, np.ndarray):
         if not out.flags.writeable:
-            raise ArgumentError("out", "a read-only array", "a writable one", "Pass an array that can be written to.")
+            raise ArgumentError("out", "a read-only array", "a writable one", sentence="the array is read-only")
     elif out.shape[-1] > 1 and out.strides[-1] != out.itemsize:
-        raise ArgumentError(
-            "out", "an array whose vectors are scattered", "contiguous vectors", "Pass cupy.empty(...)."
-        )
+        found = "an array whose vectors are scattered"
+        sentence = "its last axis is not contiguous"
+        raise ArgumentError("out", found, "contiguous vectors", "Create it with cupy.empty.", sentence=sentence)
 
 
 def _check_place(place: FileRegion, inputs: Inputs) -> None:
@@ -164,7 +176,8 @@ def _check_place(place: FileRegion, inputs: Inputs) -> None:
     for name, source in inputs.named.items():
         if any(map(place.overlaps, places_of_source(source))):
             found = f"{place.label}, which holds the input {name}"
-            raise ArgumentError("out", found, "an array of its own", "Inputs are never overwritten.")
+            sentence = f"{place.label} holds the input {name}, and inputs are never overwritten"
+            raise ArgumentError("out", found, "an array of its own", "Pass a separate array.", sentence=sentence)
 
 
 def must_wait_for_inputs(targets: Sequence[DiskTarget], inputs: Inputs) -> bool:

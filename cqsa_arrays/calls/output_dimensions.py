@@ -170,7 +170,7 @@ def _file_dimensions(axes: Mapping[str, Sequence[OutputAxis]], out: str) -> dict
         while name in axes or name in file_names.values():
             name = f"{name}_{axis.inputs[0] if axis.inputs else axis.length}"
         if not is_storable or axis.name in axes:
-            logger.warning("the output cannot have a dimension named %r, and calls it %r", axis.name, name)
+            logger.warning("the output cannot have a dimension named %r, so it is renamed to %r", axis.name, name)
         file_names[_identity(axis)] = name
     return {name: tuple(file_names[_identity(axis)] for axis in own) for name, own in axes.items()}
 

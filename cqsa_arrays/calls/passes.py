@@ -199,12 +199,12 @@ def _with_advice(error: BudgetError, request: Request, passes: list[Pass]) -> Bu
     is_too_small = [size is not None and parse_bytes(size, name) < error.needed_bytes for name, size in budgets.items()]
     if all(is_too_small) and not passes[0].gpus:
         both = Choice("memory", error.needed_bytes), " and ", Choice("host_memory", error.needed_bytes, rare=True)
-        error = error.with_advice(" Both budgets bound the CPU, so pass ", *both, ".")
+        error = error.with_advice(" Both budgets apply to the CPU, so pass ", *both, ".")
     if _fits_with_output_file(request):
         outputs = [output for checked in passes for output in checked.outputs]
         size = format_bytes(sum(output.size_bytes for output in outputs if output.name in request.reduction.returns))
         out = Choice("out", EXAMPLE_OUT)
-        error = error.with_advice(" Or pass ", out, f": then the result, {size}, is not in memory.")
+        error = error.with_advice(" Or pass ", out, f", so that the result ({size}) is not kept in memory.")
     return error
 
 
@@ -297,7 +297,8 @@ def _plan_beside_budget(request: Request, stack: ExitStack, *, on_gpu: BudgetErr
     refusal = on_host if host_needs_less else on_gpu
     uncounted = _plan_each(check_call(request.with_state(earlier_place="beside the budget"), stack))
     if uncounted.refusal is None:
-        logger.warning("the results of earlier passes stay on the GPU, outside the budget. To count them: %s", refusal)
+        text = "the results of earlier passes stay on the GPU, outside the budget, which is too small for them: %s"
+        logger.warning(text, refusal)
         return uncounted
     # If the host is too small even without them, a larger budget of the GPU would not help.
     if refusal.needed_bytes and on_host.needed_host_bytes and uncounted.refusal.needed_host_bytes:

@@ -153,7 +153,9 @@ def place(checked: Pass, placement: Placement) -> None:
         return
     if not isinstance(request.reduction, OnGpu):
         if device not in ("auto", "cpu"):
-            raise ArgumentError("device", arguments.shown(device), f"the CPU for {request.reduction}", "Leave it out.")
+            expected = f"the CPU for {request.reduction}"
+            sentence = f"{request.reduction} runs only on the CPU, not on {arguments.shown(device)}"
+            raise ArgumentError("device", arguments.shown(device), expected, "Leave it out.", sentence=sentence)
         device = "cpu"
     gpu_of_arrays = arguments.gpu_of_arrays(checked.inputs, _first_target(request))
     checked.gpus = devices.resolve_devices(device, gpu_of_arrays, planned=request.dry_run)

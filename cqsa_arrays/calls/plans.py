@@ -143,7 +143,8 @@ def _completed(plan: Plan, machine: Machine, options: Options, gpu: Gpu | None, 
         return plan
     if options.cpu_lanes >= lanes:
         found = f"{options.cpu_lanes} of {lanes} lanes"
-        raise ArgumentError("cpu_lanes", found, "fewer than there are lanes", "Ask for more lanes.")
+        sentence = f"it reserves {found} for CPUs, which leaves none for the GPU"
+        raise ArgumentError("cpu_lanes", found, "fewer than there are lanes", "Ask for more lanes.", sentence=sentence)
     return replace(plan, cpu_lanes=options.cpu_lanes, cpu_arithmetic=this_instruction_set())
 
 

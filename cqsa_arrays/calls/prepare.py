@@ -104,7 +104,7 @@ def _warn_of_swapped_axes(q: TokenSource) -> None:
     """Warn if the heads of ``q`` are probably its tokens. Such shapes are valid, so no check can refuse them."""
     _, heads, tokens, _ = q.shape
     if heads >= MANY_HEADS and heads > 8 * tokens:
-        text = "q is read as %d heads of %d tokens; if its axes are in another order, pass the layout, such as nhd"
+        text = "q is read as %d heads of %d tokens. If its axes are in another order, pass the layout, such as nhd"
         logger.warning(text, heads, tokens)
 
 
@@ -124,7 +124,9 @@ def problem_of(checked: Pass, *, saves_memory: bool = False) -> Problem:
     has_tokens = all(problem.rows.shape) and problem.key_tokens > 0
     if Scored.of(request.reduction).needs_pairs and has_tokens and not problem.pairs:
         remedy = "Check its offset: 0 aligns the first query with the first key."
-        raise ArgumentError("mask", f"{problem.definition}, which hides all keys", "one that shows some", remedy)
+        found = f"{problem.definition}, which hides all keys"
+        sentence = f"it hides all keys ({problem.definition})"
+        raise ArgumentError("mask", found, "one that shows some", remedy, sentence=sentence)
     if checked.gpus:
         return problem
     return with_cpu_kernel(request, problem)

@@ -108,6 +108,7 @@ class Request:
     inputs_are_matched: bool = False  # an earlier call has matched their dimensions, labels and units
     dry_run: bool = False  # only the plan is wanted
     falls_back: bool = True  # another kernel may take over from one that does not work on a GPU
+    batch_axes: tuple[int, ...] = ()  # those of the caller's arrays, if several were merged into one; for messages
     keeps_alive: object = None  # plans are cached, so their reductions refer to the caller's objects only weakly
     state: CallState = NO_STATE
 

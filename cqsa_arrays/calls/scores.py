@@ -47,11 +47,13 @@ def resolve_score(score: Any, scale: ArrayLike | None, softcap: float | None, in
         expected = "cqsa.gaussian(...), cqsa.laplacian(...) or a function"
         raise ArgumentError("score", shown(score), expected, score_advice(score))
     if scale is not None:
-        remedy = "Leave scale out: the bandwidth says how fast weights fall."
-        raise ArgumentError("scale", "a scale beside a score by distance", "one of them", remedy)
+        remedy = "Leave it out. The bandwidth sets how fast the weights fall."
+        sentence = "a score by distance takes no scale"
+        raise ArgumentError("scale", "a scale beside a score by distance", "one of them", remedy, sentence=sentence)
     if softcap is not None:
-        remedy = "Leave it out: no score is above 0."
-        raise ArgumentError("softcap", "a softcap beside a score by distance", "one of them", remedy)
+        remedy = "Leave it out. Such scores are never above 0."
+        sentence = "a score by distance takes no softcap"
+        raise ArgumentError("softcap", "a softcap beside a score by distance", "one of them", remedy, sentence=sentence)
     _check_bandwidths(score, inputs)
     return replace(score, units=()) if score.units else score  # so that a pickled plan needs no library of units
 
@@ -61,7 +63,9 @@ def _check_bandwidths(score: Distance, inputs: Inputs) -> None:
     head_dim = inputs.q.shape[3]
     if len(score.bandwidth) not in (1, head_dim):
         remedy = _bandwidth_advice(score, inputs)
-        raise ArgumentError("score", f"{len(score.bandwidth)} bandwidths", f"1 or {head_dim}", remedy)
+        found = f"{len(score.bandwidth)} bandwidths"
+        sentence = f"it has {len(score.bandwidth)} bandwidths, but the points have {counted(head_dim, 'coordinate')}"
+        raise ArgumentError("score", found, f"1 or {head_dim}", remedy, sentence=sentence)
     extreme = [width for width in score.bandwidth if not 1 / MAX_FLOAT32_BANDWIDTH <= width <= MAX_FLOAT32_BANDWIDTH]
     if extreme and inputs.q.dtype != np.float64:
         expected = f"one from 2^-40 to 2^40 for {inputs.q.dtype} points"
@@ -82,7 +86,7 @@ def _bandwidth_advice(score: Distance, inputs: Inputs) -> str:
     else:
         formula = f"-squared_distance / (2 * h[{token}] ** 2)"
     return (
-        f"{advice} For one of each {token}, make h = cqsa.table(bandwidths), and pass the score"
+        f"{advice} For one per {token}, make h = cqsa.table(bandwidths), and pass the score"
         f" lambda squared_distance, {token}: {formula}."
     )
 
@@ -94,7 +98,7 @@ def _has_axes(scale: Any) -> bool:
     check_open(scale, "scale")
     shape = getattr(scale, "shape", None)
     if shape == () and mask_of(scale) is not None and scale.mask:
-        raise ArgumentError("scale", "a masked number", "a value", _DEFAULT_SCALE)
+        raise ArgumentError("scale", "a masked number", "a number that is not masked", _DEFAULT_SCALE)
     if shape or is_on_gpu(scale):
         return True
     try:
@@ -108,10 +112,10 @@ def _score_of_scales(scales: Any, softcap: float | None, inputs: Inputs) -> Scor
     heads = inputs.q.shape[1]
     factors = as_floats(scales, "scale", MODERATE_SCORE)
     if factors.shape != (heads,):
-        expected = f"a number, or one for each of the {heads} heads"
+        expected = "a number" if heads == 1 else f"a number, or one for each of the {heads} heads"
         remedy = _DEFAULT_SCALE
         if factors.shape == (inputs.q.shape[3],):
-            remedy = "For a factor of each coordinate, pass q * scale, and a scale of 1."
+            remedy = "For one factor per coordinate, pass q * scale, and a scale of 1."
         raise ArgumentError("scale", f"an array of shape {factors.shape}", expected, remedy)
     node: Node = ("multiply", PRODUCT, ("table", "head", Table(factors)))
     if softcap is not None:
@@ -125,22 +129,29 @@ def _resolve_formula(
     """Return the formula of a ``function``. Raises ArgumentError if it has none, or its tables do not fit."""
     node = trace(function)
     if softcap is not None:
-        raise ArgumentError("softcap", "a softcap beside a formula", "one of them", "Write it into the formula.")
+        sentence = "it cannot be combined with a score function"
+        remedy = "Write the limit into that function."
+        raise ArgumentError("softcap", "a softcap beside a formula", "one of them", remedy, sentence=sentence)
     variables = variables_of(node)
     if SQUARE in variables:
         if PRODUCT in variables:
-            raise ArgumentError("score", f"a formula of {PRODUCT} and {SQUARE}", "one of them", "Leave one out.")
+            sentence = f"a score function may use {PRODUCT} or {SQUARE}, but not both"
+            raise ArgumentError("score", f"a formula of {PRODUCT} and {SQUARE}", "one of them", sentence=sentence)
         if scale is not None:
-            raise ArgumentError("scale", f"a scale for {SQUARE}", "none", "Write it into the formula.")
+            sentence = f"it does not apply to a function of {SQUARE}"
+            remedy = "Write the factor into that function."
+            raise ArgumentError("scale", f"a scale for {SQUARE}", "none", remedy, sentence=sentence)
     check_tables(node, inputs.lengths, "score")
     tables = {table for _, _, table in nodes_of(node, "table")}  # one that has several indices is stored once
     entries = sum(map(len, tables))
     if entries > MAX_ENTRIES:
         found = f"{entries} numbers in {counted(len(tables), 'table')}"
         remedy = (
-            "Pass a term of the key alone as a bias, which may be any array. Put the places of tokens into q and k."
+            "Pass a term that depends only on the key as the bias, which may have any size. Pass the coordinates of"
+            " tokens in q and k."
         )
-        raise ArgumentError("score", found, f"at most {MAX_ENTRIES} numbers in all", remedy)
+        sentence = f"its tables hold {entries} numbers in all, but the limit is {MAX_ENTRIES}"
+        raise ArgumentError("score", found, f"at most {MAX_ENTRIES} numbers in all", remedy, sentence=sentence)
     if SQUARE in variables:
         return Distance(formula=node)
     return DotProduct(resolve_scale(scale, inputs.q.shape[3], compute_dtype(inputs.q.dtype)), formula=node)
@@ -175,7 +186,7 @@ def resolve_scale(scale: ArrayLike | None, head_dim: int, compute: str) -> float
         raise ArgumentError("scale", shown(scale), "a finite number", remedy)
     largest = _MAX_FLOATS[compute] / MODERATE_SCORE / math.log2(math.e)  # kernels take powers of 2
     if abs(factor) > largest:
-        expected = f"a finite number of at most {largest:.2g} in size: larger ones make scores infinite in {compute}"
+        expected = f"a magnitude of at most {largest:.2g}, because larger scales make scores infinite in {compute}"
         raise ArgumentError("scale", shown(scale), expected, _DEFAULT_SCALE)
     return factor
 
@@ -184,5 +195,7 @@ def checked_bias(bias: DistanceBias | None, heads: int) -> DistanceBias | None:
     """Return ``bias``. Raises ArgumentError if it is a bias for another number of heads."""
     if bias is not None and bias.heads not in (1, heads):
         remedy = "Pass one for each head of q, or one for all."
-        raise ArgumentError("bias", f"a bias for {bias.heads} heads", f"one for {heads} heads", remedy)
+        found = f"a bias for {bias.heads} heads"
+        sentence = f"it is for {bias.heads} heads, but q has {heads}"
+        raise ArgumentError("bias", found, f"one for {heads} heads", remedy, sentence=sentence)
     return bias

@@ -129,7 +129,7 @@ def _value_dim(checked: Pass) -> int:
 def _allowed_pass(job: Job) -> FirstPass:
     """Return the first pass if it is allowed and may pay, by shapes and parameters. Raises NoSkipping."""
     if not job.request.options.skip:
-        raise NoSkipping("the options ask for that")
+        raise NoSkipping("skipping is turned off")
     first = _first_pass(job)
     first.check_shapes()
     return first
@@ -281,7 +281,9 @@ def _as_recorded(job: Job, record: JobRecord) -> Job:
     except NoSkipping:
         return job
     if isinstance(stored, dict) and stored.get("method") == SORTED and not first.may_sort:
-        raise ArgumentError("device", job.plan.device, "the CPU, where this job has sorted its points", USE_THE_CPU)
+        expected = "the CPU, where this job has sorted its points"
+        sentence = f"this job has sorted its points on the CPU, so it cannot continue on {job.plan.device}"
+        raise ArgumentError("device", job.plan.device, expected, USE_THE_CPU, sentence=sentence)
     if job.request.options.progress and job.attention.bias is None:
         logger.info("restoring the order of the points and the list of near keys")
     wait_for_inputs(job)

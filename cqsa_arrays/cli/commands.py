@@ -323,10 +323,13 @@ def verify(arguments: Namespace) -> Verdict:
 
 def compare(arguments: Namespace) -> Verdict:
     """Print the report on two outputs or datasets, or on an output and its recomputation on another device."""
-    if (arguments.reference is None) == (arguments.device is None):
-        found = "both a reference and --against" if arguments.device else "none"
-        remedy = "Pass the output or dataset with the expected values, or a device that computes them again."
-        raise ArgumentError("reference", found, "a dataset, or --against cpu", remedy)
+    expected = "a dataset, or --against cpu"
+    if arguments.reference is not None and arguments.device is not None:
+        sentence = "pass either a reference or --against, but not both"
+        raise ArgumentError("reference", "both a reference and --against", expected, sentence=sentence)
+    if arguments.reference is None and arguments.device is None:
+        remedy = "Name a second output or array, or pass --against cpu to compute some rows again."
+        raise ArgumentError("reference", "none", expected, remedy, sentence="there is nothing to compare with")
     shared = {"seed": arguments.seed, "locking": arguments.locking}
     if arguments.device is not None:
         if arguments.tolerance is not None:  # not an error, because releases have accepted both options together
@@ -371,7 +374,9 @@ def convert(arguments: Namespace) -> None:
     has_file = arguments.source is not None
     if has_file == any(getattr(arguments, name) is not None for name in "qkv"):
         found = "both a file and arrays" if has_file else "nothing to copy"
-        raise ArgumentError("source", found, "a file, or arrays", "Name the arrays with --q, --k and --v.")
+        sentence = "pass either a file or single arrays, but not both" if has_file else "there is nothing to copy"
+        remedy = "" if has_file else "Name a file, or name arrays with --q, --k and --v."
+        raise ArgumentError("source", found, "a file, or arrays", remedy, sentence=sentence)
     images = image_files(arguments.source, arguments.out) if has_file else None
     if images is not None:
         check_series_option(images, arguments.series)
@@ -406,7 +411,8 @@ def _copy_dtype(arguments: Namespace) -> np.dtype | Literal["same"] | None:
 def _convert_image(images: ImageFiles, arguments: Namespace) -> None:
     """Copy an image to a new file, and print what it holds and the name by which to use it."""
     if arguments.layout is not None:
-        raise ArgumentError("layout", repr(arguments.layout), "none for an image", "Leave it out.")
+        sentence = "it does not apply to an image"
+        raise ArgumentError("layout", repr(arguments.layout), "none for an image", "Leave it out.", sentence=sentence)
     out = arguments.out
     dtype = _copy_dtype(arguments)
     new_dtype = None if isinstance(dtype, str) else dtype
@@ -435,7 +441,9 @@ def _to_convert(arguments: Namespace) -> dict[str, DiskArray]:
         described = describe(arguments.source, locking=arguments.locking, follow_links=arguments.follow_links)
         present = listed_names([row.name for row in described.datasets])
         found = f"{arguments.source} without /q, /k and /v"
-        raise ArgumentError("source", found, "a file that has them", f"Name one of its arrays: {present}.")
+        sentence = f"{arguments.source} has none of /q, /k and /v"
+        remedy = f"Name one of its arrays: {present}."
+        raise ArgumentError("source", found, "a file that has them", remedy, sentence=sentence)
     _warn_of_uncopied(arrays)
     return arrays
 

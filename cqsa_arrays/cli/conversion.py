@@ -78,7 +78,8 @@ def source_to_copy(array: DiskArray) -> TokenSource:
     if array.layout != NO_LAYOUT:
         return array.source()
     if 0 in array.shape:
-        raise ArgumentError("source", f"shape {array.shape}", "a grid without an empty axis", "Write data to it.")
+        sentence = f"the array is empty (shape {array.shape})"
+        raise ArgumentError("source", f"shape {array.shape}", "a grid without an empty axis", sentence=sentence)
     return Patches(array, PatchGeometry.of_cells(array.shape, array.ndim)).source()
 
 
@@ -101,11 +102,15 @@ def convert(
     out = checked_copy_path(out, inputs, overwrite=overwrite)
     if out.lower().endswith(".npy") and len(sources) > 1:
         remedy = "Name an HDF5 or safetensors file, or convert one array at a time."
-        raise ArgumentError("out", f"{out} for {len(sources)} arrays", "a file that can hold them", remedy)
+        found = f"{out} for {len(sources)} arrays"
+        sentence = f"{out} can hold only one array, but there are {len(sources)}"
+        raise ArgumentError("out", found, "a file that can hold them", remedy, sentence=sentence)
     for name, source in sources.items():
         if 0 in source.shape and not names_other_format(out):  # HDF5 gives an empty dataset no offset
             found = f"an array of shape {tuple(source.layout.order(source.shape))}"
-            raise ArgumentError(name, found, "at least one element in an HDF5 copy", "Name a .npy or safetensors file.")
+            expected = "at least one element in an HDF5 copy"
+            sentence = f"{found} is empty, so it cannot be copied to an HDF5 file"
+            raise ArgumentError(name, found, expected, "Name a .npy or safetensors file.", sentence=sentence)
     dtypes = _copy_dtypes(sources, dtype)
     outputs = [_output_for(name, source, dtypes[name], (units or {}).get(name)) for name, source in sources.items()]
     for output in outputs:
@@ -149,7 +154,9 @@ def checked_copy_path(out: str, inputs: Sequence[str], *, overwrite: bool) -> st
     out = target_of(out)
     if zarr_output.is_zarr_name(out):
         found = f"{out}, which has the extension of Zarr files"
-        raise ArgumentError("out", found, "a format with contiguous arrays", "Name an HDF5, .npy or safetensors file.")
+        sentence = f"{out} has the extension of a Zarr store, but a copy must be a file with contiguous arrays"
+        remedy = "Name an HDF5, .npy or safetensors file."
+        raise ArgumentError("out", found, "a format with contiguous arrays", remedy, sentence=sentence)
     check_target(out, inputs, overwrite=overwrite)
     warn_of_image_name(out)
     return out

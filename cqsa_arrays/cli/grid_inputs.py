@@ -34,7 +34,9 @@ def has_grid(arguments: Namespace) -> bool:
         return True
     for name in ("axes", "edges", "fill"):
         if given.get(name) is not None:
-            raise ArgumentError(name, "no grid", "--patch or --grid-window beside it", "Pass one of them.")
+            sentence = "it applies only to a grid"
+            remedy = "Pass --patch or --grid-window, too."
+            raise ArgumentError(name, "no grid", "--patch or --grid-window beside it", remedy, sentence=sentence)
     return False
 
 
@@ -42,7 +44,8 @@ def grid_inputs(arguments: Namespace, options: Options) -> GridInputs:
     """Open the inputs of a command that ``has_grid``. The input file names one array, which is q, k and v."""
     if arguments.layout is not None:
         remedy = "Leave it out. --grid-axes chooses the axes of the grid."
-        raise ArgumentError("layout", repr(arguments.layout), "none for a grid", remedy)
+        sentence = "it does not apply to a grid"
+        raise ArgumentError("layout", repr(arguments.layout), "none for a grid", remedy, sentence=sentence)
     opened: dict[str, DiskArray] = {}
 
     def open_array(reference: str, name: str) -> DiskArray:
@@ -85,8 +88,9 @@ def _check_grids(inputs: Mapping[str, Patches | None], key_grid: Shape, *, has_w
         if name == "q" and not has_window and len(patches.grid) == len(key_grid):
             continue
         expected = f"the grid of the keys, {shape_text(key_grid)}"
-        remedy = "Name an array with an element for each of these cells."
-        raise ArgumentError(name, f"a grid of {shape_text(patches.grid)}", expected, remedy)
+        remedy = "Name an array with an element for each cell of the keys."
+        sentence = f"it has the grid {shape_text(patches.grid)}, but the keys have the grid {shape_text(key_grid)}"
+        raise ArgumentError(name, f"a grid of {shape_text(patches.grid)}", expected, remedy, sentence=sentence)
 
 
 def _for_each_axis(values: list[Any], argument: str, rank: int) -> list[Any]:
@@ -94,7 +98,7 @@ def _for_each_axis(values: list[Any], argument: str, rank: int) -> list[Any]:
     if len(values) == 1:
         return values * rank
     if len(values) != rank:
-        expected = "one" if rank == 1 else f"one, or one for each of the {rank} axes of the grid"
+        expected = "one value" if rank == 1 else f"one value, or one for each of the {rank} axes of the grid"
         remedy = "All axes belong to the grid, unless --grid-axes names some."
         raise ArgumentError(argument, f"{len(values)} values", expected, remedy)
     return values
@@ -108,5 +112,7 @@ def _edges(keys: Patches, wrapped_axes: list[int | str]) -> list[str]:
         wrapped.update(grids.axis_numbers(keys.array, keys.array.ndim, given, "edges"))
     for axis in wrapped - set(axes):
         remedy = "Leave it out, or add it to --grid-axes."
-        raise ArgumentError("edges", f"the axis {axis}", f"one of the axes of the grid, {axes}", remedy)
+        expected = f"one of the axes of the grid, {axes}"
+        sentence = f"the axis {axis} is not one of the axes of the grid, {axes}"
+        raise ArgumentError("edges", f"the axis {axis}", expected, remedy, sentence=sentence)
     return ["wrap" if axis in wrapped else "clip" for axis in axes]

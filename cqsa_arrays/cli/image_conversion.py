@@ -57,7 +57,7 @@ def image_files(source: str, out: str) -> ImageFiles | None:
 def check_series_option(files: ImageFiles | None, series: SeriesChoice) -> None:
     """Raise ArgumentError if a series is chosen, but the source is not a TIFF file."""
     if series is not None and (files is None or format_to_read(files.paths[0]) != TIFF):
-        raise ArgumentError("series", str(series), "none, because only TIFF files have series", "Leave it out.")
+        raise ArgumentError("series", str(series), "none", "Leave it out.", sentence="only TIFF files have series")
 
 
 def convert_image(

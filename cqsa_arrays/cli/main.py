@@ -16,7 +16,7 @@ import time
 from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
 
-from ..system.errors import START_OVER, CqsaError, JobBusyError, JobStopped, StopReason, one_line
+from ..system.errors import OR_START_OVER, START_OVER, CqsaError, JobBusyError, JobStopped, StopReason, one_line
 from ..system.gpu_scope import stay_on_next_gpu
 from ..system.platforms import host
 from . import process
@@ -85,7 +85,7 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
         return _exit_code_of(error)
     except CqsaError as error:
         message = message_for(error, parser, arguments)
-        cannot_continue = error.phrase.contains(START_OVER)
+        cannot_continue = error.phrase.contains(START_OVER) or error.phrase.contains(OR_START_OVER)
         hint = "" if cannot_continue else _resume_hint(arguments)
         _print_error(arguments, message.removesuffix(".") + hint if hint else message)
         return ERROR
@@ -128,7 +128,7 @@ def _resume_hint(arguments: argparse.Namespace) -> str:
             from ..durable.records.call_record import is_unfinished  # slow to import, as the commands are
 
             if is_unfinished(os.path.realpath(arguments.out)):
-                return f"; committed work is kept, continue with: cqsa resume {one_line(host.quote(arguments.out))}"
+                return f"; committed work is kept, so continue with: cqsa resume {one_line(host.quote(arguments.out))}"
     return ""
 
 

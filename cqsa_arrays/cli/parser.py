@@ -22,7 +22,7 @@ logger = logging.getLogger("cqsa_arrays")
 
 _VERSION = f"cqsa_arrays {__version__}"
 _MIN_WIDTH = 20
-_QUOTE_PATTERNS = "If the shell has expanded a pattern, put that in quotes"
+_QUOTE_PATTERNS = "If the shell has expanded a pattern, put the pattern in quotes"
 
 
 def build_parser() -> Parser:
@@ -118,8 +118,9 @@ def check_not_empty(parser: Parser, arguments: Namespace) -> None:
     """Raise ArgumentError if a value is empty, as when a shell variable is not set."""
     for action in parser.commands[arguments.command].actions:
         if getattr(arguments, action.dest, None) == "":
-            remedy = "Check the shell variable that it comes from."
-            raise ArgumentError(action.dest, "''", f"{action.metavar}, not an empty value", remedy)
+            remedy = "If it comes from a shell variable, check that the variable is set."
+            sentence = "the value is empty"
+            raise ArgumentError(action.dest, "''", f"{action.metavar}, not an empty value", remedy, sentence=sentence)
 
 
 def check_input_is_read(arguments: Namespace, argv: Sequence[str] | None) -> None:
@@ -140,7 +141,8 @@ def check_input_is_read(arguments: Namespace, argv: Sequence[str] | None) -> Non
     is_like_option = before != out and before in vars(arguments).values() and _extension(before) == _extension(unused)
     if is_like_option and not (out and is_unfinished(os.path.realpath(out))):
         found = f"{unused} after {before}, although options name all arrays"
-        raise ArgumentError("input", found, "one name for each option", f"{_QUOTE_PATTERNS}.")
+        sentence = f"{unused} follows {before}, but would not be read, because options name all arrays"
+        raise ArgumentError("input", found, "one name for each option", f"{_QUOTE_PATTERNS}.", sentence=sentence)
     logger.warning("%s is not read, because options name all arrays. %s", unused, _QUOTE_PATTERNS)
 
 

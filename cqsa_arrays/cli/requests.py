@@ -75,7 +75,8 @@ def _lanes(arguments: Namespace) -> int:
     if arguments.workers is None:
         return 1
     max_workers = MAX_LANES // LANES_OF_WORKER
-    return LANES_OF_WORKER * checked_integer(arguments.workers, "workers", 1, "Leave it out for one.", max_workers)
+    workers = checked_integer(arguments.workers, "workers", 1, "Leave it out for a single worker.", max_workers)
+    return LANES_OF_WORKER * workers
 
 
 def _mask(arguments: Namespace, others: list[object], *, causal: bool) -> Mask | None:
@@ -94,7 +95,8 @@ def _mask(arguments: Namespace, others: list[object], *, causal: bool) -> Mask |
     if arguments.query_ids is not None:
         parts.append(masks.segments(arguments.query_ids, arguments.key_ids))
     elif arguments.key_ids is not None:
-        raise ArgumentError("key_ids", "no --segments", "the segments of the queries, too", "Pass --segments.")
+        sentence = "it needs --segments, which gives the ids of the queries"
+        raise ArgumentError("key_ids", "no --segments", "the segments of the queries, too", sentence=sentence)
     parts += map(as_mask, others)
     return reduce(and_, parts) if parts else None
 
@@ -102,7 +104,8 @@ def _mask(arguments: Namespace, others: list[object], *, causal: bool) -> Mask |
 def _score(arguments: Namespace) -> Distance | None:
     """Return the score by distance; None without any."""
     if arguments.gaussian is not None and arguments.laplacian is not None:
-        raise ArgumentError("gaussian", "both --gaussian and --laplacian", "one of them", "Leave one out.")
+        sentence = "it cannot be combined with --laplacian"
+        raise ArgumentError("gaussian", "both --gaussian and --laplacian", "one of them", sentence=sentence)
     if arguments.gaussian is not None:
         return distances.gaussian(arguments.gaussian)
     return None if arguments.laplacian is None else distances.laplacian(arguments.laplacian)

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from ..system.errors import ArgumentError, CqsaError, one_line
 from ..system.platforms import host
-from ..system.wording import Call, Choice, Named
+from ..system.wording import Call, Choice, Named, joined_words
 from .input_options import flag_of
 from .suggesting import Parser, nearest
 
@@ -17,7 +17,7 @@ def message_for(error: CqsaError, parser: Parser, arguments: Namespace) -> str:
     """Return the message of ``error`` on one line, with the options of the command, and a suggestion for a typo."""
     if isinstance(error, ArgumentError) and error.argument == "bandwidth":  # two options give this argument
         option = "gaussian" if getattr(arguments, "gaussian", None) is not None else "laplacian"
-        error = ArgumentError(option, error.found, error.expected, error.remedy)
+        error = error.renamed(option)
     if isinstance(error, ArgumentError) and _comes_from_single_array(error.argument, arguments):
         error = _single_array_error(arguments)
     message = one_line(error.phrase.spelled(spelling_of(parser, arguments.command)))
@@ -50,7 +50,8 @@ def _single_array_error(arguments: Namespace) -> ArgumentError:
     options = " ".join(f"{flag_of(name)} {array if name in ('q', 'k', 'v') else 'FILE'}" for name in missing)
     expected = f"a file with {', '.join(f'/{name}' for name in missing)}"
     remedy = f"Name each input by its option instead, such as {options}"
-    return ArgumentError("input", f"{arguments.input}, which is a single array", expected, remedy)
+    sentence = f"{arguments.input} holds a single array, but the command needs {joined_words(missing)}"
+    return ArgumentError("input", f"{arguments.input}, which is a single array", expected, remedy, sentence=sentence)
 
 
 def spelling_of(parser: Parser, command: str) -> Callable[[Named], str]:

@@ -23,7 +23,9 @@ def spec_to_make(arguments: Namespace) -> InputSpec:
 def declared_inputs(arguments: Namespace) -> dict[str, DeclaredArray]:
     """Return q, k and v of the file that ``cqsa make`` would write with the same options. Raises ArgumentError."""
     if has_grid(arguments):
-        raise ArgumentError("tokens", "options for a grid", "none with --tokens", "Plan for the file of the grid.")
+        sentence = "it cannot be combined with the options for a grid"
+        remedy = "Name the file that holds the grid instead."
+        raise ArgumentError("tokens", "options for a grid", "none with --tokens", remedy, sentence=sentence)
     spec = _spec(arguments, [*SHAPE_NAMES, "dtype", "layout"])  # --scale has another meaning in "cqsa make"
     return {array.name: DeclaredArray(DECLARED_FILE, array) for array in spec.arrays}
 

@@ -43,7 +43,7 @@ class Kind(NamedTuple):
         try:
             return self.parse(text)
         except (ValueError, KeyError, OverflowError) as error:
-            raise argparse.ArgumentTypeError(f"{text!r}: expected {self.expected}") from error
+            raise argparse.ArgumentTypeError(f"found {text!r}; expected {self.expected}") from error
 
 
 def _count_or_all(text: str) -> int | None:

@@ -119,4 +119,4 @@ class CoverBase:
 
     def _check_index(self, index: int) -> None:
         if not 0 <= index < self.task_count:
-            raise IndexError(f"task {index} of a cover with {self.task_count} tasks")
+            raise IndexError(f"there is no task {index} in a cover with {self.task_count} tasks")

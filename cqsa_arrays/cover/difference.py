@@ -34,7 +34,7 @@ def perfect_order(c: int) -> int | None:
     (0, 7, None, None)
     """
     if c < 1:
-        raise ArgumentError("c", c, "a number of chunks of at least 1", "Cut the tokens into one chunk or more.")
+        raise ArgumentError("c", c, "at least 1 chunk")
     q = (isqrt(4 * c - 3) - 1) // 2
     return q if q * q + q + 1 == c and (q < 2 or prime_power(q)) else None
 

@@ -91,7 +91,8 @@ def run_demo(
         raise ArgumentError("directory", str(directory), "an existing directory", "Create it, or use '.'.")
     clean = recording.load_recording()
     if samples is not None and not WINDOW <= samples <= len(clean):
-        raise ArgumentError("samples", samples, f"{WINDOW} to {len(clean)}", "Leave it out for all of them.")
+        expected = f"a number from {WINDOW} to {len(clean)}"
+        raise ArgumentError("samples", samples, expected, "Leave it out for all of them.")
     clean = clean[:samples]
     noisy = recording.add_noise(clean, NOISE_DB, seed)
     workspace = nullcontext(directory) if keep else tempfile.TemporaryDirectory(prefix="cqsa_demo_", dir=directory)
@@ -171,5 +172,5 @@ def _plot(path: Path, signals: Signals, signal: SignalReport, memory: MemoryRepo
     except PlotError as error:
         return None, str(error)
     except OSError as error:  # the results are still reported
-        return None, f"no plot: {path}: {error.strerror}"
+        return None, f"no plot, because {path} cannot be written: {error.strerror}"
     return str(path), None

@@ -15,6 +15,7 @@ from ..calls.options import Options
 from ..calls.request import Request
 from ..calls.resumable.control import returned
 from ..system.errors import ArgumentError
+from ..system.wording import type_phrase
 from .cluster import attend_on, default_lanes
 from .copies import Copies, is_lazy
 from .forecast import Forecast, forecast
@@ -170,8 +171,9 @@ def run(
         name = getattr(operation, "__name__", type(operation).__name__)
         raise ArgumentError("operation", name, "a function such as cqsa.top_k", "Pass it without calling it.")
     if "out" not in signature(operation).parameters:
-        remedy = "On a cluster, attention and log_sum_exp give the same information."
-        raise ArgumentError("operation", operation.__name__, "a function that writes a file", remedy)
+        remedy = "Use attention and log_sum_exp, which give the same information."
+        sentence = f"{operation.__name__} writes no file, so it cannot run on a cluster"
+        raise ArgumentError("operation", operation.__name__, "a function that writes a file", remedy, sentence=sentence)
     request = operation.request(*arguments, out=out, memory=memory, **keywords)
     return _run(client, request, lanes, retries, resources)
 
@@ -191,7 +193,7 @@ def _run(client: Any, request: Request, lanes: int | None, retries: int, resourc
 
     if not hasattr(client, "submit") or not hasattr(client, "ncores"):
         expected = "a distributed.Client, or the module ray"
-        raise ArgumentError("client", f"type {type(client).__name__}", expected, "Connect to a cluster first.")
+        raise ArgumentError("client", type_phrase(client), expected, "Connect to a cluster first.")
     from .dask import lazy_result, run_on_dask
 
     # Dask arrays are first copied to files. The cluster computes these copies.

@@ -110,7 +110,9 @@ def unsendable(error: Exception) -> ArgumentError:
     """Return the error for arguments that the cluster cannot pickle."""
     found = f"one that cannot be pickled ({error!s:.100})"
     expected = "arguments that can be sent to workers"
-    return ArgumentError("arguments", found, expected, "Let functions refer to no open file, lock or connection.")
+    sentence = f"one of them cannot be pickled, so it cannot be sent to the workers ({error!s:.100})"
+    remedy = "Functions must not refer to open files, locks or connections."
+    return ArgumentError("arguments", found, expected, remedy, sentence=sentence)
 
 
 def default_lanes(out: str | os.PathLike[str], options: Options) -> int:
@@ -125,7 +127,9 @@ def _for_workers(request: Request, copies: Copies) -> Request:
     for name in ("max_time", "trace", "cpu_lanes"):
         given = getattr(options, name)
         if given:
-            raise ArgumentError(name, given, "nothing, on a cluster", "Leave it out. To stop, interrupt the call.")
+            sentence = "this option does not apply on a cluster"
+            remedy = "Leave it out. To stop, interrupt the call."
+            raise ArgumentError(name, given, "nothing, on a cluster", remedy, sentence=sentence)
     check_target(request.out, (), overwrite=True, of_job=True)
     scratch = None if options.scratch is None else os.path.abspath(options.scratch)
     request = replace(request, options=replace(options, scratch=scratch, progress=False))

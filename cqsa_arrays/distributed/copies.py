@@ -27,6 +27,7 @@ from ..storage.zarr.store import metadata_file
 from ..system.disks import require_free_space
 from ..system.errors import ArgumentError, as_storage_error
 from ..system.platforms import host
+from ..system.wording import type_phrase
 
 # The name of the values of an xarray.DataArray, in a group with their labels.
 VALUES = "cqsa_values"
@@ -59,7 +60,9 @@ class Copies:
             return None
         if not (find_spec("dask") and find_spec("zarr")):
             remedy = "Pass the name of its file, or install them: pip install dask zarr."
-            raise ArgumentError(argument, type(array).__name__, "the packages dask and zarr, which copy it", remedy)
+            expected = "the packages dask and zarr, which copy it"
+            sentence = "copying it for the workers needs the packages dask and zarr"
+            raise ArgumentError(argument, type_phrase(array), expected, remedy, sentence=sentence)
         from dask.base import tokenize
 
         _check_copyable(array, argument)

@@ -124,7 +124,7 @@ def forecast(plan: Plan, workers: int, *, disk_rate: float | str = Rates().disk_
     True
     """
     if workers < 1:
-        raise ArgumentError("workers", workers, "at least 1", "One worker computes all lanes in turn.")
+        raise ArgumentError("workers", workers, "at least 1")
     if isinstance(disk_rate, str):
         disk_rate = parse_bytes(disk_rate, "disk_rate")
     problem = plan.problem

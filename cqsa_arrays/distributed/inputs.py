@@ -21,6 +21,7 @@ from ..storage.libraries.host import base_memmap
 from ..storage.metadata.conventions import library_of
 from ..storage.opening.adapters import check_open, is_dataset
 from ..system.errors import ArgumentError, CqsaError
+from ..system.wording import type_phrase
 from .copies import Copies
 
 
@@ -47,7 +48,7 @@ def in_files(request: Request, copies: Copies) -> Request:
         if not isinstance(cells_of(array), DiskArray):
             if spec.made_by is not None:  # only attention_backward takes these from the caller
                 raise not_in_a_file("forward", "statistics in memory", "Pass the file that attention has written.")
-            raise not_in_a_file(spec.name, type(cells_of(array)).__name__)
+            raise not_in_a_file(spec.name, type_phrase(cells_of(array)))
         inputs[spec.name] = array
     mask = with_arrays(request.mask, lambda array: open_array(array, "mask"))
     return replace(request.with_arrays(inputs), mask=mask, bias=open_array(request.bias, "bias"))
@@ -55,7 +56,8 @@ def in_files(request: Request, copies: Copies) -> Request:
 
 def not_in_a_file(argument: str, found: str, remedy: str = "Write it to a file that all workers see.") -> ArgumentError:
     """Return the error for an input that only the caller's process can read."""
-    return ArgumentError(argument, found, "an array in a file", remedy)
+    sentence = f"workers can only read arrays in files, but this is {found}"
+    return ArgumentError(argument, found, "an array in a file", remedy, sentence=sentence)
 
 
 def _place_of_open(array: Any, argument: str) -> str | None:
@@ -96,7 +98,7 @@ def _place_of_dataset(array: Any, argument: str) -> str | None:
         return None
     place = place_of(stored.path, stored.name)
     if array.file.mode != "r":  # HDF5 locks the file, and holds back what was written
-        raise not_in_a_file(argument, "a file that is open for writing", f"Close it, and pass {place!r}.")
+        raise not_in_a_file(argument, "a dataset whose file is open for writing", f"Close it, and pass {place!r}.")
     return place
 
 

@@ -19,6 +19,7 @@ from ..system.codefiles import write_atomically
 from ..system.errors import ArgumentError, StorageError, as_storage_error, one_line
 from ..system.limits import processors
 from ..system.units import counted, format_seconds, parse_bytes
+from ..system.wording import Choice, Phrase
 from .cluster import process_bytes
 
 logger = logging.getLogger("cqsa_arrays")
@@ -109,20 +110,24 @@ def task_array(
     stored, input_records, _ = stored_request(path)
     if any(record.dataset is None for record in input_records.values()):
         remedy = "Save its arrays to files that all nodes see, and begin the job with these."
-        raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)
+        sentence = f"the job of {out} was begun with arrays in memory, which other nodes cannot read"
+        raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy, sentence=sentence)
     if "fingerprint" in stored.get("reduction", {}):  # only ``map_rows`` stores one, in place of the caller's function
         remedy = "Let each task run the script that calls map_rows: they share the job."
-        raise ArgumentError("out", f"a job of map_rows, {out}", "a job that needs no function", remedy)
+        expected = "a job that needs no function"
+        sentence = f"the job of {out} needs the function that was given to map_rows, which is not stored"
+        raise ArgumentError("out", f"a job of map_rows, {out}", expected, remedy, sentence=sentence)
     options = stored["options"]
     gpu = stored["device"] != "cpu"
     # SLURM reserves RAM. On a GPU, ``memory`` is the budget of the device, and ``host_memory`` that of the RAM.
     argument = "host_memory" if gpu else "memory"
     budget = options["host_memory"] if gpu else stored["memory"]
     if budget is None:
-        remedy = "Begin the job with a budget, which SLURM then reserves."
-        raise ArgumentError(argument, "a job without one", "the memory of each task", remedy)
+        advice = Phrase.of("Begin the job with one, such as ", Choice(argument, "4GiB", rare=gpu), ".")
+        sentence = "the job has no such budget, so SLURM would not know how much memory to reserve"
+        raise ArgumentError(argument, "a job without one", "the memory of each task", advice, sentence=sentence)
     if tasks < 1:
-        raise ArgumentError("tasks", tasks, "at least 1", "A few times less than the lanes of the job are good.")
+        raise ArgumentError("tasks", tasks, "at least 1", "The job should have several lanes for each task.")
     lanes = _max_lanes_left(path)
     if time_s is not None and time_s < MIN_TIME_S:
         remedy = "Tasks commit some minutes before it. A bare number is seconds: for minutes, append min."
@@ -150,7 +155,9 @@ def submit_script(script: str) -> str:
     Raises ArgumentError if there is no SLURM, StorageError if it refuses the script.
     """
     if shutil.which("sbatch") is None:
-        raise ArgumentError("go", "no command sbatch", "SLURM on this machine", "Submit the script on a login node.")
+        sentence = "the command sbatch is not installed on this machine"
+        remedy = "Submit the script on a login node."
+        raise ArgumentError("go", "no command sbatch", "SLURM on this machine", remedy, sentence=sentence)
     done = subprocess.run(["sbatch", script], capture_output=True, encoding="utf-8", errors="replace", check=False)
     if done.returncode:
         raise StorageError(f"{script}: {one_line(done.stderr)}")

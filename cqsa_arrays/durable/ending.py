@@ -66,7 +66,7 @@ def require_active(folder: JobFolder, job: JobRecord, output: OutputFile, *, wai
             raise StorageError(f"{folder.out}: the job was dropped by another process.")
         if not (waits and output.file.is_linked and wait.goes_on()):
             raise StorageError(
-                f"{folder.path}: removed or replaced while the job was running. Its committed work is lost: begin the"
+                f"{folder.path} was removed or replaced while the job ran. Its committed work is lost: begin the"
                 " job again."
             )
 
@@ -78,7 +78,9 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
     job at the same time.
     """
     paths = job.paths(folder)
-    appeared_message = f"{folder.out} has appeared meanwhile. Move it away, and resume the job."
+    appeared_message = (
+        f"{folder.out} was created by something else while the job ran. Move it away, and resume the job."
+    )
     if not overwrite and is_taken(folder.out) and not was_finished(folder.out, job):
         raise StorageError(appeared_message)
     # If the output has neither name, another process has published or dropped it.
@@ -137,7 +139,7 @@ def rename_if_present(source: str, target: str) -> bool:
 def remove_job(folder: JobFolder, job: JobRecord) -> None:
     """Remove a finished or dropped job. Any process may do so, any number of times."""
     paths = job.paths(folder)
-    with as_storage_error(f"{folder.path}: cannot be removed"):
+    with as_storage_error(f"{folder.path} cannot be removed"):
         if paths.scratch != paths.directory:  # first, because only the record says where the states are
             remove_states(paths.scratch, job.key)
         # Fails if another process was first: a job's directory is removed before the next job can begin.
@@ -301,7 +303,9 @@ def require_idle(folder: JobFolder, stop: Stop, argument: str, found: str, own: 
         stop.check()
         for name in filter(observer.is_known_alive, alive):
             conflict = f"{found} for {folder.out}, which {observer.last_seen(name)} computes"
-            raise ArgumentError(argument, conflict, "a job that is not running", "Stop that process first.")
+            expected = "a job that is not running"
+            sentence = f"the job of {folder.out} is still being computed by {observer.last_seen(name)}"
+            raise ArgumentError(argument, conflict, expected, "Stop that process first.", sentence=sentence)
         if wait.elapsed_s > STALE_S + 2 * BEAT_S:
             return
         wait.sleep()

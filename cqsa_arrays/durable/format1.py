@@ -165,7 +165,9 @@ def require_hdf5_name(out: str) -> None:
     """Raise ArgumentError if a job of format 1, which wrote HDF5 under any name, has the name of another format."""
     if JobFolder(out).is_old and (names_other_format(out) or is_netcdf_name(out)):
         remedy = f"Rename {out}.part to {out}.h5.part and {out}.job to {out}.h5.job, and resume {out}.h5."
-        raise ArgumentError("out", f"{out}, whose unfinished output is an HDF5 file", "the name of one", remedy)
+        found = f"{out}, whose unfinished output is an HDF5 file"
+        sentence = f"the unfinished output of {out} is an HDF5 file, but the name now stands for another format"
+        raise ArgumentError("out", found, "the name of one", remedy, sentence=sentence)
 
 
 def _read_ledger(folder: JobFolder) -> Ledger | None:
@@ -244,7 +246,7 @@ def _lock(path: str, locks: ExitStack) -> bool:
         except sqlite3.Error as error:
             if error.sqlite_errorcode in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
                 return False
-            raise StorageError(f"{path}: cannot be locked: {error}.") from error
+            raise StorageError(f"{path} cannot be locked: {error}.") from error
         locks.enter_context(stack.pop_all())
     return True
 
@@ -257,7 +259,9 @@ def discard(folder: JobFolder, stop: Stop) -> None:
                 _clear(ledger.job.paths(folder))
     except JobBusyError:
         found = f"True for {folder.out}, which another process computes"
-        raise ArgumentError("restart", found, "a job that is not running", "Stop that process first.") from None
+        expected = "a job that is not running"
+        sentence = f"the job of {folder.out} is still being computed by another process"
+        raise ArgumentError("restart", found, expected, "Stop that process first.", sentence=sentence) from None
     except StorageError as error:
         logger.info("dropping a job whose record cannot be read: %s", error)
         _remove_old_files(folder)
@@ -314,8 +318,8 @@ def _check_inputs(ledger: Ledger, setup: Setup) -> None:
         copied.append(name)
     if copied:
         logger.warning(
-            "%s: not the files that the job began with. They are taken for copies: their sizes and the %d tokens that"
-            " its record has sampled agree", ", ".join(copied), SAMPLED_TOKENS,
+            "%s: the job began with other files. These are assumed to be copies, because their sizes and the %d"
+            " sampled tokens agree", ", ".join(copied), SAMPLED_TOKENS,
         )  # fmt: skip
 
 

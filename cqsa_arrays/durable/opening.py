@@ -21,7 +21,7 @@ from ..storage.writing.output import require_output_space
 from ..storage.zarr import output as zarr_output
 from ..system.disks import sync_directory
 from ..system.earlier_releases import Quirks
-from ..system.errors import START_OVER, ArgumentError, StorageError
+from ..system.errors import OR_START_OVER, START_OVER, ArgumentError, StorageError
 from ..system.platforms import host
 from ..system.units import format_bytes
 from ..system.wording import Call, Choice, Phrase
@@ -372,8 +372,10 @@ def _check_same(setup: Setup, job: JobRecord) -> None:
     # A job may have fewer lanes than were asked for, perhaps because of another budget. It is still the same job.
     same_lanes = setup.lanes in (1, job.request.get("options", {}).get("lanes")) or setup.plan.lanes == job.lanes
     if not (same_lanes or setup.resumes):
-        remedy = Phrase.of("Leave it out to continue the job. ", START_OVER)
-        raise ArgumentError("lanes", setup.plan.lanes, f"{job.lanes}, as in the unfinished job", remedy)
+        remedy = Phrase.of("Leave it out to continue the job. ", OR_START_OVER)
+        expected = f"{job.lanes}, as in the unfinished job"
+        sentence = f"it is {setup.plan.lanes}, but the unfinished job has {job.lanes}"
+        raise ArgumentError("lanes", setup.plan.lanes, expected, remedy, sentence=sentence)
 
 
 def _check_same_inputs(setup: Setup, job: JobRecord) -> None:
@@ -408,8 +410,9 @@ def _without_fingerprint(problem: dict[str, Any]) -> dict[str, Any]:
 def other_device_error(out: str, device: str, found: str, expected: str) -> ArgumentError:
     """Return the error that the job of ``out`` is not for ``device``."""
     move = Call("resume", out, (Choice("device", device),))
-    remedy = Phrase.of("To move the job to this device: ", move, ". ", START_OVER)
-    return ArgumentError("device", found, f"{expected}, as in the unfinished job", remedy)
+    remedy = Phrase.of("To move the job to this device, use ", move, ". ", OR_START_OVER)
+    sentence = f"the unfinished job runs on {expected}, not on {found}"
+    return ArgumentError("device", found, f"{expected}, as in the unfinished job", remedy, sentence=sentence)
 
 
 def check_same_problem(asked: dict[str, Any], stored: dict[str, Any], out: str) -> None:
@@ -419,7 +422,11 @@ def check_same_problem(asked: dict[str, Any], stored: dict[str, Any], out: str) 
         if now != before:
             argument = name.removeprefix("distance_")
             expected = f"{_shown(before)}, as in the unfinished job of {out}"
-            raise ArgumentError(argument, _shown(now), expected, START_OVER)
+            sentence = (
+                f"the unfinished job of {out} has another one (this call: {_shown(now)}; the job: {_shown(before)})"
+            )
+            remedy = Phrase.of("To continue that job, repeat its arguments. ", OR_START_OVER)
+            raise ArgumentError(argument, _shown(now), expected, remedy, sentence=sentence)
 
 
 def _shown(value: object) -> str:
@@ -428,6 +435,8 @@ def _shown(value: object) -> str:
         return "none"
     if isinstance(value, dict):  # a mask or a bias
         return ", ".join(str(part) if name == "kind" else f"{name} {str(part)[:60]}" for name, part in value.items())
+    if isinstance(value, list) and value and isinstance(value[0], list):  # the shape and the dtype of an input
+        return f"{value[-1]} of shape {tuple(value[0])}"
     return " ".join(str(part) for part in value) if isinstance(value, list) else str(value)
 
 

@@ -231,7 +231,8 @@ def require_finished(out: str) -> None:
         )
         remedy = Phrase.of("Check what is done with ", partial, ", or finish it with ", Call("resume", out), ".")
     found = f"{out}, whose job is unfinished: {call_status(out).share:.2%} done"
-    raise ArgumentError("path", found, "a finished output", remedy)
+    sentence = f"the job of {out} is unfinished ({call_status(out).share:.2%} done)"
+    raise ArgumentError("path", found, "a finished output", remedy, sentence=sentence)
 
 
 def status(out: str) -> JobStatus:
@@ -370,7 +371,8 @@ def finished_status(out: str) -> JobStatus:
             pairs = flops // (2 * (query_dim + value_dim))
     except (LookupError, TypeError, ValueError, RecursionError, ZeroDivisionError, AttributeError) as error:
         found = f"{out}, which no job has written"
-        raise ArgumentError("out", found, "the output of a job", "Name the file that the job writes.") from error
+        sentence = f"{out} is not the output of a job"
+        raise ArgumentError("out", found, "the output of a job", sentence=sentence) from error
     done = tuple(
         LaneStatus(lane, pairs=None, computed_s=None, done=True, running=None, running_since=None, committed_at=None)
         for lane in lanes

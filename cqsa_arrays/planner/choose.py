@@ -19,7 +19,7 @@ from .durability import shortest_interval_s
 from .enumeration import MAX_CHUNKS, chunk_counts, cqs_candidates, head_groups, rectangular_candidates
 from .lane_division import lanes_of, shared_rows, shared_s
 from .machine import DEVICE_TILE_TOKENS, Machine
-from .memory_table import for_devices, total_bytes
+from .memory_table import MemoryTerm, for_devices, total_bytes
 from .plan import Budget, Plan
 from .problem import Problem
 from .protocols import Blocked
@@ -138,7 +138,8 @@ def _check_chunks(chunks: int, cover: str) -> None:
         raise ArgumentError("chunks", chunks, f"a number from 1 to {MAX_CHUNKS}", remedy)
     if cover == "rectangular":
         expected = Phrase.of("no number of chunks with ", Choice("cover", cover))
-        raise ArgumentError("chunks", chunks, expected, "Leave one of them out.")
+        sentence = Phrase.of("it does not apply with ", Choice("cover", cover))
+        raise ArgumentError("chunks", chunks, expected, "Leave one of them out.", sentence=sentence)
 
 
 def _reason_to_skip_cqs(problem: Problem, lanes: int) -> str | None:
@@ -262,8 +263,9 @@ def adopt_plan(
     if chosen.memory_bytes > budget.memory_bytes + allowance_bytes:
         error = BudgetError(
             Choice("memory"), f": to resume, this job needs {chosen.memory_bytes} bytes"
-            f" ({format_bytes(chosen.memory_bytes)}) on {device}, the budget is {format_bytes(budget.memory_bytes)} (",
-            budget.origin, "). Pass ", _larger_budget(budget, chosen.memory_bytes), " or more.",
+            f" ({format_bytes(chosen.memory_bytes)}) on {device}, but the budget is"
+            f" {format_bytes(budget.memory_bytes)} (", budget.origin, "). Pass ",
+            _larger_budget(budget, chosen.memory_bytes), " or more.",
         )  # fmt: skip
         error.needed_bytes = chosen.memory_bytes
         raise error
@@ -313,8 +315,8 @@ def _host_budget_error(too_large: list[Candidate], budget: Budget) -> BudgetErro
     needed = _host_bytes(smallest, budget)
     devices = counted(budget.devices, "device")
     error = BudgetError(
-        Choice("host_memory"), f": {needed} bytes are needed to feed {devices}, the budget is"
-        f' {format_bytes(budget.host_bytes)}; largest term "{largest.name}" {format_bytes(largest.size_bytes)}. Pass ',
+        Choice("host_memory"), f": feeding {devices} needs {needed} bytes ({format_bytes(needed)}) of RAM, but the"
+        f" budget is {format_bytes(budget.host_bytes)}. {_largest_term_text(largest)} Pass ",
         Choice("host_memory", needed, rare=True), " or more.",
     )  # fmt: skip
     error.needed_host_bytes = needed
@@ -378,14 +380,17 @@ def _budget_error(problem: Problem, budget: Budget, machine: Machine, cover: str
     smallest = min(_smallest(problem, machine, cover, chunks), key=lambda candidate: candidate.memory_bytes)
     largest = max(smallest.terms, key=lambda term: term.size_bytes)
     error = BudgetError(
-        Choice("memory"), f": this problem does not fit {format_bytes(budget.memory_bytes)} (", budget.origin,
-        f"); its smallest plan ({smallest.cover}) needs {smallest.memory_bytes} bytes"
-        f" ({format_bytes(smallest.memory_bytes)}), of which"
-        f' "{largest.name}" {format_bytes(largest.size_bytes)}. Pass ',
+        Choice("memory"), f": this problem does not fit in {format_bytes(budget.memory_bytes)} (", budget.origin,
+        f"). Its smallest plan ({smallest.cover}) needs {smallest.memory_bytes} bytes"
+        f" ({format_bytes(smallest.memory_bytes)}). {_largest_term_text(largest)} Pass ",
         _larger_budget(budget, smallest.memory_bytes), " or more.",
     )  # fmt: skip
     error.needed_bytes = smallest.memory_bytes
     return error
+
+
+def _largest_term_text(term: MemoryTerm) -> str:
+    return f"The largest share, {format_bytes(term.size_bytes)}, is for the {term.name}."
 
 
 def _smallest(problem: Problem, machine: Machine, cover: str, chunks: int | None) -> list[Candidate]:

@@ -40,9 +40,11 @@ def new_figure(width_in: float, height_in: float) -> Figure:
     try:
         from matplotlib.figure import Figure
     except ModuleNotFoundError as error:
-        raise PlotError("no plot: Matplotlib is missing. Install it with: pip install matplotlib") from error
+        raise PlotError(
+            "a plot needs Matplotlib, which is not installed. Install it: pip install matplotlib"
+        ) from error
     except (ImportError, OSError, ValueError) as error:  # another NumPy version, no writable cache, invalid settings
-        raise PlotError(f"no plot: Matplotlib cannot be loaded: {one_line(str(error))}") from error
+        raise PlotError(f"a plot needs Matplotlib, which cannot be loaded: {one_line(str(error))}") from error
     return Figure(figsize=(width_in, height_in), layout="constrained")
 
 

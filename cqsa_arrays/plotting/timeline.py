@@ -24,14 +24,16 @@ _COLORS = (ACCENT, SECOND, "#4c6fa5", "#9a6fb0", "#b8a03a", "#a34d4d", "#6b7785"
 def plot_file(source: str | os.PathLike[str], out: str | os.PathLike[str]) -> None:
     """Draw the timeline or the plan in the JSON file ``source``. Raises ArgumentError if it is neither."""
     if not os.fspath(out).endswith(SUFFIXES):
-        remedy = f"Name it like {Path(out).stem}{SUFFIXES[0]}."
-        raise ArgumentError("out", repr(os.fspath(out)), f"a file ending in {', '.join(SUFFIXES)}", remedy)
+        remedy = f"For example, name it {Path(out).stem}{SUFFIXES[0]}."
+        raise ArgumentError("out", repr(os.fspath(out)), f"a name that ends in one of {', '.join(SUFFIXES)}", remedy)
     try:
         content = json.loads(Path(source).read_text(encoding="utf-8"))
         figure = draw_timeline(content) if "traceEvents" in content else draw_plan(content.get("plan", content))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        remedy = "Pass the timeline of a run, or a plan as JSON."
-        raise ArgumentError("path", repr(os.fspath(source)), "a timeline or a plan", remedy) from error
+        remedy = "Pass the trace of a run, or a plan as JSON."
+        found = repr(os.fspath(source))
+        sentence = f"{os.fspath(source)} is neither a timeline nor a plan"
+        raise ArgumentError("path", found, "a timeline or a plan", remedy, sentence=sentence) from error
     save(figure, out)
 
 

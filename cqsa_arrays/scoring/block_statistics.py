@@ -41,6 +41,7 @@ from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy, scope_of, to_host
 from ..system.lazy_loading import LazyModule
 from ..system.untraced import untraced
+from ..system.wording import type_phrase
 
 if TYPE_CHECKING:
     from . import cuda_statistics
@@ -65,7 +66,7 @@ def array_namespace(array: Array, argument: str = "array") -> ModuleType:
     if is_cupy(array):
         return sys.modules["cupy"]
     raise ArgumentError(
-        argument, type(array).__name__, "a NumPy or CuPy array", "Convert it with numpy.asarray or cupy.asarray."
+        argument, type_phrase(array), "a NumPy or CuPy array", "Convert it with numpy.asarray or cupy.asarray."
     )
 
 
@@ -108,16 +109,19 @@ class BlockStatistics:
     def __post_init__(self) -> None:
         places = {name: _place(getattr(self, name), name) for name in ("acc", "m", "l")}
         if self.acc.dtype.name not in ("float32", "float64"):
-            raise ArgumentError("acc", self.acc.dtype, "float32 or float64", "Narrow the output, not the state.")
+            remedy = "Convert the output to a narrower type, not the statistics."
+            raise ArgumentError("acc", self.acc.dtype, "float32 or float64", remedy)
         rows = self.acc.shape[:-1]
         for name, part in (("m", self.m), ("l", self.l)):
             if not rows or part.shape != rows or part.dtype != self.acc.dtype or places[name] != places["acc"]:
-                raise ArgumentError(
-                    name,
-                    f"{_describe(part)} with acc {_describe(self.acc)}",
-                    "acc (..., rows, Dv), m and l (..., rows), of one dtype and one array library, on one device",
-                    "Pass the three arrays of one state.",
+                found = f"{_describe(part)} with acc {_describe(self.acc)}"
+                expected = "acc (..., rows, Dv), m and l (..., rows), of one dtype and one array library, on one device"
+                sentence = f"it is {_describe(part)}, which does not fit acc, {_describe(self.acc)}"
+                remedy = (
+                    "acc needs the shape (..., rows, Dv), and m and l the shape (..., rows), with one dtype, array"
+                    " library and device."
                 )
+                raise ArgumentError(name, found, expected, remedy, sentence=sentence)
 
     def __repr__(self) -> str:
         library = array_namespace(self.acc).__name__
@@ -275,4 +279,4 @@ def _place(array: Array, argument: str = "array") -> str:
 
 
 def _describe(array: Array) -> str:
-    return f"{_place(array)} {array.dtype} {array.shape}"
+    return f"a {array.dtype} array of shape {array.shape} in {_place(array)}"

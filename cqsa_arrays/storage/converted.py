@@ -207,7 +207,8 @@ def as_booleans(wide: np.ndarray) -> np.ndarray:
     least = wide.min()
     if np.isnan(least):
         remedy = "Say whether they hide their keys: open it with xarray, and pass variable.fillna(0) != 0."
-        raise ArgumentError("mask", "missing elements", "0 or 1 for each pair", remedy)
+        sentence = "it has missing elements"
+        raise ArgumentError("mask", "missing elements", "0 or 1 for each pair", remedy, sentence=sentence)
     if least < 0 or wide.max() > 1:
         remedy = (
             "Pass booleans, such as mask != 0. Numbers to add to the scores are a bias; ids need cqsa.segments, and"

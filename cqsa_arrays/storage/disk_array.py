@@ -271,7 +271,7 @@ class DiskArray:
         """Raise ArgumentError if it has so many axes that it can only be a grid."""
         if self.ndim > MAX_FILE_RANK:
             remedy = "If it is a grid, pass its cqsa.patches. Otherwise store it with some of its axes merged."
-            raise ArgumentError(argument, f"{self.ndim} dimensions", f"1 to {MAX_FILE_RANK} dimensions", remedy)
+            raise ArgumentError(argument, f"{self.ndim} dimensions", f"at most {MAX_FILE_RANK}", remedy)
 
     def boxes(self, argument: str = "array") -> BoxSource:
         """Open a source of boxes for this array; the caller closes it. Raises as ``source``."""

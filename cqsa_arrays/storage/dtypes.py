@@ -66,7 +66,9 @@ def check_widening(stored: np.dtype, compute: np.dtype, label: str) -> None:
     """Raise ArgumentError if reading ``stored`` elements as ``compute`` would lose precision."""
     if not np.can_cast(stored, compute, "safe"):
         remedy = f"Compute in {stored}, or convert the input explicitly."
-        raise ArgumentError(label, f"{stored} elements read as {compute}", "a compute type at least as wide", remedy)
+        found = f"{stored} elements read as {compute}"
+        sentence = f"its {stored} elements would lose digits in {compute}"
+        raise ArgumentError(label, found, "a compute type at least as wide", remedy, sentence=sentence)
 
 
 def copy_elements(out: np.ndarray, block: np.ndarray) -> None:

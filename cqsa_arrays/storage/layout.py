@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from ..system.errors import ArgumentError
+from ..system.units import counted
 
 LOGICAL_AXES = "bhnd"
 LAYOUTS = ("bhnd", "bnhd", "hnd", "nhd", "nd")
@@ -20,6 +21,7 @@ MAX_GRID_RANK = 5
 # A one-dimensional array of these arguments has a number for each key, which all queries share. For other arguments,
 # it has a number for each token.
 PAIR_INPUTS = ("mask", "bias")
+LETTERS = "The letters stand for the batch (b), the heads (h), the tokens (n) and the elements of a vector (d)."
 _AXIS_NAMES = {"b": "batch", "h": "heads", "n": "tokens", "d": "head_dim"}
 
 Shape4 = tuple[int, int, int, int]
@@ -99,7 +101,9 @@ class Layout:
         for axis, length in zip(LOGICAL_AXES, logical_shape, strict=True):
             if length != 1 and axis not in self.name:
                 found = f"{self.name!r} for {length} {_AXIS_NAMES[axis]}"
-                raise ArgumentError("layout", found, f"a layout with the axis {axis!r}", "Use 'bhnd' or 'bnhd'.")
+                expected = f"a layout with the axis {axis!r}"
+                sentence = f"{self.name!r} has no {_AXIS_NAMES[axis]} axis, but the data need one of length {length}"
+                raise ArgumentError("layout", found, expected, "Use 'bhnd' or 'bnhd'.", sentence=sentence)
         return self.order(logical_shape)
 
     def lse_shape(self, logical_shape: Shape4) -> tuple[int, ...]:
@@ -159,21 +163,28 @@ def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
     if rank == 1 and text in (None, "nd", vector_axis):
         return Layout(vector_axis)
     if text is None:
-        remedy = "Give it 2 (tokens, head_dim), 3 (heads, tokens, head_dim) or 4 axes."
-        raise ArgumentError(argument, f"{rank} dimensions", "1 to 4 dimensions", remedy)
+        remedy = "The axes are (batch, heads, tokens, head_dim), and the first two may be missing."
+        raise ArgumentError(argument, f"{rank} dimensions", "1 to 4", remedy)
     if text not in LAYOUTS:
-        remedy = "b = batch, h = heads, n = tokens, d = head dim."
-        raise ArgumentError(argument, f"unknown layout {text!r}", f"one of {', '.join(LAYOUTS)}", remedy)
+        remedy = LETTERS
+        raise ArgumentError(argument, f"the layout {text!r}", f"one of {', '.join(LAYOUTS)}", remedy)
     if len(text) != rank:
         remedy = f"Name the layout that it has, or reshape it to {len(text)} dimensions."
-        raise ArgumentError(argument, f"{rank} dimensions", f"{len(text)}, for layout {text!r}", remedy)
+        expected = f"{len(text)}, for layout {text!r}"
+        sentence = f"it has {counted(rank, 'dimension')}, but the layout {text!r} has {len(text)}"
+        raise ArgumentError(argument, f"{rank} dimensions", expected, remedy, sentence=sentence)
     return Layout(text)
 
 
 def file_rank_error(rank: int, argument: str) -> ArgumentError:
     """Return the error for a grid of more axes than its file may have."""
     expected = f"1 to {MAX_FILE_RANK} in a file, or {MAX_GRID_RANK} in a single HDF5 or Zarr file"
-    return ArgumentError(argument, f"{rank} dimensions", expected, "Store it with some of its axes merged.")
+    sentence = (
+        f"it has {rank} dimensions, but an array in a file may have 1 to {MAX_FILE_RANK}, or {MAX_GRID_RANK} in a"
+        " single HDF5 or Zarr file"
+    )
+    remedy = "Store it with some of its axes merged."
+    return ArgumentError(argument, f"{rank} dimensions", expected, remedy, sentence=sentence)
 
 
 def is_grid_only(asked: str | Layout | None, rank: int) -> bool:

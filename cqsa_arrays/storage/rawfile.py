@@ -74,7 +74,7 @@ class RawFile:
             try:
                 count = host.read_at(self.descriptor, target[done:], position + done)
             except OSError as error:
-                raise StorageError(f"{self.label}: reading at byte {position + done}: {error.strerror}") from error
+                raise StorageError(f"{self.label}: cannot read at byte {position + done}: {error.strerror}") from error
             if count == 0:
                 size = os.fstat(self.descriptor).st_size
                 raise StorageError(
@@ -121,7 +121,7 @@ class RawFile:
             try:
                 done += require_progress(host.write_at(self.descriptor, source[done:], position + done))
             except OSError as error:
-                raise StorageError(f"{self.label}: writing at byte {position + done}: {error.strerror}") from error
+                raise StorageError(f"{self.label}: cannot write at byte {position + done}: {error.strerror}") from error
         self._start_writeback(position, done)
         if self.flushes_early and not self.is_temporary:
             self._flusher.written(done)
@@ -154,7 +154,7 @@ class RawFile:
     def sync(self) -> None:
         """Return once everything written is on the disk."""
         if not self.is_temporary:
-            with as_storage_error(f"{self.label}: writing to disk"):
+            with as_storage_error(f"{self.label}: cannot flush it to disk"):
                 self._flusher.flush()
 
     def is_at(self, path: str) -> bool:

@@ -60,7 +60,9 @@ def with_field_aliases(cls: Class) -> Class:
 def _refuse_both(keywords: Collection[str]) -> None:
     for spelling, name in NAMES.items():
         if spelling in keywords and name in keywords:
-            raise ArgumentError(name, f"both {name} and {spelling}", "only one of them", f"Leave out {spelling}.")
+            found = f"both {name} and {spelling}"
+            sentence = f"{spelling} is an older name for it, and both are given"
+            raise ArgumentError(name, found, "only one of them", f"Leave out {spelling}.", sentence=sentence)
 
 
 def _rename(keywords: dict[str, Any], targets: dict[str, str]) -> None:

@@ -69,8 +69,9 @@ def entry_point(function: Any, signature: Any, what: str) -> Callable[..., Any]:
     set to compile nothing.
     """
     if not is_jitted(function):
-        remedy = f"Unset the variable, because Numba must compile the {what}."
-        raise ArgumentError("NUMBA_DISABLE_JIT", "1", "0 or unset", remedy)
+        remedy = "Unset this variable."
+        sentence = f"it is set, but Numba must compile the {what}"
+        raise ArgumentError("NUMBA_DISABLE_JIT", "1", "0 or unset", remedy, sentence=sentence)
     return in_compiler_thread(lambda: _load(function, signature, what))
 
 

@@ -9,10 +9,10 @@ from functools import lru_cache
 from typing import Any
 
 from .errors import ArgumentError, DeviceError
-from .gpu_health import MIN_CAPABILITY, NO_CUPY, Obstacle, cupy_obstacle, kernel_obstacle
+from .gpu_health import INSTALL_CUPY, MIN_CAPABILITY, NO_CUPY, Obstacle, cupy_obstacle, kernel_obstacle
 from .gpu_models import DEFAULT_MODEL, MODELS, GpuAttributes, GpuModel, closest_model, derived_model, model_key
 from .gpu_scope import USE_THE_CPU
-from .wording import Choice, Phrase
+from .wording import Choice, Phrase, joined_words, type_phrase
 
 logger = logging.getLogger("cqsa_arrays")
 _EXPECTED = "'auto', 'cpu', 'cuda', 'cuda:<number>' or a list of these"
@@ -81,7 +81,9 @@ def resolve_device(device: object, here: int | None) -> Gpu | None:
     if here is not None:
         if device == "cpu" or index not in (None, here):
             remedy = "Leave the device out, or copy the arrays to the host first."
-            raise ArgumentError("device", f"{device!r} with arrays on cuda:{here}", f"'cuda:{here}'", remedy)
+            found = f"{device!r} with arrays on cuda:{here}"
+            sentence = f"it is {device!r}, but the arrays are on cuda:{here}"
+            raise ArgumentError("device", found, f"'cuda:{here}'", remedy, sentence=sentence)
         return _require_usable(here)
     if device == "cpu":
         return None
@@ -133,8 +135,9 @@ def resolve_devices(device: object, here: int | None, *, planned: bool = False) 
     includes_cpu = len(named) < len(resolved)
     if includes_cpu or len({gpu.kind for gpu in named}) > 1:
         kinds = ", ".join("the CPU" if gpu is None else f"{gpu.name} ({gpu.model})" for gpu in resolved)
-        remedy = "Workers of their own may use other devices: see cqsa lane."
-        raise ArgumentError("device", kinds, "GPUs of one kind", remedy)
+        remedy = "To add other devices, start separate workers with cqsa lane."
+        sentence = f"a list must name GPUs of one kind, but this one has {kinds}"
+        raise ArgumentError("device", kinds, "GPUs of one kind", remedy, sentence=sentence)
     return tuple(named)
 
 
@@ -157,15 +160,16 @@ def planned_device(device: object, here: int | None) -> Gpu | None:
 def _unknown_device_error(device: object) -> ArgumentError:
     """The error for a device that does not exist, or that is only a model."""
     if not isinstance(device, str):
-        return ArgumentError("device", f"type {type(device).__name__}", _EXPECTED, _LEAVE_OUT)
+        return ArgumentError("device", type_phrase(device), _EXPECTED, _LEAVE_OUT)
     _, colon, model = device.partition("cuda:")
     if not colon or not model[:1].isalpha():
         return ArgumentError("device", repr(device), _EXPECTED, _LEAVE_OUT)
     if model_key(model) is not None:
-        remedy = "A model can only be planned for; to compute, name a GPU of this machine."
-        return ArgumentError("device", repr(device), _EXPECTED, remedy)
+        remedy = "To compute, name a GPU of this machine, such as 'cuda:0'."
+        sentence = f"{device!r} names a GPU model, which only a plan accepts"
+        return ArgumentError("device", repr(device), _EXPECTED, remedy, sentence=sentence)
     models = ", ".join(f"cuda:{key}" for key in MODELS)
-    return ArgumentError("device", repr(device), f"{_EXPECTED}; for a plan also a model: {models}", _LEAVE_OUT)
+    return ArgumentError("device", repr(device), f"{_EXPECTED}", f"A plan also accepts these models: {models}.")
 
 
 def gpus() -> list[Gpu]:
@@ -187,17 +191,24 @@ def _require_usable(index: int) -> Gpu:
     present = gpus()
     if present and index >= len(present):
         expected = f"one of {', '.join(gpu.name for gpu in present)}"
-        raise ArgumentError("device", f"no GPU with the number {index}", expected, "Pass one of these.")
+        sentence = f"there is no cuda:{index}"
+        remedy = f"This machine has {joined_words([gpu.name for gpu in present])}."
+        raise ArgumentError("device", f"no GPU with the number {index}", expected, remedy, sentence=sentence)
     obstacle = cupy_obstacle() or kernel_obstacle(present[index].capability)
     if obstacle is None:
         return present[index]
-    remedy = Phrase.of(f"{obstacle.remedy} ", USE_THE_CPU)
     if obstacle is NO_CUPY:
-        raise ArgumentError("device", "an installation without CuPy", f"the package cupy, for cuda:{index}", remedy)
+        expected = f"the package cupy, for cuda:{index}"
+        sentence = "a GPU needs CuPy, which is not installed"
+        install = Phrase.of("Pass ", Choice("device", "cpu"), f", or install it: {INSTALL_CUPY}.")
+        raise ArgumentError("device", "an installation without CuPy", expected, install, sentence=sentence)
     if present and present[index].capability < MIN_CAPABILITY:
         capability = ".".join(map(str, present[index].capability))
-        raise ArgumentError("device", f"cuda:{index} of compute capability {capability}", "7.5 or newer", USE_THE_CPU)
-    raise DeviceError(Choice("device"), f": cuda:{index} was requested, but {obstacle.cause}. ", remedy)
+        found = f"cuda:{index} of compute capability {capability}"
+        sentence = f"cuda:{index} has compute capability {capability}, but the kernels need 7.5 or newer"
+        raise ArgumentError("device", found, "7.5 or newer", USE_THE_CPU, sentence=sentence)
+    advice = Phrase.of(f"{obstacle.remedy} ", USE_THE_CPU)
+    raise DeviceError(Choice("device"), f": cuda:{index} was requested, but {obstacle.cause}. ", advice)
 
 
 @lru_cache

@@ -20,8 +20,8 @@ CUPY_REQUIREMENTS = {13: "cupy-cuda13x[ctk]>=14,<15", 12: "cupy-cuda12x[ctk]>=14
 MIN_NVRTC = (12, 4)
 # The first NVRTC that compiles for a major compute capability, if that is later than MIN_NVRTC.
 _FIRST_NVRTC = {10: (12, 8), 11: (13, 0), 12: (12, 8)}
-_INSTALL = f"pip install '{CUPY_REQUIREMENTS[13]}' (with cuda12x for a driver older than 580)"
-REINSTALL = f"Reinstall CuPy: pip uninstall cupy cupy-cuda12x cupy-cuda13x, then {_INSTALL}."
+INSTALL_CUPY = f"pip install '{CUPY_REQUIREMENTS[13]}' (with cuda12x for a driver older than 580)"
+REINSTALL = f"Reinstall CuPy: pip uninstall cupy cupy-cuda12x cupy-cuda13x, then {INSTALL_CUPY}."
 WRITABLE_CACHE = "CuPy needs a folder for its kernels: set CUPY_CACHE_DIR to one that you can write."
 # Statuses of CUDA's runtime.
 _NOT_INITIALIZED = 3
@@ -38,7 +38,7 @@ class Obstacle:
     ordinary: bool = False
 
 
-NO_CUPY = Obstacle("CuPy is not installed", f"For an NVIDIA GPU: {_INSTALL}.", ordinary=True)
+NO_CUPY = Obstacle("CuPy is not installed", f"For an NVIDIA GPU: {INSTALL_CUPY}.", ordinary=True)
 FORKED = Obstacle(
     "CUDA cannot start, as in a process that was forked after its parent had used a GPU",
     "Start processes with multiprocessing.get_context('spawn').",

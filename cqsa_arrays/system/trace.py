@@ -88,7 +88,7 @@ def recorded(path: str | os.PathLike[str] | None) -> Iterator[None]:
         try:
             write_atomically(Path(path), json.dumps(_timeline(recorder)).encode())
         except OSError as error:
-            logger.warning("no timeline: %s: %s", os.fspath(path), error.strerror)
+            logger.warning("the timeline cannot be written to %s: %s", os.fspath(path), error.strerror)
 
 
 def is_timeline(path: str | os.PathLike[str]) -> bool:

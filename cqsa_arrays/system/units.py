@@ -50,8 +50,7 @@ def parse_bytes(value: int | str, argument: str) -> int:
     raise ArgumentError(
         argument,
         repr(value),
-        "a positive number of bytes, as an int or as text with B, KiB, MiB, GiB, TiB (or K, M, G, T), KB, MB, GB or TB"
-        ' ("512MiB")',
+        "a positive number of bytes, or a size in B, KiB, MiB, GiB, TiB (or K, M, G, T), KB, MB, GB or TB",
         Phrase.of("For example, pass ", Choice(argument, "2GiB"), "."),
     )
 
@@ -88,7 +87,7 @@ def parse_seconds(value: float | str, argument: str) -> float:
         return float(match[1]) * _UNITS_S[match[2].lower()]
     if isinstance(value, Real) and not isinstance(value, bool) and 0 <= value < float("inf"):
         return float(value)
-    expected = 'seconds as a number of at least 0, or text with s, min, h or d ("90s", "8h")'
+    expected = "a number of seconds, at least 0, or a time in s, min, h or d"
     remedy = Phrase.of("For example, pass ", Choice(argument, "10min"), ".")
     raise ArgumentError(argument, repr(value), expected, remedy)
 

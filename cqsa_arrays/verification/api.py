@@ -30,6 +30,7 @@ from ..storage.integrity import coordinate_hash
 from ..system.earlier_releases import Quirks
 from ..system.errors import ArgumentError
 from ..system.untraced import untraced
+from ..system.wording import Call, Phrase
 from .changed_inputs import with_input_note
 from .checks import Computation, RowChoice, StoredArrays, sampled
 from .chosen_heads import with_true_heads
@@ -134,7 +135,7 @@ def verify(
     True
     """
     if rows is not None:
-        rows = checked_integer(rows, "rows", 1, "None checks all rows; 256 find any systematic error.")
+        rows = checked_integer(rows, "rows", 1, "None checks all rows, but 256 are enough to find a systematic error.")
     seed = checked_integer(seed, "seed", 0, "Leave it out for 0.")
     check_depth(check_inputs)
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
@@ -149,7 +150,8 @@ def verify(
         report = verify_result(path, request, chosen, seed=reported_seed, tolerance=tolerance, progress=progress)
         return with_grid(report, request.q)
     if arguments or keywords:
-        raise TypeError(f"verify() of a file takes no {next(iter(keywords), 'further')} argument: it names its own")
+        name = next(iter(keywords), "further")
+        raise TypeError(f"verify() takes no {name} argument for an output file, which records its own call")
     is_full = check_inputs == "full"
     call = opened_inputs(os.fsdecode(path), locking, named, "full" if is_full else "sampled")
     return verify_call(
@@ -208,7 +210,9 @@ class StoredCall:
         rank = len(queries.grid)
         if array.shape[:rank] != queries.grid:
             found = f"{array.stored.label} of shape {array.shape}"
-            raise ArgumentError("path", found, f"the grid {queries.grid}", "It has changed: compute it again.")
+            sentence = f"{array.stored.label} has the shape {array.shape}, but its inputs give the grid {queries.grid}"
+            remedy = "It has changed: compute it again."
+            raise ArgumentError("path", found, f"the grid {queries.grid}", remedy, sentence=sentence)
         return Patches(array, PatchGeometry.of_cells(array.shape, rank))
 
     def computation(self, stack: ExitStack) -> Computation:
@@ -227,9 +231,12 @@ class StoredCall:
             has_batch_as_heads = expected[1] == 1 and shape == (1, expected[0], *expected[2:])
             if shape != expected and not has_batch_as_heads:
                 found = f"{cells_of(arrays[name]).stored.label} of logical shape {shape}"
-                raise ArgumentError(
-                    "path", found, f"{expected}, as its inputs give", "It has changed: compute it again."
+                sentence = (
+                    f"{cells_of(arrays[name]).stored.label} has the logical shape {shape}, but its inputs give"
+                    f" {expected}"
                 )
+                remedy = "It has changed: compute it again."
+                raise ArgumentError("path", found, f"{expected}, as its inputs give", remedy, sentence=sentence)
         return sources, arrays
 
     def check_coordinates(self, outputs: StoredArrays) -> None:
@@ -268,9 +275,11 @@ def stored_call(path: str, locking: Locking = None) -> StoredCall:
             raise ValueError(f"it does not name {', '.join(sorted(needed))}")
     except (KeyError, ValueError, RecursionError) as error:  # deeply nested JSON
         expected = "an output of cqsa attend, whose attributes name its inputs"
-        raise ArgumentError(
-            "path", f"{path} without a record of its inputs ({error})", expected, "To compare arrays use compare."
-        ) from error
+        found = f"{path} without a record of its inputs ({error})"
+        detail = "" if isinstance(error, KeyError) else f" ({error})"
+        sentence = f"{path} has no valid record of its inputs{detail}"
+        remedy = Phrase.of("Name the output file of a call. To compare two arrays, use ", Call("compare"), ".")
+        raise ArgumentError("path", found, expected, remedy, sentence=sentence) from error
     # The plan only tells how the result was computed: the device, the kernel and the type of the inputs.
     plan = {}
     dtype = SUPPORTED["float64"]

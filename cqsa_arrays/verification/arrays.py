@@ -14,9 +14,10 @@ from ..scoring.ranges import Range
 from ..storage import as_array, check_comparable, check_open, is_on_gpu
 from ..storage.libraries.sliced import is_frame, sliceable
 from ..storage.libraries.views import viewed_dataset
-from ..storage.opening.adapters import refuse_file_names, type_name
+from ..storage.opening.adapters import refuse_file_names
 from ..storage.opening.advice import conversion_advice
 from ..system.errors import ArgumentError
+from ..system.wording import type_phrase
 from .block_reading import BlockReader, block_reader
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .tolerance import Tolerance, row_scale, tolerance_of
@@ -146,9 +147,9 @@ def comparable(value: Any, argument: str) -> Any:
         try:
             array = np.asarray(value)
         except (TypeError, ValueError):
-            raise ArgumentError(argument, type_name(value), "an array", conversion_advice(value, argument)) from None
+            raise ArgumentError(argument, type_phrase(value), "an array", conversion_advice(value, argument)) from None
     if array.dtype.kind in "cmMOSU" or array.dtype.names:
-        found = f"{type_name(value)} of dtype {array.dtype}"
+        found = f"dtype {array.dtype}" if hasattr(value, "dtype") else type_phrase(value)
         raise ArgumentError(argument, found, "real numbers", "Pass an array, or what a call has returned.")
     return array
 
@@ -156,7 +157,9 @@ def comparable(value: Any, argument: str) -> Any:
 def check_shape(argument: str, shape: Index, expected: Index) -> None:
     """Raise ArgumentError unless ``shape`` is the reference's, and has elements."""
     if tuple(shape) != tuple(expected):
-        raise ArgumentError(argument, f"shape {shape}", f"the reference's shape {expected}", "Compare equal shapes.")
+        sentence = f"it has the shape {shape}, but the reference has {expected}"
+        raise ArgumentError(argument, f"shape {shape}", f"the reference's shape {expected}", sentence=sentence)
     if not shape or 0 in shape:
         wanted = "at least one axis and one element"
-        raise ArgumentError(argument, f"shape {shape}", wanted, "An empty array has nothing to compare.")
+        sentence = f"an array of shape {shape} has no rows to compare"
+        raise ArgumentError(argument, f"shape {shape}", wanted, sentence=sentence)

@@ -102,7 +102,9 @@ def check_saved_attention(
         lanes, places = sampler.read_lanes(partial(_check_lane, sampler, rows, tolerance, progress))
     if not places:
         remedy = Phrase.of("Wait for the first commit, which ", Call("status", path), " shows.")
-        raise ArgumentError("path", f"{path}, of which nothing is committed yet", "a job with a commit", remedy)
+        found = f"{path}, of which nothing is committed yet"
+        sentence = f"the job of {path} has not committed any work yet"
+        raise ArgumentError("path", found, "a job with a commit", remedy, sentence=sentence)
     return PartialReport(tuple(places), lanes)
 
 

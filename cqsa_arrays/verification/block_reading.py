@@ -35,7 +35,8 @@ def read_block(array: Any, key: tuple[Any, ...], argument: str) -> np.ndarray:
         block = block.get()
     if np.ma.is_masked(block):
         remedy = "Compare only elements that are not masked, or fill the others."
-        raise ArgumentError(argument, "masked elements", "an array of numbers", remedy)
+        sentence = "it has masked elements"
+        raise ArgumentError(argument, "masked elements", "an array of numbers", remedy, sentence=sentence)
     return as_numpy(block, argument)
 
 

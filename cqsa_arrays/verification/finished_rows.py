@@ -65,7 +65,9 @@ def check_finished_rows(
         filters |= {name: partial(_is_patched, shapes[name], patches[name]) for name in patches if name in shapes}
         if not filters:
             remedy = Phrase.of("Try again when more is done, which ", Call("status", request.out), " shows.")
-            raise ArgumentError("path", f"{request.out}, of which no row is finished yet", "finished rows", remedy)
+            found = f"{request.out}, of which no row is finished yet"
+            sentence = f"the job of {request.out} has not finished any rows yet"
+            raise ArgumentError("path", found, "finished rows", remedy, sentence=sentence)
 
         def rows_to_check(tokens: int) -> np.ndarray:
             # Random rows are only useful in complete outputs.

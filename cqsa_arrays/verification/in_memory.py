@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from inspect import signature
+from inspect import Parameter, signature
 from typing import Any
 
 import numpy as np
@@ -14,7 +14,7 @@ import numpy as np
 from .. import api
 from ..calls.batches import merged_batches
 from ..calls.cpu_kernel import with_cpu_kernel
-from ..calls.options import Options
+from ..calls.options import Options, torch_advice
 from ..calls.passes import planned_passes
 from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
 from ..calls.request import Request
@@ -31,6 +31,8 @@ from ..storage.libraries.sliced import NETCDF_LOCK, LazyArray, element_type, rea
 from ..storage.opening.adapters import check_open
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import synchronize, to_host
+from ..system.units import counted
+from ..system.wording import joined_words
 from .checks import Computation, RowChoice, computation_of
 from .error_report import ErrorReport
 from .outputs_report import OutputsReport
@@ -92,20 +94,36 @@ def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any
         function, *arguments = arguments
     if not hasattr(function, "request"):  # ``operation`` gives this method to the function of each operation
         found = f"the function {getattr(function, '__name__', function)}"
-        raise ArgumentError(
-            "arguments", found, "an operation, such as cqsa.top_k", "To compare two arrays use compare."
-        )
+        sentence = f"{getattr(function, '__name__', function)} is not one of the operations, such as cqsa.top_k"
+        remedy = "To compare two arrays, use cqsa.compare."
+        raise ArgumentError("arguments", found, "an operation, such as cqsa.top_k", remedy, sentence=sentence)
     keywords = {name: value for name, value in keywords.items() if name not in ("out", "forward")}
     try:
         signature(function).bind(*arguments, **keywords)
     except TypeError as error:
-        remedy = "Pass them after the result, as in verify(out, q, k, v)."
-        raise ArgumentError("arguments", str(error), f"those of {function.__name__}", remedy) from None
+        raise _arguments_error(function, error, keywords) from None
     request = function.request(*arguments, **keywords)
     if isinstance(request.options, Options):  # anything else is refused when the request is checked
         options = replace(request.options, durable=False, restart=False, max_time=None, trace=None)
         request = replace(request, options=options)
     return request
+
+
+def _arguments_error(function: Any, error: TypeError, keywords: Collection[str]) -> ArgumentError:
+    """Return the error for arguments that ``function`` does not take. ``error`` is what Python says about them."""
+    name = function.__name__
+    parameters = signature(function).parameters
+    example = [key for key, parameter in parameters.items() if parameter.default is Parameter.empty]
+    if function not in (api.attention, api.statistics):
+        example.insert(0, f"cqsa.{name}")
+    unknown = [key for key in keywords if key not in parameters]
+    if unknown:
+        sentence = f"{name} has no argument {unknown[0]!r}"
+        remedy = " ".join(torch_advice(unknown, parameters)) or "Repeat the arguments of the call."
+    else:
+        sentence = f"verify needs the same inputs that {name} was called with"
+        remedy = f"Pass them after the result, as in verify(out, {', '.join(example)})."
+    return ArgumentError("arguments", str(error), f"those of {name}", remedy, sentence=sentence)
 
 
 def _arrays(result: Any, request: Request) -> dict[str, Any]:
@@ -118,7 +136,9 @@ def _arrays(result: Any, request: Request) -> dict[str, Any]:
     if len(parts) != len(names):
         found = f"a result of {len(parts)} arrays"
         expected = f"{len(names)}: {', '.join(names)}"
-        raise ArgumentError("path", found, expected, "Pass all that the call has returned, and then its function.")
+        sentence = f"the result has {counted(len(parts), 'array')}, but this operation returns {joined_words(names)}"
+        remedy = "Pass everything that the call has returned, and then the function that was called."
+        raise ArgumentError("path", found, expected, remedy, sentence=sentence)
     for part in parts:
         check_open(part, "path")
     # xarray and pandas have ``to_numpy``.
@@ -138,7 +158,9 @@ def _source(array: Any, name: str, output: Output, request: Request) -> TokenSou
     if tuple(array.shape) != output.physical_shape:
         found = f"{name} of shape {tuple(array.shape)}"
         remedy = "Pass the arguments of the call that computed it."
-        raise ArgumentError("path", found, f"{output.physical_shape}, as these arguments give", remedy)
+        expected = f"{output.physical_shape}, as these arguments give"
+        sentence = f"{name} has the shape {tuple(array.shape)}, but these arguments give {output.physical_shape}"
+        raise ArgumentError("path", found, expected, remedy, sentence=sentence)
     if output.grid is not None:
         array = Patches(array, PatchGeometry.of_cells(output.physical_shape, len(output.grid.cells)))
     for axis, letter in enumerate(output.layout.name):
@@ -148,7 +170,9 @@ def _source(array: Any, name: str, output: Output, request: Request) -> TokenSou
     source = as_source(MatchedArray(array, output.layout, {}), name)
     if (source.dtype.kind in "biu") != (output.dtype.kind in "biu"):
         source.close()
-        raise ArgumentError("path", f"{name} of dtype {source.dtype}", f"{output.dtype}", "Pass the result as it is.")
+        sentence = f"{name} has the dtype {source.dtype}, but these arguments give {output.dtype}"
+        remedy = "Pass the result without converting it."
+        raise ArgumentError("path", f"{name} of dtype {source.dtype}", f"{output.dtype}", remedy, sentence=sentence)
     return source
 
 

@@ -54,7 +54,7 @@ class LaneSampler:
             listing = self.saved.look()
         except FileNotFoundError as error:
             self.saved.folder.require()
-            raise StorageError(f"{error.filename}: removed while the job was checked. Try again.") from None
+            raise StorageError(f"{error.filename} was removed while the job was being checked. Try again.") from None
         lanes = sorted(lane for lane in {*listing.done, *listing.checkpoints} if lane < self.saved.fact.lanes)
         chosen = lanes
         if len(lanes) > MAX_LANES:

@@ -49,7 +49,7 @@ def verify_partial(
     """
     check_depth(check_inputs)
     if rows is not None:
-        rows = checked_integer(rows, "rows", 1, "256 find any systematic error.")
+        rows = checked_integer(rows, "rows", 1, "256 rows are enough to find a systematic error.")
     seed = checked_integer(seed, "seed", 0, "Leave it out for 0.")
     path = target_of(os.fspath(path))
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}

@@ -21,7 +21,7 @@ def compare_with_device(
     The first row is chosen with ``seed`` and is the same in every batch and head. The report is an
     ``OutputComparison``; for attention it is a ``PathComparison``. Raises the errors of ``verify`` and the operation.
     """
-    rows = checked_integer(rows, "rows", 1, "256 find any systematic error.")
+    rows = checked_integer(rows, "rows", 1, "256 rows are enough to find a systematic error.")
     seed = checked_integer(seed, "seed", 0, "Leave it out for 0.")
     with ExitStack() as stack:
         call = opened_inputs(os.fspath(path), locking)

@@ -14,6 +14,7 @@ from ..storage import check_open
 from ..storage.metadata.pairing import axes_of, warn_of_other_axes
 from ..system.errors import ArgumentError
 from ..system.pickles import defaults_for_new_base_fields
+from ..system.units import counted
 from .arrays import comparable, compare_arrays, is_integer
 from .block_reading import read_block
 from .error_report import ErrorReport
@@ -85,7 +86,9 @@ def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None
     expected = _arrays_of(reference, "reference", out)
     if len(got) != len(expected):
         wanted = f"{len(expected)}, as the reference has"
-        raise ArgumentError("out", f"{len(got)} arrays", wanted, "Compare results of the same function.")
+        sentence = f"it has {counted(len(got), 'array')}, but the reference has {len(expected)}"
+        remedy = "Compare results of the same function."
+        raise ArgumentError("out", f"{len(got)} arrays", wanted, remedy, sentence=sentence)
     reports: list[ErrorReport] = []
     for array, expected_array in zip(got, expected, strict=True):
         if not is_integer(array):
@@ -110,8 +113,9 @@ def _arrays_of(result: Any, argument: str, other: Any) -> list[Any]:
     else:
         stack = comparable(result, argument)
         if not isinstance(other, (tuple, list)) or tuple(stack.shape) != (len(other), *other[0].shape):
-            remedy = "Pass all that both calls have returned, or one array of each."
-            raise ArgumentError(argument, "one array", "several, as the other result has", remedy)
+            remedy = "Pass everything that both calls have returned, or one array of each."
+            sentence = "it is a single array, but the other result has several"
+            raise ArgumentError(argument, "one array", "several, as the other result has", remedy, sentence=sentence)
         arrays = [stack[position] for position in range(len(other))]
     return [comparable(array, argument) for array in arrays]
 

@@ -100,7 +100,11 @@ def _compare_outputs(
     if _operation_of(reference) != operation:
         found = f"an output of {_operation_of(reference)}"
         expected = f"one of {operation}, as {result.path} is"
-        raise ArgumentError("reference", found, expected, "To compare single arrays, name them: file.h5:/out.")
+        sentence = (
+            f"{reference.path} is an output of {_operation_of(reference)}, but {result.path} is one of {operation}"
+        )
+        remedy = "To compare single arrays, name them: file.h5:/out."
+        raise ArgumentError("reference", found, expected, remedy, sentence=sentence)
     subject = f"{operation}, {result.path} against {reference.path}"
     with ExitStack() as stack:
         pairs = _output_pairs(result, reference, tolerance, stack)

@@ -46,7 +46,9 @@ def here(tmp_path, monkeypatch):
 def refusal(call, *arguments, **keywords) -> str:
     with pytest.raises(cqsa.CqsaError) as caught:
         call(*arguments, **keywords)
-    return re.sub(r" in line \d+, .*; expected", "; expected", str(caught.value))  # without the quoted line of a test
+    return re.sub(
+        r""" in line \d+, (['"]).*?(?<!\\)\1\. """, ". ", str(caught.value)
+    )  # without the quoted line of a test
 
 
 def followed(message: str, code: str, **names: Any) -> Any:
@@ -342,21 +344,21 @@ def test_advice_that_moves_an_argument():
 @pytest.mark.parametrize(
     ("keywords", "says"),
     [
-        ({"score": cqsa.gaussian}, "Call it: cqsa.gaussian(...)"),
-        ({"mask": cqsa.causal}, "Call it: cqsa.causal(...)"),
-        ({"bias": cqsa.alibi}, "Call it: cqsa.alibi(...)"),
+        ({"score": cqsa.gaussian}, "called first. Pass cqsa.gaussian(...)"),
+        ({"mask": cqsa.causal}, "called first. Pass cqsa.causal(...)"),
+        ({"bias": cqsa.alibi}, "called first. Pass cqsa.alibi(...)"),
         ({"score": cqsa.alibi(1)}, "Pass it as the bias"),
         ({"bias": cqsa.gaussian(1)}, "Pass it as the score"),
         ({"score": lambda q, k: q @ k}, "not their vectors"),
         ({"score": lambda query, key: query @ key}, "not their vectors"),
         ({"score": lambda product: math.exp(product)}, "such as math.exp"),
-        ({"score": lambda product: scipy.stats.norm.logpdf(product)}, "found a function of scipy"),
+        ({"score": lambda product: scipy.stats.norm.logpdf(product)}, "because it calls scipy"),
         ({"mask": lambda query, key: 0 < query - key < 5}, "(a < b) & (b < c)"),
         ({"scale": [[1], [1, 2]]}, "differ in length"),
         ({"v": None}, "call log_sum_exp"),
         ({"q": "s3://bucket/q.zarr"}, "found the URL"),
         ({"out": "s3://bucket/out.zarr"}, "Write a local file"),
-        ({"out": "~/out.h5"}, f"expected a path without ~. Pass '{os.path.expanduser('~')[0]}"),
+        ({"out": "~/out.h5"}, f"~, which is not expanded. Pass '{os.path.expanduser('~')[0]}"),
         ({"out": [np.empty(30)]}, "Pass one array, or a tuple"),
         ({"out": pandas.Series(Y)}, "a netCDF4 variable or a Zarr array"),
     ],

@@ -38,7 +38,7 @@ def test_replace_accepts_both_spellings(name, alias, value):
 
 @SETTINGS
 def test_options_refuse_both_spellings_at_once(name, alias):
-    with pytest.raises(cqsa.ArgumentError, match=f"found both {name} and {alias}; expected only one"):
+    with pytest.raises(cqsa.ArgumentError, match=f"^{name}: {alias} is an older name for it, and both are given"):
         cqsa.Options(**{name: 1, alias: 2})
 
 
@@ -52,7 +52,7 @@ def test_jobs_stop_at_the_limit_in_either_spelling(tmp_path, function, spelling)
         cqsa.attention(x, x, x, out=out, device="cpu", options=cqsa.Options(durable=True, chunks=7, **{spelling: 0}))
     with pytest.raises(cqsa.JobStopped):
         function(out, **{spelling: 0})
-    with pytest.raises(cqsa.ArgumentError, match="found both max_time and max_time_s"):
+    with pytest.raises(cqsa.ArgumentError, match="max_time_s is an older name for it, and both are given"):
         function(out, max_time=1, max_time_s=1)
 
 

@@ -518,7 +518,7 @@ def test_data_sets_in_groups_are_opened_by_their_path(folder):
     opened = cqsa.open("groups.h5")
     assert np.array_equal(opened["/deep/keys"], opened["deep/keys"])
     assert opened["deep/keys"].shape == (5, 3)
-    with pytest.raises(AttributeError, match=r"datasets present: /deep/keys"):
+    with pytest.raises(AttributeError, match=r"no dataset /deep/values\. It has /deep/keys"):
         opened["deep/values"]
 
 
@@ -527,7 +527,7 @@ def test_tokens_that_are_taken_for_heads_are_said(caplog):
     cqsa.plan(x, x, x, layout="nhd")
     assert caplog.messages == []
     cqsa.plan(x, x, x)
-    assert caplog.messages[0].startswith("q is read as 3000 heads of 2 tokens; if its axes are in another order")
+    assert caplog.messages[0].startswith("q is read as 3000 heads of 2 tokens. If its axes are in another order")
 
 
 def test_open_gives_arrays_that_slice_and_know_their_layout(folder):
@@ -564,7 +564,7 @@ def test_verify_finds_what_changed(stored):
 
 def test_verify_says_that_inputs_were_in_memory(stored):
     cqsa.attention(*stored, out="out.h5")
-    says = r"^path: found out\.h5, whose input q was an array in memory; .* cqsa\.verify\(result, q, k, v\)"
+    says = r"^path: the input q of out\.h5 was an array in memory.*cqsa\.verify\(result, q, k, v\)"
     with pytest.raises(cqsa.ArgumentError, match=says):
         cqsa.verify("out.h5")
 

@@ -79,38 +79,46 @@ def option(**choices: object) -> dict[str, object]:
 OFFERED = "found {}; expected float16, bfloat16, float32, float64"
 BYTES = "expected a positive number of bytes.*For example, pass memory='2GiB'"
 CASES = [
-    Case("rank 0", {"q": np.float32(1)}, "q: found numpy.float32; expected a NumPy or CuPy array.*Convert it with"),
-    Case("rank 5", same(shaped(1, 1, 1, 1, 1)) | {"layout": "bhnd"}, "q: found 5 dimensions; expected 4"),
-    Case("different ranks", {"q": shaped(300, 8)}, "k: found 2 heads; expected 1 heads, as q has"),
-    Case("heads", {"q": shaped(3, 300, 8)}, "k: found 2 heads; expected 3 heads, as q has, or a number.* Shapes are q"),
-    Case("heads of v", {"v": shaped(1, 300, 8)}, "v: found 1 heads; expected 2 heads, as k has"),
-    Case("batch", same(shaped(3, 1, 9, 8)) | {"q": shaped(2, 1, 9, 8)}, "k: found 3 batch; expected 2 batch"),
-    Case("D", {"q": shaped(2, 300, 9)}, "k: found 8 head_dim; expected 9 head_dim, as q has"),
-    Case("Nk", {"v": shaped(2, 299, 8)}, "v: found 299 tokens; expected 300 tokens, as k has"),
+    Case("rank 0", {"q": np.float32(1)}, r"q: found .* numpy\.float32; expected an array.*Convert it with"),
+    Case(
+        "rank 5",
+        same(shaped(1, 1, 1, 1, 1)) | {"layout": "bhnd"},
+        "q: it has 5 dimensions, but the layout 'bhnd' has 4",
+    ),
+    Case("different ranks", {"q": shaped(300, 8)}, "k: it has 2 heads, but q has 1 head, .* multiple of 2"),
+    Case("heads", {"q": shaped(3, 300, 8)}, "k: it has 2 heads, but q has 3 heads, .* multiple of 2"),
+    Case("heads of v", {"v": shaped(1, 300, 8)}, "v: it has 1 head, but k has 2 heads"),
+    Case(
+        "batch", same(shaped(3, 1, 9, 8)) | {"q": shaped(2, 1, 9, 8)}, "k: it has a batch of 3, but q has a batch of 2"
+    ),
+    Case("D", {"q": shaped(2, 300, 9)}, "k: it has vectors of length 8, but q has vectors of length 9"),
+    Case("Nk", {"v": shaped(2, 299, 8)}, "v: it has 299 tokens, but k has 300 tokens"),
     Case("objects", same(X.astype(object)), f"q: {OFFERED.format('dtype object')}"),
     Case("booleans", same(X > 0), f"q: {OFFERED.format('dtype bool')}"),
     Case("complex", {"v": X.astype("c8")}, f"v: {OFFERED.format('dtype complex64')}"),
     Case("long double", same(X.astype(np.longdouble)), "q: found dtype float(128|96|64); expected float16"),
-    Case("zero query tokens", {"q": shaped(2, 0, 8)}, "q: found 0 tokens; expected at least 1 tokens"),
-    Case("zero keys", {"k": shaped(2, 0, 8), "v": shaped(2, 0, 8)}, "k: found 0 tokens; expected at least 1"),
-    Case("zero heads", same(shaped(0, 9, 8)), "q: found 0 heads; expected at least 1 heads"),
-    Case("zero batches", same(shaped(0, 1, 9, 8)), "q: found 0 batch; expected at least 1 batch"),
-    Case("D = 0", same(shaped(2, 9, 0)), "q: found 0 head_dim; expected at least 1 head_dim"),
-    Case("Dv = 0", {"v": shaped(2, 300, 0)}, "v: found 0 head_dim; expected at least 1 head_dim"),
-    Case("D = 32769", same(shaped(1, 9, 32769)), "q: found head_dim 32769; expected at most 32768. Split"),
+    Case("zero query tokens", {"q": shaped(2, 0, 8)}, r"q: it is empty \(shape \(2, 0, 8\)\)"),
+    Case("zero keys", {"k": shaped(2, 0, 8), "v": shaped(2, 0, 8)}, r"k: it is empty \(shape \(2, 0, 8\)\)"),
+    Case("zero heads", same(shaped(0, 9, 8)), r"q: it is empty \(shape \(0,.*8\)\)"),
+    Case("zero batches", same(shaped(0, 1, 9, 8)), r"q: it is empty \(shape \(0, 1, 9, 8\)\)"),
+    Case("D = 0", same(shaped(2, 9, 0)), r"q: it is empty \(shape \(2,.*0\)\)"),
+    Case("Dv = 0", {"v": shaped(2, 300, 0)}, r"v: it is empty \(shape \(2, 300, 0\)\)"),
+    Case("D = 32769", same(shaped(1, 9, 32769)), r"q: its vectors have length 32769, but the limit is 32768 .* Split"),
     Case(
         "Dv = 32769",
         {"v": np.broadcast_to(shaped(1), (2, 300, 32769))},
-        "v: found head_dim 32769; expected at most 32768",
+        r"v: its vectors have length 32769, but the limit is 32768",
     ),
-    Case("a ragged list", {"q": [[1.0, 2.0], [3.0]]}, "q: found builtins.list; expected an array of numbers"),
-    Case("None", {"v": None}, "v: found builtins.NoneType; expected a NumPy or CuPy array"),
+    Case(
+        "a ragged list", {"q": [[1.0, 2.0], [3.0]]}, "q: it is a list that cannot be converted to an array of numbers"
+    ),
+    Case("None", {"v": None}, "v: found None; expected an array or the name of a file"),
     *(
         []  # CuPy would take it over
         if importlib.util.find_spec("cupy")
-        else [Case("on a GPU", {"q": OnDevice()}, "q: found .*OnDevice on a GPU; expected .* copy the array with")]
+        else [Case("on a GPU", {"q": OnDevice()}, r"q: .*OnDevice on a GPU, but .* copy the array with")]
     ),
-    Case("on a GPU, DLPack", {"v": OnDeviceByDlpack()}, "v: found .* on a GPU; expected .* v.cpu()"),
+    Case("on a GPU, DLPack", {"v": OnDeviceByDlpack()}, r"v: .* on a GPU, but .* v.cpu()"),
     Case("scale NaN", {"scale": np.nan}, "scale: found nan; expected a finite number. Leave it out"),
     Case("scale inf", {"scale": np.inf}, "scale: found inf; expected a finite number"),
     Case("scale inf of NumPy", {"scale": np.float32("-inf")}, r"scale: found np.float32\(-inf\); expected a finite"),
@@ -118,22 +126,22 @@ CASES = [
     Case("scale beyond floats", {"scale": 10**400}, "scale: found 1000*; expected a finite number"),
     Case("scale True", {"scale": True}, "scale: found True; expected a finite number"),
     Case("scale for each head", {"scale": np.ones((50, 50))}, r"scale: found an array of shape \(50, 50\)"),
-    Case("layout", {"layout": "hdn"}, "layout: found 'hdn'; expected one of bhnd, bnhd, hnd, nhd, nd. b = batch"),
+    Case("layout", {"layout": "hdn"}, "layout: found 'hdn'; expected one of bhnd, bnhd, hnd, nhd, nd"),
     Case("layout 5", {"layout": 5}, "layout: found 5; expected one of bhnd"),
-    Case("layout of another rank", {"layout": "bhnd"}, "q: found 3 dimensions; expected 4, for layout 'bhnd'"),
+    Case("layout of another rank", {"layout": "bhnd"}, "q: it has 3 dimensions, but the layout 'bhnd' has 4"),
     Case("12 bananas", {"memory": "12 bananas"}, f"memory: found '12 bananas'; {BYTES}"),
     Case("-1GiB", {"memory": "-1GiB"}, f"memory: found '-1GiB'; {BYTES}"),
     Case("no text", {"memory": ""}, f"memory: found ''; {BYTES}"),
     Case("0 bytes", {"memory": 0}, f"memory: found 0; {BYTES}"),
     Case("True bytes", {"memory": True}, f"memory: found True; {BYTES}"),
     Case("1.5 bytes", {"memory": 1.5}, f"memory: found 1.5; {BYTES}"),
-    Case("1KiB", {"memory": "1KiB"}, r"memory: .* not fit 1 KiB \(memory='1KiB'\).* Pass memory=\d+", BudgetError),
+    Case("1KiB", {"memory": "1KiB"}, r"memory: .* not fit in 1 KiB \(memory='1KiB'\).*Pass memory=\d+", BudgetError),
     Case("host 12 bananas", option(host_memory="12 bananas"), "host_memory: found '12 bananas'; expected a positive"),
-    Case("host 1KiB", option(host_memory="1KiB"), r"memory: .* not fit 1 KiB \(host_memory='1KiB'\)", BudgetError),
+    Case("host 1KiB", option(host_memory="1KiB"), r"memory: .* not fit in 1 KiB \(host_memory='1KiB'\)", BudgetError),
     Case("device", {"device": "gpu"}, "device: found 'gpu'; expected 'auto', 'cpu', 'cuda', 'cuda:<number>' or a list"),
-    Case("device 0", {"device": 0}, "device: found type int; expected 'auto', 'cpu', 'cuda',"),
+    Case("device 0", {"device": 0}, "device: found an integer; expected 'auto', 'cpu', 'cuda',"),
     Case("cover", option(cover="spiral"), "cover: found 'spiral'; expected one of auto, cqs, rectangular"),
-    Case("cover as a list", option(cover=["cqs"]), "cover: found type list; expected one of auto, cqs, rectangular"),
+    Case("cover as a list", option(cover=["cqs"]), "cover: found a list; expected one of auto, cqs, rectangular"),
     Case("no chunks", option(chunks=0), "chunks: found 0; expected a whole number, at least 1. Leave it out"),
     Case("1.5 chunks", option(chunks=1.5), "chunks: found 1.5; expected a whole number"),
     Case("chunks as text", option(chunks="7"), "chunks: found '7'; expected a whole number"),
@@ -144,30 +152,38 @@ CASES = [
     Case("threads True", option(threads=True), "threads: found True; expected a whole number"),
     Case("mask of numbers", {"mask": np.ones((300, 300))}, "mask: found float64 .*pass mask == 1"),
     Case("mask text", {"mask": "causal"}, r"mask: found 'causal'; expected a mask, such as causal\(\), a boolean"),
-    Case("causal 1", {"causal": 1}, r"causal: found 1; expected True or False. For an offset pass mask"),
+    Case("causal 1", {"causal": 1}, "causal: found 1; expected True or False. For an offset, pass mask"),
     Case("out of another shape", {"out": shaped(2, 300, 9)}, r"out: found shape \(2, 300, 9\); expected \(2, 300, 8\)"),
     Case("out of integers", {"out": shaped(2, 300, 8, dtype="i4")}, "out: found dtype int32; expected float32"),
     Case("out of another byte order", {"out": shaped(2, 300, 8, dtype=">f4")}, "out: found dtype >f4; expected one"),
     Case(
         "out a map",
         {"out": np.memmap(__file__, "f4", "c", shape=X.shape)},
-        "out: found .*, a copy-on-write map; expected",
+        r"out: .* is a copy-on-write map",
     ),
-    Case("out overlaps itself", {"out": overlapping(X)}, "out: found an array whose elements overlap; expected"),
-    Case("out read-only", {"out": changed(X, write=False)}, "out: found a read-only array; expected a writable one"),
-    Case("out a list", {"out": [0.0]}, "out: found type list; expected an array to fill, a path or None"),
+    Case("out overlaps itself", {"out": overlapping(X)}, "out: some of its elements share the same memory"),
+    Case("out read-only", {"out": changed(X, write=False)}, "out: the array is read-only"),
+    Case("out a list", {"out": [0.0]}, "out: found a list; expected an array to fill, a path or None"),
     Case("out without a name", {"out": ""}, "out: found ''; expected an array to fill, a path or None"),
-    Case("out is an input", {"out": X}, "out: found memory of an input; expected an array of its own. Inputs are"),
-    Case("out is part of an input", {"out": X[::-1]}, "out: found memory of an input"),
+    Case("out is an input", {"out": X}, "out: it shares memory with an input, and inputs are never overwritten"),
+    Case(
+        "out is part of an input",
+        {"out": X[::-1]},
+        "out: it shares memory with an input, and inputs are never overwritten",
+    ),
     Case("dtype int", {"dtype": int}, "dtype: found int64; expected one of float16.*Leave it out"),
     Case("dtype unknown", {"dtype": "float8"}, "dtype: found 'float8'; expected one of float16"),
-    Case("dtype beside out", {"out": shaped(2, 300, 8), "dtype": "f8"}, "dtype: found 'f8'; expected float32, as out"),
-    Case("options a dict", {"options": {}}, r"options: found dict; expected cqsa.Options\(...\)"),
-    Case("options None", {"options": None}, r"options: found NoneType; expected cqsa.Options"),
+    Case(
+        "dtype beside out",
+        {"out": shaped(2, 300, 8), "dtype": "f8"},
+        "dtype: it is 'f8', but out has the dtype float32",
+    ),
+    Case("options a dict", {"options": {}}, r"options: found a dict; expected an instance of cqsa\.Options"),
+    Case("options None", {"options": None}, r"options: found None; expected an instance of cqsa\.Options"),
     Case("scratch missing", option(scratch="nowhere"), "scratch: found 'nowhere'; expected an existing directory"),
     Case("scratch a file", option(scratch=__file__), "scratch: found .*; expected an existing directory"),
     Case("scratch a number", option(scratch=1), "scratch: found 1; expected an existing directory"),
-    Case("text without a dataset", {"q": __file__}, "q: found .*; expected an existing file and a dataset in it"),
+    Case("text without a dataset", {"q": __file__}, r"q: '.*test_bad_input\.py' does not name an array"),
 ]
 
 
@@ -225,37 +241,52 @@ def test_offsets_are_whole_numbers(offset):
     [
         (lambda: cqsa.lengths(-1), "keys: found -1; expected a whole number from 0"),
         (lambda: cqsa.lengths(None), "keys: found None"),
-        (lambda: cqsa.lengths([3, 4.5]), "keys: found float64 of shape .*; expected integers"),
+        (lambda: cqsa.lengths([3, 4.5]), "keys: found an array of float64; expected integers"),
         (lambda: cqsa.lengths([[3]]), r"keys: found an array of shape \(1, 1\)"),
-        (lambda: cqsa.lengths([]), "keys: found float64"),
-        (lambda: cqsa.lengths([3, 4], [1, 2, 3]), "keys, queries: found 2 and 3 batch entries"),
+        (lambda: cqsa.lengths([]), "keys: found an array of float64; expected integers"),
+        (
+            lambda: cqsa.lengths([3, 4], [1, 2, 3]),
+            "keys, queries: they have different numbers of batch entries, 2 and 3",
+        ),
         (lambda: cqsa.causal([0, 2**63 - 1]), "offset: found"),
-        (lambda: cqsa.segments([1, [2]]), "query_ids: found"),
-        (lambda: cqsa.segments(np.array([True, False])), "query_ids: found bool"),
+        (lambda: cqsa.segments([1, [2]]), "query_ids: it is a list that cannot be converted to an array of numbers"),
+        (lambda: cqsa.segments(np.array([True, False])), "query_ids: found an array of bool; expected integers"),
         (lambda: cqsa.segments(np.array([2**63], "u8")), "query_ids: found integers up to 9223372036854775808"),
         (lambda: cqsa.segments(5), "query_ids: found"),
         (lambda: cqsa.block_sparse([[False, True] * 2000], 1), "blocks: found a row that sees 2000 separate ranges"),
         (lambda: cqsa.segments("missing.h5:/ids"), "missing.h5"),
-        (lambda: cqsa.block_sparse([[0, 1]], 4), "blocks: found int64 of shape"),
-        (lambda: cqsa.block_sparse(np.ones(3, bool), 4), "blocks: found bool of shape"),
+        (lambda: cqsa.block_sparse([[0, 1]], 4), r"blocks: found an array of int64 with the shape"),
+        (lambda: cqsa.block_sparse(np.ones(3, bool), 4), r"blocks: found an array of bool with the shape \(3,\)"),
         (lambda: cqsa.block_sparse(np.ones((3, 3), bool), 0), "block: found 0; expected a whole number from 1"),
         (lambda: cqsa.block_sparse(np.ones((3, 3), bool), (4, 4, 4)), "block: found"),
         (lambda: cqsa.global_tokens(-3), "count: found -3"),
-        (lambda: cqsa.segments([1, 1]) & cqsa.segments([1, 1, 2]), "mask: found a mask for 2 and one for 3 queries"),
-        (lambda: cqsa.lengths([1, 1]) | cqsa.causal([1, 1, 1]), "mask: found a mask for 2 and one for 3 batch entries"),
-        (lambda: cqsa.attention(X, X, X, mask=cqsa.segments([1, 2])), "mask: found a mask for 2 queries; expected one"),
+        (
+            lambda: cqsa.segments([1, 1]) & cqsa.segments([1, 1, 2]),
+            "mask: the two masks are for different numbers of queries: 2 and 3",
+        ),
+        (
+            lambda: cqsa.lengths([1, 1]) | cqsa.causal([1, 1, 1]),
+            "mask: the two masks are for different numbers of batch entries: 2 and 3",
+        ),
+        (
+            lambda: cqsa.attention(X, X, X, mask=cqsa.segments([1, 2])),
+            "mask: it was made for 2 queries, but the inputs have 300",
+        ),
         (
             lambda: cqsa.plan(X, X, X, mask=cqsa.lengths(999)),
-            r"mask: found a mask for at least 999 keys; expected one for q \(",
+            "mask: it was made for at least 999 keys, but the inputs have 300",
         ),
         (
             lambda: cqsa.plan(X, X, X, mask=cqsa.window(9, 9, offset=-999)),
-            "mask: found window .*, which hides all keys",
+            r"mask: it hides all keys \(window of 9 keys before and 9 keys after, offset -999\)",
         ),
-        (lambda: cqsa.plan(X, X, X, mask=cqsa.lengths([1, 2])), "mask: found a mask for 2 batch entries"),
+        (
+            lambda: cqsa.plan(X, X, X, mask=cqsa.lengths([1, 2])),
+            "mask: it was made for 2 batch entries, but the inputs have 1",
+        ),
         (
             lambda: cqsa.plan(X, X, X, mask=cqsa.block_sparse(np.ones((9, 9), bool), 9)),
-            "mask: found a mask for 73 to 81 queries",
+            "mask: it was made for 73 to 81 queries, but the inputs have 300",
         ),
     ],
 )
@@ -268,27 +299,39 @@ def test_masks_that_do_not_fit_are_refused(make, says, folder):
 @pytest.mark.parametrize(
     ("make", "says"),
     [
-        (lambda: cqsa.alibi("steep"), "slopes: found 'steep', which does not exist; expected an existing file"),
-        (lambda: cqsa.alibi(None), "slopes: found builtins.NoneType"),
+        (lambda: cqsa.alibi("steep"), "slopes: 'steep' does not exist"),
+        (lambda: cqsa.alibi(None), "slopes: found None; expected an array or the name of a file"),
         (lambda: cqsa.alibi([]), r"slopes: found an array of shape \(0,\)"),
         (lambda: cqsa.alibi([[1.0, 2.0]]), r"slopes: found an array of shape \(1, 2\)"),
-        (lambda: cqsa.alibi(1j), "slopes: found builtins.complex"),
+        (lambda: cqsa.alibi(1j), "slopes: found a complex number; expected an array or the name of a file"),
         (lambda: cqsa.alibi([1.0, -np.inf]), "slopes: found -inf; expected numbers from"),
         (lambda: cqsa.alibi(1.0, 0.5), "offset: found 0.5; expected a whole number"),
         (lambda: cqsa.relative_bias([1.0, 2.0]), r"table: found an array of shape \(2,\); expected 2 r \+ 1 numbers"),
-        (lambda: cqsa.relative_bias([[1.0], [2.0, 3.0]]), "table: found"),
-        (lambda: cqsa.relative_bias([np.nan]), "table: found nan"),
+        (
+            lambda: cqsa.relative_bias([[1.0], [2.0, 3.0]]),
+            "table: it is a list that cannot be converted to an array of numbers",
+        ),
+        (lambda: cqsa.relative_bias([np.nan]), "table: it contains NaN"),
         (
             lambda: cqsa.attention(X, X, X, bias=np.ones(3)),
-            r"bias: found an array of shape \(1, 1, 1, 3\); expected one",
+            r"bias: its shape \(3,\) does not broadcast to \(1, 2, 300, 300\)",
         ),
-        (lambda: cqsa.attention(X, X, X, bias=shaped(299, 1)), r"bias: found .* broadcasts to \(1, 2, 300, 300\)"),
-        (lambda: cqsa.attention(X, X, X, bias=shaped(3, 1, 300)), "bias: found .* broadcasts to"),
-        (lambda: cqsa.attention(X, X, X, bias=3.0), "bias: found builtins.float"),
+        (
+            lambda: cqsa.attention(X, X, X, bias=shaped(299, 1)),
+            r"bias: its shape \(299, 1\) does not broadcast to \(1, 2, 300, 300\)",
+        ),
+        (
+            lambda: cqsa.attention(X, X, X, bias=shaped(3, 1, 300)),
+            r"bias: its shape \(3, 1, 300\) does not broadcast to \(1, 2, 300, 300\)",
+        ),
+        (lambda: cqsa.attention(X, X, X, bias=3.0), "bias: found a float; expected an array or the name of a file"),
         (lambda: cqsa.attention(X, X, X, mask=np.ones(300)), "mask: found float64 elements; expected booleans"),
-        (lambda: cqsa.attention(X, X, X, mask=np.ones((300, 3), bool)), "mask: found .* broadcasts to"),
+        (
+            lambda: cqsa.attention(X, X, X, mask=np.ones((300, 3), bool)),
+            r"mask: its shape \(300, 3\) does not broadcast to \(1, 2, 300, 300\)",
+        ),
         (lambda: cqsa.attention(X, X, X, mask=cqsa.alibi(1)), "mask: found a bias; expected a mask, such as causal"),
-        (lambda: cqsa.plan(X, X, X, bias=cqsa.alibi([1.0, 2.0, 3.0])), "bias: found a bias for 3 heads; expected one"),
+        (lambda: cqsa.plan(X, X, X, bias=cqsa.alibi([1.0, 2.0, 3.0])), "bias: it is for 3 heads, but q has 2"),
     ],
 )
 def test_biases_that_do_not_fit_are_refused(make, says, folder):
@@ -309,7 +352,9 @@ def test_misspelt_and_positional_arguments_are_type_errors(call):
 
 def test_a_result_larger_than_the_budget_names_the_way_out(folder):
     long = np.broadcast_to(X[:1, :1], (1, 1 << 24, 8))
-    with pytest.raises(BudgetError, match=r'"result" 512 MiB\. .* Or pass out=.out\.h5.: then the result, 512 MiB'):
+    with pytest.raises(
+        BudgetError, match=r"512 MiB, is for the result\. .* Or pass out=.out\.h5., so that the result \(512 MiB\)"
+    ):
         cqsa.attention(long, X[:1], X[:1], memory="64MiB", **option(threads=2))
     assert cqsa.plan(long, X[:1], X[:1], memory="64MiB", out="out.h5", **option(threads=2)).memory_bytes <= 64 << 20
 
@@ -408,28 +453,30 @@ class FileCase:
 
 FILE_CASES = [
     FileCase("missing file", lambda path: None, f"in.h5: {NOT_FOUND}. Check the path", StorageError),
-    FileCase("missing dataset", without_q, r"q: found /q in .*in.h5 is missing \(datasets present: /k, /v\); expected"),
-    FileCase("a directory", Path.mkdir, "in.h5 is a directory; expected an HDF5 file. Name the file", StorageError),
-    FileCase(
-        "not HDF5", lambda path: path.write_text("q,k,v" * 999), "in.h5 is not an HDF5 file; expected", StorageError
-    ),
-    FileCase("empty", Path.touch, "in.h5 is not an HDF5 file; expected one with the datasets", StorageError),
-    FileCase("truncated", cut_in_half, "in.h5 is truncated: copy or write it again", StorageError),
+    FileCase("missing dataset", without_q, r"q: .*in\.h5 has no dataset /q\. It has /k and /v\."),
+    FileCase("a directory", Path.mkdir, r"in\.h5 is a directory", StorageError),
+    FileCase("not HDF5", lambda path: path.write_text("q,k,v" * 999), r"in\.h5 is not an HDF5 file", StorageError),
+    FileCase("empty", Path.touch, r"in\.h5 is not an HDF5 file", StorageError),
+    FileCase("truncated", cut_in_half, r"in\.h5 is truncated .* Copy or write it again", StorageError),
     FileCase("damaged chunk", with_a_damaged_chunk, "in.h5:/k: tokens .* cannot be read", StorageError),
-    FileCase("heads", writes(X[:1], X, X), "k: found 2 heads; expected 1 heads, as q has, or a number that divides it"),
-    FileCase("Nk", writes(X, X, X[:, 1:]), "v: found 299 tokens; expected 300 tokens, as k has"),
-    FileCase("D", writes(X, X[..., 1:], X), "k: found 7 head_dim; expected 8 head_dim, as q has"),
+    FileCase("heads", writes(X[:1], X, X), "k: it has 2 heads, but q has 1 head, .* multiple of 2"),
+    FileCase("Nk", writes(X, X, X[:, 1:]), "v: it has 299 tokens, but k has 300 tokens"),
+    FileCase("D", writes(X, X[..., 1:], X), "k: it has vectors of length 7, but q has vectors of length 8"),
     FileCase("booleans", writes(X > 0), r"q: found enumerated values \(or booleans\) in /q; expected float16"),
     FileCase("complex", writes(X.astype("c8")), r"q: found compound values \(or complex numbers\) in /q; expected"),
     FileCase("text", writes(np.full((2, 9), b"abc")), "q: found strings in /q; expected float16"),
-    FileCase("zero tokens", writes(X[:, :0]), "q: found 0 tokens; expected at least 1 tokens"),
-    FileCase("zero heads", writes(X[:0]), "q: found 0 heads; expected at least 1 heads"),
-    FileCase("D = 0", writes(X[..., :0]), "q: found 0 head_dim; expected at least 1 head_dim"),
-    FileCase("layout no text", with_layout(5), "q: found the attribute layout = 5 of .*in.h5:/q"),
-    FileCase("layouts", with_layout(["nd", "nd"]), r"q: found the attribute layout = \['nd', 'nd'\] of"),
-    FileCase("layout of no length", with_layout(np.zeros(0)), r"q: found the attribute layout = \[\] of"),
+    FileCase("zero tokens", writes(X[:, :0]), r"q: it is empty \(shape \(2, 0, 8\)\)"),
+    FileCase("zero heads", writes(X[:0]), r"q: it is empty \(shape \(0,.*8\)\)"),
+    FileCase("D = 0", writes(X[..., :0]), r"q: it is empty \(shape \(2,.*0\)\)"),
+    FileCase("layout no text", with_layout(5), r"q: .*in\.h5:/q .* attribute layout = 5 does not describe"),
+    FileCase(
+        "layouts", with_layout(["nd", "nd"]), r"q: .*in\.h5:/q .* attribute layout = \['nd', 'nd'\] does not describe"
+    ),
+    FileCase(
+        "layout of no length", with_layout(np.zeros(0)), r"q: .*in\.h5:/q .* attribute layout = \[\] does not describe"
+    ),
     FileCase("damaged header", with_a_damaged_header, "in.h5:/k is damaged: .*Copy or write it again", StorageError),
-    FileCase("D = 32769", writes(shaped(1, 3, 32769)), "q: found head_dim 32769; expected at most 32768"),
+    FileCase("D = 32769", writes(shaped(1, 3, 32769)), r"q: its vectors have length 32769, but the limit is 32768"),
 ]
 
 
@@ -467,7 +514,7 @@ class OutCase:
     overwrite: bool = False
 
 
-NEVER = "out: found .*, which is an input; expected another file. Inputs are never overwritten"
+NEVER = r"out:.*is an input, and inputs are never overwritten"
 
 
 def link_to_input(path: str | Path) -> None:
@@ -481,17 +528,24 @@ def make_fifo(path: Path) -> None:
 
 
 OUT_CASES = [
-    OutCase("missing folder", "no/out.h5", lambda out: None, "out: found .*folder is missing; .*Create .*no first"),
-    OutCase("folder is a file", "in.h5/out.h5", lambda out: None, "out: found .*whose folder is not a directory"),
-    OutCase("a directory", "out.h5", Path.mkdir, "out: found .*out.h5, a directory; expected the name of a file"),
-    OutCase("existing", "out.h5", lambda out: out.write_text("mine"), "out: found .*which exists; expected a new file"),
+    OutCase(
+        "missing folder",
+        "no/out.h5",
+        lambda out: None,
+        r"out: the folder of no/out\.h5 does not exist.*Create .*no first",
+    ),
+    OutCase(
+        "folder is a file", "in.h5/out.h5", lambda out: None, r"out: the folder of in\.h5/out\.h5 is not a directory"
+    ),
+    OutCase("a directory", "out.h5", Path.mkdir, r"out: out\.h5 is a directory"),
+    OutCase("existing", "out.h5", lambda out: out.write_text("mine"), r"out: out\.h5 already exists"),
     OutCase("the input", "in.h5", lambda out: None, NEVER),
     OutCase("the input, overwrite", "in.h5", lambda out: None, NEVER, overwrite=True),
     OutCase("link to the input", "out.h5", link_to_input, NEVER, overwrite=True),
     OutCase("hard link of the input", "out.h5", lambda out: out.hardlink_to("in.h5"), NEVER, overwrite=True),
-    OutCase("no name in a folder", "new.h5/", lambda out: None, "out: found new.h5/, a directory; expected the name"),
-    OutCase("a fifo", "out.h5", make_fifo, "out: found out.h5, which is not a regular file", overwrite=True),
-    OutCase("a directory as .part", "out.h5", lambda out: Path(f"{out}.part").mkdir(), "out.h5.part, a directory"),
+    OutCase("no name in a folder", "new.h5/", lambda out: None, r"out: new\.h5/ names a directory"),
+    OutCase("a fifo", "out.h5", make_fifo, r"out: out\.h5 exists, and is not a regular file", overwrite=True),
+    OutCase("a directory as .part", "out.h5", lambda out: Path(f"{out}.part").mkdir(), r"out\.h5\.part is a directory"),
     OutCase("the input as .part", "out.h5", lambda out: link_to_input(f"{out}.part"), NEVER),
 ]
 
@@ -529,7 +583,7 @@ def test_outputs_that_no_file_can_be_named_are_refused(out, durable, folder):
 def test_an_existing_output_is_replaced_only_if_asked(folder, capsys):
     inputs, out = write_inputs(Path("in.h5"), X), Path("out.h5")
     out.write_text("mine")
-    refused_by_command(capsys, "out: found out.h5, which exists", "attend", inputs, "-o", out)
+    refused_by_command(capsys, "out: out.h5 already exists", "attend", inputs, "-o", out)
     assert out.read_text() == "mine"
     attend_to_file(inputs, out, options=Options(overwrite=True))
     assert run_command(capsys, "attend", inputs, "-o", out, "--overwrite").code == 0
@@ -558,7 +612,7 @@ def mounted(folder):
 
 def test_an_unwritable_folder_is_refused(mounted, capsys):
     inputs, locked = write_inputs(Path("in.h5"), X), mounted("locked", "ro")
-    says = "out: found .*whose folder is not writable; expected a writable folder"
+    says = r"out: the folder of .*out\.h5 is not writable"
     with pytest.raises(ArgumentError, match=says):
         attend_to_file(inputs, locked / "out.h5")
     refused_by_command(capsys, says, "attend", inputs, "-o", locked / "out.h5")
@@ -578,7 +632,7 @@ def test_a_folder_that_takes_no_files_is_refused(folder, capsys):
 
 def test_a_full_disk_is_refused_before_any_work(mounted, capsys):
     inputs, small = write_inputs(Path("in.h5"), shaped(1, 20_000, 64)), mounted("small", "size=1m")
-    says = r"(output|out\.h5\.part): cannot be allocated: .*No space left.* It needs 4\.\d+ MiB; .* are free"
+    says = r"(output|out\.h5\.part) cannot be allocated: .*No space left.* It needs 4\.\d+ MiB .* free"
     with pytest.raises(StorageError, match=says):
         attend_to_file(inputs, small / "out.h5")
     refused_by_command(capsys, says, "attend", inputs, "-o", small / "out.h5")
@@ -641,7 +695,7 @@ def test_a_file_size_limit_is_refused_like_a_full_disk(folder):
     argv = [sys.executable, "-c", code, "attend", inputs, "-o", "out.h5"]
     done = subprocess.run(argv, env=environment(), capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
-    assert "output: cannot be allocated" in done.stderr
+    assert "output cannot be allocated" in done.stderr
     assert contents(folder) == before
 
 
@@ -654,7 +708,11 @@ COMMANDS = [
         "memory: found '12 bananas'; expected a positive number",
     ),
     ("-1GiB", "attend in.h5 -o out.h5 --memory=-1GiB", "memory: found '-1GiB'; expected a positive number of bytes"),
-    ("1KiB", "attend in.h5 -o out.h5 --memory 1KiB", r"--memory: .* does not fit 1 KiB .* Pass --memory \d+ or more"),
+    (
+        "1KiB",
+        "attend in.h5 -o out.h5 --memory 1KiB",
+        r"--memory: .* does not fit in 1 KiB .* Pass --memory \d+ or more",
+    ),
     ("layout", "attend in.h5 -o out.h5 --layout xyz", "layout: found 'xyz'; expected one of bhnd"),
     ("scale", "attend in.h5 -o out.h5 --scale nan", "scale: found nan; expected a finite number"),
     ("device", "attend in.h5 -o out.h5 --device gpu", "device: found 'gpu'; expected 'auto', 'cpu'"),
@@ -664,28 +722,28 @@ COMMANDS = [
     ("offset", f"plan in.h5 --offset {2**63}", "offset: found 9223372036854775808; expected a whole number"),
     ("dtype of half a letter", "plan in.h5 --dtype \udcff", r"dtype: found '\\udcff'; expected one of float16"),
     ("half a letter", "info \udcff.h5", rf"\\udcff.h5: {NOT_FOUND}"),
-    ("a dataset of half a letter", "plan in.h5 --q in.h5:\udcff", r"q: found \\udcff in in.h5 is missing"),
+    ("a dataset of half a letter", "plan in.h5 --q in.h5:\udcff", r"q: in.h5 has no dataset \\udcff"),
     ("a name that acts", "info \x1b[2J.h5", rf"\\x1b\[2J.h5: ({NOT_FOUND}|Invalid name)"),
     ("dtype", "plan in.h5 --dtype int8", "dtype: found int8; expected one of float16"),
     ("scratch", "plan in.h5 --scratch nowhere", "scratch: found 'nowhere'; expected an existing directory"),
-    ("no output name", "attend in.h5 -o |", "--out: found ''; expected OUT.h5, not an empty value"),
-    ("dataset", "plan in.h5 --q in.h5:/x", r"q: found /x in in.h5 is missing \(datasets present: /k, /q, /v\)"),
+    ("no output name", "attend in.h5 -o |", "--out: the value is empty"),
+    ("dataset", "plan in.h5 --q in.h5:/x", r"q: in.h5 has no dataset /x\. It has /k, /q and /v"),
     ("verify a missing file", "verify no.h5", f"no.h5: {NOT_FOUND}. Check the path"),
-    ("verify an input", "verify in.h5", "path: found in.h5 without a record .*; expected an output of cqsa attend"),
+    ("verify an input", "verify in.h5", "path: in.h5 has no valid record of its inputs"),
     ("verify no rows", "verify out.h5 --rows 0", "rows: found 0; expected a whole number, at least 1"),
     ("verify seed", "verify out.h5 --seed -1", "seed: found -1; expected a whole number, at least 0"),
     (
         "compare shapes",
         "compare in.h5:/q other.h5:/q",
-        r"out: found shape \(2, 300, 8\); expected the reference's shape",
+        r"out: it has the shape \(2, 300, 8\), but the reference has",
     ),
-    ("compare a file", "compare in.h5 in.h5:/q", "result: found in.h5 without the name of an array .present: /k,"),
-    ("info of a directory", "info .", r"\. is a directory; expected an HDF5 file"),
+    ("compare a file", "compare in.h5 in.h5:/q", "result: in.h5 needs the name of an array. It has /k,"),
+    ("info of a directory", "info .", r"\. is a directory\. Name a file"),
     ("info of text", "info text.h5", "text.h5 is not an HDF5 file"),
-    ("make over a file", "make in.h5 --tokens 9", "out: found in.h5, which exists; expected a new file"),
+    ("make over a file", "make in.h5 --tokens 9", "out: in.h5 already exists"),
     ("make nothing", "make new.h5 --tokens 0", "tokens: found 0; expected at least 1"),
     ("make integers", "make new.h5 --tokens 9 --dtype int8", "dtype: found int8; expected one of float16"),
-    ("make nowhere", "make no/new.h5 --tokens 9", "out: found no/new.h5, whose folder is missing"),
+    ("make nowhere", "make no/new.h5 --tokens 9", "out: the folder of no/new.h5 does not exist"),
     ("make unknown", "make new.h5 --tokens 9 --chunk-tokens 3 --compression zip", "compression: found 'zip'; expected"),
 ]
 
@@ -704,11 +762,11 @@ def test_the_command_refuses_in_one_line(line, says, folder, capsys):
 @pytest.mark.parametrize(
     ("line", "says"),
     [
-        ("verify out.h5 --rows some", "--rows: 'some': expected a whole number or \"all\""),
-        ("verify out.h5 --tolerance nan", "--tolerance: 'nan': expected a number, at least 0"),
-        ("compare a:/q b:/q --tolerance -1", "--tolerance: '-1': expected a number, at least 0"),
-        ("plan in.h5 --chunks many", "--chunks: 'many': expected a whole number"),
-        ("plan in.h5 --window 3", "--window: '3': expected two numbers or \"all\", such as 4095,0"),
+        ("verify out.h5 --rows some", "--rows: found 'some'; expected a whole number or \"all\""),
+        ("verify out.h5 --tolerance nan", "--tolerance: found 'nan'; expected a number, at least 0"),
+        ("compare a:/q b:/q --tolerance -1", "--tolerance: found '-1'; expected a number, at least 0"),
+        ("plan in.h5 --chunks many", "--chunks: found 'many'; expected a whole number"),
+        ("plan in.h5 --window 3", "--window: found '3'; expected two numbers or \"all\", such as 4095,0"),
         ("attend in.h5", "required: -o/--out"),
         ("plan", "required: QKV.h5"),
         ("resume", "required: OUT.h5"),

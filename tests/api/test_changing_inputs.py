@@ -127,7 +127,7 @@ def test_a_job_notices_a_write_that_the_times_do_not_show(check_inputs, written,
 
     original = free_lanes.run
     monkeypatch.setattr(free_lanes, "run", run)
-    with pytest.raises(cqsa.StorageError, match="has changed while it was read"):
+    with pytest.raises(cqsa.StorageError, match=r"changed while it was being read"):
         SINGLE["attention"]("k.npy", out="out.h5", options=cqsa.Options(durable=True, check_inputs=check_inputs))
 
 

@@ -82,7 +82,7 @@ def test_the_tasks_are_a_sequence_that_workers_can_share():
     assert pickle.loads(pickle.dumps(listed[3])) == listed[3]
     assert repr(tasks[1::4]) == "<Division of 1,000 tokens in 13 chunks: 3 tasks>"
     for index in 13, -14:
-        with pytest.raises(IndexError, match=f"task {index} of 13 tasks"):
+        with pytest.raises(IndexError, match=f"no task {index} in a division of 13 tasks"):
             tasks[index]
 
 

@@ -195,7 +195,7 @@ def test_masked_integers_are_missing(kind, dtype, caplog):
         values = cqsa.patches(array, 1)
         call = {"score": cqsa.gaussian(1.5), "mask": cqsa.grid_window(field.shape, 2)}
         if kind != "masked":
-            with pytest.raises(cqsa.ArgumentError, match=r"masked elements.*Give these patches a fill"):
+            with pytest.raises(cqsa.ArgumentError, match=r"masked elements.*Make these patches with a fill"):
                 cqsa.attention(rows, rows, values, **call)
             values = cqsa.patches(array, 1, fill=0)
         out = cqsa.attention(rows, rows, values, **call, out="out.h5", options=cqsa.Options(durable=True))

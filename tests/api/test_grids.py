@@ -333,7 +333,7 @@ CELLS = cqsa.patches(IMAGE, 1)
         ({"bias": ROWS}, "size 1 without channels"),
         ({"mask": CELLS}, "booleans"),
         ({"q": IMAGE}, "head_dim"),
-        ({"q": cqsa.patches(IMAGE > 0, 3)}, "Give patches a dtype"),
+        ({"q": cqsa.patches(IMAGE > 0, 3)}, "Make the patches with dtype"),
         ({"out": np.empty((24, 1))}, r"\(6, 4\), with the axes of the grid"),
     ],
 )
@@ -355,7 +355,7 @@ def test_mistakes_say_what_to_write(arguments, message):
     ],
 )
 def test_other_operations_refuse_patches(call):
-    with pytest.raises(cqsa.ArgumentError, match="Only attention, log_sum_exp and top_k take patches"):
+    with pytest.raises(cqsa.ArgumentError, match=r"does not take patches. Only attention, log_sum_exp and top_k do"):
         call()
 
 
@@ -399,7 +399,7 @@ def test_channels_are_compared_by_their_labels(in_files, caplog):
     assert not caplog.messages
     with pytest.raises(cqsa.ArgumentError, match=r"q: .*labels \[20.0.*channel by channel"):
         cqsa.top_k(maps(field[:, ::-1], "reversed.nc"), keys, 1)
-    with pytest.raises(cqsa.ArgumentError, match=r"q: .*channels of \('lon', 'lat'\).*Transpose"):
+    with pytest.raises(cqsa.ArgumentError, match=r"q: the axes of its channels are \('lon', 'lat'\).*Transpose"):
         cqsa.top_k(maps(field.transpose("time", "lon", "lat"), "transposed.nc"), keys, 1)
     cqsa.top_k(maps(field.assign_coords(lat=field.lat - 100), "south.nc"), keys, 1)
     assert "q has the labels [-50.0" in caplog.text

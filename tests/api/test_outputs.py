@@ -62,7 +62,7 @@ def test_attention_writes_the_target_of_an_output_link(durable):
     Path("link.h5").symlink_to("disk/result.h5")
     Path("again.h5").symlink_to("link.h5")
     for out in ("link.h5", "again.h5"):
-        with pytest.raises(ArgumentError, match="which exists"):
+        with pytest.raises(ArgumentError, match=r"result\.h5 already exists"):
             cqsa.attention(X, X, X, out=out, options=Options(durable=durable))
         cqsa.attention(X, X, X, out=out, options=Options(durable=durable, overwrite=True))
         assert Path(out).is_symlink()
@@ -98,8 +98,8 @@ def test_links_that_lead_nowhere_are_refused_and_left_alone(capsys):
     Path("folder.h5").symlink_to(".", target_is_directory=True)
     Path("gone.h5").symlink_to("no/such/folder/out.h5")
     before = names()
-    for link, says in (("circle", "a link in a cycle of links"), ("folder", "a directory"), ("gone", "is missing")):
-        with pytest.raises(ArgumentError, match=f"^out: found .*{says}"):
+    for link, says in (("circle", "a cycle of symbolic links"), ("folder", "a directory"), ("gone", "does not exist")):
+        with pytest.raises(ArgumentError, match=f"^out: .*{says}"):
             cqsa.attention(X, X, X, out=f"{link}.h5", options=Options(overwrite=True))
         for command in (["attend", "in.h5", "--overwrite", "-o"], ["make", "--tokens", 9, "--overwrite"]):
             assert run_without_trial(capsys, *command, f"{link}.h5").code == 2
@@ -146,7 +146,7 @@ def test_names_of_other_formats_are_refused(name):
         for out in (name, Path(name)):
             with pytest.raises(
                 ArgumentError,
-                match=r"^out: found .*, which has the extension of \w.* files; expected .* HDF5, netCDF-4, .npy",
+                match=r"^out:.*has the extension of.*files, which cannot be written",
             ):
                 call(X, X, X, out=out)
     assert names() == ["in.h5"]
@@ -157,21 +157,21 @@ def test_commands_refuse_them_too(name, capsys):
     for command in (["attend", "in.h5", "-o"], ["plan", "in.h5", "-o"], ["make", "--tokens", 9]):
         done = run_without_trial(capsys, *command, name)
         assert (done.code, done.err.count("\n")) == (2, 1)
-        assert "which has the extension of" in done.err
+        assert "has the extension of" in done.err
     assert names() == ["in.h5"]
 
 
 @pytest.mark.parametrize("name", ["new.npy", "new.safetensors", "new.zarr"])
 def test_inputs_are_made_in_hdf5_files_only(name, capsys):
     done = run_without_trial(capsys, "make", name, "--tokens", 9)
-    assert (done.code, "which has the extension of another format" in done.err) == (2, True)
+    assert (done.code, "has the extension of another format" in done.err) == (2, True)
     assert names() == ["in.h5"]
 
 
 @pytest.mark.parametrize("name", ["out.h5.part", "out.h5.job", "x.PART"])
 def test_names_of_unfinished_outputs_are_refused(name):
     """The file in the making of another output has that name, and would be removed."""
-    with pytest.raises(ArgumentError, match=r"^out: found .*, which has the extension of unfinished outputs"):
+    with pytest.raises(ArgumentError, match=r"^out:.*has an extension that is reserved for unfinished outputs"):
         cqsa.attention(X, X, X, out=name)
 
 
@@ -205,7 +205,9 @@ def test_the_longest_file_counts_where_a_name_has_colons(capsys):
 
 @pytest.mark.parametrize("name", ["x.h5:/attn", "in.h5:/out", "x.hdf5:out", "x.h5:", "no/x.h5:/a/b"])
 def test_an_output_is_no_data_set_in_a_file(name, capsys):
-    with pytest.raises(ArgumentError, match=r"^out: found .*, a dataset in a file; .* pass .*(h5|hdf5)\."):
+    with pytest.raises(
+        ArgumentError, match=r"^out:.*names a dataset in a file, but a path must name a whole file.*pass .*(h5|hdf5)\."
+    ):
         cqsa.attention(X, X, X, out=name)
     for command in (["attend", "in.h5", "-o"], ["plan", "in.h5", "-o"], ["make", "--tokens", 9]):
         assert "a dataset in a file" in run_without_trial(capsys, *command, name).err
@@ -340,7 +342,9 @@ def test_outputs_that_share_an_element_are_refused():
     shifted = whole.reshape(300, 8, 8)[:, 5:7]  # half of v, half of the place for the output
     for out in (q, k[::-1], v[:, ::-1], shifted, whole.reshape(300, 8, 8)[:, 0:3:2]):
         assert np.shares_memory(whole, out)
-        with pytest.raises(ArgumentError, match="out: found memory of an input"):
+        with pytest.raises(
+            ArgumentError, match="out: it shares memory with an input, and inputs are never overwritten"
+        ):
             cqsa.attention(q, k, v, out=out, layout="nhd")
 
 
@@ -365,8 +369,8 @@ def windows() -> np.ndarray:
 OUTS = [
     pytest.param(np.ma.masked_array(np.zeros((300, 8), "f4"), True), "a masked array, whose mask", id="masked"),
     pytest.param(np.ma.masked_array(np.zeros((300, 8), "f4")), "a masked array, whose mask", id="masked nowhere"),
-    pytest.param(np.broadcast_to(np.zeros(8, "f4"), (300, 8)), "whose elements overlap", id="broadcast"),
-    pytest.param(windows(), "whose elements overlap", id="windows"),
+    pytest.param(np.broadcast_to(np.zeros(8, "f4"), (300, 8)), "elements share the same memory", id="broadcast"),
+    pytest.param(windows(), "elements share the same memory", id="windows"),
     pytest.param(np.zeros((300, 8), object), "dtype object", id="objects"),
     pytest.param(np.zeros((300, 8), [("x", "f4")]), "dtype ", id="structured"),
 ]
@@ -375,7 +379,7 @@ OUTS = [
 @pytest.mark.parametrize(("out", "says"), OUTS)
 def test_arrays_that_cannot_hold_the_result_are_refused(out, says):
     for call in (cqsa.attention, cqsa.plan):
-        with pytest.raises(ArgumentError, match=f"^out: found .*{says}"):
+        with pytest.raises(ArgumentError, match=f"^out: .*{says}"):
             call(X[0], X[0], X[0], out=out)
 
 
@@ -396,14 +400,16 @@ def test_masked_arrays_are_nan_or_refused_by_every_function():
         inputs[place], filled[place] = masked, masked.filled(np.nan)
         np.testing.assert_array_equal(cqsa.attention(*inputs), cqsa.attention(*filled))
         np.testing.assert_array_equal(cqsa.statistics(*inputs).acc, cqsa.statistics(*filled).acc)
-    with pytest.raises(ArgumentError, match=r"^out: found a masked array"):
+    with pytest.raises(ArgumentError, match=r"^out: it is a masked array, whose mask would be ignored"):
         cqsa.compare(masked, X[0])
-    with pytest.raises(ArgumentError, match=r"^reference: found a masked array"):
+    with pytest.raises(ArgumentError, match=r"^reference: it is a masked array, whose mask would be ignored"):
         cqsa.compare(X[0], masked)
-    with pytest.raises(ArgumentError, match=r"^out: found masked elements"):
+    with pytest.raises(ArgumentError, match=r"^out: it has masked elements"):
         cqsa.compare(Variable(masked), X[0])
     assert cqsa.compare(Variable(np.ma.masked_array(X[0], False)), X[0]).passed
-    with pytest.raises(ArgumentError, match="acc: found MaskedArray"):
+    with pytest.raises(
+        ArgumentError, match=r"acc: found an object of type numpy\.ma\.MaskedArray; expected a NumPy or CuPy array"
+    ):
         cqsa.BlockStatistics(masked, X[0, :, 0], X[0, :, 0])
 
 

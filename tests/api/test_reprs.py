@@ -90,9 +90,9 @@ def test_a_file_gives_what_it_has(files) -> None:
     assert opened.k.shape == opened.v.shape == (2, 60, 8)
     assert not hasattr(opened, "q")
     assert {"k", "v"} <= set(dir(opened))
-    with pytest.raises(AttributeError, match=r"q: found /q in .*kv.h5 is missing \(datasets present: .*/deep/q, .*/k,"):
+    with pytest.raises(AttributeError, match=r"q: .*kv\.h5 has no dataset /q\. It has /deep/q, .*/k"):
         opened.q  # noqa: B018
-    with pytest.raises(cqsa.ArgumentError, match="q: found /q"):
+    with pytest.raises(cqsa.ArgumentError, match=r"q: .*kv\.h5 has no dataset /q"):
         opened.q  # noqa: B018
     with h5py.File(f"{files}/kv.h5") as file:
         np.testing.assert_array_equal(opened.ids[...], file["ids"][...], strict=True)

@@ -98,7 +98,7 @@ def test_a_library_is_found_by_the_namespace_that_its_arrays_name():
 def test_calls_refuse_a_dtype_that_the_result_library_lacks_before_any_work(call, refused, no_work, monkeypatch):
     library = register(monkeypatch, tiny_library.without(refused))
     tensors = [library.Tensor(array) for array in qkv()]
-    said = rf"dtype: found {refused}, which tiny_without\.Tensor cannot hold \(no {refused} here\); expected"
+    said = rf"dtype: .* {refused}, which .* tiny_without\.Tensor cannot hold \(no {refused} here\)"
     with pytest.raises(cqsa.ArgumentError, match=said):
         call(*tensors, dtype=refused)
 
@@ -114,7 +114,7 @@ def test_a_library_that_narrows_in_silence_is_refused_before_any_work(no_work, m
     library = register(monkeypatch, tiny_library.without())
     exact = library.from_dlpack
     library.from_dlpack = lambda array: library.Tensor(exact(array).numpy().astype("f4"))
-    with pytest.raises(cqsa.ArgumentError, match=r"dtype: found float64, which .* cannot hold \(it converts them"):
+    with pytest.raises(cqsa.ArgumentError, match=r"dtype: .* float64, which .* cannot hold \(it converts them"):
         cqsa.attention(*map(library.Tensor, qkv()), dtype="float64")
 
 
@@ -140,7 +140,7 @@ def test_an_array_that_no_device_has_is_named():
         def __dlpack_device__(self) -> tuple[int, int]:
             raise ValueError("Unknown device type meta for Dlpack")
 
-    with pytest.raises(cqsa.ArgumentError, match=r"k: found .*Nowhere that NumPy cannot convert \(Unknown device"):
+    with pytest.raises(cqsa.ArgumentError, match=r"k: NumPy cannot convert .*Nowhere \(Unknown device"):
         cqsa.attention(qkv()[0], Nowhere(qkv()[0]), qkv()[0])
 
 
@@ -206,9 +206,9 @@ def test_torch_parameters_views_and_tensors_without_data():
         wide = torch.stack([q, k]).to(dtype).permute(1, 2, 3, 0)[..., 0]
         expected = cqsa.attention(wide.contiguous(), wide.contiguous(), wide.contiguous())
         assert torch.equal(cqsa.attention(wide, wide, wide), expected)
-    with pytest.raises(cqsa.ArgumentError, match=r"q: found torch.*gradient"):
+    with pytest.raises(cqsa.ArgumentError, match=r"q: NumPy cannot convert .* torch.*gradient"):
         cqsa.attention(torch.nn.Parameter(q), k, v)
-    with pytest.raises(cqsa.ArgumentError, match=r"q: found torch.*meta"):
+    with pytest.raises(cqsa.ArgumentError, match=r"q: this Tensor has no memory .* no values yet"):
         cqsa.attention(torch.empty(2, 60, 8, device="meta"), k, v)
 
 
@@ -219,7 +219,7 @@ def test_jax_arrays_of_any_type_give_arrays_of_any_type(dtype, wanted, request):
     arrays = [jax.numpy.asarray(array).astype(dtype) for array in qkv("f4")]
     if wanted == np.float64:
         request.getfixturevalue("no_work")
-        with pytest.raises(cqsa.ArgumentError, match=r"dtype: found float64, which .* cannot hold \(it converts them"):
+        with pytest.raises(cqsa.ArgumentError, match=r"dtype: .* float64, which .* cannot hold \(it converts them"):
             cqsa.attention(*arrays, dtype=wanted)
         return
     out = cqsa.attention(*arrays, dtype=wanted)

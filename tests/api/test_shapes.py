@@ -40,10 +40,13 @@ def test_several_batch_axes(arguments):
 
 
 def test_several_batch_axes_that_do_not_fit():
-    with pytest.raises(ArgumentError, match=r"k: found batch axes \(3, 2\); expected \(2, 3\), as q has"):
+    with pytest.raises(ArgumentError, match=r"k: it has the batch axes \(3, 2\), but q has the batch axes \(2, 3\)"):
         cqsa.attention(Q, K.swapaxes(0, 1), V)
     swapped = [array.swapaxes(0, 1) for array in (Q, K, V)]
-    with pytest.raises(ArgumentError, match="k: found batch axes that can only be merged in a copy"):
+    with pytest.raises(
+        ArgumentError,
+        match="k: its batch axes are not next to each other in memory, so they cannot be merged without a copy",
+    ):
         cqsa.attention(*swapped)
 
 

@@ -25,7 +25,7 @@ def test_a_table_of_queries_and_keys_counts_once():
         np.testing.assert_allclose(out[-3], softmax(-abs(x[-3] - x[-3:]) - abs(y[-3] - y[-3:])) @ x[-3:])
 
     attend(32_768)
-    with pytest.raises(cqsa.ArgumentError, match="found 65538 numbers in 2 tables; expected at most 65536"):
+    with pytest.raises(cqsa.ArgumentError, match="its tables hold 65538 numbers in all, but the limit is 65536"):
         attend(32_769)
 
 

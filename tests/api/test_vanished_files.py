@@ -51,7 +51,7 @@ def test_a_data_set_of_a_closed_file_is_named(call, name, folder):
     with write(h5py.File("in.h5", "w")) as file:
         closed = file[name]
     operands = {one: closed if one == name else array for one, array in zip("qkv", arrays(), strict=True)}
-    with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: found a dataset of a closed file; expected an open one"):
+    with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: its file is closed"):
         call(**operands)
 
 
@@ -61,7 +61,7 @@ def test_compare_names_a_data_set_of_a_closed_file(place, folder):
         operands = [arrays()[0], arrays()[0]]
         operands[place] = file["q"]
     name = ("out", "reference")[place]
-    with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: found a dataset of a closed file"):
+    with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: its file is closed"):
         cqsa.compare(*operands)
 
 
@@ -102,7 +102,7 @@ def test_an_open_data_set_is_read_whatever_has_its_name_now(lose, folder, expect
         out = cqsa.attention(file["q"], file["k"], file["v"], out="out.h5")
         assert np.array_equal(out[...], expected)
         # What it was made of cannot be told from a name.
-        with pytest.raises(cqsa.ArgumentError, match="q was an array in memory"):
+        with pytest.raises(cqsa.ArgumentError, match=r"input q of .* was an array in memory"):
             cqsa.verify("out.h5")
 
 
@@ -114,7 +114,7 @@ def test_a_durable_job_of_a_file_that_lost_its_name_is_refused(name, lose, folde
         LOST[lose]()
         before = sorted(os.listdir())
         operands = {one: file[name] if one == name else array for one, array in zip("qkv", arrays(), strict=True)}
-        with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: found in\.h5:/{name}, .*not in a file of that name"):
+        with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: in\.h5:/{name} is not stored in a file of that name"):
             cqsa.attention(**operands, out="out.h5", options=Options(durable=True))
         assert sorted(os.listdir()) == before
 
@@ -173,7 +173,7 @@ def test_files_in_memory_and_in_parts_are_read(elsewhere, folder, expected):
     assert np.array_equal(cqsa.attention(*operands), expected)
     out = cqsa.attention(*operands, out="out.h5")
     assert np.array_equal(out[...], expected)
-    with pytest.raises(cqsa.ArgumentError, match="q was an array in memory"):
+    with pytest.raises(cqsa.ArgumentError, match=r"input q of .* was an array in memory"):
         cqsa.verify("out.h5")
 
 
@@ -182,7 +182,7 @@ def test_a_durable_job_of_them_is_refused_before_any_work(name, elsewhere, folde
     before = sorted(os.listdir())
     operands = {one: elsewhere[name] if one == name else array for one, array in zip("qkv", arrays(), strict=True)}
     for call in (cqsa.plan, cqsa.attention):
-        with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: found .*:/{name}, .*not in a file of that name"):
+        with pytest.raises(cqsa.ArgumentError, match=rf"^{name}: .*:/{name} is not stored in a file of that name"):
             call(**operands, out="out.h5", options=Options(durable=True))
     assert sorted(os.listdir()) == before
 
@@ -202,7 +202,7 @@ def test_a_file_that_was_read_into_memory_is_not_overwritten(folder):
     before = Path("in.h5").read_bytes()
     with (
         h5py.File("in.h5", "r", driver="core") as file,
-        pytest.raises(cqsa.ArgumentError, match=r"out: found in\.h5, which is an input"),
+        pytest.raises(cqsa.ArgumentError, match=r"out: in\.h5 is an input, and inputs are never overwritten"),
     ):
         cqsa.attention(file["q"], file["k"], file["v"], out="in.h5", options=Options(overwrite=True))
     assert Path("in.h5").read_bytes() == before

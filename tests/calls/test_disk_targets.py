@@ -350,7 +350,7 @@ def test_a_zarr_array_is_recognised_by_its_url(inline, tmp_path):
     x = zarr.create_array(path, data=X)
     lazy_x = 2 * pytest.importorskip("dask.array").from_zarr(str(path), inline_array=inline)
     for array, out in ((lazy_x, x), (str(path), zarr.open_array(path.as_uri(), mode="r+"))):
-        with pytest.raises(cqsa.ArgumentError, match=r"x\.zarr, which holds the input"):
+        with pytest.raises(cqsa.ArgumentError, match=r"x\.zarr holds the input q, and inputs are never overwritten"):
             cqsa.attention(array, array, array, out=out)
     assert np.array_equal(x, X)
 
@@ -387,7 +387,7 @@ def test_other_bytes_of_a_mapped_file(targets):
     for x in (both[0], again[0]):
         both[1] = 0
         assert_holds(cqsa.attention(x, x, x, out=both[1]), EXPECTED)
-        with pytest.raises(cqsa.ArgumentError, match="Inputs are never overwritten"):
+        with pytest.raises(cqsa.ArgumentError, match="inputs are never overwritten"):
             cqsa.attention(x, x, x, out=both[0])
     with pytest.raises(cqsa.ArgumentError, match="holds the input"):
         cqsa.attention(*[both.filename] * 3, out=both)
@@ -415,7 +415,7 @@ def test_refusals_come_before_any_work(kind, targets, monkeypatch):
         (r"shape \(299, 8\); expected \(300, 8\)", targets.new(kind, (299, 8)), {}),
         (r"shape \(300,\)", targets.new(kind, (300,)), {}),
         ("dtype int32", targets.new(kind, X.shape, "i4"), {}),
-        ("as out has", targets.like(kind, X), {"dtype": "f8"}),
+        ("out has the dtype float32", targets.like(kind, X), {"dtype": "f8"}),
         ("cannot be resumed", targets.like(kind, X), {"options": cqsa.Options(durable=True)}),
         ("durable job", targets.like(kind, X), {"options": cqsa.Options(max_time=5)}),
     ]
@@ -423,7 +423,7 @@ def test_refusals_come_before_any_work(kind, targets, monkeypatch):
         with pytest.raises(cqsa.ArgumentError, match=message):
             cqsa.attention(X, X, X, out=out, **keywords)
     one = targets.like(kind, X)
-    with pytest.raises(cqsa.ArgumentError, match="separate arrays"):
+    with pytest.raises(cqsa.ArgumentError, match="its arrays share memory"):
         cqsa.attention_backward(X, X, X, X, out=(one, targets.like(kind, X), one))
     with pytest.raises(cqsa.ArgumentError, match="shape"):
         cqsa.attention_backward(
@@ -444,7 +444,7 @@ def test_arrays_that_would_not_keep_the_result(targets, run_file):
         ("scale_factor", packed),
         ("copy-on-write", private),
         ("other datasets", run_file["virtual"]),
-        *(("closed file", out) for out in closed),
+        *(("its file is closed", out) for out in closed),
         ("a netCDF4 variable or a Zarr array", xarray.DataArray(X.copy())),
     ]
     for message, out in cases:
@@ -455,7 +455,7 @@ def test_arrays_that_would_not_keep_the_result(targets, run_file):
 def test_a_result_that_labels_would_reorder_is_refused(targets):
     frame = pd.DataFrame(X)
     out = tuple(targets.like("gzip", X) for _ in range(3))
-    with pytest.raises(cqsa.ArgumentError, match="which dv will have on disk"):
+    with pytest.raises(cqsa.ArgumentError, match="dv needs one order on disk"):
         cqsa.attention_backward(frame, frame, frame[::-1], frame, out=out)
 
 

@@ -18,7 +18,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays.system.platforms import host
 
 X = normal((60, 4))
-REFUSAL = "Inputs are never overwritten"
+REFUSAL = "inputs are never overwritten"
 asks_the_system = needs_linux("the list of mapped files")
 
 
@@ -137,7 +137,7 @@ def test_random_slices_of_two_maps_are_refused_exactly_if_they_share_an_element(
 
 def test_two_results_in_two_maps_of_one_file():
     out = np.asarray(np.load("x.npy", mmap_mode="r+")), np.empty_like(X), np.asarray(np.load("x.npy", mmap_mode="r+"))
-    with pytest.raises(cqsa.ArgumentError, match="separate arrays"):
+    with pytest.raises(cqsa.ArgumentError, match="its arrays share memory"):
         cqsa.attention_backward(X, X, X, X, out=out)
 
 

@@ -118,7 +118,7 @@ def test_pairs_that_broadcast_along_the_keys_do_not_grow_with_them(name, dtype, 
         return cqsa.attention(x[:, :3], x[:, :keys], x[:, :keys], device="cpu", **pairs)
 
     step(20, 1)
-    with pytest.raises(cqsa.ArgumentError, match="broadcasts"):
+    with pytest.raises(cqsa.ArgumentError, match=r"does not broadcast"):
         step(30, 11)
     cached = step(30, 1)
     assert len(call_cache._CALLS) == 1

@@ -51,7 +51,7 @@ def refused(capsys: pytest.CaptureFixture[str], says: str) -> None:
 def test_outputs_that_do_not_name_their_inputs_are_refused(name, value, folder, capsys):
     with h5py.File("out.h5", "r+") as file:
         file.attrs[name] = value
-    refused(capsys, "found out.h5 without a record of its inputs .*; expected an output of cqsa attend")
+    refused(capsys, "out.h5 has no valid record of its inputs")
 
 
 @pytest.mark.parametrize("name", ["out", "lse"])
@@ -62,7 +62,7 @@ def test_outputs_of_another_shape_than_their_inputs_give_are_refused(name, folde
         del file[name]
         file[name] = short
         file[name].attrs["layout"] = layout
-    says = rf"found out.h5:/{name} of logical shape \(1, 2, 200, .*; expected \(1, 2, 300, .* as its inputs give"
+    says = rf"out.h5:/{name} has the logical shape \(1, 2, 200, .*, but its inputs give \(1, 2, 300,"
     refused(capsys, says)
 
 

@@ -111,12 +111,12 @@ def test_padded_and_packed_sequences(command):
         assert np.allclose(out["out"][...], expected, atol=1e-6)
     assert command("verify masked.h5").code == 0
     for options, says in {
-        "--lengths 600": "mask: found a mask for at least 600 keys; expected one for q (1, 2, 500, 16)",
+        "--lengths 600": "mask: it was made for at least 600 keys, but the inputs have 500",
         "--lengths 1.5": "expected whole numbers",
-        "--lengths 5,5": "mask: found a mask for 2 batch entries; expected one for q (1, 2, 500, 16)",
-        "--segments in.h5:/ids": "--segments: found",
-        "--segments in.h5:/q": "--segments: found float32 of shape (2, 500, 16); expected integers",
-        "--key-segments ids.h5:/ids": "--key-segments: found no --segments",
+        "--lengths 5,5": "mask: it was made for 2 batch entries, but the inputs have 1",
+        "--segments in.h5:/ids": "--segments: in.h5 has no dataset /ids",
+        "--segments in.h5:/q": "--segments: found an array of float32; expected integers",
+        "--key-segments ids.h5:/ids": "--key-segments: it needs --segments",
     }.items():
         done = command(f"attend in.h5 -o refused.h5 {options}")
         assert done.code == 2
@@ -150,10 +150,10 @@ def test_biases(command):
             assert np.allclose(out["out"][...], attention(q, k, v, **call), atol=1e-6)
         assert command("verify biased.h5 --rows 8").code == 0
     for options, says in {
-        "--alibi 1,2,3": "bias: found a bias for 3 heads; expected one for 2 heads",
+        "--alibi 1,2,3": "bias: it is for 3 heads, but q has 2",
         "--alibi x": "expected numbers, such as 0.5,0.25",
-        "--alibi nan": "--alibi: found nan",
-        "--bias table.h5:/table": "--bias: found",
+        "--alibi nan": "--alibi: it contains NaN",
+        "--bias table.h5:/table": "--bias: its shape (2, 65) does not broadcast",
         "--mask table.h5:/bias": "--mask: found float32 elements; expected booleans",
         "--relative-bias in.h5:/q": "--relative-bias: found an array of shape (2, 500, 16)",
     }.items():
@@ -384,7 +384,7 @@ def test_a_reader_that_wants_one_line(made):
     assert done.stderr == b""
 
 
-RESUME_HINT = "; committed work is kept, continue with: cqsa resume out.h5\n"
+RESUME_HINT = "; committed work is kept, so continue with: cqsa resume out.h5\n"
 # The command gets the signal in its first argument after its first part. It prints how many parts it has computed.
 SIGNALLED = """
 import signal, sys

@@ -48,28 +48,28 @@ def is_one_line(done: Outcome, name: str) -> bool:
 
 
 REFUSED = [
-    ("attend in.h5 -o out.h5 --causal", "--out: found out.h5, which exists; .* or replace it: --overwrite."),
-    ("plan in.h5 --memory 1K", r"--memory: .* 1 KiB \(--memory 1K\); .*Pass --memory \d+ or more."),
+    ("attend in.h5 -o out.h5 --causal", "--out: out.h5 already exists.* or replace it with --overwrite."),
+    ("plan in.h5 --memory 1K", r"--memory: .* 1 KiB \(--memory 1K\)\. .*Pass --memory \d+ or more."),
     ("plan in.h5 --host-memory 1K", r"\(--host-memory 1K\)"),
     ("plan in.h5 --memory 12x", "--memory: found '12x'; .*For example, pass --memory 2GiB."),
-    ("plan in.h5 --chunks 3 --cover rectangular", "--chunks: found 3; expected no number of chunks with --cover rect"),
-    ("attend in.h5 -o new.h5 --device cuda:h200", "--device: .*A model can only be planned for"),
-    ("attend in.h5 -o part.h5 --causal", "mask: found causal, offset 0; expected full, .*over with --restart."),
-    ("attend in.h5 -o part.h5 --chunks 3 --lanes 2", "--lanes: found 2; .*over with --restart."),
+    ("plan in.h5 --chunks 3 --cover rectangular", "--chunks: it does not apply with --cover rect"),
+    ("attend in.h5 -o new.h5 --device cuda:h200", "--device: .*a GPU model, which only a plan accepts"),
+    ("attend in.h5 -o part.h5 --causal", "mask: .*call: causal, offset 0; the job: full.*over with --restart."),
+    ("attend in.h5 -o part.h5 --chunks 3 --lanes 2", "--lanes: it is 2, but .* has 1.*over with --restart."),
     ("resume part.h5 --memory 1K", r"--memory: .*Pass --memory \d+ or more; committed work is kept"),
     ("make part.h5 --tokens 5", "Finish it with cqsa resume part.h5, or discard it with cqsa attend --restart."),
-    ("make in.h5 --tokens 5", "replace it: --overwrite."),
+    ("make in.h5 --tokens 5", "replace it with --overwrite."),
     ("make new.h5 --tokens 5 --compression gzip", "--compression: .*Pass --chunk-tokens N, too."),
-    ("make new.h5 --tokens 5 --shared --key-tokens 3", "--shared: found --key-tokens, --key-heads or --value-dim"),
+    ("make new.h5 --tokens 5 --shared --key-tokens 3", "--shared: .*out --key-tokens, --key-heads or --value-dim"),
     ("make new.h5 --tokens 5 --heads 6 --key-heads 4", "--key-heads: found 4; .* divides the 6 query heads"),
-    ("verify part.h5", r"whose job is unfinished: 0.00% done; .*cqsa verify part.h5 --partial, .*cqsa resume part.h5."),
-    ("verify part.h5 --partial", "nothing is committed yet; .*cqsa status part.h5 shows"),
+    ("verify part.h5", r"is unfinished \(0.00% done\).*cqsa verify part.h5 --partial, .*cqsa resume part.h5."),
+    ("verify part.h5 --partial", "has not committed any work yet.*cqsa status part.h5 shows"),
     ("compare part.h5 --against cpu", "unfinished"),
-    ("compare out.h5", "reference: found none; expected a dataset, or --against cpu"),
+    ("compare out.h5", "reference: there is nothing to compare with.* --against cpu"),
     ("compare out.h5 --against gpu", "--against: found 'gpu'"),
-    ("resume in.h5", "found in.h5, which no job has written; expected the output of a job."),
-    ("plan in.h5 --scale 1e38", "--scale: found 1e.38; expected a finite number of at most .* float32"),
-    ("plan in.h5 --layout nd --q in.h5:/q", "q: found 3 dimensions; expected 2, for layout 'nd'"),
+    ("resume in.h5", "in.h5 is not the output of a job."),
+    ("plan in.h5 --scale 1e38", "--scale: found 1e.38; expected a magnitude of at most .* float32"),
+    ("plan in.h5 --layout nd --q in.h5:/q", "q: it has 3 dimensions, but the layout 'nd' has 2"),
 ]  # fmt: skip
 
 
@@ -86,14 +86,14 @@ def test_an_empty_value_is_reported(command) -> None:
     for words in (("attend", "in.h5", "-o", ""), ("plan", "in.h5", "--memory", ""), ("info", ""), ("plan", "")):
         done = command(*words)
         assert is_one_line(done, words[0])
-        assert "found ''; expected" in done.err
-        assert "Check the shell variable" in done.err
+        assert "the value is empty" in done.err
+        assert "from a shell variable" in done.err
 
 
 def test_python_hears_of_its_own(command) -> None:
-    with pytest.raises(cqsa.ArgumentError, match=r"replace it: Options\(overwrite=True\)\.$"):
+    with pytest.raises(cqsa.ArgumentError, match=r"replace it with Options\(overwrite=True\)\.$"):
         cqsa.attention(*(f"in.h5:/{name}" for name in "qkv"), out="out.h5")
-    with pytest.raises(cqsa.ArgumentError, match=r"unfinished: 0\.00% done.*cqsa\.resume\('part\.h5'\)\.$"):
+    with pytest.raises(cqsa.ArgumentError, match=r"unfinished \(0\.00% done.*cqsa\.resume\('part\.h5'\)\.$"):
         cqsa.verify("part.h5")
 
 
@@ -130,10 +130,10 @@ def test_odd_values_end_in_one_line(name, option, command, monkeypatch) -> None:
 
 
 BOUNDS = [
-    ("make new.h5 --tokens 1e18", "--tokens: found 1000000000000000000, which makes .* TiB of inputs; "),
+    ("make new.h5 --tokens 1e18", "--tokens: the inputs would take .* TiB, but the limit is"),
     ("make new.h5 --tokens 5 --seed 1e39", "--seed: found 10*; expected at least 0 and less than"),
     ("make new.h5 --tokens 5 --seed -1", "--seed: found -1; expected at least 0"),
-    ("make new.h5 --tokens 5 --heads 1e18", "of inputs; expected less than"),
+    ("make new.h5 --tokens 5 --heads 1e18", "the inputs would take .*, but the limit is"),
     ("make new.h5 --tokens 5 --head-dim 1e6", "--head-dim: found 1000000; expected at most 65536"),
     ("make new.h5 --tokens 1e7 --chunk-tokens 1e7 --head-dim 1024", "--chunk-tokens: .*chunks of .*4 GiB"),
     ("make new.h5 --tokens 5 --scale 1e38", "--scale: found 1e.38; expected at most 1/16 of the largest float32"),
@@ -164,9 +164,7 @@ def test_bounds_are_named(line, says, command) -> None:
 def test_a_scale_that_makes_scores_infinite_is_refused(scale, dtype) -> None:
     x = np.random.default_rng(0).standard_normal((2, 50, 8)).astype(dtype)
     for call in (cqsa.attention, cqsa.plan, cqsa.statistics):
-        with pytest.raises(
-            cqsa.ArgumentError, match=r"^scale: found .*; expected a finite number of at most .* float32"
-        ):
+        with pytest.raises(cqsa.ArgumentError, match=r"^scale: found .*; expected a magnitude of at most .* float32"):
             call(x, x, x, scale=scale)
 
 
@@ -222,7 +220,7 @@ def test_status_of_what_is_no_output(command) -> None:
     for words in (["in.h5"], ["in.h5", "--json"]):
         done = command("status", *words)
         assert is_one_line(done, "status")
-        assert re.search("found in.h5, which no job has written; expected the output of a job", done.err)
+        assert "in.h5 is not the output of a job" in done.err
         assert "finished" not in done.err
 
 

@@ -52,10 +52,10 @@ def test_a_file_without_the_name_of_an_array_lists_its_arrays(name, capsys):
         file.createDimension("n", 4)
         file.createVariable("flat", "f4", ("n", "n"))
         file.createGroup("exchange").createVariable("dark", "f4", ("n", "n"))
-    with pytest.raises(cqsa.ArgumentError, match=r"\(present: /exchange/dark, /flat\)"):
+    with pytest.raises(cqsa.ArgumentError, match=r"It has /exchange/dark and /flat"):
         cqsa.patches(name, 3)
     for words in (["attend", name, "--patch", "3"], ["attend", name, "--grid-window", "1"], ["convert", name]):
-        assert "/exchange/dark, /flat" in run_without_trial(capsys, *words, "-o", "out.h5").err
+        assert "/exchange/dark and /flat" in run_without_trial(capsys, *words, "-o", "out.h5").err
 
 
 def test_three_sizes_for_a_pattern_of_slices_say_how_to_stack_them(capsys):

@@ -176,7 +176,7 @@ def test_warnings_about_parts_name_axes(caplog, second, expected):
 def test_parts_that_do_not_fit_are_refused_by_their_axes(second):
     FIELD.to_netcdf("part-0.nc")
     second.to_netcdf("part-1.nc")
-    with pytest.raises(cqsa.ArgumentError, match="with any length along 'time'") as caught:
+    with pytest.raises(cqsa.ArgumentError, match="may differ only along 'time'") as caught:
         cqsa.patches("part-*.nc:/t", 1)
     assert_has_no_tokens(str(caught.value))
     assert "layout" not in str(caught.value)

@@ -82,7 +82,7 @@ def test_backward_takes_the_file_of_attend(cli):
     line = f"backward {options} --forward forward.h5"
     assert len(cli(f"{line} --plan --json")["passes"]) == 2
     assert "another scale" in cli(f"{line} --scale 1", code=2)
-    assert "which is an input" in cli(f"{line} -o forward.h5 --overwrite", code=2)
+    assert "is an input" in cli(f"{line} -o forward.h5 --overwrite", code=2)
     cli(f"{line} --prepare")
     check("backward")
     cli("verify out.h5 --rows 3")
@@ -93,10 +93,10 @@ def test_backward_takes_the_file_of_attend(cli):
     [
         *((name, f"{CASES[name][0]} --k x.h5:/short", "--k") for name in OPERATIONS),
         ("backward", "--grad-output x.h5:/v", "--grad-output"),
-        ("backward", "--forward x.h5", "a file that attention has written"),
+        ("backward", "--forward x.h5", "not an output of attention"),
         ("backward", "--memory 1KiB", "--memory"),
-        ("backward", "-o none/out.h5", "folder is missing"),
-        ("column-sums", "-o x.h5 --overwrite", "which is an input"),
+        ("backward", "-o none/out.h5", "does not exist"),
+        ("column-sums", "-o x.h5 --overwrite", "is an input"),
         ("top-k", "--count 0", "--count"),
         ("log-sum-exp", "--dtype float16", "unknown option"),
         ("linear-attention", "--decay 0.5", "--decay"),

@@ -79,11 +79,14 @@ def test_inputs_larger_than_any_disk_are_planned_and_nothing_is_written(command)
         ("plan --k k.npy --tokens 9", "leave out either it or the input files"),
         ("plan in.h5 --heads 2", "--heads requires --tokens"),
         ("plan --tokens 0", "--tokens: found 0; expected at least 1"),
-        ("plan --tokens 1e18", "--tokens: found"),
+        ("plan --tokens 1e18", "--tokens: the inputs would take"),
         ("plan --tokens 9 --heads 3 --key-heads 2", "--key-heads: found 2"),
-        ("plan --tokens 9 --heads 3 --layout nd", "--layout: found 'nd' for 3 heads"),
+        (
+            "plan --tokens 9 --heads 3 --layout nd",
+            "--layout: 'nd' has no heads axis, but the data need one of length 3",
+        ),
         ("plan --tokens 9 --dtype flaot16", "Did you mean float16"),
-        ("plan --tokens 9 --patch 3", "--tokens: found options for a grid"),
+        ("plan --tokens 9 --patch 3", "--tokens: it cannot be combined with the options for a grid"),
     ],
 )
 def test_bad_shapes_are_refused(line, says, command):

@@ -227,7 +227,7 @@ def test_with_a_matplotlib_that_does_not_load_the_numbers_remain(kind, said, tmp
     report = run_demo(tmp_path, samples=500)
     assert report.passed
     assert report.plot is None
-    assert report.notice == f"no plot: Matplotlib cannot be loaded: {said}"
+    assert report.notice == f"a plot needs Matplotlib, which cannot be loaded: {said}"
 
 
 def test_a_picture_that_cannot_be_written_costs_no_numbers(tmp_path):
@@ -236,7 +236,7 @@ def test_a_picture_that_cannot_be_written_costs_no_numbers(tmp_path):
     assert report.passed
     assert report.plot is None
     reason = "Permission denied" if IS_WINDOWS else "Is a directory"
-    assert report.notice == f"no plot: {tmp_path / 'cqsa_demo.png'}: {reason}"
+    assert report.notice == f"no plot, because {tmp_path / 'cqsa_demo.png'} cannot be written: {reason}"
 
 
 @pytest.mark.slow

@@ -176,12 +176,16 @@ def test_xarray_keeps_its_selection_decoding_and_names():
 
 
 def test_a_forward_pass_in_memory_is_refused_by_its_name():
-    with pytest.raises(cqsa.ArgumentError, match=r"^forward: found statistics in memory"):
+    with pytest.raises(
+        cqsa.ArgumentError, match=r"^forward: workers can only read arrays in files, but this is statistics in memory"
+    ):
         run(Ray(), cqsa.attention_backward, *["x.npy"] * 4, forward=cqsa.statistics(X, X, X), out="o.h5", memory="1GiB")
 
 
 def test_an_operation_that_writes_no_file_is_refused_by_its_name():
-    with pytest.raises(cqsa.ArgumentError, match=r"^operation: found statistics; expected a function that writes"):
+    with pytest.raises(
+        cqsa.ArgumentError, match=r"^operation: statistics writes no file, so it cannot run on a cluster"
+    ):
         run(Ray(), cqsa.statistics, *["x.npy"] * 3, out="o.h5", memory="1GiB")
 
 
@@ -198,7 +202,7 @@ def test_copies_do_not_lose_units_or_the_names_of_levels():
     k = grid.stack(point=("y", "x"))
     with pytest.raises(cqsa.ArgumentError, match=r"levels \('x', 'y'\)"):
         on_cluster(k, k, grid.stack(point=("x", "y")))
-    with pytest.raises(cqsa.ArgumentError, match="found the unit 'm'"):
+    with pytest.raises(cqsa.ArgumentError, match="it has the unit 'm', but k has 'km'"):
         on_cluster(k.assign_attrs(units="m"), k, k, score=cqsa.gaussian(1.0))
 
 

@@ -111,12 +111,12 @@ def test_a_job_goes_on_on_another_cluster(here, client) -> None:
     assert any(lane.pairs and lane.left_by for lane in cqsa.status("out.h5").lanes)
     found = attend(client, **INPUTS, out="out.h5", lanes=3, **HOW)
     check(found, 3)
-    with pytest.raises(cqsa.ArgumentError, match=r"q: found ndarray; expected an array in a file"):
+    with pytest.raises(cqsa.ArgumentError, match=r"q: workers can only read arrays in files, but .*ndarray"):
         attend(client, np.ones((2, 3)), INPUTS["k"], INPUTS["v"], out="other.h5", memory="1GiB")
-    with pytest.raises(cqsa.ArgumentError, match=r"bias: found an array in memory"):
+    with pytest.raises(cqsa.ArgumentError, match=r"bias: .* this is an array in memory"):
         attend(client, **INPUTS, out="other.h5", **HOW, bias=np.zeros(TOKENS, "f4"))
     assert not os.path.exists("other.h5.job")
-    with pytest.raises(cqsa.ArgumentError, match="q: found 4 dimensions"):  # from a worker
+    with pytest.raises(cqsa.ArgumentError, match="q: it has 4 dimensions"):  # from a worker
         attend(client, INPUTS["q"], "out.h5:/lse", INPUTS["v"], out="other.h5", memory="1GiB", layout="nd")
 
 
@@ -137,7 +137,7 @@ def test_lazy_arrays_are_written_by_the_workers(here, client) -> None:
         same = lazy.from_array(np.load("changed.npy"), chunks=(3, 8), name="same")
         again = attend(client, same, same, same, out="b.h5", memory="1GiB", options=cqsa.Options(overwrite=True))
         assert np.allclose(again.compute(), number)
-    with pytest.raises(cqsa.ArgumentError, match="whose folder is missing"):
+    with pytest.raises(cqsa.ArgumentError, match="does not exist"):
         attend(client, same, same, same, out="none/b.h5", memory="1GiB")
     assert not os.path.exists("none")
 
@@ -318,7 +318,7 @@ def test_another_operation_of_lazy_arrays(here, client) -> None:
         run(client, np.matmul, lazy, lazy, **call)
     out = run(client, cqsa.attention, lazy, lazy, lazy, **call | {"out": "attention.h5"})
     np.testing.assert_allclose(out.compute(), cqsa.attention(x, x, x), atol=1e-5)
-    with pytest.raises(cqsa.ArgumentError, match="an array in a file"):
+    with pytest.raises(cqsa.ArgumentError, match="only read arrays in files"):
         run(client, cqsa.column_sums, x, x, **call)
     sums = run(client, cqsa.column_sums, lazy, lazy, **call)
     np.testing.assert_allclose(sums.compute(), cqsa.column_sums(x, x), rtol=1e-5)

@@ -93,7 +93,7 @@ def alone(lanes: int, memory: str) -> np.ndarray:
 
 
 def test_workers_that_die_change_nothing(here) -> None:
-    assert "refused: q: found 4 dimensions" in run(SCRIPT)
+    assert "refused: q: it has 4 dimensions" in run(SCRIPT)
     assert np.array_equal(cqsa.open("out.h5:/out")[...], alone(7, "40MiB"))
     assert not os.path.exists("out.h5.job")
 

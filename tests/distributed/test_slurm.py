@@ -46,15 +46,15 @@ def test_submit_refuses_a_missing_job_memory_limit_or_sbatch(here, capsys, monke
     options = ("submit", "out.h5", "--slurm", "--tasks", "2")
     assert "no unfinished job" in run_command(capsys, *options).err
     assert run_command(capsys, *PREPARED).code == 0
-    assert "expected the memory of each task" in run_command(capsys, *options).err
+    assert "how much memory to reserve" in run_command(capsys, *options).err
     assert run_command(capsys, *PREPARED, "--memory", "64MiB", "--restart").code == 0
     monkeypatch.setattr(scripts.shutil, "which", lambda _name: None)
-    assert "no command sbatch" in run_command(capsys, *options, "--go").err
+    assert "sbatch is not installed" in run_command(capsys, *options, "--go").err
     assert "at least 1" in run_command(capsys, *options[:-1], "0").err
     assert "at least 10 min" in run_command(capsys, *options, "--time", "2min").err
 
 
-@pytest.mark.parametrize(("x", "refusal"), [(np.ones((9, 4)), "arrays in memory"), ("qkv.h5:/q", "a job of map_rows")])
+@pytest.mark.parametrize(("x", "refusal"), [(np.ones((9, 4)), "arrays in memory"), ("qkv.h5:/q", "given to map_rows")])
 def test_a_job_that_only_its_script_can_continue_is_refused(here, capsys, x, refusal) -> None:
     with pytest.raises(cqsa.JobStopped):
         cqsa.map_rows(np.tanh, x, out="out.h5", memory="64MiB", options=cqsa.Options(durable=True, max_time_s=0))

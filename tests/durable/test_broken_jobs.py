@@ -94,7 +94,7 @@ def test_an_unreadable_ledger_is_refused_by_name(here) -> None:
     for name in ("out.h5.job/ledger.sqlite", "out.h5.job/0a1b-states-0", "out.h5.part"):
         Path(name).write_text("of another form")
     for argv in (command(CASE), ["resume", "out.h5"], ["status", "out.h5"], ["verify", "out.h5", "--partial"]):
-        refused("ledger.sqlite: damaged", *argv)
+        refused("ledger.sqlite is damaged", *argv)
     assert run([*command(CASE), "--restart"]) == 0, log()
     assert sorted(os.listdir()) == ["out.h5", "qkv.h5"]
 
@@ -143,9 +143,9 @@ def test_an_unfinished_output_that_is_gone_or_another(begun, what) -> None:
 
 def test_a_job_is_not_written_over(begun) -> None:
     """By a call that is no job, and by ``make``."""
-    with pytest.raises(cqsa.ArgumentError, match=r"out\.h5, which has an unfinished job"):
+    with pytest.raises(cqsa.ArgumentError, match=r"out\.h5 has an unfinished job"):
         cqsa.attention(*(f"qkv.h5:/{name}" for name in "qkv"), out="out.h5", device="cpu")
-    refused("which has an unfinished job", "make", "out.h5", "--tokens", "10")
+    refused("has an unfinished job", "make", "out.h5", "--tokens", "10")
     goes_on(begun)
 
 
@@ -158,7 +158,7 @@ def test_two_processes_on_one_lane(here) -> None:
     with held(command(CASE), at_commit(0)) as first:
         said = run_and_read(command(CASE))
         assert f"lane 0 is computed by process {first.pid} on" in said
-        refused("restart: found True for out.h5, which process", *command(CASE), "--restart")
+        refused("restart: the job of out.h5 is still being computed by process", *command(CASE), "--restart")
     goes_on(expected)  # the claim of a dead process is none
 
 
@@ -208,14 +208,14 @@ def test_a_folder_of_somebody_else_is_left_alone(here) -> None:
     refused("out.h5.job contains notes.txt, which is not a file of a job")
     refused("out.h5.job contains notes.txt, which is not a file of a job", *command(CASE), "--restart")
     Path("out.h5").write_text("an output")
-    refused("found out.h5, which exists")
+    refused("out.h5 already exists")
     assert Path("out.h5.job/notes.txt").read_text() == "mine"
 
 
 def test_a_restart_that_is_refused_drops_nothing(begun) -> None:
     shutil.copytree("out.h5.job", "kept.job")
     Path("out.h5").write_text("somebody else's")
-    refused("found out.h5, which exists", *command(CASE), "--restart")
+    refused("out.h5 already exists", *command(CASE), "--restart")
     assert sorted(os.listdir("out.h5.job")) == sorted(os.listdir("kept.job"))
     shutil.rmtree("kept.job")
     os.remove("out.h5")

@@ -38,7 +38,7 @@ def test_an_array_without_elements_is_copied_to_any_format_but_hdf5(shape, array
     with h5py.File("empty.h5", "w") as file:
         file["x"] = np.zeros(shape)
     done = run_command(capsys, "convert", "empty.h5:/x", "-o", "out.h5")
-    assert (done.code, "at least one element" in done.err) == (2, True), done
+    assert (done.code, "is empty" in done.err) == (2, True), done
     assert not list(Path().glob("out*"))
     for out in ("out.npy", "out.safetensors"):
         assert run_command(capsys, "convert", "empty.h5:/x", "-o", out).code == 0
@@ -137,17 +137,17 @@ def test_links_are_kept(arrays, capsys) -> None:
     with h5py.File("outer.h5", "w") as file:
         file["q"] = h5py.ExternalLink("in.h5", "/q")
     done = run_command(capsys, "convert", "outer.h5", "-o", "outer.h5", "--overwrite")
-    assert (done.code, "which is an input" in done.err) == (2, True)
+    assert (done.code, "is an input" in done.err) == (2, True)
 
 
 BAD = {
-    "in.h5 -o out.npy": "found out.npy for 3 arrays; expected a file that can hold them",
-    "in.h5 -o in.h5 --overwrite": "in.h5, which is an input",
-    "-o out.h5": "found nothing to copy",
-    "in.h5 --q in.h5:/k -o out.h5": "found both a file and arrays",
-    "in.h5 -o out.zarr": "which has the extension of Zarr files",
+    "in.h5 -o out.npy": "out.npy can hold only one array, but there are 3",
+    "in.h5 -o in.h5 --overwrite": "in.h5 is an input",
+    "-o out.h5": "there is nothing to copy",
+    "in.h5 --q in.h5:/k -o out.h5": "either a file or single arrays, but not both",
+    "in.h5 -o out.zarr": "has the extension of a Zarr store",
     "no.h5 -o out.h5": "No such file|File not found",
-    "in.h5:/x -o out.h5": "/x in .*in.h5 is missing",
+    "in.h5:/x -o out.h5": "in.h5 has no dataset /x",
 }
 
 

@@ -164,7 +164,9 @@ def test_an_error_of_the_device_stops_it_and_it_goes_on(gpu, call, monkeypatch) 
             assert data() == expected
             os.remove("out.h5")
             continue
-        with pytest.raises(cqsa.ArgumentError, match=r"device: found cpu; expected cuda:0.*device='cpu'"):
+        with pytest.raises(
+            cqsa.ArgumentError, match=r"device: the unfinished job runs on cuda:0, not on cpu.*device='cpu'"
+        ):
             run({**common, "device": "cpu", "memory": None}, durable(options))
         request = resumed("out.h5", device="cpu", memory=None, options=Options())
         with prepared(request) as job:

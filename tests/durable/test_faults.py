@@ -43,7 +43,7 @@ def test_a_read_that_fails(here, at) -> None:
     expected = unbroken(CASE)
     assert run(POSITIONED, Fault("preadv", at + BEGUN, broken, always=True)) == 2  # reading ahead is no matter
     assert "Input/output error" in log()
-    assert "committed work is kept, continue with: cqsa resume out.h5" in log()
+    assert "committed work is kept, so continue with: cqsa resume out.h5" in log()
     goes_on(expected)
 
 
@@ -146,13 +146,15 @@ def test_an_input_that_changes_while_it_is_read(here) -> None:
     expected = unbroken(CASE)
     shutil.copy2("qkv.h5", "kept.h5")
     assert run(POSITIONED, Fault("preadv", BEGUN + 2, edit_input)) == 2
-    assert "has changed while it was read" in log()
-    refused("not the input that the unfinished job of out.h5 was begun with")
+    assert "changed while it was being read" in log()
+    refused("not the input that the unfinished job of out.h5 began with")
     shutil.copy2("kept.h5", "qkv.h5")
     goes_on(expected)
 
 
-@pytest.mark.parametrize(("fault", "message"), [(edit_input, "changed while it was read"), (broken, "output error")])
+@pytest.mark.parametrize(
+    ("fault", "message"), [(edit_input, "changed while it was being read"), (broken, "output error")]
+)
 def test_no_job_begins_with_a_hash_that_is_in_doubt(here, fault, message) -> None:
     """It might match neither the old input nor the new one."""
     make(CASE)
@@ -171,16 +173,16 @@ def test_another_input_of_the_same_size_and_time(begun) -> None:
     data[half:] = np.random.default_rng(3).permutation(np.frombuffer(data[half:], "u1")).tobytes()
     Path("qkv.h5").write_bytes(data)
     os.utime("qkv.h5", ns=(before.st_atime_ns, before.st_mtime_ns))
-    refused("(different: sample)")
+    refused("(differences: sampled values)")
 
 
 @pytest.mark.parametrize(
     ("more", "says"),
     [
-        (["--scale", "0.5"], "scale: found 0.5; expected 0.25, as in the unfinished job of out.h5."),
-        (["--dtype", "float64"], "dtype: found float64; expected float32, as in the unfinished job"),
-        (["--offset", "3"], "mask: found causal, offset 3; expected causal, offset 0, as in the unfinished job"),
-        (["--lanes", "2"], "lanes: found 2; expected 1, as in the unfinished job"),
+        (["--scale", "0.5"], "scale: the unfinished job of out.h5 has another one (this call: 0.5; the job: 0.25)"),
+        (["--dtype", "float64"], "(this call: float64; the job: float32)"),
+        (["--offset", "3"], "(this call: causal, offset 3; the job: causal, offset 0)"),
+        (["--lanes", "2"], "lanes: it is 2, but the unfinished job has 1"),
     ],
 )
 def test_another_problem_is_refused(begun, more, says) -> None:

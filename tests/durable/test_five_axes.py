@@ -108,7 +108,7 @@ def test_other_files_have_at_most_four_axes(capsys):
     with h5py.File("other.h5") as file:
         for array in ("cells.npy", "cell*.h5:/plain", "other.h5:/six", "other.h5:/virtual", *file.values()):
             with pytest.raises(
-                cqsa.ArgumentError, match=r"[56] dimensions.*4 in a file, or 5 in a single HDF5 or Zarr"
+                cqsa.ArgumentError, match=r"[56] dimensions.*in a file may have 1 to 4, or 5 in a single HDF5 or Zarr"
             ):
                 cqsa.patches(array, 1)
     for out in ("out.npy", "out.safetensors"):

@@ -117,7 +117,7 @@ def test_a_resumed_job_has_the_same_bits(sst, monkeypatch, caplog, operation, su
 
 def test_moved_keys_bring_their_mask(sst, monkeypatch):
     stop_job(monkeypatch, cqsa.attention, "out.nc")
-    with pytest.raises(cqsa.StorageError, match="different: patches"):
+    with pytest.raises(cqsa.StorageError, match="differences: patches"):
         start(cqsa.attention, "out.nc", fill=289)
     os.rename("parts", "moved")
     places = dict.fromkeys("qkv", "moved/sst-*.nc:/sst")

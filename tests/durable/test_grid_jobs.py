@@ -94,7 +94,7 @@ def test_other_patches_or_cells_are_another_job(monkeypatch):
     arrays, arguments = call()
     wrapped = cqsa.patches("scan.h5:/volume", 3, edges="wrap", dtype="float32")
     options = cqsa.Options(durable=True)
-    with pytest.raises(cqsa.StorageError, match="different: patches"):
+    with pytest.raises(cqsa.StorageError, match="differences: patches"):
         cqsa.attention(wrapped, wrapped, arrays[2], **arguments, device="cpu", out="out.h5", options=options)
     attend("out.h5")
     with pytest.raises(cqsa.ArgumentError, match="exists"):
@@ -197,9 +197,9 @@ def test_the_command_takes_axes_by_name(capsys):
         ("--patch 4", "--patch: .*odd"),
         ("--patch 3 --grid-window 1,2", "--grid-window: found 2 values; .*each of the 3 axes.*--grid-axes"),
         ("--patch 3,3", "--patch: found 2 values; .*--grid-axes"),
-        ("--patch 3 --mask plane.npy", "--mask: found a grid of 12 x 16; .* 9 x 12 x 16. Name an array"),
-        ("--patch 3 --v plane.npy", "--v: found a grid of 12 x 16; .* 9 x 12 x 16. Name an array"),
-        ("--patch 3 --q plane.npy", "--q: found a grid of 12 x 16"),
+        ("--patch 3 --mask plane.npy", "--mask: it has the grid 12 x 16, .* 9 x 12 x 16. Name an array"),
+        ("--patch 3 --v plane.npy", "--v: it has the grid 12 x 16, .* 9 x 12 x 16. Name an array"),
+        ("--patch 3 --q plane.npy", "--q: it has the grid 12 x 16"),
         ("--patch 3 --grid-axes lat", "--grid-axes: .*no names"),
         ("--patch 3 --grid-axes 1,2 --wrap 0", "--wrap: .*axes of the grid"),
         ("--wrap 0", "--wrap: .*--patch or --grid-window"),

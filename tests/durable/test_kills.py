@@ -132,7 +132,7 @@ def test_asked_to_stop_a_job_commits_and_goes_on(here, number, code) -> None:
 
     for _ in range(2):
         assert run(command(case), signal_after_a_part) == code, log()
-        assert "committed work is kept, continue with: cqsa resume out.h5" in log()
+        assert "committed work is kept, so continue with: cqsa resume out.h5" in log()
         assert "Traceback" not in log()
         committed.append(status("out.h5").done_pairs)
         assert committed[-1] > committed[-2]

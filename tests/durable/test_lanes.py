@@ -241,10 +241,10 @@ def test_lanes_without_a_job_have_the_bits_of_one(here, cover, lanes) -> None:
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"durable": True}, "durable: found no out=; expected the path of a new file"),
+        ({"durable": True}, "durable: a durable job needs an output file"),
         ({"lanes": 0}, "lanes: found 0; expected a whole number, at least 1"),
         ({"checkpoint_s": -1.0}, "checkpoint: found -1.0"),
-        ({"max_time_s": 3.0}, "max_time: found 3.0; expected None, or a durable job"),
+        ({"max_time_s": 3.0}, "max_time: only a durable job can use this option"),
     ],
 )
 def test_options_of_jobs_that_cannot_be(options, says) -> None:
@@ -263,9 +263,13 @@ def test_a_durable_call_on_arrays_in_memory(here) -> None:
     with pytest.raises(cqsa.JobStopped, match="time limit reached"):
         cqsa.attention(q, k, v, **call, options=Options(chunks=7, durable=True, max_time_s=0.0))
     assert os.path.isdir("out.h5.job")
-    with pytest.raises(cqsa.StorageError, match=r"v: the array is not the input .*different: sample.*Pass that again"):
+    with pytest.raises(
+        cqsa.StorageError, match=r"v: the array is not the input .*differences: sampled values.*Pass the original"
+    ):
         cqsa.attention(q, k, v + 1, **call, options=Options(chunks=7, durable=True))
-    with pytest.raises(cqsa.ArgumentError, match="a job of arrays in memory"):
+    with pytest.raises(
+        cqsa.ArgumentError, match=r"the job of out\.h5 was begun with arrays in memory, so it cannot find its inputs"
+    ):
         resumed("out.h5", device=None, memory=None, options=Options())
     found = cqsa.attention(q, k, v, **call, options=Options(chunks=7, durable=True))
     assert np.array_equal(found[...], expected)

@@ -48,7 +48,7 @@ def test_a_job_moves_to_another_instruction_set_only_when_asked(here, monkeypatc
     with pytest.raises(cqsa.JobStopped):
         cqsa.attention(**call)
     monkeypatch.setattr("cqsa_arrays.calls.plans.this_instruction_set", lambda: "other")
-    refusal = r"device: found cpu with other; expected cpu with \w+, as in the unfinished job.*device='cpu'"
+    refusal = r"device: the unfinished job runs on cpu with \w+, not on cpu with other.*device='cpu'"
     for go_on in (partial(cqsa.attention, **call), partial(cqsa.resume, "out.h5")):
         with pytest.raises(cqsa.ArgumentError, match=refusal):
             go_on()
@@ -85,7 +85,7 @@ def test_a_numba_job_is_bound_to_what_decides_its_bits(here, monkeypatch, change
 
     with monkeypatch.context() as patch:
         change(patch)
-        with pytest.raises(cqsa.ArgumentError, match=r"expected cpu with numba \S+, as in the unfinished job"):
+        with pytest.raises(cqsa.ArgumentError, match=r"the unfinished job runs on cpu with numba \S+, not on"):
             cqsa.resume("out.h5")
         with pytest.raises(cqsa.JobStopped):
             cqsa.resume("out.h5", device="cpu", max_time=1e-6)

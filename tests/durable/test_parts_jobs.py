@@ -164,7 +164,7 @@ def test_a_finished_output_names_the_files_that_its_pattern_matches_now(operatio
     arrays = [name] * (3 if operation is cqsa.attention else 4)
 
     def refusal():
-        with pytest.raises(cqsa.ArgumentError, match=r"which exists.* now has other files.*overwrite=True") as caught:
+        with pytest.raises(cqsa.ArgumentError, match=r"already exists.* had other files.*overwrite=True") as caught:
             operation(*arrays, out="out.h5", options=Options(durable=True))
         return str(caught.value)
 

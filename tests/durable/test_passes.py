@@ -175,7 +175,7 @@ def test_passes_of_another_call_are_not_used_and_other_files_stay(cli, expected,
     one_pass("--scale", 2)
     os.remove(RECORD)
     shutil.copy("qkv.h5", "out.h5.passes/pass-1.h5")
-    assert "contains the input" in cli(*BACKWARD, "--q", "out.h5.passes/pass-1.h5:/q", "--restart", code=2)
+    assert "is inside the job folder" in cli(*BACKWARD, "--q", "out.h5.passes/pass-1.h5:/q", "--restart", code=2)
     cli(*BACKWARD, *LANES)
     assert digest() == expected
     assert os.listdir("out.h5.passes") == ["pass-1.h5"]

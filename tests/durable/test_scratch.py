@@ -86,7 +86,7 @@ def test_an_interruption_while_states_are_reserved_leaves_nothing(here) -> None:
             raise KeyboardInterrupt
 
     assert run([*command(CASE), "--scratch", "scratch"], Fault("posix_fallocate", 1, interrupted, always=True)) == 130
-    assert "committed work is kept, continue with: cqsa resume out.h5" in log()
+    assert "committed work is kept, so continue with: cqsa resume out.h5" in log()
     assert os.listdir("scratch") == []
     assert run(["resume", "out.h5", "--quiet"]) == 0, log()
     assert os.listdir("scratch") == []

@@ -136,7 +136,7 @@ def test_status_of_a_job_that_runs(here) -> None:
         assert "left at this rate" in text
         assert run(["verify", "out.h5", "--partial"]) == 0, log()
         assert worker.release() == 0
-    with pytest.raises(cqsa.ArgumentError, match="which has no unfinished job"):
+    with pytest.raises(cqsa.ArgumentError, match=r"out\.h5 has no unfinished job"):
         status("out.h5")
 
 
@@ -147,10 +147,10 @@ def test_the_command_shows_it(here) -> None:
     assert run(["status", "out.h5", "--json"]) == 0
     assert run(["verify", "out.h5", "--partial", "--json"]) == 0
     assert run(["status", "none.h5"]) == 2
-    assert "which has no unfinished job" in log()
+    assert "has no unfinished job" in log()
     for argv in (["verify", "none.h5", "--partial"], ["resume", "none.h5"]):
         assert run(argv) == 2
-        assert "no unfinished job; expected the output of an unfinished job. Name the output of a job" in log()
+        assert "no unfinished job. Name the output of a job" in log()
     assert run(command(case)) == 0
     assert "out.h5: finished" in run_and_read(["resume", "out.h5"])
 
@@ -178,7 +178,7 @@ def test_a_job_whose_states_are_gone_is_started_over(here) -> None:
     assert run([*command(case), "--scratch", "scratch"], KilledAtCommit(5)) == -signal.SIGKILL
     shutil.rmtree("scratch")
     assert run(command(case)) == 2
-    assert "is gone. Put it back. If it is lost: Start the job over with --restart" in log()
+    assert "is gone. Put it back. Otherwise, start the job over with --restart" in log()
     assert run([*command(case), "--restart"]) == 0, log()
     assert sorted(os.listdir()) == ["out.h5", "qkv.h5"]
 
@@ -187,7 +187,7 @@ def test_nothing_committed_is_nothing_to_verify(here) -> None:
     case = CASES[0]
     make(case)
     assert run(command(case), KilledAtCommit(0)) == -signal.SIGKILL
-    with pytest.raises(cqsa.ArgumentError, match="of which nothing is committed yet"):
+    with pytest.raises(cqsa.ArgumentError, match=r"the job of out\.h5 has not committed any work yet"):
         verify_partial("out.h5")
 
 

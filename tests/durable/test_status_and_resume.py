@@ -89,11 +89,11 @@ def test_an_output_of_a_call_that_was_not_durable_is_finished(here) -> None:
 @pytest.mark.parametrize("call", [cqsa.status, cqsa.resume])
 def test_a_path_without_a_job_is_refused(here, call) -> None:
     make(CASE)
-    with pytest.raises(cqsa.ArgumentError, match=r"^out: found qkv.h5, which no job has written"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^out: qkv\.h5 is not the output of a job"):
         call("qkv.h5")
-    with pytest.raises(cqsa.ArgumentError, match=r"^out: found none.h5, which has no unfinished job"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^out: none\.h5 has no unfinished job"):
         call("none.h5")
-    with pytest.raises(cqsa.ArgumentError, match=r"^out: found type int; expected a path"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^out: found an integer; expected a path"):
         call(3)
     Path("text.h5").write_text("text")
     with pytest.raises(cqsa.StorageError, match="not an HDF5 file"):

@@ -173,7 +173,7 @@ def test_scattered_vectors_on_a_gpu_are_refused_with_a_remedy(gpu):
     import cupy
 
     q, k, v = (cupy.asarray(array) for array in qkv(1, 1, 50, 8))
-    with pytest.raises(cqsa.ArgumentError, match=r"k: found .*not contiguous.*cupy\.ascontiguousarray\(k\)"):
+    with pytest.raises(cqsa.ArgumentError, match=r"k: .*not contiguous.*cupy\.ascontiguousarray\(k\)"):
         cqsa.attention(q, cupy.asfortranarray(k), v)
 
 
@@ -182,7 +182,7 @@ def test_arrays_on_a_gpu_are_not_computed_on_the_cpu_in_silence(gpu):
     import cupy
 
     q, k, v = (cupy.asarray(array) for array in qkv(1, 1, 50, 8))
-    with pytest.raises(cqsa.ArgumentError, match="device: found 'cpu' with arrays on cuda:0"):
+    with pytest.raises(cqsa.ArgumentError, match="device: it is 'cpu', but the arrays are on cuda:0"):
         cqsa.attention(q, k, v, device="cpu")
 
 
@@ -212,7 +212,7 @@ def test_torch_tensors_of_any_type_give_tensors_of_any_type(torch, dtype, wanted
 @needs_torch_on_a_gpu
 def test_torch_tensors_that_require_a_gradient_are_refused_with_a_remedy(torch):
     q, k, v = (torch.from_numpy(array).cuda() for array in qkv(1, 1, 50, 8))
-    with pytest.raises(cqsa.ArgumentError, match=r"k: found torch.*requires? grad.*k\.detach\(\)"):
+    with pytest.raises(cqsa.ArgumentError, match=r"k: .* torch.*requires? grad.*k\.detach\(\)"):
         cqsa.attention(q, k.requires_grad_(), v)
 
 
@@ -274,7 +274,7 @@ def test_out_on_the_gpu_that_is_an_input_is_refused(gpu):
     import cupy
 
     q, k, v = (cupy.asarray(array) for array in qkv(1, 2, 100, 8))
-    with pytest.raises(cqsa.ArgumentError, match="out: found memory of an input"):
+    with pytest.raises(cqsa.ArgumentError, match="out: it shares memory with an input"):
         cqsa.attention(q, k, v, out=q)
     with pytest.raises(cqsa.ArgumentError, match="out: found shape"):
         cqsa.attention(q, k, v, out=cupy.empty((1, 2, 100, 9), "f4"))

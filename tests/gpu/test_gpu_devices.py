@@ -60,7 +60,7 @@ def test_statistics_stay_there(second):
         both = cqsa.merge(first, rest)
         assert {part.device.id for part in (both.acc, both.output(), both.lse(), both.saw_no_key)} == {1}
         assert_close(both.output(), OUT, "f2")
-    with pytest.raises(cqsa.ArgumentError, match="on one device"):
+    with pytest.raises(cqsa.ArgumentError, match="which does not fit acc"):
         cqsa.BlockStatistics(first.acc, rest.m, rest.l)
     with pytest.raises(cqsa.ArgumentError, match="expected an array of cupy on cuda:1"):
         first.lse(out=rest.m)

@@ -43,7 +43,7 @@ def test_results_go_to_arrays_on_disk(name, inputs_on, tmp_path):
 
 
 def test_arrays_on_disk_and_on_a_gpu_do_not_mix(tmp_path):
-    with Targets(tmp_path) as targets, pytest.raises(cqsa.ArgumentError, match="several devices"):
+    with Targets(tmp_path) as targets, pytest.raises(cqsa.ArgumentError, match="different devices"):
         cqsa.top_k(Q, K, 3, out=(cupy.empty((1, 2, 150, 3), "f4"), targets.new("gzip", (1, 2, 150, 3), "i8")))
 
 

@@ -210,7 +210,10 @@ POINTS = np.zeros((5, 2))
     ("call", "message"),
     [
         (lambda: cqsa.kernel_matrix(np.zeros((2, 5, 2)), score=NARROW), r"x: found shape \(2, 5, 2\)"),
-        (lambda: cqsa.kernel_matrix(POINTS, np.zeros((4, 3)), score=NARROW), r"y: .*expected \(points, 2\)"),
+        (
+            lambda: cqsa.kernel_matrix(POINTS, np.zeros((4, 3)), score=NARROW),
+            r"y: its points have 3 coordinates, but those of x have 2 \(shapes \(4, 3\) and \(5, 2\)\)",
+        ),
         (lambda: cqsa.kernel_matrix(POINTS, np.zeros((0, 2)), score=NARROW), r"y: found shape \(0, 2\)"),
         (lambda: cqsa.kernel_matrix(POINTS.astype(complex), score=NARROW), "x: found dtype complex128"),
         (lambda: cqsa.kernel_matrix(POINTS, score=None), "score: found None"),

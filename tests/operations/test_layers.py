@@ -117,7 +117,7 @@ def test_norms_do_not_depend_on_the_unit(norm, dtype, power):
     [
         (partial(cqsa.feed_forward, X, UP, DOWN, activation="gelu_new"), "Pass 'gelu_tanh'"),
         (partial(cqsa.feed_forward, X, UP, DOWN, activation="SiLU"), "Pass 'silu'"),
-        (partial(cqsa.feed_forward, X, UP, DOWN, activation="mish"), "Choose one of these"),
+        (partial(cqsa.feed_forward, X, UP, DOWN, activation="mish"), "expected one of 'gelu'"),
         (partial(cqsa.linear, X, W, norm="RMSNorm"), "Pass 'rms'"),
         (partial(cqsa.linear, X, W, split_heads=2, rotary={"rope_theta": 5e5}), "rope_theta as {'base'"),
     ],
@@ -165,7 +165,7 @@ def test_wide_bfloat16_weights_in_the_smallest_budget(out):
     x, weight = rows(2, 200, 1100), rows(1030, 1100).astype("bfloat16")
     save_file({"x": split(x, 2).copy(), "a.weight": weight}, "in.safetensors")
     call = partial(cqsa.linear, "in.safetensors:x", "in.safetensors:a.weight", join_heads=True, out=out)
-    with pytest.raises(cqsa.BudgetError, match=r'"weight" 4\.322 MiB') as refused:
+    with pytest.raises(cqsa.BudgetError, match=r"4\.322 MiB, is for the weight") as refused:
         call(memory="4MiB")
     assert os.listdir() == ["in.safetensors"]
     assert_close(call(memory=refused.value.needed_bytes), x @ weight.astype("f8").T, 3e-6)
@@ -208,7 +208,7 @@ def test_labels_are_matched_and_kept():
 BAD = {
     r"weight.*\(12, 20\).*\(out, in\)": partial(cqsa.linear, X, DOWN),
     "weight.*2-D": partial(cqsa.linear, X, A),
-    "weight.*NoneType": partial(cqsa.linear, X, None),
+    "weight.*None": partial(cqsa.linear, X, None),
     "weight.*1-D": partial(cqsa.rms_norm, X, W),
     r"bias.*\(20,\)": partial(cqsa.linear, X, UP, B),
     "down": partial(cqsa.feed_forward, X, UP, UP),
@@ -227,7 +227,7 @@ BAD = {
     "eps": partial(cqsa.layer_norm, X, eps=-1),
     "x.*single row": partial(cqsa.layer_norm, A),
     "x.*empty": partial(cqsa.layer_norm, X[:, :0]),
-    "x.*head_dim 5": partial(cqsa.rotary, X[..., :5]),
+    "x.*vectors have length 5": partial(cqsa.rotary, X[..., :5]),
     "x.*at most 6": partial(cqsa.rotary, X, frequencies=A),
     "frequencies": partial(cqsa.rotary, X, frequencies=[np.nan]),
     "base": partial(cqsa.rotary, X, base=0),

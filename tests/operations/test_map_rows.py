@@ -53,7 +53,7 @@ def test_integers_of_the_wanted_type_are_exact(dtype):
     ):
         got = cqsa.map_rows(function, X, **call)
         assert (got.dtype, got[...].tobytes()) == (dtype, function(X).tobytes())
-    with pytest.raises(cqsa.ArgumentError, match=f"numbers that {dtype} can hold"):
+    with pytest.raises(cqsa.ArgumentError, match=f"which {dtype} cannot hold"):
         cqsa.map_rows(lambda x: (x > 0) * -(2**40), X, dtype=dtype)
 
 
@@ -86,8 +86,8 @@ def test_each_row_comes_once_as_a_copy_and_the_function_is_not_kept():
     [
         ((lambda x: x[1:], X), r"shape \(2, 6\) for 3 rows"),
         ((lambda x: x[:50], X), r"shape \(50, 6\) for"),
-        ((lambda x: x @ x.T, X), "as for the first rows"),
-        ((np.sum, X), "type float32"),
+        ((lambda x: x @ x.T, X), "but its first rows had the shape"),
+        ((np.sum, X), "type numpy.float32"),
         ((np.fft.fft, X), "complex"),
         ((lambda x: [row.max() for row in x], X), r"numpy\.asarray\(result\)"),
         ((lambda x: (x, x), X), "column_stack"),
@@ -128,7 +128,7 @@ def test_only_the_same_call_continues_or_skips_a_job():
     assert sum(sizes) == 1500 + 4 * 3  # with the trials
     with pytest.raises(cqsa.ArgumentError, match="exists"):
         run(scaled(2))
-    with pytest.raises(cqsa.ArgumentError, match="none is stored"):
+    with pytest.raises(cqsa.ArgumentError, match="the function is not stored"):
         cqsa.verify("o.h5")
 
 

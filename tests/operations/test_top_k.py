@@ -158,7 +158,7 @@ def test_a_count_beyond_the_budget_and_wrong_arrays_are_refused():
     with pytest.raises(cqsa.BudgetError):
         cqsa.top_k(Q, K, 2**40)
     scores = np.zeros((2, 4, 150, 3), "f4")
-    for out, words in ((scores, "scores, indices"), ((scores, scores.astype("i4")), "int64")):
+    for out, words in ((scores, "scores and indices"), ((scores, scores.astype("i4")), "int64")):
         with pytest.raises(cqsa.ArgumentError, match=words):
             cqsa.top_k(Q, K, 3, out=out)
     assert not scores.any()

@@ -120,10 +120,14 @@ def test_the_smallest_budget_holds(tmp_path):
 
 def test_longer_vectors_are_refused_before_any_work(tmp_path):
     for function, arguments in calls(*arrays(MAX_DIM + 1, 1, queries=2, keys=5)).items():
-        with pytest.raises(cqsa.ArgumentError, match="q: found head_dim 32769; expected at most 32768"):
+        with pytest.raises(
+            cqsa.ArgumentError, match=r"q: its vectors have length 32769, but the limit is 32768 \(shape \(2, 32769\)\)"
+        ):
             function(*arguments, out=tmp_path / "out.h5")
     assert not list(tmp_path.iterdir())
-    with pytest.raises(cqsa.ArgumentError, match="v: found head_dim 1025; expected at most 1024"):
+    with pytest.raises(
+        cqsa.ArgumentError, match=r"v: its vectors have length 1025, but the limit is 1024 \(shape \(5, 1025\)\)"
+    ):
         cqsa.linear_attention(*arrays(4, 1025, queries=5, keys=5)[:3])
 
 

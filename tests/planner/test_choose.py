@@ -101,8 +101,8 @@ def test_a_refusal_names_the_smallest_plan_and_its_largest_term() -> None:
     with pytest.raises(BudgetError) as refused:
         plan_for(one, 1 << 20)
     text, result = str(refused.value), format_bytes(4 * 100_000 * 64 * 4)
-    assert text.startswith("memory: this problem does not fit 1 MiB (memory=1048576); its smallest plan (rectangular)")
-    assert f'"result" {result}' in text
+    assert text.startswith("memory: this problem does not fit in 1 MiB (memory=1048576). Its smallest plan (rect")
+    assert f"{result}, is for the result" in text
     assert isinstance(refused.value, MemoryError)
 
 

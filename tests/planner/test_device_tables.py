@@ -314,7 +314,8 @@ def test_a_host_that_has_too_little_to_feed_the_device_is_refused() -> None:
     one = problem(queries=5000, dtype="float16")
     limit = Budget(1 << 30, "memory='1GiB'", "/scratch", host_bytes=1 << 20)
     with pytest.raises(
-        BudgetError, match=r'^host_memory: .* budget is 1 MiB; largest term "page-locked staging" 32 MiB'
+        BudgetError,
+        match=r"^host_memory: .* budget is 1 MiB\. The largest share, 32 MiB, is for the page-locked staging",
     ):
         choose(one, limit, MACHINE, cover="auto", chunks=None, device="cuda:0")
 

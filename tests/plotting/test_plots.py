@@ -120,8 +120,8 @@ def test_the_command_says_in_one_line_why_there_is_no_picture(monkeypatch, tmp_p
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     assert main([str(tmp_path / "cover.svg")]) == 2
     assert capsys.readouterr().err == (
-        "python -m cqsa_arrays.plotting.cover: no plot: Matplotlib is missing."
-        " Install it with: pip install matplotlib\n"
+        "python -m cqsa_arrays.plotting.cover: a plot needs Matplotlib, which is not installed."
+        " Install it: pip install matplotlib\n"
     )
 
 

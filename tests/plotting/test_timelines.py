@@ -85,7 +85,7 @@ def test_a_result_is_worth_more_than_its_timeline(folder, caplog) -> None:
     x = np.ones((50, 8), "f4")
     found = cqsa.attention(x, x, x, options=cqsa.Options(trace="t" * 240 + ".json"))
     assert np.array_equal(found, x)
-    assert "no timeline" in caplog.text
+    assert "the timeline cannot be written" in caplog.text
 
 
 def test_calls_that_record_at_the_same_time(folder) -> None:
@@ -139,5 +139,5 @@ def test_other_files_are_refused(folder, capsys, content) -> None:
     (folder / "other.json").write_bytes(content)
     found = run_command(capsys, "plot", "other.json", "-o", "x.svg")
     assert found.code == 2
-    assert "a timeline or a plan" in found.err
+    assert "neither a timeline nor a plan" in found.err
     assert not (folder / "x.svg").exists()

@@ -39,7 +39,7 @@ def test_a_job_without_committed_work_searches_afresh(unpack, repeats_call):
     unpack("9495188-cpu-modes", "sorted")
     lose_findings(with_commits=True)
     if repeats_call:
-        with pytest.raises(cqsa.ArgumentError, match="as in the unfinished job"):
+        with pytest.raises(cqsa.ArgumentError, match=r"the unfinished job of .* has another one"):
             run(JOBS["sorted"]._replace(keywords={"score": cqsa.gaussian(0.005)}), "out.h5")
         run(JOBS["sorted"], "out.h5")
     else:

@@ -97,7 +97,7 @@ def test_the_call_that_began_a_job_migrates_it_and_then_finds_it_finished(unpack
         later_ns = host.change_time_ns("qkv.h5") + 10**9  # whatever the resolution of the disk's times
         os.utime("out.h5", ns=(later_ns, later_ns))
     assert caplog.text.count("the last bits may differ") == 1
-    assert caplog.text.count("q, k, v: not the files that the job began with") == 1
+    assert caplog.text.count("q, k, v: the job began with other files") == 1
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -172,7 +172,7 @@ def test_a_refused_migration_changes_nothing(unpack, damage, message):
 def test_another_problem_does_not_take_the_job(unpack):
     unpack(FORMAT_1, "cqs-1")
     before = files()
-    with pytest.raises(cqsa.ArgumentError, match="mask: found full"):
+    with pytest.raises(cqsa.ArgumentError, match=r"mask: .*this call: full"):
         cqsa.attention(*INPUTS, device="cpu", out="out.h5", options=cqsa.Options(durable=True))
     assert files() == before
 

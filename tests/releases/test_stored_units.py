@@ -29,5 +29,5 @@ def test_the_same_call_continues_with_a_warning(unpack, caplog):
         pytest.skip("a repeated call does not move a job to another instruction set")
     unpack("9495188-units", "units")
     attend("units", "out.h5")
-    assert caplog.text.count("found the unit 'm'; expected 'km'") == 1
+    assert caplog.text.count("it has the unit 'm', but k has 'km'") == 1
     assert_is_finished()

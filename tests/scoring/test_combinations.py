@@ -131,7 +131,7 @@ def test_biases_add_up(save):
     assert_close(cqsa.attention(Q, K, V, bias=array + alibi + relative), dense(Q, K, V, bias=added))
     shown, bias = ROW * KEY % 3 == 0, alibi + (relative + save(array))
     assert_job(dense(Q, K, V, shown, added), *map(save, (Q, K, V)), mask=save(shown), bias=bias)
-    with pytest.raises(cqsa.ArgumentError, match="two arrays"):
+    with pytest.raises(cqsa.ArgumentError, match="a sum of biases may contain only one array"):
         bias + array
     with pytest.raises(cqsa.ArgumentError, match="2 and 3 heads"):
         cqsa.alibi([1, 2]) + cqsa.alibi([1, 2, 3])

@@ -159,16 +159,16 @@ def test_a_mask_of_many_intervals_is_computed_pair_by_pair() -> None:
     [
         (lambda query, key: key / 2 < query, r"np\.divide in line \d+"),
         (lambda query, key: np.exp(key) < query, r"np\.exp in line \d+"),
-        (lambda query, key: key // query == 0, r"floor_divide by something else than a positive whole number"),
+        (lambda query, key: key // query == 0, r"floor_divide by something other than a positive whole number"),
         (lambda query, key: key % 0 == 0, r"remainder by something else"),
-        (lambda query, key: (key & 1) == 0, r"& \| ~ of numbers, not of comparisons in line"),
+        (lambda query, key: (key & 1) == 0, r"&, \| or ~ on numbers instead of comparisons in line"),
         (lambda query, key: key < 1.5, r"the number 1\.5 in a condition"),
-        (lambda query, key: key - query, r"a function that returns a number"),
-        (lambda query, key: True, r"a function that returns a constant"),
-        (lambda query, key: key if key < query else query, r"a condition of Python"),
-        (lambda product: product > 0, r"a function with the parameter product"),
-        (lambda query, key: np.arange(3)[key] < 2, r"an array that is indexed in line \d+.*cqsa\.table\(array\)"),
-        ("key <= query", r"type str"),
+        (lambda query, key: key - query, "the function returns a number instead of a condition"),
+        (lambda query, key: True, "the function returns a constant"),
+        (lambda query, key: key if key < query else query, r"a Python condition"),
+        (lambda product: product > 0, r"has the parameter product"),
+        (lambda query, key: np.arange(3)[key] < 2, r"indexes an array in line \d+.*cqsa\.table\(array\)"),
+        ("key <= query", "found a string; expected a function"),
     ],
 )
 def test_visible_refuses_a_function_that_is_no_condition(function, says) -> None:
@@ -182,13 +182,13 @@ def test_attention_refuses_a_condition_that_does_not_fit_the_arrays() -> None:
     with pytest.raises(cqsa.ArgumentError, match=r"mask: found a table of 2 numbers; expected 50, one for each key"):
         cqsa.attention(x, x, x, mask=cqsa.visible(lambda key: short[key] == 1))
     for large in (lambda key: key * 2**52 * 4096 < 5, lambda query, key: query * 2**52 * 4096 < key):
-        with pytest.raises(cqsa.ArgumentError, match=r"expected less than 2\^62"):
+        with pytest.raises(cqsa.ArgumentError, match=r"must be less than 2\^62"):
             cqsa.attention(x, x, x, mask=cqsa.visible(large))
     for undefined in (lambda key, head: key % head == 0, lambda key, head: key < 2 ** (head - 1)):
-        with pytest.raises(cqsa.ArgumentError, match=r"np\.(remainder by 0|power by -1); expected at least"):
+        with pytest.raises(cqsa.ArgumentError, match=r"np\.(remainder by 0|power by -1), but .* at least"):
             cqsa.attention(x, x, x, mask=undefined)
     odd = cqsa.visible(lambda query, key: (query * key) % 3 == 0)
-    with pytest.raises(cqsa.ArgumentError, match="mask: found a mask for 40 queries"):
+    with pytest.raises(cqsa.ArgumentError, match="mask: it was made for 40 queries"):
         cqsa.attention(x, x, x, mask=odd & cqsa.segments(np.zeros(40, int)))
-    with pytest.raises(cqsa.ArgumentError, match="mask: found a mask for 40 queries"):
+    with pytest.raises(cqsa.ArgumentError, match="mask: it was made for 40 queries"):
         cqsa.attention(x, x, x, mask=~cqsa.segments(np.zeros(40, int)))

@@ -187,25 +187,25 @@ def _branches(product, key, query):
 @pytest.mark.parametrize(
     ("function", "message"),
     [
-        (lambda product: np.sin(product), r"found np\.sin in line \d+, .*expected a formula. Formulas have \+ - \* /"),
-        (lambda product: product.round(), r"found the attribute \.round in line"),
-        (lambda product: product & 2, r"found & \| ~ of numbers"),
-        (lambda product: np.exp(product, out=product), "found np.exp"),
-        (lambda product: min(product, 1), r"found a condition of Python, such as if, and, min\(\.\.\.\) in line"),
-        (_branches, r"found a condition of Python.* in line \d+, 'if key > query:'"),
-        (lambda product: np.sum(product), "found np.sum"),
-        (lambda product: product + OF_KEY, "found an array, which is not a table"),
-        (lambda product: float(product), "found"),
-        (lambda product: 1.0, "found a function that returns a constant"),
-        (lambda product: OF_KEY, "found an array"),
-        (lambda product: None, "found type NoneType"),
-        (lambda product: product + np.inf, "found the number inf"),
-        (_recursive, "found recursion"),
-        (_doubled, "found more than 200 operations in line"),
-        (lambda dot: dot, "found a function with the parameter dot; expected parameters out of product,"),
+        (lambda product: np.sin(product), r"uses np\.sin in line \d+, .*Formulas can use \+ - \* /"),
+        (lambda product: product.round(), r"uses the attribute \.round in line"),
+        (lambda product: product & 2, r"uses &, \| or ~ on numbers"),
+        (lambda product: np.exp(product, out=product), "uses np.exp"),
+        (lambda product: min(product, 1), r"uses a Python condition, such as .* min\(\.\.\.\) in line"),
+        (_branches, r"uses a Python condition.* in line \d+, 'if key > query:'"),
+        (lambda product: np.sum(product), "uses np.sum"),
+        (lambda product: product + OF_KEY, "uses an array that is not a table"),
+        (lambda product: float(product), "uses a function that needs a number"),
+        (lambda product: 1.0, "returns a constant"),
+        (lambda product: OF_KEY, "uses an array"),
+        (lambda product: None, "uses None. Check that it returns"),
+        (lambda product: product + np.inf, "uses the number inf"),
+        (_recursive, "uses recursion"),
+        (_doubled, "uses more than 200 operations in line"),
+        (lambda dot: dot, "has the parameter dot, but the possible ones are product,"),
         (
             lambda product, squared_distance: product + squared_distance,
-            "found a formula of product and squared_distance",
+            "product or squared_distance, but not both",
         ),
         (
             lambda product, key: TABLES["query"][key] + product,
@@ -213,21 +213,21 @@ def _branches(product, key, query):
         ),
         (
             lambda product, key, query: product + TABLES["key"][key * query],
-            "found a table with another index than head",
+            "uses a table with an index other than head",
         ),
     ],
 )
 def test_attention_refuses_a_score_function_that_is_no_formula(function, message) -> None:
-    with pytest.raises(cqsa.ArgumentError, match=re.compile(f"^score: {message}")):
+    with pytest.raises(cqsa.ArgumentError, match=re.compile(f"^score: .*{message}")):
         cqsa.attention(*vectors(), score=function)
 
 
 def test_other_arguments_beside_a_formula() -> None:
     for options, message in (
-        ({"softcap": 3}, "softcap: found a softcap beside a formula"),
+        ({"softcap": 3}, "softcap: it cannot be combined with a score function"),
         (
             {"scale": 3, "score": lambda squared_distance: -squared_distance},
-            "scale: found a scale for squared_distance",
+            "scale: it does not apply to a function of squared_distance",
         ),
     ):
         with pytest.raises(cqsa.ArgumentError, match=message):

@@ -124,7 +124,7 @@ def test_a_damaged_record_is_refused(change):
 def test_the_arrays_must_have_a_token_for_each_cell():
     x = np.zeros((15, 2))
     for mask in (cqsa.grid_window((4, 4), 1), cqsa.grid_window((4, 4), 1) | cqsa.causal()):
-        with pytest.raises(cqsa.ArgumentError, match="a mask for 16 queries"):
+        with pytest.raises(cqsa.ArgumentError, match="it was made for 16 queries, but the inputs have 15"):
             cqsa.attention(x, x, x, mask=mask)
 
 

@@ -160,15 +160,24 @@ def test_records_of_other_scores_are_refused() -> None:
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda x: cqsa.gaussian(0), r"bandwidth: found 0; expected positive numbers"),
+        (lambda x: cqsa.gaussian(0), r"bandwidth: found 0; expected a positive number"),
         (lambda x: cqsa.gaussian([1, -1]), r"bandwidth: found -1"),
-        (lambda x: cqsa.laplacian(np.nan), r"bandwidth: found nan"),
+        (lambda x: cqsa.laplacian(np.nan), "bandwidth: it contains NaN"),
         (lambda x: cqsa.gaussian([[1.0]]), r"bandwidth: found an array of shape \(1, 1\)"),
         (lambda x: cqsa.gaussian("wide"), r"bandwidth: found"),
         (lambda x: cqsa.attention(x, x, x, score="gaussian"), r"score: found 'gaussian'; expected cqsa\.gaussian"),
-        (lambda x: cqsa.attention(x, x, x, score=cqsa.gaussian([1, 2])), r"score: found 2 bandwidths; expected 1 or 4"),
-        (lambda x: cqsa.attention(x, x, x, score=cqsa.gaussian(1), scale=1), r"scale: found a scale beside a score"),
-        (lambda x: cqsa.attention(x, x, x, score=cqsa.gaussian(1), softcap=1), r"softcap: found a softcap beside"),
+        (
+            lambda x: cqsa.attention(x, x, x, score=cqsa.gaussian([1, 2])),
+            "score: it has 2 bandwidths, but the points have 4 coordinates",
+        ),
+        (
+            lambda x: cqsa.attention(x, x, x, score=cqsa.gaussian(1), scale=1),
+            "scale: a score by distance takes no scale",
+        ),
+        (
+            lambda x: cqsa.attention(x, x, x, score=cqsa.gaussian(1), softcap=1),
+            "softcap: a score by distance takes no softcap",
+        ),
         (lambda x: cqsa.attention(x, x, x, softcap=0), r"softcap: found 0; expected a positive number"),
         (lambda x: cqsa.attention(x, x, x, softcap=True), r"softcap: found True"),
         (lambda x: cqsa.attention(x, x, None), r"v: found"),
@@ -192,7 +201,7 @@ def test_the_command_has_them(tmp_path, monkeypatch, capsys) -> None:
         assert run_command(capsys, "attend", *given, *line.split()).code == 0
         assert np.array_equal(np.load("out.npy"), cqsa.attention(x, x, x, **options))
     both = run_command(capsys, "plan", "x.npy", "--gaussian", "1", "--laplacian", "1")
-    assert (both.code, "both --gaussian and --laplacian" in both.err) == (2, True)
+    assert (both.code, "--gaussian: it cannot be combined with --laplacian" in both.err) == (2, True)
 
 
 def test_a_large_softcap_is_verified_as_strictly(tmp_path) -> None:

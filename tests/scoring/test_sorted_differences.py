@@ -211,7 +211,7 @@ def test_a_repeated_call_finds_its_result_in_either_form(kind, begins_with_inter
 
     positions = 3 * np.arange(100)
     narrower = window(positions, positions, 22) & "in.h5:/keep"
-    with pytest.raises(cqsa.ArgumentError, match="which exists"):
+    with pytest.raises(cqsa.ArgumentError, match=r"out\.h5 already exists"):
         run(out="out.h5", memory=second, options=DURABLE, mask=narrower)
 
 

@@ -239,7 +239,7 @@ def test_cupy_is_found_by_its_arrays_and_libraries_do_not_mix(monkeypatch):
         array_namespace(Device((3,)))
     monkeypatch.setitem(sys.modules, "cupy", fake)
     assert array_namespace(Device((3,))) is fake
-    with pytest.raises(ArgumentError, match="one array library"):
+    with pytest.raises(ArgumentError, match=r"in numpy, which does not fit acc, .* in cupy"):
         BlockStatistics(Device((3, 2)), np.zeros(3), np.zeros(3))
     on_device = BlockStatistics(Device((3, 2)), Device((3,)), Device((3,)))
     with pytest.raises(ArgumentError, match="state like a"):

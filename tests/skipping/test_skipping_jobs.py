@@ -174,7 +174,7 @@ def test_an_interrupted_end_publishes_the_callers_order(verdicts, monkeypatch, o
 def test_the_summary_of_a_command_says_what_was_skipped(verdicts, capsys, flags):
     outcome = run_without_trial(capsys, "log-sum-exp", "x.h5", "-o", "out.h5", "--gaussian", "0.004", *flags)
     assert (outcome.code, "skipped distant keys" in outcome.out) == (0, not flags)
-    assert ("computed all pairs: the options ask for that" in outcome.out) == bool(flags)
+    assert ("computed all pairs: skipping is turned off" in outcome.out) == bool(flags)
 
 
 def test_the_summary_says_what_the_first_pass_has_found_against_skipping(verdicts, capsys):

@@ -65,7 +65,7 @@ def test_only_arrays_with_contiguous_vectors_are_used_in_place(array, in_place):
 
 
 def test_narrowing_is_refused():
-    with pytest.raises(ArgumentError, match="float64 elements read as float32"):
+    with pytest.raises(ArgumentError, match="its float64 elements would lose digits in float32"):
         read(as_source(normal((50, 8), "f8"), "v"), "f4")
 
 

@@ -41,9 +41,13 @@ def test_masked_floats_are_nan(wrap):
 
 @pytest.mark.parametrize("wrap", [np.ma.asarray, lazy])
 def test_other_masked_elements_are_refused(wrap):
-    with pytest.raises(cqsa.ArgumentError, match="mask: found masked elements of type bool"):
+    with pytest.raises(
+        cqsa.ArgumentError, match="mask: it has masked elements, which its type bool cannot mark as NaN"
+    ):
         cqsa.attention(Q, K, V, mask=wrap(np.ma.array(IDS < 2, mask=IDS == 1)))
-    with pytest.raises(cqsa.ArgumentError, match="query_ids: found masked elements"):
+    with pytest.raises(
+        cqsa.ArgumentError, match="query_ids: it has masked elements, which its type int64 cannot mark as NaN"
+    ):
         cqsa.segments(wrap(np.ma.masked_equal(IDS, 1)))
 
 
@@ -152,7 +156,7 @@ def test_an_edited_zarr_chunk_is_noticed(finished):
         stop_job(*inputs)
     sampled = {i for block in sample_blocks((1, 1, 3000, 4)) for i in range(block.tokens.start, block.tokens.stop)}
     array[min(set(range(3000)) - sampled)] = 1000
-    with pytest.raises(cqsa.CqsaError, match="exists" if finished else "different: full"):
+    with pytest.raises(cqsa.CqsaError, match="exists" if finished else "differences: values"):
         cqsa.attention(*inputs, out="out.h5", options=durable)
 
 
@@ -163,7 +167,7 @@ def test_commits_do_not_list_a_million_chunks(monkeypatch):
     monkeypatch.setattr("cqsa_arrays.durable.provenance.inputs.part_statuses", pytest.fail)
     watch.check()
     array[0] = 1
-    with pytest.raises(cqsa.StorageError, match="has changed"):
+    with pytest.raises(cqsa.StorageError, match="changed while it was being read"):
         watch.check()
 
 

@@ -45,11 +45,11 @@ def test_log_sum_exp_has_tokens_last(name, shape):
 @pytest.mark.parametrize(
     ("name", "rank", "said"),
     [
-        pytest.param("bdhn", 4, "unknown layout 'bdhn'", id="unknown"),
-        pytest.param("BHND", 4, "unknown layout 'BHND'", id="capitals"),
-        pytest.param("", 4, "unknown layout ''", id="empty"),
-        pytest.param("bhn", 3, "unknown layout 'bhn'", id="log-sum-exp"),
-        pytest.param("bhnd", 3, "found 3 dimensions; expected 4", id="rank"),
+        pytest.param("bdhn", 4, "found the layout 'bdhn'", id="unknown"),
+        pytest.param("BHND", 4, "found the layout 'BHND'", id="capitals"),
+        pytest.param("", 4, "found the layout ''", id="empty"),
+        pytest.param("bhn", 3, "found the layout 'bhn'", id="log-sum-exp"),
+        pytest.param("bhnd", 3, "it has 3 dimensions, but the layout 'bhnd' has 4", id="rank"),
         pytest.param(None, 5, "found 5 dimensions", id="five"),
     ],
 )
@@ -60,5 +60,5 @@ def test_bad_layouts_are_named(name, rank, said):
 
 
 def test_a_layout_without_batch_cannot_hold_two_batches():
-    with pytest.raises(ArgumentError, match="2 batch"):
+    with pytest.raises(ArgumentError, match="no batch axis, but the data need one of length 2"):
         Layout("hnd").physical_shape((2, 3, 50, 8))

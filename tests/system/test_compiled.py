@@ -273,5 +273,7 @@ def test_an_answer_is_asked_for_once_and_an_error_again() -> None:
 
 def test_numba_that_is_told_to_compile_nothing_is_named(process, monkeypatch) -> None:
     monkeypatch.setattr(numba.config, "DISABLE_JIT", True)
-    with pytest.raises(ArgumentError, match=r"NUMBA_DISABLE_JIT: found 1.* Numba must compile the tiny kernel\.$"):
+    with pytest.raises(
+        ArgumentError, match=r"NUMBA_DISABLE_JIT: it is set, but Numba must compile the tiny kernel\. Unset"
+    ):
         process.call()

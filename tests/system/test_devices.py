@@ -94,9 +94,7 @@ def test_arrays_on_a_gpu_decide(monkeypatch):
     for device in ("auto", "cuda", "cuda:1"):
         assert resolve_device(device, 1) == gpus()[1]
     for device in ("cpu", "cuda:0"):
-        with pytest.raises(
-            cqsa.ArgumentError, match=f"device: found '{device}' with arrays on cuda:1; expected 'cuda:1'"
-        ):
+        with pytest.raises(cqsa.ArgumentError, match=f"device: it is '{device}', but the arrays are on cuda:1"):
             resolve_device(device, 1)
 
 
@@ -106,10 +104,10 @@ def test_without_cupy_the_cpu_computes_and_a_gpu_is_refused_with_a_remedy(monkey
     assert resolve_device("auto", None) is None
     assert resolve_device("cpu", None) is None
     for device in ("cuda", "cuda:3"):
-        with pytest.raises(cqsa.ArgumentError, match=r"without CuPy; .*pip install 'cupy-cuda13x.*device='cpu'"):
+        with pytest.raises(cqsa.ArgumentError, match=r"needs CuPy, .*device='cpu'.*pip install 'cupy-cuda13x"):
             resolve_device(device, None)
     x = np.ones((1, 1, 9, 4), "f4")
-    with pytest.raises(cqsa.ArgumentError, match="without CuPy"):
+    with pytest.raises(cqsa.ArgumentError, match="a GPU needs CuPy, which is not installed"):
         cqsa.attention(x, x, x, device="cuda")
     assert cqsa.plan(x, x, x).device == "cpu"
 
@@ -163,14 +161,16 @@ def test_an_old_gpu_does_not_hide_a_newer_one(monkeypatch):
 
 def test_a_gpu_that_is_not_there(monkeypatch):
     made_up(monkeypatch, (9, 0), (8, 0))
-    with pytest.raises(cqsa.ArgumentError, match="found no GPU with the number 2; expected one of cuda:0, cuda:1"):
+    with pytest.raises(cqsa.ArgumentError, match=r"there is no cuda:2. This machine has cuda:0 and cuda:1"):
         resolve_device("cuda:2", None)
 
 
 def test_a_gpu_that_is_too_old(monkeypatch):
     made_up(monkeypatch, (7, 0))
     assert resolve_device("auto", None) is None
-    with pytest.raises(cqsa.ArgumentError, match=r"compute capability 7\.0; expected 7\.5 or newer\. .*'cpu'"):
+    with pytest.raises(
+        cqsa.ArgumentError, match=r"compute capability 7\.0, but the kernels need 7\.5 or newer\. .*'cpu'"
+    ):
         resolve_device("cuda", None)
 
 
@@ -261,7 +261,7 @@ def test_a_gpu_where_none_is_is_a_model_that_is_named(monkeypatch):
 def test_a_gpu_that_is_here_is_planned_for(monkeypatch):
     made_up(monkeypatch, (9, 0))
     assert devices.planned_device("cuda", None) == gpus()[0]
-    with pytest.raises(cqsa.ArgumentError, match="found no GPU with the number 2; expected one of cuda:0"):
+    with pytest.raises(cqsa.ArgumentError, match=r"there is no cuda:2. This machine has cuda:0"):
         devices.planned_device("cuda:2", None)
 
 
@@ -275,7 +275,9 @@ def test_nothing_is_computed_on_a_model(monkeypatch):
     without_cupy(monkeypatch)
     x = np.ones((1, 1, 9, 4), "f4")
     for call in (cqsa.attention, cqsa.statistics):
-        with pytest.raises(cqsa.ArgumentError, match=r"^device: found 'cuda:h200'; .* can only be planned for"):
+        with pytest.raises(
+            cqsa.ArgumentError, match=r"^device: 'cuda:h200' names a GPU model, which only a plan accepts"
+        ):
             call(x, x, x, device="cuda:h200")
 
 

@@ -16,6 +16,7 @@ from cqsa_arrays.calls.missing_values import FILL_ADVICE
 from cqsa_arrays.cli.parser import build_parser
 from cqsa_arrays.cli.spelling import message_for, spelling_of
 from cqsa_arrays.storage.grids.missing import CHANNELS_ADVICE
+from cqsa_arrays.storage.reading.disk_allowance import SCRATCH_ADVICE
 from cqsa_arrays.system.errors import START_OVER, DeviceMemoryError, JobStopped, MissingArrayError
 from cqsa_arrays.system.wording import Call, Choice, Phrase
 
@@ -101,15 +102,16 @@ def test_a_rebuilt_error_keeps_its_sentence() -> None:
 
 # Of arguments that the command line does not have, and of an attribute in a file.
 PYTHON_ALONE = (
-    "For an offset pass mask=cqsa.causal(offset=...).", "both causal=True and mask=", "cqsa.Options(...)", "no out=",
-    "Pass out='out.h5', or leave durable out. A call that fills your own array cannot be resumed.",
-    "Pass Options(durable=True) and out=.", "the array given as out=", ", given as out=",
+    "For an offset, pass mask=cqsa.causal(offset=...).", "both causal=True and mask=",
+    "Pass a path, such as out='out.h5', or leave durable out.",
+    "Also pass Options(durable=True), and a path as out.", "the array given as out=", ", given as out=",
+    "Pass causal=... instead of is_causal.", "Pass mask=... instead of attn_mask.",
     "Store floats, or bfloat16 bits as uint16 with the attribute dtype='bfloat16'.", "Options(",
     "Store floats; if the values are bfloat16, add the attribute dtype='bfloat16'.",
     "Pass out=numpy.empty(shape, ", "Pass options=cqsa.Options(", ", dtype=float)", ", axes=", ", edges=",
     ", dtype=",
-    "To choose the weights, pass a score, such as score=cqsa.gaussian(1.0)."
-    " To choose the code that the CPU runs, pass options=cqsa.Options(",
+    "To choose the weights, pass a score, such as score=cqsa.gaussian(1.0).",
+    "To choose the code that the CPU runs, pass options=cqsa.Options(",
     "For causal_upper_left, pass mask=cqsa.causal(). For causal_lower_right, pass mask=cqsa.causal(offset=",
     # The command checks its grids first, and has its own messages for these.
     "Pass cqsa.patches(array, 1), with an array or axes= that give the grid ",
@@ -123,7 +125,7 @@ COMMAND_ALONE = (
     "Please report this with the output of cqsa doctor --check.",
 )
 # The command does not spell warnings anew, so these give both spellings.
-FOR_BOTH = (FILL_ADVICE, CHANNELS_ADVICE)
+FOR_BOTH = (FILL_ADVICE, CHANNELS_ADVICE, SCRATCH_ADVICE)
 
 
 def messages() -> list[tuple[str, str]]:

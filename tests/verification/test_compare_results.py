@@ -95,10 +95,14 @@ def test_only_near_ties_explain_other_indices(indices, verdict):
 @pytest.mark.parametrize(
     ("out", "reference", "message"),
     [
-        ((X, X), (X, X, X), "found 2 arrays; expected 3"),
-        ((X, X), X, "found one array"),
-        (X, cqsa.BlockStatistics(m=X[:, 0], l=X[:, 0] ** 2, acc=X), "found one array"),
-        ((X, X[:9]), (X, X), "Compare equal shapes"),
+        ((X, X), (X, X, X), "it has 2 arrays, but the reference has 3"),
+        ((X, X), X, "it is a single array, but the other result has several"),
+        (
+            X,
+            cqsa.BlockStatistics(m=X[:, 0], l=X[:, 0] ** 2, acc=X),
+            "it is a single array, but the other result has several",
+        ),
+        ((X, X[:9]), (X, X), r"it has the shape \(9, 8\), but the reference has \(200, 8\)"),
         ([[1.0], [1.0, 2.0]], X, "an array of numbers"),
         (X, X + 1j, "real numbers"),
         ({"out": X}, X, "real numbers"),

@@ -57,7 +57,7 @@ def test_compare_with_device_refuses_invalid_arguments(tmp_path) -> None:
         compare_with_device(out, "cpu", rows=0)
     with pytest.raises(ArgumentError, match="device"):
         compare_with_device(out, "abacus")
-    with pytest.raises(ArgumentError, match="an output of cqsa attend"):
+    with pytest.raises(ArgumentError, match="no valid record of its inputs"):
         compare_with_device(str(tmp_path / "in.h5"), "cpu")
     (tmp_path / "in.h5").rename(tmp_path / "gone.h5")
     with pytest.raises((ArgumentError, StorageError)):

@@ -111,11 +111,14 @@ def test_attention_is_the_default_operation():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (lambda x: (x,), "missing a required argument"),
-        (lambda x: (x[:5], x, x, x), r"out of shape \(5, 4\); expected \(9, 4\)"),
-        (lambda x: (x, cqsa.top_k, x, x, 4), "expected 2: scores, indices"),
-        (lambda x: (x, np.sum, x), "expected an operation"),
-        (lambda x: (x > 0, x, x, x), "out of dtype bool"),
+        (lambda x: (x,), "verify needs the same inputs that attention was called with"),
+        (lambda x: (x[:5], x, x, x), r"out has the shape \(5, 4\), but these arguments give \(9, 4\)"),
+        (
+            lambda x: (x, cqsa.top_k, x, x, 4),
+            "path: the result has 1 array, but this operation returns scores and indices",
+        ),
+        (lambda x: (x, np.sum, x), "not one of the operations"),
+        (lambda x: (x > 0, x, x, x), "out has the dtype bool, but these arguments give float64"),
     ],
 )
 def test_a_result_that_does_not_fit_its_arguments_is_refused(arguments, message):
@@ -164,7 +167,7 @@ def test_outputs_of_other_calls_do_not_pass():
     cqsa.attention(Q, K, V, out="causal.h5", causal=True)
     assert cqsa.compare("full.h5", "causal.h5").verdict == "failed"
     call("top_k", out="top.h5")
-    with pytest.raises(cqsa.ArgumentError, match="an output of top_k; expected one of attention"):
+    with pytest.raises(cqsa.ArgumentError, match=r"top\.h5 is an output of top_k, but full\.h5 is one of attention"):
         cqsa.compare("full.h5", "top.h5")
 
 
@@ -192,7 +195,7 @@ def test_finished_rows_of_an_unfinished_job_are_verified(name, monkeypatch):
         try:
             report = verify_partial("out.h5", rows=16)
         except cqsa.ArgumentError as error:
-            assert "no row is finished yet" in str(error)  # noqa: PT017 - only in passes without outputs
+            assert "has not finished any rows yet" in str(error)  # noqa: PT017 - only in passes without outputs
             continue
         assert report.passed, report
         with monkeypatch.context() as patch:

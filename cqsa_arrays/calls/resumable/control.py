@@ -24,6 +24,7 @@ from ...system.disks import SEPARATORS
 from ...system.errors import ArgumentError, JobBusyError, StorageError
 from ...system.units import parse_seconds
 from ...system.untraced import untraced
+from ...system.wording import type_phrase
 from ..arguments import check_depth
 from ..destinations import stored_results
 from ..options import Options
@@ -275,7 +276,7 @@ def results_in(out: str, locking: Locking = False) -> Any:
     try:
         reduction = Reduction.from_dict({} if stored is None else {"reduction": json.loads(str(stored))})
     except (ValueError, RecursionError) as error:
-        raise StorageError(f"{out} is finished, but names {error}. Read it with cqsa.open.") from error
+        raise StorageError(f"{out} is finished, but its record names {error}. Read it with cqsa.open.") from error
     return returned(stored_results(out, reduction, locking))
 
 
@@ -306,11 +307,13 @@ def output_path(out: str | os.PathLike[str]) -> str:
         path = os.fsdecode(out)
     except TypeError:
         remedy = 'Name the file that the job writes, such as "out.h5".'
-        raise ArgumentError("out", f"type {type(out).__name__}", "a path", remedy) from None
+        raise ArgumentError("out", type_phrase(out), "a path", remedy) from None
     stripped = path.rstrip(SEPARATORS)
     for suffix in (JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX):
         output = stripped.removesuffix(suffix)
         if stripped.endswith(suffix) and is_unfinished(output):
             expected = "the file that the job writes, not a temporary file of the job"
-            raise ArgumentError("out", repr(path), expected, f"Name {output!r}.")
+            sentence = f"{path} is a temporary file of a job"
+            remedy = f"Name {output!r}, the file that the job writes."
+            raise ArgumentError("out", repr(path), expected, remedy, sentence=sentence)
     return target_of(path)

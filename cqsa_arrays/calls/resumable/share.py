@@ -58,7 +58,7 @@ def require_ended(out: str, ended: Ended) -> None:
     """Raise JobBusyError if other processes compute what is left of the job."""
     if ended.others:
         others = processes(ended)
-        raise JobBusyError(f"{out}: this process has finished its share; {others}; the last process finishes the file")
+        raise JobBusyError(f"{out}: this process has done its share; {others}. The last process finishes the file")
 
 
 def run_share(job: Job, share: Share, stop: Stop | None = None, call: PassesRecord | None = None) -> Ended:
@@ -253,7 +253,8 @@ def resumed(
         # An input without a dataset was an array in memory, which cannot be found again.
         if any(record.dataset is None and name not in new_places for name, record in stored_inputs.items()):
             remedy = "Repeat the call that started it, with the same arrays."
-            raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy)
+            sentence = f"the job of {out} was begun with arrays in memory, so it cannot find its inputs"
+            raise ArgumentError("out", f"a job of arrays in memory, {out}", "a job of files", remedy, sentence=sentence)
         # The budget of a GPU says nothing about a host, so it is kept only on the same kind of device.
         is_same_kind = device is None or (device == "cpu") == (stored["device"] == "cpu")
         locking = stored["options"].get("locking") if options.locking is None else options.locking

@@ -37,7 +37,7 @@ from ...planner import Plan
 from ...storage import TokenSource, dataset_in
 from ...storage.writing.output import require_output_space
 from ...storage.writing.partfile import JOB_SUFFIX, PASSES_SUFFIX, check_target
-from ...system.errors import START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
+from ...system.errors import OR_START_OVER, ArgumentError, BudgetError, CqsaError, JobStopped, StorageError
 from ..origins import input_paths
 from ..prepare import prepared
 from ..request import Job, Pending, Request
@@ -129,7 +129,7 @@ class _Worker:
                 if self._is_over(number):
                     return
                 found = f"{path}, the result of an earlier pass, is missing or damaged."
-                raise StorageError(found, " Remove it, and the call computes it again. ", START_OVER) from error
+                raise StorageError(found, " Remove it, and the call computes it again. ", OR_START_OVER) from error
 
     def _is_over(self, number: int) -> bool:
         """Whether pass ``number`` has written its intermediate file, or the whole call has ended."""

@@ -22,11 +22,11 @@ from ...storage.zarr.store import is_store
 from ...system.caches import lazy_attribute
 from ...system.earlier_releases import NO_QUIRKS, Quirks
 from ...system.errors import ArgumentError, CqsaError, StorageError
-from ...system.wording import Call, Phrase
+from ...system.wording import Call, Phrase, type_phrase
 from ..opening import read_job
 from ..records.call_record import unfinished_passes
 from ..records.folder import JobFolder
-from .inputs import KnownInput, describe_input, differences, naming_argument
+from .inputs import KnownInput, describe_input, differences, differences_text, naming_argument
 from .watch import other_input_error, samples_only_error
 
 logger = logging.getLogger("cqsa_arrays")
@@ -89,7 +89,8 @@ class Finder:
                 "In Python, pass the result and repeat the arguments of the call, as in cqsa.verify(result, q, k, v)."
                 " Or save the input to a file, and name it: ", self._how_to_name(name, stored),
             )  # fmt: skip
-            raise ArgumentError("path", found, "an output whose inputs are in files", remedy)
+            sentence = f"the input {name} of {self.out} was an array in memory, so it cannot be read again"
+            raise ArgumentError("path", found, "an output whose inputs are in files", remedy, sentence=sentence)
         first_error: CqsaError | None = None
         since = f"the job of {self.out} was begun" if self.command == "resume" else f"{self.out} was computed"
         for path in filter(os.path.exists, self._candidates(stored)):
@@ -105,15 +106,15 @@ class Finder:
             if first_error is None:
                 place = f"the input in {path}" if _is_listed(stored) else place_of(path, stored.dataset)
                 first_error = StorageError(
-                    f"{name}: {place} has changed since {since} (different:"
-                    f" {', '.join(different)}). If the original data is in another file, name it: ",
+                    f"{name}: {place} has changed since {since}"
+                    f" ({differences_text(different)}). If the original data is in another file, name it: ",
                     self._how_to_name(name, stored),
                 )  # fmt: skip
         if first_error is not None:
             raise first_error
         what = f"folder with the part {stored.parts[0].file}:" if _is_listed(stored) else "file"
         raise StorageError(
-            f"{name}: the input {stored.dataset} of {self.out} was not found: no {what}"
+            f"{name}: the input {stored.dataset} of {self.out} was not found. There is no {what}"
             f" {' or '.join(self._candidates(stored))}. Name where it is now: ", self._how_to_name(name, stored),
         )  # fmt: skip
 
@@ -201,15 +202,15 @@ class Finder:
             array = self._open_reference(name, stored, os.fspath(named))
         else:
             expected = 'the text "file.h5:/path" or an array of cqsa.open()'
-            raise ArgumentError(name, f"type {type(named).__name__}", expected, "Leave it out to search for the file.")
+            raise ArgumentError(name, type_phrase(named), expected, "Leave it out to search for the file.")
         different = self._differences(stored, array)
         if not different:
             return array
         if self.command == "resume":
             raise other_input_error(name, array.stored.label, self.out, different, of_file=True)
         raise StorageError(
-            f"{name}: {array.stored.label} is not the input that {self.out} was computed from (different:"
-            f" {', '.join(different)}). Name that input: ", self._how_to_name(name, stored),
+            f"{name}: {array.stored.label} is not the input that {self.out} was computed from"
+            f" ({differences_text(different)}). Name that input: ", self._how_to_name(name, stored),
         )  # fmt: skip
 
     def _differences(self, stored: KnownInput, array: DiskArray) -> list[str]:
@@ -241,7 +242,7 @@ def array_as_begun(array: DiskArray, name: str, quirks: Quirks, out: str) -> Dis
     short = next((file for file in array.stored.files if file.written_shape is not None), None)
     if short is not None and quirks.ignores_unwritten_records:
         logger.warning(
-            "%s is read as the release that began %s read it: without the unwritten records of %s, so later rows have"
-            " moved up. A new call reads them as missing", name, out, short.place,
+            "%s is read in the same way as when an earlier release began %s: without the unwritten records of %s, so"
+            " later rows have moved up. A new call reads them as missing", name, out, short.place,
         )  # fmt: skip
     return array.with_quirks(quirks)

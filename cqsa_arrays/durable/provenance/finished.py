@@ -92,8 +92,8 @@ def refuse_other_result(setup: Setup) -> None:
         return
     _refuse_other_parts(setup, stored)
     if creator != setup.output.attributes["creator"]:
-        found = f"{setup.out}, which exists and was finished by {creator!s:.60}"
-        _refuse_output(setup, found, "A repeated call does not reuse the output of another version. ")
+        detail = f"was finished by {creator!s:.60}"
+        _refuse_output(setup, detail, "A repeated call does not reuse the output of another version. ")
 
 
 def _refuse_other_parts(setup: Setup, stored: Mapping[str, KnownInput]) -> None:
@@ -106,15 +106,15 @@ def _refuse_other_parts(setup: Setup, stored: Mapping[str, KnownInput]) -> None:
         changes = [f"{file} is new" for file in new_files if file not in old_files]
         changes += [f"{file} is missing" for file in old_files if file not in new_files]
         if changes:
-            found = f"{setup.out}, which exists, but the input {name} now has other files ({changes[0]})"
-            _refuse_output(setup, found)
+            _refuse_output(setup, f"was computed when the input {name} had other files ({changes[0]})")
 
 
-def _refuse_output(setup: Setup, found: str, reason: str = "") -> NoReturn:
-    """Raise the ArgumentError for an existing output."""
+def _refuse_output(setup: Setup, detail: str, reason: str = "") -> NoReturn:
+    """Raise the ArgumentError for an existing output. ``detail`` says why it is not reused."""
     setup.check_target(overwrite=True)  # never advise to replace a file that cannot be replaced
-    remedy = Phrase.of(reason, "Choose another name, or replace it: ", Choice("overwrite", True, rare=True), ".")
-    raise ArgumentError("out", found, "a new file", remedy)
+    remedy = Phrase.of(reason, "Choose another name, or replace it with ", Choice("overwrite", True, rare=True), ".")
+    sentence = f"{setup.out} already exists, and {detail}"
+    raise ArgumentError("out", f"{setup.out}, which exists and {detail}", "a new file", remedy, sentence=sentence)
 
 
 def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:

@@ -216,6 +216,16 @@ def differences(stored: KnownInput, now: KnownInput) -> list[str]:
     return different
 
 
+def differences_text(different: list[str]) -> str:
+    """Return the result of ``differences`` for a message.
+
+    >>> differences_text(["shape", "sample"])
+    'differences: shape, sampled values'
+    """
+    words = {"sample": "sampled values", "full": "values"}
+    return f"differences: {', '.join(words.get(name, name) for name in different)}"
+
+
 def _agree(old: object, new: object) -> bool:
     """Whether two fields are equal, or one was not recorded."""
     return old == new or old is None or new is None
@@ -349,7 +359,7 @@ def describe_input(source: Source, *, full: bool = False, check: Check = never_s
     identity = stored.identity
     path = identity.get("path")
     hashed = _hashed_source(source)
-    with as_storage_error(str(path), "The file is gone since it was opened."):
+    with as_storage_error(str(path), "The file has disappeared since it was opened."):
         hints = None if path is None else Hints.of(str(path))
     shape = identity["shape"]
     size = identity.get("size")
@@ -440,7 +450,7 @@ def named_inputs(named: Mapping[str, Any], known: Mapping[str, KnownInput]) -> d
     """
     places = {name: place for name, place in named.items() if place is not None}
     for name in places.keys() - {*known, *INPUTS, "mask"}:
-        raise ArgumentError("inputs", ascii(name), f"one of {', '.join(known)}", "Name an input of the job.")
+        raise ArgumentError("inputs", ascii(name), f"one of the job's inputs ({', '.join(known)})")
     default_masks = () if "bias" in known else places.get("bias", ())
     masks = places.pop("mask", default_masks)
     if not isinstance(masks, (list, tuple)):

@@ -22,7 +22,16 @@ from ...system.wording import Call, Choice, Phrase
 from .compared import note_compared, was_compared
 from .hash_cost import cheap_to_hash
 from .hash_progress import hash_with_bar
-from .inputs import Hints, KnownInput, differences, naming_argument, part_differences, part_files, with_full_hashes
+from .inputs import (
+    Hints,
+    KnownInput,
+    differences,
+    differences_text,
+    naming_argument,
+    part_differences,
+    part_files,
+    with_full_hashes,
+)
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -127,8 +136,8 @@ class InputWatch:
             different = part_differences(stored[name], self.known[name])
             if different:
                 raise StorageError(
-                    f"{name}: {self._label(name)} has other parts than the unfinished job of {out} was begun with"
-                    f" ({', '.join(different)}). To finish the job with its own parts: ", Call("resume", out),
+                    f"{name}: {self._label(name)} has other parts than the unfinished job of {out} began with"
+                    f" ({', '.join(different)}). To finish the job with its own parts, use ", Call("resume", out),
                     ". To compute these instead, start over with ", Choice("restart", True, rare=True), ".",
                 )  # fmt: skip
 
@@ -162,7 +171,7 @@ class InputWatch:
                 hints = hints_of(path, parts=not resamples)
                 size = os.path.getsize(path)
             except OSError as error:
-                raise StorageError(f"{name}: {path}: {error.strerror}, while it was read.") from error
+                raise StorageError(f"{name}: {path} cannot be read: {error.strerror}.") from error
             state = self._state(name, size, hints)
             change = state.change_since(self._states[name])
             if change is Change.CERTAIN:
@@ -259,23 +268,26 @@ def other_input_error(name: str, place: str, out: str, different: list[str], *, 
     ``of_file`` says whether the original input was in a file, rather than in memory.
     """
     naming = Call("resume", out, (naming_argument(name),))
-    remedy = Phrase.of("If the original is elsewhere, name it: ", naming, ". If") if of_file else "Pass that again. If"
+    remedy = (
+        Phrase.of("If the original is elsewhere, name it: ", naming, ". If") if of_file else "Pass the original. If"
+    )
     return StorageError(
-        f"{name}: {place} is not the input that the unfinished job of {out} was begun with (different:"
-        f" {', '.join(different)}). ", remedy, " it is lost, start over with ",
+        f"{name}: {place} is not the input that the unfinished job of {out} began with"
+        f" ({differences_text(different)}). ", remedy, " it is lost, start over with ",
         Choice("restart", True, rare=True), ".",
     )  # fmt: skip
 
 
 def samples_only_error(asked: str, out: str) -> ArgumentError:
     """The error that a full comparison was requested, but no full hashes were recorded."""
-    expected = f"sampled: only sampled hashes of the inputs of {out} were recorded"
-    remedy = "Leave it out. A full check is possible only if the job was begun with it."
-    return ArgumentError("check_inputs", asked, expected, remedy)
+    expected = "sampled"
+    remedy = "Leave it out. A job records full hashes if it is begun with this option."
+    sentence = f"a full check is not possible, because {out} records only sampled hashes of its inputs"
+    return ArgumentError("check_inputs", asked, expected, remedy, sentence=sentence)
 
 
 def _changed_error(name: str, path: str) -> StorageError:
     return StorageError(
-        f"{name}: {path} has changed while it was read. The work committed before is kept, but the job can resume only"
+        f"{name}: {path} changed while it was being read. The job keeps its committed work, but can resume only"
         " with the original file."
     )

@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 from ...storage.writing.partfile import PASSES_SUFFIX
 from ...system.disks import sync_directory
 from ...system.earlier_releases import Quirks
-from ...system.errors import START_OVER, ArgumentError
+from ...system.errors import OR_START_OVER, ArgumentError
+from ...system.wording import Phrase
 from ...version import __version__
 from .folder import KEY, MAX_RETRIES, JobFolder
 from .record_file import exists_now, fields_of, read_record, write_record, write_record_once
@@ -109,7 +110,9 @@ class PassesRecord:
     def require_unpublished(self) -> None:
         """Raise ArgumentError if it is too late to begin the last pass."""
         if exists_now(os.path.join(self.directory, "published")) or self.has_ended:
-            raise ArgumentError("out", f"{self.out}, whose job has ended", "an unfinished job", "Repeat the call.")
+            found = f"{self.out}, whose job has ended"
+            sentence = f"the job of {self.out} has already ended"
+            raise ArgumentError("out", found, "an unfinished job", "Repeat the call.", sentence=sentence)
 
     def _write_note(self, name: str, facts: dict[str, Any]) -> None:
         with suppress(FileNotFoundError):  # the call has ended
@@ -154,4 +157,6 @@ def is_unfinished(out: str) -> bool:
 
 def other_job_error(out: str) -> ArgumentError:
     """Return the error for a call whose number of passes differs from that of the unfinished one."""
-    return ArgumentError("out", f"{out}, which another job has not finished", "a new name", START_OVER)
+    sentence = f"{out} belongs to another job, which is unfinished"
+    remedy = Phrase.of("Choose another name. ", OR_START_OVER)
+    return ArgumentError("out", f"{out}, which another job has not finished", "a new name", remedy, sentence=sentence)

@@ -105,7 +105,7 @@ class JobFolder:
         if not self.exists:
             remedy: str | Phrase = "Name the output of a job."
             if os.path.exists(self.out):
-                remedy = "That file is not the output of a job: name one that is."
+                remedy = "That file was not written by a job."
                 with suppress(StorageError):  # not an HDF5 file
                     if "inputs" in describe(self.out, locking=False).attributes:  # only outputs name their inputs
                         remedy = IS_FINISHED
@@ -114,7 +114,8 @@ class JobFolder:
     def no_job_error(self, argument: str, remedy: str | Phrase = IS_FINISHED) -> ArgumentError:
         """Return the error that there is no unfinished job."""
         found = f"{self.out}, which has no unfinished job"
-        return ArgumentError(argument, found, "the output of an unfinished job", remedy)
+        sentence = f"{self.out} has no unfinished job"
+        return ArgumentError(argument, found, "the output of an unfinished job", remedy, sentence=sentence)
 
     def names(self) -> list[str]:
         """The names in the folder, if it exists."""
@@ -140,7 +141,8 @@ class JobFolder:
             if os.path.realpath(path).startswith(folder_prefix):
                 remedy = "Move it, or name another output."
                 found = f"{self.out}, whose job folder contains the input {path}"
-                raise ArgumentError("out", found, "another output", remedy)
+                sentence = f"the input {path} is inside the job folder of {self.out}"
+                raise ArgumentError("out", found, "another output", remedy, sentence=sentence)
 
     def check_path_lengths(self, lanes: int, scratch: str | None, *, added_characters: int = 0) -> None:
         """Raise ArgumentError if the system would refuse the longest path of a job, which is that of a state file.

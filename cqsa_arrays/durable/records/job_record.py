@@ -11,7 +11,7 @@ from typing import Any
 from ...planner import DISK, HOST, MAX_LANES, MEMORY, Plan
 from ...planner.assignment import BALANCED, CYCLIC
 from ...storage import Locking
-from ...system.errors import START_OVER, StorageError
+from ...system.errors import OR_START_OVER, StorageError
 from ...version import __version__
 from .earlier_records import implied_fields, is_unbound, successor_of, upgraded
 from .folder import KEY, JobFolder, JobPaths
@@ -110,8 +110,8 @@ class JobRecord:
     def require_scratch(self, folder: JobFolder) -> None:
         """Raise StorageError if the scratch directory with the job's states is gone."""
         if self.states and not os.path.isdir(self.states):
-            text = f"{self.states}: the scratch directory with this job's states is gone. Put it back. If it is lost: "
-            raise StorageError(text, START_OVER)
+            text = f"{self.states}: the scratch directory with this job's states is gone. Put it back. "
+            raise StorageError(text, OR_START_OVER)
 
 
 def stored_locking(fields: object) -> Locking:

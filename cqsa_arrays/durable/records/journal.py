@@ -19,7 +19,7 @@ from deflate import crc32
 
 from ...storage import RawFile
 from ...system.arithmetic import round_up
-from ...system.errors import START_OVER, StorageError, as_storage_error
+from ...system.errors import OR_START_OVER, StorageError, as_storage_error
 from ...system.platforms import host
 from .record_file import create_unique, damaged
 
@@ -168,7 +168,7 @@ def read_entries(path: str, extent: JournalExtent) -> Iterator[Entry]:
     except StorageError:  # it is an OSError, too, but has its message already
         raise
     except OSError as error:
-        remedy = (" If you have a copy, put it back. ", START_OVER) if isinstance(error, FileNotFoundError) else ()
+        remedy = (" If you have a copy, put it back. ", OR_START_OVER) if isinstance(error, FileNotFoundError) else ()
         raise StorageError(f"{path}: {error.strerror}.", *remedy) from error
     if checksum != extent.checksum:
         raise damaged(path, "it differs from what was committed")

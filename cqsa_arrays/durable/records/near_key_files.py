@@ -10,7 +10,7 @@ from ...planner import Plan
 from ...skipping.findings import file_checksum
 from ...skipping.verdict import VERSION, WINDOW
 from ...system.disks import remove_if_present
-from ...system.errors import START_OVER, StorageError
+from ...system.errors import OR_START_OVER, StorageError
 from ...system.platforms import host
 from ..workers.attempt import newest_checkpoint_now
 from .folder import JobFolder, JobPaths, list_files
@@ -56,7 +56,7 @@ def require_findings(folder: JobFolder, job: JobRecord, plan: Plan) -> None:
         raise StorageError(
             f"{job.paths(folder).findings}: the job's list of near keys is missing or damaged, and a new search does"
             f" not find the same. Put the file back, or finish the job with cqsa_arrays {job.package} and the inputs"
-            " that it began with. Otherwise: ", START_OVER,
+            " that it began with. ", OR_START_OVER,
         )  # fmt: skip
 
 

@@ -22,7 +22,7 @@ from typing import Any
 import numpy as np
 
 from ...system.disks import can_name_a_file, write_all
-from ...system.errors import START_OVER, StorageError
+from ...system.errors import OR_START_OVER, START_OVER, StorageError
 from ...system.platforms import host
 
 FORMAT = 5
@@ -118,7 +118,7 @@ def read_record(path: str) -> Fields:
     if values.get("format") not in READABLE_FORMATS:
         raise StorageError(
             f"{path}: the record has format {values.get('format')!r}; this version reads {FORMAT} and {PARTS_FORMAT}."
-            " Resume the job with the version that began it. ", START_OVER,
+            " Resume the job with the version that began it. ", OR_START_OVER,
         )  # fmt: skip
     return Fields(values, path)
 
@@ -153,7 +153,7 @@ def failed(path: str, error: OSError) -> StorageError:
 
 def damaged(path: str, what: str) -> StorageError:
     """The error for an invalid record."""
-    return StorageError(f"{path}: damaged: {what}. The job cannot be resumed. ", START_OVER)
+    return StorageError(f"{path} is damaged: {what}. The job cannot be resumed. ", START_OVER)
 
 
 def link_once(source: str, target: str, instead: Callable[[str, str], None] | None = None) -> bool:

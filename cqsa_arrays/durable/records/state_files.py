@@ -13,7 +13,7 @@ from ...engine.statefile import StateFile, by_rows
 from ...planner import Plan, state_rows
 from ...storage import RawFile, reserve
 from ...system.disks import remove_if_present, require_free_space
-from ...system.errors import START_OVER, StorageError
+from ...system.errors import OR_START_OVER, START_OVER, StorageError
 from ...system.units import format_bytes
 from ...system.wording import Choice
 from ..workers.claims import read_claim
@@ -54,7 +54,7 @@ def open_states(path: str, plan: Plan, lane: int, *, write: bool = False) -> Sta
     except StorageError as error:
         if getattr(error.__cause__, "errno", None) != errno.ENOENT:
             raise
-        raise StorageError(error.phrase, ". If you have a copy, put it back. ", START_OVER) from error.__cause__
+        raise StorageError(error.phrase, ". If you have a copy, put it back. ", OR_START_OVER) from error.__cause__
     states = _state_file(file, plan, lane)
     if os.fstat(file.descriptor).st_size < states.size_bytes:
         states.close()

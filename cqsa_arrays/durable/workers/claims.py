@@ -232,7 +232,7 @@ class Worker:
         path = claim_path(directory, what, number)
         if self._link(path):
             return number
-        self._refused_claims.setdefault(path, Retries(path, "cannot be created")).count()
+        self._refused_claims.setdefault(path, Retries(path, "the file cannot be created")).count()
         return 0
 
     def _link(self, path: str) -> bool:

@@ -52,7 +52,7 @@ def claim_and_run_lanes(opened: OpenJob, progress: Progress) -> Ended:
     device_lanes = opened.job.lanes_for(opened.plan)  # a job may divide its lanes between GPUs and processors
     if share.lane is not None and share.lane not in device_lanes:
         expected = f"a number from {device_lanes[0]} to {device_lanes[-1]}"
-        raise ArgumentError("lane", share.lane, expected, "Leave it out for the next one.")
+        raise ArgumentError("lane", share.lane, expected, "Leave it out to compute the next free lane.")
     # The lanes that this process may run, by the name under which each is claimed.
     lane_of = {f"lane-{lane}": lane for lane in device_lanes if share.lane in (None, lane)}
     claims = opened.claim_each(lambda listing: [item for item, lane in lane_of.items() if lane not in listing.done])

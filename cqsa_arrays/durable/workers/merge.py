@@ -105,7 +105,7 @@ def _lane_states(opened: OpenJob) -> StatesOf:
                     file.read_into(flat, position)
             if size_bytes != flat.nbytes or zlib.crc32(flat.view(np.uint8).data) != checksum:
                 raise StorageError(
-                    f"states: the state of lane {lane} for the rows from {chunk.start} on differs from what was"
+                    f"the state of lane {lane} for the rows from {chunk.start} on differs from what was"
                     " committed: the file is damaged. ", START_OVER,
                 )  # fmt: skip
             yield

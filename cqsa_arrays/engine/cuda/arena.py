@@ -92,7 +92,7 @@ def _refusal(purpose: str, size_bytes: int, idle_bytes: int) -> DeviceMemoryErro
     need = f"memory: {purpose} needs {format_bytes(size_bytes)}"
     if reported_bytes < size_bytes:
         free_bytes = max(reported_bytes, idle_bytes)
-        return DeviceMemoryError(f"{need}, the device has {format_bytes(free_bytes)} free.", free_bytes)
+        return DeviceMemoryError(f"{need}, but the device has {format_bytes(free_bytes)} free.", free_bytes)
     pages = ceil_div(size_bytes, _PAGE_BYTES)
     message = (
         f"{need}, which takes {format_bytes(pages * _PAGE_BYTES)} in the driver's pages. The device has"

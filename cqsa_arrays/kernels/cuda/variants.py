@@ -241,7 +241,9 @@ def choose_variant(
     """
     if capability < MIN_CAPABILITY:
         asked = ".".join(map(str, capability))
-        raise ArgumentError("device", f"compute capability {asked}", "7.5 or newer", "Compute on the CPU instead.")
+        found = f"compute capability {asked}"
+        sentence = f"the GPU has compute capability {asked}, but the kernels need 7.5 or newer"
+        raise ArgumentError("device", found, "7.5 or newer", "Compute on the CPU instead.", sentence=sentence)
     sliced_dim = min(value_dim, VALUE_SLICE)
     dim = max(head_dim, sliced_dim)
     # Whether hopper.cu can read the vectors: it copies whole words of 16 bytes, or 8 elements.

@@ -26,6 +26,7 @@ from ...scoring.ranges import Range
 from ...storage import DiskArray, Layout, MatchedArray, dataset_in, describe, split_reference, zarr_output
 from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
+from ...system.wording import joined_words
 from .reduction import KeyGradients, SavedStatistics
 
 logger = logging.getLogger("cqsa_arrays")
@@ -51,11 +52,11 @@ def with_forward(request: Request, forward: Any) -> Request:
         dtype = compute_dtype(inputs.q.dtype)
     acc = arrays["acc"]
     if arrays["m"].dtype != dtype or acc.dtype.itemsize < np.dtype(dtype).itemsize:
-        logger.warning("forward has %s, but the arithmetic is %s: the forward pass runs again", acc.dtype, dtype)
+        logger.warning("forward holds %s, but the arithmetic is %s, so the forward pass runs again", acc.dtype, dtype)
         return request
     is_normalized = "l" not in arrays  # a file has the output as acc and the log-sum-exp as m, so l is 1
     if is_normalized and _has_large_numbers(arrays["m"]):
-        logger.warning("forward has a log-sum-exp beyond %d, which has lost digits: its pass runs again", MAX_LSE)
+        logger.warning("forward has a log-sum-exp beyond %d, which has lost digits. Its pass runs again", MAX_LSE)
         return request
     if not is_normalized and acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
         arrays["acc"] = MatchedArray(acc, Layout("bhnd"[-acc.ndim :]), {})
@@ -87,7 +88,8 @@ def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attenti
     except (KeyError, ValueError, RecursionError):
         records = {}
     if not records or "reduction" in attributes:  # only other operations store a reduction
-        raise ArgumentError("forward", path, "a file that attention has written", LEAVE_OUT)
+        sentence = f"{path} is not an output of attention"
+        raise ArgumentError("forward", path, "a file that attention has written", LEAVE_OUT, sentence=sentence)
     if stored.mask != attention.mask and is_other_form(stored.mask, attention.mask, inputs):
         stored = replace(stored, mask=attention.mask)
     stored_facts = stored.to_dict()
@@ -100,7 +102,8 @@ def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attenti
             changed.append(name)
     if changed:
         actual = f"{path}, which was computed with another {' and '.join(changed)}"
-        raise ArgumentError("forward", actual, "the inputs and keywords of this call", LEAVE_OUT)
+        sentence = f"{path} was computed with another {joined_words(changed)} than this call"
+        raise ArgumentError("forward", actual, "the inputs and keywords of this call", LEAVE_OUT, sentence=sentence)
     acc, m = (dataset_in(path, name, locking=request.locking, argument="forward") for name in ("/out", "/lse"))
     if m.stored.logical_shape != (*inputs.q.shape[:3], 1):
         raise ArgumentError("forward", f"/lse of shape {m.shape}", "one number for each query", LEAVE_OUT)

@@ -134,11 +134,11 @@ class Gradients(WeightedSums, Fusing, Verified):
         for name, argument in (("grad_output", "grad_output"), ("acc", "forward")):
             source = inputs.named.get(name)
             if source is not None and source.shape != expected:
+                found = f"the shape {source.layout.physical_shape(source.shape)} in the layout {source.layout}"
                 raise ArgumentError(
                     argument,
-                    f"shape {source.layout.physical_shape(source.shape)}, layout {source.layout}",
-                    f"{layout.physical_shape(expected)}, layout {layout}, as the result of attention has",
-                    "Pass the one that belongs to these q, k and v.",
+                    found,
+                    f"that of the result of attention, {layout.physical_shape(expected)} in the layout {layout}",
                 )
         return inputs
 

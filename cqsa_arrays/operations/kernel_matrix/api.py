@@ -25,6 +25,7 @@ from ...storage.grids.patches import Patches
 from ...storage.integrity.changes import ChangeWatch
 from ...storage.metadata.pairing import Axis
 from ...system.errors import ArgumentError
+from ...system.units import counted
 from ...system.untraced import untraced
 from ..attention.reduction import LogSumExp
 from ..entry import Array
@@ -244,7 +245,8 @@ def kernel_matrix(
     array([1.   , 0.369, 2.   ])
     """
     if isinstance(options, Options) and options.durable:
-        raise ArgumentError("durable", True, "False for a kernel matrix", "Leave it out.")
+        sentence = "a kernel matrix cannot be a durable job"
+        raise ArgumentError("durable", True, "False for a kernel matrix", "Leave durable out.", sentence=sentence)
     return matrix_of(Request(q=x, k=y, score=score, memory=memory, device=device, options=options))
 
 
@@ -269,7 +271,7 @@ def _with_own_name(error: ArgumentError) -> ArgumentError:
     """Return an error about q or k as one about x or y, also in the code that it advises."""
     name = _NAMES[error.argument]
     in_code = rf"(?<=[ (]){error.argument}(?=\)|\[|\.\w+\()"  # f(q), q[...] and q.f(), but no file "q.h5"
-    return type(error)(name, error.found, error.expected, re.sub(in_code, name, error.remedy))
+    return error.renamed(name).with_remedy(re.sub(in_code, name, error.remedy))
 
 
 def _checked_points(request: Request, stack: ExitStack) -> Pass:
@@ -299,17 +301,18 @@ def _warn_of_missing_points(checked: Pass) -> None:
     points = [filled._replace(names=[_NAMES[name] for name in filled.names]) for filled in filled_inputs([checked])]
     places = missing_places(points)
     if places:
-        logger.warning("products will have NaN, because missing values were read as NaN (%s)", places)
+        logger.warning("the products will contain NaN, because missing values were read as NaN (%s)", places)
 
 
 def _check_shapes(x: tuple[int, ...], y: tuple[int, ...]) -> None:
     for name, shape in (("x", x), ("y", y)):
         if len(shape) not in (1, 2) or 0 in shape:
             expected = "(points, coordinates), with at least one of each"
-            raise ArgumentError(name, f"shape {shape}", expected, "Make a matrix for each set of points.")
+            remedy = "Make a matrix for each set of points." if len(shape) > 2 else ""
+            raise ArgumentError(name, f"shape {shape}", expected, remedy)
     x_dim = x[1] if len(x) == 2 else 1
     y_dim = y[1] if len(y) == 2 else 1
     if x_dim != y_dim:
-        raise ArgumentError(
-            "y", f"shape {y}", f"(points, {x_dim}), as x has the shape {x}", "Pass a row for each point."
-        )
+        expected = f"(points, {x_dim}), as x has the shape {x}"
+        sentence = f"its points have {counted(y_dim, 'coordinate')}, but those of x have {x_dim} (shapes {y} and {x})"
+        raise ArgumentError("y", f"shape {y}", expected, "Each row must be one point.", sentence=sentence)

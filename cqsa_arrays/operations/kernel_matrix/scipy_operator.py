@@ -9,6 +9,8 @@ import scipy
 from scipy.sparse import issparse
 from scipy.sparse.linalg import LinearOperator, aslinearoperator
 
+from ...system.wording import type_phrase
+
 _SCIPY = np.lib.NumpyVersion(scipy.__version__)
 
 
@@ -87,7 +89,7 @@ def _as_term(other: Any) -> LinearOperator:
     is_array = isinstance(other, np.ndarray) or issparse(other)
     if is_array and other.ndim == 2:
         return aslinearoperator(other)
-    found = f"an array of shape {other.shape}" if is_array else f"type {type(other).__name__}"
+    found = f"an array of shape {other.shape}" if is_array else type_phrase(other)
     raise TypeError(
         f"cannot add {found} to a kernel matrix: add a NumPy matrix, a sparse matrix, or a result of SciPy's"
         " aslinearoperator. For a ridge, write K + ridge * scipy.sparse.eye_array(K.shape[0])"

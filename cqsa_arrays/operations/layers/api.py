@@ -167,7 +167,8 @@ def feed_forward(
     array([[ 0.8413, -0.1587]])
     """
     if gate is None and gate_bias is not None:
-        raise ArgumentError("gate_bias", "a bias without a gate", "None", "Pass gate, too.")
+        sentence = "it has no meaning without a gate"
+        raise ArgumentError("gate_bias", "a bias without a gate", "None", "Pass gate, too.", sentence=sentence)
     products = FeedForward(given=("up", "down"), activation=_one_of(activation, "activation", tuple(ACTIVATIONS)))
     arrays = {"x": x, "up": up, "down": down, "gate": gate, "residual": residual}
     arrays |= {"up_bias": up_bias, "down_bias": down_bias, "gate_bias": gate_bias}
@@ -400,7 +401,8 @@ def map_rows(
     if not callable(function):
         raise ArgumentError("function", shown(function), "a function", "Pass it first, and then the arrays.")
     if not arrays:
-        raise ArgumentError("arrays", "none", "at least one", "Pass them after the function.")
+        sentence = "map_rows needs at least one array"
+        raise ArgumentError("arrays", "none", "at least one", "Pass the arrays after the function.", sentence=sentence)
     rows = None if block_rows is None else checked_integer(block_rows, "block_rows", 1, "Leave it out for the default.")
     request = function_request(
         function, arrays, rows, layout=layout, memory=memory, device=device, dtype=dtype, out=out, options=options
@@ -418,7 +420,9 @@ def _rotated(keywords: Any, split_heads: int | None) -> Linear:
             remedy = "Pass rope_theta as {'base': value}, and a scaled or partial embedding as its 'frequencies'."
         raise ArgumentError("rotary", f"{keywords!a:.80}", expected, remedy)
     if split_heads is None:
-        raise ArgumentError("split_heads", "None", "the number of heads that rotary turns", "Pass it, too.")
+        expected = "the number of heads that rotary turns"
+        sentence = "rotary needs the number of heads"
+        raise ArgumentError("split_heads", "None", expected, "Pass it as split_heads.", sentence=sentence)
     return RotatedLinear(**asdict(rotary.request(None, **keywords).reduction))
 
 
@@ -461,7 +465,7 @@ def _checked_number(value: Any, argument: str, least: float = -math.inf) -> floa
 def _one_of(value: Any, argument: str, names: tuple[str, ...]) -> str:
     """Return ``value`` if it is one of ``names``. Raises ArgumentError, which suggests our name for a known alias."""
     if not isinstance(value, str) or value not in names:
-        remedy = "Choose one of these." if value is None or isinstance(value, str) else "Pass its name as text."
+        remedy = "" if value is None or isinstance(value, str) else "Pass its name as text."
         lower_case = str(value).lower()
         suggestion = OTHER_NAMES.get(lower_case, lower_case)
         if suggestion in names:

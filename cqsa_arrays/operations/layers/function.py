@@ -37,7 +37,8 @@ from ...system.devices import Gpu, resolve_devices
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import gpu_scope, to_host
 from ...system.lazy_loading import LazyModule, preload
-from ...system.wording import Choice, Phrase
+from ...system.units import counted
+from ...system.wording import Choice, Phrase, type_phrase
 from ..blocks import ALIGNMENT, BlockReduction, ScratchAllocator
 from ..exact import read_tokens, unit_roundoff
 from .layer import BLOCK_ELEMENTS, DEVICE_BLOCK_FACTOR, check_rows, refuse_empty
@@ -82,7 +83,9 @@ class RowFunction(BlockReduction):
     def checked(self, inputs: Inputs) -> Inputs:
         if self.function is None:
             remedy = "Repeat the call that started it, with the same function."
-            raise ArgumentError("out", f"a job of map_rows({self.name})", "a job that needs no function", remedy)
+            found = f"a job of map_rows({self.name})"
+            sentence = f"the job of map_rows({self.name}) needs its function, which is not stored"
+            raise ArgumentError("out", found, "a job that needs no function", remedy, sentence=sentence)
         refuse_empty(inputs)
         for name, source in inputs.named.items():
             check_rows(name, source, (*inputs["array0"].shape[:3], source.shape[3]), inputs["array0"].layout.of_result)
@@ -142,7 +145,9 @@ class RowFunction(BlockReduction):
         if result.shape[1:] != row_shape or (self.dtype not in FLOATS and result.dtype.kind not in "biu"):
             actual = f"rows of shape {result.shape[1:]} and type {result.dtype}"
             expected = f"{row_shape} and {self.dtype}, as for the first rows"
-            raise ArgumentError("function", actual, expected, "Return the same kind of rows for every block.")
+            sentence = f"it returns {actual}, but its first rows had the shape {row_shape} and the type {self.dtype}"
+            remedy = "Return the same kind of rows for every block."
+            raise ArgumentError("function", actual, expected, remedy, sentence=sentence)
 
     def call(self, arrays: list[Any], xp: Any) -> Any:
         """Return the result of the function. Raises ArgumentError unless it has numbers for each row."""
@@ -152,20 +157,27 @@ class RowFunction(BlockReduction):
         rows = len(arrays[0])
         remedy = "Compute each row from the same row of the arguments, and reduce only along axis=-1."
         if not isinstance(result, xp.ndarray) or _is_masked(result):
-            actual = f"a result of type {type(result).__name__}"
+            actual = type_phrase(result)
             if not np.isscalar(result):
                 remedy = _conversion_advice(result, xp.__name__)
-            raise ArgumentError("function", actual, f"a {xp.__name__} array", remedy)
+            sentence = f"it returns {actual} instead of a {xp.__name__} array"
+            raise ArgumentError("function", actual, f"a {xp.__name__} array", remedy, sentence=sentence)
         if result.ndim not in (1, 2) or len(result) != rows or not result.size:
             actual = f"a result of shape {result.shape} for {rows} rows"
-            raise ArgumentError("function", actual, f"({rows},) or ({rows}, features)", remedy)
+            sentence = (
+                f"it returns the shape {result.shape} for {counted(rows, 'row')}, instead of ({rows},) or ({rows},"
+                " features)"
+            )
+            raise ArgumentError("function", actual, f"({rows},) or ({rows}, features)", remedy, sentence=sentence)
         if result.dtype.name not in FLOATS and result.dtype.kind not in "biu":  # booleans and integers pass
             remedy = {
                 "c": "Return the real and imaginary parts as separate columns.",  # complex
                 "M": "Choose an origin and a unit: (times - origin) / np.timedelta64(1, 's').",  # datetime64
                 "m": "Choose a unit: durations / np.timedelta64(1, 's').",  # timedelta64
             }.get(result.dtype.kind, "Return float64, or integer codes for text and other objects.")
-            raise ArgumentError("function", f"a result of dtype {result.dtype}", "real numbers", remedy)
+            found = f"a result of dtype {result.dtype}"
+            sentence = f"it returns the dtype {result.dtype} instead of real numbers"
+            raise ArgumentError("function", found, "real numbers", remedy, sentence=sentence)
         return result
 
     @np.errstate(all="ignore")
@@ -174,7 +186,11 @@ class RowFunction(BlockReduction):
         if self.function is None:
             actual = f"an output of map_rows({self.name})"
             remedy = "Apply the function to some rows, and use compare."
-            raise ArgumentError("path", actual, "an output that needs no function: none is stored", remedy)
+            expected = "an output that needs no function: none is stored"
+            sentence = (
+                f"this is an output of map_rows({self.name}), and cannot be verified because the function is not stored"
+            )
+            raise ArgumentError("path", actual, expected, remedy, sentence=sentence)
         batch, heads, tokens, _ = sample.inputs["array0"].shape
         rows = sample.rows(tokens)
         call_arguments = []
@@ -262,7 +278,7 @@ def _is_masked(result: object) -> bool:
 
 def _conversion_advice(result: object, library: str) -> str:
     if result is None:
-        return "Return the result, also if it is computed in place."
+        return "Return the result, even if it is computed in place."
     if _is_masked(result) and hasattr(result, "filled"):
         return "Return result.filled(np.nan)."
     if _is_masked(result):
@@ -287,9 +303,13 @@ def _trial_rows(inputs: Inputs, count: int) -> list[np.ndarray]:
 def _check_integers(name: str, rows: Any, dtype: str) -> None:
     """Raise ArgumentError if ``rows`` may have lost digits, or are missing: the engine reads integers as floats."""
     if "int" in dtype and math.isnan(rows.max()):
-        raise ArgumentError(name, "missing integers", "a value for each", "Pass the variable that xarray opens.")
+        sentence = "it has missing integers"
+        remedy = "Pass the variable that xarray opens."
+        raise ArgumentError(name, "missing integers", "a value for each", remedy, sentence=sentence)
     if dtype.endswith("int64") and max(rows.max(), -rows.min()) >= 2**53:
-        raise ArgumentError(name, "integers that float64 cannot hold", "less than 2**53", "Subtract an origin first.")
+        found = "integers that float64 cannot hold"
+        sentence = "it has integers of 2**53 or more, which float64 cannot hold exactly"
+        raise ArgumentError(name, found, "less than 2**53", "Subtract an origin first.", sentence=sentence)
 
 
 def _integer_dtype(request: Request, out: Any, result: np.ndarray) -> str | None:
@@ -331,7 +351,9 @@ def _check_range(result: Any, dtype: str) -> None:
     for value in (int(result.min()), int(result.max())):
         if not low <= value <= high:
             remedy = Phrase.of("Pass ", Choice("dtype", result.dtype.name), ", or an out array of that type.")
-            raise ArgumentError("function", f"the result {value}", f"numbers that {dtype} can hold", remedy)
+            expected = f"numbers that {dtype} can hold"
+            sentence = f"it returns {value}, which {dtype} cannot hold"
+            raise ArgumentError("function", f"the result {value}", expected, remedy, sentence=sentence)
 
 
 def _code_text(code: object) -> str:

@@ -176,7 +176,7 @@ class Layer(BlockReduction):
         width = self.out_width(inputs.named)
         refuse_empty(inputs)
         if "d" not in x.layout.name:
-            raise ArgumentError("x", "1 dimension", "(..., tokens, features)", "For a single row, pass x[None].")
+            raise ArgumentError("x", "a vector", "the axes (..., tokens, features)", "For a single row, pass x[None].")
         for name, shape in self.weight_shapes(inputs.named).items():
             if name in self.given and stored_shape(inputs[name]) != shape:
                 remedy = "Matrices are (out, in), as PyTorch stores them; vectors have a number for each output."
@@ -184,7 +184,7 @@ class Layer(BlockReduction):
                 raise ArgumentError(name, f"shape {stored_shape(inputs[name])}", expected, remedy)
         heads = self.split_heads or 1
         if width % heads:
-            raise ArgumentError("split_heads", heads, f"a divisor of the {width} features", "Pass the number of heads.")
+            raise ArgumentError("split_heads", heads, f"a divisor of the {width} features")
         if "residual" in self.given:
             shape = x.shape[0], self.mixed_heads or x.shape[1], x.shape[2], width // heads
             check_rows("residual", inputs["residual"], shape, self.result_layout(x.layout))
@@ -357,7 +357,8 @@ def refuse_empty(inputs: Inputs) -> None:
     """Raise ArgumentError for an input without elements."""
     for name, source in inputs.named.items():
         if not all(source.shape):
-            raise ArgumentError(name, f"shape {stored_shape(source)}", "elements", "Pass arrays without empty axes.")
+            sentence = f"it is empty (shape {stored_shape(source)})"
+            raise ArgumentError(name, f"shape {stored_shape(source)}", "elements", sentence=sentence)
 
 
 def check_rows(name: str, source: TokenSource, shape: tuple[int, ...], layout: Layout) -> None:

@@ -66,8 +66,11 @@ class Rotary(Layer, Verified):
         dim = self._head_dim(super().checked(inputs).named)
         count = len(self.frequencies_for(dim))
         if count > dim // 2:
-            remedy = f"Each frequency turns two features. Pass at most {dim // 2} as frequencies."
-            raise ArgumentError("x", f"head_dim {dim}", f"at least {2 * count}", remedy)
+            remedy = "Each frequency turns two features." + (
+                f" Pass at most {dim // 2} as frequencies." if dim > 1 else ""
+            )
+            sentence = f"its vectors have length {dim}, but rotating them needs at least {2 * count}"
+            raise ArgumentError("x", f"head_dim {dim}", f"at least {2 * count}", remedy, sentence=sentence)
         return inputs
 
     def frequency_count(self, named: Shaped) -> int:

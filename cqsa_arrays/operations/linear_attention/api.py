@@ -183,7 +183,8 @@ def _known_offsets(offsets: tuple[int | None, ...]) -> tuple[int, ...]:
         advice = Phrase.of(
             "Pass ", Choice("causal", True), ", intersect the mask with causal(offset), or omit the decay."
         )
-        raise ArgumentError("decay", "a decay without a causal mask", "causal attention", advice)
+        sentence = "it needs a causal mask"
+        raise ArgumentError("decay", "a decay without a causal mask", "causal attention", advice, sentence=sentence)
     return tuple(np.maximum(np.array(offsets), 0).tolist())
 
 
@@ -196,8 +197,8 @@ def _decays(decay: Any, heads: int, key_heads: int) -> tuple[float, ...]:
         decay = 1.0
     decays = np.asarray(decay if isinstance(decay, Real) else read_whole(decay, "decay"))
     if decays.ndim > 1 or decays.size not in (1, heads, key_heads):
-        expected = f"a number, or one for each of the {heads} heads"
-        raise ArgumentError("decay", f"an array of shape {decays.shape}", expected, "Leave it out for none.")
+        expected = "a number" if heads == 1 else f"a number, or one for each of the {heads} heads"
+        raise ArgumentError("decay", f"an array of shape {decays.shape}", expected, "Leave it out for no decay.")
     for value in decays.ravel().tolist():
         if type(value) not in (int, float) or not 0 < value <= 1:
             remedy = "It is the factor from one token to the next, such as 0.99, not its logarithm."

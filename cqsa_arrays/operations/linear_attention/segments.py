@@ -91,12 +91,13 @@ def segments_of(mask: Mask, queries: int, keys: int) -> Segments:
             segment_stops = starts[starts.searchsorted(low, "right")]
             if (high <= segment_stops).all():
                 return Segments(table, np.stack([first, stop, low, high, high_slope]), starts)
-    expected = "causal(), lengths(), segments() of consecutive keys, or their intersection, for all heads alike"
+    expected = "causal(), lengths(), segments() of consecutive keys, or their intersection, if all heads share it"
     remedy = (
         "Write padding at the end as lengths(n), and padding at the start as segments(ids) with an id of its own."
         " Use a decay in place of a window, and attention() for other masks."
     )
-    raise ArgumentError("mask", f"another mask ({mask})", expected, remedy)
+    sentence = f"linear attention does not support this mask ({mask}). It takes {expected}"
+    raise ArgumentError("mask", f"another mask ({mask})", expected, remedy, sentence=sentence)
 
 
 def _trimmed(table: tables.Table, queries: int) -> tables.Table:

@@ -71,7 +71,8 @@ def _small_score_bits(score: Score, keys: int, dim: int) -> float:
 def _range_error(exponents: np.ndarray) -> ArgumentError:
     power = round(float(np.median(exponents)) * math.log10(2))
     remedy = f"Multiply q and k by 1e{-power // 2}, which keeps the order of the keys."
-    return ArgumentError("q", f"scores near 1e{power}", "scores that float64 can hold", remedy)
+    sentence = f"the scores are near 1e{power}, which float64 cannot hold"
+    return ArgumentError("q", f"scores near 1e{power}", "scores that float64 can hold", remedy, sentence=sentence)
 
 
 @np.errstate(all="ignore")

@@ -7,11 +7,11 @@ import traceback
 _TOKENS = "query and key are the numbers of two tokens, not their vectors"
 _VECTORS = f"{_TOKENS}. Those enter a score as product, or as squared_distance, whose root is the distance."
 TABLE = (
-    "Make a table of it before: cqsa.table(array), to be indexed by query, key or head. Pass an array with an element"
-    " for each pair as the mask or bias."
+    "If it has a number for each query, key or head, make a cqsa.table(array) first, and index that. If it has one for"
+    " each pair, pass it as the mask or bias."
 )
 WHOLE_NUMBERS = (
-    "Round the numbers to a unit before. For a condition on real numbers, write"
+    "Round the numbers to whole units first. For a condition on real numbers, write"
     " np.where(condition, product, -np.inf) in a score."
 )
 # Libraries whose functions need numbers, and those whose arrays a function may try to index.
@@ -52,13 +52,15 @@ FOR_PYTHON_CONDITION = (
     "Write np.where for if, np.minimum and np.maximum for min and max, and (a < b) & (b < c) for a < b < c."
 )
 FOR_FUNCTION_OF_NUMBERS = "Use NumPy's functions, such as np.exp."
-FOR_ARRAY = f"Pass one number as array.item(). For a number of each token: {TABLE}"
+FOR_ARRAY = f"If it holds a single number, pass array.item(). {TABLE}"
 
 
 def constant_advice(kind: type) -> str:
     """Return what to pass instead of a constant of this type, which ``float`` refuses; "" if nothing is known."""
     if kind.__name__.endswith("Tracer"):
         return "A traced number has no value: make the call outside jax.jit, or through jax.pure_callback."
+    if kind is type(None):
+        return "Check that it returns its result."
     if kind.__name__ == "Quantity":
         return "Pass a plain number, in the unit of the points."
     return ""

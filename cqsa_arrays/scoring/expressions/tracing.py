@@ -17,6 +17,7 @@ import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin as Operators
 
 from ...system.errors import ArgumentError
+from ...system.wording import joined_words, type_phrase
 from . import advice, formula, integers
 from .tree import DIFFERENCE, MAX_OPERATIONS, PREDICATES, Node, Table, nodes_of, of_tokens, variables_of, walk
 
@@ -57,7 +58,7 @@ def _is_predicate(node: Node) -> bool:
 
 def _logical(name: str, *arguments: Node) -> Node:
     if not all(map(_is_predicate, arguments)):
-        raise Refused("& | ~ of numbers, not of comparisons")
+        raise Refused("&, | or ~ on numbers instead of comparisons")
     return ("not", ("equal", *arguments)) if name == "xor" else (name, *arguments)
 
 
@@ -69,7 +70,7 @@ def _comparison(name: str, a: Node, b: Node) -> Node:
 
 def _by_constant(name: str, a: Node, b: Node) -> Node:
     if variables_of(b) - {"batch", "head"} or (isinstance(b, float) and b < integers.MIN_OPERANDS[name]):
-        raise Refused(f"np.{name} by something else than a positive whole number")
+        raise Refused(f"np.{name} by something other than a positive whole number")
     return name, a, b
 
 
@@ -127,11 +128,11 @@ _CONDITION_RULES: dict[str, Callable[..., Node]] = {
 _COMMON = "comparisons, & | ^ ~, abs, np.minimum, np.maximum, np.clip, np.where, cqsa.table"
 FORMULAS = Language(
     "score", "a formula", formula.VARIABLES, formula.OPERATIONS, _RULES | _FORMULA_RULES,
-    f"Formulas have + - * / // % **, {_COMMON}, np.floor, np.exp, np.log, np.sqrt, np.tanh.",
+    f"Formulas can use + - * / // % **, {_COMMON}, np.floor, np.exp, np.log, np.sqrt, np.tanh.",
 )  # fmt: skip
 CONDITIONS = Language(
     "mask", "a condition", integers.VARIABLES, integers.OPERATIONS, _RULES | _CONDITION_RULES,
-    f"Conditions have + - *, // % ** by constants or functions of head and batch, {_COMMON}.",
+    f"Conditions can use + - *, // % ** by constants or functions of head and batch, {_COMMON}.",
 )  # fmt: skip
 
 
@@ -179,14 +180,14 @@ class Symbol(Operators):
     def look_up(self, table: Table) -> Symbol:
         """Return ``table[self]``."""
         if self.node == DIFFERENCE and len(table) % 2 == 0:
-            raise Refused("a table by key - query with an even number of entries, instead of 2 r + 1")
+            raise Refused("key - query to index a table with an even number of entries, instead of 2 r + 1")
         if self.node not in (*integers.VARIABLES, DIFFERENCE):
-            raise Refused("a table with another index than head, batch, query, key or key - query")
+            raise Refused("a table with an index other than head, batch, query, key or key - query")
         entry = ("table", table.by_difference if self.node == DIFFERENCE else self.node, table)
         return Symbol(("less", 0.0, entry) if table.is_boolean else entry, self._language)
 
     def __bool__(self) -> bool:
-        raise Refused("a condition of Python, such as if, and, min(...)", advice.FOR_PYTHON_CONDITION)
+        raise Refused("a Python condition, such as 'if', 'and' or min(...)", advice.FOR_PYTHON_CONDITION)
 
     def __float__(self) -> float:
         raise Refused("a function that needs a number, such as math.exp or float", advice.FOR_FUNCTION_OF_NUMBERS)
@@ -223,7 +224,7 @@ def _node_of(given: Any) -> Node:
     if isinstance(given, Symbol):
         return given.node
     if isinstance(given, (np.ndarray, list, tuple)) and np.ndim(given):
-        raise Refused("an array, which is not a table", advice.FOR_ARRAY)
+        raise Refused("an array that is not a table", advice.FOR_ARRAY)
     if getattr(getattr(given, "mask", None), "shape", None) == () and given.mask:
         raise Refused("a masked number")
     constants = _CONSTANTS.get()
@@ -232,7 +233,7 @@ def _node_of(given: Any) -> Node:
     try:
         number = float(given)
     except (TypeError, ValueError, RuntimeError) as error:
-        raise Refused(f"type {type(given).__name__}", advice.constant_advice(type(given))) from error
+        raise Refused(type_phrase(given), advice.constant_advice(type(given))) from error
     if number == -math.inf:  # JSON has no infinities
         return "log", 0.0
     if not math.isfinite(number):
@@ -250,7 +251,7 @@ def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError) as error:
-        raise ArgumentError(argument, f"type {type(function).__name__}", "a function", language.remedy) from error
+        raise ArgumentError(argument, type_phrase(function), "a function", language.remedy) from error
 
     # Bind a symbol to each parameter that names a variable, unless functools.partial has fixed it.
     fixed = function.keywords if isinstance(function, partial) else {}
@@ -262,7 +263,10 @@ def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
         elif name not in call.arguments:
             expected = f"parameters out of {', '.join(language.variables)}"
             found = f"a function with the parameter {name}"
-            raise ArgumentError(argument, found, expected, advice.parameter_advice(name, argument))
+            sentence = (
+                f"the function has the parameter {name}, but the possible ones are {joined_words(language.variables)}"
+            )
+            raise ArgumentError(argument, found, expected, advice.parameter_advice(name, argument), sentence=sentence)
     symbols = {name: value for name, value in call.arguments.items() if isinstance(value, Symbol)}
     # Symbols are passed by name, unless a parameter does not allow that.
     is_positional = any(parameter.kind == parameter.POSITIONAL_ONLY for parameter in signature.parameters.values())
@@ -276,9 +280,9 @@ def trace(function: Callable[..., Any], language: Language = FORMULAS) -> Node:
             raise
         raise refusal from error
     if not variables_of(node):
-        raise ArgumentError(
-            argument, "a function that returns a constant", language.kind, "Return a score for each pair."
-        )
+        sentence = "the function returns a constant"
+        remedy = "Its result must depend on one of its parameters."
+        raise ArgumentError(argument, "a function that returns a constant", language.kind, remedy, sentence=sentence)
     return node
 
 
@@ -288,14 +292,22 @@ def _refusal(error: Exception, function: Callable[..., Any], language: Language)
     library = advice.numeric_library(error)
     if library is not None:
         remedy = f"Write its formula with NumPy. {language.remedy}"
-        return ArgumentError(language.argument, f"a function of {library}{line}", language.kind, remedy)
+        found = f"a function of {library}{line}"
+        sentence = f"the function cannot be compiled, because it calls {library}{line}"
+        return ArgumentError(language.argument, found, language.kind, remedy, sentence=sentence)
     if advice.is_indexing(error):
-        return ArgumentError(language.argument, f"an array that is indexed{line}", language.kind, advice.TABLE)
+        found = f"an array that is indexed{line}"
+        sentence = f"the function cannot be compiled, because it indexes an array{line}"
+        return ArgumentError(language.argument, found, language.kind, advice.TABLE, sentence=sentence)
     if not isinstance(error, (TypeError, AttributeError, RecursionError)):
         return None
     found = "recursion" if isinstance(error, RecursionError) else str(error)
+    if isinstance(error, (Refused, RecursionError)) or isinstance(getattr(error, "obj", None), Symbol):
+        sentence = f"the function cannot be compiled, because it uses {found}{line}"
+    else:  # the text is Python's own
+        sentence = f"the function cannot be compiled, because it fails{line} ({found})"
     remedy = f"{_step_advice(error)} {language.remedy}".lstrip()
-    return ArgumentError(language.argument, f"{found}{line}", language.kind, remedy)
+    return ArgumentError(language.argument, f"{found}{line}", language.kind, remedy, sentence=sentence)
 
 
 def _step_advice(error: Exception) -> str:
@@ -315,7 +327,8 @@ def trace_condition(function: Callable[..., Any]) -> Node:
         raise ArgumentError("mask", f"the number {wrong[0]:g} in a condition", "whole numbers", advice.WHOLE_NUMBERS)
     if not _is_predicate(node):
         remedy = "Return a comparison, such as key <= query."
-        raise ArgumentError("mask", "a function that returns a number", "a condition", remedy)
+        sentence = "the function returns a number instead of a condition"
+        raise ArgumentError("mask", "a function that returns a number", "a condition", remedy, sentence=sentence)
     return node
 
 
@@ -324,7 +337,7 @@ def check_tables(node: Node, lengths: Mapping[str, int], argument: str) -> None:
     for _, index, table in nodes_of(node, "table"):
         if len(table) != lengths.get(index, len(table)):
             expected = f"{lengths[index]}, one for each {index}"
-            raise ArgumentError(argument, f"a table of {len(table)} numbers", expected, "Pass a longer or shorter one.")
+            raise ArgumentError(argument, f"a table of {len(table)} numbers", expected)
 
 
 def _line_of(function: Callable[..., Any], error: BaseException) -> str:

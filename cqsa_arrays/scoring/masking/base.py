@@ -277,7 +277,9 @@ def common_sizes(one: Mask, other: Mask) -> Sizes:
     for name, common, a, b in zip(AXES, (batch, heads, queries, keys), one.sizes, other.sizes, strict=True):
         if not len(common):
             found = f"a mask for {numbers(a)} and one for {numbers(b)} {name}"
-            raise ArgumentError("mask", found, "masks for the same arrays", "Make both for the shapes of q and k.")
+            sentence = f"the two masks are for different numbers of {name}: {numbers(a)} and {numbers(b)}"
+            remedy = "Make both for the shapes of q and k."
+            raise ArgumentError("mask", found, "masks for the same arrays", remedy, sentence=sentence)
     return batch, heads, queries, keys
 
 

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from ...system.caches import lazy_attribute
 from ...system.errors import ArgumentError
 from ...system.json_text import plain
+from ...system.wording import type_phrase
 from ..expressions import tree as expression
 from ..expressions.integers import OPERATIONS, VARIABLES, values
 from ..expressions.tracing import trace_condition
@@ -64,7 +65,9 @@ class Condition(Mask):
     def __post_init__(self) -> None:
         if expression.depth_of(self.node) > MAX_OPERATIONS:
             expected = f"at most {MAX_OPERATIONS} levels of operations"
-            raise ArgumentError("mask", "too many nested masks", expected, "Look the cases up in a cqsa.table.")
+            sentence = f"its operations are nested more than {MAX_OPERATIONS} levels deep"
+            remedy = "Look the cases up in a cqsa.table."
+            raise ArgumentError("mask", "too many nested masks", expected, remedy, sentence=sentence)
 
     def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
         if isinstance(state, list):  # release 2f2028e pickled a tree, and the operators to apply to it
@@ -211,7 +214,7 @@ def as_mask(given: Any) -> Mask:
         return Condition(("array", GivenArray(given)))
     if callable(given):
         return Condition(trace_condition(given))
-    found = repr(given) if isinstance(given, (str, int, float)) else f"type {type(given).__name__}"
+    found = repr(given) if isinstance(given, (str, int, float)) else type_phrase(given)
     expected = "a mask, such as causal(), a boolean array, or a dataset, such as file.h5:/mask"
     raise ArgumentError("mask", found, expected, "Leave it out to see all keys.")
 

@@ -84,10 +84,13 @@ def _check_numbers(node: Node, lengths: Mapping[str, int]) -> None:
             number, _ = possible(operand, {}, float)
             if number < least:
                 remedy = "Heads and batch entries count from 0."
-                raise ArgumentError("mask", f"np.{name} by {number:g}", f"at least {least}", remedy)
+                sentence = f"the function computes np.{name} by {number:g}, but that operand must be at least {least}"
+                raise ArgumentError("mask", f"np.{name} by {number:g}", f"at least {least}", remedy, sentence=sentence)
     size = magnitude(node, lengths)
     if size >= 2**62:
-        raise ArgumentError("mask", f"numbers of up to {size:.3g}", "less than 2^62", "Multiply by smaller numbers.")
+        found = f"numbers of up to {size:.3g}"
+        sentence = f"the function computes numbers of up to {size:.3g}, but they must be less than 2^62"
+        raise ArgumentError("mask", found, "less than 2^62", "Multiply by smaller numbers.", sentence=sentence)
 
 
 def _outline(node: Node, queries: int, keys: int) -> Outline:

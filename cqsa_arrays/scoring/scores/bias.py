@@ -92,10 +92,14 @@ class DistanceBias(Rebuildable):
     def _plus(self, other: DistanceBias) -> DistanceBias:
         if len({self.heads, other.heads} - {1}) > 1:
             found = f"biases for {self.heads} and {other.heads} heads"
-            raise ArgumentError("bias", found, "biases for the same heads", "Make both for the heads of q.")
+            sentence = f"biases for {self.heads} and {other.heads} heads cannot be added"
+            remedy = "Make both for the heads of q."
+            raise ArgumentError("bias", found, "biases for the same heads", remedy, sentence=sentence)
         gap = max(self.first - other.last, other.first - self.last)
         if gap > _MAX_GAP:
-            raise ArgumentError("bias", f"offsets {gap} apart", f"at most {_MAX_GAP}", "Write one into the score.")
+            sentence = f"biases whose offsets are {gap} apart cannot be added, because the limit is {_MAX_GAP}"
+            remedy = "Write one of them into a score function."
+            raise ArgumentError("bias", f"offsets {gap} apart", f"at most {_MAX_GAP}", remedy, sentence=sentence)
         first = min(self.first, other.first)
         distances = np.arange(first, max(self.last, other.last) + 1)
         return DistanceBias(np.hstack([self.slopes + other.slopes, self.at(distances) + other.at(distances)]), first)
@@ -138,7 +142,9 @@ class BiasSum:
     @untraced
     def __add__(self, other: Any) -> BiasSum:
         if not isinstance(other, DistanceBias):
-            raise ArgumentError("bias", "two arrays", "at most one", "Add them first: bias + (one + other).")
+            sentence = "a sum of biases may contain only one array"
+            remedy = "Add the arrays first, as in bias + (one + other)."
+            raise ArgumentError("bias", "two arrays", "at most one", remedy, sentence=sentence)
         return BiasSum(self.by_distance + other, self.array)
 
 

@@ -52,8 +52,10 @@ class SlicedBoxes(SlicedInput, BoxSource):
         if self.has_fill_values:
             block = block.astype(self.box_dtype)
         elif block.dtype.kind in "iu" and np.ma.is_masked(block):
-            remedy = "Give these patches a fill, also as v."
-            raise ArgumentError(self._label, f"masked elements of type {block.dtype}", "a value for each", remedy)
+            remedy = "Make these patches with a fill, even if they are v."
+            found = f"masked elements of type {block.dtype}"
+            sentence = f"it has masked elements, which its type {block.dtype} cannot mark as NaN"
+            raise ArgumentError(self._label, found, "a value for each", remedy, sentence=sentence)
         return super()._without_mask(block)
 
     def staging_bytes(self, elements: int) -> int:

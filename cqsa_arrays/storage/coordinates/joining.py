@@ -80,7 +80,7 @@ def _in_one_unit(variables: Sequence[Variable]) -> list[Variable]:
     """Return ``variables`` with one type and one unit. Times get the first one's origin. Raises CqsaError."""
     dtypes = {variable.dtype for variable in variables}
     if TEXT in dtypes and len(dtypes) > 1:
-        raise UnfitCoordinateError("some parts have texts, and others numbers")
+        raise UnfitCoordinateError("some parts have text, and others have numbers")
     dtype = np.result_type(*dtypes)
     stated = dict.fromkeys(
         (str(variable.attributes.get("units", "")), str(variable.attributes.get("calendar", "")))

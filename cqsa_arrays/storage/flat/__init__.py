@@ -67,7 +67,9 @@ def flat_array(path: str, name: str, argument: str) -> tuple[str, FlatArray] | N
         return header.kind, header.arrays[name]
     if WHOLE_FILE in header.arrays:
         remedy = f"Name the file alone: {path}."
-        raise ArgumentError(argument, f"{name} in {path}", "no name, because the file holds a single array", remedy)
+        expected = "no name, because the file holds a single array"
+        sentence = f"{path} holds a single array, so it has none named {name}"
+        raise ArgumentError(argument, f"{name} in {path}", expected, remedy, sentence=sentence)
     raise missing_array(path, name, header.arrays, argument)
 
 
@@ -95,7 +97,7 @@ def stored_from(
         raise ArgumentError(argument, f"{array.unusable} in {path}", "real numbers", "Convert it once with NumPy.")
     element_dtype(array.dtype, argument)
     if array.nbytes == 0 and not may_be_empty:
-        raise ArgumentError(argument, f"{path} without any elements", "an array", "Write data to it.")
+        raise ArgumentError(argument, f"{path} without any elements", "an array", sentence=f"{path} has no elements")
     status = os.stat(path)
     axes = stored_layout(layout or array.layout, len(array.shape), argument)
     return StoredArray(

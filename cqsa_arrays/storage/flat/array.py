@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from ...system.errors import ArgumentError, StorageError
+from ...system.wording import joined_words
 from ..opening.signatures import WRITE_AGAIN
 
 # The elements of new arrays begin at multiples of this many bytes.
@@ -70,15 +71,20 @@ def listed_names(names: Collection[str]) -> str:
     """Return the first few ``names`` of a file's arrays, for a message."""
     shown = sorted(names)[:_SHOWN_NAMES]
     if len(names) > _SHOWN_NAMES:
-        shown.append("...")
-    return ", ".join(shown) or "none"
+        shown.append(f"{len(names) - _SHOWN_NAMES} more")
+    return joined_words(shown) or "none"
 
 
 def missing_array(path: str, name: str, names: Collection[str], argument: str) -> ArgumentError:
     """The error for a ``name`` that is empty, or not among the ``names`` of a file."""
-    remedy = f"Name one that is present: {path}:name."
-    found = f"{name}, missing in {path}" if name else f"{path} without the name of an array"
-    return ArgumentError(argument, f"{found} (present: {listed_names(names)})", "an array", remedy)
+    found = f"no array {name} in {path}" if name else f"{path} without the name of an array"
+    if not names:
+        return ArgumentError(argument, found, "an array", sentence=f"{path} holds no arrays")
+    if name:
+        remedy = f"It has {listed_names(names)}."
+        return ArgumentError(argument, found, "an array", remedy, sentence=f"{path} has no array {name}")
+    remedy = f"It has {listed_names(names)}. Name one, as in {path}:{min(names)}."
+    return ArgumentError(argument, found, "an array", remedy, sentence=f"{path} needs the name of an array")
 
 
 def check_end(array: FlatArray, path: str, size_bytes: int) -> None:

@@ -78,7 +78,7 @@ def read_header(file: IO[bytes], path: str) -> FlatArray:
     start = file.read(len(_MAGIC) + 2)  # ends with the major and the minor version; the major one is start[-2]
     length_bytes = _LENGTH_BYTES.get(start[-2]) if len(start) > len(_MAGIC) + 1 else None
     if not start.startswith(_MAGIC) or length_bytes is None:
-        raise damaged(path, "it does not begin as an .npy file")
+        raise damaged(path, "it does not begin like an .npy file")
     header_bytes = int.from_bytes(file.read(length_bytes), "little")
     header = file.read(min(header_bytes, _MAX_HEADER_BYTES)).decode("latin1")
     text = header[: header.rfind("}") + 1] or header  # do not search the padding, which may fill a page

@@ -54,7 +54,9 @@ def read(path: str) -> FlatFile:
     with open(path, "rb") as file:
         length = int.from_bytes(file.read(_LENGTH_BYTES), "little")
         if length > min(MAX_HEADER_BYTES, size - _LENGTH_BYTES):
-            raise damaged(path, f"its header has {length} bytes, the file {size}; the limit is {MAX_HEADER_BYTES}")
+            raise damaged(
+                path, f"its header claims {length} bytes, in a file of {size} (the limit is {MAX_HEADER_BYTES})"
+            )
         text = file.read(length)
     if length <= _MAX_CACHED_BYTES:
         return _parse_header(path, text, size)
@@ -73,7 +75,7 @@ def _parse_header(path: str, text: bytes, size: int) -> FlatFile:
             raise ValueError("its header is not a JSON object")
         metadata = header.pop("__metadata__", None) or {}
         if not isinstance(metadata, dict) or not all(isinstance(value, str) for value in metadata.values()):
-            raise ValueError("__metadata__ does not consist of texts")
+            raise ValueError("__metadata__ does not consist of strings")
         attributes, layouts = read_record(metadata.pop(_RECORD)) if _RECORD in metadata else ({}, {})
         arrays = {name: _array(name, entry, data_start, layouts.get(name)) for name, entry in header.items()}
         _check_places(arrays, header, data_start, size)
@@ -92,7 +94,7 @@ def _dict_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def _array(name: str, entry: Any, data_start: int, layout: str | None) -> FlatArray:
     """Return the array of an ``entry`` of the header, whose offsets count from ``data_start``. Raises ValueError."""
     if not isinstance(entry, dict) or entry.keys() != {"dtype", "shape", "data_offsets"}:
-        raise ValueError(f"{name!a:.80} has no dtype, shape and data_offsets")
+        raise ValueError(f"{name!a:.80} needs exactly a dtype, a shape and data_offsets")
     kind = entry["dtype"]
     shape = entry["shape"]
     offsets = entry["data_offsets"]
@@ -113,7 +115,7 @@ def _check_places(arrays: dict[str, FlatArray], header: dict[str, Any], data_sta
     for name, array in arrays.items():
         first, end = header[name]["data_offsets"]
         if array.unusable is None and end - first != array.nbytes:
-            raise ValueError(f"{name!a:.80} takes {end - first} bytes, but its shape and type {array.nbytes}")
+            raise ValueError(f"{name!a:.80} takes {end - first} bytes, but its shape and type need {array.nbytes}")
     places = sorted(entry["data_offsets"] for entry in header.values())
     # The first array starts at 0, each other one where the previous one ends, and the file ends with the last.
     starts = [*(first for first, _ in places), size - data_start]

@@ -16,7 +16,7 @@ def read_index(path: str) -> dict[str, str] | None:
         return None
     refuse_other_format(path)
     if os.path.getsize(path) > MAX_HEADER_BYTES:
-        raise damaged(path, f"an index has at most {MAX_HEADER_BYTES} bytes")
+        raise damaged(path, f"it is longer than the {MAX_HEADER_BYTES} bytes that an index may have")
     try:
         with open(path, "rb") as file:
             shards = dict(json.load(file)["weight_map"])

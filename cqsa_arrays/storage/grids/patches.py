@@ -126,7 +126,12 @@ class Patches(SourceMaker):
         if cells.shape != self.geometry.array_shape:
             cells.close()
             expected = f"the shape that it had when its patches were made, {shape_text(self.geometry.array_shape)}"
-            raise ArgumentError(ARRAY, f"the shape {shape_text(cells.shape)}", expected, "Call cqsa.patches again.")
+            found = f"the shape {shape_text(cells.shape)}"
+            sentence = (
+                f"its shape has changed from {shape_text(self.geometry.array_shape)} to {shape_text(cells.shape)} since"
+                " its patches were made"
+            )
+            raise ArgumentError(ARRAY, found, expected, "Call cqsa.patches again.", sentence=sentence)
         return cells
 
     def source(self, argument: str = ARRAY, layout: str | Layout | None = None) -> PatchSource:
@@ -147,8 +152,8 @@ class Patches(SourceMaker):
             element_dtype(source.dtype, argument)
         except ArgumentError as error:  # booleans
             source.close()
-            remedy = Phrase.of("Give patches a ", Choice("dtype", "float32"), ".")
-            raise ArgumentError(argument, error.found, error.expected, remedy) from None
+            remedy = Phrase.of("Make the patches with ", Choice("dtype", "float32"), ".")
+            raise error.with_remedy(remedy) from None
         if geometry.is_presence or (argument == "q" and source.fills_cells):
             source.reserve_missing_cells()
         return source
@@ -156,8 +161,9 @@ class Patches(SourceMaker):
 
 def _require_one_element(geometry: PatchGeometry, argument: str) -> None:
     if geometry.row_length > 1 and not geometry.is_presence:
-        expected = "patches of size 1 without channels: one element for each key"
-        raise ArgumentError(argument, str(geometry), expected, "Pass cqsa.patches(array, 1), of the shape of the grid.")
+        expected = "patches of size 1 without channels, which have one element for each key"
+        remedy = "Pass cqsa.patches(array, 1), where the array has the shape of the grid."
+        raise ArgumentError(argument, str(geometry), expected, remedy)
 
 
 def _read_wanted(source: PatchSource, wanted: Sequence[Indices]) -> np.ndarray:

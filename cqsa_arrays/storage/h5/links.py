@@ -12,7 +12,7 @@ from h5py import h5l, h5o
 
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError, as_storage_error
-from ...system.wording import Choice
+from ...system.wording import Choice, joined_words
 from ..metadata.conventions import refuse_group
 from ..metadata.placeholders import NAMESAKE_PREFIX, is_placeholder
 from ..opening.signatures import WRITE_AGAIN
@@ -45,7 +45,7 @@ def encoded(name: str) -> bytes:
     try:
         return name.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError as error:
-        raise ArgumentError("dataset", ascii(name), "a name in UTF-8", "Correct the name.") from error
+        raise ArgumentError("dataset", ascii(name), "a name in UTF-8") from error
 
 
 def decoded(name: bytes | str) -> str:
@@ -247,10 +247,18 @@ def _children(group: h5py.Group, name: bytes) -> list[tuple[bytes, External | No
     return children
 
 
-def _missing(file: h5py.File, name: str, argument: str, what: str = "missing") -> ArgumentError:
+def _missing(file: h5py.File, name: str, argument: str, other_kind: str = "") -> ArgumentError:
+    """Return the error for a ``name`` that is not in ``file``, or that is an object of an ``other_kind``."""
     names = [path for path, dataset in datasets(file) if not isinstance(dataset, StorageError)]
-    present = ", ".join(names[:MAX_NAMES]) if names else "none"
     if len(names) > MAX_NAMES:
-        present += ", ..."
-    found = f"{name} in {file.filename} is {what} (datasets present: {present})"
-    return ArgumentError(argument, found, f"a dataset {name}", "Name one that is present: file.h5:/path.")
+        names = [*names[:MAX_NAMES], "others"]
+    present = joined_words(names) or "no datasets"
+    if other_kind:
+        found = f"{name} in {file.filename}, which is {other_kind}"
+        sentence = f"{name} in {file.filename} is {other_kind}, not a dataset"
+        remedy = f"The file has {present}."
+    else:
+        found = f"no {name} in {file.filename}"
+        sentence = f"{file.filename} has no dataset {name}"
+        remedy = f"It has {present}." if names else "It has no datasets at all."
+    return ArgumentError(argument, found, f"a dataset {name}", remedy, sentence=sentence)

@@ -66,12 +66,9 @@ def _why_not_opened(path: str, message: str) -> str | Phrase:
     h5py raises OSError for all these causes, so only the message tells them apart.
     """
     if "truncated file" in message:
-        return f"{path} is truncated: copy or write it again ({message})"
+        return f"{path} is truncated ({message}). Copy or write it again."
     if "signature not found" in message:
-        return (
-            f"{path} is not an HDF5 file; expected one with the datasets /q, /k and /v ({message}). If it has nothing"
-            f" but elements, say which: {raw.EXAMPLE}"
-        )
+        return f"{path} is not an HDF5 file. If it holds only raw numbers, name their type and shape: {raw.EXAMPLE}"
     if "unable to lock" in message or "file locking" in message:
         return Phrase.of(
             f"{path} cannot be locked ({message}). Another program may be writing it: wait until it has finished. If"

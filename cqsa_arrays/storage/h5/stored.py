@@ -11,6 +11,7 @@ from h5py import h5d, h5t
 
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError
+from ...system.units import counted
 from ...system.wording import Choice, Phrase
 from ..dtypes import BFLOAT16, INTEGERS, NAMES, NEVER_BOOLEAN, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, NO_LAYOUT, Layout, is_grid_only, parse_layout
@@ -83,7 +84,8 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         layout_attribute = stated_layout(dataset.attrs, dimension_names, shape, location) if layout is None else None
         units = stated_unit(dataset.attrs)
     if shape is None:  # HDF5's null dataspace
-        raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", "Write data to it.")
+        sentence = f"{dataset.name} has no elements"
+        raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", sentence=sentence)
     if kind != "virtual" and is_grid_only(layout, len(shape)):
         axes = NO_LAYOUT
     else:
@@ -162,7 +164,9 @@ def check_view(dataset: h5py.Dataset, argument: str) -> None:
         refuse_decoded_values(dataset, location, argument)
         if dataset.dtype.kind in "iu" and _is_text(dataset.attrs.get("dtype"), "bfloat16"):
             found = f"a view of {location}, whose integers an attribute marks as bfloat16"
-            raise ArgumentError(argument, found, "numbers, not their bits", "Pass the dataset itself.")
+            sentence = f"this is a view of {location}, which would give integers in place of its bfloat16 numbers"
+            remedy = "Pass the dataset itself."
+            raise ArgumentError(argument, found, "numbers, not their bits", remedy, sentence=sentence)
 
 
 def view_layout(dataset: h5py.Dataset, rank: int, argument: str, layout: str | Layout | None) -> Layout:
@@ -267,8 +271,13 @@ def _layout(attribute: object, asked: str | Layout | None, rank: int, argument: 
     if isinstance(name, str) and name in LAYOUTS + LSE_LAYOUTS and len(name) == rank:
         return Layout(name)
     found = f"the attribute layout = {shown(attribute)} of {location}, which has {rank} dimensions"
-    remedy = Phrase.of("Pass ", Choice("layout", ...), ", which takes precedence, or correct the attribute.")
-    raise ArgumentError(argument, found, f"one of {', '.join(LAYOUTS)}", remedy)
+    expected = f"one of {', '.join(LAYOUTS)}"
+    remedy = Phrase.of("Pass ", Choice("layout", ...), f", which takes precedence, or set the attribute to {expected}.")
+    sentence = (
+        f"{location} has {counted(rank, 'dimension')}, which its attribute layout = {shown(attribute)} does not"
+        " describe"
+    )
+    raise ArgumentError(argument, found, expected, remedy, sentence=sentence)
 
 
 def _refuse_external_storage(location: str, external_count: int) -> None:

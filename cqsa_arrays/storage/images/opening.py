@@ -55,7 +55,9 @@ def open_image(
             image = tiff.read(path, stack, series, pattern_files)
     if image.dtype.kind not in "biuf" or image.dtype.itemsize > 8:
         remedy = f"Load it with {image_format.library}, and save real numbers, such as the magnitudes, with NumPy."
-        raise ArgumentError("source", f"{path} of {image.dtype.name}", "real numbers of at most 64 bits", remedy)
+        expected = "real numbers of at most 64 bits"
+        sentence = f"{path} holds {image.dtype.name}, but only real numbers of at most 64 bits can be copied"
+        raise ArgumentError("source", f"{path} of {image.dtype.name}", expected, remedy, sentence=sentence)
     pieces = _checked_pieces(image, path, image_format)
     return image._replace(dtype=image.dtype.newbyteorder("="), pieces=pieces)
 
@@ -104,7 +106,12 @@ def open_stack(paths: Sequence[str], series: SeriesChoice) -> Image:
         if (image.shape, image.dtype) != (first.shape, first.dtype):
             found = f"{path} of {image.dtype.name} {image.shape}"
             expected = f"{first.dtype.name} {first.shape}, as in {paths[0]}"
-            raise ArgumentError("source", found, expected, "Use a pattern that matches only the slices of one volume.")
+            sentence = (
+                f"{path} holds {image.dtype.name} of shape {image.shape}, but {paths[0]} holds {first.dtype.name} of"
+                f" shape {first.shape}"
+            )
+            remedy = "Use a pattern that matches only the slices of one volume."
+            raise ArgumentError("source", found, expected, remedy, sentence=sentence)
         for warning in image.warnings:
             paths_by_warning.setdefault(warning, []).append(path)
     warnings = [f"{_named(files)}: {warning}" for warning, files in paths_by_warning.items()]
@@ -119,7 +126,9 @@ def _inspect_slice(path: str, series: SeriesChoice, pattern_files: int) -> Image
     """Return the image of a TIFF file without its pieces, which would keep all its pages in memory."""
     if format_to_read(path) != TIFF:
         remedy = "Only TIFF files are stacked. Convert others one at a time, or use a pattern that does not match them."
-        raise ArgumentError("source", f"a pattern that matches {path}", "one that matches only TIFF files", remedy)
+        expected = "one that matches only TIFF files"
+        sentence = f"the pattern matches {path}, which is not a TIFF file"
+        raise ArgumentError("source", f"a pattern that matches {path}", expected, remedy, sentence=sentence)
     with ExitStack() as stack:
         return open_image(path, TIFF, stack, series, pattern_files=pattern_files)._replace(pieces=iter(()))
 

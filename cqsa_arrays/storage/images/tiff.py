@@ -106,6 +106,10 @@ def _stack_of_series(images: Sequence[Image], path: str) -> Image:
         if (image.shape, image.dtype) != (first.shape, first.dtype):
             found = f"all, but series {number} of {path} is {image.dtype.name} {image.shape}"
             expected = f"series of one shape and type, and series 0 is {first.dtype.name} {first.shape}"
-            raise ArgumentError("series", found, expected, "Choose one by its number.")
+            sentence = (
+                f"the series of {path} cannot be stacked: number {number} is {image.dtype.name} of shape {image.shape},"
+                f" but number 0 is {first.dtype.name} of shape {first.shape}"
+            )
+            raise ArgumentError("series", found, expected, "Choose one by its number.", sentence=sentence)
     warnings = dict.fromkeys(warning for image in images for warning in image.warnings)
     return stacked(images, (image.pieces for image in images), list(warnings))

@@ -194,7 +194,7 @@ class SeriesSelector:
             except (EOFError, ValueError) as error:
                 raise self._ome_error(f"{name} of its OME series is damaged: {error}") from error
             if uuid and found_uuid not in ("", uuid, description.uuid):  # some programs give all files one description
-                raise self._ome_error(f"{name} is not the file that its OME description means, but has another UUID")
+                raise self._ome_error(f"{name} has another UUID than the OME description gives for it")
 
     def _ome_error(self, reason: str) -> StorageError:
         remedy = "Restore all files under their original names, or stack single slices with a quoted pattern."
@@ -203,7 +203,9 @@ class SeriesSelector:
     def _refuse_other_files_of_slice(self, has_other_files: bool) -> None:
         if self._pattern_files and has_other_files:
             found = f"a pattern that matches {self._path}, whose series includes other files"
-            raise ArgumentError("source", found, "files that are complete", "Name it alone, and not by a pattern.")
+            sentence = f"the pattern matches {self._path}, whose series includes other files"
+            remedy = "Name that file alone, without a pattern."
+            raise ArgumentError("source", found, "files that are complete", remedy, sentence=sentence)
 
     def _chosen_numbers(self, count: int, default: int) -> list[int]:
         if self._choice is None:

@@ -34,7 +34,8 @@ class DeviceSource(MemorySource):
         if self.shape[3] > 1 and view.strides[3] != view.itemsize:
             found = "a GPU array whose vectors are not contiguous"
             remedy = f"Pass cupy.ascontiguousarray({label}), made on its GPU, or {label}.contiguous() for a tensor."
-            raise ArgumentError(label, found, "contiguous vectors", remedy)
+            sentence = "it is a GPU array whose last axis is not contiguous"
+            raise ArgumentError(label, found, "contiguous vectors", remedy, sentence=sentence)
         self.description = f"{label}, on cuda:{self.device_index}"
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:

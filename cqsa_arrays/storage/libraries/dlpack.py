@@ -17,6 +17,7 @@ import numpy as np
 
 from ...system.errors import ArgumentError
 from ...system.library_internals import torch_is_recording
+from ...system.wording import type_phrase
 from ..dtypes import BFLOAT16
 from .tensors import has_memory, refuse_unreadable
 
@@ -124,9 +125,9 @@ def check_exportable(array: Any, argument: str) -> None:
     refuse_unreadable(array, argument)
     is_neg = getattr(array, "is_neg", None)  # a view such as PyTorch's ``z.conj().imag`` would lose its sign
     if callable(is_neg) and is_neg():
-        raise ArgumentError(
-            argument, "a negated view of a tensor", "stored elements", f"Pass {argument}.resolve_neg()."
-        )
+        sentence = "it is a negated view of a tensor, whose memory holds the values with the opposite sign"
+        remedy = f"Pass {argument}.resolve_neg()."
+        raise ArgumentError(argument, "a negated view of a tensor", "stored elements", remedy, sentence=sentence)
 
 
 def host_view(array: Any, argument: str, expected: str) -> np.ndarray:
@@ -135,19 +136,23 @@ def host_view(array: Any, argument: str, expected: str) -> np.ndarray:
     Raises ArgumentError, which says what is ``expected``.
     """
     check_exportable(array, argument)
-    kind = f"{type(array).__module__}.{type(array).__qualname__}"
+    kind = type_phrase(array)
     try:
         device_type = array.__dlpack_device__()[0]
         imported = import_dlpack(array, np.from_dlpack) if device_type in HOST_DEVICES else None
     except DLPACK_ERRORS as error:
         remedy = _export_advice(array, argument)
-        raise ArgumentError(argument, f"{kind} that NumPy cannot convert ({error})", expected, remedy) from error
+        found = f"{kind} that NumPy cannot convert ({error})"
+        sentence = f"NumPy cannot convert {kind} ({error})"
+        raise ArgumentError(argument, found, expected, remedy, sentence=sentence) from error
     if imported is None:
         elsewhere = f"{kind} on a device that is not an NVIDIA GPU"
-        raise ArgumentError(argument, elsewhere, expected, "Copy it to the host first.")
+        raise ArgumentError(argument, elsewhere, expected, "Copy it to the host first.", sentence=f"it is {elsewhere}")
     if imported.size and imported.flags.owndata:  # NumPy allocates uninitialised memory for a null pointer
         remedy = f"Pass a copy that holds its values, such as {argument}.clone()."
-        raise ArgumentError(argument, f"{kind} that has no memory of its own", "stored elements", remedy)
+        found = f"{kind} that has no memory of its own"
+        sentence = f"it is {kind} that has no memory of its own"
+        raise ArgumentError(argument, found, "stored elements", remedy, sentence=sentence)
     return imported
 
 

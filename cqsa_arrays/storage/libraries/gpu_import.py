@@ -14,6 +14,7 @@ from ...system.errors import ArgumentError
 from ...system.gpu_capture import refuse_in_capture
 from ...system.gpu_health import cupy_obstacle
 from ...system.gpu_scope import gpu_scope, is_cupy, to_host
+from ...system.wording import type_phrase
 from ..metadata.conventions import library_of
 from .dlpack import CUDA_DEVICES, DLPACK_ERRORS, check_exportable, import_dlpack
 from .wrappers import without_unit
@@ -53,13 +54,13 @@ def as_cupy(array: Any, argument: str) -> Any:
     if is_cupy(array):
         return array
     check_exportable(array, argument)
-    kind = f"{type(array).__module__}.{type(array).__qualname__} on a GPU"
+    kind = f"{type_phrase(array)} on a GPU"
     copy_it = f"copy the array with {argument}.get() or {argument}.cpu() first."
     obstacle = cupy_obstacle()  # why CuPy cannot use a GPU, or None
     if obstacle is not None:
-        raise ArgumentError(
-            argument, kind, f"an array on the host, as {obstacle.cause}", f"{obstacle.remedy} Or {copy_it}"
-        )
+        expected = f"an array on the host, as {obstacle.cause}"
+        sentence = f"it is {kind}, but {obstacle.cause}"
+        raise ArgumentError(argument, kind, expected, f"{obstacle.remedy} Or {copy_it}", sentence=sentence)
     refuse_in_capture("waits for the stream of another library", f"Convert {argument} to CuPy before the capture.")
     errors = []
     converters = (_from_dlpack, _from_interface) if hasattr(array, "__dlpack__") else (_from_interface,)
@@ -71,7 +72,9 @@ def as_cupy(array: Any, argument: str) -> Any:
     # PyTorch does not export a tensor that requires gradients.
     remedy = f"Pass {argument}.detach()." if hasattr(array, "detach") else f"Convert it, or {copy_it}"
     expected = "an array with DLPack or the CUDA array interface"
-    raise ArgumentError(argument, f"{kind} that cannot be converted ({errors[0]})", expected, remedy) from errors[0]
+    found = f"{kind} that cannot be converted ({errors[0]})"
+    sentence = f"it is {kind}, which CuPy cannot convert ({errors[0]})"
+    raise ArgumentError(argument, found, expected, remedy, sentence=sentence) from errors[0]
 
 
 def _from_dlpack(array: Any) -> Any:

@@ -12,8 +12,9 @@ from ...scoring.recipes import has_labels
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import scope_of
 from ...system.maps import allocate
+from ...system.wording import type_phrase
 from ..dtypes import BFLOAT16
-from ..opening.adapters import as_source, type_name
+from ..opening.adapters import as_source
 from .dlpack import BFLOAT, DLPACK_ERRORS, UINT, WithTypeCode, torch_of
 
 
@@ -74,9 +75,7 @@ def check_like(array: Any, model: Any) -> None:
     except DLPACK_ERRORS as error:
         reason = str(error)
     if reason is not None:
-        raise ArgumentError(
-            "dtype",
-            f"{array.dtype}, which {type_name(model)} cannot hold ({reason})",
-            "an element type that q's library supports",
-            f"Pass out=numpy.empty(shape, {array.dtype.name!r}), q as a NumPy array, or another dtype.",
-        )
+        found = f"{array.dtype}, which {type_phrase(model)} cannot hold ({reason})"
+        sentence = f"the result has the dtype {array.dtype}, which {type_phrase(model)} cannot hold ({reason})"
+        remedy = f"Pass out=numpy.empty(shape, {array.dtype.name!r}), q as a NumPy array, or another dtype."
+        raise ArgumentError("dtype", found, "an element type that q's library supports", remedy, sentence=sentence)

@@ -21,6 +21,7 @@ from ...system.caches import lazy_attribute
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.library_internals import dask_prototype
 from ...system.platforms import host
+from ...system.wording import type_phrase
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
 from ..layout import Layout
 from ..metadata.conventions import check_zero_fill, library_of
@@ -174,7 +175,9 @@ def _fill_masked(block: np.ndarray, argument: str) -> np.ndarray:
     if isinstance(block, np.ma.MaskedArray) and np.ma.is_masked(block):
         if block.dtype.name not in SUPPORTED:
             remedy = f"Say what they stand for: np.ma.filled({argument}[...], value), or fillna(value) in pandas."
-            raise ArgumentError(argument, f"masked elements of type {block.dtype}", "a value for each", remedy)
+            found = f"masked elements of type {block.dtype}"
+            sentence = f"it has masked elements, which its type {block.dtype} cannot mark as NaN"
+            raise ArgumentError(argument, found, "a value for each", remedy, sentence=sentence)
         block = np.where(block.mask, block.dtype.type(np.nan), block.data)
     return np.asarray(block)
 
@@ -224,8 +227,10 @@ def _foreign_slice(array: Any, key: Any, argument: str) -> np.ndarray:
 def _refuse_slices(array: Any, argument: str, fault: str) -> None:
     """Raise ArgumentError if NumPy can convert ``array``, whose slices have this ``fault``."""
     if hasattr(type(array), "__array__"):
-        found = f"{type(array).__module__}.{type(array).__qualname__}, which {fault}"
-        raise ArgumentError(argument, found, "an array with NumPy's slices", conversion_advice(array, argument))
+        found = f"{type_phrase(array)}, which {fault}"
+        sentence = f"it is {found}"
+        remedy = conversion_advice(array, argument)
+        raise ArgumentError(argument, found, "an array with NumPy's slices", remedy, sentence=sentence)
 
 
 def as_block(part: Any, argument: str) -> np.ndarray:
@@ -270,7 +275,9 @@ def _with_mask(block: np.ndarray, mask: Any, argument: str) -> np.ndarray:
 def _check_mask_shape(mask: Any, array: Any, argument: str) -> None:
     if tuple(mask.shape) not in ((), tuple(array.shape)):
         remedy = f"Pass np.ma.masked_array(values, mask), with a mask of the shape of {argument}."
-        raise ArgumentError(argument, "an attribute mask of another shape", "one for each element", remedy)
+        found = "an attribute mask of another shape"
+        sentence = "its attribute mask has another shape than the array itself"
+        raise ArgumentError(argument, found, "one for each element", remedy, sentence=sentence)
 
 
 def element_type(array: Any, argument: str) -> np.dtype:
@@ -294,7 +301,9 @@ def element_type(array: Any, argument: str) -> np.dtype:
     attributes = array.__dict__ if library_of(array) == "netCDF4" else getattr(array, "attrs", None)
     if dtype.kind in "iu" and isinstance(attributes, Mapping) and str(attributes.get("dtype")) == "bfloat16":
         remedy = f"Pass an HDF5 dataset by name, or np.asarray({argument}).view(ml_dtypes.bfloat16)."
-        raise ArgumentError(argument, "integers that an attribute marks as bfloat16", "numbers, not their bits", remedy)
+        found = "integers that an attribute marks as bfloat16"
+        sentence = "it holds integers that an attribute marks as the bits of bfloat16 numbers"
+        raise ArgumentError(argument, found, "numbers, not their bits", remedy, sentence=sentence)
     return dtype
 
 
@@ -310,7 +319,8 @@ def _require_known_lengths(array: Any, label: str) -> None:
     remedy = "Pass an array that knows the length of each axis."
     if hasattr(array, "compute_chunk_sizes"):
         remedy = f"Compute its lengths first: {label}.compute_chunk_sizes()."
-    raise ArgumentError(label, f"shape {array.shape}", "known lengths", remedy)
+    sentence = f"some of its lengths are unknown (shape {array.shape})"
+    raise ArgumentError(label, f"shape {array.shape}", "known lengths", remedy, sentence=sentence)
 
 
 def _without_labels(array: Any) -> Any:
@@ -382,9 +392,9 @@ class SlicedInput(Source):
         with read_errors(self._label, slices):
             block = self._without_mask(self._library_slice(key))
         if block.shape != expected:
-            raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape}, expected {expected}.")
+            raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape} instead of {expected}.")
         if block.dtype.kind in "cmMOSU" or block.dtype.names:
-            raise StorageError(f"{self._label}: its slice {slices} has the type {block.dtype}, expected {self.dtype}.")
+            raise StorageError(f"{self._label}: its slice {slices} has the type {block.dtype} instead of {self.dtype}.")
         return block
 
     @property

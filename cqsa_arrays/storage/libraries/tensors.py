@@ -28,22 +28,27 @@ def refuse_unreadable(array: Any, argument: str) -> None:
     tracer_remedy = _remedy_for_tracer(array.__class__)
     if tracer_remedy is not None:
         found = f"a {kind.__name__}, which stands for an array while a function is traced"
-        raise ArgumentError(argument, found, "an array with values", tracer_remedy)
+        raise ArgumentError(argument, found, "an array with values", tracer_remedy, sentence=f"it is {found}")
     if hasattr(kind, "is_deleted") and array.is_deleted():
         remedy = "Compute it again, and do not donate it to a compiled function."
-        raise ArgumentError(argument, "a deleted array, which has no memory", "stored elements", remedy)
+        found = "a deleted array, which has no memory"
+        sentence = "the array has been deleted"
+        raise ArgumentError(argument, found, "stored elements", remedy, sentence=sentence)
     if not hasattr(kind, "untyped_storage"):
         return
     torch = sys.modules.get("torch")
     if torch is not None and torch_is_recording(torch):
         found = "a tensor of a function that is traced, which would keep this result as a constant"
-        raise ArgumentError(argument, found, "an ordinary tensor", _TORCH_REMEDY)
+        sentence = "the function is being traced, and would keep this result as a constant"
+        raise ArgumentError(argument, found, "an ordinary tensor", _TORCH_REMEDY, sentence=sentence)
     if getattr(array, "is_nested", False):
         remedy = f"Pass torch.nested.to_padded_tensor({argument}, 0.0), and hide the padding with cqsa.lengths."
-        raise ArgumentError(argument, "a nested tensor", "one length for each axis", remedy)
+        sentence = "nested tensors are not supported"
+        raise ArgumentError(argument, "a nested tensor", "one length for each axis", remedy, sentence=sentence)
     if not has_memory(array):
         found = f"a {kind.__name__} that has no memory of its own"
-        raise ArgumentError(argument, found, "stored elements", _memory_advice(array, argument))
+        sentence = f"this {kind.__name__} has no memory of its own"
+        raise ArgumentError(argument, found, "stored elements", _memory_advice(array, argument), sentence=sentence)
 
 
 @lru_cache

@@ -62,7 +62,8 @@ def refuse_empty_matlab_array(dataset: h5py.Dataset, location: str, argument: st
     """Raise ArgumentError if ``dataset`` holds the shape of an empty array in place of elements."""
     if "MATLAB_empty" in dataset.attrs and np.any(dataset.attrs["MATLAB_empty"]):
         found = f"{location} with the attribute MATLAB_empty: an empty MATLAB array, stored as its shape only"
-        raise ArgumentError(argument, found, "an array with elements", "Save an array that is not empty.")
+        sentence = f"{location} is an empty MATLAB array (it has the attribute MATLAB_empty)"
+        raise ArgumentError(argument, found, "an array with elements", sentence=sentence)
 
 
 def missing_marks(array: Any, argument: str) -> dict[str, Any]:
@@ -72,7 +73,7 @@ def missing_marks(array: Any, argument: str) -> dict[str, Any]:
     """
     marks = _value_attributes(array)
     others = {name: value for name, value in marks.items() if not is_mark(name, value)}
-    refuse_attributes(others, "an array", argument)
+    refuse_attributes(others, "the array", argument)
     return marks
 
 
@@ -129,7 +130,11 @@ def refuse_other_packing(array: Any, attributes: Mapping[str, Any], location: st
             "Decode it as the documentation of the product says, and pass that array. If the values are decoded"
             " already, delete the attribute."
         )
-        raise ArgumentError(argument, found, "values that are encoded by the CF conventions", remedy)
+        sentence = (
+            f"{location} has the attribute {_format_attributes(doubtful)}, as in HDF-EOS, where each product has its"
+            " own formula"
+        )
+        raise ArgumentError(argument, found, "values that are encoded by the CF conventions", remedy, sentence=sentence)
 
 
 def _is_of_hdf_eos(array: Any) -> bool:
@@ -167,7 +172,8 @@ def check_zero_fill(array: Any, argument: str) -> None:
     found = "a Zarr array with fill_value = 0, which xarray reads as _FillValue"
     remedy = "Pass the variable that xarray opens if zeros are missing, and that variable.fillna(0) if they are data."
     if array.dtype.kind in "iu":
-        raise ArgumentError(argument, found, "zeros with one meaning", remedy)
+        sentence = f"it is {found}, so its zeros may be data or missing values"
+        raise ArgumentError(argument, found, "zeros with one meaning", remedy, sentence=sentence)
     logger.warning("%s is %s; its zeros are used as data. %s", argument, found, remedy)
 
 
@@ -182,7 +188,8 @@ def refuse_attributes(attributes: Mapping[str, Any], location: str, argument: st
         if has_default_fill or any(normalize(name).startswith("valid") for name in attributes):
             remedy += " xarray ignores valid ranges and netCDF's default fill values: apply them with .where()."
         found = f"{location} with the attribute {_format_attributes(attributes)}, which is not applied here"
-        raise ArgumentError(argument, found, "plain stored values, none of them missing", remedy)
+        sentence = f"{location} has the attribute {_format_attributes(attributes)}, which is not applied here"
+        raise ArgumentError(argument, found, "plain stored values, none of them missing", remedy, sentence=sentence)
 
 
 def unapplied_attributes(array: Any) -> dict[str, Any]:
@@ -275,20 +282,28 @@ def refuse_reversed(program: str, shape: tuple[int, ...], location: str, referen
         f"If {seen} are {usual.axes}, {transposing_advice(reference)}. If {stored} are, pass ",
         Choice("layout", usual.name), ".",
     )  # fmt: skip
-    raise ArgumentError(argument, found, "a known order of its axes", remedy)
+    sentence = (
+        f"the order of the axes of {location} is unclear. It is stored as {stored}, but {program} shows it as {seen}"
+        f" (attribute {attribute})"
+    )
+    raise ArgumentError(argument, found, "a known order of its axes", remedy, sentence=sentence)
 
 
 def refuse_group(group: h5py.Group, location: str, argument: str) -> None:
     """Raise ArgumentError for a group that represents a sparse matrix of MATLAB or AnnData, or an Octave variable."""
     if "MATLAB_sparse" in group.attrs:
         found = f"{location}, a sparse MATLAB matrix (attribute MATLAB_sparse)"
-        raise ArgumentError(argument, found, "a full array", "Save full(x) instead.")
+        sentence = f"{location} is a sparse MATLAB matrix (attribute MATLAB_sparse)"
+        raise ArgumentError(argument, found, "a full array", "Save full(x) instead.", sentence=sentence)
     if shown(group.attrs.get("encoding-type")) in ("'csr_matrix'", "'csc_matrix'"):
         remedy = "Open the group with h5py, and pass anndata.io.sparse_dataset(group), which is read block by block."
-        raise ArgumentError(argument, f"{location}, a sparse matrix of AnnData", "a dataset", remedy)
+        sentence = f"{location} is a sparse matrix of AnnData, not a dataset"
+        raise ArgumentError(argument, f"{location}, a sparse matrix of AnnData", "a dataset", remedy, sentence=sentence)
     if "OCTAVE_NEW_FORMAT" in group.attrs:
         found = f"{location}, a group that holds an Octave variable (attribute OCTAVE_NEW_FORMAT)"
-        raise ArgumentError(argument, found, "a dataset", f"Name the dataset with its values: {location}/value.")
+        sentence = f"{location} is a group that holds an Octave variable (attribute OCTAVE_NEW_FORMAT)"
+        remedy = f"Name the dataset with its values: {location}/value."
+        raise ArgumentError(argument, found, "a dataset", remedy, sentence=sentence)
 
 
 def shown(value: Any) -> str:

@@ -203,7 +203,9 @@ class Encoding:
                 remedy = "Say what they stand for: open it with xarray, and pass variable.fillna(value).astype(int)."
                 if fill.attribute == DEFAULT_FILL:
                     remedy = "Say what they stand for, as with np.where: xarray ignores netCDF's default fill values."
-                raise MissingIntegersError(label, f"missing integers ({fill})", "a value for each", remedy)
+                found = f"missing integers ({fill})"
+                sentence = f"it has missing integers ({fill})"
+                raise MissingIntegersError(label, found, "a value for each", remedy, sentence=sentence)
             if missing is None:
                 missing = is_fill
             else:
@@ -223,7 +225,10 @@ def _check_limits(numbers: np.ndarray, missing: np.ndarray | None, limits: Limit
                 "If such elements are missing, open it with xarray and hide them with .where(). If they are data,"
                 " delete the attribute."
             )
-            raise ArgumentError(label, found, "numbers in the valid range", remedy)
+            sentence = (
+                f"it stores the number {numbers[outside][0]:.10g}, which is outside its attribute {limits.attribute}"
+            )
+            raise ArgumentError(label, found, "numbers in the valid range", remedy, sentence=sentence)
 
 
 def encoding_of(

@@ -69,7 +69,10 @@ def check_levels(labels: Any, wanted: Any, argument: str, partner: str) -> None:
     if any(name is not None and name != other and name in wanted_names for name, other in pairs):
         found = f"an index with the levels {tuple(_level_names(labels))}"
         remedy = f"Stack both in one order of levels, with the same names, or pass {argument}.values for positions."
-        raise ArgumentError(argument, found, f"those of {partner}, {tuple(wanted_names)}", remedy)
+        sentence = (
+            f"its index has the levels {tuple(_level_names(labels))}, but that of {partner} has {tuple(wanted_names)}"
+        )
+        raise ArgumentError(argument, found, f"those of {partner}, {tuple(wanted_names)}", remedy, sentence=sentence)
 
 
 def are_equal(labels: Any, wanted: Any) -> bool:
@@ -187,11 +190,11 @@ def position_warning(labels: Any, wanted: Any, argument: str, partner: str, *, o
     expected = _preview(wanted_sample, start) + _in_part(wanted, window.start + start, partner)
     are_feature_names = of_features and sample.dtype == object  # names are strings, which pandas stores as objects
     has_other_numbering = getattr(labels, "restarts", ()) != getattr(wanted, "restarts", ())
-    warning = f"{argument} has the labels {found}, but {partner} has {expected}: paired by position"
+    warning = f"{argument} has the labels {found}, but {partner} has {expected}. They are paired by position"
     if shifts <= {0} or has_other_numbering:  # no label has moved, or their places mean nothing
         return warning
     if (len(shifts) == 1 and not are_feature_names) or _has_constant_lag(sample, wanted_sample):
-        return f"the labels of {argument}{place} are those of {partner}, shifted: paired by position"
+        return f"the labels of {argument}{place} are those of {partner}, shifted. They are paired by position"
     if are_in_output(labels) or are_in_output(wanted):
         return warning
     remedy = f"Align the two first, as with reindex(), or pass {argument}.values to pair them by position."
@@ -201,7 +204,10 @@ def position_warning(labels: Any, wanted: Any, argument: str, partner: str, *, o
             remedy = f"Files are not reordered. Pass the variables that xarray opens, or save them in {order}."
     # Functions may rename the argument of an error, so its text names the part in any case.
     found = _preview(sample, start) + _in_part(labels, window.start + start, "")
-    raise ArgumentError(argument, f"the labels {found}", f"those of {partner}, each once: {expected}", remedy)
+    sentence = f"its labels {found} do not match those of {partner}, {expected}"
+    raise ArgumentError(
+        argument, f"the labels {found}", f"those of {partner}, each once: {expected}", remedy, sentence=sentence
+    )
 
 
 def _in_part(labels: Any, index: int, subject: str) -> str:
@@ -235,7 +241,8 @@ def warn_of_moved_labels(labels: Any, wanted: Any, argument: str, partner: str) 
     position = {label: i for i, label in enumerate(actual)}
     moved = [label for i, label in enumerate(expected) if position.get(label, i) != i]
     if moved:
-        logger.warning("%s has the label %r in another place than %s: paired by position", argument, moved[0], partner)
+        text = "%s has the label %r in another place than %s. They are paired by position"
+        logger.warning(text, argument, moved[0], partner)
 
 
 def _has_constant_lag(labels: np.ndarray, wanted: np.ndarray) -> bool:

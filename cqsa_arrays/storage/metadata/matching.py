@@ -109,7 +109,12 @@ def match_arrays(arrays: Mapping[str, Any], layout: str | None) -> dict[str, Any
         reordered = matched["k"].positions.keys() & set("bh")
         if any(not are_equal(axes["v"].labels_of(letter), axes["k"].labels_of(letter)) for letter in reordered):
             found = "heads or batch entries without the labels of k, which are in another order than those of q"
-            raise ArgumentError("v", found, "labels that say which order it has", "Give it the coordinates of k.")
+            expected = "labels that say which order it has"
+            sentence = (
+                "k has its heads or batch entries in another order than q, and v lacks the labels that would show its"
+                " own order"
+            )
+            raise ArgumentError("v", found, expected, "Give it the coordinates of k.", sentence=sentence)
     return matched
 
 
@@ -301,7 +306,9 @@ def _choose_query_axes(q: _Axes, k: _Axes) -> None:
         q.letters = q.letters_for(k.letter_by_name)
     elif q_fits == k_fits:
         remedy = Phrase.of("Name the axes of q with ", Choice("layout"), ": the other arrays are matched to it.")
-        raise ArgumentError("k", f"the dimensions {k.names}", f"the order of those of q, {q.names}", remedy)
+        expected = f"the order of those of q, {q.names}"
+        sentence = f"its dimensions {k.names} are in another order than those of q, {q.names}"
+        raise ArgumentError("k", f"the dimensions {k.names}", expected, remedy, sentence=sentence)
 
 
 def _names_agree(q: _Axes, k: _Axes) -> bool:

@@ -46,7 +46,7 @@ def warn_of_other_labels(axis: Axis, partner_axis: Axis, argument: str, partner:
     if unequal is None:
         return False
     found, expected = unequal
-    text = "%s has the labels %s, but %s has %s: paired by position. To pair them by label, reindex one first"
+    text = "%s has the labels %s, but %s has %s. They are paired by position. To pair by label, reindex one"
     logger.warning(text, argument, found, partner, expected)
     return True
 
@@ -67,7 +67,7 @@ def warn_of_other_axes(axes: list[Axis], partner_axes: list[Axis], argument: str
     partner_names = tuple(axis.name for axis in partner_axes)
     for name, partner_name in zip(names, partner_names, strict=True):
         if name is not None and name != partner_name and name in partner_names and not is_generated(name):
-            text = "%s has the dimensions %s, but %s has %s: paired by position"
+            text = "%s has the dimensions %s, but %s has %s. They are paired by position"
             logger.warning(text, argument, names, partner, partner_names)
             return True
     pairs = zip(axes, partner_axes, strict=True)

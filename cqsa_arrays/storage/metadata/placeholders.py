@@ -26,4 +26,5 @@ def refuse_placeholder(dataset: Any, argument: str) -> None:
             f"For the positions 0, 1, 2, ..., which xarray shows, pass np.arange({dataset.size}), or save that to an"
             " .npy file."
         )
-        raise ArgumentError(argument, found, "an array with data", remedy)
+        sentence = f"{dataset.file.filename}:{dataset.name} is a netCDF dimension without a variable, so it has no data"
+        raise ArgumentError(argument, found, "an array with data", remedy, sentence=sentence)

@@ -84,9 +84,11 @@ def check_units(unit: Any, wanted: Any, argument: str, partner: str, remedy: str
     """
     verdict = agreement(unit, wanted, is_length=is_length)
     if verdict is Agreement.DIFFERENT:
-        raise ArgumentError(argument, f"the unit {_shown(unit)}", f"{_shown(wanted)}, as {partner} has", remedy)
+        expected = f"{_shown(wanted)}, as {partner} has"
+        sentence = f"it has the unit {_shown(unit)}, but {partner} has {_shown(wanted)}"
+        raise ArgumentError(argument, f"the unit {_shown(unit)}", expected, remedy, sentence=sentence)
     if verdict is Agreement.UNKNOWN:
-        text = "%s has the unit %r, and %s has %r: they are taken for the same, and nothing is converted"
+        text = "%s has the unit %r, and %s has %r. They are assumed to be the same, and nothing is converted"
         logger.warning(text, argument, _text(unit), partner, _text(wanted))
 
 

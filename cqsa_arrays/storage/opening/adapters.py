@@ -17,6 +17,7 @@ from ...scoring.recipes import has_labels
 from ...system.earlier_releases import NO_QUIRKS, Quirks
 from ...system.errors import ArgumentError
 from ...system.gpu_scope import is_cupy
+from ...system.wording import type_phrase
 from ..converted import decoded
 from ..disk_array import DiskArray
 from ..dtypes import element_dtype
@@ -45,9 +46,7 @@ from .references import names_files
 
 logger = logging.getLogger("cqsa_arrays")
 
-EXPECTED = (
-    "a NumPy or CuPy array, np.memmap, h5py dataset, an array from cqsa_arrays.open(), or one with DLPack or slices"
-)
+EXPECTED = "an array or the name of a file"
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,20 +207,25 @@ def check_open(array: object, argument: str) -> None:
     remedy = 'Use it while its file is open, or pass "file.h5:/name".'
     dataset = array if is_dataset(array) else viewed_dataset(array)
     if dataset is not None and not dataset:
-        raise ArgumentError(argument, "a dataset of a closed file", "an open one", remedy)
+        sentence = "its file is closed"
+        raise ArgumentError(argument, "a dataset of a closed file", "an open one", remedy, sentence=sentence)
     if library_of(array) == "dask" and type(array).__name__.startswith("Delayed"):  # it claims every attribute
         remedy = f"Pass dask.array.from_delayed({argument}, shape, dtype)."
-        raise ArgumentError(argument, "a delayed value of dask", "an array with a shape", remedy)
+        raise ArgumentError(argument, "a delayed value of Dask", "an array with a shape", remedy)
     if library_of(array) == "tables" and not getattr(array, "_v_isopen", True):
-        raise ArgumentError(argument, "an array of a closed file", "an open one", remedy)
+        raise ArgumentError(argument, "an array of a closed file", "an open one", remedy, sentence="its file is closed")
     if library_of(array) in ("netCDF4", "h5netcdf"):
         if hasattr(type(array), "groups"):
-            raise ArgumentError(argument, type_name(array), "one of its variables", f'Pass {argument}["name"].')
+            sentence = "it is a whole file or group, not one of its variables"
+            remedy = f'Pass {argument}["name"].'
+            raise ArgumentError(argument, type_phrase(array), "one of its variables", remedy, sentence=sentence)
         try:
             if hasattr(type(array), "__getitem__"):
                 len(array.shape)  # type: ignore[attr-defined]
         except (*READ_ERRORS, AttributeError, KeyError, TypeError) as error:  # h5netcdf 1.4 raises the last
-            raise ArgumentError(argument, "an array of a closed file", "an open one", remedy) from error
+            found = "an array of a closed file"
+            sentence = "its file is closed"
+            raise ArgumentError(argument, found, "an open one", remedy, sentence=sentence) from error
 
 
 def check_comparable(array: object, argument: str) -> None:
@@ -267,7 +271,7 @@ def _host_array(array: object, argument: str) -> np.ndarray:
     # NumPy's scalars have the array interface, too, but are refused like other numbers.
     if not isinstance(array, np.generic) and hasattr(array, "__array_interface__"):
         return np.asarray(array)
-    raise ArgumentError(argument, type_name(array), EXPECTED, conversion_advice(array, argument))
+    raise ArgumentError(argument, type_phrase(array), EXPECTED, conversion_advice(array, argument))
 
 
 def refuse_file_names(values: Any, argument: str) -> None:
@@ -279,7 +283,8 @@ def refuse_file_names(values: Any, argument: str) -> None:
         return
     if isinstance(values[0], os.PathLike) or names_files(values[0]):
         remedy = f"To join these files along their tokens, pass cqsa.open({argument}), or a pattern that matches them."
-        raise ArgumentError(argument, "a list of file names", "one array", remedy)
+        sentence = "it is a list of file names, not an array"
+        raise ArgumentError(argument, "a list of file names", "one array", remedy, sentence=sentence)
 
 
 def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
@@ -292,7 +297,8 @@ def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
                 remedy = "Put NaN for the masked elements, or join the items with a function of their own library."
             elif not any(item is row for row in values):
                 remedy = "Join the items of each list with np.ma.stack, the innermost first."
-            raise ArgumentError(argument, "a list with masked elements", "one array", remedy)
+            sentence = "it is a list with masked elements, whose masks would be lost"
+            raise ArgumentError(argument, "a list with masked elements", "one array", remedy, sentence=sentence)
     try:
         return np.asarray(values)
     except DLPACK_ERRORS as error:  # lists of different lengths, of quantities, or of GPU arrays
@@ -300,8 +306,11 @@ def _list_array(values: Sequence[Any], argument: str) -> np.ndarray:
         if any(unit_of(item) is not None for item in nested_arrays(values)):
             remedy = "Pass plain numbers, each in the unit of its coordinate, or one quantity that holds them all."
         if "inhomogeneous" in str(error):  # NumPy has no error class for this
-            remedy = "Its items differ in length. Pad them to one length, and hide the padding with cqsa.lengths."
-        raise ArgumentError(argument, type_name(values), "an array of numbers", remedy) from error
+            remedy = "Its items differ in length."
+            if argument in ("q", "k", "v"):
+                remedy += " Pad them to one length, and hide the padding with cqsa.lengths."
+        sentence = f"it is {type_phrase(values)} that cannot be converted to an array of numbers"
+        raise ArgumentError(argument, type_phrase(values), "an array of numbers", remedy, sentence=sentence) from error
 
 
 def refuse_mask(array: object, argument: str) -> None:
@@ -311,7 +320,9 @@ def refuse_mask(array: object, argument: str) -> None:
         if hasattr(array, "filled"):
             filled = f"{argument}.filled(np.nan)"
         remedy = f"Pass a plain array, such as {filled}."
-        raise ArgumentError(argument, "a masked array, whose mask would be ignored", EXPECTED, remedy)
+        found = "a masked array, whose mask would be ignored"
+        sentence = "it is a masked array, whose mask would be ignored"
+        raise ArgumentError(argument, found, EXPECTED, remedy, sentence=sentence)
 
 
 def _has_masked_elements(array: object, argument: str) -> bool:
@@ -359,8 +370,3 @@ def virtual_array(
     if stored.unreadable is None and may_have_other_sources(dataset, own):
         check_same_sources(dataset, own, stored, partial(read_wanted, stored, None))
     return DiskArray(replace(stored, file_mtime_ns=0) if is_writable else stored)
-
-
-def type_name(array: object) -> str:
-    """The type name of ``array`` with its module, for error messages."""
-    return f"{type(array).__module__}.{type(array).__qualname__}"

@@ -23,7 +23,7 @@ def conversion_advice(value: Any, argument: str) -> str:
     """Return advice on how to convert ``value``, which is not an array, to one."""
     kind = type(value)
     if value is None:
-        return "For the sums of the weights alone, call log_sum_exp." if argument == "v" else "Pass an array."
+        return "For the sums of the weights alone, call log_sum_exp." if argument == "v" else ""
     if isinstance(value, bytes):
         return f"If it names a file, pass os.fsdecode({argument})."
     if isinstance(value, io.IOBase):

@@ -49,7 +49,7 @@ def _unpack(path: str, member: str, target: IO[bytes]) -> None:
         folder = tempfile.gettempdir()
         if not has_free_space(folder, size_bytes):
             raise StorageError(
-                f"{path}: {folder} has no room to unpack {member}, {size_bytes} bytes. Set TMPDIR to a folder that has."
+                f"{path}: {folder} has no room to unpack {member} ({size_bytes} bytes). Set TMPDIR to another folder."
             )
         shutil.copyfileobj(packed, target)
         target.flush()

@@ -179,8 +179,7 @@ def naming_file(path: str, role: str) -> Iterator[None]:
     except ArgumentError as error:
         if path in error.found:  # do not name it twice
             raise
-        found = f"{error.found} in the {role} {path}"
-        raise ArgumentError(error.argument, found, error.expected, error.remedy) from error
+        raise error.located_in(f"the {role} {path}") from error
 
 
 def _bits_flaw(
@@ -198,7 +197,9 @@ def _bits_flaw(
             with opened(source.path, locking) as file:
                 has_bits = file[encoded(source.name)].dtype.kind != "f"
         if has_bits:  # HDF5 converts only its own floats by their values
-            found = f"{stored.place} of {stored.dtype.name}, whose source {source.place} is of {source.dtype.name}"
+            found = (
+                f"{stored.place} of type {stored.dtype.name}, whose source {source.place} has type {source.dtype.name}"
+            )
             return Flaw(found, "the bits of bfloat16 in both", "Give both the same type and the same attribute dtype.")
     return None
 
@@ -216,7 +217,11 @@ def _sources_are_decoded(stored: StoredArray, sources: Sequence[StoredArray], ar
             found = f"{stored.place}, whose source {source.place} has another encoding ({source.encoding or 'none'})"
             expected = f"that of the virtual dataset ({stored.encoding or 'none'})"
             remedy = "Pass a pattern or a list of the sources: each is then decoded by its own attributes."
-            raise ArgumentError(argument, found, expected, remedy)
+            sentence = (
+                f"{stored.place} has another encoding ({stored.encoding or 'none'}) than its source {source.place}"
+                f" ({source.encoding or 'none'})"
+            )
+            raise ArgumentError(argument, found, expected, remedy, sentence=sentence)
     return True
 
 
@@ -362,6 +367,6 @@ def opened(path: str, locking: Locking) -> Iterator[h5py.File]:
         mode = os.stat(path).st_mode
     if not stat.S_ISREG(mode):
         what = "a directory" if stat.S_ISDIR(mode) else "not a regular file"
-        raise StorageError(f"{path} is {what}; expected an HDF5 file. Name the file itself.")
+        raise StorageError(f"{path} is {what}. Name a file that holds arrays.")
     with as_storage_error(f"{path} is damaged", kinds=(OSError, RuntimeError)), open_for_reading(path, locking) as file:
         yield file

@@ -58,7 +58,10 @@ class Opener(NamedTuple):
     def listed(self, references: Sequence[Reference]) -> DiskArray:
         """Open the parts that a list names, each by a file or a pattern."""
         if len({reference.transposed for reference in references}) > 1:
-            raise ArgumentError(self.argument, "parts with and without .T", "one order of axes", "Reverse all or none.")
+            found = "parts with and without .T"
+            sentence = "only some of its parts end in .T"
+            remedy = "Append .T to all of them, or to none."
+            raise ArgumentError(self.argument, found, "one order of axes", remedy, sentence=sentence)
         places = []
         for path, name, _ in references:
             places += self._places_of(path, name) if is_pattern(path) else [PartLocation(path, name)]
@@ -112,7 +115,9 @@ class Opener(NamedTuple):
         if other is not None:
             remedy = "If it has no tokens to add, leave it out: pass a list of the other files to cqsa.open."
             expected = f"that array in every part, as in {other}"
-            raise ArgumentError(self.argument, f"the part {path} without {name}", expected, remedy) from None
+            found = f"the part {path} without {name}"
+            sentence = f"the part {path} has no {name}, although {other} has one"
+            raise ArgumentError(self.argument, found, expected, remedy, sentence=sentence) from None
 
     def _lacks(self, path: str, name: str) -> bool:
         try:
@@ -124,8 +129,10 @@ class Opener(NamedTuple):
         """Return the matches of ``pattern`` without the call's own output. Raises ArgumentError if none is left."""
         inputs = [file for file in files if not self._is_own_output(file, name, files)]
         if not inputs:
-            remedy = "Check the pattern, and name a dataset after it, such as part-*.h5:/x."
-            raise ArgumentError(self.argument, f"{pattern!r}, which matches no file", "a file or its parts", remedy)
+            remedy = "Check the pattern. The name of a dataset goes after it, as in part-*.h5:/x."
+            found = f"{pattern!r}, which matches no file"
+            sentence = f"no file matches {pattern!r}"
+            raise ArgumentError(self.argument, found, "a file or its parts", remedy, sentence=sentence)
         if name is None or raw.described(name) is None:
             _refuse_tiff_slices(pattern, inputs[0], self.argument)
         return inputs
@@ -194,7 +201,8 @@ def _refuse_tiff_slices(pattern: str, first: str, argument: str) -> None:
     """Raise ArgumentError if the ``first`` match is a TIFF file, whose own error would advise converting it alone."""
     if format_of_file(first) == TIFF:
         found = f"{pattern}, a stack of images in TIFF format"
-        raise ArgumentError(argument, found, "an array", convert_advice(pattern, "volume.h5"))
+        sentence = f"{pattern} is a stack of images in TIFF format, which cannot be read directly"
+        raise ArgumentError(argument, found, "an array", convert_advice(pattern, "volume.h5"), sentence=sentence)
 
 
 def _warn_of_repeats(parts: Sequence[StoredArray], argument: str) -> None:
@@ -219,9 +227,12 @@ def refuse_parts(stored: StoredArray, argument: str) -> None:
     """Raise ArgumentError for the parts of a pattern or a list, as an ``argument`` without a single token axis."""
     if stored.kind == JOINED:
         expected = f"one array, because {argument} has no single token axis along which parts could be joined"
-        raise ArgumentError(
-            argument, f"{stored.label}, {stored.parts_summary}", expected, "Join them by a virtual dataset."
+        found = f"{stored.label}, {stored.parts_summary}"
+        sentence = (
+            f"{stored.label} is in {stored.parts_summary}, but {argument} has no single token axis along which to join"
+            " them"
         )
+        raise ArgumentError(argument, found, expected, "Join them in a virtual dataset.", sentence=sentence)
 
 
 def refuse_joined_slices(array: object, entries: int, argument: str) -> None:
@@ -232,7 +243,8 @@ def refuse_joined_slices(array: object, entries: int, argument: str) -> None:
             "To make a volume, stack the slices along a new axis: np.stack([cqsa.open(name) for name in names]). If"
             " that is too large for memory, save each slice with the shape (1, rows, columns)."
         )
-        raise ArgumentError(argument, found, "2", remedy)
+        sentence = f"it has 3 entries, but the 2-D files are joined into one image of shape {array.shape}"
+        raise ArgumentError(argument, found, "2", remedy, sentence=sentence)
 
 
 def _common_folder(paths: Sequence[str]) -> str:

@@ -13,6 +13,7 @@ import numpy as np
 from ...system.errors import ArgumentError, MissingArrayError, one_line
 from ...system.tables import html_table
 from ...system.units import format_bytes
+from ...system.wording import type_phrase
 from .. import flat
 from ..disk_array import DiskArray
 from ..parts.patterns import is_pattern
@@ -56,7 +57,7 @@ class OpenedFile:
                 opener = Opener(self._layout, self._locking, name, self._follow_links)
                 self._arrays[name] = _open(opener, self._files or [Reference(self.path, None, False)], f"/{name}")
             except ArgumentError as error:
-                raise MissingArrayError(error.argument, error.found, error.expected, error.remedy) from error
+                raise MissingArrayError.like(error) from error
         return self._arrays[name]
 
     def __iter__(self) -> Iterator[str]:
@@ -122,17 +123,17 @@ def _texts(path: Paths) -> list[str]:
     """Return the items of a list of paths, or the only one. Raises ArgumentError for other lists."""
     if isinstance(path, (Iterator, Set)):  # such as ``Path.glob``, whose order depends on the disk
         remedy = 'Pass a list, or a pattern such as "run/part-*.h5".'
-        raise ArgumentError("path", f"a {type(path).__name__}", "the names of the parts in their order", remedy)
+        raise ArgumentError("path", type_phrase(path), "the names of the parts in their order", remedy)
     if isinstance(path, (str, bytes, os.PathLike)):
         return [os.fspath(path)]
     if getattr(path, "ndim", None) == 1 and hasattr(path, "tolist"):  # as from np.sort, or a column of a table
         path = path.tolist()
     if not isinstance(path, (list, tuple)):
         expected = "the name of a file, a pattern, or a list of these"
-        raise ArgumentError("path", f"a {type(path).__name__}", expected, "Pass arrays to the operations directly.")
+        raise ArgumentError("path", type_phrase(path), expected, "Pass arrays to the operations directly.")
     others = [item for item in path if not isinstance(item, (str, os.PathLike))]
     if others or not path:
-        found = f"a list with an item of type {type(others[0]).__name__}" if others else "an empty list"
+        found = f"a list that contains {type_phrase(others[0])}" if others else "an empty list"
         raise ArgumentError("path", found, "the names of the parts", 'Pass a list such as ["a.h5:/x", "b.h5:/x"].')
     return list(map(os.fspath, path))
 
@@ -169,5 +170,7 @@ def open_raw(
     if flat.raw.described(name) is None:
         found = f"shape {shape}, dtype {dtype!r}, offset {offset!r}"
         expected = "lengths, the name of a type such as 'float16', and bytes to skip"
-        raise ArgumentError("shape", found, expected, "They say what a raw file holds. Leave them out for others.")
+        sentence = f"shape {shape}, dtype {dtype!r} and offset {offset!r} do not describe a raw file"
+        remedy = "Pass the lengths, a type such as 'float16', and the bytes to skip. For other files, leave them out."
+        raise ArgumentError("shape", found, expected, remedy, sentence=sentence)
     return _open(Opener(layout, argument="path"), [Reference(text, None, False) for text in _texts(path)], name)

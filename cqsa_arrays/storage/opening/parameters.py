@@ -56,7 +56,7 @@ def as_integers(values: Any, argument: str, remedy: str) -> NDArray[np.int64]:
     """
     array = read_whole(values, argument)
     if array.dtype.kind not in "iu":
-        raise ArgumentError(argument, f"{array.dtype} of shape {array.shape}", "integers", remedy)
+        raise ArgumentError(argument, f"an array of {array.dtype}", "integers", remedy)
     if array.dtype.kind == "u" and array.size and int(array.max()) > np.iinfo(np.int64).max:
         raise ArgumentError(argument, f"integers up to {array.max()}", "integers that int64 can hold", remedy)
     return array.astype(np.int64)
@@ -72,15 +72,15 @@ def as_floats(values: Any, argument: str, largest: float) -> NDArray[np.float64]
     """
     array = _real_number(values) if isinstance(values, (Real, Decimal)) else read_whole(values, argument)
     if array.dtype.kind not in "iuf" and array.dtype.name != "bfloat16":
-        remedy = dtype_advice(array.dtype, argument) if array.dtype != bool else "Pass numbers."
-        raise ArgumentError(argument, f"{array.dtype} of shape {array.shape}", "real numbers", remedy)
+        remedy = dtype_advice(array.dtype, argument) if array.dtype != bool else ""
+        raise ArgumentError(argument, f"an array of {array.dtype}", "real numbers", remedy)
     floats = array.astype(np.float64)
     if not (np.abs(floats) <= largest).all():  # NaN, too
         worst = floats[~(np.abs(floats) <= largest)][0]
         if np.isnan(worst):
             remedy = "It may come from missing data: compute it with np.nanmean, np.nanstd or their relatives."
-            raise ArgumentError(argument, worst, "numbers", remedy)
-        remedy = "To hide keys use a mask." if worst == -np.inf else "Pass smaller numbers."
+            raise ArgumentError(argument, worst, "numbers", remedy, sentence="it contains NaN")
+        remedy = "To hide keys, use a mask." if worst == -np.inf else ""
         raise ArgumentError(argument, worst, f"numbers from -{largest:g} to {largest:g}", remedy)
     return floats
 
@@ -117,7 +117,7 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
     if dataset_of_values is not None:
         require_sources(dataset_of_values, argument)
     if getattr(values, "shape", None) == () and mask_of(values) is not None and values.mask:
-        raise ArgumentError(argument, "a masked number", "a value", "Pass the number that it stands for.")
+        raise ArgumentError(argument, "a masked number", "a number that is not masked")
     if is_dataset(values):
         return _read_dataset(values, argument)
     if is_sliced(values):

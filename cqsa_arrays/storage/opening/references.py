@@ -89,8 +89,9 @@ def resolve_reference(reference: str, argument: str) -> tuple[str, str]:
 def only_name(path: str, argument: str, locking: Locking = None) -> str:
     """Return the name of the array that the file ``path`` stands for. Raises ArgumentError or StorageError."""
     if not os.path.exists(path):
-        remedy = "Check the path, and name a dataset after its file, such as file.h5:/q."
-        raise ArgumentError(argument, f"{path!r}, which does not exist", "an existing file", remedy)
+        remedy = "Check the path. The name of a dataset goes after it, as in file.h5:/q."
+        sentence = f"{path!r} does not exist"
+        raise ArgumentError(argument, f"{path!r}, which does not exist", "an existing file", remedy, sentence=sentence)
     names = array_names(path)
     if names is not None:
         arrays = set(names) - zarr_store.coordinate_names(path)
@@ -100,17 +101,20 @@ def only_name(path: str, argument: str, locking: Locking = None) -> str:
     if os.path.isfile(path):
         _refuse_without_name(path, argument, locking)
     refuse_other_format(path)
-    remedy = f"Name the dataset after the file, such as file.h5:/q, or say what a raw file holds: {flat.raw.EXAMPLE}."
-    raise ArgumentError(argument, repr(path), "an existing file and a dataset in it", remedy)
+    remedy = f"Name a dataset, as in file.h5:/q, or the type and shape of a raw file, as in {flat.raw.EXAMPLE}."
+    sentence = f"{path!r} does not name an array"
+    raise ArgumentError(argument, repr(path), "an existing file and a dataset in it", remedy, sentence=sentence)
 
 
 def _refuse_without_name(path: str, argument: str, locking: Locking) -> None:
     """Raise ArgumentError for an HDF5 file, with a list of its arrays, and for an image, with the way to convert it."""
     image_format = format_of_file(path)
     if image_format is not None and not is_gzipped(path):  # every compressed file gets a StorageError
-        raise ArgumentError(argument, f"{path}, {image_format.description}", "an array", convert_advice(path))
+        found = f"{path}, {image_format.description}"
+        sentence = f"{path} is {image_format.description}, which cannot be read directly"
+        raise ArgumentError(argument, found, "an array", convert_advice(path), sentence=sentence)
     pair = describe_pair(path)
     if pair is not None and not is_gzipped(path):
-        raise ArgumentError(argument, f"{path}, {pair}", "an array", pair_advice(path))
+        raise ArgumentError(argument, f"{path}, {pair}", "an array", pair_advice(path), sentence=f"{path} is {pair}")
     if has_hdf5_signature(path):
         raise missing_array(path, "", hdf5_names(path, locking), argument)

@@ -14,7 +14,7 @@ _START_BYTES = 64
 _SAVE = "and pass its arrays, or save them with numpy.save"
 # The first pattern that matches counts.
 _OTHER_FORMATS = {
-    rb"version https://git-lfs": "a Git LFS pointer, not the data. Fetch them: git lfs pull",
+    rb"version https://git-lfs": "a Git LFS pointer. Fetch the file itself: git lfs pull",
     rb"CDF[\x01\x02\x05]": "a classic netCDF file. Pass the variables that xarray opens, or convert it: nccopy -k nc4",
     rb"MATLAB 5": f"a MATLAB file older than version 7.3. Load it with scipy.io.loadmat {_SAVE}",
     rb"PAR1": f"a Parquet file. Load it with pandas.read_parquet {_SAVE}",

@@ -91,7 +91,12 @@ def _check_dimensions(parts: Sequence[StoredArray], argument: str) -> None:
         for other_names, other in earlier:
             if sorted(names) == sorted(other_names):
                 found = f"the part {part.place} with the dimensions {names}"
-                raise ArgumentError(argument, found, f"the order {other_names}, as {other.place} has", "Reorder it.")
+                expected = f"the order {other_names}, as {other.place} has"
+                sentence = (
+                    f"the part {part.place} has the dimensions {names}, but {other.place} has them in the order"
+                    f" {other_names}"
+                )
+                raise ArgumentError(argument, found, expected, "Transpose that part.", sentence=sentence)
         earlier.append((names, part))
 
 
@@ -148,7 +153,8 @@ def _warn_of_contradiction(groups: Sequence[Sequence[Piece]], argument: str) -> 
         for pieces in groups:
             _disagreement(pieces, argument)
     except ArgumentError as error:
-        logger.warning("%s has %s, not %s: paired by position", error.argument, error.found, error.expected)
+        text = "%s has %s instead of %s. They are paired by position"
+        logger.warning(text, error.argument, error.found, error.expected)
 
 
 def _follow_one_another(pieces: Sequence[Piece]) -> bool:

@@ -212,7 +212,7 @@ def _state(stored: StoredArray) -> FileState:
     try:
         return state_at(stored.path)
     except OSError as error:
-        raise StorageError(f"the part {stored.place}: {error.strerror}, while it was read.") from error
+        raise StorageError(f"the part {stored.place} cannot be read: {error.strerror}.") from error
 
 
 def _change_of(file: StoredArray, before: FileState, now: FileState) -> Change:
@@ -224,6 +224,6 @@ def _change_of(file: StoredArray, before: FileState, now: FileState) -> Change:
 
 def _changed_error(part: StoredArray) -> StorageError:
     return StorageError(
-        f"the part {part.place} has changed while it was read. The work committed before is kept, but the job can"
+        f"the part {part.place} changed while it was being read. The job keeps its committed work, but can"
         " resume only with the original file."
     )

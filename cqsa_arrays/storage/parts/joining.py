@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ...system.errors import ArgumentError
+from ...system.units import counted
 from ...system.wording import Choice, Phrase
 from ..dtypes import common_dtype
 from ..layout import LAYOUTS, transposing_advice
@@ -37,7 +38,8 @@ def joined(
     filled = [part for part in parts if 0 not in part.shape]
     if not filled:
         found = f"{pattern or parts[0].place}, whose parts have no elements"
-        raise ArgumentError(argument, found, "an array", "Write data to them.")
+        sentence = f"the parts of {pattern or parts[0].place} have no elements"
+        raise ArgumentError(argument, found, "an array", sentence=sentence)
     model = _usual_part(filled)
     for part in filled:
         _check_alike(part, model, argument)
@@ -65,11 +67,18 @@ def _check_alike(part: StoredArray, model: StoredArray, argument: str) -> None:
     """Raise ArgumentError unless both parts have the same axes."""
     if len(part.shape) != len(model.shape):
         expected = f"{len(model.shape)} dimensions, as {model.place} has"
-        raise ArgumentError(argument, f"the part {part.place} of shape {part.shape}", expected, "Leave it out.")
+        found = f"the part {part.place} of shape {part.shape}"
+        sentence = (
+            f"the part {part.place} has the shape {part.shape}, but {model.place} has"
+            f" {counted(len(model.shape), 'dimension')}"
+        )
+        raise ArgumentError(argument, found, expected, "Leave it out.", sentence=sentence)
     if part.layout != model.layout:
         remedy = Phrase.of("Leave it out, or pass ", Choice("layout", ...), " for all parts.")
         expected = f"{model.layout}, as {model.place} has"
-        raise ArgumentError(argument, f"the part {part.place} in the layout {part.layout}", expected, remedy)
+        found = f"the part {part.place} in the layout {part.layout}"
+        sentence = f"the part {part.place} has the layout {part.layout}, but {model.place} has {model.layout}"
+        raise ArgumentError(argument, found, expected, remedy, sentence=sentence)
 
 
 def _joined_dtype(parts: Sequence[StoredArray]) -> np.dtype:
@@ -120,20 +129,22 @@ def check_fit(array: StoredArray, argument: str) -> None:
     model = next(array.part(number) for number in others if others[number] == usual)
     odd = next(array.part(number) for number in others if others[number] != usual)
     found = f"the part {odd.place} of shape {odd.shape}"
-    expected = f"{model.shape} as {model.place} has, with any number of tokens (the axes are {array.layout.axes})"
-    remedy = Phrase.of("Leave it out, or check ", Choice("layout"), ".")
+    free_axis = f"in the number of tokens (the axes are {array.layout.axes})"
     if array.is_grid:
         shown_axis = repr(model.dimensions[axis]) if model.dimensions else f"axis {axis}"
-        expected = f"{model.shape} as {model.place} has, with any length along {shown_axis}"
-        remedy = Phrase.of("Leave it out.")
+        free_axis = f"along {shown_axis}"
     varying_axes = [other for other, lengths in enumerate(zip(*shapes.values(), strict=True)) if len(set(lengths)) > 1]
+    remedy = Phrase.of("Leave it out.")  # no layout or transposition helps if several axes vary
     if len(varying_axes) == 1:
         remedy = Phrase.of(
-            "Leave it out, unless the parts continue along that axis. ", layout_advice(array, *varying_axes)
+            "Leave it out, unless the parts continue along the axis that differs. ", layout_advice(array, *varying_axes)
         )
-    elif not (array.transposed or array.is_grid):
-        remedy = Phrase.of(remedy, " If the tokens are last, ", transposing_advice(array.reference), ".")
-    raise ArgumentError(argument, found, expected, remedy)
+    expected = f"the shape {model.shape} of {model.place}, except {free_axis}"
+    sentence = (
+        f"the part {odd.place} has the shape {odd.shape}, but {model.place} has {model.shape}. They may differ only"
+        f" {free_axis}"
+    )
+    raise ArgumentError(argument, found, expected, remedy, sentence=sentence)
 
 
 def layout_advice(array: StoredArray, axis: int) -> Phrase:

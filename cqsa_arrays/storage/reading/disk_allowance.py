@@ -15,6 +15,8 @@ logger = logging.getLogger("cqsa_arrays")
 # A file takes at most this share of the free space.
 DISK_SHARE = 0.5
 
+SCRATCH_ADVICE = "Name a folder on a disk with Options(scratch=...), or with --scratch in a command"
+
 
 class DiskAllowance:
     """The space in ``folder`` that all caches of one pass may take together. Any thread may use it.
@@ -59,6 +61,6 @@ class DiskAllowance:
 def _warn_if_in_ram(folder: str, budget_bytes: int) -> None:
     if is_in_ram(folder):
         logger.warning(
-            "decoded chunks of the inputs are kept in %s, which lies in RAM, and can take more there than the budget of"
-            " %s. Name a folder on a disk: Options(scratch=...), or --scratch", folder, format_bytes(budget_bytes),
+            "decoded chunks of the inputs are kept in %s, which is itself in RAM, and may outgrow the budget of %s. %s",
+            folder, format_bytes(budget_bytes), SCRATCH_ADVICE,
         )  # fmt: skip

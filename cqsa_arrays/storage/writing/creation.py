@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 from collections.abc import Mapping, Sequence
@@ -121,11 +122,13 @@ def contiguous_offsets(part: str, extension: str, outputs: Sequence[Output], mar
             raise StorageError(f"{part} is missing, or has another format.")
         for name, value in marks.items():
             if header.attributes.get(name) != value:
-                raise StorageError(f"{part}: found {name} = {header.attributes.get(name)}, expected {value}.")
+                raise StorageError(f"{part} has {name} = {header.attributes.get(name)} instead of {value}.")
         for output in outputs:
             array = header.arrays.get(output.name)
             if array is None or (array.shape, array.dtype) != (output.physical_shape, output.dtype):
-                raise StorageError(f"{part} has no {output.name} of {output.dtype} {output.physical_shape}.")
+                raise StorageError(
+                    f"{part} has no {output.dtype} array {output.name} of shape {output.physical_shape}."
+                )
             check_end(array, part, os.path.getsize(part))
     except CqsaError as error:
         cause = str(error).removesuffix(f" {WRITE_AGAIN}")  # only the job can write it
@@ -143,11 +146,14 @@ def require_room(path: str, size_bytes: int) -> None:
 
 def no_room_error(path: str, needed_bytes: int, error: Exception) -> StorageError:
     """The error for a file of ``needed_bytes`` that cannot be allocated."""
+    reason = getattr(error, "strerror", None) or error
+    if getattr(error, "errno", None) in (errno.ENOENT, errno.EACCES, errno.EPERM, errno.EROFS):  # space would not help
+        return StorageError(f"{path} cannot be allocated: {reason}. Write to another folder.")
     folder = os.path.abspath(os.path.dirname(path))
     free_bytes = free_disk_bytes(folder)
-    free = "" if free_bytes is None else f"; {format_bytes(free_bytes)} are free"
+    free = "" if free_bytes is None else f", which has {format_bytes(free_bytes)} free"
     return StorageError(
-        f"{path}: cannot be allocated: {error}. It needs {format_bytes(needed_bytes)}{free} on the disk of {folder}."
+        f"{path} cannot be allocated: {reason}. It needs {format_bytes(needed_bytes)} on the disk of {folder}{free}."
         " Free some space, or write to another disk."
     )
 

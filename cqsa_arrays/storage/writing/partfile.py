@@ -65,7 +65,9 @@ def target_of(path: str) -> str:
         return path
     target = os.path.realpath(path)
     if os.path.islink(target):
-        raise ArgumentError("out", f"{path}, a link in a cycle of links", "a new file", "Choose another name.")
+        found = f"{path}, a link in a cycle of links"
+        sentence = f"{path} is part of a cycle of symbolic links"
+        raise ArgumentError("out", found, "a new file", "Choose another name.", sentence=sentence)
     return target
 
 
@@ -73,15 +75,18 @@ def check_name(path: str) -> None:
     """Raise ArgumentError if ``path`` cannot name an output: it names another format, or a dataset in a file."""
     expected = "the name of a new HDF5, netCDF-4, .npy or safetensors file, or Zarr store"
     if not can_name_a_file(path):
-        raise ArgumentError("out", ascii(path), expected, "No file can have that name: choose another one.")
+        raise ArgumentError("out", ascii(path), expected, sentence=f"no file can have the name {path!a}")
     extension = extension_of(path)
     if extension in (PART_SUFFIX, JOB_SUFFIX):
         found = f"{path}, which has the extension of unfinished outputs"
-        raise ArgumentError("out", found, expected, "Choose another extension.")
+        sentence = f"{path} has an extension that is reserved for unfinished outputs"
+        raise ArgumentError("out", found, expected, "Choose another one.", sentence=sentence)
     if extension in _OTHER_FORMATS:
-        remedy = f"Write {os.path.splitext(path)[0]}.h5, and convert it afterwards."
+        stem = os.path.splitext(path.rstrip(SEPARATORS))[0].removesuffix(".h5")
+        remedy = f"Write {stem}.h5, and convert it afterwards."
         found = f"{path}, which has the extension of {_OTHER_FORMATS[extension]} files"
-        raise ArgumentError("out", found, expected, remedy)
+        sentence = f"{path} has the extension of {_OTHER_FORMATS[extension]} files, which cannot be written"
+        raise ArgumentError("out", found, expected, remedy, sentence=sentence)
     # "out.h5:/result" names a dataset, as for an input. "a.h5:b.h5" is only a file with a colon in its name.
     file, colon, rest = path.rpartition(":")
     if colon and file.lower().endswith(_HDF5_EXTENSIONS) and not rest.lower().endswith(_HDF5_EXTENSIONS):
@@ -92,10 +97,11 @@ def check_name(path: str) -> None:
             "To fill a dataset of your own, pass it as an open h5py dataset in Python. "
             f"A named output is a separate file, with fixed names for its datasets: pass {instead}."
         )
-        raise ArgumentError("out", f"{path}, a dataset in a file", expected, remedy)
+        sentence = f"{path} names a dataset in a file, but a path must name a whole file"
+        raise ArgumentError("out", f"{path}, a dataset in a file", expected, remedy, sentence=sentence)
     fault = host.name_fault(os.path.basename(path.rstrip(SEPARATORS)))
     if fault is not None:
-        raise ArgumentError("out", path, expected, f"{fault}: choose another one.")
+        raise ArgumentError("out", path, expected, f"{fault}.", sentence=f"{path} is not a valid name")
 
 
 def check_netcdf_dtype(path: str, dtype: np.dtype) -> None:
@@ -103,7 +109,8 @@ def check_netcdf_dtype(path: str, dtype: np.dtype) -> None:
     if is_netcdf_name(path) and dtype_name(dtype) in ("float16", "bfloat16"):
         remedy = Phrase.of("Pass ", Choice("dtype", "float32"), ", or write an HDF5 file.")
         found = f"{dtype_name(dtype)} for {path}, but netCDF has no 16-bit floats"
-        raise ArgumentError("dtype", found, "float32 or float64", remedy)
+        sentence = f"{path} cannot hold {dtype_name(dtype)}, because netCDF has no 16-bit floats"
+        raise ArgumentError("dtype", found, "float32 or float64", remedy, sentence=sentence)
 
 
 def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: bool = False) -> None:
@@ -113,22 +120,25 @@ def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: b
     """
     check_name(path)
     if path.endswith(tuple(SEPARATORS)):
-        raise ArgumentError("out", f"{path}, a directory", "the name of a file", "Name a file in it.")
+        found = f"{path}, a directory"
+        sentence = f"{path} names a directory"
+        raise ArgumentError("out", found, "the name of a file", "Name a file in it.", sentence=sentence)
     _check_folder(path)
     if not of_job:  # a job checks the paths of its own files
         check_path_length("out", path, _STORE_CHARACTERS if is_zarr_name(path) else len(PART_SUFFIX))
     if _has_unfinished_job(path) and not of_job:
         restart = Choice("restart", True, rare=True)
         remedy = Phrase.of("Finish it with ", Call("resume", path), ", or discard it with ", restart, ".")
-        raise ArgumentError("out", f"{path}, which has an unfinished job", "a new file", remedy)
+        sentence = f"{path} has an unfinished job"
+        raise ArgumentError("out", f"{path}, which has an unfinished job", "a new file", remedy, sentence=sentence)
     if is_zarr_name(path):
         zarr_output.check_replaceable(path, inputs)
     else:
         _check_replaceable_file(path, inputs)
     _check_replaceable_file(path + PART_SUFFIX, inputs)
     if is_taken(path) and not overwrite:
-        remedy = Phrase.of("Choose another name, or replace it: ", Choice("overwrite", True, rare=True), ".")
-        raise ArgumentError("out", f"{path}, which exists", "a new file", remedy)
+        remedy = Phrase.of("Choose another name, or replace it with ", Choice("overwrite", True, rare=True), ".")
+        raise ArgumentError("out", f"{path}, which exists", "a new file", remedy, sentence=f"{path} already exists")
 
 
 def warn_of_image_name(out: object) -> None:
@@ -156,14 +166,19 @@ def _check_folder(path: str) -> None:
     """Raise ArgumentError unless the folder of ``path`` exists, is writable, and is outside any Zarr store."""
     folder = os.path.dirname(os.path.abspath(path))
     if not os.path.isdir(folder):
-        found = "not a directory" if os.path.exists(folder) else "missing"
-        raise ArgumentError("out", f"{path}, whose folder is {found}", "an existing folder", f"Create {folder} first.")
+        found = "is not a directory" if os.path.exists(folder) else "does not exist"
+        sentence = f"the folder of {path} {found}"
+        remedy = "Choose another one." if os.path.exists(folder) else f"Create {folder} first."
+        raise ArgumentError("out", f"{path}, whose folder {found}", "an existing folder", remedy, sentence=sentence)
     if not os.access(folder, os.W_OK | os.X_OK):
-        raise ArgumentError("out", f"{path}, whose folder is not writable", "a writable folder", "Choose another one.")
+        found = f"{path}, whose folder is not writable"
+        sentence = f"the folder of {path} is not writable"
+        raise ArgumentError("out", found, "a writable folder", "Choose another one.", sentence=sentence)
     store = enclosing_store(folder)
     if store is not None:
         found = f"{path}, a file in the Zarr store {store}"
-        raise ArgumentError("out", found, "a place outside of it", "Choose another folder.")
+        sentence = f"{path} is inside the Zarr store {store}"
+        raise ArgumentError("out", found, "a place outside of it", "Choose another folder.", sentence=sentence)
 
 
 def _has_unfinished_job(path: str) -> bool:
@@ -178,15 +193,23 @@ def _has_unfinished_job(path: str) -> bool:
 def _check_replaceable_file(path: str, inputs: Sequence[str]) -> None:
     """Raise ArgumentError if something is at ``path`` that must not be replaced, even with ``overwrite``."""
     if os.path.isdir(path):
-        raise ArgumentError("out", f"{path}, a directory", "the name of a file", "Name a file in it.")
+        found = f"{path}, a directory"
+        sentence = f"{path} is a directory"
+        raise ArgumentError("out", found, "the name of a file", "Name a file in it.", sentence=sentence)
     if os.path.exists(path) and any(os.path.exists(file) and os.path.samefile(path, file) for file in inputs):
-        raise ArgumentError("out", f"{path}, which is an input", "another file", "Inputs are never overwritten.")
+        found = f"{path}, which is an input"
+        sentence = f"{path} is an input, and inputs are never overwritten"
+        raise ArgumentError("out", found, "another file", "Choose another name.", sentence=sentence)
     if os.path.exists(path) and not os.path.isfile(path):  # --overwrite would put a file in place of /dev/null
-        raise ArgumentError("out", f"{path}, which is not a regular file", "a new file", "Choose another name.")
+        found = f"{path}, which is not a regular file"
+        sentence = f"{path} exists, and is not a regular file"
+        raise ArgumentError("out", found, "a new file", "Choose another name.", sentence=sentence)
     image_format = format_of_file(path)
     if image_format is not None:
-        remedy = "An output has another format, and never replaces a scan: choose another name."
-        raise ArgumentError("out", f"{path}, which is {image_format.description}", "a new file", remedy)
+        remedy = "Choose another name."
+        found = f"{path}, which is {image_format.description}"
+        sentence = f"{path} is {image_format.description}, which an output never replaces"
+        raise ArgumentError("out", found, "a new file", remedy, sentence=sentence)
 
 
 def remove_leftover(part: str) -> None:
@@ -195,10 +218,13 @@ def remove_leftover(part: str) -> None:
         if not stat.S_ISREG(os.lstat(part).st_mode):
             remedy = "Remove it, or choose another name."
             found = f"{part}, which is not a regular file"
-            raise ArgumentError("out", found, "nothing or an unfinished output", remedy)
+            sentence = f"the unfinished output needs the name {part}, but that exists and is not a regular file"
+            raise ArgumentError("out", found, "nothing or an unfinished output", remedy, sentence=sentence)
         if is_in_use(part):
             found = f"{part}, which another call is writing"
-            raise ArgumentError("out", found, "a new file", "Wait for that call, or choose another name.")
+            sentence = f"another call is writing {part}"
+            remedy = "Wait for that call, or choose another name."
+            raise ArgumentError("out", found, "a new file", remedy, sentence=sentence)
         host.remove(part)
         for staging in glob.glob(f"{glob.escape(part)}.new-{'[0-9a-f]' * 8}"):
             shutil.rmtree(staging, ignore_errors=True)

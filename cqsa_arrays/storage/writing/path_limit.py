@@ -32,7 +32,11 @@ def check_path_length(argument: str, path: str, added_characters: int, *, folder
             f"This system limits paths to {MAX_PATH_CHARACTERS} characters: use a shorter one, or enable long paths in"
             " Windows (LongPathsEnabled)."
         )
-        raise ArgumentError(argument, found, expected, remedy)
+        sentence = (
+            f"the full path of {path} has {length} characters, but may have at most {max_length}, because the files of"
+            f" this call add {added_characters} more"
+        )
+        raise ArgumentError(argument, found, expected, remedy, sentence=sentence)
 
 
 def _length(path: str) -> int:

@@ -77,12 +77,12 @@ class InputSpec:
         for name in numbers:
             value = getattr(self, name)
             if value is not None and value < 1:
-                raise ArgumentError(name, value, "at least 1", "Leave optional lengths out for their defaults.")
+                raise ArgumentError(name, value, "at least 1")
             if name.endswith("_dim") and value is not None and value > MAX_DIM:
                 raise ArgumentError(name, value, f"at most {MAX_DIM}", "Split the vectors into heads.")
         if self.key_heads is not None and self.heads % self.key_heads:
             expected = f"a number that divides the {self.heads} query heads"
-            raise ArgumentError("key_heads", self.key_heads, expected, "Key heads serve equal numbers of query heads.")
+            raise ArgumentError("key_heads", self.key_heads, expected, "Query heads share key heads evenly.")
         if not 0 <= self.seed <= MAX_SEED:
             raise ArgumentError("seed", self.seed, "at least 0 and less than 2**128", "0 is the default.")
         if self.dtype not in SUPPORTED:
@@ -91,7 +91,9 @@ class InputSpec:
             raise ArgumentError("layout", self.layout, f"one of {', '.join(LAYOUTS)}", "bhnd is the default.")
         if self.shared and not self.shapes["q"] == self.shapes["k"] == self.shapes["v"]:
             given = Phrase.of(Choice("key_tokens"), ", ", Choice("key_heads"), " or ", Choice("value_dim"))
-            raise ArgumentError("shared", given, "one shape for q, k and v", "Leave them out.")
+            sentence = "it needs one shape for q, k and v"
+            remedy = Phrase.of("Leave out ", given, ".")
+            raise ArgumentError("shared", given, "one shape for q, k and v", remedy, sentence=sentence)
         if not math.isfinite(self.scale):
             raise ArgumentError("scale", self.scale, "a finite number", "It is the standard deviation of the numbers.")
         if MAX_DEVIATIONS * abs(self.scale) > float(ml_dtypes.finfo(SUPPORTED[self.dtype]).max):
@@ -101,10 +103,15 @@ class InputSpec:
             raise ArgumentError("compression", repr(self.compression), "gzip or lzf", "The default is none.")
         if self.compression is not None and self.chunk_tokens is None:
             remedy = Phrase.of("Pass ", Choice("chunk_tokens", ...), ", too.")
-            raise ArgumentError("compression", self.compression, "chunked data", remedy)
+            sentence = "it applies only to arrays that are stored in chunks"
+            raise ArgumentError("compression", self.compression, "chunked data", remedy, sentence=sentence)
         if self.size_bytes > MAX_BYTES:
             found = f"{self.tokens}, which makes {format_bytes(self.size_bytes)} of inputs"
-            raise ArgumentError("tokens", found, f"less than {format_bytes(MAX_BYTES)}", "Make fewer or shorter ones.")
+            sentence = (
+                f"the inputs would take {format_bytes(self.size_bytes)}, but the limit is {format_bytes(MAX_BYTES)}"
+            )
+            expected = f"less than {format_bytes(MAX_BYTES)}"
+            raise ArgumentError("tokens", found, expected, "Choose smaller shapes.", sentence=sentence)
         if self.chunk_tokens is not None:
             self._check_chunk_bytes()
 
@@ -113,7 +120,11 @@ class InputSpec:
             chunk_bytes = math.prod(_chunk_of(array, self)) * array.dtype.itemsize
             if chunk_bytes > MAX_CHUNK_BYTES:
                 found = f"{self.chunk_tokens}, which makes chunks of {format_bytes(chunk_bytes)}"
-                raise ArgumentError("chunk_tokens", found, "less than 4 GiB a chunk", "Make chunks of fewer tokens.")
+                sentence = (
+                    f"{self.chunk_tokens} tokens make chunks of {format_bytes(chunk_bytes)}, but a chunk must be"
+                    " smaller than 4 GiB"
+                )
+                raise ArgumentError("chunk_tokens", found, "less than 4 GiB a chunk", sentence=sentence)
 
     @property
     def arrays(self) -> list[Output]:
@@ -152,7 +163,8 @@ def make_inputs(
     path = target_of(os.fspath(path))
     if extension_of(path) in (*FLAT_FORMATS, *NETCDF_EXTENSIONS):
         found = f"{path}, which has the extension of another format"
-        raise ArgumentError("out", found, "the name of a new HDF5 file", "Choose another extension.")
+        sentence = f"{path} has the extension of another format, but only HDF5 files can be made"
+        raise ArgumentError("out", found, "the name of a new HDF5 file", "Choose another extension.", sentence=sentence)
     warn_of_image_name(path)
     links = {"/k": "/q", "/v": "/q"} if spec.shared else {}  # further names of the one dataset
     create = partial(OutputFile.create, path, attributes={"synthetic": asdict(spec)}, overwrite=overwrite)
@@ -274,7 +286,7 @@ def _write_chunked(path: str, links: dict[str, str], spec: InputSpec, report: _R
     from ..h5.create import stored_form
 
     require_room(path, spec.size_bytes)  # random numbers hardly shrink
-    errors = as_storage_error(f"{path}: cannot be written", kinds=(OSError, RuntimeError))
+    errors = as_storage_error(f"{path} cannot be written", kinds=(OSError, RuntimeError))
     with errors, h5py.File(path, "r+", locking=False) as file:  # no other process uses it yet
         for array in spec.arrays:
             dtype, attributes = stored_form(array)

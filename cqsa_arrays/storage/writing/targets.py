@@ -85,7 +85,9 @@ class DiskTarget(ABC):
         """Return this target with its first axes, ``batch_axes``, merged into one. Raises ArgumentError."""
         if self.shape[: len(batch_axes)] != batch_axes:
             remedy = "All arrays need the same axes before (heads, tokens, dim)."
-            raise ArgumentError("out", f"shape {self.shape}", f"the batch axes {batch_axes}, as q has", remedy)
+            expected = f"the batch axes {batch_axes}, as q has"
+            sentence = f"its shape {self.shape} does not begin with the batch axes of q, {batch_axes}"
+            raise ArgumentError("out", f"shape {self.shape}", expected, remedy, sentence=sentence)
         merged = copy(self)
         merged.batch_axes = batch_axes
         merged.shape = (math.prod(batch_axes), *self.shape[len(batch_axes) :])
@@ -125,13 +127,16 @@ class DiskTarget(ABC):
         self.array[key] = block
 
     def _read_only_error(self, remedy: str) -> ArgumentError:
-        return ArgumentError("out", f"{self.label}, which is read-only", "a writable array", remedy)
+        sentence = f"{self.label} is read-only"
+        return ArgumentError("out", f"{self.label}, which is read-only", "a writable array", remedy, sentence=sentence)
 
     def _refuse_packing(self, attributes: Mapping[str, Any]) -> None:
         for name, neutral in _PACKING.items():
             if name in attributes and not np.array_equal(np.ravel(attributes[name]), [neutral]):
                 remedy = "Readers would unpack a result that is not packed. Remove the attribute."
-                raise ArgumentError("out", f"{self.label}, which has the attribute {name}", "plain numbers", remedy)
+                found = f"{self.label}, which has the attribute {name}"
+                sentence = f"{self.label} has the attribute {name}"
+                raise ArgumentError("out", found, "plain numbers", remedy, sentence=sentence)
 
 
 class ArrayTarget(DiskTarget):
@@ -144,7 +149,9 @@ class ArrayTarget(DiskTarget):
     def check(self) -> None:
         if self._owner is not None and self._owner.mode == "c":
             remedy = "Its changes would stay in memory. Open it with the mode 'r+'."
-            raise ArgumentError("out", f"{self.label}, a copy-on-write map", "a map that writes its file", remedy)
+            found = f"{self.label}, a copy-on-write map"
+            sentence = f"{self.label} is a copy-on-write map"
+            raise ArgumentError("out", found, "a map that writes its file", remedy, sentence=sentence)
 
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
         """The mapped pages of one slice, and a window on either side."""
@@ -198,7 +205,9 @@ class Hdf5Target(DiskTarget):
         from ..h5.stored import stored_dtype
 
         if dataset.shape is None:
-            raise ArgumentError("out", f"{dataset.name} without any elements", "an array", "Create it with a shape.")
+            found = f"{dataset.name} without any elements"
+            sentence = f"{dataset.name} has no elements"
+            raise ArgumentError("out", found, "an array", "Create it with a shape.", sentence=sentence)
         super().__init__(dataset, stored_dtype(dataset, "out"))
         self.chunks = dataset.chunks
         self._missing_filters = missing_filters(dataset)
@@ -212,9 +221,12 @@ class Hdf5Target(DiskTarget):
             raise self._read_only_error("Open its file with the mode 'r+'.")
         if dataset.is_virtual or dataset.external:
             found = f"{self.label}, whose elements are in other datasets or files"
-            raise ArgumentError("out", found, "a dataset that holds its elements", "Create an ordinary dataset.")
+            expected = "a dataset that holds its elements"
+            sentence = f"{self.label} keeps its elements in other datasets or files"
+            raise ArgumentError("out", found, expected, "Create an ordinary dataset.", sentence=sentence)
         if self._missing_filters is not None:
-            raise ArgumentError("out", self.label, "a dataset that can be encoded", f"{self._missing_filters}.")
+            sentence = f"{self.label} cannot be written, because {self._missing_filters}"
+            raise ArgumentError("out", self.label, "a dataset that can be encoded", sentence=sentence)
         self._refuse_packing(dataset.attrs)
 
     def library_bytes(self, write_bytes: int, chunk_count: int) -> int:
@@ -257,7 +269,7 @@ class NetcdfTarget(DiskTarget):
     def __init__(self, variable: Any) -> None:
         with NETCDF_LOCK:
             if not isinstance(variable.datatype, np.dtype):
-                raise ArgumentError("out", f"the type {variable.datatype}", "numbers", "Pass a variable of floats.")
+                raise ArgumentError("out", f"the type {variable.datatype}", "numbers")
             super().__init__(variable, variable.dtype)
             chunking = variable.chunking()  # a list, "contiguous", or None in a classic file
             self.chunks = tuple(chunking) if isinstance(chunking, list) else None

@@ -67,9 +67,12 @@ def check_writable(path: str, dtype: np.dtype) -> None:
     if dtype == BFLOAT16:
         remedy = Phrase.of("Pass ", Choice("dtype", "float32"), ", or write an HDF5 or safetensors file.")
         found = f"bfloat16 for {path}, which zarr and xarray cannot read"
-        raise ArgumentError("dtype", found, "float16, float32 or float64", remedy)
+        sentence = f"{path} cannot hold bfloat16, because zarr and xarray could not read it"
+        raise ArgumentError("dtype", found, "float16, float32 or float64", remedy, sentence=sentence)
     if find_spec("zarr") is None:
-        raise ArgumentError("out", f"{path}, a Zarr store", "the package zarr", "Install it: pip install zarr.")
+        sentence = f"writing the Zarr store {path} needs the package zarr, which is not installed"
+        found = f"{path}, a Zarr store"
+        raise ArgumentError("out", found, "the package zarr", "Install it: pip install zarr.", sentence=sentence)
 
 
 def check_replaceable(path: str, inputs: Sequence[str]) -> None:
@@ -78,11 +81,15 @@ def check_replaceable(path: str, inputs: Sequence[str]) -> None:
     for input_path in inputs:
         places = (Path(input_path), *Path(os.path.abspath(input_path)).parents)
         if any(place.resolve().is_relative_to(store) for place in places):
-            raise ArgumentError("out", f"{path}, which holds an input", "another name", "Inputs are never overwritten.")
+            found = f"{path}, which holds an input"
+            sentence = f"{path} holds an input, and inputs are never overwritten"
+            raise ArgumentError("out", found, "another name", "Choose another name.", sentence=sentence)
     reason = _reason_to_keep(path)
     if reason is not None:
         remedy = "Remove it yourself, or choose another name."
-        raise ArgumentError("out", f"{path}, which {reason}", "a new name, or an earlier output", remedy)
+        expected = "a new name, or an earlier output"
+        sentence = f"{path} {reason}, so it is not replaced"
+        raise ArgumentError("out", f"{path}, which {reason}", expected, remedy, sentence=sentence)
 
 
 def _reason_to_keep(path: str) -> str | None:
@@ -100,7 +107,7 @@ def _reason_to_keep(path: str) -> str | None:
         return "is not a Zarr group"
     others = names - _OUTPUT_FILES - _listed_arrays(path) - coordinate_names(path)
     if others:
-        return f"holds more than an output: {min(others)}"
+        return f"holds more than an output (it also has {min(others)})"
     return None
 
 

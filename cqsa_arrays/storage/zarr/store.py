@@ -22,7 +22,7 @@ from ..boxes.sliced import SlicedBoxes
 from ..boxes.source import BoxSource
 from ..converted import decoded
 from ..dtypes import BFLOAT16, element_dtype
-from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged
+from ..flat.array import MAX_AXES, MAX_HEADER_BYTES, damaged, missing_array
 from ..integrity.content import BLOCKS
 from ..layout import NO_LAYOUT, Layout, is_grid_only, stored_layout
 from ..layout_attribute import stated_layout
@@ -177,7 +177,7 @@ def _is_array_metadata(file: str) -> bool:
 def _describes_array(file: IO[bytes], size_bytes: int, path: str) -> bool:
     """Whether these metadata are those of an array. Raises StorageError if they are past the limits."""
     if size_bytes > MAX_HEADER_BYTES:
-        raise damaged(path, f"Zarr metadata have at most {MAX_HEADER_BYTES} bytes")
+        raise damaged(path, f"its Zarr metadata are longer than the limit of {MAX_HEADER_BYTES} bytes")
     try:
         metadata = json.load(file)
     except (OSError, ValueError, RecursionError):
@@ -211,8 +211,7 @@ def _locate(path: str, name: str, argument: str) -> tuple[str, str] | None:
         return None
     name = name.strip("/") or WHOLE_FILE
     if name not in present:
-        found = f"{name.strip('/') or 'a group'} in {path} (arrays: {', '.join(present) or 'none'})"
-        raise ArgumentError(argument, found, "an array", f"Name one that is present: {path}:name.")
+        raise missing_array(path, name.strip("/"), present, argument)
     return path, name
 
 
@@ -339,7 +338,9 @@ def open_array(file: str, name: str, argument: str) -> Any:
         import zarr
     except ImportError as error:
         remedy = "Install it: pip install zarr."
-        raise ArgumentError(argument, f"{store}, a Zarr array", "the package zarr", remedy) from error
+        found = f"{store}, a Zarr array"
+        sentence = f"reading {store} needs the package zarr, which is not installed"
+        raise ArgumentError(argument, found, "the package zarr", remedy, sentence=sentence) from error
     try:
         if zipped:
             array = zarr.open_array(zarr.storage.ZipStore(store, mode="r"), path=_zipped_arrays(store)[name], mode="r")

@@ -42,7 +42,7 @@ from cqsa_arrays.durable.provenance.inputs import describe_input, with_full_hash
 
 pytestmark = pytest.mark.usefixtures("here")
 TOKEN = unsampled_token()
-REFUSAL = r"is not the input that the unfinished job of .*out.h5 was begun with \(different: (full|the part x-1.h5)\)"
+REFUSAL = r"is not the input that the unfinished job of .*out.h5 began with \(differences: (values|the part x-1.h5)\)"
 
 
 def recorded_inputs(out="out.h5"):
@@ -203,7 +203,7 @@ def test_a_full_check_may_use_the_hashes(call):
     cqsa.resume("out.h5", check_inputs="full")
     assert cqsa.verify("out.h5", rows=4, check_inputs="full").passed
     x.store(TOKEN, 1000)
-    with pytest.raises(cqsa.StorageError, match="different: full"):
+    with pytest.raises(cqsa.StorageError, match="differences: values"):
         cqsa.verify("out.h5", rows=4, check_inputs="full")
 
 
@@ -244,7 +244,7 @@ def test_a_store_whose_chunks_no_commit_lists_is_compared_at_the_end(monkeypatch
         check(input_watch)
 
     monkeypatch.setattr(InputWatch, "check", edit_and_check)
-    with pytest.raises(cqsa.StorageError, match="has changed while it was read"):
+    with pytest.raises(cqsa.StorageError, match="changed while it was being read"):
         attend("x.zarr", options())
 
 

@@ -56,7 +56,7 @@ def test_a_finished_output_with_other_coordinates_is_not_the_result(call, x, out
     os.utime("in-1.nc")
     call(x, out)
     edit(name, 100)
-    with pytest.raises(cqsa.ArgumentError, match="which exists"):
+    with pytest.raises(cqsa.ArgumentError, match="already exists"):
         call(x, out)
     edit(name, -100)
     call(x, out)
@@ -66,7 +66,7 @@ def test_the_output_of_a_call_that_was_not_durable_and_a_change_of_units():
     attend("in-1.nc:/x", "out.nc", cqsa.Options(check_inputs="full"))
     attend("in-1.nc:/x", "out.nc")
     edit("time", "units")
-    with pytest.raises(cqsa.ArgumentError, match="which exists"):
+    with pytest.raises(cqsa.ArgumentError, match="already exists"):
         attend("in-1.nc:/x", "out.nc")
 
 

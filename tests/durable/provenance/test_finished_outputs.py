@@ -36,7 +36,7 @@ from cqsa_arrays.storage import dataset_in, sampled_hash
 CASE = CASES[0]
 QKV = [f"qkv.h5:/{name}" for name in "qkv"]
 DURABLE = cqsa.Options(durable=True)
-EXISTS = "--out: found out.h5, which exists; expected a new file"
+EXISTS = "--out: out.h5 already exists"
 
 
 @pytest.fixture
@@ -104,8 +104,8 @@ def test_repeating_a_call_that_another_version_finished_needs_overwrite(here, op
         file.attrs["creator"] = "cqsa_arrays 0.0.1"
     there = Path("out.h5").read_bytes()
     assert run(argv) == 2
-    assert "which exists and was finished by cqsa_arrays 0.0.1" in log()
-    assert "replace it: --overwrite" in log()
+    assert "already exists, and was finished by cqsa_arrays 0.0.1" in log()
+    assert "replace it with --overwrite" in log()
     assert Path("out.h5").read_bytes() == there
     assert run([*argv, "--overwrite"]) == 0
 
@@ -143,7 +143,7 @@ def test_in_python_files_are_known_again_and_arrays_are_not(here) -> None:
     assert (again[...] == first[...]).all()
     ones = np.ones((2, 60, 8), "f4")
     cqsa.attention(ones, ones, ones, out="ones.h5", options=DURABLE)
-    with pytest.raises(cqsa.ArgumentError, match=r"found ones\.h5, which exists"):
+    with pytest.raises(cqsa.ArgumentError, match=r"ones\.h5 already exists"):
         cqsa.attention(ones, ones, ones, out="ones.h5", options=DURABLE)
     assert cqsa.attention(ones, ones, ones, out="ones.h5", options=replace(DURABLE, overwrite=True)).shape == ones.shape
 
@@ -194,7 +194,7 @@ def test_a_map_whose_changes_are_not_in_its_file_is_an_array(here) -> None:
     await_next_file_time()
     x = np.memmap("x.bin", "f4", mode="c", shape=(2, 60, 8))
     cqsa.attention(x, x, x, out="out.h5", options=DURABLE)
-    with pytest.raises(cqsa.ArgumentError, match=r"found out\.h5, which exists"):
+    with pytest.raises(cqsa.ArgumentError, match=r"out\.h5 already exists"):
         cqsa.attention(x, x, x, out="out.h5", options=DURABLE)
 
 

@@ -147,7 +147,7 @@ def test_they_are_named_in_python(begun) -> None:
     move_inputs()
     with pytest.raises(cqsa.StorageError, match=r"Name where it is now: cqsa\.resume\('out\.h5', q=\.\.\.\)"):
         cqsa.resume("out.h5")
-    with pytest.raises(cqsa.ArgumentError, match=r"^q: found type int; expected"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^q: found an integer; expected"):
         cqsa.resume("out.h5", q=3)
     named = {name: f"elsewhere/other.h5:/{name}" for name in "qkv"}
     cqsa.resume("out.h5", q=Path("elsewhere/other.h5"), k=named["k"], v=cqsa.open("elsewhere/other.h5").v)
@@ -155,7 +155,7 @@ def test_they_are_named_in_python(begun) -> None:
     with pytest.raises(cqsa.StorageError, match=r"cqsa\.verify\('out\.h5', q=\.\.\.\)"):
         cqsa.verify("out.h5", rows=16)
     assert cqsa.verify("out.h5", rows=16, **named).passed
-    with pytest.raises(cqsa.ArgumentError, match=r"^q: found type int; expected"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^q: found an integer; expected"):
         cqsa.verify("out.h5", q=3)
 
 
@@ -184,10 +184,10 @@ def test_a_named_file_counts_more_than_what_is_there(begun) -> None:
 
 def test_a_change_within_the_samples_is_refused(begun) -> None:
     change(*sampled(inside=True))
-    refused("(different: sample)", *RESUME)
+    refused("(differences: sampled values)", *RESUME)
     assert "qkv.h5:/q has changed" in log()
     assert "--q FILE.h5:/PATH" in log()
-    refused("(different: sample)")
+    refused("(differences: sampled values)")
     change(*sampled(inside=True))  # back
     assert run(RESUME) == 0, log()
     assert digest() == begun
@@ -199,8 +199,8 @@ def test_a_change_outside_of_them_is_seen_by_all_that_is_checked_in_full(here) -
     make(CASE)
     stopped("--check-inputs", "full")
     change(*sampled(inside=False))
-    refused("(different: full)", *RESUME)
-    refused("(different: full)")
+    refused("(differences: values)", *RESUME)
+    refused("(differences: values)")
     change(*sampled(inside=False))
     assert run([*RESUME, "--check-inputs", "full"]) == 0, log()
     change(*sampled(inside=False))
@@ -221,10 +221,10 @@ def test_everything_cannot_be_checked_where_only_samples_are_known(only_samples,
     expected = digest()
     os.remove("out.h5")
     stopped()
-    refused("check-inputs: found full; expected sampled", *RESUME, "--check-inputs", "full")
-    refused("check-inputs: found full; expected sampled", *command(CASE), "--check-inputs", "full")
+    refused("check-inputs: a full check is not possible", *RESUME, "--check-inputs", "full")
+    refused("check-inputs: a full check is not possible", *command(CASE), "--check-inputs", "full")
     goes_on(expected)
-    refused("check-inputs: found full; expected sampled", *VERIFY, "--check-inputs", "full")
+    refused("check-inputs: a full check is not possible", *VERIFY, "--check-inputs", "full")
 
 
 @pytest.mark.parametrize("call", [cqsa.verify, cqsa.resume])
@@ -252,7 +252,7 @@ def test_other_files_of_the_name(begun, how) -> None:
             array = file["q"][...]
             del file["q"]
             file["q"] = array[0] if how == "another shape" else array.astype("f2")
-    says = {"shorter": "truncated", "gone": "--q: found /q in ", "another shape": "--q: found 3 dimensions"}
+    says = {"shorter": "truncated", "gone": "has no dataset /q", "another shape": "--q: it has 3 dimensions"}
     refused(says.get(how, "qkv.h5:/q has changed since"), *RESUME)
     assert "restart" not in log()
 
@@ -298,7 +298,7 @@ def test_a_file_that_changes_while_it_is_read(here, inside) -> None:
     expected = digest()
     os.remove("out.h5")
     assert run(command(CASE, *full), Meanwhile(lambda: change(*sampled(inside)))) == 2
-    assert "qkv.h5 has changed while it was read" in log()
+    assert "qkv.h5 changed while it was being read" in log()
     change(*sampled(inside))
     assert run([*RESUME]) == 0, log()
     assert digest() == expected
@@ -313,14 +313,15 @@ def replace_by_another() -> None:
 def test_another_file_that_gets_the_name_while_it_is_read(here) -> None:
     make(CASE)
     assert run(command(CASE), Meanwhile(replace_by_another)) == 2
-    assert "qkv.h5 has changed while it was read" in log()
+    assert "qkv.h5 changed while it was being read" in log()
 
 
 @pytest.mark.parametrize("what", [lambda: os.remove("qkv.h5"), lambda: os.truncate("qkv.h5", 9000)])
 def test_a_file_that_is_gone_or_cut_while_it_is_read(here, what) -> None:
     make(CASE)
     assert run(command(CASE), Meanwhile(what)) == 2
-    assert "while it was read" in log() or "It is truncated" in log()  # whichever is met first
+    causes = "qkv.h5 cannot be read", "while it was being read", "It is truncated"
+    assert any(cause in log() for cause in causes)  # whichever is met first
     assert "Traceback" not in log()
 
 

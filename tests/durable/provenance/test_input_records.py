@@ -72,7 +72,7 @@ def test_data_sets_of_one_name_in_files_in_memory_are_not_taken_for_one(here) ->
     with h5py.File("in.h5", "w") as file:
         for name, array in zip("qkv", x, strict=True):
             file[name] = array
-    with pytest.raises(cqsa.ArgumentError, match="q was an array in memory"):
+    with pytest.raises(cqsa.ArgumentError, match=r"input q of .* was an array in memory"):
         cqsa.verify("out.h5")
     assert cqsa.verify("out.h5", q="in.h5", k="in.h5", v="in.h5").passed
     with pytest.raises(cqsa.StorageError, match=r"q: in\.h5:/k is not the input that out\.h5 was computed from"):
@@ -107,13 +107,13 @@ def test_outputs_of_earlier_versions_are_verified(here) -> None:
     assert run(VERIFY) == 0, log()
     touch()
     assert run(VERIFY) == 0, log()
-    refused("check-inputs: found full", *VERIFY, "--check-inputs", "full")
+    refused("check-inputs: a full check is not possible", *VERIFY, "--check-inputs", "full")
     move_inputs()
     refused("--q FILE.h5:/PATH", *VERIFY)
     assert run([*VERIFY, *NAMED]) == 0, log()
     with h5py.File("elsewhere/other.h5", "a") as file:
         file["more"] = [1.0] * 5000
-    refused("(different: size)", *VERIFY, *NAMED)
+    refused("(differences: size)", *VERIFY, *NAMED)
 
 
 HOSTILE = [
@@ -137,7 +137,7 @@ def test_verify_refuses_damaged_input_records_of_an_output(here) -> None:
         print(field, ascii(value))
         with h5py.File("out.h5", "a") as file:
             file.attrs["inputs"] = json.dumps(inputs | {"k": inputs["k"] | {field: value}})
-        with pytest.raises(cqsa.ArgumentError, match=rf"^path: found out\.h5 without a record .* \(.*k: {field} is "):
+        with pytest.raises(cqsa.ArgumentError, match=rf"^path: out\.h5 has no valid record .* \(.*k: {field} is "):
             cqsa.verify("out.h5", rows=4)
 
 

@@ -102,7 +102,7 @@ def test_the_same_command_without_the_number_of_lanes_goes_on(here) -> None:
     expected = begin(case)
     other = Case(case.name, case.spec, ("--causal", "--chunks", "7"))
     assert run(command(other, "--lanes", "2")) == 2
-    assert "--lanes: found 2; expected 3, as in the unfinished job. Leave it out to continue the job" in log()
+    assert "--lanes: it is 2, but the unfinished job has 3. Leave it out to continue the job" in log()
     assert run(command(other)) == 0
     assert digest() == expected
 

@@ -66,7 +66,7 @@ def test_a_claim_that_exists_but_is_never_listed(is_begun, monkeypatch):
     if is_begun:
         begin()
     monkeypatch.setattr(host, "link", always(FileExistsError(errno.EEXIST, "File exists")))
-    with pytest.raises(cqsa.StorageError, match=r"claim-\d: cannot be created"):
+    with pytest.raises(cqsa.StorageError, match=r"claim-\d: the file cannot be created"):
         attend()
 
 

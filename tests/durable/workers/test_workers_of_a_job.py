@@ -135,7 +135,7 @@ def test_a_job_that_is_computed_elsewhere_is_not_dropped(folder, monkeypatch) ->
         path.write_text(path.read_text().replace('"host": "elsewhere"', f'"host": "elsewhere{next(beats)}"'))
 
     monkeypatch.setattr(waiting, "time", SimpleNamespace(sleep=beat, monotonic=lambda: 0.0))
-    with pytest.raises(ArgumentError, match=r"restart: found True for out\.h5, which process 1 on elsewhere"):
+    with pytest.raises(ArgumentError, match=r"restart: the job of out\.h5 .* computed by process 1 on elsewhere"):
         require_idle(folder, Stop(), "restart", "True")
 
 
@@ -276,7 +276,7 @@ def test_a_finished_job_of_other_inputs_is_not_the_answer(here) -> None:
         patched.setattr(import_module("cqsa_arrays.durable.running"), "remove_job", lambda *_: None)
         cqsa.attention(ones, ones, ones, out="out.h5", options=DURABLE)
     assert os.path.exists("out.h5.job/job")
-    with pytest.raises(ArgumentError, match=r"found out\.h5, which exists"):
+    with pytest.raises(ArgumentError, match=r"out\.h5 already exists"):
         cqsa.attention(twos, twos, twos, out="out.h5", options=DURABLE)
     found = cqsa.attention(twos, twos, twos, out="out.h5", options=replace(DURABLE, overwrite=True))
     assert (found[...] == 2).all()

@@ -124,9 +124,9 @@ def test_budgets_are_for_each_and_the_host_is_shared(gpus) -> None:
     assert both.budget.memory_bytes == one.budget.memory_bytes
     needed = {}
     for count, device in enumerate(("cuda:0", TWO), 1):
-        with pytest.raises(cqsa.BudgetError, match=f"bytes are needed to feed {count} device") as caught:
+        with pytest.raises(cqsa.BudgetError, match=f"feeding {count} device") as caught:
             cqsa.plan(*arrays, device=device, memory="1MiB", options=Options(host_memory=1, lanes=2))
-        needed[count] = int(re.search(r"(\d+) bytes are needed", str(caught.value))[1])
+        needed[count] = int(re.search(r"needs (\d+) bytes", str(caught.value))[1])
     assert needed[2] == 2 * needed[1] - arrays[0].nbytes, "the result is there once"
     assert "for 2 GPUs" in str(both)
 
@@ -173,9 +173,9 @@ def test_several_gpus_copy_from_arrays_on_them(gpus) -> None:
     options = Options(lanes=5, cover="rectangular")
     assert cqsa.attention(*spread, out=out, device=TWO, options=options) is out
     assert np.array_equal(out, cqsa.attention(*arrays, device="cuda:0", options=options))
-    with pytest.raises(cqsa.ArgumentError, match="lanes: found several lanes for a result on the GPU"):
+    with pytest.raises(cqsa.ArgumentError, match="lanes: a result on the GPU cannot be computed in several lanes"):
         cqsa.attention(*spread, device=TWO)
-    with pytest.raises(cqsa.ArgumentError, match="with tokens out of order"):
+    with pytest.raises(cqsa.ArgumentError, match="whose tokens are not stored in order"):
         cqsa.attention(spread[0], spread[1][:, ::-1], spread[2])
 
 
@@ -207,7 +207,9 @@ def test_a_job_moves_to_several_gpus(gpus, files, monkeypatch) -> None:
 def test_the_same_call_where_there_are_more_gpus(gpus, files, caplog) -> None:
     expected = begun(files, TWO, 2)
     three = {"out": "out.h5", "device": "cuda:0,cuda:1,cuda:2"}
-    with pytest.raises(cqsa.ArgumentError, match=r"lanes: found 3; expected 2.* Leave it out to continue"):
+    with pytest.raises(
+        cqsa.ArgumentError, match=r"lanes: it is 3, but the unfinished job has 2.*Leave it out to continue"
+    ):
         cqsa.attention(*files, **three, options=Options(durable=True, lanes=3))
     assert np.array_equal(cqsa.attention(*files, **three, options=Options(durable=True))[...], expected)
     assert "only 2 of 3 GPUs compute" in caplog.text

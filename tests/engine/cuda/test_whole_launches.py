@@ -57,7 +57,9 @@ def test_a_failed_launch_names_the_device(arrays, simulator) -> None:
 def test_the_result_may_not_be_an_input(arrays) -> None:
     q, k, v = arrays
     for out in (q[:, :9], k[:, 31:], v[::-1, 5:14]):
-        with pytest.raises(cqsa.ArgumentError, match="memory of an input"):
+        with pytest.raises(
+            cqsa.ArgumentError, match="it shares memory with an input, and inputs are never overwritten"
+        ):
             cqsa.attention(q[:, :9], k, v, out=out)
 
 

@@ -136,7 +136,7 @@ def test_a_job_keeps_its_kernel_and_its_bits(files, capsys):
     assert cqsa.run_lane("out.h5") == 0
     assert main(["verify", "out.h5", "--partial", "--quiet"]) == 0
     assert main([*attend, "--kernel", "vector", "-o", "out.h5"]) == 2
-    assert "'numba', as in the unfinished job" in capsys.readouterr().err
+    assert "the unfinished job uses 'numba'" in capsys.readouterr().err
     out = cqsa.resume("out.h5", device="cpu")
     assert stored_kernel("out.h5") == "numba"
     np.testing.assert_array_equal(out[...], cqsa.open("whole.h5:/out")[...])
@@ -186,7 +186,7 @@ def test_an_error_of_the_compiler_is_a_kernel_error(monkeypatch):
 
 def test_job_begun_with_the_vector_kernel_refuses_the_numba_kernel(break_kernel, files):
     assert main(["attend", "in.h5", "-o", "out.h5", "--lanes", "2", "--prepare", "--quiet"]) == 0
-    with pytest.raises(cqsa.ArgumentError, match="'vector', as in the unfinished job"):
+    with pytest.raises(cqsa.ArgumentError, match="the unfinished job uses 'vector'"):
         cqsa.attention(*INPUTS, out="out.h5", options=cqsa.Options(durable=True, kernel="numba"))
     break_kernel()
     for call, reason in (
@@ -204,10 +204,10 @@ def test_job_begun_with_the_vector_kernel_refuses_the_numba_kernel(break_kernel,
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: cqsa.top_k(Q, K, 2, options=NUMBA), "top_k has no such kernel"),
-        (lambda: cqsa.attention_backward(Q, K, K, Q, options=NUMBA), "attention_backward has no such kernel"),
-        (lambda: cqsa.linear_attention(K, K, V, options=NUMBA), "linear_attention has no such kernel"),
-        (lambda: cqsa.attention(Q, K, V, options=NUMBA, device="cuda"), "a kernel of the CPU"),
+        (lambda: cqsa.top_k(Q, K, 2, options=NUMBA), "top_k has no '.*' kernel"),
+        (lambda: cqsa.attention_backward(Q, K, K, Q, options=NUMBA), "attention_backward has no '.*' kernel"),
+        (lambda: cqsa.linear_attention(K, K, V, options=NUMBA), "linear_attention has no '.*' kernel"),
+        (lambda: cqsa.attention(Q, K, V, options=NUMBA, device="cuda"), "is a CPU kernel"),
         (lambda: cqsa.attention(Q, K, V, options=cqsa.Options(kernel="fast")), "one of auto, vector, numba"),
     ],
 )

@@ -259,7 +259,10 @@ def test_an_array_that_has_changed_its_shape_is_refused(tmp_path, kind, shape):
         else:
             array.resize((*shape, 1)[:2])
         for use in (np.asarray, lambda rows: cqsa.log_sum_exp(rows, rows)):
-            with pytest.raises(cqsa.ArgumentError, match=r"when its patches were made, 4 x 6. Call cqsa.patches again"):
+            with pytest.raises(
+                cqsa.ArgumentError,
+                match=r"its shape has changed from 4 x 6 to.*since its patches were made.*Call cqsa.patches again",
+            ):
                 use(rows)
 
 

@@ -67,7 +67,7 @@ def test_a_file_of_several_arrays_gives_them_by_name(tmp_path) -> None:
     found = cqsa.open(tmp_path / "qkv.safetensors")
     assert np.array_equal(found.k, arrays["k"])
     assert np.array_equal(found["layers.0.v"], arrays["layers.0.v"])
-    with pytest.raises(AttributeError, match=r"missing in .*present: k, layers\.0\.v, q, v"):
+    with pytest.raises(AttributeError, match=r"has no array w\. It has k, layers\.0\.v, q and v"):
         _ = found.w
 
 
@@ -126,15 +126,15 @@ BAD = {
     "long lengths.npy": (_npy(FLOATS.replace("(4, 4)", "(" + "9" * 9000 + ")")), "is damaged"),
     "text.npy": (b"1 2 3\n", "is damaged"),
     "another version.npy": (_npy(FLOATS, version=b"\x04\x00"), "is damaged"),
-    "empty.npy": (_npy(FLOATS.replace("(4, 4)", "(0, 4)")), "without any elements"),
+    "empty.npy": (_npy(FLOATS.replace("(4, 4)", "(0, 4)")), r"empty\.npy has no elements"),
     "overlap.safetensors": (_safetensors({"x": _entry(0, 64), "y": _entry(32, 96)}, bytes(96)), "overlap"),
     "gap.safetensors": (_safetensors({"x": _entry(8, 72)}, bytes(72)), "leave gaps"),
     "truncated.safetensors": (_safetensors({"x": _entry(0, 64)}, bytes(60)), "do not end with the file"),
-    "sizes.safetensors": (_safetensors({"x": _entry(0, 64, (4, 5))}), "but its shape and type 80"),
+    "sizes.safetensors": (_safetensors({"x": _entry(0, 64, (4, 5))}), "but its shape and type need 80"),
     "twice.safetensors": (
         _safetensors(f'{{"x": {json.dumps(_entry(0, 64))}, "x": {json.dumps(_entry(0, 64))}}}'), "a name twice"
     ),
-    "long header.safetensors": (_safetensors({"x": _entry(0, 64)}, length=1 << 60), "its header has"),
+    "long header.safetensors": (_safetensors({"x": _entry(0, 64)}, length=1 << 60), "its header claims"),
     "nested.safetensors": (_safetensors("[" * 50_000), "is damaged"),
     "a number.safetensors": (_safetensors("9" * 5000), "is damaged"),
     "metadata.safetensors": (_safetensors({"__metadata__": {"a": 1}}, b""), "__metadata__"),
@@ -159,7 +159,7 @@ def test_attention_refuses_a_bad_flat_file_in_one_line(name, tmp_path) -> None:
 
 RAW = {
     "2x4:float32": "is truncated: its data end at byte 32, but the file ends at byte 24",
-    "1x4:float32": "found .*x.bin of 24 bytes; expected 16 bytes",
+    "1x4:float32": r"x\.bin has 24 bytes, but this shape and type need 16",
     "1x4:float32:9": "is truncated",
     "1x3:complex64": "missing|is not an HDF5 file",
     "x6:float32": "is not an HDF5 file",

@@ -255,10 +255,15 @@ REFUSED = [
     pytest.param(_booleans, ArgumentError, "booleans", id="booleans"),
     pytest.param(_strings, ArgumentError, "strings", id="strings"),
     pytest.param(_compound, ArgumentError, "compound", id="compound"),
-    pytest.param(_empty, ArgumentError, "without any elements", id="empty"),
+    pytest.param(_empty, ArgumentError, "/q has no elements", id="empty"),
     pytest.param(_group, ArgumentError, "/q in .* is a group", id="group"),
-    pytest.param(_missing, ArgumentError, r"/q in .* is missing \(datasets present: /other\)", id="missing"),
-    pytest.param(_odd_layout, ArgumentError, "the attribute layout = 'dn' of .*x.h5:/q", id="odd-layout"),
+    pytest.param(_missing, ArgumentError, r"has no dataset /q\. It has /other", id="missing"),
+    pytest.param(
+        _odd_layout,
+        ArgumentError,
+        r"x\.h5:/q has 2 dimensions, which its attribute layout = 'dn' does not describe",
+        id="odd-layout",
+    ),
 ]
 
 

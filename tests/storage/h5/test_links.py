@@ -132,7 +132,7 @@ def test_links_to_what_is_no_file_are_refused(home, target, says):
 
 def test_a_missing_data_set_at_the_end_of_a_link_is_named_where_it_is_missing(home):
     qkv(home / "y.h5", X)
-    with pytest.raises(ArgumentError, match=r"q: found /no in .*y.h5 is missing \(datasets present: /k, /q, /v\)"):
+    with pytest.raises(ArgumentError, match=r"q: .*y.h5 has no dataset /no\. It has /k, /q and /v"):
         dataset(f"{linked(home / 'x.h5', 'y.h5', '/no')}:/q", argument="q")
 
 
@@ -140,7 +140,7 @@ def test_a_missing_data_set_at_the_end_of_a_link_is_named_where_it_is_missing(ho
 def test_neither_the_linking_file_nor_the_linked_one_is_overwritten(home, name):
     path = linked(home / "x.h5", qkv(home / "y.h5", X).name)
     before = (home / name).read_bytes()
-    with pytest.raises(ArgumentError, match="which is an input; expected another file"):
+    with pytest.raises(ArgumentError, match="is an input, and inputs are never overwritten"):
         cqsa.attention(*(f"{path}:/{one}" for one in "qkv"), out=home / name, options=Options(overwrite=True))
     assert (home / name).read_bytes() == before
 

@@ -140,7 +140,7 @@ def test_the_parent_of_a_linked_folder_is_that_of_its_target():
 def test_an_unusable_source_is_named_and_none_at_all_is_fine():
     save("five", X[None, None, None])
     name = save_virtual("all.h5", X.shape, "f4", [(..., VirtualSource("five.h5", "x", (1, 1, 1, *X.shape))[0, 0, 0])])
-    with pytest.raises(ArgumentError, match=r"5 dimensions in the source .*five\.h5"):
+    with pytest.raises(ArgumentError, match=r"in the source .*five\.h5, it has 5 dimensions"):
         read(name)
     name = save_virtual("all.h5", X.shape, "f4", [], fill=2)
     assert np.allclose(cqsa.attention(X, X, name, out="out.h5", options=Options(durable=True)), 2)

@@ -156,7 +156,9 @@ def test_a_pattern_of_unlike_files_is_refused(capsys):
     write_scan("s1.tif", VOLUME[0])
     write_scan("s2.tif", VOLUME[0, :5])
     write_scan("t1.nii", VOLUME)
-    assert "s2.tif of uint16 (5, 30); expected uint16 (20, 30), as in s1.tif" in refusal(capsys, "s*.tif")
+    assert "s2.tif holds uint16 of shape (5, 30), but s1.tif holds uint16 of shape (20, 30)" in refusal(
+        capsys, "s*.tif"
+    )
     assert "Only TIFF files are stacked" in refusal(capsys, "?1.*")
 
 
@@ -210,7 +212,7 @@ def test_a_nifti_header_without_the_offset_of_its_voxels_is_refused(capsys):
 @pytest.mark.parametrize("name", ["a.nii", "a.mrc", "a.tif"])
 def test_complex_numbers_and_a_layout_are_refused(name, capsys):
     write_scan(name, VOLUME.astype("c8"))
-    assert "complex64; expected real numbers" in refusal(capsys, name)
+    assert "complex64, but only real numbers" in refusal(capsys, name)
     assert "--layout" in refusal(capsys, name, "--layout", "nhd")
 
 

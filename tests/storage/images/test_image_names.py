@@ -126,9 +126,9 @@ def test_no_output_replaces_a_scan(name, out, capsys):
     content = Path(name).rename(out).read_bytes()
     np.save("x.npy", ROWS)
     for options in (OVERWRITE, cqsa.Options(), cqsa.Options(overwrite=True, durable=True, restart=True)):
-        with pytest.raises(cqsa.ArgumentError, match="never replaces a scan"):
+        with pytest.raises(cqsa.ArgumentError, match="an output never replaces"):
             cqsa.attention("x.npy", "x.npy", "x.npy", out=out, options=options)
-    assert "never replaces a scan" in run_without_trial(capsys, "convert", "x.npy", "-o", out, "--overwrite").err
+    assert "an output never replaces" in run_without_trial(capsys, "convert", "x.npy", "-o", out, "--overwrite").err
     assert run_without_trial(capsys, "convert", out, "-o", out, "--overwrite").code == 2
     assert run_without_trial(capsys, "make", out, "--tokens", "8", "--overwrite").code == 2
     assert Path(out).read_bytes() == content

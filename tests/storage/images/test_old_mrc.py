@@ -68,7 +68,7 @@ def test_a_file_without_signature_is_copied_and_never_replaced(changes, name, dt
     assert_same(copy, values)
     assert warnings == ""
     content = Path(name).read_bytes()
-    with pytest.raises(cqsa.ArgumentError, match=r"never replaces a scan|extension"):
+    with pytest.raises(cqsa.ArgumentError, match=r"an output never replaces|extension"):
         cqsa.attention(ROWS, ROWS, ROWS, out=name, options=cqsa.Options(overwrite=True))
     assert Path(name).read_bytes() == content
 

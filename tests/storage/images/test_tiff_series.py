@@ -118,7 +118,7 @@ def test_a_renamed_file_gives_its_own_pixels():
 def test_a_series_with_a_missing_or_foreign_file_is_refused_and_its_slices_are_stacked(capsys):
     write_ome_set(STACKS[:1], SPLITS["depths"])
     shutil.copy("z1.ome.tif", "z3.ome.tif")
-    assert "z3.ome.tif is not the file" in refusal(capsys, "z0.ome.tif")
+    assert "z3.ome.tif has another UUID" in refusal(capsys, "z0.ome.tif")
     os.remove("z3.ome.tif")
     assert "lacks 1 file, such as z3.ome.tif" in refusal(capsys, "z0.ome.tif")
     copy, warnings = copy_and_warnings(capsys, "z*.ome.tif")
@@ -128,7 +128,7 @@ def test_a_series_with_a_missing_or_foreign_file_is_refused_and_its_slices_are_s
 
 def test_a_pattern_of_files_that_share_a_series_is_refused(capsys):
     write_ome_set(STACKS, SPLITS["depths"])
-    assert "Name it alone" in refusal(capsys, "z*.ome.tif")
+    assert "Name that file alone" in refusal(capsys, "z*.ome.tif")
 
 
 @pytest.mark.parametrize("ome", [False, True])
@@ -155,7 +155,7 @@ def test_a_wrong_choice_of_series_is_refused(capsys):
         file.write(VOLUME[0, :5])
     assert_same(copy_of("a.tif", 1), VOLUME[0, :5])
     assert "--series: found 2; expected at most 1" in refusal(capsys, "a.tif", "--series", "2")
-    assert "series 1 of a.tif is uint16 (5, 12)" in refusal(capsys, "a.tif", "--series", "all")
+    assert "number 1 is uint16 of shape (5, 12)" in refusal(capsys, "a.tif", "--series", "all")
     assert run_without_trial(capsys, "convert", "a.tif", "-o", "a.h5", "--series=-1").code == 2
     write_scan("a.mrc", VOLUME)
     np.save("a.npy", VOLUME)

@@ -127,9 +127,9 @@ def test_zarr_arrays_are_named_by_path(form) -> None:
     out = cqsa.attention("in.zarr/q", "in.zarr/k", "in.zarr/v", out="out.h5", options=cqsa.Options(durable=True))
     assert np.array_equal(out, expected)
     assert cqsa.verify("out.h5").passed
-    with pytest.raises(cqsa.ArgumentError, match=r"q: found x in in\.zarr \(arrays: k, q, v\)"):
+    with pytest.raises(cqsa.ArgumentError, match=r"q: in\.zarr has no array x\. It has k, q and v"):
         cqsa.attention("in.zarr:x", "in.zarr/k", "in.zarr/v")
-    with pytest.raises(cqsa.ArgumentError, match=r"q: found a group in in\.zarr"):
+    with pytest.raises(cqsa.ArgumentError, match=r"q: in\.zarr needs the name of an array"):
         cqsa.attention("in.zarr", "in.zarr/k", "in.zarr/v")
 
 
@@ -154,7 +154,7 @@ def test_nothing_is_written_into_a_store(out, capsys) -> None:
     before = {path: path.read_bytes() for path in Path("v3.zarr").rglob("*") if path.is_file()}
     for command in (["attend", "--q", "v3.zarr", "--k", "v3.zarr", "--v", "v3.zarr"], ["convert", "v3.zarr"]):
         done = run_command(capsys, *command, "-o", out, "--overwrite")
-        assert (done.code, "a file in the Zarr store" in done.err) == (2, True)
+        assert (done.code, "is inside the Zarr store" in done.err) == (2, True)
     assert {path: path.read_bytes() for path in Path("v3.zarr").rglob("*") if path.is_file()} == before
 
 
@@ -185,7 +185,9 @@ def test_other_elements_are_refused(array) -> None:
 def test_an_output_that_shares_memory_with_an_input_is_refused() -> None:
     array = normal(SHAPE)
     given = xarray_of(array)
-    with pytest.raises(cqsa.ArgumentError, match="out: found memory of an input"):
+    with pytest.raises(
+        cqsa.ArgumentError, match="out: it shares memory with an input, and inputs are never overwritten"
+    ):
         cqsa.attention(given, given, given, out=array)
     assert cqsa.attention(given, given, given, out=np.empty_like(array)).shape == SHAPE
 
@@ -198,7 +200,7 @@ def test_unequal_chunks_are_read_in_whole_ones() -> None:
 def test_unknown_lengths_are_an_error() -> None:
     rows = dask.array.ones((50, 8), chunks=(10, 8), dtype="f4")
     some = rows[rows[:, 0] > 0]
-    with pytest.raises(cqsa.ArgumentError, match=r"q: found shape \(nan, 8\); expected known lengths"):
+    with pytest.raises(cqsa.ArgumentError, match=r"q: some of its lengths are unknown \(shape \(nan, 8\)\)"):
         cqsa.attention(some, rows, rows)
 
 

@@ -105,7 +105,7 @@ def test_jax_refuses_traced_arrays_and_the_remedy_works():
             jax.jit(call)(True)
     deleted = jax.numpy.array(X)
     deleted.delete()
-    with pytest.raises(cqsa.ArgumentError, match="v: found a deleted array"):
+    with pytest.raises(cqsa.ArgumentError, match="v: the array has been deleted"):
         cqsa.attention(X, X, deleted)
     x = X.astype("f4")
     result = jax.jit(lambda x: jax.pure_callback(cqsa.attention, x, x, x, x))(x)

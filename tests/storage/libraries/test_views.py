@@ -89,7 +89,7 @@ def test_a_view_does_not_hide_the_attributes_of_its_data_set(file, name, value):
 
 @needs_views
 def test_the_file_of_a_view_is_not_overwritten(file):
-    with pytest.raises(cqsa.ArgumentError, match="which is an input"):
+    with pytest.raises(cqsa.ArgumentError, match=r"in\.h5 is an input, and inputs are never overwritten"):
         cqsa.attention(file["x"].astype("float64"), X, X, out="in.h5", options=cqsa.Options(overwrite=True))
 
 
@@ -118,7 +118,7 @@ def test_a_view_of_a_closed_file_is_refused(file):
         lambda: cqsa.verify(view, X, X, X),
         lambda: cqsa.compare((X, view), (X, X)),
     ):
-        with pytest.raises(cqsa.ArgumentError, match="closed file"):
+        with pytest.raises(cqsa.ArgumentError, match="its file is closed"):
             call()
 
 
@@ -129,7 +129,7 @@ def test_columns_of_pytables(tmp_path):
         array = file.create_array("/", "x", X)
         out = cqsa.attention(columns.place, array, columns.time)
     assert cqsa.compare(out, cqsa.attention(X, X, X[:, 0])).passed
-    with pytest.raises(cqsa.ArgumentError, match="closed file"):
+    with pytest.raises(cqsa.ArgumentError, match="its file is closed"):
         cqsa.attention(array, X, X)
 
 

@@ -62,7 +62,7 @@ def test_a_cached_call_notices_a_new_mask():
 def test_masked_items_of_lists_and_formulas_are_refused():
     rows = [subclass(row, mask=row > 0.9) for row in X]
     for values in (rows, [rows], [list(np.ma.masked_greater(X, 0.9))]):
-        with pytest.raises(cqsa.ArgumentError, match="v: found a list with masked elements"):
+        with pytest.raises(cqsa.ArgumentError, match="v: it is a list with masked elements, whose masks would be lost"):
             cqsa.attention(X, X, values)
     with pytest.raises(cqsa.ArgumentError, match="a masked number"):
         cqsa.attention(X, X, X, score=lambda product: product * subclass(2.0, mask=np.True_))
@@ -71,7 +71,7 @@ def test_masked_items_of_lists_and_formulas_are_refused():
 def test_masks_of_other_forms():
     for mask in (True, (X > 0).tolist()):
         assert np.isnan(cqsa.attention(X, X, Holder(X, mask=mask))).all()
-    with pytest.raises(cqsa.ArgumentError, match="v: found an attribute mask of another shape"):
+    with pytest.raises(cqsa.ArgumentError, match="v: its attribute mask has another shape than the array itself"):
         cqsa.attention(X, X, Holder(X, mask=X[:, 0] > 0.5))
     for call in (cqsa.gaussian, lambda scale: cqsa.attention(X, X, X, scale=scale)):
         with pytest.raises(cqsa.ArgumentError, match="found a masked number"):

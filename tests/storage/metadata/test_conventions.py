@@ -62,7 +62,7 @@ def every_way(path: Path) -> list[Callable[[], object]]:
 def test_values_that_are_not_those_stored_are_refused_by_name(tmp_path, name, value):
     path = marked(tmp_path / "x.nc", **{name: value})
     for way in every_way(path):
-        with pytest.raises(ArgumentError, match=rf"x\.nc:/[qv] with the attribute {name} = .*delete the attribute"):
+        with pytest.raises(ArgumentError, match=rf"x\.nc:/[qv] has the attribute {name} = .*delete the attribute"):
             way()
     note = describe(path).datasets[0].note
     assert note is not None
@@ -111,7 +111,7 @@ def test_verify_refuses_inputs_whose_values_mean_something_else(tmp_path):
 
 def test_axes_that_matlab_reverses_are_refused_unless_the_layout_is_named(tmp_path, capsys):
     path = marked(tmp_path / "x.mat", np.ascontiguousarray(X.T), MATLAB_class=np.bytes_(b"single"))
-    says = r"x\.mat:/[qv] with the attribute MATLAB_class: stored as 8 x 60, shown by MATLAB as 60 x 8.*layout='nd'"
+    says = r"x\.mat:/[qv] .* stored as 8 x 60, but MATLAB shows it as 60 x 8.*layout='nd'"
     _, *ways = every_way(path)  # the file opens, so that .T can follow
     for way in (*ways, lambda: cqsa.attention(cqsa.open(path).q, X, X)):
         with pytest.raises(ArgumentError, match=says):
@@ -154,7 +154,7 @@ def test_variables_of_octave_are_refused_by_name(tmp_path):
         group["value"], group.attrs["OCTAVE_NEW_FORMAT"] = X, np.uint8(1)
     with pytest.raises(ArgumentError, match=r"an Octave variable .*x\.h5:/q/value"):
         cqsa.plan(f"{tmp_path}/x.h5:/q", X, X)
-    with pytest.raises(ArgumentError, match=r"OCTAVE_NEW_FORMAT: stored as 60 x 8, shown by Octave as 8 x 60"):
+    with pytest.raises(ArgumentError, match=r"stored as 60 x 8, but Octave shows it as 8 x 60 .*OCTAVE_NEW_FORMAT"):
         cqsa.plan(f"{tmp_path}/x.h5:/q/value", X, X)
     assert cqsa.plan(f"{tmp_path}/x.h5:/q/value", X, X, layout="nd")
 
@@ -167,7 +167,7 @@ def test_variables_of_octave_are_refused_by_name(tmp_path):
 )
 def test_a_foreign_attribute_layout_is_named_and_overridden(tmp_path, capsys, value):
     path = marked(tmp_path / "x.h5", layout=value)
-    says = r"q: found the attribute layout = .* of .*x\.h5:/q, .*one of bhnd, bnhd, hnd, nhd, nd.*layout=\.\.\."
+    says = r"q: .*x\.h5:/q .* attribute layout = .*layout=\.\.\..*one of bhnd, bnhd, hnd, nhd, nd"
     with pytest.raises(ArgumentError, match=says):
         cqsa.open(path)
     with pytest.raises(ArgumentError, match=says):

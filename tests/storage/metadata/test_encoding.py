@@ -153,7 +153,7 @@ def test_ids_and_masks_with_a_fill_value_stay_exact(extension):
     assert_close(cqsa.attention(*["q.npy"] * 3, mask=mask, out="out.h5")[...], dense(Q, Q[seen > 0], Q[seen > 0]))
     assert cqsa.verify("out.h5").passed
     gaps = write(f"gaps{extension}", seen - 1, {"_FillValue": np.int8(-1)})
-    with pytest.raises(cqsa.ArgumentError, match="mask: found missing elements"):
+    with pytest.raises(cqsa.ArgumentError, match="mask: it has missing elements"):
         cqsa.attention(Q, Q, Q, mask=gaps)
     for given in (gaps, cqsa.open(gaps)):
         with pytest.raises(cqsa.ArgumentError, match=r"missing integers \(_FillValue = -1\)"):
@@ -175,7 +175,9 @@ def test_a_function_gets_the_values():
 def test_only_values_outside_the_valid_range_are_refused(wide, narrow):
     array = cqsa.open(write("wide.nc", WITH_GAP, PACKED | {"valid_range": wide}))
     np.testing.assert_array_equal(array[...], by_xarray("wide.nc"))
-    with pytest.raises(cqsa.ArgumentError, match=r"stored number 8\d\d, outside its attribute valid_range"):
+    with pytest.raises(
+        cqsa.ArgumentError, match=r"stores the number 8\d\d, which is outside its attribute valid_range"
+    ):
         cqsa.attention(Q, Q, write("narrow.nc", WITH_GAP, PACKED | {"valid_range": narrow}))
 
 
@@ -207,7 +209,7 @@ def test_a_virtual_data_set_is_unpacked_once(own, of_source):
     with h5py.File("virtual.h5", "w") as file:
         file.create_virtual_dataset("x", layout, fillvalue=-999).attrs.update(own)
     if not own:
-        with pytest.raises(cqsa.ArgumentError, match=r"source\.h5:/x has another encoding"):
+        with pytest.raises(cqsa.ArgumentError, match=r"another encoding .* than its source .*source\.h5:/x"):
             cqsa.open("virtual.h5:/x")
         return
     write("x.nc", np.vstack([STORED, WITH_GAP[17:18]]), PACKED)

@@ -40,7 +40,9 @@ def test_any_order_of_levels_gives_the_same_result(shape, names):
 @pytest.mark.parametrize("names", [("x", None), ("x", "z")])
 def test_a_shared_name_in_another_place_is_refused(names):
     k = grid((3, 3), ["y", "x"])
-    with pytest.raises(cqsa.ArgumentError, match=r"^v: found an index with the levels \('x', .*k, \('y', 'x'\)"):
+    with pytest.raises(
+        cqsa.ArgumentError, match=r"^v: its index has the levels \('x',.*but that of k has \('y', 'x'\)"
+    ):
         cqsa.attention(k, k, k.rename_axis(names))
 
 

@@ -110,14 +110,14 @@ def test_missing_cells_are_nan_or_refused():
     v = FRAME.mask(FRAME.x[2] == FRAME).assign(count=1, flag=True)
     for frame in (v, v.convert_dtypes()):
         assert_close(cqsa.attention(FRAME, FRAME, frame), dense(FRAME, FRAME, v))
-    with pytest.raises(cqsa.ArgumentError, match="masked elements of type int64"):
+    with pytest.raises(cqsa.ArgumentError, match="it has masked elements, which its type int64 cannot mark as NaN"):
         cqsa.attention(FRAME, FRAME, pd.Series([1, 2, None, 4, 5, 6], dtype="Int64"))
 
 
 def test_unrelated_and_shifted_labels_pair_by_position(caplog):
     k, v = FRAME[:-1].add_prefix("key_"), FRAME[1:]
     assert_close(cqsa.attention(FRAME, k, v), dense(FRAME, k, v))
-    assert "shifted: paired by position" in caplog.text
+    assert "shifted. They are paired by position" in caplog.text
     assert "k has the labels [key_x, key_y, key_dims], but q has [x, y, dims]" in caplog.text
     k, v = FRAME.iloc[[3, 0, 2, 1]], FRAME.iloc[[4, 1, 3, 2]]  # sampled states, and their successors
     assert_close(cqsa.attention(FRAME, k, v), dense(FRAME, k, v))
@@ -126,9 +126,9 @@ def test_unrelated_and_shifted_labels_pair_by_position(caplog):
 @pytest.mark.parametrize(
     ("k", "v", "says"),
     [
-        (FRAME.drop(1), FRAME.drop(3), r"v: found the labels \[0, 1, 2, 4, 5\]; expected those of k"),
-        (FRAME.iloc[[0, 0, 1]], FRAME.iloc[[1, 0, 0]], "v: found the labels .*each once"),
-        (FRAME.set_axis(["y", "dims", "z"], axis=1), FRAME, "k: found the labels"),
+        (FRAME.drop(1), FRAME.drop(3), r"v: its labels \[0, 1, 2, 4, 5\] do not match those of k, \[0, 2, 3, 4, 5\]"),
+        (FRAME.iloc[[0, 0, 1]], FRAME.iloc[[1, 0, 0]], "v: its labels .* do not match those of k"),
+        (FRAME.set_axis(["y", "dims", "z"], axis=1), FRAME, "k: its labels .* do not match"),
         (FRAME.assign(y="text"), FRAME, "k: found the column 'y'"),
     ],
 )
@@ -138,7 +138,9 @@ def test_attention_names_labels_that_cannot_be_matched(k, v, says):
 
 
 def test_values_without_labels_cannot_follow_reordered_keys():
-    with pytest.raises(cqsa.ArgumentError, match="v: found heads or batch entries without the labels of k"):
+    with pytest.raises(
+        cqsa.ArgumentError, match=r"v: k has its heads or batch entries in another order .* v lacks the labels"
+    ):
         cqsa.attention(ARRAYS["q"], ARRAYS["k"][SHUFFLED], ARRAYS["v"][SHUFFLED].values)
 
 
@@ -178,7 +180,7 @@ def test_coordinates_of_files(form, labels, tmp_path, monkeypatch, caplog):
     assert "paired by position" not in caplog.text
     with netCDF4.Dataset("reversed") if form == "nc" else nullcontext(zarr.open_group("reversed")) as file:
         for v in ("reversed:x", file["x"], x[::-1]):
-            with pytest.raises(cqsa.ArgumentError, match=r"v: found the labels .* xarray opens"):
+            with pytest.raises(cqsa.ArgumentError, match=r"v: its labels.*do not match those of k,.*xarray opens"):
                 cqsa.attention(x, "k:x", v)
     with xarray.open_dataarray("reversed", engine="netcdf4" if form == "nc" else form) as v:
         assert_close(cqsa.attention(x, x, v), dense(x, x, x))

@@ -164,7 +164,7 @@ def test_a_variable_of_mfdataset_is_read_with_the_coordinates_of_all_files(forma
         variable = series["x"]
         with pytest.raises(cqsa.ArgumentError, match="one of its variables"):
             as_read(series, X.shape)
-    with pytest.raises(cqsa.ArgumentError, match="closed file"):
+    with pytest.raises(cqsa.ArgumentError, match="its file is closed"):
         as_read(variable, X.shape)
     hours = np.array([0, 1, 24, 25, 26, 27], "m8[h]")
     np.testing.assert_array_equal(coordinates["time"], np.datetime64("2024-01-01") + hours)

@@ -123,10 +123,10 @@ def test_each_carrier_of_a_unit(carrier, caplog):
         np.testing.assert_allclose(cqsa.attention(q, km, m, score=cqsa.gaussian(bandwidth)), expected)
     np.testing.assert_allclose(cqsa.attention(m, km, m), cqsa.attention(X, X, X))
     assert not caplog.text
-    with pytest.raises(cqsa.ArgumentError, match=r"^q: found the unit 'm\w*'; expected 'k\w+', as k has"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^q: it has the unit 'm\w*', but k has 'k\w+'"):
         cqsa.attention(m, km, X, score=SCORE)
     for q, k in ((X, km), (km, X)):
-        with pytest.raises(cqsa.ArgumentError, match=r"^bandwidth: found the unit 'm"):
+        with pytest.raises(cqsa.ArgumentError, match=r"^bandwidth: it has the unit 'm"):
             cqsa.attention(q, k, X, score=cqsa.laplacian(make(widths, "m")))
 
 
@@ -147,7 +147,7 @@ CALLS = {
 
 @pytest.mark.parametrize("name", CALLS)
 def test_each_call_refuses_or_warns_once(name, caplog):
-    with pytest.raises(cqsa.ArgumentError, match="found the unit 'km'"):
+    with pytest.raises(cqsa.ArgumentError, match="it has the unit 'km'"):
         CALLS[name](subclass(X, unit="km"), subclass(X, unit="m"))
     CALLS[name](subclass(X, unit="meters"), subclass(X, unit="m"))
     assert caplog.text.count("q has the unit 'meters', and k has 'm'") == 1
@@ -157,14 +157,14 @@ def test_a_score_keeps_its_unit_in_a_pickle_and_beside_labels():
     k = xarray.DataArray(X, {"axis": list("abcd")}, ("point", "axis"), attrs={"units": "km"})
     widths = xarray.DataArray(X[0], {"axis": list("dcba")}, attrs={"units": "m"})
     for score in (cqsa.gaussian(widths), pickle.loads(pickle.dumps(cqsa.gaussian(subclass(0.5, unit="m"))))):
-        with pytest.raises(cqsa.ArgumentError, match=r"^bandwidth: found the unit 'm'"):
+        with pytest.raises(cqsa.ArgumentError, match=r"^bandwidth: it has the unit 'm'"):
             cqsa.log_sum_exp(k, k, score=score)
 
 
 def test_a_table_in_another_unit_gets_a_warning(caplog):
     widths = cqsa.table(subclass(X[:, 0], unit="m"))
     cqsa.log_sum_exp(X, subclass(X, unit="km"), score=lambda squared_distance, key: -squared_distance / widths[key])
-    assert "a table of the score has the unit 'm', and k has 'km'" in caplog.text
+    assert "a table of the score has the unit 'm', but k has 'km'" in caplog.text
 
 
 @pytest.mark.parametrize(("unit", "warns"), [("m", True), ("m**2", True), ("km", False), ("km**2", False)])
@@ -178,10 +178,10 @@ def test_a_constant_in_another_unit_gets_a_warning(unit, warns, caplog):
 def test_a_ratio_differs_only_from_its_fractions(carrier):
     make = CARRIERS[carrier]
     ratios = make(X, "" if carrier in ("astropy", "pint") else "1")
-    with pytest.raises(cqsa.ArgumentError, match=r"^bandwidth: found the unit '(%|percent)'"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^bandwidth: it has the unit '(%|percent)'"):
         cqsa.log_sum_exp(ratios, ratios, score=cqsa.gaussian(make(X[0], "percent")))
     cqsa.log_sum_exp(make(X, "km"), ratios, score=SCORE)
-    with pytest.raises(cqsa.ArgumentError, match=r"^bandwidth: found the unit 'm"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^bandwidth: it has the unit 'm"):
         cqsa.log_sum_exp(make(X, "km"), ratios, score=cqsa.gaussian(make(X[0], "m")))
 
 
@@ -209,14 +209,14 @@ def test_the_command_line_names_its_options(capsys):
     km, m, widths = in_hdf5(X, "km"), in_hdf5(X, "m"), in_hdf5(X[0], "m")
     for option, q, bandwidth in (("--q", m, "1"), ("--laplacian", km, widths)):
         assert main(["attend", "--q", q, "--k", km, "--v", m, "--laplacian", bandwidth, "-o", "out.h5"]) == 2
-        assert f"{option}: found the unit 'm'; expected 'km'" in capsys.readouterr().err
+        assert f"{option}: it has the unit 'm', but k has 'km'" in capsys.readouterr().err
 
 
 def test_convert_keeps_units(capsys):
     km, m = in_hdf5(X, "km"), in_hdf5(X, "m")
     assert main(["convert", "--q", m, "--k", km, "--v", m, "-o", "qkv.h5"]) == 0
     assert main(["attend", "qkv.h5", "--gaussian", "1", "-o", "out.h5"]) == 2
-    assert "found the unit 'm'; expected 'km'" in capsys.readouterr().err
+    assert "it has the unit 'm', but k has 'km'" in capsys.readouterr().err
 
 
 def test_a_dimension_without_a_variable_is_refused_in_each_argument():
@@ -231,7 +231,7 @@ def test_a_dimension_without_a_variable_is_refused_in_each_argument():
     with h5py.File("x.nc") as file:
         for time in ("x.nc:/time", file["time"]):
             for call in calls:
-                with pytest.raises(cqsa.ArgumentError, match=r"x.nc:/time, a netCDF dimension .* np.arange\(12\)"):
+                with pytest.raises(cqsa.ArgumentError, match=r"x.nc:/time is a netCDF dimension .* np.arange\(12\)"):
                     call(time)
         require_h5py_views()
         for call in (*calls, lambda time: cqsa.compare(time, X[:, 0])):

@@ -73,12 +73,12 @@ def test_disk_arrays_take_a_layout(tmp_path):
 WITHOUT_CUPY = pytest.mark.skipif(importlib.util.find_spec("cupy") is not None, reason="CuPy would take it over")
 REFUSED = [
     pytest.param([np.ma.masked_all(2)], "a list with masked elements", id="masked-list"),
-    pytest.param(1.5, "builtins.float", id="float"),
+    pytest.param(1.5, "a float", id="float"),
     pytest.param(np.float32(1.5), "numpy.float32", id="numpy-scalar"),
     pytest.param(np.array(1.5), "0 dimensions", id="zero-dimensional"),
-    pytest.param("qkv.h5:/q", "builtins.str", id="text"),
+    pytest.param("qkv.h5:/q", "a string", id="text"),
     pytest.param({"k": np.zeros(3)}, "one of its arrays", id="mapping"),
-    pytest.param(None, "NoneType", id="none"),
+    pytest.param(None, "None", id="none"),
     pytest.param(np.zeros((5, 8), "?"), "dtype bool", id="booleans"),
     pytest.param(np.zeros((5, 8), "c8"), "dtype complex64", id="complex"),
     pytest.param(np.zeros((5, 8), "O"), "dtype object", id="objects"),

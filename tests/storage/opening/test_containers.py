@@ -80,7 +80,7 @@ def test_containers_hold_every_argument(write):
     inputs = [f"{path}:{name}" for name in "qkv"]
     expected = dense(Q, K, V, IDS[:, None] == IDS, Q[:, 0])
     assert_job(expected, *inputs, bias=f"{path}:bias", mask=cqsa.segments(f"{path}:ids"))
-    with pytest.raises(cqsa.ArgumentError, match="bias, ids, k, q, v"):
+    with pytest.raises(cqsa.ArgumentError, match="bias, ids, k, q and v"):
         cqsa.attention(path, K, V)
     write(arrays | {"v": -V})
     with pytest.raises(cqsa.StorageError, match="has changed"):
@@ -100,7 +100,7 @@ def test_other_spellings(write, names, capsys):
 
 @pytest.mark.parametrize("names", ["q k V", "q Q K V", "Q K V query key value"])
 def test_mixed_spellings_are_not_guessed(names):
-    with pytest.raises(cqsa.ArgumentError, match=r"is missing .*present: .*/V"):
+    with pytest.raises(cqsa.ArgumentError, match=r"has no dataset /v.*It has .*/V"):
         cqsa.open(hdf5(dict.fromkeys(names.split(), Q)))["v"]
 
 
@@ -167,7 +167,7 @@ def test_headers_past_the_limits_are_refused_in_little_memory():
     Path("long.index.json").touch()
     for name in ("long/.zarray", "long.index.json"):
         os.truncate(name, 10**8 + 1)
-    says = {"axes": "more than 64 axes", "chunks": "is damaged", "long": "at most 100000000 bytes"}
+    says = {"axes": "more than 64 axes", "chunks": "is damaged", "long": "longer than .*100000000 bytes"}
     tracemalloc.start()
     try:
         for name in os.listdir():

@@ -36,7 +36,7 @@ def test_a_variable_of_a_closed_file_is_refused(library, call, tmp_path):
         file.createDimension("dim", 4)
         variable = file.createVariable("x", "f4", ("token", "dim"))
     has_wrong_type = call in ("out", "one of out") and library != "netCDF4"
-    message = "^out: found type" if has_wrong_type else "found an array of a closed file; expected"
+    message = "^out: found .*; expected an array to fill" if has_wrong_type else "its file is closed"
     with pytest.raises(cqsa.ArgumentError, match=message):
         CALLS[call](variable)
 
@@ -44,6 +44,10 @@ def test_a_variable_of_a_closed_file_is_refused(library, call, tmp_path):
 @pytest.mark.parametrize("call", CALLS)
 def test_a_delayed_value_is_refused(call):
     delayed = pytest.importorskip("dask").delayed(X)
-    message = "^out: found type" if call in ("out", "one of out") else "found a delayed value of dask"
+    message = (
+        "^out: found .*; expected an array to fill"
+        if call in ("out", "one of out")
+        else "found a delayed value of Dask"
+    )
     with pytest.raises(cqsa.ArgumentError, match=message):
         CALLS[call](delayed)

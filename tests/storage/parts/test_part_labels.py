@@ -61,7 +61,7 @@ def test_token_labels_are_compared_in_windows_over_all_parts(place, monkeypatch,
     keys = save(parts)
     assert cqsa.attention(VALUES, keys, values(X)) == pytest.approx(cqsa.attention(VALUES, VALUES, VALUES))
     assert not caplog.text
-    with pytest.raises(ArgumentError, match=r"v: found the labels .*in the part .*part-2\.nc"):
+    with pytest.raises(ArgumentError, match=r"v: its labels .*in the part .*part-2\.nc"):
         cqsa.attention(VALUES, keys, values(swapped(X, 16)))
     assert max(lengths) == 4
 
@@ -83,7 +83,7 @@ def test_parts_that_contradict_each_other_are_refused_whatever_comes_first():
     with pytest.raises(ArgumentError, match=r"part .*part-2\.nc.*those of .*part-1\.nc"):
         cqsa.open(save([first.assign_coords(channel=[7, 9, 8]), second, third[:, ::-1]]))[0]
     square = [X[:3].rename(time="a", channel="b"), X[3:6], X[6:9].T]
-    with pytest.raises(ArgumentError, match=r"part-2\.nc:/x with the dimensions \('channel', 'time'\)"):
+    with pytest.raises(ArgumentError, match=r"part-2\.nc:/x has the dimensions \('channel', 'time'\)"):
         cqsa.open(save(square))[0]
 
 
@@ -142,7 +142,7 @@ def test_each_part_counts_time_from_its_own_origin(calendar, year, caplog):
     for values in (x, save([x], "v")):
         cqsa.attention(VALUES, keys, values)
     assert not caplog.text
-    with pytest.raises(ArgumentError, match="found the labels"):
+    with pytest.raises(ArgumentError, match=r"its labels .* do not match"):
         cqsa.attention(VALUES, keys, swapped(x, 9))
 
 

@@ -109,7 +109,7 @@ def test_a_file_that_has_the_name_of_a_pattern_is_that_file():
     save_parts(X, (100, 140), "npy")
     np.save("part-[01].npy", X[:5])
     assert cqsa.open("part-[01].npy").shape == (5, 8)
-    with pytest.raises(ArgumentError, match=r"q: found 'shard-\*\.npy', which matches no file"):
+    with pytest.raises(ArgumentError, match=r"q: no file matches 'shard-\*\.npy'"):
         attend("shard-*.npy")
 
 
@@ -131,11 +131,9 @@ def test_a_part_that_an_earlier_command_wrote_is_not_overwritten(writer, capsys)
     inputs = ["raw.npy"] if writer == "convert" else ["--q", "raw.npy", "--k", "raw.npy", "--v", "raw.npy"]
     for day in range(2):
         assert run_without_trial(capsys, writer, *inputs, "-o", f"day-{day}.npy").code == 0
-    with pytest.raises(ArgumentError, match="which is an input"):
+    with pytest.raises(ArgumentError, match="is an input"):
         attend("day-*.npy", out="day-1.npy", options=Options(overwrite=True))
-    assert (
-        "which is an input" in run_without_trial(capsys, "convert", "day-*.npy", "-o", "day-1.npy", "--overwrite").err
-    )
+    assert "is an input" in run_without_trial(capsys, "convert", "day-*.npy", "-o", "day-1.npy", "--overwrite").err
 
 
 def test_a_script_that_opens_a_pattern_runs_twice():
@@ -163,19 +161,19 @@ def test_a_replaced_file_of_the_same_size_and_time_is_noticed():
 
 def test_a_part_is_not_overwritten():
     pattern = save_parts(X, (100, 140), "npy")
-    with pytest.raises(ArgumentError, match=r"part-1\.npy, which is an input"):
+    with pytest.raises(ArgumentError, match=r"part-1\.npy is an input, and inputs are never overwritten"):
         attend(pattern, out="part-1.npy", options=Options(overwrite=True))
 
 
 @pytest.mark.parametrize(
     ("odd", "attributes", "says"),
     [
-        (X[:60, :7], {}, r"part-0\.h5:/x of shape \(60, 7\); expected \(60, 8\) as .*part-1.*part-\*\.h5:/x\.T"),
-        (X[:50, :7], {}, r"part-0\.h5:/x of shape \(50, 7\)"),
-        (X[:60, :0], {}, r"part-0\.h5:/x of shape \(60, 0\)"),
-        (X[None], {}, r"part-0\.h5:/x of shape \(1, 240, 8\); expected 2 dimensions"),
-        (X, {"units": "km"}, r"part-0\.h5:/x: found the unit 'km'; expected 'm'"),
-        (X, {"ScaleFactor": 2.0}, r"part-0\.h5:/x with the attribute ScaleFactor"),
+        (X[:60, :7], {}, r"part-0\.h5:/x has the shape \(60, 7\), but .*part-1.* has \(60, 8\).*part-\*\.h5:/x\.T"),
+        (X[:50, :7], {}, r"part-0\.h5:/x has the shape \(50, 7\)"),
+        (X[:60, :0], {}, r"part-0\.h5:/x has the shape \(60, 0\)"),
+        (X[None], {}, r"part-0\.h5:/x has the shape \(1, 240, 8\), but .* 2 dimensions"),
+        (X, {"units": "km"}, r"part-0\.h5:/x: it has the unit 'km', but .* has 'm'"),
+        (X, {"ScaleFactor": 2.0}, r"part-0\.h5:/x has the attribute ScaleFactor"),
         (X.astype("c8"), {}, r"in the part part-0\.h5"),
     ],
 )

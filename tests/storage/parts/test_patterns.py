@@ -95,7 +95,7 @@ def test_stores_and_folders_without_the_array_are_named(caplog):
         caplog.clear()
         assert cqsa.open(pattern).shape == (48, 4)
         assert "day-1.zarr has no match" in caplog.text
-    with pytest.raises(ArgumentError, match=r"the part day-1\.zarr without /x.*pass a list"):
+    with pytest.raises(ArgumentError, match=r"the part day-1\.zarr has no /x.*pass a list"):
         cqsa.open("day-*.zarr:/x")
     caplog.clear()
     for _ in range(2):
@@ -105,7 +105,7 @@ def test_stores_and_folders_without_the_array_are_named(caplog):
 
 
 def test_a_name_that_no_part_has_lists_those_that_are_present():
-    with pytest.raises(ArgumentError, match=r"datasets present: /x"):
+    with pytest.raises(ArgumentError, match=r"It has /x"):
         cqsa.open(save_parts(X, (10, 14)).replace("/x", "/y"))
 
 
@@ -121,9 +121,9 @@ def test_a_name_that_the_shell_has_expanded_is_not_dropped(capsys, caplog):
     save_parts(X, (10, 14), "npy")
     command = ["log-sum-exp", "--q", "part-0.npy", "--k", "part-0.npy"]
     outcome = run_without_trial(capsys, *command, "part-1.npy", "-o", "out.h5")
-    assert (outcome.code, "part-1.npy after part-0.npy" in outcome.err) == (2, True)
+    assert (outcome.code, "part-1.npy follows part-0.npy" in outcome.err) == (2, True)
     outcome = run_without_trial(capsys, *command, "part-1.npy", "part-0.npy", "-o", "out.h5")
-    assert (outcome.code, "put that in quotes" in outcome.err) == (2, True)
+    assert (outcome.code, "put the pattern in quotes" in outcome.err) == (2, True)
     # The same words continue a job, which an earlier release may have begun with them.
     assert run_without_trial(capsys, *command, "-o", "out.h5", "--prepare").code == 0
     assert run_without_trial(capsys, *command, "part-1.npy", "-o", "out.h5").code == 0

@@ -148,7 +148,7 @@ def tmp_in_ram(monkeypatch):
 
 
 def ram_warnings(caplog):
-    return [message for message in caplog.messages if "lies in RAM" in message]
+    return [message for message in caplog.messages if "is itself in RAM" in message]
 
 
 @pytest.mark.parametrize(

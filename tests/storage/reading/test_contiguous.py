@@ -157,7 +157,7 @@ def test_a_file_changed_since_it_was_opened_is_refused(tmp_path):
 
 def test_narrowing_is_refused(tmp_path):
     source = open_file(qkv(tmp_path / "x.h5", normal((10, 8), "f8"))).q.source()
-    with pytest.raises(ArgumentError, match="float64 elements read as float32"):
+    with pytest.raises(ArgumentError, match=r"x\.h5:/q: its float64 elements would lose digits in float32"):
         read(source, "f4")
     source.close()
 

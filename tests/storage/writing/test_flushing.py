@@ -32,7 +32,7 @@ def failing_in_background(monkeypatch):
 
 @pytest.mark.parametrize("durable", [False, True])
 def test_a_failed_flush_publishes_nothing(failing_in_background, tmp_path, durable):
-    with pytest.raises(cqsa.StorageError, match="writing to disk: Input/output error"):
+    with pytest.raises(cqsa.StorageError, match=r"out\.h5: cannot flush it to disk: Input/output error"):
         cqsa.rms_norm(X, out=tmp_path / "out.h5", device="cpu", options=cqsa.Options(durable=durable))
     assert not (tmp_path / "out.h5").exists()
 

@@ -58,7 +58,7 @@ def disk(monkeypatch, tmp_path):
 def test_an_output_is_refused_before_any_of_it_is_reserved(disk, name, durable):
     arguments = {"out": f"small/{name}", "options": cqsa.Options(durable=durable), **CALL}
     disk.free_bytes["small"] = X.nbytes + 1  # the result would fit without its log-sum-exp
-    with pytest.raises(cqsa.StorageError, match=r"It needs .* KiB; .* KiB are free"):
+    with pytest.raises(cqsa.StorageError, match=r"It needs .* KiB on .* KiB free"):
         cqsa.attention(X, X, X, **arguments)
     assert disk.reserved == []
     assert os.listdir("small") == []
@@ -71,7 +71,7 @@ def test_an_output_is_refused_before_any_of_it_is_reserved(disk, name, durable):
 def test_a_call_of_several_passes_is_refused_before_its_first_pass(disk, name, copies, durable):
     arguments = {"out": f"small/{name}", "options": cqsa.Options(durable=durable), **CALL}
     disk.free_bytes["small"] = copies * 3 * X.nbytes - 1
-    with pytest.raises(cqsa.StorageError, match=r"It needs .*; .* are free"):
+    with pytest.raises(cqsa.StorageError, match=r"It needs .*, which has .* free"):
         cqsa.attention_backward(X, X, X, X, **arguments)
     assert disk.reserved == []
     assert os.listdir("small") == []

@@ -258,7 +258,7 @@ def test_a_dimension_that_the_file_cannot_name_is_renamed_alone(name, in_file, c
     )
     smooth(data, "out.nc")
     xarray.testing.assert_allclose(load("out.nc").out, smooth(data).rename({name: in_file}))
-    assert caplog.messages == [f"the output cannot have a dimension named {name!r}, and calls it {in_file!r}"]
+    assert caplog.messages == [f"the output cannot have a dimension named {name!r}, so it is renamed to {in_file!r}"]
 
 
 @pytest.mark.parametrize("out", OUTS)

@@ -194,11 +194,11 @@ def _nothing(folder):
 @pytest.mark.parametrize(
     ("make", "name", "said"),
     [
-        pytest.param(_exists, "out.h5", "which exists.*overwrite=True", id="exists"),
-        pytest.param(_nothing, "no/out.h5", "whose folder is missing", id="no-folder"),
-        pytest.param(_exists, "out.h5/x.h5", "whose folder is not a directory", id="folder-is-a-file"),
+        pytest.param(_exists, "out.h5", r"out\.h5 already exists.*overwrite=True", id="exists"),
+        pytest.param(_nothing, "no/out.h5", r"the folder of .*out\.h5 does not exist", id="no-folder"),
+        pytest.param(_exists, "out.h5/x.h5", r"the folder of .*x\.h5 is not a directory", id="folder-is-a-file"),
         pytest.param(_directory, "out.h5", "a directory", id="directory"),
-        pytest.param(_part_directory, "out.h5", "out.h5.part, a directory", id="part-is-a-directory"),
+        pytest.param(_part_directory, "out.h5", r"out\.h5\.part is a directory", id="part-is-a-directory"),
     ],
 )
 def test_paths_that_cannot_be_outputs_are_refused(tmp_path, make, name, said):
@@ -247,7 +247,7 @@ def small_disk(tmp_path):
 
 @needs_linux("tmpfs")
 def test_a_full_disk_is_refused_with_both_sizes_and_leaves_nothing(small_disk):
-    with pytest.raises(StorageError, match=r"No space left.*needs 24.8 MiB; [34](\.\d+)? MiB are free"):
+    with pytest.raises(StorageError, match=r"No space left.*needs 24.8 MiB on .* has [34](\.\d+)? MiB free"):
         _create(small_disk / "out.h5", (1, 1, 100_000, 64))
     assert os.listdir(small_disk) == []
 
@@ -305,7 +305,7 @@ def test_errors_while_writing_name_file_and_byte(tmp_path, monkeypatch, code):
 
     with _create(tmp_path / "out.h5") as sink:
         monkeypatch.setattr(host, "write_at", fail)
-        with pytest.raises(StorageError, match=rf"out.h5: writing at byte \d+: {os.strerror(code)}"):
+        with pytest.raises(StorageError, match=rf"out.h5: cannot write at byte \d+: {os.strerror(code)}"):
             sink.write("out", Range(0, 1), Range(0, 1), Range(0, 50), normal((1, 1, 50, 8)))
 
 

@@ -145,7 +145,7 @@ def test_bad_specifications_are_named(bad, argument):
 
 def test_existing_files_are_kept_unless_told(tmp_path):
     path = qkv(tmp_path / "x.h5", normal((5, 8)))
-    with pytest.raises(ArgumentError, match="which exists"):
+    with pytest.raises(ArgumentError, match=r"x\.h5 already exists"):
         make_inputs(path, SPEC)
     make_inputs(path, SPEC, overwrite=True)
     assert open_file(path).q.shape == (2, 3, 700, 16)
@@ -229,5 +229,5 @@ def test_description_says_why_data_are_not_mapped(tmp_path):
 
 
 def test_layouts_fit_their_axes():
-    with pytest.raises(ArgumentError, match="3 heads"):
+    with pytest.raises(ArgumentError, match="no heads axis, but the data need one of length 3"):
         Layout("nd").physical_shape((1, 3, 5, 8))

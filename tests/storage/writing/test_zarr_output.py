@@ -99,7 +99,10 @@ def test_commands_work_on_it(out, capsys):
 
 def test_calls_refuse_a_zarr_output_that_cannot_be_finished_or_read_before_any_work(monkeypatch):
     x = X.astype(ml_dtypes.bfloat16)
-    with pytest.raises(cqsa.ArgumentError, match=r"found bfloat16 for out\.zarr.*dtype=.float32"):
+    with pytest.raises(
+        cqsa.ArgumentError,
+        match=r"out\.zarr cannot hold bfloat16, because zarr and xarray could not read it.*dtype=.float32",
+    ):
         cqsa.plan(x, x, x, out="out.zarr")
     with monkeypatch.context() as patch:
         usage = shutil.disk_usage(".")._replace(free=2 * X.nbytes)

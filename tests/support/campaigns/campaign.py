@@ -191,8 +191,8 @@ def _judge(case: Case, code: int, said: str, argv: list[str], done: Done) -> Non
     if code == -signal.SIGKILL:
         done.kills += 1
         return
-    # There is no job yet, or no more; nothing is committed yet.
-    so = ("which has no unfinished job", "nothing is committed yet")
+    # There is no job yet, or no more; has not committed any work yet.
+    so = ("has no unfinished job", "has not committed any work yet")
     if code == 0 or (code == 2 and any(text in said for text in so)):
         lie = next((text for text in LIES if text in said.lower()), None) if code == 0 else None
         if lie is None:

@@ -70,7 +70,7 @@ def test_the_longest_output_works_and_a_longer_one_is_refused(
     longest, too_long = (folder_of_length(length - len(name) - 1) for length in (max_length, max_length + 1))
     expected = CALLS[call]()
     system = LimitedSystem(monkeypatch)
-    with pytest.raises(cqsa.ArgumentError, match=f"^out: .*{name}, .* at most {max_length}, .*LongPathsEnabled"):
+    with pytest.raises(cqsa.ArgumentError, match=f"^out: .*{name} .* at most {max_length}, .*LongPathsEnabled"):
         CALLS[call](out=os.path.join(too_long, name), options=options(durable))
     assert (system.runs, os.listdir(too_long)) == (0, [])
     result = CALLS[call](out=os.path.join(longest, name), options=options(durable))

@@ -151,7 +151,7 @@ def sample_rows(tokens: int, count: int, seed: int) -> np.ndarray:
     """
     for name, value in (("tokens", tokens), ("count", count)):
         if value < 1:
-            raise ArgumentError(name, value, "at least 1", "Ask for at least one row of at least one token.")
+            raise ArgumentError(name, value, "at least 1")
     inner = max(tokens - 2, 0)
     chosen = np.random.default_rng(seed).choice(inner, min(max(count - 2, 0), inner), replace=False)
     return np.unique(np.concatenate([[0], chosen + 1, [tokens - 1]])).astype(np.int64)
@@ -370,9 +370,5 @@ def _check_shapes(q: tuple[int, ...], k: tuple[int, ...], v: tuple[int, ...]) ->
     fits = len(q) == len(k) == len(v) == 4
     fits = fits and (q[0], q[3]) == (k[0], k[3]) and k[:3] == v[:3] and k[1] > 0 and q[1] % k[1] == 0
     if not fits:
-        raise ArgumentError(
-            "q, k, v",
-            f"shapes {q}, {k}, {v}",
-            "(B, H, Nq, D), (B, Hkv, Nk, D), (B, Hkv, Nk, Dv) with H a multiple of Hkv",
-            "Check the layout of each array.",
-        )
+        expected = "(B, H, Nq, D), (B, Hkv, Nk, D) and (B, Hkv, Nk, Dv), where H is a multiple of Hkv"
+        raise ArgumentError("q, k, v", f"the shapes {q}, {k} and {v}", expected, "Check the layout of each array.")
