@@ -72,7 +72,7 @@ def checked_outputs(request: Request, inputs: Inputs, rows: TokenSource) -> list
         outputs.append(_output(field, inputs[column_input], reduction))
 
     if targets:  # the caller's arrays
-        check_arrays(targets, outputs, inputs)
+        check_arrays(targets, outputs, inputs, request.batch_axes)
         _check_order(request, outputs)
     elif request.out is None:  # new arrays
         _check_library_has_dtype(request, rows, outputs[0].dtype)

@@ -192,7 +192,7 @@ def with_option_advice(function: Callable[P, T]) -> Callable[P, T]:
         except TypeError as error:
             own_names = signature(function).parameters
             unknown = [name for name in kwargs if name not in own_names]
-            advice = " ".join([*torch_advice(unknown, own_names), *_option_advice(unknown, own_names)])
+            advice = " ".join([*torch_advice(unknown, own_names), *option_advice(unknown, own_names)])
             if not advice:
                 raise
             raise TypeError(f"{error}. {advice}") from None
@@ -210,7 +210,7 @@ def torch_advice(unknown: Collection[str], own_names: Collection[str]) -> Iterat
             yield "If it holds numbers that are added to the scores, pass it as the bias."
 
 
-def _option_advice(unknown: Collection[str], own_names: Collection[str]) -> Iterator[str]:
+def option_advice(unknown: Collection[str], own_names: Collection[str]) -> Iterator[str]:
     """Yield where to pass the fields of ``Options`` among the ``unknown`` keywords."""
     misplaced = [name for name in unknown if name in signature(Options).parameters]
     settings = ", ".join(f"{name}=..." for name in misplaced)

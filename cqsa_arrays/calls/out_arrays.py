@@ -92,13 +92,13 @@ def dtype_of(given: tuple[Any, ...], dtype: Any) -> np.dtype:
     return out_dtype
 
 
-def check_arrays(given: tuple[Any, ...], outputs: list[Output], inputs: Inputs) -> None:
-    """Raise ArgumentError unless the arrays of ``out`` can take the ``outputs``."""
+def check_arrays(given: tuple[Any, ...], outputs: list[Output], inputs: Inputs, batch_axes: tuple[int, ...]) -> None:
+    """Raise ArgumentError unless the arrays of ``out`` can take the ``outputs``; see ``Request.batch_axes``."""
     if len(given) != len(outputs):
         expected = f"{len(outputs)}, for {joined_words([output.name for output in outputs])}"
         raise ArgumentError("out", counted(len(given), "array"), expected, "Pass them as a tuple, or pass a path.")
     for out, output in zip(given, outputs, strict=True):
-        _check_array(out, output, inputs)
+        _check_array(out, output, inputs, batch_axes)
     if len({out.device.id if is_cupy(out) else None for out in given}) > 1:
         sentence = "its arrays are on different devices"
         remedy = "Allocate them all on the same one."
@@ -126,7 +126,7 @@ def _place_of(out: Any) -> FileRegion | None:
     return out.place if isinstance(out, DiskTarget) else None
 
 
-def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
+def _check_array(out: Any, output: Output, inputs: Inputs, batch_axes: tuple[int, ...]) -> None:
     """Raise ArgumentError unless ``out`` is a writable array for ``output``, separate from the ``inputs``."""
     is_target = isinstance(out, DiskTarget)
     if not is_target or isinstance(out, ArrayTarget):
@@ -134,8 +134,9 @@ def _check_array(out: Any, output: Output, inputs: Inputs) -> None:
     shape = output.physical_shape
     axes = f"in the layout {output.layout}" if output.grid is None else "with the axes of the grid"
     if not (out.fits(shape) if is_target else out.shape == shape):
-        expected = f"{shape}, {axes}"
-        raise ArgumentError("out", f"shape {out.shape}", expected)
+        if batch_axes and not is_target:  # its batch axes have been merged, like those of the inputs
+            raise ArgumentError("out", f"shape {(*batch_axes, *out.shape[1:])}", str((*batch_axes, *shape[1:])))
+        raise ArgumentError("out", f"shape {out.shape}", f"{shape}, {axes}")
     if output.grid is not None and is_cupy(out) and not out.flags.c_contiguous:
         expected = "a contiguous one for a grid"
         sentence = "the result for a grid needs a contiguous GPU array, but this one has gaps"

@@ -88,7 +88,7 @@ class _EarlierResults:
                 self.device_bytes += output.size_bytes
             target = targets.get(output.name)
             if target is not None:  # it is copied there at the end
-                check_arrays((target,), [output], checked.inputs)
+                check_arrays((target,), [output], checked.inputs, call.batch_axes)
                 self.copy_bytes += writer_bytes(target, output)
 
 
@@ -141,7 +141,7 @@ def _check_given_arrays(request: Request, passes: list[Pass]) -> None:
     outputs = {output.name: output for checked in passes for output in checked.outputs}
     returned = [outputs[name] for name in request.reduction.returns]
     for checked in passes:
-        check_arrays(targets, returned, checked.inputs)
+        check_arrays(targets, returned, checked.inputs, request.batch_axes)
 
 
 def _request_of(request: Request, reduction: Reduction, earlier: _EarlierResults) -> Request:

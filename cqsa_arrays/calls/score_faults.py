@@ -16,8 +16,8 @@ _NEGATIVE_ARGUMENT = (
 )
 _ZERO_DISTANCE = (
     "If the score is infinite or NaN at distance 0, there are two remedies. To interpolate, as in inverse distance"
-    " weighting, put a floor under the distance, such as np.maximum(squared_distance, 1e-30). If a point must not act"
-    " on itself, return np.where(squared_distance > 0, score, -np.inf)"
+    " weighting, put a floor under the distance, such as np.maximum(squared_distance, 1e-30), and keep any power"
+    " outside the logarithm. If a point must not act on itself, return np.where(squared_distance > 0, score, -np.inf)"
 )
 _OTHER_CAUSE = "Look for an overflow or a division by 0 in the score, and return -np.inf for pairs that must not count"
 

@@ -108,17 +108,21 @@ def _check_shared_axes(inputs: Inputs, given: Mapping[str, tuple[int, ...]]) -> 
                 expected += ", or a number that divides it"
                 complaint += f", which is not a multiple of {length}"
             sentence = f"{complaint} (shapes {given[name]} and {given[reference]})"
-            raise ArgumentError(name, found, expected, _remedy(inputs, name), sentence=sentence)
+            raise ArgumentError(name, found, expected, _remedy(inputs, name, given[name]), sentence=sentence)
 
 
-def _remedy(inputs: Inputs, name: str) -> Phrase:
+def _remedy(inputs: Inputs, name: str, shape: tuple[int, ...]) -> Phrase:
     """Return the changes that would make the shapes agree. If none is known, say how the axes were read."""
     hints = shape_advice(inputs, name) + shared_axis_advice(inputs)
     layout = _swapped_layout(inputs)
     if layout is not None:
         order = "tokens come before the heads" if layout.endswith("nhd") else "heads come before the tokens"
         return Phrase.of(f"If the {order}, pass ", Choice("layout", layout), ".", hints)
-    return Phrase.of(hints.lstrip() or f"Its axes are read as {inputs[name].layout.axes}.")
+    if hints or len(shape) == 1:
+        return Phrase.of(hints.lstrip())
+    if len(shape) > len(inputs[name].layout.name):
+        return Phrase.of("All but its last three axes are read as the batch.")
+    return Phrase.of(f"Its axes are read as {inputs[name].layout.axes}.")
 
 
 def _swapped_layout(inputs: Inputs) -> str | None:

@@ -68,27 +68,34 @@ class ArgumentError(CqsaError, ValueError):
         super().__init__(Choice(argument), ": ", complaint, ". " if self.remedy else ".", remedy)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self.argument, *self._phrases, self._sentence), self.__dict__
+        # The sentence is part of the state, because earlier releases, and subclasses made for them, do not take one.
+        return type(self), (self.argument, *self._phrases), {**self.__dict__, "args": self.args}
+
+    @classmethod
+    def _of_phrases(cls, argument: str, phrases: tuple[Any, Any, Any], sentence: str | Phrase | None) -> Self:
+        if sentence is None:
+            return cls(argument, *phrases)
+        return cls(argument, *phrases, sentence=sentence)
 
     @classmethod
     def like(cls, error: ArgumentError) -> Self:
         """Return an error of this class that says the same as ``error``."""
-        return cls(error.argument, *error._phrases, error._sentence)
+        return cls._of_phrases(error.argument, error._phrases, error._sentence)
 
     def renamed(self, argument: str) -> Self:
         """Return this error for a function that calls the argument by another name."""
-        return type(self)(argument, *self._phrases, self._sentence)
+        return self._of_phrases(argument, self._phrases, self._sentence)
 
     def with_remedy(self, remedy: str | Phrase) -> Self:
         """Return this error with another remedy."""
         found, expected, _ = self._phrases
-        return type(self)(self.argument, found, expected, remedy, self._sentence)
+        return self._of_phrases(self.argument, (found, expected, remedy), self._sentence)
 
     def located_in(self, place: str) -> Self:
         """Return this error for something that was found in ``place``, such as "the part a.h5"."""
         found, expected, remedy = self._phrases
         sentence = None if self._sentence is None else Phrase.of(f"in {place}, ", self._sentence)
-        return type(self)(self.argument, Phrase.of(found, f" in {place}"), expected, remedy, sentence)
+        return self._of_phrases(self.argument, (Phrase.of(found, f" in {place}"), expected, remedy), sentence)
 
 
 class MissingArrayError(ArgumentError, AttributeError):

@@ -14,7 +14,7 @@ import numpy as np
 from .. import api
 from ..calls.batches import merged_batches
 from ..calls.cpu_kernel import with_cpu_kernel
-from ..calls.options import Options, torch_advice
+from ..calls.options import Options, option_advice, torch_advice
 from ..calls.passes import planned_passes
 from ..calls.prepare import Job, checked_request, prepared, wait_for_inputs
 from ..calls.request import Request
@@ -119,7 +119,7 @@ def _arguments_error(function: Any, error: TypeError, keywords: Collection[str])
     unknown = [key for key in keywords if key not in parameters]
     if unknown:
         sentence = f"{name} has no argument {unknown[0]!r}"
-        remedy = " ".join(torch_advice(unknown, parameters)) or "Repeat the arguments of the call."
+        remedy = " ".join([*option_advice(unknown, parameters), *torch_advice(unknown, parameters)]) or "Leave it out."
     else:
         sentence = f"verify needs the same inputs that {name} was called with"
         remedy = f"Pass them after the result, as in verify(out, {', '.join(example)})."

@@ -785,3 +785,11 @@ def test_words_that_do_not_parse_show_the_usage(line, says, folder, capsys):
 def test_verify_wants_a_number_of_rows(rows, folder):
     with pytest.raises(ArgumentError, match=r"^rows: found .*; expected a whole number, at least 1. None checks all"):
         cqsa.verify("out.h5", rows=rows)
+
+
+def test_errors_show_several_batch_axes_as_they_were_passed():
+    x = np.ones((2, 3, 1, 5, 4))
+    with pytest.raises(cqsa.ArgumentError, match=r"shape \(2, 3, 1, 5, 3\); expected \(2, 3, 1, 5, 4\)"):
+        cqsa.attention(x, x, x, out=np.ones((2, 3, 1, 5, 3)))
+    with pytest.raises(cqsa.ArgumentError, match=r"\(2, 3, 1, 5, 3\).*All but its last three axes"):
+        cqsa.attention(x, x[..., :3], x)

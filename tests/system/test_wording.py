@@ -155,3 +155,13 @@ def test_no_message_writes_a_setting_itself() -> None:
         and not place.startswith(("wording.py", "distributed/slurm.py"))  # the latter has a script
     ]
     assert wrong == []
+
+
+class _EarlierError(ArgumentError):
+    def __init__(self, argument, found, expected, remedy):
+        super().__init__(argument, found, expected, remedy)
+
+
+def test_a_subclass_without_a_sentence_is_renamed_and_pickled() -> None:
+    error = _EarlierError("k", 3, "4", "Mend it.").renamed("v")
+    assert str(pickle.loads(pickle.dumps(error))) == "v: found 3; expected 4. Mend it."

@@ -160,7 +160,8 @@ class RowFunction(BlockReduction):
             actual = type_phrase(result)
             if not np.isscalar(result):
                 remedy = _conversion_advice(result, xp.__name__)
-            sentence = f"it returns {actual} instead of a {xp.__name__} array"
+            returned = "a single number" if isinstance(result, np.number) else actual
+            sentence = f"it returns {returned} instead of a {xp.__name__} array"
             raise ArgumentError("function", actual, f"a {xp.__name__} array", remedy, sentence=sentence)
         if result.ndim not in (1, 2) or len(result) != rows or not result.size:
             actual = f"a result of shape {result.shape} for {rows} rows"

@@ -83,7 +83,8 @@ def missing_array(path: str, name: str, names: Collection[str], argument: str) -
     if name:
         remedy = f"It has {listed_names(names)}."
         return ArgumentError(argument, found, "an array", remedy, sentence=f"{path} has no array {name}")
-    remedy = f"It has {listed_names(names)}. Name one, as in {path}:{min(names)}."
+    example = next((name for name in names if name.lstrip("/") == argument), min(names))
+    remedy = f"It has {listed_names(names)}. Name one, as in {path}:{example}."
     return ArgumentError(argument, found, "an array", remedy, sentence=f"{path} needs the name of an array")
 
 

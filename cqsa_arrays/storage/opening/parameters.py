@@ -56,7 +56,7 @@ def as_integers(values: Any, argument: str, remedy: str) -> NDArray[np.int64]:
     """
     array = read_whole(values, argument)
     if array.dtype.kind not in "iu":
-        raise ArgumentError(argument, f"an array of {array.dtype}", "integers", remedy)
+        raise ArgumentError(argument, _described(array), "integers", remedy)
     if array.dtype.kind == "u" and array.size and int(array.max()) > np.iinfo(np.int64).max:
         raise ArgumentError(argument, f"integers up to {array.max()}", "integers that int64 can hold", remedy)
     return array.astype(np.int64)
@@ -73,7 +73,7 @@ def as_floats(values: Any, argument: str, largest: float) -> NDArray[np.float64]
     array = _real_number(values) if isinstance(values, (Real, Decimal)) else read_whole(values, argument)
     if array.dtype.kind not in "iuf" and array.dtype.name != "bfloat16":
         remedy = dtype_advice(array.dtype, argument) if array.dtype != bool else ""
-        raise ArgumentError(argument, f"an array of {array.dtype}", "real numbers", remedy)
+        raise ArgumentError(argument, _described(array), "real numbers", remedy)
     floats = array.astype(np.float64)
     if not (np.abs(floats) <= largest).all():  # NaN, too
         worst = floats[~(np.abs(floats) <= largest)][0]
@@ -202,3 +202,7 @@ def _joined_along_tokens(array: DiskArray, argument: str) -> DiskArray:
     elif array.ndim > 1:
         refuse_parts(array.stored, argument)
     return array
+
+
+def _described(array: np.ndarray) -> str:
+    return f"an array of {array.dtype}" if array.ndim else repr(array.item())

@@ -211,6 +211,10 @@ def _locate(path: str, name: str, argument: str) -> tuple[str, str] | None:
         return None
     name = name.strip("/") or WHOLE_FILE
     if name not in present:
+        if WHOLE_FILE in present:
+            sentence = f"{path} holds a single array, so it has none named {name}"
+            remedy = f"Name the store alone: {path}."
+            raise ArgumentError(argument, f"no array {name} in {path}", "an array", remedy, sentence=sentence)
         raise missing_array(path, name.strip("/"), present, argument)
     return path, name
 
