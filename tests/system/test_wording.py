@@ -157,7 +157,7 @@ def test_no_message_writes_a_setting_itself() -> None:
     assert wrong == []
 
 
-class _EarlierError(ArgumentError):
+class _EarlierError(cqsa.ArgumentError):
     def __init__(self, argument, found, expected, remedy):
         super().__init__(argument, found, expected, remedy)
 
