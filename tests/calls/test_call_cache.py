@@ -58,7 +58,8 @@ def test_every_field_of_a_request_and_its_options_is_in_the_key() -> None:
         "options": cqsa.Options(threads=1),
         "state": replace(NO_STATE, expected_runs=2),
     }
-    changed = [replace(request, **{field.name: special.get(field.name, 7)}) for field in fields(Request)]
+    names = [field.name for field in fields(Request) if field.name != "batch_axes"]  # only errors use that
+    changed = [replace(request, **{name: special.get(name, 7)}) for name in names]
     changed += [replace(request, options=cqsa.Options(**{field.name: 7})) for field in fields(cqsa.Options)]
     keys = [description[:2] for description in map(describe_call, [request, *changed]) if description is not None]
     assert len(set(keys)) == len(keys) >= len(changed) - 2

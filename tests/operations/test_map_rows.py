@@ -87,7 +87,7 @@ def test_each_row_comes_once_as_a_copy_and_the_function_is_not_kept():
         ((lambda x: x[1:], X), r"shape \(2, 6\) for 3 rows"),
         ((lambda x: x[:50], X), r"shape \(50, 6\) for"),
         ((lambda x: x @ x.T, X), "but its first rows had the shape"),
-        ((np.sum, X), "type numpy.float32"),
+        ((np.sum, X), "returns a single number"),
         ((np.fft.fft, X), "complex"),
         ((lambda x: [row.max() for row in x], X), r"numpy\.asarray\(result\)"),
         ((lambda x: (x, x), X), "column_stack"),

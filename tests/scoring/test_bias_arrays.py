@@ -147,7 +147,7 @@ def test_a_job_with_another_bias_is_another_job(files, first, second, stopped) -
     again = Options(durable=True, cover="cqs", chunks=7)
     with pytest.raises((cqsa.ArgumentError, cqsa.StorageError)) as caught:
         cqsa.attention(*files, bias=BIASES[second], options=again, **call)
-    assert "bias: found" in str(caught.value) or not stopped
+    assert "bias: the unfinished job of out.h5 has another one" in str(caught.value) or not stopped
     assert len(str(caught.value)) < 600
     expected = cqsa.attention(*files, bias=BIASES[first], device="cpu")
     close(cqsa.attention(*files, bias=BIASES[first], options=again, **call)[...], expected)

@@ -159,7 +159,8 @@ def test_by_default_only_a_call_that_gains_makes_the_pass(monkeypatch):
     assert not passes
     assert "sorted in space" in str(plan)
     assert "upper bound" in str(plan)
-    assert "skip" not in str(cqsa.plan(x, x, x, score=NARROW, options=ALL_PAIRS))
+    without = str(cqsa.plan(x, x, x, score=NARROW, options=ALL_PAIRS))
+    assert without.count("skip") == without.count("skipping is turned off") == 1
     cqsa.log_sum_exp(x, x, score=NARROW)
     assert passes == [16_000]
 

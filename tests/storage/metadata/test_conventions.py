@@ -75,7 +75,7 @@ def test_the_command_says_it_too(tmp_path, capsys, program):
     more = {"attend": ["-o", tmp_path / "out.h5"], "compare": [f"{path}:/k"]}.get(program, [])
     done = run_command(capsys, program, f"{path}:/q" if program == "compare" else path, *more)
     assert done.code == (0 if program == "info" else 2)
-    assert "ScaleFactor = 0.5" in done.out + done.err
+    assert "ScaleFactor = 0.5" in " ".join((done.out + done.err).split())  # info wraps its lines
     assert list(tmp_path.iterdir()) == [path]
 
 

@@ -156,7 +156,7 @@ def test_overwrite_removes_nothing_else(durable):
     for q, out, reason in [
         (X, "folder.zarr", "is not a Zarr group"),
         (X, "file.zarr", "cannot be read as a Zarr store"),
-        (X, "data.zarr", "holds more than an output: q"),
+        (X, "data.zarr", r"holds more than an output \(it also has q\)"),
         (X, "array.zarr", "holds more than an output"),
         (earlier, "out.zarr", "holds an input"),
         ("link/out", "out.zarr", "holds an input"),
