@@ -83,10 +83,13 @@ def test_the_advice_keeps_the_layout():
     np.testing.assert_allclose(result[:, :, 0], broadcast_attention(X[:1], X, X))
 
 
-def test_the_advice_for_shared_keys_in_a_file_works():
+def test_the_advice_for_shared_keys_in_a_file_works(tmp_path):
     rng = np.random.default_rng(0)
     q, k = rng.standard_normal((3, 4, 5, 8)), rng.standard_normal((1, 2, 9, 8))
-    assert "q.swapaxes(0, 1).reshape(1, 12, 5, 8)" in refusal({"q": q, "k": k, "v": k})
+    np.save(tmp_path / "k.npy", k)
+    in_file = tmp_path / "k.npy"
+    assert "q.swapaxes(0, 1).reshape(1, 12, 5, 8)" in refusal({"q": q, "k": in_file, "v": in_file})
+    assert "swapaxes" not in refusal({"q": q, "k": k, "v": k})
     result = cqsa.attention(q.swapaxes(0, 1).reshape(1, 12, 5, 8), k, k).reshape(4, 3, 5, 8).swapaxes(0, 1)
     np.testing.assert_allclose(result, broadcast_attention(q, k.repeat(2, 1), k.repeat(2, 1)))
 
