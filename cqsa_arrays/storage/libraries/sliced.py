@@ -381,16 +381,20 @@ class SlicedInput(Source):
         """Whether it may have masked elements, which are read as NaN."""
         return _may_have_masked_elements(self.array)
 
-    def _read_slice(self, key: tuple[Any, ...], slices: tuple[slice, ...], expected: tuple[int, ...]) -> np.ndarray:
+    def _read_slice(
+        self, key: tuple[Any, ...], slices: tuple[slice, ...], expected: tuple[int, ...], *, cuts_chunks: bool = False
+    ) -> np.ndarray:
         """Return the elements at ``key``, which must have the ``expected`` shape. Errors name ``slices``."""
-        block = self._checked_slice(key, slices, expected)
+        block = self._checked_slice(key, slices, expected, cuts_chunks=cuts_chunks)
         self.bytes_read += block.nbytes
         return block
 
-    def _checked_slice(self, key: tuple[Any, ...], slices: tuple[slice, ...], expected: tuple[int, ...]) -> np.ndarray:
+    def _checked_slice(
+        self, key: tuple[Any, ...], slices: tuple[slice, ...], expected: tuple[int, ...], *, cuts_chunks: bool = False
+    ) -> np.ndarray:
         """Do what ``_read_slice`` does, without counting the bytes."""
         with read_errors(self._label, slices):
-            block = self._without_mask(self._library_slice(key))
+            block = self._without_mask(self._library_slice(key, cuts_chunks=cuts_chunks))
         if block.shape != expected:
             raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape} instead of {expected}.")
         if block.dtype.kind in "cmMOSU" or block.dtype.names:
@@ -401,9 +405,12 @@ class SlicedInput(Source):
     def _reads_stored_chunks(self) -> bool:
         return self.chunks is not None and self.chunks == self._stored_chunks
 
-    def _library_slice(self, key: tuple[Any, ...]) -> np.ndarray:
-        """Return the elements at ``key`` as the library gives them, masked or not."""
-        cache = self._netcdf_cache if self._reads_stored_chunks else None  # slices that cut chunks need all of it
+    def _library_slice(self, key: tuple[Any, ...], *, cuts_chunks: bool = False) -> np.ndarray:
+        """Return the elements at ``key`` as the library gives them, masked or not.
+
+        Slices that cut chunks need all of netCDF's cache, because the next ones come back to these chunks.
+        """
+        cache = self._netcdf_cache if self._reads_stored_chunks and not cuts_chunks else None
         with self._lock, nullcontext() if cache is None else cache.limited():
             return _stored_slice(self._array, key, self._label)
 
@@ -535,7 +542,8 @@ class SlicedSource(SlicedInput, ChunkedTokens):
             for axis, part in zip(self.layout.name, slices, strict=True)
         )
         expected = self.layout.order((len(batch), len(heads), len(tokens), width))
-        return self.layout.logical(self._read_slice(key, slices, expected))
+        cuts_chunks = columns is not None  # ``verify`` reads single rows of a mask or bias
+        return self.layout.logical(self._read_slice(key, slices, expected, cuts_chunks=cuts_chunks))
 
     def _slices(self, batch: Range, heads: Range, tokens: Range, columns: Range | None = None) -> tuple[slice, ...]:
         column_slice = slice(None) if columns is None else columns.slice

@@ -116,3 +116,21 @@ def test_a_file_that_xarray_closes_after_each_slice_is_read(path):
     store = xarray.backends.NetCDF4DataStore.open(path, autoclose=True)
     with xarray.open_dataset(store, drop_variables="feature") as dataset:
         assert np.allclose(attend(dataset["x"]), attend(X), atol=1e-5)
+
+
+@pytest.mark.parametrize("argument", ["mask", "bias"])
+def test_verify_keeps_the_cache_for_single_rows_of_pairs(tmp_path, argument, monkeypatch):
+    x = X[0, :200]
+    pairs = normal((200, 200)) if argument == "bias" else normal((200, 200)) > -1
+    xarray.Dataset({"pairs": (("query", "key"), pairs)}).to_netcdf(
+        tmp_path / "pairs.nc", encoding={"pairs": {"zlib": True, "chunksizes": (100, 50)}}
+    )
+    out = cqsa.attention(x, x, x, device="cpu", **{argument: pairs})
+    with xarray.open_dataset(tmp_path / "pairs.nc") as dataset:
+        variable = dataset["pairs"]
+        while not isinstance(variable, netCDF4.Variable):
+            variable = xarray_wrapped(variable)
+        variable.set_var_chunk_cache(*OWN_CACHE)
+        sizes = cache_sizes(monkeypatch, variable)
+        assert cqsa.verify(out, x, x, x, **{argument: dataset["pairs"]}).passed
+        assert sizes == {OWN_CACHE[0]}
