@@ -95,8 +95,9 @@ def test_masks_with_bounds_of_each_row(xp, dtype, name):
 @by_dtype
 def test_one_token(xp, dtype):
     arrays = qkv(2, 1, 1, 5, dtype=dtype)
-    # One key: its value, of which pairs of parts keep 22 bits.
-    tolerance = {"rtol": 2.0**-21 if dtype == "f4" else 0, "atol": 0}
+    # One key gives its value. In float32, four errors of 2^-22 add up: the two parts of the value and of its weight
+    # keep 22 bits, the product of their low parts is left out, and sums and the division are rounded.
+    tolerance = {"rtol": 2.0**-20 if dtype == "f4" else 0, "atol": 0}
     assert np.allclose(host(attention(xp, *on(xp, arrays), causal=True)), arrays[2], **tolerance)
     q, k, v = qkv(1, 2, 1, 64, keys=1000, dtype=dtype)
     assert_close(attention(xp, *on(xp, (q, k, v))), exact(q, k, v)[0])
