@@ -1,5 +1,6 @@
 """The tables that whole calls list on the host: within its budget, alive until they are read, and page-locked."""
 
+import gc
 import tracemalloc
 import weakref
 from contextlib import suppress
@@ -178,12 +179,17 @@ def test_a_replay_reads_large_tables():
     assert_close(replayed[1:], exact(q[1:], k[1:, :, :3], v[1:, :, :3])[0])
 
 
+@pytest.fixture
+def idle_device():
+    gc.collect()  # freeing the arrays of an earlier test would wait for all streams
+    cupy.cuda.Device().synchronize()
+
+
 @on_the_mock
-def test_a_busy_stream_holds_back_only_its_own_tables():
+def test_a_busy_stream_holds_back_only_its_own_tables(idle_device):
     busy = cupy.cuda.Stream(non_blocking=True)
     tables = [np.zeros(1) for _ in range(3)]
     references = list(map(weakref.ref, tables))
-    cupy.cuda.Device().synchronize()
     with busy:
         uploads.keep_until_copied(tables[0], 8)
     uploads.keep_until_copied(tables[1], 8)
@@ -194,8 +200,7 @@ def test_a_busy_stream_holds_back_only_its_own_tables():
 
 
 @on_the_mock
-def test_a_loop_that_runs_ahead_keeps_a_limited_amount_of_tables():
-    cupy.cuda.Device().synchronize()
+def test_a_loop_that_runs_ahead_keeps_a_limited_amount_of_tables(idle_device):
     mock_cuda.calls.clear()
     repeated = np.zeros(1)
     for _ in range(10):
