@@ -37,6 +37,7 @@ PARTS = {
     "memory_maps": file_tables.memory_maps,
     "default_chunks": file_tables.default_chunks,
     "large_chunked": file_tables.large_chunked,
+    "drawn_jobs": file_tables.drawn_jobs,
     "many_files": file_tables.many_files,
     "durable_jobs": file_tables.durable_jobs,
     "covers": file_tables.covers,

@@ -118,6 +118,13 @@ def large_chunked() -> str:
     return table(("File", "Chunks", "Time", "Peak memory"), rows)
 
 
+def drawn_jobs() -> str:
+    jobs = find("drawn_jobs")
+    speeds = speed(jobs["median"]), speed(jobs["worst"])
+    row = Row("drawn_jobs", jobs["jobs"], *speeds, f"{max(jobs['largest excess, MiB'], 0)} MiB")
+    return table(("Jobs", "Median relative speed", "Lowest", "Most memory beyond the budget"), [row])
+
+
 def many_files() -> str:
     labels = {
         "a pattern": "Window of 128 over 1000 HDF5 files of 4 MiB, named by a pattern",
