@@ -195,8 +195,8 @@ def operation_rows() -> Iterator[Row]:
     yield beside("scores_cpu", task, ours_s, "SciPy `gaussian_kde`, scaled from 500 points", ours_s * found["ratio"])
 
     ours, numpy = (find("linear_attention", by=name) for name in ("cqsa_arrays", "NumPy"))
-    task = f"Causal linear attention, {ours['N']:,} tokens, file to file, in {ours['added MiB']} MiB"
-    yield beside("linear_attention", task, ours["s"], f"NumPy in RAM, in {numpy['added MiB']} MiB", numpy["s"])
+    task = f"Causal linear attention, {ours['N']:,} tokens, file to file, adding {ours['added MiB']} MiB"
+    yield beside("linear_attention", task, ours["s"], f"NumPy in RAM, adding {numpy['added MiB']} MiB", numpy["s"])
 
     found = find("layers", layer="layer_norm")
     task = f"Layer norm, shape ({found['N']}, {found['D']}), file to file"

@@ -102,7 +102,7 @@ def headline() -> str:
             f"{drawn['calls']} calls of random shapes and kinds, one thread",
             "-",
             f"median {drawn['median']:.1f} times as fast as the better of PyTorch and NumPy; "
-            f"under half its speed in {100 * drawn['slow calls'] / drawn['calls']:.0f} % of calls",
+            f"under half as fast in {100 * drawn['slow calls'] / drawn['calls']:.0f} % of calls",
         ),
         headline_row(
             "calls_cpu",
