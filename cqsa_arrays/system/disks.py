@@ -17,6 +17,8 @@ LOCAL_FILE_SYSTEMS = frozenset((
 ))  # fmt: skip
 # The separators in paths. Windows has two.
 SEPARATORS = os.sep + (os.altsep or "")
+# The disk is full, the user's quota is spent, or the file has reached its limit.
+NO_ROOM_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 def is_local(path: str) -> bool:

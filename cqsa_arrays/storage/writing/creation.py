@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ...system.disks import SEPARATORS, free_disk_bytes, require_free_space, sync_directory, write_all
+from ...system.disks import NO_ROOM_ERRNOS, SEPARATORS, free_disk_bytes, require_free_space, sync_directory, write_all
 from ...system.errors import START_OVER, CqsaError, StorageError
 from ...system.lazy_loading import LazyModule
 from ...system.platforms import host
@@ -145,15 +145,21 @@ def require_room(path: str, size_bytes: int) -> None:
 
 
 def no_room_error(path: str, needed_bytes: int, error: Exception) -> StorageError:
-    """The error for a file of ``needed_bytes`` that cannot be allocated."""
+    """The error for a file of ``needed_bytes`` that cannot be allocated. Its advice depends on the cause."""
     reason = getattr(error, "strerror", None) or error
-    if getattr(error, "errno", None) in (errno.ENOENT, errno.EACCES, errno.EPERM, errno.EROFS):  # space would not help
-        return StorageError(f"{path} cannot be allocated: {reason}. Write to another folder.")
+    failure = f"{path} cannot be allocated: {reason}."
+    code = getattr(error, "errno", None)
+    if code in (errno.ENOENT, errno.EACCES, errno.EPERM, errno.EROFS):
+        return StorageError(f"{failure} Write to another folder.")
+    if code == errno.EEXIST:  # or the reply of a file server was lost
+        return StorageError(f"{failure} Another call may be writing it. If none is, run this one again.")
+    if code is not None and code not in NO_ROOM_ERRNOS:  # h5py may report a full disk without a code
+        return StorageError(failure)
     folder = os.path.abspath(os.path.dirname(path))
     free_bytes = free_disk_bytes(folder)
     free = "" if free_bytes is None else f", which has {format_bytes(free_bytes)} free"
     return StorageError(
-        f"{path} cannot be allocated: {reason}. It needs {format_bytes(needed_bytes)} on the disk of {folder}{free}."
+        f"{failure} It needs {format_bytes(needed_bytes)} on the disk of {folder}{free}."
         " Free some space, or write to another disk."
     )
 

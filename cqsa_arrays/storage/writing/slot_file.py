@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import tempfile
 from collections.abc import Iterable, Iterator
@@ -11,7 +10,7 @@ from contextlib import ExitStack, closing, contextmanager
 import numpy as np
 
 from ...scoring.ranges import Range
-from ...system.disks import has_free_space, is_local
+from ...system.disks import NO_ROOM_ERRNOS, has_free_space, is_local
 from ...system.errors import as_storage_error
 from ...system.platforms import host
 from ..rawfile import RawFile
@@ -23,8 +22,6 @@ BOX_INDEX_BYTES = 2 * _INDEX.itemsize
 _NONE = -1
 # A box moves to another slot in pieces of this size.
 _MOVED_BYTES = 256 << 10
-# The disk is full, the user's quota is spent, or the file has reached its limit.
-_NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 class NoRoomError(Exception):
@@ -132,7 +129,7 @@ class SlotFile:
                 yield
             except OSError as error:
                 cause = error.__cause__ or error
-                if getattr(cause, "errno", None) in _NO_ROOM and is_local(self._folder):
+                if getattr(cause, "errno", None) in NO_ROOM_ERRNOS and is_local(self._folder):
                     raise NoRoomError(self._folder) from error
                 raise
 

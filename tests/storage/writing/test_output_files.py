@@ -263,6 +263,43 @@ def test_a_refused_reservation_leaves_nothing(tmp_path, monkeypatch):
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.parametrize(
+    ("name", "ending"),
+    [
+        ("ENOSPC", "Free some space, or write to another disk."),
+        ("EDQUOT", "Free some space, or write to another disk."),
+        ("EFBIG", "Free some space, or write to another disk."),
+        ("EROFS", "Write to another folder."),
+        ("EIO", f"{os.strerror(errno.EIO)}."),
+        ("EMFILE", f"{os.strerror(errno.EMFILE)}."),
+    ],
+)
+def test_only_a_lack_of_space_gets_the_advice_to_free_some(tmp_path, monkeypatch, name, ending):
+    def fail(descriptor, start, stop):
+        code = getattr(errno, name)
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(host, "reserve_space", fail)
+    with pytest.raises(StorageError, match="cannot be allocated") as raised:
+        _create(tmp_path / "out.h5")
+    assert str(raised.value).endswith(ending)
+    assert os.listdir(tmp_path) == []
+
+
+def test_the_file_of_a_call_that_began_at_the_same_moment_is_kept(tmp_path, monkeypatch):
+    part = tmp_path / "out.h5.part"
+    open_file = host.open_file
+
+    def open_second(path, *arguments):
+        part.write_bytes(b"of the other call")
+        return open_file(path, *arguments)
+
+    monkeypatch.setattr(host, "open_file", open_second)
+    with pytest.raises(StorageError, match=r"Another call may be writing it\. If none is, run this one again\.$"):
+        _create(tmp_path / "out.h5")
+    assert part.read_bytes() == b"of the other call"
+
+
 @pytest.mark.parametrize("missing", ["call", "support"])
 @needs_linux("posix_fallocate")
 def test_systems_without_reservation_fill_with_zeros(tmp_path, monkeypatch, missing):
