@@ -142,7 +142,7 @@ def _with_nan_in_gaps(runs: Iterator[ElementRun], image: Image, dtype: np.dtype)
 
 def _runs(image: Image, folder: str, bar: ProgressBar, itemsize: int) -> Iterator[ElementRun]:
     """Yield all of ``image`` as runs. Boxes wait in a temporary file in ``folder``, and count half on each way."""
-    remedy = "It is as large as the image: free some space, or write to another disk."
+    remedy = "It is as large as the image. If the disk is full, free some space, or write to another disk."
     done_bytes = 0
     with as_storage_error(f"a temporary file in {folder}", remedy), tempfile.TemporaryFile(dir=folder) as scratch:
         reordering = Reordering(image.shape, image.dtype, scratch)

@@ -14,7 +14,7 @@ from ..planner import Buffer, Group
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, StateLayout
 from ..storage import RawFile, reserve
-from ..system.disks import require_free_space
+from ..system.disks import NO_ROOM_ERRNOS, require_free_space
 from ..system.errors import StorageError
 from ..system.units import format_bytes
 from ..system.wording import Choice
@@ -151,10 +151,10 @@ def scratch_file(directory: str | None, buffer: Buffer, places: Places | None = 
             undo.pop_all()  # success: the state file now owns the descriptor
     except OSError as error:
         size = format_bytes(buffer.size_bytes)
+        alternative = "a directory with enough free space" if error.errno in NO_ROOM_ERRNOS else "another directory"
         raise StorageError(
             Choice("scratch"),
-            f": cannot reserve {size} for states in {directory}: {error.strerror}. Choose a directory"
-            " with enough free space, or raise ",
+            f": cannot reserve {size} for states in {directory}: {error.strerror}. Choose {alternative}, or raise ",
             Choice("memory"),
             " so that the states fit in memory.",
         ) from error

@@ -16,14 +16,20 @@ from ..storage.dtypes import check_widening, dtype_name
 from ..storage.layout import Shape4
 from ..storage.rows import Rows
 from ..system.caches import lazy_attribute
-from ..system.disks import has_free_space
+from ..system.disks import NO_ROOM_ERRNOS, has_free_space
 from ..system.errors import StorageError
 from ..system.platforms import host
 from ..system.units import format_bytes
 
 # Rows that are converted, or whose target has gaps, pass through a buffer of this size, or of one row.
 STAGE_BYTES = 256 << 10
-_REMEDY = "Choose a directory with room for the sorted arrays."
+_NO_ROOM_REMEDY = "Choose a directory with room for the sorted arrays."
+
+
+def _remedy_for(cause: BaseException | None) -> str:
+    if isinstance(cause, OSError) and cause.errno in NO_ROOM_ERRNOS:
+        return _NO_ROOM_REMEDY
+    return "Choose another directory for the sorted arrays."
 
 
 class ScratchFile:
@@ -38,7 +44,7 @@ class ScratchFile:
             with tempfile.TemporaryFile(dir=self._directory) as file:
                 raw = RawFile.of_descriptor(os.dup(file.fileno()), "scratch")
         except OSError as error:
-            raise StorageError(f"scratch: {error}. {_REMEDY}") from error
+            raise StorageError(f"scratch: {error}. {_remedy_for(error)}") from error
         raw.is_temporary = True
         weakref.finalize(self, raw.close)
         return raw
@@ -52,14 +58,14 @@ class ScratchFile:
         missing_bytes = size_bytes - os.fstat(self.raw.descriptor).st_size
         folder = self._directory or tempfile.gettempdir()
         if not has_free_space(folder, missing_bytes):
-            raise StorageError(f"scratch: {folder} has no room for {format_bytes(missing_bytes)}. {_REMEDY}")
+            raise StorageError(f"scratch: {folder} has no room for {format_bytes(missing_bytes)}. {_NO_ROOM_REMEDY}")
 
     def write(self, array: np.ndarray, position: int) -> None:
         raw = self.raw
         try:
             raw.write_from(array.view(np.uint8), position)
         except StorageError as error:
-            raise StorageError(f"{error}. {_REMEDY}") from error
+            raise StorageError(f"{error}. {_remedy_for(error.__cause__)}") from error
 
     def read(self, count: int, dtype: np.dtype, position: int) -> np.ndarray:
         array = np.empty(count, dtype)

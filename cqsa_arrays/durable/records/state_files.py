@@ -12,7 +12,7 @@ from ...engine.schedule import Schedule
 from ...engine.statefile import StateFile, by_rows
 from ...planner import Plan, state_rows
 from ...storage import RawFile, reserve
-from ...system.disks import remove_if_present, require_free_space
+from ...system.disks import NO_ROOM_ERRNOS, remove_if_present, require_free_space
 from ...system.errors import OR_START_OVER, START_OVER, StorageError
 from ...system.units import format_bytes
 from ...system.wording import Choice
@@ -150,7 +150,8 @@ def _state_file(file: RawFile, plan: Plan, lane: int) -> StateFile:
 
 
 def _no_space_error(path: str, size_bytes: int, error: OSError) -> StorageError:
+    alternative = "a directory with enough free space" if error.errno in NO_ROOM_ERRNOS else "another directory"
     return StorageError(
         f"scratch: cannot reserve {format_bytes(size_bytes)} for states in {os.path.dirname(path)}: {error.strerror}."
-        " Name a directory with enough free space: ", Choice("scratch", ..., rare=True), ".",
+        f" Name {alternative}: ", Choice("scratch", ..., rare=True), ".",
     )  # fmt: skip

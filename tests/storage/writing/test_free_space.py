@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import tempfile
 from dataclasses import replace
 
 import h5py
@@ -103,6 +104,39 @@ def test_states_are_refused_before_they_are_reserved(disk, durable):
     with pytest.raises(cqsa.StorageError, match=r"scratch: cannot reserve .* No space left"):
         cqsa.attention(**arguments, memory=memory)
     assert disk.reserved == [7 * X.nbytes, 7 * X[:, 0].nbytes]  # only the output and its log-sum-exp
+
+
+@pytest.mark.parametrize("durable", [False, True], ids=["call", "job"])
+@pytest.mark.parametrize(
+    ("code", "advice"), [(errno.ENOSPC, "a directory with enough free space"), (errno.EIO, "another directory")]
+)
+def test_the_advice_for_states_depends_on_the_cause(disk, monkeypatch, durable, code, advice):
+    def reserve_only_the_output(descriptor, start, stop):
+        disk.reserved.append(stop - start)
+        if len(disk.reserved) > 2:  # the output and its log-sum-exp
+            raise OSError(code, os.strerror(code))
+        return False
+
+    np.save("x.npy", np.tile(X, (7, 1)))
+    options = cqsa.Options(cover="cqs", chunks=7, threads=1, scratch="small", durable=durable)
+    arguments = {"q": "x.npy", "k": "x.npy", "v": "x.npy", "out": "out.npy", "options": options, "device": "cpu"}
+    memory = least_bytes(**arguments)
+    monkeypatch.setattr(host, "reserve_space", reserve_only_the_output)
+    with pytest.raises(cqsa.StorageError, match=f"scratch: cannot reserve .* {advice}"):
+        cqsa.attention(**arguments, memory=memory)
+
+
+@pytest.mark.parametrize(
+    ("code", "advice"), [(errno.ENOSPC, "a directory with room"), (errno.EIO, "another directory")]
+)
+@pytest.mark.parametrize(("owner", "call"), [(tempfile, "TemporaryFile"), (host, "write_at")], ids=["create", "write"])
+def test_the_advice_for_sorted_rows_depends_on_the_cause(tmp_path, monkeypatch, owner, call, code, advice):
+    def fail(*arguments, **keywords):
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(owner, call, fail)
+    with pytest.raises(cqsa.StorageError, match=f"Choose {advice}"):
+        ScratchFile(str(tmp_path)).write(X, 0)
 
 
 def test_a_resumed_job_compares_again_before_it_reserves_states(disk):
