@@ -67,10 +67,10 @@ def test_resume_and_verify(unpack, monkeypatch, caplog, kind, name, budget, sour
 
 
 GRID_JOBS = ["volume", "small-budget", "small-budget-cqs", "packed", "no-centre", "top_k", "rows"]
-VERSIONS = {"d7eaeb2": "0.7.0", "389a88d": "0.8.0", "299b0d4": "0.9.0", "ccb3ea6": "0.10.0"}
+VERSIONS = {"d7eaeb2": "0.7.0", "389a88d": "0.8.0", "299b0d4": "0.9.0", "ccb3ea6": "0.10.0", "ebf2623": "0.10.1"}
 EVERY_GRID_JOB = [
     *product(VERSIONS, GRID_JOBS),
-    *product(["389a88d", "299b0d4", "ccb3ea6"], ["fill", "five-axes", "sliding"]),
+    *product(["389a88d", "299b0d4", "ccb3ea6", "ebf2623"], ["fill", "five-axes", "sliding"]),
 ]
 
 
@@ -95,7 +95,7 @@ def test_a_job_on_a_grid_resumes_within_its_budget(unpack, caplog, release, name
     assert cqsa.verify("out.h5", rows=64).passed
 
 
-@pytest.mark.parametrize("release", ["299b0d4", "ccb3ea6"])
+@pytest.mark.parametrize("release", ["299b0d4", "ccb3ea6", "ebf2623"])
 def test_a_job_that_has_moved_from_the_cpu_continues_on_the_gpu(unpack, monkeypatch, release):
     unpack(f"{release}-moved", "moved")
     launched = record_launches(monkeypatch)

@@ -124,7 +124,17 @@ def test_plans_keep_their_json_keys(unpack, release):
 
 
 @by_release(
-    "2f2028e", "68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6"
+    "2f2028e",
+    "68f75de",
+    "e334379",
+    "9495188",
+    "07f6aac",
+    "52b292f",
+    "d7eaeb2",
+    "389a88d",
+    "299b0d4",
+    "ccb3ea6",
+    "ebf2623",
 )
 @pytest.mark.parametrize("name", JOBS)
 def test_the_smallest_budgets_of_releases_are_still_enough(unpack, release, name):

@@ -28,7 +28,18 @@ from cqsa_arrays.verification.partial import verify_partial
 
 FORMAT_1 = "dc534db"
 # Releases whose attention has today's bits on the CPU. A change of bits removes them here, and needs a new version.
-SAME_BITS = {"68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6"}
+SAME_BITS = {
+    "68f75de",
+    "e334379",
+    "9495188",
+    "07f6aac",
+    "52b292f",
+    "d7eaeb2",
+    "389a88d",
+    "299b0d4",
+    "ccb3ea6",
+    "ebf2623",
+}
 RESUME = ["resume", "out.h5", "--quiet"]
 every_job = pytest.mark.parametrize(("release", "name"), [(release, name) for release in RELEASES for name in JOBS])
 

@@ -5,7 +5,7 @@ from support.release_marks import by_release
 
 import cqsa_arrays as cqsa
 
-pytestmark = by_release("299b0d4", "ccb3ea6")
+pytestmark = by_release("299b0d4", "ccb3ea6", "ebf2623")
 
 
 def test_the_output_verifies_only_because_it_names_the_gpu(unpack, release):

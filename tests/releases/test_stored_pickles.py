@@ -53,7 +53,8 @@ def test_arrays_in_files(release, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "release", ["68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6"]
+    "release",
+    ["68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623"],
 )
 def test_plans(release):
     """If this fails after a change of fields, see ``system.pickles.defaults_for_new_fields``."""
