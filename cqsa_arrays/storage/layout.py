@@ -11,6 +11,7 @@ import numpy as np
 
 from ..system.errors import ArgumentError
 from ..system.units import counted
+from ..system.wording import Choice, Phrase
 
 LOGICAL_AXES = "bhnd"
 LAYOUTS = ("bhnd", "bnhd", "hnd", "nhd", "nd")
@@ -169,11 +170,25 @@ def parse_layout(text: str | Layout | None, rank: int, argument: str) -> Layout:
         remedy = LETTERS
         raise ArgumentError(argument, f"the layout {text!r}", f"one of {', '.join(LAYOUTS)}", remedy)
     if len(text) != rank:
-        remedy = f"Name the layout that it has, or reshape it to {len(text)} dimensions."
         expected = f"{len(text)}, for layout {text!r}"
         sentence = f"it has {counted(rank, 'dimension')}, but the layout {text!r} has {len(text)}"
-        raise ArgumentError(argument, f"{rank} dimensions", expected, remedy, sentence=sentence)
+        raise ArgumentError(argument, f"{rank} dimensions", expected, _rank_advice(text, rank), sentence=sentence)
     return Layout(text)
+
+
+def _rank_advice(name: str, rank: int) -> Phrase:
+    """Return what to do for an array whose ``rank`` is not that of the layout ``name``."""
+    if rank > len(LOGICAL_AXES) and "h" in name:
+        layout = Choice("layout", "b" + name.removeprefix("b"))
+        return Phrase.of("No layout has several batch axes. Merge them into one, and pass ", layout, ".")
+    fitting = [layout for layout in LAYOUTS if len(layout) == rank]
+    if not fitting:
+        return Phrase.of(f"Reshape it to {len(name)} dimensions.")
+    # The layout of a call applies to all inputs, whose ranks are not known here.
+    return Phrase.of(
+        f"If all inputs have {rank} dimensions, name their layout: {' or '.join(fitting)}. Otherwise reshape it to"
+        f" {len(name)} dimensions."
+    )
 
 
 def file_rank_error(rank: int, argument: str) -> ArgumentError:
