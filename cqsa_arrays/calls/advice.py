@@ -19,6 +19,7 @@ from ..scoring.scores.score import Distance
 from ..storage import TokenSource
 from ..system.errors import ArgumentError
 from ..system.wording import type_phrase
+from .request import Request
 
 _GAUSSIAN = "Pass cqsa.gaussian(bandwidth)."
 _LAPLACIAN = "Pass cqsa.laplacian(bandwidth)."
@@ -127,7 +128,10 @@ def broadcast_advice(source: TokenSource, argument: str, inputs: Inputs) -> str:
     keys = inputs.lengths["key"]
     rows, columns = source.shape[2:]
     vector_lengths = [opened.shape[3] for opened in inputs.named.values()]
-    if source.shape == (1, 1, batch, keys):
+    row_shapes = (batch, keys), (*inputs.batch_axes, keys)
+    if inputs.batch_axes and source.layout.order(source.shape) in row_shapes:
+        return f"For one row per batch entry, pass {argument}.reshape{(*inputs.batch_axes, 1, 1, keys)}."
+    if source.shape == (1, 1, batch, keys) and not inputs.batch_axes:
         return f"For one row per batch entry, pass {argument}[:, None, None, :]."
     if (rows, columns) == (keys, 1):
         return f"For one element per key, pass {argument}[..., None, :, 0]."
@@ -145,34 +149,43 @@ def float_mask_advice(source: TokenSource) -> str:
     return "Numbers that are added to the scores are a bias. If 1 marks the keys that are seen, pass mask == 1."
 
 
-def shape_advice(inputs: Inputs, name: str) -> str:
+def shape_advice(request: Request, inputs: Inputs, name: str) -> str:
     """Return hints at the usual causes of an input ``name`` that does not fit the others, or ""."""
-    q_batch, q_heads, _, q_dim = inputs.q.shape
-    k_batch, k_heads, _, k_dim = inputs.k.shape
-    if (k_batch, k_heads) != (1, 1):  # the hints are for plain matrices of points
+    q_dim = inputs.q.shape[3]
+    keys, k_dim = inputs.k.shape[2:]
+    if len(inputs.given_shape("k")) > 2:  # the hints are for plain matrices of points
         return ""
     if name == "v":
-        return transposing_hint(inputs.v, "v") if inputs.v.shape[3] == inputs.k.shape[2] else ""
-    if (q_batch, q_heads) != (1, 1):
-        return f" For a grid of points, pass q.reshape(-1, {q_dim})." if q_dim == k_dim else ""
-    return _column_hints(inputs)
+        return transposing_hint(inputs.v, "v") if _is_matrix(inputs.v) and inputs.v.shape[3] == keys else ""
+    if inputs.q.shape[:2] == (1, 1):
+        return _column_hints(inputs)
+    if q_dim == k_dim and hasattr(request.q, "reshape"):
+        return f" For a grid of points, pass q.reshape(-1, {q_dim})."
+    return ""
+
+
+def _is_matrix(source: TokenSource) -> bool:
+    """Whether ``source`` has two axes, so that ``.T`` exchanges its tokens and the elements of its vectors."""
+    return len(source.layout.name) == 2
 
 
 def _column_hints(inputs: Inputs) -> str:
     """Return the transpositions of the matrices q and k that would make all shapes agree, or ""."""
     queries, q_dim = inputs.q.shape[2:]
     keys, k_dim = inputs.k.shape[2:]
-    may_keep_k = may_transpose_k = True
+    may_keep_k = True
+    may_transpose_k = _is_matrix(inputs.k)
     if "v" in inputs.named:  # it needs a row for each key, perhaps after a transposition of its own
         values, v_dim = inputs.v.shape[2:]
-        may_keep_k = keys in (values, v_dim)
-        may_transpose_k = values == k_dim or (v_dim == k_dim and values != keys)
+        value_counts = (values, v_dim) if _is_matrix(inputs.v) else (values,)
+        may_keep_k = keys in value_counts
+        may_transpose_k &= values == k_dim or (k_dim in value_counts and values != keys)
     hints = ""
-    if queries == k_dim and may_keep_k:
+    if queries == k_dim and _is_matrix(inputs.q) and may_keep_k:
         hints += " If the points of q are its columns, pass q.T."
     if keys == q_dim and may_transpose_k:
         hints += " If the points of k are its columns, pass k.T."
-    if queries == keys and may_transpose_k:
+    if queries == keys and _is_matrix(inputs.q) and may_transpose_k:
         hints += " If all points are columns, as in SciPy's gaussian_kde, pass q.T and k.T."
     if hints and (_is_in_file(inputs.q) or _is_in_file(inputs.k)):
         hints += _FILE_AXES
@@ -189,7 +202,7 @@ def _is_in_file(source: TokenSource) -> bool:
     return "path" in source.identity
 
 
-def shared_axis_advice(inputs: Inputs) -> str:
+def shared_axis_advice(request: Request, inputs: Inputs) -> str:
     """Return how to share one batch entry or head with several, if nothing else keeps q, k and v apart; else ""."""
     q = inputs.q
     k = inputs.k
@@ -206,17 +219,18 @@ def shared_axis_advice(inputs: Inputs) -> str:
             continue
         if source.shape[0] not in (1, batch) or source.shape[1] not in (1, heads):
             return ""
-        calls.append(_broadcast_call(name, source, batch, heads))
+        calls.append(_broadcast_call(inputs, name, batch, heads))
     advice = f" Axes of length 1 are not broadcast. To share them without a copy, pass {' and '.join(calls)}."
     fits_as_heads = k.shape[:2] == v.shape[:2] == (1, key_heads) and q.shape[1] == query_heads
-    if fits_as_heads and q.layout.name == "bhnd" and _is_in_file(k):
+    if fits_as_heads and q.layout.name == "bhnd" and _is_in_file(k) and hasattr(request.q, "swapaxes"):
         as_heads = (1, query_heads * batch, *q.shape[2:])
         advice += f" For keys in a file, pass q.swapaxes(0, 1).reshape{as_heads} instead, and undo that on the result."
     return advice
 
 
-def _broadcast_call(name: str, source: TokenSource, batch: int, heads: int) -> str:
+def _broadcast_call(inputs: Inputs, name: str, batch: int, heads: int) -> str:
     """Return the code that gives the input ``name`` this many batch entries and heads."""
+    source = inputs[name]
     _, _, tokens, dim = source.shape
     axes = source.layout.name
     array = name if "d" in axes else f"{name}[..., None]"
@@ -224,7 +238,7 @@ def _broadcast_call(name: str, source: TokenSource, batch: int, heads: int) -> s
         shape = (batch, tokens, heads, dim)
     else:
         shape = (batch, heads, tokens, dim)
-    return f"np.broadcast_to({array}, {shape if batch > 1 or 'b' in axes else shape[1:]})"
+    return f"np.broadcast_to({array}, {inputs.unmerged(shape) if batch > 1 or 'b' in axes else shape[1:]})"
 
 
 def out_advice(out: Any) -> str:

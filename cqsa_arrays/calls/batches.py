@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -11,6 +12,7 @@ import numpy as np
 
 from ..planner.groups import WHOLE
 from ..storage import LazyArray, as_array, is_on_gpu, like, share_elements
+from ..storage.inputs import NamedShapes
 from ..storage.libraries.tensors import refuse_unreadable
 from ..storage.opening.adapters import check_open, is_plain
 from ..storage.writing.targets import DiskTarget
@@ -54,7 +56,19 @@ def merged_batches(request: Request) -> tuple[Request, Callable[[Any], Any]]:
         models = {name: request.argument(request.reduction.labelled_like(name)[0]) for name in shaped}
         return {name: like(array, models[name]) for name, array in shaped.items()}
 
-    return replace(request.with_arrays(inputs), mask=mask, bias=bias, out=out, batch_axes=axes), restore
+    merged = request.with_arrays(inputs)
+    shapes = _given_shapes(request, inputs)
+    return replace(merged, mask=mask, bias=bias, out=out, batch_axes=axes, given_shapes=shapes), restore
+
+
+def _given_shapes(request: Request, merged: dict[str, Any]) -> NamedShapes:
+    """Return the caller's shapes of the inputs that ``merged`` replaces."""
+    shapes = []
+    for name, array in merged.items():
+        given = request.argument(name)
+        if array is not given:
+            shapes.append((name, tuple(given.shape)))
+    return tuple(shapes)
 
 
 def _has_foreign_gpu_array(request: Request) -> bool:
@@ -130,6 +144,11 @@ def _axes_text(axes: tuple[int, ...]) -> str:
     return f"it has the batch axes {axes}" if axes else "it has no batch axes"
 
 
+def _cannot_be_merged(array: Any) -> bool:
+    """Whether ``array`` is the name of a file, or an array without ``reshape``, such as a dataset."""
+    return isinstance(array, (str, os.PathLike)) or (hasattr(type(array), "shape") and not hasattr(array, "reshape"))
+
+
 def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -> Any:
     """Return ``array`` as a NumPy or CuPy array over the same memory, with its batch ``axes`` merged into one."""
     array_axes = _batch_axes(array, name, inner_rank)
@@ -138,6 +157,9 @@ def _merged(array: Any, name: str, axes: tuple[int, ...], inner_rank: int = 3) -
         if 1 in (*array_axes, *axes) or len(array_axes) < len(axes):
             remedy += " To repeat an axis of length 1 or a missing one, pass np.broadcast_to(array, shape).copy()."
         sentence = f"{_axes_text(array_axes)}, but q has the batch axes {axes}"
+        if _cannot_be_merged(array):
+            sentence = f"q has the batch axes {axes}, but this kind of array can have only one"
+            remedy = "Pass it as a NumPy array with these axes, or merge the batch axes of all arrays into one."
         raise ArgumentError(name, f"batch axes {array_axes}", f"{axes}, as q has", remedy, sentence=sentence)
     plain = as_array(array, name)
     with scope_of(plain):

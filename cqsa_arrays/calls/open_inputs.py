@@ -75,10 +75,10 @@ def _array_and_layout(request: Request, spec: Input, given: Any) -> tuple[Any, s
         return array, layout
     if isinstance(array, MatchedArray) or (isinstance(array, DiskArray) and not request.needs_matching):
         return array, array.layout
-    return array, _layout_of_rank(spec, array)
+    return array, _layout_of_rank(request, spec, array)
 
 
-def _layout_of_rank(spec: Input, array: Any) -> Layout:
+def _layout_of_rank(request: Request, spec: Input, array: Any) -> Layout:
     """Return the one of the input's ``layouts`` that has as many axes as ``array``. Raises ArgumentError."""
     check_open(array, spec.name)
     if isinstance(array, DiskArray):  # its parts need not fit the layout that it has so far
@@ -89,6 +89,7 @@ def _layout_of_rank(spec: Input, array: Any) -> Layout:
     by_rank = {len(name): Layout(name) for name in spec.layouts}
     if len(shape) not in by_rank:
         ranks = " or ".join(f"{rank}-D" for rank in by_rank)
+        shape = dict(request.given_shapes).get(spec.name, shape)
         raise ArgumentError(spec.name, f"shape {shape}", f"a {ranks} array", "Check the order of the arguments.")
     return by_rank[len(shape)]
 
@@ -148,7 +149,7 @@ def _open_sources(request: Request, arrays: Mapping[str, Any], stack: ExitStack)
                     array = MatchedArray(array, Layout("bhn"[-rank:]), {})
             source = _opened_for(request, as_source(array, name, layout), stack)
             sources[name] = _shared(source, sources.values())
-    inputs = Inputs(**sources)
+    inputs = Inputs(request.batch_axes, request.given_shapes, **sources)
     check_patches(request, inputs)
     return inputs
 
@@ -197,7 +198,7 @@ def _open_attention(request: Request, stack: ExitStack) -> tuple[Request, Inputs
     unpromoted = _open_sources(request, {**request.others, **matched}, stack)
     # Linear attention is the one without compiled kernels.
     max_dim = arguments.MAX_HEAD_DIM if Compiled.of(reduction).cpu_kernels else arguments.MAX_LINEAR_DIM
-    check_shapes(unpromoted, max_dim, request.batch_axes)
+    check_shapes(request, unpromoted, max_dim)
     inputs = arguments.promoted(unpromoted, reduction)
 
     # Resolve the score, which may need wider inputs.

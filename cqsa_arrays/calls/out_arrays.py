@@ -134,7 +134,7 @@ def _check_array(out: Any, output: Output, inputs: Inputs, batch_axes: tuple[int
     shape = output.physical_shape
     axes = f"in the layout {output.layout}" if output.grid is None else "with the axes of the grid"
     if not (out.fits(shape) if is_target else out.shape == shape):
-        if batch_axes and not is_target:  # its batch axes have been merged, like those of the inputs
+        if batch_axes:  # its batch axes have been merged, like those of the inputs
             raise ArgumentError("out", f"shape {(*batch_axes, *out.shape[1:])}", str((*batch_axes, *shape[1:])))
         raise ArgumentError("out", f"shape {out.shape}", f"{shape}, {axes}")
     if output.grid is not None and is_cupy(out) and not out.flags.c_contiguous:

@@ -13,9 +13,10 @@ from functools import partial
 import numpy as np
 
 from ..durable.format1 import require_hdf5_name
+from ..engine import Inputs
 from ..planner import Plan, Problem
 from ..planner.protocols import OnGpu, Scored
-from ..storage import Check, TokenSource, check_name, never_stop, target_of
+from ..storage import Check, check_name, never_stop, target_of
 from ..storage.grids.gather import load_gather_loops
 from ..storage.grids.patches import Patches
 from ..storage.grids.source import copy_lazy_arrays, share_decoded_chunks
@@ -23,6 +24,8 @@ from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError
 from ..system.gpu_capture import refuse_in_capture
 from ..system.gpu_scope import gpu_scope
+from ..system.units import counted
+from ..system.wording import Choice, Named
 from . import arguments
 from .chunk_advice import with_chunk_advice
 from .cpu_kernel import with_cpu_kernel, with_kernel_device
@@ -40,6 +43,7 @@ from .placement import Placement, place
 from .plans import adopted_plan, plan_for
 from .request import Job as Job
 from .request import Pass, Request, earlier_job, is_begun, unfinished_job
+from .shapes import order_advice, query_order_advice
 
 logger = logging.getLogger("cqsa_arrays")
 # No model has this many heads.
@@ -88,7 +92,7 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
     request, inputs, attention = open_inputs(request, stack)
     rows = inputs.named[request.reduction.inputs[0].name]
     if request.layout is None and "q" in inputs.named:
-        _warn_of_swapped_axes(inputs.q)
+        _warn_of_swapped_axes(request, inputs)
     if request.options.durable:
         arguments.check_durable_inputs(inputs)
     outputs = checked_outputs(request, inputs, rows)
@@ -100,12 +104,19 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
     return Pass(request, inputs, rows, attention, outputs, began)
 
 
-def _warn_of_swapped_axes(q: TokenSource) -> None:
+def _warn_of_swapped_axes(request: Request, inputs: Inputs) -> None:
     """Warn if the heads of ``q`` are probably its tokens. Such shapes are valid, so no check can refuse them."""
-    _, heads, tokens, _ = q.shape
-    if heads >= MANY_HEADS and heads > 8 * tokens:
-        text = "q is read as %d heads of %d tokens. If its axes are in another order, pass the layout, such as nhd"
-        logger.warning(text, heads, tokens)
+    _, heads, tokens, _ = inputs.q.shape
+    if heads < MANY_HEADS or heads <= 8 * tokens:
+        return
+    order = order_advice(request, inputs)
+    advice = query_order_advice(request, inputs) if order is None else order.spelled(_in_words)
+    logger.warning("q is read as %d heads of %s%s", heads, counted(tokens, "token"), f". {advice}" if advice else "")
+
+
+def _in_words(choice: Named) -> str:
+    """Return a setting as words that suit both Python and the command line, which does not spell warnings."""
+    return f"the {choice.name} {choice.value}" if isinstance(choice, Choice) else str(choice)
 
 
 def problem_of(checked: Pass, *, saves_memory: bool = False) -> Problem:

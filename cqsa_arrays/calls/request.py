@@ -28,6 +28,7 @@ from ..storage import (
     TokenSource,
     target_of,
 )
+from ..storage.inputs import NamedShapes
 from ..system.devices import Gpu
 from .options import DEFAULTS, Options
 
@@ -109,6 +110,7 @@ class Request:
     dry_run: bool = False  # only the plan is wanted
     falls_back: bool = True  # another kernel may take over from one that does not work on a GPU
     batch_axes: tuple[int, ...] = ()  # those of the caller's arrays, if several were merged into one; for messages
+    given_shapes: NamedShapes = ()  # those of the inputs before that; for messages
     keeps_alive: object = None  # plans are cached, so their reductions refer to the caller's objects only weakly
     state: CallState = NO_STATE
 

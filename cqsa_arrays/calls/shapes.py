@@ -2,45 +2,39 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 
 from ..engine import Inputs
-from ..storage import LAYOUTS, Shape4, TokenSource
+from ..storage import LAYOUTS, DiskArray, Layout, Shape4
 from ..system.errors import ArgumentError
 from ..system.units import counted
-from ..system.wording import Choice, Phrase
+from ..system.wording import Choice, Phrase, joined_words
 from .advice import shape_advice, shared_axis_advice, transposing_hint
+from .request import Request
 
 BATCH, HEADS, TOKENS, DIM = range(4)
 # (input, reference, axes): on these axes, the input's lengths must match those of the reference.
 _SHARED_AXES = (("k", "q", (BATCH, HEADS, DIM)), ("v", "k", (BATCH, HEADS, TOKENS)))
 
 
-def check_shapes(inputs: Inputs, max_dim: int, batch_axes: tuple[int, ...] = ()) -> None:
-    """Raise ArgumentError unless the shapes of q, k and v match, and no vector is longer than ``max_dim``.
-
-    ``batch_axes`` are those of the caller's arrays, if the inputs have them merged into one.
-    """
+def check_shapes(request: Request, inputs: Inputs, max_dim: int) -> None:
+    """Raise ArgumentError unless the shapes of q, k and v match, and no vector is longer than ``max_dim``."""
     q = inputs.q.shape
     k = inputs.k.shape
     v = inputs.named.get("v", inputs.k).shape  # without values, the keys stand in
     # Most calls are valid, so test everything at once before looking for the error.
     if 0 not in q + k + v and q[DIM] <= max_dim and v[DIM] <= max_dim and _agree(q, k, v):
         return
-    given = {name: _given_shape(inputs[name], batch_axes) for name in "qkv" if name in inputs.named}
+    given = {name: inputs.given_shape(name) for name in "qkv" if name in inputs.named}
     for name, shape in given.items():
         _check_lengths(inputs, name, shape, max_dim)
     _refuse_single_vector(inputs)
-    _check_shared_axes(inputs, given)
+    _check_shared_axes(request, inputs, given)
 
 
 def _agree(q: Shape4, k: Shape4, v: Shape4) -> bool:
     return k[BATCH] == q[BATCH] and k[DIM] == q[DIM] and k[:DIM] == v[:DIM] and q[HEADS] % k[HEADS] == 0
-
-
-def _given_shape(source: TokenSource, batch_axes: tuple[int, ...]) -> tuple[int, ...]:
-    shape = source.layout.order(source.shape)
-    return (*batch_axes, *shape[1:]) if batch_axes else shape
 
 
 def _length_text(axis: int, length: int) -> str:
@@ -89,7 +83,7 @@ def _refuse_single_vector(inputs: Inputs) -> None:
             raise ArgumentError(name, "1 dimension", "the axes (..., tokens, head_dim)", remedy, sentence=sentence)
 
 
-def _check_shared_axes(inputs: Inputs, given: Mapping[str, tuple[int, ...]]) -> None:
+def _check_shared_axes(request: Request, inputs: Inputs, given: Mapping[str, tuple[int, ...]]) -> None:
     """Raise ArgumentError for the first axis on which k does not match q, or v does not match k."""
     for name, reference, axes in _SHARED_AXES:
         if name not in given:
@@ -108,29 +102,84 @@ def _check_shared_axes(inputs: Inputs, given: Mapping[str, tuple[int, ...]]) -> 
                 expected += ", or a number that divides it"
                 complaint += f", which is not a multiple of {length}"
             sentence = f"{complaint} (shapes {given[name]} and {given[reference]})"
-            raise ArgumentError(name, found, expected, _remedy(inputs, name, given[name]), sentence=sentence)
+            raise ArgumentError(name, found, expected, _remedy(request, inputs, name), sentence=sentence)
 
 
-def _remedy(inputs: Inputs, name: str, shape: tuple[int, ...]) -> Phrase:
+def _remedy(request: Request, inputs: Inputs, name: str) -> Phrase:
     """Return the changes that would make the shapes agree. If none is known, say how the axes were read."""
-    hints = shape_advice(inputs, name) + shared_axis_advice(inputs)
-    layout = _swapped_layout(inputs)
-    if layout is not None:
-        order = "tokens come before the heads" if layout.endswith("nhd") else "heads come before the tokens"
-        return Phrase.of(f"If the {order}, pass ", Choice("layout", layout), ".", hints)
-    if hints or len(shape) == 1:
+    hints = shape_advice(request, inputs, name) + shared_axis_advice(request, inputs)
+    order = order_advice(request, inputs)
+    if order is not None:
+        return Phrase.of(order, ".", hints)
+    if hints or len(inputs.given_shape(name)) == 1:
         return Phrase.of(hints.lstrip())
-    if len(shape) > len(inputs[name].layout.name):
+    if inputs.batch_axes:
         return Phrase.of("All but its last three axes are read as the batch.")
     return Phrase.of(f"Its axes are read as {inputs[name].layout.axes}.")
 
 
-def _swapped_layout(inputs: Inputs) -> str | None:
-    """Return the layout with heads and tokens exchanged, if the shapes would agree in it and look plausible."""
-    sources = inputs.q, inputs.k, inputs.named.get("v", inputs.k)
-    layout = inputs.q.layout.name
-    swapped = layout.translate(str.maketrans("hn", "nh"))
-    if swapped not in LAYOUTS or any(source.layout.name != layout for source in sources):
-        return None
-    q, k, v = ((batch, tokens, heads, dim) for batch, heads, tokens, dim in (source.shape for source in sources))
-    return swapped if _agree(q, k, v) and k[HEADS] <= k[TOKENS] else None
+def order_advice(request: Request, inputs: Inputs) -> Phrase | None:
+    """Return how to have heads and tokens read in the other order, if the shapes would then agree and look plausible.
+
+    The phrase has no full stop.
+    """
+    layouts = {name: inputs[name].layout for name in "qkv" if name in inputs.named}
+    with_heads = [name for name in layouts if "h" in layouts[name].name]
+    for tokens_first in (True, False):
+        names = [name for name in with_heads if layouts[name].tokens_outside_heads != tokens_first]
+        if not _agree_if_swapped(inputs, names):
+            continue
+        order = "tokens come before the heads" if tokens_first else "heads come before the tokens"
+        # The layout of a call applies to all inputs, and has at most one batch axis.
+        if len(set(layouts.values())) == 1 and not inputs.batch_axes:
+            return Phrase.of(f"If the {order}, pass ", Choice("layout", _swapped(inputs.q.layout)))
+        code = _swapping_code(request, inputs, names)
+        if code:
+            return Phrase.of(f"If the {order}, pass {code}")
+    return None
+
+
+def query_order_advice(request: Request, inputs: Inputs) -> str:
+    """Return how to exchange the heads and tokens of q alone, if the shapes would then agree; else ""."""
+    if not _agree_if_swapped(inputs, ["q"]):
+        return ""
+    code = _swapping_code(request, inputs, ["q"])
+    return f"If only q has these two axes in the other order, pass {code}" if code else ""
+
+
+def _swapped(layout: Layout) -> str:
+    return layout.name.translate(str.maketrans("hn", "nh"))
+
+
+def _agree_if_swapped(inputs: Inputs, names: list[str]) -> bool:
+    """Whether the shapes agree and look plausible if the inputs ``names`` exchange their heads and tokens."""
+    if not names or "k" not in inputs.named or any(_swapped(inputs[name].layout) not in LAYOUTS for name in names):
+        return False
+    shapes = {name: source.shape for name, source in inputs.named.items()}
+    for name in names:
+        batch, heads, tokens, dim = shapes[name]
+        shapes[name] = (batch, tokens, heads, dim)
+    k = shapes["k"]
+    return _agree(shapes["q"], k, shapes.get("v", k)) and k[HEADS] <= k[TOKENS]
+
+
+def _swapping_code(request: Request, inputs: Inputs, names: list[str]) -> str:
+    """Return the arguments that exchange the heads and tokens of the inputs ``names``; "" if one cannot do so."""
+    if request.layout is not None:  # it would take precedence over that of a file
+        return ""
+    layouts = {name: _swapped(inputs[name].layout) for name in names}
+    if "q" in names and request.argument("grad_output") is not None:  # it is not an input of the forward pass
+        layouts["grad_output"] = layouts["q"]
+    arguments = []
+    for name, layout in layouts.items():
+        array = request.argument(name)
+        if hasattr(array, "swapaxes"):
+            arguments.append(f"{name}.swapaxes(-3, -2)")
+        elif isinstance(array, (str, os.PathLike, DiskArray)):
+            arguments.append(f"cqsa.open(name, layout={layout!r}) as {name}")
+        else:
+            return ""
+    code = joined_words(arguments)
+    if "q" in names and hasattr(request.q, "swapaxes"):
+        code += ". The result then has its heads before its tokens"
+    return code

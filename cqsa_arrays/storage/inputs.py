@@ -9,11 +9,20 @@ MASKS = tuple(f"mask{number + 1}" for number in range(MAX_ARRAYS))
 # Inputs with an element for each pair of a query and a key. Each of their axes may also have length 1.
 PAIRS = ("bias", *MASKS)
 
+NamedShapes = tuple[tuple[str, tuple[int, ...]], ...]
+
 
 class Inputs:
-    """The sources of one problem, by the names that its reduction, its plan and its records use."""
+    """The sources of one problem, by the names that its reduction, its plan and its records use.
 
-    def __init__(self, **sources: TokenSource | None) -> None:
+    ``batch_axes`` and ``given_shapes`` serve messages; see the fields of ``Request``.
+    """
+
+    def __init__(
+        self, batch_axes: tuple[int, ...] = (), given_shapes: NamedShapes = (), /, **sources: TokenSource | None
+    ) -> None:
+        self.batch_axes = batch_axes
+        self.given_shapes = given_shapes
         self.named = {name: source for name, source in sources.items() if source is not None}
 
     def __getitem__(self, name: str) -> TokenSource:
@@ -21,7 +30,16 @@ class Inputs:
 
     def updated(self, **sources: TokenSource | None) -> Inputs:
         """Return the inputs with these sources; None removes one."""
-        return Inputs(**{**self.named, **sources})
+        return Inputs(self.batch_axes, self.given_shapes, **{**self.named, **sources})
+
+    def given_shape(self, name: str) -> tuple[int, ...]:
+        """Return the shape of the input ``name`` as the caller has passed it."""
+        source = self.named[name]
+        return dict(self.given_shapes).get(name, source.layout.order(source.shape))
+
+    def unmerged(self, shape: tuple[int, ...]) -> tuple[int, ...]:
+        """Return ``shape`` with the caller's batch axes in place of its first axis, if they were merged."""
+        return (*self.batch_axes, *shape[1:]) if self.batch_axes else shape
 
     def with_masks(self, masks: tuple[TokenSource, ...]) -> Inputs:
         """Return the inputs with ``masks`` in place of all their mask arrays."""

@@ -156,10 +156,15 @@ def _source(array: Any, name: str, output: Output, request: Request) -> TokenSou
     if len(array.shape) > len(output.physical_shape) and output.layout.name.startswith("b"):
         array = _with_one_batch_axis(array, name, len(output.physical_shape) - 1)
     if tuple(array.shape) != output.physical_shape:
-        found = f"{name} of shape {tuple(array.shape)}"
+        shape = tuple(array.shape)
+        wanted = output.physical_shape
+        if request.batch_axes:  # they have been merged in both
+            shape = (*request.batch_axes, *shape[1:])
+            wanted = (*request.batch_axes, *wanted[1:])
+        found = f"{name} of shape {shape}"
         remedy = "Pass the arguments of the call that computed it."
-        expected = f"{output.physical_shape}, as these arguments give"
-        sentence = f"{name} has the shape {tuple(array.shape)}, but these arguments give {output.physical_shape}"
+        expected = f"{wanted}, as these arguments give"
+        sentence = f"{name} has the shape {shape}, but these arguments give {wanted}"
         raise ArgumentError("path", found, expected, remedy, sentence=sentence)
     if output.grid is not None:
         array = Patches(array, PatchGeometry.of_cells(output.physical_shape, len(output.grid.cells)))

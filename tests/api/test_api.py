@@ -527,7 +527,7 @@ def test_tokens_that_are_taken_for_heads_are_said(caplog):
     cqsa.plan(x, x, x, layout="nhd")
     assert caplog.messages == []
     cqsa.plan(x, x, x)
-    assert caplog.messages[0].startswith("q is read as 3000 heads of 2 tokens. If its axes are in another order")
+    assert caplog.messages[0].startswith("q is read as 3000 heads of 2 tokens. If the tokens come before the heads")
 
 
 def test_open_gives_arrays_that_slice_and_know_their_layout(folder):

@@ -134,12 +134,12 @@ class Gradients(WeightedSums, Fusing, Verified):
         for name, argument in (("grad_output", "grad_output"), ("acc", "forward")):
             source = inputs.named.get(name)
             if source is not None and source.shape != expected:
-                found = f"the shape {source.layout.physical_shape(source.shape)} in the layout {source.layout}"
-                raise ArgumentError(
-                    argument,
-                    found,
-                    f"that of the result of attention, {layout.physical_shape(expected)} in the layout {layout}",
-                )
+                found = f"the shape {inputs.given_shape(name)}"
+                wanted = f"that of the result of attention, {inputs.unmerged(layout.physical_shape(expected))}"
+                if not inputs.batch_axes:  # no layout has several
+                    found += f" in the layout {source.layout}"
+                    wanted += f" in the layout {layout}"
+                raise ArgumentError(argument, found, wanted)
         return inputs
 
     def labelled_like(self, output: str) -> tuple[str, str]:

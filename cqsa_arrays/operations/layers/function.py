@@ -88,7 +88,7 @@ class RowFunction(BlockReduction):
             raise ArgumentError("out", found, "a job that needs no function", remedy, sentence=sentence)
         refuse_empty(inputs)
         for name, source in inputs.named.items():
-            check_rows(name, source, (*inputs["array0"].shape[:3], source.shape[3]), inputs["array0"].layout.of_result)
+            check_rows(inputs, name, (*inputs["array0"].shape[:3], source.shape[3]), inputs["array0"].layout.of_result)
         return inputs
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:

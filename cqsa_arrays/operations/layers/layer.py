@@ -187,7 +187,7 @@ class Layer(BlockReduction):
             raise ArgumentError("split_heads", heads, f"a divisor of the {width} features")
         if "residual" in self.given:
             shape = x.shape[0], self.mixed_heads or x.shape[1], x.shape[2], width // heads
-            check_rows("residual", inputs["residual"], shape, self.result_layout(x.layout))
+            check_rows(inputs, "residual", shape, self.result_layout(x.layout))
         return inputs
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
@@ -357,14 +357,17 @@ def refuse_empty(inputs: Inputs) -> None:
     """Raise ArgumentError for an input without elements."""
     for name, source in inputs.named.items():
         if not all(source.shape):
-            sentence = f"it is empty (shape {stored_shape(source)})"
-            raise ArgumentError(name, f"shape {stored_shape(source)}", "elements", sentence=sentence)
+            found = f"shape {inputs.given_shape(name)}"
+            raise ArgumentError(name, found, "elements", sentence=f"it is empty ({found})")
 
 
-def check_rows(name: str, source: TokenSource, shape: tuple[int, ...], layout: Layout) -> None:
-    """Raise ArgumentError unless ``source`` has this logical ``shape``. Batch and heads may be broadcast."""
+def check_rows(inputs: Inputs, name: str, shape: tuple[int, ...], layout: Layout) -> None:
+    """Raise ArgumentError unless the input ``name`` has this logical ``shape``. Batch and heads may be broadcast."""
+    source = inputs[name]
     batch, heads, tokens, dim = shape
     if source.shape[0] not in (1, batch) or source.shape[1] not in (1, heads) or source.shape[2:] != (tokens, dim):
-        expected = f"{layout.order((batch, heads, tokens, dim))}, which is {layout.axes}"
-        remedy = "Only batch and heads are broadcast. Check the layout, too."
-        raise ArgumentError(name, f"shape {stored_shape(source)}", expected, remedy)
+        expected = f"{inputs.unmerged(layout.order((batch, heads, tokens, dim)))}, which is {layout.axes}"
+        remedy = "Only batch and heads are broadcast."
+        if not inputs.batch_axes:  # no layout has several
+            remedy += " Check the layout, too."
+        raise ArgumentError(name, f"shape {inputs.given_shape(name)}", expected, remedy)
