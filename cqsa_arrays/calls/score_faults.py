@@ -19,11 +19,15 @@ _ZERO_DISTANCE = (
     " weighting, put a floor under the distance, such as np.maximum(squared_distance, 1e-30), and keep any power"
     " outside the logarithm. If a point must not act on itself, return np.where(squared_distance > 0, score, -np.inf)"
 )
-_OTHER_CAUSE = "Look for an overflow or a division by 0 in the score, and return -np.inf for pairs that must not count"
+_OTHER_CAUSE = "Look for an overflow, a division by 0 or the logarithm of 0 in the score"
+_HIDE_PAIRS = "If such pairs must not count, return -np.inf for them: np.where(is_hidden, -np.inf, score)"
+_OR_MASK = ", or hide them with a mask"
 
 
-def nan_score_advice(formula: Node) -> str:
+def nan_score_advice(formula: Node, *, takes_mask: bool = True) -> str:
     """Return the remedies for the causes of NaN that ``formula`` does not rule out, without the final period.
+
+    ``takes_mask`` says whether the operation has the argument ``mask``.
 
     >>> nan_score_advice(("log", ("subtract", 1.0, SQUARE))) == _NEGATIVE_ARGUMENT
     True
@@ -36,7 +40,12 @@ def nan_score_advice(formula: Node) -> str:
         remedies.append(_NEGATIVE_ARGUMENT)
     if _may_fail_at_zero(formula):
         remedies.append(_ZERO_DISTANCE)
-    return ". ".join(remedies) or _OTHER_CAUSE
+    if remedies and _values(formula) is not None:  # the values at all distances have shown the cause
+        return ". ".join(remedies)
+    if not remedies:
+        remedies.append(_OTHER_CAUSE)
+    remedies.append(_HIDE_PAIRS + _OR_MASK if takes_mask else _HIDE_PAIRS)
+    return ". ".join(remedies)
 
 
 def _values(node: Node) -> np.ndarray | None:
@@ -49,6 +58,13 @@ def _values(node: Node) -> np.ndarray | None:
 
 
 def _may_be_negative(node: Node) -> bool:
+    match node:
+        case ("absolute" | "exp" | "sqrt", _):
+            return False
+        case ("multiply", first, second) if first == second:
+            return False
+        case ("maximum", first, second) if not (_may_be_negative(first) and _may_be_negative(second)):
+            return False
     values = _values(node)
     return values is None or bool((values < 0).any())
 

@@ -126,10 +126,11 @@ class Products:
             self._inspected.add(variant)
         if is_nan.any() and all(map(is_finite, self._checked.inputs.named.values())):
             self._may_have_infinite_entries = False
+            advice = nan_score_advice(self._checked.attention.score.node, takes_mask=False)
             logger.warning(
                 "%d of the %d rows of the product are NaN, although the points and the vector are finite: the score is"
                 " +inf or NaN for some pair. %s",
-                is_nan.sum(), len(is_nan), nan_score_advice(self._checked.attention.score.node),
+                is_nan.sum(), len(is_nan), advice,
             )  # fmt: skip
 
     def _product_on_gpu(self, multiplier: Multiplier, v: Any) -> Any | None:
