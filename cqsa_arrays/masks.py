@@ -24,6 +24,7 @@ from .scoring.masking.segment_ids import remember_ids
 from .scoring.ranges import Range
 from .scoring.recipes import keeps_labels
 from .storage import as_integers, as_numpy, as_whole, check_open, read_whole
+from .storage.opening.advice import segment_advice
 from .system.deprecation import warn_deprecated
 from .system.errors import ArgumentError
 from .system.untraced import untraced
@@ -416,7 +417,9 @@ def _is_array(value: object) -> bool:
 
 def _ids(ids: Any, argument: str) -> NDArray[np.int64]:
     """Return ids as (batch, tokens)."""
-    remedy = f"Number the labels of queries and keys together, as with np.unique({argument}, return_inverse=True)[1]."
+    remedy = segment_advice(argument)
+    if isinstance(ids, (str, os.PathLike)):  # NumPy would number the name of the file
+        remedy = f"Read the labels from their file into an array. {remedy}"
     array = as_integers(ids, argument, remedy)
     if array.ndim not in (1, 2) or not array.size:
         expected = "one id for each token, in the shape (tokens,) or (batch, tokens)"

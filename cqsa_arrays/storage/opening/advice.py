@@ -17,6 +17,7 @@ from ..metadata.conventions import library_of
 
 TIMES = "Choose an origin and a unit: (times - origin) / np.timedelta64(1, 's')."
 DURATIONS = "Choose a unit: durations / np.timedelta64(1, 's')."
+_SEGMENT_IDS = ("query_ids", "key_ids")
 
 
 def conversion_advice(value: Any, argument: str) -> str:
@@ -61,6 +62,8 @@ def _holds_arrays(value: Any) -> bool:
 
 def dtype_advice(dtype: np.dtype, argument: str) -> str:
     """Return advice on how to convert an array of ``dtype`` to real numbers."""
+    if argument in _SEGMENT_IDS:
+        return segment_advice(argument)
     if dtype.names:  # a structured type
         numeric = [name for name in dtype.names if dtype[name].base.kind in "biuf"]  # bool, int, uint, float
         return (
@@ -97,8 +100,24 @@ def _label_advice(argument: str) -> str:
     return ""
 
 
+def segment_advice(argument: str, numbering: str = "np.unique(query_ids, return_inverse=True)[1]") -> str:
+    """Return advice on how to convert labels to segment ids. ``numbering`` is the code for the queries alone."""
+    # If each array were numbered alone, one number could stand for two labels.
+    together = (
+        "ids = np.unique(np.concatenate([query_ids, key_ids], axis=-1), return_inverse=True)[1], and pass"
+        " ids[..., :Nq], ids[..., Nq:] for Nq queries."
+    )
+    if argument == "key_ids":
+        return f"Number the labels of queries and keys together: {together}"
+    return f"Number the labels: {numbering}. If the keys have their own labels, number both together: {together}"
+
+
 def column_advice(dtype: Any, column: str) -> str:
     """Return advice on how to convert a pandas column to numbers. ``column`` is the expression that selects it."""
+    if column in _SEGMENT_IDS:
+        return segment_advice(column, "pandas.factorize(query_ids)[0]")  # np.unique cannot sort missing labels
+    if column.startswith(_SEGMENT_IDS):  # a column of a data frame
+        return f"If this column holds the labels of the segments, pass it alone: {column}."
     one_hot = f"one-hot columns with pandas.get_dummies({column}, dtype=float)"
     if str(dtype) == "category":
         return f"Convert it to {one_hot}, or with {column}.astype(float) if its categories are quantities."
