@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from types import FunctionType, GeneratorType
@@ -103,11 +104,40 @@ def type_phrase(value: object) -> str:
     """Return what kind of object ``value`` is, as a noun phrase.
 
     >>> type_phrase([1]), type_phrase(None), type_phrase(Choice("out"))
-    ('a list', 'None', 'an object of type cqsa_arrays.system.wording.Choice')
+    ('a list', 'None', 'an object of type Choice from cqsa_arrays')
     """
     kind = type(value)
-    name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
-    return _BUILTIN_TYPES.get(kind, f"an object of type {name}")
+    if kind in _BUILTIN_TYPES:
+        return _BUILTIN_TYPES[kind]
+    return f"an object of type {_public_name(kind)}"
+
+
+def _public_name(kind: type) -> str:
+    """Return the name under which users import ``kind``. If no module exports it, name its library instead."""
+    name = kind.__qualname__
+    if kind.__module__ in ("builtins", "__main__"):
+        return name
+    library, *submodules = str(kind.__module__).split(".")
+    path = library.lstrip("_")  # io exports the classes of _io
+    for submodule in submodules:
+        if _exports(path, kind):
+            break
+        # Our own submodules are private too, although their names have no underscore.
+        if submodule.startswith("_") or library == "cqsa_arrays":
+            return f"{name} from {library}"
+        path = f"{path}.{submodule}"
+    if library.startswith("_") and not _exports(path, kind):
+        return name
+    return f"{path}.{name}"
+
+
+def _exports(path: str, kind: type) -> bool:
+    """Whether the module ``path`` is imported, and has ``kind`` under its name."""
+    module = sys.modules.get(path)
+    names = getattr(module, "__dict__", {})
+    # Asking for any other name could make a module warn that it is deprecated.
+    is_listed = kind.__name__ in names or kind.__name__ in names.get("__all__", ())
+    return is_listed and getattr(module, kind.__name__, None) is kind
 
 
 def joined_words(words: Sequence[str]) -> str:
