@@ -18,8 +18,8 @@ def message_for(error: CqsaError, parser: Parser, arguments: Namespace) -> str:
     if isinstance(error, ArgumentError) and error.argument == "bandwidth":  # two options give this argument
         option = "gaussian" if getattr(arguments, "gaussian", None) is not None else "laplacian"
         error = error.renamed(option)
-    if isinstance(error, ArgumentError) and _comes_from_single_array(error.argument, arguments):
-        error = _single_array_error(arguments)
+    if isinstance(error, ArgumentError) and _comes_from_input_file(error.argument, arguments):
+        error = _input_file_error(arguments) or error
     message = one_line(error.phrase.spelled(spelling_of(parser, arguments.command)))
     if not isinstance(error, ArgumentError):
         return message
@@ -29,23 +29,38 @@ def message_for(error: CqsaError, parser: Parser, arguments: Namespace) -> str:
     return message if suggestion is None else f"{message} Did you mean {suggestion}?"
 
 
-def _comes_from_single_array(name: str, arguments: Namespace) -> bool:
-    """Whether the input ``name`` was looked for in an input file that is itself one array, such as an .npy file."""
-    if name not in getattr(arguments, "arrays", ()) or getattr(arguments, name) or not arguments.input:
-        return False
+def _comes_from_input_file(name: str, arguments: Namespace) -> bool:
+    """Whether the input ``name`` was looked for in the input file, because no option names it."""
+    return name in getattr(arguments, "arrays", ()) and not getattr(arguments, name) and bool(arguments.input)
+
+
+def _input_file_error(arguments: Namespace) -> ArgumentError | None:
+    """Return the error for an input file that is one array, or that is followed by a name; None for other files."""
     from .. import files  # slow to import
-    from ..storage import DiskArray
+    from ..storage import DiskArray, split_reference
     from .grid_inputs import has_grid
 
+    missing = [name for name in arguments.arrays if not getattr(arguments, name)]
     with suppress(CqsaError):
         if has_grid(arguments):  # a grid is meant to be one array
-            return False
-        return isinstance(files.open(arguments.input), DiskArray)
-    return False
+            return None
+        path, name = split_reference(arguments.input)
+        try:
+            if isinstance(files.open(arguments.input), DiskArray):
+                return _single_array_error(arguments, missing)
+        except ArgumentError as error:
+            if name is not None:
+                return error.renamed("input").with_remedy(f"{error.remedy} {_file_advice(path, missing)}")
+    return None
 
 
-def _single_array_error(arguments: Namespace) -> ArgumentError:
-    missing = [name for name in arguments.arrays if not getattr(arguments, name)]
+def _file_advice(path: str, missing: list[str]) -> str:
+    names = joined_words([f"/{name}" for name in missing])
+    example = f"{flag_of(missing[0])} {host.quote(f'{path}:/NAME')}"
+    return f"To read {names}, pass the file alone. Name any other array by its option, such as {example}"
+
+
+def _single_array_error(arguments: Namespace, missing: list[str]) -> ArgumentError:
     array = host.quote(arguments.input)
     options = " ".join(f"{flag_of(name)} {array if name in ('q', 'k', 'v') else 'FILE'}" for name in missing)
     expected = f"a file with {', '.join(f'/{name}' for name in missing)}"

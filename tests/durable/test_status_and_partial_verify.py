@@ -150,7 +150,7 @@ def test_the_command_shows_it(here) -> None:
     assert "has no unfinished job" in log()
     for argv in (["verify", "none.h5", "--partial"], ["resume", "none.h5"]):
         assert run(argv) == 2
-        assert "no unfinished job. Name the output of a job" in log()
+        assert "none.h5 does not exist, and has no unfinished job. Check the path." in log()
     assert run(command(case)) == 0
     assert "out.h5: finished" in run_and_read(["resume", "out.h5"])
 

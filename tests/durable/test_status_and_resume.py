@@ -91,7 +91,7 @@ def test_a_path_without_a_job_is_refused(here, call) -> None:
     make(CASE)
     with pytest.raises(cqsa.ArgumentError, match=r"^out: qkv\.h5 is not the output of a job"):
         call("qkv.h5")
-    with pytest.raises(cqsa.ArgumentError, match=r"^out: none\.h5 has no unfinished job"):
+    with pytest.raises(cqsa.ArgumentError, match=r"^out: none\.h5 does not exist, and has no unfinished job"):
         call("none.h5")
     with pytest.raises(cqsa.ArgumentError, match=r"^out: found an integer; expected a path"):
         call(3)

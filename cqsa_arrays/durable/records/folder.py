@@ -102,19 +102,21 @@ class JobFolder:
 
     def require(self) -> None:
         """Raise ArgumentError if there is no unfinished job."""
-        if not self.exists:
-            remedy: str | Phrase = "Name the output of a job."
-            if os.path.exists(self.out):
-                remedy = "That file was not written by a job."
-                with suppress(StorageError):  # not an HDF5 file
-                    if "inputs" in describe(self.out, locking=False).attributes:  # only outputs name their inputs
-                        remedy = IS_FINISHED
-            raise self.no_job_error("out", remedy)
+        if self.exists:
+            return
+        if not os.path.exists(self.out):
+            sentence = f"{self.out} does not exist, and has no unfinished job"
+            raise self.no_job_error("out", "Check the path.", sentence)
+        remedy: str | Phrase = "That file was not written by a job."
+        with suppress(StorageError):  # not an HDF5 file
+            if "inputs" in describe(self.out, locking=False).attributes:  # only outputs name their inputs
+                remedy = IS_FINISHED
+        raise self.no_job_error("out", remedy)
 
-    def no_job_error(self, argument: str, remedy: str | Phrase = IS_FINISHED) -> ArgumentError:
+    def no_job_error(self, argument: str, remedy: str | Phrase = IS_FINISHED, sentence: str = "") -> ArgumentError:
         """Return the error that there is no unfinished job."""
         found = f"{self.out}, which has no unfinished job"
-        sentence = f"{self.out} has no unfinished job"
+        sentence = sentence or f"{self.out} has no unfinished job"
         return ArgumentError(argument, found, "the output of an unfinished job", remedy, sentence=sentence)
 
     def names(self) -> list[str]:
