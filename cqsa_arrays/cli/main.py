@@ -8,6 +8,7 @@ lane to take; 130 interrupted; 141 standard output was closed early; 143 termina
 from __future__ import annotations
 
 import argparse
+import errno
 import io
 import logging
 import os
@@ -16,7 +17,21 @@ import time
 from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
 
-from ..system.errors import OR_START_OVER, START_OVER, CqsaError, JobBusyError, JobStopped, StopReason, one_line
+from ..system.errors import (
+    FREE_SPACE,
+    OR_START_OVER,
+    START_OVER,
+    ArgumentError,
+    BudgetError,
+    CqsaError,
+    DeviceError,
+    DeviceMemoryError,
+    JobBusyError,
+    JobStopped,
+    KernelError,
+    StopReason,
+    one_line,
+)
 from ..system.gpu_scope import stay_on_next_gpu
 from ..system.platforms import host
 from . import process
@@ -25,7 +40,12 @@ from .parser import build_parser, check_input_is_read, check_not_empty, parsed
 from .pipes import PipedOutput
 from .spelling import message_for
 
-RUNS_JOBS = ("attend", "resume", "lane", *OPERATIONS)
+CONTINUES_JOBS = ("resume", "lane")
+RUNS_JOBS = ("attend", *CONTINUES_JOBS, *OPERATIONS)
+# Faults of a path or of its permissions, which another attempt would meet again.
+LASTING_ERRNOS = (
+    errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.ENAMETOOLONG, errno.EACCES, errno.EPERM, errno.EROFS,
+)  # fmt: skip
 
 DONE = 0
 ERROR = 2
@@ -85,8 +105,7 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
         return _exit_code_of(error)
     except CqsaError as error:
         message = message_for(error, parser, arguments)
-        cannot_continue = error.phrase.contains(START_OVER) or error.phrase.contains(OR_START_OVER)
-        hint = "" if cannot_continue else _resume_hint(arguments)
+        hint = _hint_after(error, arguments)
         _print_error(arguments, message.removesuffix(".") + hint if hint else message)
         return ERROR
     except KeyboardInterrupt:
@@ -103,7 +122,7 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
             message = f"{where}{error.strerror or error}"
         else:
             raise
-        _print_error(arguments, f"{message}{_resume_hint(arguments)}")
+        _print_error(arguments, f"{message}{_hint_after(error, arguments)}")
         return ERROR
 
 
@@ -121,15 +140,55 @@ def _print_error(arguments: argparse.Namespace, message: str) -> None:
         print(f"cqsa {arguments.command}: {one_line(message)}", file=sys.stderr)
 
 
-def _resume_hint(arguments: argparse.Namespace) -> str:
-    """Return how to resume the job that the command has left unfinished; "" if there is none."""
-    if arguments.command in RUNS_JOBS:
-        with suppress(MemoryError):  # possibly the error that is being reported
-            from ..durable.records.call_record import is_unfinished  # slow to import, as the commands are
-
-            if is_unfinished(os.path.realpath(arguments.out)):
-                return f"; committed work is kept, so continue with: cqsa resume {one_line(host.quote(arguments.out))}"
+def _hint_after(error: Exception, arguments: argparse.Namespace) -> str:
+    """Return how to continue the job after ``error``; "" if that would only repeat the error."""
+    if isinstance(error, CqsaError) and (error.phrase.contains(START_OVER) or error.phrase.contains(OR_START_OVER)):
+        return ""
+    if _can_pass(error):
+        return _resume_hint(arguments)
+    # A plain "cqsa resume" avoids the faults of another command, and a budget that this one has set.
+    has_own_budget = isinstance(error, BudgetError) and getattr(arguments, "memory", None) is not None
+    if arguments.command not in CONTINUES_JOBS or has_own_budget:
+        return _resume_hint(arguments, can_repeat=False)
     return ""
+
+
+def _can_pass(error: BaseException | None) -> bool:
+    """Whether the same command may succeed later, as after a full disk, a failed read or a lack of memory."""
+    if isinstance(error, (ArgumentError, BudgetError, KernelError)):
+        return False
+    if isinstance(error, DeviceError):  # without a cause, the device was refused before it could fail
+        return isinstance(error, DeviceMemoryError) or error.__cause__ is not None
+    if isinstance(error, CqsaError):
+        return error.phrase.contains(FREE_SPACE) or _can_pass(error.__cause__)
+    if isinstance(error, OSError) and error.errno is not None:  # h5py gives no number for a damaged file
+        return error.errno not in LASTING_ERRNOS
+    return process.memory_was_refused(error)
+
+
+def _resume_hint(arguments: argparse.Namespace, *, can_repeat: bool = True) -> str:
+    """Return how to resume the job that the command has left unfinished; "" if there is none, or no command can."""
+    if arguments.command not in RUNS_JOBS:
+        return ""
+    with suppress(MemoryError):  # possibly the error that is being reported
+        from ..durable.records.call_record import is_unfinished  # slow to import, as the commands are
+        from ..durable.status import needs_its_call
+
+        out = os.path.realpath(arguments.out)
+        if not is_unfinished(out):
+            return ""
+        if not (_names_moved_inputs(arguments) or needs_its_call(out)):
+            return f"; committed work is kept, so continue with: cqsa resume {one_line(host.quote(arguments.out))}"
+        if can_repeat:
+            return "; committed work is kept, so repeat this command to continue"
+    return ""
+
+
+def _names_moved_inputs(arguments: argparse.Namespace) -> bool:
+    """Whether the command continues a job with new places of inputs, which the job does not record."""
+    if arguments.command not in CONTINUES_JOBS:
+        return False
+    return any(getattr(arguments, name) for name in ("q", "k", "v", "bias", "mask", "inputs"))
 
 
 class _OneLine(logging.Formatter):

@@ -6,18 +6,19 @@ import json
 import os
 import time
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from statistics import median
 
 from ..planner import MAX_LANES
 from ..storage import describe, target_of
 from ..system.errors import START_OVER, ArgumentError, StorageError, one_line
+from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_table
 from ..system.units import format_seconds
 from ..system.wording import Call, Choice, Phrase
 from . import format1
 from .ending import was_finished
-from .opening import require_job
+from .opening import require_job, stored_request
 from .records.call_record import PassesRecord, unfinished_passes
 from .records.folder import MAX_RETRIES, JobFolder, JobPaths, Listing, list_files
 from .records.lane_record import LaneRecord
@@ -67,6 +68,7 @@ class LaneStatus:
     left_by: str | None = None
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class JobStatus:
     """The saved progress of a durable job, returned by `status`. Print it for a summary.
@@ -108,6 +110,7 @@ class JobStatus:
     device: str
     lanes: tuple[LaneStatus, ...]
     finishing: tuple[str, ...] = ()
+    _needs_its_call: bool = field(default=False, repr=False, compare=False)  # only for the advice in the summary
 
     @property
     def running(self) -> bool:
@@ -134,7 +137,9 @@ class JobStatus:
     def to_json(self) -> str:
         """Return the status as JSON text."""
         more = {"running": self.running, "finished": self.finished, "slow": self.slow}
-        return json.dumps({**asdict(self), **more})
+        fields = asdict(self)
+        del fields["_needs_its_call"]
+        return json.dumps({**fields, **more})
 
     def __str__(self) -> str:
         if self.finished:
@@ -154,7 +159,8 @@ class JobStatus:
         lines += [f"  lane {lane.lane}: {', '.join(self._lane_facts(lane))}" for lane in shown]
         lines += [f"  the final step is computed by {one_line(who)}" for who in self.finishing[:MAX_LINES]]
         if not self.running:
-            lines.append(f"  resume it: cqsa resume {out}")
+            how = "repeat the call that started it" if self._needs_its_call else f"cqsa resume {out}"
+            lines.append(f"  resume it: {how}")
         return "\n".join(lines)
 
     def __repr__(self) -> str:
@@ -205,14 +211,28 @@ def call_status(out: str) -> JobStatus:
     while True:  # another process may start or finish the job between these checks
         retries.count()
         passes = unfinished_passes(out)
-        if passes is not None:
-            return _passes_status(passes)
-        unfinished = _job_status(folder)
+        unfinished = _job_status(folder) if passes is None else _passes_status(passes)
         if unfinished is not None:
-            return unfinished
+            is_stopped = unfinished.state == "stopped"
+            return replace(unfinished, _needs_its_call=is_stopped and needs_its_call(out))
         if os.path.exists(out):
             return finished_status(out)
         folder.require()  # raises ArgumentError, unless a job has just begun
+
+
+def needs_its_call(out: str) -> bool:
+    """Whether the record of the job of ``out`` lacks an input or a function, so that ``resume(out)`` must fail.
+
+    False if there is no job, or if its record cannot be read: ``resume`` then says what is wrong.
+    """
+    try:
+        request, inputs, _ = stored_request(out)
+    except (ArgumentError, OSError):
+        return False
+    match request:
+        case {"reduction": {"fingerprint": _}}:  # ``map_rows`` stores it in place of the caller's function
+            return True
+    return any(known.dataset is None for known in inputs.values())  # an array in memory
 
 
 def require_finished(out: str) -> None:
@@ -223,13 +243,16 @@ def require_finished(out: str) -> None:
     passes = unfinished_passes(out)
     if passes is None and not JobFolder(out).exists:
         return
+    finish: str | Phrase = Phrase.of("with ", Call("resume", out))
+    if needs_its_call(out):
+        finish = "by repeating the call that started it"
     if passes:
-        remedy = Phrase.of("Finish it with ", Call("resume", out), ".")
+        remedy = Phrase.of("Finish it ", finish, ".")
     else:
         partial = Call(
             "verify", out, (Choice("partial", True),), function="cqsa_arrays.verification.partial.verify_partial"
         )
-        remedy = Phrase.of("Check what is done with ", partial, ", or finish it with ", Call("resume", out), ".")
+        remedy = Phrase.of("Check what is done with ", partial, ", or finish it ", finish, ".")
     found = f"{out}, whose job is unfinished: {call_status(out).share:.2%} done"
     sentence = f"the job of {out} is unfinished ({call_status(out).share:.2%} done)"
     raise ArgumentError("path", found, "a finished output", remedy, sentence=sentence)

@@ -12,6 +12,8 @@ from .wording import Choice, Phrase
 _RESTART = Choice("restart", True, rare=True)
 START_OVER = Phrase.of("Start the job over with ", _RESTART, ".")
 OR_START_OVER = Phrase.of("Otherwise, start the job over with ", _RESTART, ".")
+# The advice for a full disk, after which a job can continue.
+FREE_SPACE = "Free some space, or write to another disk."
 
 
 class CqsaError(Exception):

@@ -15,6 +15,7 @@ from ...durable import Depth, Ended, Finder, InputWatch, OutputSpec, Setup, Shar
 from ...durable.provenance.inputs import read_known_inputs
 from ...durable.records.call_record import PassesRecord, is_unfinished
 from ...durable.setup import BEGIN
+from ...durable.status import needs_its_call
 from ...durable.temporary import remove_abandoned
 from ...engine import Progress, RunReport, make_ready, progress_of_call
 from ...planner import Plan
@@ -124,7 +125,9 @@ def supervised(request: Request, began: float, stop: Stop | None) -> Iterator[St
         out = os.fspath(request.out)
         if not is_unfinished(out):
             raise KeyboardInterrupt("the job has not begun, and nothing is saved; repeat the call") from None
-        text = f"progress is committed; to continue, repeat the call or use cqsa.resume({out!r})"
+        text = "progress is committed; to continue, repeat the call"
+        if not needs_its_call(out):
+            text += f" or use cqsa.resume({out!r})"
         raise KeyboardInterrupt(text) from None
 
 

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ...system.disks import NO_ROOM_ERRNOS, SEPARATORS, free_disk_bytes, require_free_space, sync_directory, write_all
-from ...system.errors import START_OVER, CqsaError, StorageError
+from ...system.errors import FREE_SPACE, START_OVER, CqsaError, StorageError
 from ...system.lazy_loading import LazyModule
 from ...system.platforms import host
 from ...system.units import format_bytes
@@ -158,10 +158,7 @@ def no_room_error(path: str, needed_bytes: int, error: Exception) -> StorageErro
     folder = os.path.abspath(os.path.dirname(path))
     free_bytes = free_disk_bytes(folder)
     free = "" if free_bytes is None else f", which has {format_bytes(free_bytes)} free"
-    return StorageError(
-        f"{failure} It needs {format_bytes(needed_bytes)} on the disk of {folder}{free}."
-        " Free some space, or write to another disk."
-    )
+    return StorageError(f"{failure} It needs {format_bytes(needed_bytes)} on the disk of {folder}{free}. ", FREE_SPACE)
 
 
 def reserve(descriptor: int, start: int, stop: int) -> None:

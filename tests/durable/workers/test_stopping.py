@@ -185,7 +185,7 @@ def interrupted_in_python() -> int:
             cqsa.attention(q, q, q, out="out.h5", device="cpu", options=options)
         except KeyboardInterrupt as error:
             restored = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-            code = 0 if restored and "cqsa.resume('out.h5')" in str(error) else 2
+            code = 0 if restored and str(error).endswith("to continue, repeat the call") else 2
     finally:
         os._exit(code)
 
