@@ -40,12 +40,14 @@ _CLASSES = {
     h5t.STRING: "strings",
     h5t.VLEN: "values of variable length",
     h5t.ENUM: "enumerated values (or booleans)",
+    h5t.BITFIELD: "bit fields (or booleans)",
     h5t.OPAQUE: "opaque values",
     h5t.REFERENCE: "references",
     h5t.ARRAY: "arrays",
 }
 _NATIVE = tuple(map(np.dtype, ("f2", "f4", "f8", *INTEGERS)))
 _NUMBERS = (*_NATIVE, *(dtype.newbyteorder() for dtype in _NATIVE))
+_PYTABLES_ARRAYS = ("ARRAY", "CARRAY", "EARRAY")  # values of the attribute CLASS
 # The default driver has another name on Windows.
 DEFAULT_DRIVERS = ("sec2", "windows")
 _ON_DISK = (*DEFAULT_DRIVERS, "stdio", "direct", "mpio")
@@ -199,7 +201,7 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     """
     stored = dataset.id.get_type()
     # Masks and values may be booleans. For q and k, they are refused below.
-    if stored == h5t.py_create(np.dtype(bool)) and argument not in NEVER_BOOLEAN:
+    if holds_booleans(dataset) and argument not in NEVER_BOOLEAN:
         return np.dtype(bool)
     kind = stored.get_class()
     size = stored.get_size()
@@ -227,12 +229,20 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     raise ArgumentError(argument, found, f"{NAMES} in this machine's byte order", "Convert it once with h5py.")
 
 
+def holds_booleans(dataset: h5py.Dataset) -> bool:
+    """Whether ``dataset`` has the booleans of h5py or PyTables. The bit fields of other programs may hold any flags."""
+    stored = dataset.id.get_type()
+    if stored.get_class() == h5t.BITFIELD and stored.get_size() == 1:
+        return any(_is_text(dataset.attrs.get("CLASS"), name) for name in _PYTABLES_ARRAYS)
+    return bool(stored == h5t.py_create(np.dtype(bool)))
+
+
 def _conversion_advice(dataset: h5py.Dataset, kind: int, argument: str) -> str:
     """Return how to get real numbers from a dataset whose type is of the class ``kind``."""
     opened = f"Open it with h5py as {argument}."
     if kind == h5t.ARRAY:
         return f"{opened} Pass its elements: {argument}[:]."
-    if kind not in (h5t.COMPOUND, h5t.STRING, h5t.VLEN, h5t.ENUM):
+    if kind not in (h5t.COMPOUND, h5t.STRING, h5t.VLEN, h5t.ENUM, h5t.BITFIELD):
         return "Store floats, or bfloat16 bits as uint16 with the attribute dtype='bfloat16'."
     advice = f"{opened} {dtype_advice(dataset.dtype, argument)}"
     return f"{advice} One field is read block by block: {argument}.fields(name)." if dataset.dtype.names else advice

@@ -130,7 +130,12 @@ def read_whole(values: Any, argument: str) -> np.ndarray:
 
 def _read_dataset(dataset: Any, argument: str) -> np.ndarray:
     """Return the values of an h5py dataset, with any records that a short netCDF variable lacks."""
+    from ..h5.stored import holds_booleans
+
     with read_errors(argument, ...):
+        # h5py reads the booleans of PyTables as uint8. The other arguments need numbers, and so accept them.
+        if argument == "blocks" and holds_booleans(dataset):
+            return read_slice(dataset, (), argument).astype(bool, copy=False)
         shape = netcdf_shape(dataset)
         if shape == dataset.shape:
             return read_slice(dataset, (), argument)
