@@ -20,6 +20,7 @@ from ..metadata.conventions import (
     describe_encoding,
     refuse_decoded_values,
     refuse_empty_matlab_array,
+    refuse_matlab_object,
     refuse_reversed_axes,
     reversing_program,
     shown,
@@ -72,6 +73,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         _refuse_external_storage(location, properties.get_external_count())
         if not undecoded:
             refuse_placeholder(dataset, argument)
+            refuse_matlab_object(dataset.attrs, location, argument)
         ignored_encoding = describe_encoding(dataset) if undecoded else ""  # attributes such as scale_factor, as text
         refuse_empty_matlab_array(dataset, location, argument)
         dtype = stored_dtype(dataset, argument)

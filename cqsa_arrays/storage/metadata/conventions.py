@@ -46,6 +46,13 @@ _HDF4_CALIBRATION = "calibrated_nt"
 _EOS_GROUP = "HDFEOS INFORMATION"
 _EOS_ATTRIBUTES = ("HDFEOSVersion", "StructMetadata")
 
+# The nullable columns of AnnData, each with a way to get an array from the loaded column.
+_NULLABLE_COLUMNS = {
+    "nullable-integer": "to_numpy(float, na_value=np.nan)",
+    "nullable-boolean": "to_numpy(bool, na_value=False)",
+    "nullable-string-array": "factorize()[0]",
+}
+
 SHOWN_CHARACTERS = 40
 
 
@@ -56,6 +63,7 @@ def refuse_decoded_values(dataset: h5py.Dataset, location: str, argument: str) -
     """
     refuse_attributes(unapplied_attributes(dataset), location, argument)
     refuse_empty_matlab_array(dataset, location, argument)
+    refuse_matlab_object(dataset.attrs, location, argument)
 
 
 def refuse_empty_matlab_array(dataset: h5py.Dataset, location: str, argument: str) -> None:
@@ -64,6 +72,16 @@ def refuse_empty_matlab_array(dataset: h5py.Dataset, location: str, argument: st
         found = f"{location} with the attribute MATLAB_empty: an empty MATLAB array, stored as its shape only"
         sentence = f"{location} is an empty MATLAB array (it has the attribute MATLAB_empty)"
         raise ArgumentError(argument, found, "an array with elements", sentence=sentence)
+
+
+def refuse_matlab_object(attributes: Mapping[str, Any], location: str, argument: str) -> None:
+    """Raise ArgumentError for the ``attributes`` of a MATLAB object, whose elements only refer to its data."""
+    if "MATLAB_object_decode" in attributes:
+        kind = f"a MATLAB object of the class {shown(attributes.get('MATLAB_class'))}"
+        found = f"{location}, {kind} (attribute MATLAB_object_decode)"
+        sentence = f"{location} is {kind}, whose data only MATLAB can read (attribute MATLAB_object_decode)"
+        remedy = "Convert it to numbers in MATLAB, as with double, table2array or posixtime, and save these."
+        raise ArgumentError(argument, found, "an array of numbers", remedy, sentence=sentence)
 
 
 def missing_marks(array: Any, argument: str) -> dict[str, Any]:
@@ -230,6 +248,13 @@ def stated_attributes(array: Any) -> Any:
     return attributes
 
 
+def attributes_of(array: Any) -> Mapping[str, Any]:
+    """Return the attributes of an open array of any library; none if it has no mapping of them."""
+    # netCDF4 shows the attributes of a variable as its ``__dict__``.
+    attributes = array.__dict__ if library_of(array) == "netCDF4" else getattr(array, "attrs", None)
+    return attributes if isinstance(attributes, Mapping) else {}
+
+
 def library_of(array: object) -> str:
     """The package that defines the type of ``array``, such as "xarray"."""
     return type(array).__module__.partition(".")[0]
@@ -290,7 +315,9 @@ def refuse_reversed(program: str, shape: tuple[int, ...], location: str, referen
 
 
 def refuse_group(group: h5py.Group, location: str, argument: str) -> None:
-    """Raise ArgumentError for a group that represents a sparse matrix of MATLAB or AnnData, or an Octave variable."""
+    """Raise ArgumentError for a group that represents one variable of MATLAB, AnnData or Octave."""
+    refuse_matlab_object(group.attrs, location, argument)
+    refuse_nullable_column(group.attrs, location, argument)
     if "MATLAB_sparse" in group.attrs:
         found = f"{location}, a sparse MATLAB matrix (attribute MATLAB_sparse)"
         sentence = f"{location} is a sparse MATLAB matrix (attribute MATLAB_sparse)"
@@ -304,6 +331,19 @@ def refuse_group(group: h5py.Group, location: str, argument: str) -> None:
         sentence = f"{location} is a group that holds an Octave variable (attribute OCTAVE_NEW_FORMAT)"
         remedy = f"Name the dataset with its values: {location}/value."
         raise ArgumentError(argument, found, "a dataset", remedy, sentence=sentence)
+
+
+def refuse_nullable_column(attributes: Mapping[str, Any], location: str, argument: str) -> None:
+    """Raise ArgumentError for the ``attributes`` of a nullable column of AnnData, whose values have placeholders."""
+    conversion = _NULLABLE_COLUMNS.get(shown(attributes.get("encoding-type")).strip("'"))
+    if conversion is not None:
+        found = f"{location}, a nullable column of AnnData"
+        sentence = f"{location} is a nullable column of AnnData, so some of its entries may be missing"
+        remedy = (
+            "Open the group with h5py or zarr, and load it: column = anndata.io.read_elem(group). Then pass an array"
+            f" with a value for each entry, such as column.{conversion}."
+        )
+        raise ArgumentError(argument, found, "an array", remedy, sentence=sentence)
 
 
 def shown(value: Any) -> str:

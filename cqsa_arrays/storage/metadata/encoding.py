@@ -17,6 +17,7 @@ from ...system.errors import ArgumentError
 from .conventions import (
     CF_SCALING,
     FILLS,
+    attributes_of,
     dataset_behind,
     has_zero_fill,
     is_mark,
@@ -281,10 +282,8 @@ def _implied_fills(array: Any, dtype: np.dtype) -> list[Fill]:
     if number is not None:
         was_ignored = dataset is not array or prefilled_default(dataset) is None
         fills.append(Fill(DEFAULT_FILL, number, was_ignored))
-    if dtype.name == "int64":
-        attributes = array.__dict__ if library_of(array) == "netCDF4" else getattr(array, "attrs", None)
-        if isinstance(attributes, Mapping) and may_be_xarray_time(attributes):
-            fills.append(Fill(MISSING_TIME, NOT_A_TIME, was_ignored=True))
+    if dtype.name == "int64" and may_be_xarray_time(attributes_of(array)):
+        fills.append(Fill(MISSING_TIME, NOT_A_TIME, was_ignored=True))
     return fills
 
 

@@ -32,7 +32,7 @@ from ..libraries.sliced import SlicedSource, as_block, element_type, is_sliced, 
 from ..libraries.tensors import refuse_unreadable
 from ..libraries.views import viewed_dataset
 from ..libraries.wrappers import MEANINGS, mask_of, nested_arrays, unit_of
-from ..metadata.conventions import dataset_behind, library_of, missing_marks
+from ..metadata.conventions import attributes_of, dataset_behind, library_of, missing_marks, refuse_nullable_column
 from ..metadata.encoding import encoding_of
 from ..metadata.netcdf import is_short
 from ..reading.array_reading import read_wanted
@@ -271,6 +271,8 @@ def _host_array(array: object, argument: str) -> np.ndarray:
     # NumPy's scalars have the array interface, too, but are refused like other numbers.
     if not isinstance(array, np.generic) and hasattr(array, "__array_interface__"):
         return np.asarray(array)
+    if library_of(array) in ("h5py", "zarr") and type(array).__name__ == "Group" and array:
+        refuse_nullable_column(attributes_of(array), "the group", argument)
     raise ArgumentError(argument, type_phrase(array), EXPECTED, conversion_advice(array, argument))
 
 

@@ -28,7 +28,7 @@ from ..layout import NO_LAYOUT, Layout, is_grid_only, stored_layout
 from ..layout_attribute import stated_layout
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.sliced import SlicedInput, SlicedSource, element_type, read_errors, read_slice
-from ..metadata.conventions import describe_encoding
+from ..metadata.conventions import describe_encoding, refuse_nullable_column
 from ..metadata.encoding import Encoding, encoding_of
 from ..metadata.quantities import stated_unit
 from ..opening.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
@@ -215,8 +215,19 @@ def _locate(path: str, name: str, argument: str) -> tuple[str, str] | None:
             sentence = f"{path} holds a single array, so it has none named {name}"
             remedy = f"Name the store alone: {path}."
             raise ArgumentError(argument, f"no array {name} in {path}", "an array", remedy, sentence=sentence)
+        folder = os.path.join(path, name.strip("/"))
+        refuse_nullable_column(_group_attributes(folder), os.path.normpath(folder), argument)
         raise missing_array(path, name.strip("/"), present, argument)
     return path, name
+
+
+def _group_attributes(folder: str) -> dict[str, object]:
+    """Like ``root_attributes``, also for Zarr 2."""
+    file = os.path.join(folder, ".zattrs")
+    if os.path.isfile(file) and os.path.getsize(file) <= MAX_HEADER_BYTES:
+        with suppress(OSError, ValueError, RecursionError, TypeError), open(file, "rb") as opened:
+            return dict(json.load(opened))
+    return root_attributes(folder)
 
 
 def stored(
