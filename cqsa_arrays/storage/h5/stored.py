@@ -12,12 +12,13 @@ from h5py import h5d, h5t
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError
 from ...system.units import counted
-from ...system.wording import Choice, Phrase
+from ...system.wording import Phrase
 from ..dtypes import BFLOAT16, INTEGERS, NAMES, NEVER_BOOLEAN, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, NO_LAYOUT, Layout, is_grid_only, parse_layout
 from ..layout_attribute import stated_layout
 from ..metadata.conventions import (
     describe_encoding,
+    layout_advice,
     refuse_decoded_values,
     refuse_empty_matlab_array,
     refuse_matlab_object,
@@ -284,7 +285,8 @@ def _layout(attribute: object, asked: str | Layout | None, rank: int, argument: 
         return Layout(name)
     found = f"the attribute layout = {shown(attribute)} of {location}, which has {rank} dimensions"
     expected = f"one of {', '.join(LAYOUTS)}"
-    remedy = Phrase.of("Pass ", Choice("layout", ...), f", which takes precedence, or set the attribute to {expected}.")
+    choice = layout_advice(location, ..., argument)
+    remedy = Phrase.of("Pass ", choice, f", which takes precedence, or set the attribute to {expected}.")
     sentence = (
         f"{location} has {counted(rank, 'dimension')}, which its attribute layout = {shown(attribute)} does not"
         " describe"

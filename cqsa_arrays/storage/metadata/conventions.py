@@ -18,7 +18,7 @@ import numpy as np
 from ...system.errors import ArgumentError
 from ...system.library_internals import h5netcdf_dataset, netcdf4_joined
 from ...system.wording import Choice, Phrase
-from ..layout import DEFAULT_LAYOUTS, transposing_advice
+from ..layout import DEFAULT_LAYOUTS, PAIR_INPUTS, transposing_advice
 from ..libraries.views import viewed_dataset
 from .netcdf import DEFAULT_FILLS, prefilled_default
 
@@ -46,6 +46,11 @@ _HDF4_CALIBRATION = "calibrated_nt"
 _EOS_GROUP = "HDFEOS INFORMATION"
 _EOS_ATTRIBUTES = ("HDFEOSVersion", "StructMetadata")
 
+# The layout of a call does not apply to these arguments: masks, biases, and the further arrays of layers.
+_OWN_LAYOUT_INPUTS = (
+    *PAIR_INPUTS, "weight", "up", "gate", "down", "up_bias", "gate_bias", "down_bias", "norm_weight", "norm_bias",
+    "residual",
+)  # fmt: skip
 # The nullable columns of AnnData, each with a way to get an array from the loaded column.
 _NULLABLE_COLUMNS = {
     "nullable-integer": "to_numpy(float, na_value=np.nan)",
@@ -307,11 +312,29 @@ def refuse_reversed(program: str, shape: tuple[int, ...], location: str, referen
         f"If {seen} are {usual.axes}, {transposing_advice(reference)}. If {stored} are, pass ",
         Choice("layout", usual.name), ".",
     )  # fmt: skip
+    if argument in _OWN_LAYOUT_INPUTS:
+        as_stored = layout_advice(reference, usual.name, argument)
+        text = f"To use it as {seen}, {transposing_advice(reference)}. To use it as {stored}, pass {as_stored}."
+        if argument in PAIR_INPUTS:
+            text += " In attention, the last axis has the keys."
+        if len(shape) == 2 and 1 in shape:
+            text += " If you need a vector, pass np.ravel of that array."
+        remedy = Phrase.of(text)
     sentence = (
         f"the order of the axes of {location} is unclear. It is stored as {stored}, but {program} shows it as {seen}"
         f" (attribute {attribute})"
     )
     raise ArgumentError(argument, found, "a known order of its axes", remedy, sentence=sentence)
+
+
+def layout_advice(reference: str, layout: object, argument: str) -> Choice | str:
+    """Return what to pass to name the ``layout`` of the array that ``reference`` names. ``...`` is any layout."""
+    choice = Choice("layout", layout)
+    if argument not in _OWN_LAYOUT_INPUTS:
+        return choice
+    # As plain text, it does not become the option --layout, which describes only the main inputs.
+    path = repr(reference) if reference else "files"
+    return f"cqsa.open({path}, {choice}) (for a command, save that with np.save)"
 
 
 def refuse_group(group: h5py.Group, location: str, argument: str) -> None:
