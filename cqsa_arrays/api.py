@@ -79,7 +79,8 @@ def attention(
     bias : DistanceBias or array_like, optional
         A term that is added to the scores after scaling: the result of `alibi` or `relative_bias`, or an array that
         broadcasts to (batch, heads, Nq, Nk). An array may be in a file, and is rounded to the precision of the scores.
-        Use ``+`` to combine several biases, of which at most one is an array.
+        Use ``+`` to combine several biases, of which at most one is an array. Booleans are not added: they hide the
+        keys where they are False, as a ``mask`` does.
     layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
         The order of the axes of ``q``, ``k`` and ``v``, where b is the batch, h the heads, n the tokens (rows) and d
         the elements of a row. The default is the ``layout`` attribute of an array in a file. Without that attribute it

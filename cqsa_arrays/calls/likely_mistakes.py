@@ -5,11 +5,17 @@ from __future__ import annotations
 from .large_integers import points_among, warn_of_rounded_points
 from .masks import warn_of_missing_batch
 from .request import Pass
+from .unapplied_types import refuse_booleans_as_bias, warn_of_lost_signs
 
 
 def warn_of_likely_mistakes(checked: Pass) -> None:
-    """Warn of the arguments of a call. Call it once for each call: its passes may be checked several times."""
+    """Warn of the arguments of a call, or raise ArgumentError where the result would surely be wrong.
+
+    Call it once for each call: its passes may be checked several times.
+    """
     request = checked.request
+    refuse_booleans_as_bias(checked)
+    warn_of_lost_signs(checked)
     warn_of_missing_batch(request, checked.inputs)
     if request.score is not None and not request.dry_run:  # a plan reads no values
         warn_of_rounded_points(checked.attention.score, points_among(checked.inputs.named))

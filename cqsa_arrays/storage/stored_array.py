@@ -16,7 +16,7 @@ from ..system.errors import StorageError
 from ..system.pickles import Class, defaults_for_new_fields, without_stored_bytes
 from .layout import Layout, Shape4
 from .metadata.conventions import refuse_reversed
-from .metadata.encoding import Encoding
+from .metadata.encoding import Encoding, UnappliedType
 from .parts.placement import Virtual
 from .rows import Rows
 from .source import TokenSource
@@ -126,6 +126,8 @@ class StoredArray:
     """How it is read as the input of a job or an output that an earlier release began; see ``with_quirks``."""
     is_grid: bool = field(default=False, compare=False)
     """Whether its parts were joined for patches. Messages about them then speak of axes, and advise no layout."""
+    unapplied_type: UnappliedType | None = field(default=None, compare=False)
+    """What xarray would make of its integers. Only the checks of a new call use it."""
 
     @property
     def has_parts(self) -> bool:

@@ -20,6 +20,7 @@ from ...calls.options import DEFAULTS, Options, with_option_advice
 from ...calls.passes import check_call
 from ...calls.prepare import checked_request
 from ...calls.request import Pass, Request
+from ...calls.unapplied_types import warn_of_lost_signs
 from ...scoring.scores.score import Distance
 from ...storage.grids.patches import Patches
 from ...storage.integrity.changes import ChangeWatch
@@ -260,6 +261,7 @@ def matrix_of(request: Request) -> KernelMatrix:
         watch.add(checked.inputs)
         products = Products(checked)
         _warn_of_missing_points(checked)
+        warn_of_lost_signs(checked, _NAMES)
         warn_of_rounded_points(request.score, {own_name: checked.inputs[name] for name, own_name in _NAMES.items()})
         rows = axis_of_points(named_array(x, "x", None, options))
         columns = rows if y is None else axis_of_points(named_array(y, "y", None, options))

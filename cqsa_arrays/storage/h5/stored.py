@@ -26,7 +26,7 @@ from ..metadata.conventions import (
     reversing_program,
     shown,
 )
-from ..metadata.encoding import encoding_of
+from ..metadata.encoding import encoding_of, unapplied_type
 from ..metadata.netcdf import netcdf_shape, scales_of
 from ..metadata.placeholders import refuse_placeholder
 from ..metadata.quantities import stated_unit
@@ -88,6 +88,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         dimension_names = dimensions(dataset)
         layout_attribute = stated_layout(dataset.attrs, dimension_names, shape, location) if layout is None else None
         units = stated_unit(dataset.attrs)
+        unapplied = unapplied_type(dataset, dtype, encoding)
     if shape is None:  # HDF5's null dataspace
         sentence = f"{dataset.name} has no elements"
         raise ArgumentError(argument, f"{dataset.name} without any elements", "an array", sentence=sentence)
@@ -126,6 +127,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         units=units,
         reversed_by=reversed_by,
         written_shape=None if shape == dataset.shape else dataset.shape,
+        unapplied_type=unapplied,
     )
 
 

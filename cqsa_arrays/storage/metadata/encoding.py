@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -36,10 +36,13 @@ from .times import NOT_A_TIME, may_be_xarray_time
 DEFAULT_FILL = "netCDF's default _FillValue"
 MISSING_TIME = "xarray's missing time"
 # The libraries that return the stored elements, whatever attributes say.
-_STORING_LIBRARIES = ("h5py", "h5netcdf", "zarr")
+STORING_LIBRARIES = ("h5py", "h5netcdf", "zarr")
 _FLOAT32 = np.dtype("float32")
 _FLOAT64 = np.dtype("float64")
 _SCAN_ELEMENTS = 1 << 16
+
+UnappliedType = Literal["booleans", "signed"]
+"""What the attribute dtype = "bool" or _Unsigned = "false" says of integers that are read as they are stored."""
 
 
 class MissingIntegersError(ArgumentError):
@@ -247,7 +250,7 @@ def encoding_of(
         return None
     marks = {name: value for name, value in attributes.items() if is_mark(name, value)}
     packing = {name: value for name, value in attributes.items() if name not in marks}
-    is_stored = isinstance(array, Undecoded) or (dataset is array and library_of(array) in _STORING_LIBRARIES)
+    is_stored = isinstance(array, Undecoded) or (dataset is array and library_of(array) in STORING_LIBRARIES)
     if not is_stored:  # the caller may have decoded it already
         refuse_attributes(packing, location, argument)
     is_as_xarray = bool(packing) or (is_hdf5_input and bool(attributes))
@@ -270,6 +273,19 @@ def encoding_of(
         return encoding
     numbers = [encoding.scale, encoding.offset, *sorted(fill.number for fill in fills if not fill.was_ignored)]
     return replace(encoding, fingerprint=f"{encoding.number_dtype.name} {encoding.dtype.name} {numbers}")
+
+
+def unapplied_type(array: Any, dtype: np.dtype, encoding: Encoding | None) -> UnappliedType | None:
+    """Return what xarray would make of the integers of ``array``, if reading them with ``encoding`` does not."""
+    if dtype.kind not in "iu":
+        return None
+    attributes = attributes_of(array)
+    if _flag(attributes.get("dtype")) == "bool":
+        return "booleans"
+    number_dtype = dtype if encoding is None else encoding.number_dtype
+    if number_dtype.kind == "u" and _flag(attributes.get("_Unsigned")) == "false":
+        return "signed"
+    return None
 
 
 def _implied_fills(array: Any, dtype: np.dtype) -> list[Fill]:

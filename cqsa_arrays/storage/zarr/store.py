@@ -29,7 +29,7 @@ from ..layout_attribute import stated_layout
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.sliced import SlicedInput, SlicedSource, element_type, read_errors, read_slice
 from ..metadata.conventions import describe_encoding, refuse_nullable_column
-from ..metadata.encoding import Encoding, encoding_of
+from ..metadata.encoding import Encoding, encoding_of, unapplied_type
 from ..metadata.quantities import stated_unit
 from ..opening.archives import READ_ERRORS, ZIP_SIGNATURE, open_archive
 from ..opening.signatures import first_bytes
@@ -258,7 +258,7 @@ def stored(
         dtype=element_dtype(dtype, argument), kind=kind, chunks=chunks_of(array), filters=(),
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
         dimensions=dimensions(array), encoding=encoding, ignored_encoding=ignored_encoding,
-        units=stated_unit(array.attrs),
+        units=stated_unit(array.attrs), unapplied_type=unapplied_type(array, dtype, encoding),
     )  # fmt: skip
 
 
