@@ -1,0 +1,302 @@
+"""Booleans, signs, objects and nullable columns as xarray, PyTables, MATLAB and AnnData store them."""
+
+from __future__ import annotations
+
+import re
+from contextlib import ExitStack
+
+import anndata
+import h5netcdf
+import h5py
+import netCDF4
+import numpy as np
+import pandas as pd
+import pytest
+import tables
+import xarray as xr
+import zarr
+from support.command_line import run_command
+
+import cqsa_arrays as cqsa
+from cqsa_arrays import ArgumentError
+from cqsa_arrays.calls import likely_mistakes
+
+RNG = np.random.default_rng(0)
+X = RNG.standard_normal((60, 8))
+KEEP = RNG.random(60) < 0.5
+PAIRS = RNG.random((60, 60)) < 0.5
+SIGNED = RNG.integers(-100, -2, (60, 4)).astype("int8")
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as opened:
+        yield opened
+
+
+def reference(v=X, *, q=X, mask=True, bias=0.0):
+    weights = np.exp(q @ X.T / np.sqrt(8) + bias) * mask
+    return weights @ v.astype("f8") / weights.sum(axis=1, keepdims=True)
+
+
+def assert_close(result, expected):
+    np.testing.assert_allclose(result, expected, rtol=1e-10, atol=1e-12)
+
+
+def given_as(way, path, name, stack):
+    if way == "name":
+        return f"{path}:/{name}"
+    if way == "cqsa.open":
+        return cqsa.open(f"{path}:/{name}")
+    opener = {"h5py": h5py.File, "netCDF4": netCDF4.Dataset, "h5netcdf": h5netcdf.File}[way]
+    return stack.enter_context(opener(path, "r"))[name]
+
+
+WAYS = ("name", "cqsa.open", "h5py", "netCDF4", "h5netcdf")
+
+
+# ---- the booleans of xarray
+
+
+def write_booleans(**encoding):
+    xr.Dataset({"keep": ("key", KEEP)}).to_netcdf("keep.nc", encoding={"keep": encoding})
+
+
+@pytest.mark.parametrize("compressed", [False, True])
+@pytest.mark.parametrize("way", WAYS)
+def test_booleans_of_xarray_are_refused_as_a_bias_and_work_as_a_mask(way, compressed, stack):
+    write_booleans(zlib=compressed)
+    keep = given_as(way, "keep.nc", "keep", stack)
+    with pytest.raises(ArgumentError, match="pass it as the mask") as refusal:
+        cqsa.attention(X, X, X, bias=keep)
+    assert refusal.value.argument == "bias"
+    assert_close(cqsa.attention(X, X, X, mask=keep), reference(mask=KEEP))
+
+
+def test_booleans_as_integers_in_zarr_are_refused_as_a_bias():
+    array = zarr.create_array("keep.zarr", shape=KEEP.shape, dtype="int8", attributes={"dtype": "bool"})
+    array[:] = KEEP
+    for keep in ("keep.zarr", array):
+        with pytest.raises(ArgumentError, match="pass it as the mask"):
+            cqsa.plan(X, X, X, bias=keep)
+
+
+def test_other_integers_and_the_bias_of_a_layer_are_still_added():
+    write_booleans()
+    xr.Dataset({"bias": ("key", KEEP.astype("int8"))}).to_netcdf("bias.nc")
+    assert_close(cqsa.attention(X, X, X, bias="bias.nc:/bias"), reference(bias=KEEP))
+    assert_close(cqsa.linear(X, X, bias="keep.nc:/keep"), X @ X.T + KEEP)
+
+
+@pytest.mark.parametrize("continued_by", ["resume", "the call"])
+def test_a_job_that_adds_booleans_continues_and_verifies(continued_by, monkeypatch):
+    write_booleans()
+    q = np.tile(X, (100, 1))  # enough for several tasks
+    np.save("q.npy", q)
+    np.save("x.npy", X)
+
+    def call(**settings):
+        options = cqsa.Options(durable=True, lanes=2, **settings)
+        names = "q.npy", "x.npy", "x.npy"
+        return cqsa.attention(*names, bias="keep.nc:/keep", out="out.h5", options=options)
+
+    with monkeypatch.context() as as_released:
+        as_released.setattr(likely_mistakes, "refuse_booleans_as_bias", lambda _: None)
+        with pytest.raises(cqsa.JobStopped):
+            call(max_time=1e-9)
+    with pytest.raises(ArgumentError, match="pass it as the mask"):
+        call(restart=True)
+    result = cqsa.resume("out.h5") if continued_by == "resume" else call()
+    assert_close(result, reference(q=q, bias=KEEP))
+    assert cqsa.verify("out.h5").passed
+    assert cqsa.verify(np.asarray(result), q, X, X, bias="keep.nc:/keep").passed
+
+
+# ---- the booleans of PyTables
+
+
+@pytest.mark.parametrize("compressed", [False, True])
+@pytest.mark.parametrize("way", ["name", "cqsa.open", "h5py"])
+def test_booleans_of_pytables_work_like_other_booleans(way, compressed, stack):
+    blocks = np.eye(2, dtype=bool)
+    with tables.open_file("flags.h5", "w") as file:
+        for name, array in {"pairs": PAIRS, "blocks": blocks}.items():
+            if compressed:
+                file.create_carray("/", name, obj=array, filters=tables.Filters(3))
+            else:
+                file.create_array("/", name, array)
+    pairs = given_as(way, "flags.h5", "pairs", stack)
+    assert_close(cqsa.attention(X, X, X, mask=pairs), reference(mask=PAIRS))
+    assert_close(cqsa.attention(X, X, X, bias=pairs), reference(mask=PAIRS))
+    assert_close(cqsa.attention(X, X, pairs), reference(PAIRS))
+    mask = cqsa.block_sparse(given_as(way, "flags.h5", "blocks", stack), 30)
+    assert_close(cqsa.attention(X, X, X, mask=mask), reference(mask=np.kron(blocks, np.ones((30, 30)))))
+    with pytest.raises(ArgumentError, match="bool"):
+        cqsa.attention(pairs, pairs, X)
+
+
+def test_an_output_with_parts_of_pytables_booleans_verifies():
+    for number, part in enumerate((PAIRS[:25], PAIRS[25:])):
+        with tables.open_file(f"part{number}.h5", "w") as file:
+            file.create_earray("/", "v", obj=part)
+    np.save("x.npy", X)
+    assert_close(cqsa.attention("x.npy", "x.npy", "part*.h5:/v", out="out.h5"), reference(PAIRS))
+    assert cqsa.verify("out.h5").passed
+
+
+def test_bit_fields_of_other_programs_are_refused():
+    with h5py.File("flags.h5", "w") as file:
+        h5py.h5d.create(file.id, b"flags", h5py.h5t.STD_B8LE, h5py.h5s.create_simple((60,)))
+    with pytest.raises(ArgumentError, match="bit fields"):
+        cqsa.attention(X, X, X, mask="flags.h5:/flags")
+
+
+# ---- signs
+
+
+def write_unsigned(path, signed, **settings):
+    with netCDF4.Dataset(path, "w") as file:
+        file.createDimension("time", len(signed))
+        file.createDimension("station", 4)
+        variable = file.createVariable("v", f"u{signed.itemsize}", ("time", "station"), **settings)
+        variable[:] = signed.view(variable.dtype)
+        variable._Unsigned = "false"
+
+
+def sign_warnings(caplog):
+    return [message for message in caplog.messages if "_Unsigned" in message]
+
+
+@pytest.mark.parametrize(("dtype", "compressed"), [("int8", False), ("int16", True)])
+@pytest.mark.parametrize("way", WAYS)
+def test_a_call_warns_of_unsigned_integers_that_xarray_reads_as_signed(way, dtype, compressed, stack, caplog):
+    signed = SIGNED.astype(dtype)
+    write_unsigned("v.nc", signed, zlib=compressed)
+    by_xarray = xr.load_dataset("v.nc")["v"]
+    assert_close(cqsa.attention(X, X, given_as(way, "v.nc", "v", stack)), reference(signed.view(f"u{dtype}")))
+    assert_close(cqsa.attention(X, X, by_xarray), reference(signed))
+    [warning] = sign_warnings(caplog)
+    assert re.match(r"v has .* xarray", warning)
+
+
+def test_parts_patches_and_points_warn_of_their_sign_but_verify_does_not(caplog):
+    write_unsigned("v0.nc", SIGNED[:25])
+    write_unsigned("v1.nc", SIGNED[25:])
+    np.save("x.npy", X)
+    cqsa.attention("x.npy", "x.npy", "v*.nc:/v", out="out.h5")
+    assert cqsa.verify("out.h5").passed
+    cqsa.plan(X[:, :1], cqsa.patches("v0.nc:/v", 1), np.ones((100, 2)))
+    cqsa.kernel_matrix(X[:, :4], "v0.nc:/v", score=cqsa.gaussian(1))
+    assert [warning.split()[0] for warning in sign_warnings(caplog)] == ["v", "k", "y"]
+
+
+@pytest.mark.parametrize("way", ["name", "h5py"])
+def test_a_sign_that_is_applied_gives_no_warning(way, stack, caplog):
+    write_unsigned("v.nc", SIGNED, fill_value=7)
+    assert_close(cqsa.attention(X, X, given_as(way, "v.nc", "v", stack)), reference(SIGNED))
+    assert sign_warnings(caplog) == []
+
+
+# ---- MATLAB and Octave
+
+
+@pytest.mark.parametrize("way", ["name", "cqsa.open", "h5py", "netCDF4"])
+def test_matlab_objects_are_refused(way, stack):
+    with h5py.File("data.mat", "w", userblock_size=512) as file:
+        file["times"] = np.array([[0xDD000000, 2, 1, 1, 1, 1]], "uint32")
+        file["times"].attrs["MATLAB_class"] = np.bytes_("datetime")
+        file["times"].attrs["MATLAB_object_decode"] = np.int32(3)
+    for use in (lambda times: cqsa.attention(X[:, :6], times, X[:1], layout="nd"), cqsa.segments):
+        with pytest.raises(ArgumentError, match="MATLAB object of the class 'datetime'"):
+            use(given_as(way, "data.mat", "times", stack))
+
+
+def write_reversed(program, array):
+    """Return the name of a dataset in which ``program`` has stored ``array``, which it shows transposed."""
+    with h5py.File("data.mat", "w") as file:
+        file["x/value"] = array
+        if program == "MATLAB":
+            file["x/value"].attrs["MATLAB_class"] = np.bytes_("double")
+        else:
+            file["x"].attrs["OCTAVE_NEW_FORMAT"] = np.uint8(1)
+    return "data.mat:/x/value"
+
+
+def advised_array(message):
+    path, layout = re.search(r"pass cqsa\.open\('(.+?)', layout='(\w+)'\)", message).groups()
+    return cqsa.open(path, layout=layout)
+
+
+def refusal_of(call, array):
+    with pytest.raises(ArgumentError) as refusal:
+        call(array)
+    return str(refusal.value)
+
+
+@pytest.mark.parametrize(("program", "way"), [("MATLAB", "name"), ("Octave", "cqsa.open")])
+@pytest.mark.parametrize(
+    ("array", "call", "expected"),
+    [
+        (KEEP[None].astype("u1"), lambda x: cqsa.attention(X, X, X, mask=x, layout="nd"), reference(mask=KEEP)),
+        (PAIRS * 2.0, lambda x: cqsa.attention(X, X, X, bias=x), reference(bias=PAIRS * 2.0)),
+        (X[:5], lambda x: cqsa.linear(X, x), X @ X[:5].T),
+    ],
+    ids=["mask", "bias", "weight"],
+)
+def test_the_advised_layout_of_a_mask_bias_or_weight_works(array, call, expected, program, way, stack):
+    write_reversed(program, array)
+    message = refusal_of(call, given_as(way, "data.mat", "x/value", stack))
+    assert "pass layout" not in message
+    assert_close(call(advised_array(message)), expected)
+
+
+def test_the_advice_for_a_vector_of_a_layer_works():
+    message = refusal_of(lambda bias: cqsa.linear(X, X[:8], bias=bias), write_reversed("MATLAB", X[:1]))
+    assert "np.ravel" in message
+    assert_close(cqsa.linear(X, X[:8], bias=np.ravel(advised_array(message))), X @ X[:8].T + X[0])
+
+
+def test_a_command_does_not_advise_its_own_layout_for_a_mask(capsys):
+    np.savez("qkv.npz", q=X, k=X, v=X)
+    name = write_reversed("MATLAB", KEEP[None].astype("u1"))
+    message = run_command(capsys, "attend", "qkv.npz", "--mask", name, "-o", "out.h5").err
+    assert "--layout" not in message
+    assert "np.save" in message
+    np.save("keep.npy", advised_array(message))
+    assert run_command(capsys, "attend", "qkv.npz", "--mask", "keep.npy", "-o", "out.h5").code == 0
+    assert_close(cqsa.open("out.h5:/out"), reference(mask=KEEP))
+
+
+def test_a_mask_with_a_wrong_attribute_layout_is_sent_to_open():
+    with h5py.File("mask.h5", "w") as file:
+        file["mask"] = PAIRS
+        file["mask"].attrs["layout"] = "rows"
+    with pytest.raises(ArgumentError, match=r"Pass cqsa\.open\('.*mask\.h5:/mask', layout=\.\.\.\)"):
+        cqsa.attention(X, X, X, mask="mask.h5:/mask", layout="nd")
+    assert_close(cqsa.attention(X, X, X, mask=cqsa.open("mask.h5:/mask", layout="nd")), reference(mask=PAIRS))
+
+
+# ---- AnnData
+
+
+@pytest.mark.filterwarnings("ignore:zarr v3 autosharding")
+@pytest.mark.parametrize("zarr_format", [None, 2, 3])
+def test_the_refusal_of_a_nullable_column_says_how_to_load_it(zarr_format, stack):
+    if zarr_format is None:
+        root = stack.enter_context(h5py.File("cells.h5ad", "w"))
+        name = "cells.h5ad:/keep"
+    else:
+        root = zarr.open_group("cells.zarr", mode="w", zarr_format=zarr_format)
+        name = "cells.zarr/keep"
+    anndata.io.write_elem(root, "keep", pd.arrays.BooleanArray(np.ones(60, bool), mask=~KEEP))
+    for column in (name, root["keep"]):
+        message = refusal_of(lambda v: cqsa.attention(X, X, v), column)
+        assert "values" not in message
+        assert re.search(r"missing.* anndata\.io\.read_elem\(group\).* column\.to_numpy\(bool, na_value=False", message)
+    loaded = anndata.io.read_elem(root["keep"]).to_numpy(bool, na_value=False)
+    assert_close(cqsa.attention(X, X, X, mask=loaded), reference(mask=KEEP))
