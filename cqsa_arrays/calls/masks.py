@@ -244,6 +244,8 @@ def _check_broadcast(source: TokenSource, argument: str, inputs: Inputs) -> None
         check_plain_pairs(source, argument, inputs)
         remedy = broadcast_advice(source, argument, inputs)
         given_shape = source.layout.physical_shape(source.shape)
+        if source.shape[0] in (1, pairs[0]):  # an array in a file needs the merged batch axis
+            pairs = inputs.unmerged(pairs)
         found = f"an array of shape {given_shape}"
         sentence = f"its shape {given_shape} does not broadcast to {pairs}, which is (batch, heads, queries, keys)"
         raise ArgumentError(argument, found, f"one that broadcasts to {pairs}", remedy, sentence=sentence)

@@ -109,3 +109,8 @@ def test_the_advice_for_a_row_of_each_batch_entry_works(rows):
     weights = np.exp(x @ x.swapaxes(-1, -2) / 8**0.5 + bias.reshape(2, 3, 1, 1, 5))
     result = cqsa.attention(x, x, x, bias=eval(code, {"bias": bias}), device="cpu")
     np.testing.assert_allclose(result, weights @ x / weights.sum(-1, keepdims=True), atol=1e-12)
+
+
+def test_a_mask_without_batch_axes_is_compared_with_those_of_q():
+    x = np.ones((2, 3, 4, 5, 8))
+    assert "does not broadcast to (2, 3, 4, 5, 5)" in message(cqsa.attention, x, x, x, mask=np.ones((3, 3), bool))
