@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from numbers import Number
 from typing import Any
 
 import numpy as np
@@ -45,6 +47,9 @@ class DiskArray:
 
     Packed values are unpacked, and missing ones are NaN. A slice of integers with missing elements is therefore an
     array of floats.
+
+    With a number or a NumPy array, ``==`` and ``!=`` compare each element, which reads the whole array into memory. Two
+    of these arrays are equal only if they are the same object. To compare the values of two results, use `compare`.
 
     Reading raises StorageError if a file was removed or changed after the array was opened. For a Zarr array, only
     changes to its metadata are detected. A view that you took earlier is not protected: it shows the current contents
@@ -96,6 +101,11 @@ class DiskArray:
         return len(self.stored.shape)
 
     @property
+    def size(self) -> int:
+        """The number of elements. Raises ArgumentError if the array has parts that do not fit together."""
+        return math.prod(self.shape)
+
+    @property
     def layout(self) -> Layout:
         """The order of the axes. It names none for a grid of five axes."""
         return self.stored.layout
@@ -107,6 +117,18 @@ class DiskArray:
 
     def __len__(self) -> int:
         return self.shape[0]
+
+    def __eq__(self, other: object) -> Any:
+        if not isinstance(other, Number):
+            return NotImplemented  # a NumPy array then makes the comparison
+        return self[...] == other
+
+    def __ne__(self, other: object) -> Any:
+        if not isinstance(other, Number):
+            return NotImplemented
+        return self[...] != other
+
+    __hash__ = object.__hash__  # defining __eq__ would remove it
 
     def __getitem__(self, key: Any) -> np.ndarray:
         try:
