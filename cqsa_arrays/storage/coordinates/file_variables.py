@@ -14,6 +14,7 @@ import numpy as np
 
 from ...system.errors import StorageError
 from ..libraries.chunk_shapes import chunks_of
+from ..libraries.dataset_names import name_in_file
 from ..libraries.sliced import NETCDF_LOCK
 from ..libraries.undecoded import without_decoding
 from ..metadata import netcdf
@@ -102,7 +103,8 @@ def file_variable(array: Any) -> FileVariable | None:
     """Return an open array of h5py, h5netcdf, netCDF4 or zarr as a variable; None for all other arrays."""
     dataset = dataset_behind(array)
     if dataset is not None:
-        return _Hdf5Variable(dataset, None) if dataset.name else None
+        path = name_in_file(dataset)
+        return _Hdf5Variable(dataset, path, None) if path else None
     if library_of(array) == "netCDF4":
         return _NetcdfVariable(joined_variables(array)[0])
     if library_of(array) != "zarr":
@@ -118,7 +120,7 @@ def opened_variable(stored: StoredArray, locking: Locking) -> Iterator[FileVaria
     if stored.kind not in zarr_store.KINDS:
         reopen = partial(_opened_dataset, stored.path, locking)
         with reopen(stored.name) as dataset:
-            yield _Hdf5Variable(dataset, reopen)
+            yield _Hdf5Variable(dataset, dataset.name, reopen)
         return
     array = zarr_store.open_array(stored.path, stored.name, stored.label)
     if stored.kind == zarr_store.KIND:
@@ -136,15 +138,15 @@ def _opened_dataset(file_path: str, locking: Locking, path: str) -> Iterator[Any
 
 
 class _Hdf5Variable(FileVariable):
-    """A dataset of h5py. ``reopen`` opens one by its path; it is None if the caller keeps the file open."""
+    """The h5py dataset at ``path``. ``reopen`` opens one by its path; it is None if the caller keeps the file open."""
 
-    def __init__(self, dataset: Any, reopen: Callable[[str], Any] | None, file: Any = None) -> None:
+    def __init__(self, dataset: Any, path: str | bytes, reopen: Callable[[str], Any] | None, file: Any = None) -> None:
         from ..h5.links import decoded
 
         self.array = dataset
         self._file = dataset.file if file is None else file
         self.file = self._file.filename
-        self.path = decoded(dataset.name)
+        self.path = decoded(path)
         self._reopen = reopen
 
     @property
@@ -162,14 +164,21 @@ class _Hdf5Variable(FileVariable):
     def dimensions(self) -> tuple[Dimension, ...]:
         scales = netcdf.scales_of(self.array)
         if scales is not None:
-            return tuple(map(_dimension_of, scales))
+            return tuple(map(self._dimension_of, scales))
         if not (self.array.shape and self.array.is_scale):
             return ()
         # A scale of several axes cannot have scales itself, so netCDF lists the numbers of its dimensions.
         numbers = np.ravel(self.array.attrs.get("_Netcdf4Coordinates", [-1] * self.array.ndim))
         if self.array.dtype == "S1" and self.array.ndim == 2:  # the characters need no name
-            return _dimension_of(self.array), _UNKNOWN
-        return _dimension_of(self.array), *map(self._numbered_dimension, numbers[1:])
+            return self._dimension_of(self.array), _UNKNOWN
+        return self._dimension_of(self.array), *map(self._numbered_dimension, numbers[1:])
+
+    def _dimension_of(self, scale: Any) -> Dimension:
+        from ..h5.links import decoded
+
+        path = self.path if scale is self.array else decoded(scale.name or "")
+        group, name = posixpath.split(path)
+        return Dimension(name, group)
 
     def _numbered_dimension(self, number: int) -> Dimension:
         import h5py
@@ -178,7 +187,7 @@ class _Hdf5Variable(FileVariable):
             for name in self._file[group]:
                 node = self._node(posixpath.join(group, name))
                 if isinstance(node, h5py.Dataset) and node.is_scale and node.attrs.get("_Netcdf4Dimid") == number:
-                    return _dimension_of(node)
+                    return self._dimension_of(node)
         return _UNKNOWN
 
     def attributes(self) -> dict[str, Any]:
@@ -200,7 +209,7 @@ class _Hdf5Variable(FileVariable):
         for node_path in (path, posixpath.join(group, NAMESAKE_PREFIX + name)):
             node = self._node(node_path)
             if isinstance(node, h5py.Dataset) and not is_placeholder(node):
-                return _Hdf5Variable(node, self._reopen, self._file)
+                return _Hdf5Variable(node, node.name, self._reopen, self._file)
         return None
 
     def _node(self, path: str) -> Any:
@@ -231,13 +240,6 @@ class _Hdf5Variable(FileVariable):
             return netcdf.read_padded(self.array, key)
         with self._reopen(self.path) as dataset:
             return netcdf.read_padded(dataset, key)
-
-
-def _dimension_of(scale: Any) -> Dimension:
-    from ..h5.links import decoded
-
-    group, name = posixpath.split(decoded(scale.name or ""))
-    return Dimension(name, group)
 
 
 class _NetcdfVariable(FileVariable):

@@ -23,6 +23,7 @@ from ..opening.adapters import is_dataset, virtual_array
 from ..parts.sources import PartsInput
 from ..source import Source
 from ..stored_array import StoredArray
+from .dataset_names import name_in_file
 from .host import MappedInput, memory_owner
 from .overlap import at_address, share_elements
 from .sliced import NETCDF_LOCK, SlicedInput
@@ -104,7 +105,7 @@ def place_of_array(array: Any) -> FileRegion | None:
         size_bytes = array.id.get_storage_size() if array.chunks is None else 0
         offset = array.id.get_offset() if size_bytes else None
         elements = None if offset is None else FileBytes.of_range(Range(offset, offset + size_bytes))
-        return FileRegion(path_of(array.file), array.name, elements, array)
+        return FileRegion(path_of(array.file), name_in_file(array), elements, array)
     if library_of(array) == "tables":
         node = getattr(array, "table", array)  # of a column
         return FileRegion(os.path.abspath(node._v_file.filename), node._v_pathname)

@@ -9,6 +9,7 @@ from typing import Any
 from ..coordinates.file_variables import file_variable
 from ..disk_array import DiskArray
 from ..layout import Layout
+from ..libraries.dataset_names import name_in_file
 from ..libraries.sliced import is_frame
 from ..libraries.views import viewed_dataset
 from ..opening.adapters import EarlierInput, is_dataset
@@ -56,10 +57,12 @@ def own_dimensions(array: Any) -> tuple[Any, ...] | None:
 
             with opened(stored.path, array.locking) as file:
                 return own_dimensions(file[encoded(stored.name)])
-    if is_dataset(array) and array.ndim == 1 and array.is_scale and array.name:
+    if is_dataset(array) and array.ndim == 1 and array.is_scale:
         from ..h5.links import decoded
 
-        return (decoded(array.name).rpartition("/")[2],)
+        path = name_in_file(array)
+        if path:
+            return (decoded(path).rpartition("/")[2],)
     return None
 
 

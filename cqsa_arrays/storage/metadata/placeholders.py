@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ...system.errors import ArgumentError
+from ..libraries.dataset_names import name_in_file
 
 DIMENSION_MARK = "This is a netCDF dimension but not a netCDF variable."
 # A variable that has the name of such a dimension, but other dimensions, is stored with this prefix.
@@ -21,10 +22,11 @@ def is_placeholder(dataset: Any) -> bool:
 def refuse_placeholder(dataset: Any, argument: str) -> None:
     """Raise ArgumentError if the h5py ``dataset`` only stands for a dimension, and nobody has written data to it."""
     if is_placeholder(dataset) and not dataset.id.get_storage_size():
-        found = f"{dataset.file.filename}:{dataset.name}, a netCDF dimension that has no variable"
+        location = f"{dataset.file.filename}:{name_in_file(dataset)}"
+        found = f"{location}, a netCDF dimension that has no variable"
         remedy = (
             f"For the positions 0, 1, 2, ..., which xarray shows, pass np.arange({dataset.size}), or save that to an"
             " .npy file."
         )
-        sentence = f"{dataset.file.filename}:{dataset.name} is a netCDF dimension without a variable, so it has no data"
+        sentence = f"{location} is a netCDF dimension without a variable, so it has no data"
         raise ArgumentError(argument, found, "an array with data", remedy, sentence=sentence)
