@@ -16,6 +16,7 @@ from ...system.wording import Phrase
 from ..dtypes import BFLOAT16, INTEGERS, NAMES, NEVER_BOOLEAN, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, NO_LAYOUT, Layout, is_grid_only, parse_layout
 from ..layout_attribute import stated_layout
+from ..libraries.dataset_names import name_in_file
 from ..metadata.conventions import (
     describe_encoding,
     layout_advice,
@@ -107,7 +108,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         )
     return StoredArray(
         path=absolute_path(dataset.file.filename),
-        name=decoded(dataset.name),
+        name=decoded(name_in_file(dataset)),
         shape=shape,
         layout=axes,
         dtype=dtype,
@@ -189,7 +190,7 @@ def view_layout(dataset: h5py.Dataset, rank: int, argument: str, layout: str | L
 
 def _location(dataset: h5py.Dataset) -> str:
     """File and name of ``dataset``, for errors."""
-    return f"{dataset.file.filename}:{decoded(dataset.name)}"
+    return f"{dataset.file.filename}:{decoded(name_in_file(dataset))}"
 
 
 def storage_kind(dataset: h5py.Dataset) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import logging
+import posixpath
 import struct
 from collections.abc import Mapping
 from contextlib import suppress
@@ -19,6 +20,7 @@ from ...system.errors import ArgumentError
 from ...system.library_internals import h5netcdf_dataset, netcdf4_joined
 from ...system.wording import Choice, Phrase
 from ..layout import DEFAULT_LAYOUTS, PAIR_INPUTS, transposing_advice
+from ..libraries.dataset_names import name_in_file
 from ..libraries.views import viewed_dataset
 from .netcdf import DEFAULT_FILLS, prefilled_default
 
@@ -286,7 +288,8 @@ def reversing_program(dataset: h5py.Dataset) -> str:
     """Return the program that wrote ``dataset``, if it shows the axes in reverse order; else ""."""
     if "MATLAB_class" in dataset.attrs:
         return "MATLAB"
-    if dataset.name is not None and "OCTAVE_NEW_FORMAT" in dataset.parent.attrs:
+    name = name_in_file(dataset)
+    if name is not None and "OCTAVE_NEW_FORMAT" in dataset.file[posixpath.dirname(name)].attrs:
         return "Octave"
     return ""
 
