@@ -30,7 +30,11 @@ def chunks_of(array: Any) -> tuple[int, ...] | None:
 
 def stored_chunks_of(array: Any) -> tuple[int, ...] | None:
     """The chunks that ``chunks_of`` misses or has in another order. Only a budget with room for them may use them."""
-    return _first_chunks(array, _STORED_CHUNK_GETTERS)
+    chunks = _first_chunks(array, _STORED_CHUNK_GETTERS)
+    if chunks is None:
+        return None
+    element_shape = getattr(array.dtype, "shape", ())  # PyTables stores vectors and matrices whole, as single elements
+    return (*chunks, *map(int, element_shape))
 
 
 def _first_chunks(array: Any, getters: Iterable[Callable[[Any], Any]]) -> tuple[int, ...] | None:

@@ -13,6 +13,7 @@ import pytest
 import scipy.sparse
 import xarray
 import zarr
+from support.cases.dense import assert_close, dense
 from support.cases.storage_files import normal, read
 
 import cqsa_arrays as cqsa
@@ -344,6 +345,26 @@ def test_samples_of_a_writable_array_of_pytables_never_come_from_the_cache(mode,
     with opened(pytables(np.zeros((80_000, 16), "f4"), stack, (80_000, 1), mode)) as source:
         source.use_large_reads(has_room=True)
         assert source.is_tall == is_tall
+
+
+def test_arrays_of_pytables_with_vectors_or_matrices_have_chunks_of_all_axes():
+    tables = pytest.importorskip("tables")
+    rng = np.random.default_rng(0)
+    reached = set()
+    with tables.open_file("x.h5", "w") as file:
+        for case in range(24):
+            x = normal(tuple(rng.integers(2, 9, rng.integers(2, 5)).tolist()), seed=case)
+            rank = int(rng.integers(1, x.ndim))
+            chunks = tuple(int(rng.integers(1, length + 1)) for length in x.shape[:rank])
+            atom = tables.Float32Atom(shape=x.shape[rank:])
+            file.create_carray("/", f"x{case}", atom, x.shape[:rank], chunkshape=chunks)[...] = x
+            array = file.root[f"x{case}"]
+            with opened(array) as source:
+                source.use_large_reads(has_room=True)
+                assert source.chunks == (*chunks, *x.shape[rank:])
+            assert_close(cqsa.attention(array, array, array, device="cpu"), dense(x, x, x))
+            reached.add((rank, x.ndim))
+    assert len(reached) == 6
 
 
 @pytest.mark.parametrize("engine", ["netcdf4", "zarr"])
