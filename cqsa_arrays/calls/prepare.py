@@ -35,6 +35,7 @@ from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
 from .grids import has_patches, share_missing_cells, watch_overflow
 from .large_reads import plan_with_large_reads, with_reads
+from .netcdf_caches import fit_netcdf_caches, kept_cache_bytes
 from .open_inputs import open_inputs
 from .options import DEFAULTS
 from .out_arrays import with_disk_targets
@@ -180,6 +181,7 @@ def plan_pass(checked: Pass) -> Job:
         plan=plan,
     )
     limit_caches(job)
+    fit_netcdf_caches(job.inputs, plan)
     return job
 
 
@@ -231,7 +233,7 @@ def copy_lazy_grids(job: Job, check: Check = never_stop) -> None:
     """Read the lazy arrays of patches before the run allocates its buffers, so that their slices have the budget."""
     budget = job.plan.budget
     held_bytes = job.plan.problem.result.earlier_bytes + sum(source.held_bytes for source in job.inputs.named.values())
-    spare_bytes = (budget.host_bytes or budget.memory_bytes) - held_bytes
+    spare_bytes = (budget.host_bytes or budget.memory_bytes) - held_bytes - kept_cache_bytes(job.inputs)
     copy_lazy_arrays(job.inputs.named.values(), spare_bytes, check)
 
 

@@ -35,6 +35,7 @@ from ..system.gpu_scope import USE_THE_CPU
 from . import arguments
 from .destinations import gpu_of_results
 from .disk_space import limit_caches
+from .netcdf_caches import fit_netcdf_caches
 from .prepare import plan_problem, wait_for_inputs
 from .request import Job, Pass, unfinished_job
 
@@ -247,7 +248,7 @@ def _run_first_pass(job: Job) -> Job:
         first = _sampled(job, first)
         if job.request.options.progress:
             logger.info("reading the inputs once, to find the pairs that cannot matter")
-        _reserve_disk_space(job, first)
+        _reserve_space(job, first)
         return _plan_with_verdict(job, first, first.run())
     except NoSkipping as reason:
         logger.debug("every pair is computed: %s", reason)
@@ -288,19 +289,20 @@ def _as_recorded(job: Job, record: JobRecord) -> Job:
         logger.info("restoring the order of the points and the list of near keys")
     wait_for_inputs(job)
     paths = record.paths(_folder(job))
-    _reserve_disk_space(job, first)
+    _reserve_space(job, first)
     verdict = first.repeat(stored, paths.findings)
     return job if verdict is None else _plan_with_verdict(job, first, verdict)
 
 
 def _plan_with_verdict(job: Job, first: FirstPass, verdict: Verdict) -> Job:
-    return _reserve_disk_space(with_verdict(job, verdict), first)
+    return _reserve_space(with_verdict(job, verdict), first)
 
 
-def _reserve_disk_space(job: Job, first: FirstPass) -> Job:
-    """Keep the caches of the inputs out of the disk space of ``first``. Return the job with a plan that counts it."""
+def _reserve_space(job: Job, first: FirstPass) -> Job:
+    """Keep the inputs' caches out of the disk space and RAM of ``first``. The returned plan counts the disk space."""
     job = replace(job, plan=replace(job.plan, skipping_disk_bytes=_disk_bytes(job, first)))
     limit_caches(job)
+    fit_netcdf_caches(job.inputs, job.plan, first.unused_bytes)
     return job
 
 

@@ -218,6 +218,11 @@ class FirstPass(ABC):
         return Resources.within(int(self.room_bytes * RESERVED_SHARE), self.threads, min_slice_bytes)
 
     @property
+    def unused_bytes(self) -> int:
+        """The memory that the pass never takes: what its temporary arrays leave of their reserve."""
+        return int(self.room_bytes * RESERVED_SHARE) - self.resources.size_bytes
+
+    @property
     def _vector_bytes(self) -> int:
         """The memory for the weights and flags of one head."""
         return self.visibility.size_bytes

@@ -143,7 +143,7 @@ class TokenSource(Source):
     def use_large_reads(self, *, has_room: bool) -> None:
         """Read many short sequences at a time, and in whole chunks, if the budget ``has_room`` for that.
 
-        This changes ``staging_bytes``. A new source takes the least memory. No thread may read meanwhile.
+        This changes ``staging_bytes``. Until it is called, a source makes small reads. No thread may read meanwhile.
         """
 
     def staging_bytes(self, compute_dtype: np.dtype) -> int:

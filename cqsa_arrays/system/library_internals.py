@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -122,11 +123,13 @@ def xarray_vectorized_selection(array: Any) -> tuple[Any, tuple[np.ndarray, ...]
     layer = xarray_contents(array)
     if type(layer).__name__ != "LazilyVectorizedIndexedArray":
         return None
-    from xarray import Variable
-    from xarray.core.indexing import LazilyIndexedArray
+    with suppress(AttributeError, ImportError):  # xarray itself then reads the selection, more slowly
+        from xarray import Variable
+        from xarray.core.indexing import LazilyIndexedArray
 
-    names = [f"axis_{axis}" for axis in range(layer.array.ndim)]
-    return Variable(names, LazilyIndexedArray(layer.array)), layer.key.tuple
+        names = [f"axis_{axis}" for axis in range(layer.array.ndim)]
+        return Variable(names, LazilyIndexedArray(layer.array)), layer.key.tuple
+    return None
 
 
 def xarray_selected_indices(array: Any) -> Iterator[np.ndarray]:
@@ -137,10 +140,18 @@ def xarray_selected_indices(array: Any) -> Iterator[np.ndarray]:
 
 
 def netcdf4_engine_handle(array: Any) -> Any:
-    """Return xarray's handle of the variable of netCDF4 behind a lazy array; None unless it keeps such a file open."""
+    """Return xarray's handle of the variable of netCDF4 behind a lazy array; None unless it keeps such a file open.
+
+    It is also None if xarray lacks an attribute that ``netcdf4_engine_variable`` or ``xarray_selected_indices`` reads.
+    """
     for layer in _xarray_layers(array):
-        if type(layer).__name__ == "NetCDF4ArrayWrapper" and not layer.datastore.autoclose:
-            return layer
+        kind = type(layer).__name__
+        if kind.endswith("IndexedArray") and not hasattr(getattr(layer, "key", None), "tuple"):
+            return None
+        if kind == "NetCDF4ArrayWrapper":
+            store = getattr(layer, "datastore", None)
+            stays_open = not getattr(store, "autoclose", True)
+            return layer if stays_open and hasattr(store, "lock") and hasattr(layer, "get_array") else None
     return None
 
 

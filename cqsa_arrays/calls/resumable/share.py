@@ -37,6 +37,7 @@ from ...system.units import parse_seconds
 from ..arguments import scratch_directory
 from ..calibration import learn
 from ..earlier_masks import is_other_form
+from ..netcdf_caches import fit_netcdf_caches, kept_cache_bytes
 from ..options import Options
 from ..origins import input_paths, known_inputs, output_attributes
 from ..output_coordinates import file_coordinates
@@ -145,6 +146,7 @@ def processes(ended: Ended) -> str:
 def plan_of(job: Job, record: durable.JobRecord) -> Plan:
     """Return the plan that continues a job: the choices of its first run, with this job's device and budget."""
     plan = adopted_plan(job.plan.problem, job.plan.budget, job.request.options, job.gpu, job.plan.device, record)
+    fit_netcdf_caches(job.inputs, plan, kept_cache_bytes(job.inputs))  # its blocks may leave them less room
     return replace(plan, why_all_pairs=job.plan.why_all_pairs, skipping_disk_bytes=job.plan.skipping_disk_bytes)
 
 

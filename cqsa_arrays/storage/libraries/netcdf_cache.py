@@ -1,4 +1,4 @@
-"""Limit the chunk cache of a variable of netCDF4. It takes up to 64 MiB, which no budget has room for."""
+"""Limit the chunk cache of a variable of netCDF4. It takes up to 64 MiB, which no plan counts."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from ...system.arithmetic import round_up
 from ...system.caches import lazy_attribute
 from ...system.library_internals import netcdf4_engine_handle, netcdf4_engine_variable, xarray_selected_indices
 from ...system.platforms import host
@@ -21,11 +22,12 @@ from .transposed import is_evenly_spaced
 MAX_DROPPED_BYTES = 8 << 20
 
 
-def has_fixed_cache(variable: Any) -> bool:
-    """Whether the cache of ``variable`` must not be changed. The caller holds the lock of netCDF's library.
+def has_fixed_cache(variable: Any) -> bool | None:
+    """Whether the cache of a chunked ``variable`` must not be changed. None if its file cannot be inspected.
 
-    To change a cache, that library opens the dataset again by the variable's name. A variable that has the name of a
-    dimension, and is not its coordinate, is stored under another name, even after that dimension has been renamed.
+    To change a cache, netCDF's library opens the dataset again by the variable's name. A variable that has the name of
+    a dimension, and is not its coordinate, is stored under another name, even after that dimension has been renamed.
+    The caller holds the lock of that library.
     """
     import h5py
 
@@ -37,8 +39,17 @@ def has_fixed_cache(variable: Any) -> bool:
     with suppress(*H5PY_ERRORS):
         if os.path.isfile(group.filepath()):
             with h5py.File(group.filepath(), locking=False) as file:  # netCDF4 may hold the lock
-                return NAMESAKE_PREFIX + variable.name in file[group.path]
-    return False
+                stored = file[group.path]
+                if NAMESAKE_PREFIX + variable.name in stored:
+                    return True
+                if _has_dataset_of(variable, stored):  # the path may now lead to another file
+                    return False
+    return None
+
+
+def _has_dataset_of(variable: Any, group: Any) -> bool:
+    """Whether a ``group`` of h5py has a dataset with the name and the chunks of ``variable``."""
+    return getattr(group.get(variable.name), "chunks", None) == tuple(variable.chunking())
 
 
 @contextmanager
@@ -58,15 +69,19 @@ def limited_cache(variable: Any, size_bytes: int, lock: AbstractContextManager[A
 
 
 class InputCache:
-    """The cache that the slices of an input fill. ``owner`` is a variable of netCDF4, or xarray's handle of one."""
+    """The cache that the slices of an input fill. ``owner`` is a variable of netCDF4, or xarray's handle of one.
+
+    Its methods need ``NETCDF_LOCK``.
+    """
 
     def __init__(self, owner: Any) -> None:
         self._owner = owner
         self._dropped_bytes = 0
+        self.has_room = False  # whether the budget has room for all of it
 
     def limited(self) -> AbstractContextManager[None]:
-        """Limit it while a slice is read. The caller holds ``NETCDF_LOCK``."""
-        if self._limit_bytes is None:
+        """Limit it while a slice is read, unless it ``has_room``."""
+        if self.has_room or self._limit_bytes is None:
             return nullcontext()
         self._dropped_bytes += self._limit_bytes  # each change of the cache empties it
         if self._dropped_bytes > MAX_DROPPED_BYTES:
@@ -75,15 +90,35 @@ class InputCache:
         variable, lock = self._variable_and_lock()
         return limited_cache(variable, self._limit_bytes, lock)
 
+    def set_room(self, *, has_room: bool) -> None:
+        """Say whether the budget has room for it. If it loses its room, it is emptied."""
+        had_room = self.has_room
+        self.has_room = has_room
+        if had_room and not has_room:
+            with self.limited():
+                host.release_free_memory()
+
+    def variable_and_size(self) -> tuple[Any, int]:
+        """Return its variable, and the bytes that it can hold without a limit."""
+        variable, lock = self._variable_and_lock()
+        with lock:
+            chunk = _chunk_of(variable)
+            if chunk is None:
+                return variable, 0
+            own_bytes, *_ = variable.get_var_chunk_cache()
+            elements = math.prod(map(round_up, variable.shape, chunk))
+            return variable, min(own_bytes, elements * np.dtype(variable.dtype).itemsize)
+
     @lazy_attribute
     def _limit_bytes(self) -> int | None:
         """One chunk: with less, HDF5 would read each row of an uncompressed one by itself. None leaves it as it is."""
         variable, lock = self._variable_and_lock()
         with lock:
-            chunk = variable.chunking()  # a list, "contiguous", or None in a classic file
-            if not isinstance(chunk, list) or variable.group().disk_format != "HDF5":
+            chunk = _chunk_of(variable)
+            if chunk is None or variable.size <= math.prod(chunk):
                 return None
-            if variable.size <= math.prod(chunk) or has_fixed_cache(variable):
+            is_fixed = has_fixed_cache(variable)
+            if is_fixed or is_fixed is None:  # a wrong guess would leave the caller's variable unreadable
                 return None
             return math.prod(chunk) * np.dtype(variable.dtype).itemsize
 
@@ -91,6 +126,12 @@ class InputCache:
         if library_of(self._owner) == "netCDF4":
             return self._owner, nullcontext()
         return netcdf4_engine_variable(self._owner)
+
+
+def _chunk_of(variable: Any) -> list[int] | None:
+    """Return the shape of the chunks that HDF5 caches for ``variable``; None if there are none."""
+    chunk = variable.chunking()  # a list, "contiguous", or None in a classic file
+    return chunk if isinstance(chunk, list) and variable.group().disk_format == "HDF5" else None
 
 
 def input_cache(array: Any) -> InputCache | None:

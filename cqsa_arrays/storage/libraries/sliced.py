@@ -52,7 +52,7 @@ CHUNK_COPIES = 8
 # Short sequences are joined up to this many chunks, whose bookkeeping fits in LIBRARY_BYTES.
 MAX_JOINED_CHUNKS = 64
 # What an array raises if its file is damaged or closed, or if it takes no such slices.
-_SLICE_ERRORS = (*READ_ERRORS, AttributeError, LookupError, TypeError)
+SLICE_ERRORS = (*READ_ERRORS, AttributeError, LookupError, TypeError)
 # What an array raises for a key that it does not understand.
 _KEY_ERRORS = (AttributeError, LookupError, NotImplementedError, TypeError, ValueError)
 # If a slice of these libraries fails, the data are at fault, and not the key.
@@ -310,7 +310,7 @@ def element_type(array: Any, argument: str) -> np.dtype:
 
 def read_errors(label: str, key: object) -> AbstractContextManager[None]:
     """Raise the errors of a library that reads the slice ``key`` as StorageError."""
-    return as_storage_error(f"{label}: its slice {key} cannot be read", kinds=_SLICE_ERRORS)
+    return as_storage_error(f"{label}: its slice {key} cannot be read", kinds=SLICE_ERRORS)
 
 
 def _require_known_lengths(array: Any, label: str) -> None:
@@ -344,8 +344,8 @@ class SlicedInput(Source):
         _require_known_lengths(array, label)
         shape = tuple(map(int, described.shape))
         self._array_shape = shape
-        self._netcdf_cache = input_cache(array)
-        uses_netcdf = library_of(array) == "netCDF4" or self._netcdf_cache is not None
+        self.netcdf_cache = input_cache(array)
+        uses_netcdf = library_of(array) == "netCDF4" or self.netcdf_cache is not None
         self._lock = NETCDF_LOCK if uses_netcdf else nullcontext()
         dataset = viewed_dataset(array)  # None unless ``array`` is a view of h5py, such as dataset.astype("f8")
         chunks = chunks_of(described)
@@ -411,7 +411,7 @@ class SlicedInput(Source):
 
         Slices that cut chunks need all of netCDF's cache, because the next ones come back to these chunks.
         """
-        cache = self._netcdf_cache if self._reads_stored_chunks and not cuts_chunks else None
+        cache = self.netcdf_cache if self._reads_stored_chunks and not cuts_chunks else None
         with self._lock, nullcontext() if cache is None else cache.limited():
             return _stored_slice(self._array, key, self._label)
 

@@ -1,12 +1,23 @@
-"""The chunk cache of a variable of netCDF4 holds one chunk while a call reads it, and is the caller's afterwards."""
+"""The chunk cache of a netCDF4 input is limited only if the budget has no room for it, and only if that is safe."""
 
+import shutil
+import sys
+from contextlib import ExitStack
+from dataclasses import replace
+
+import h5py
 import netCDF4
 import numpy as np
 import pytest
 import xarray
+from support.cases.dense import assert_close, dense
 from support.cases.storage_files import normal
+from xarray.backends.netCDF4_ import NetCDF4ArrayWrapper, NetCDF4DataStore
+from xarray.core.indexing import LazilyVectorizedIndexedArray
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls import netcdf_caches
+from cqsa_arrays.skipping.first_pass import FirstPass
 from cqsa_arrays.storage.libraries import netcdf_cache, sliced
 from cqsa_arrays.system.library_internals import xarray_wrapped
 
@@ -23,6 +34,18 @@ def path(tmp_path):
         for name in ("x", "feature"):
             file.createVariable(name, "f4", ("head", "token", "feature"), zlib=True, chunksizes=(1, 100, 16))[:] = X
     return tmp_path / "x.nc"
+
+
+@pytest.fixture
+def _no_room(monkeypatch):
+    """Let plans leave nothing of their budgets."""
+    monkeypatch.setattr(netcdf_caches, "_spare_ram_bytes", lambda plan: 0)
+
+
+def variable_behind(array):
+    while not isinstance(array, netCDF4.Variable):
+        array = xarray_wrapped(array)
+    return array
 
 
 def cache_sizes(monkeypatch, variable, fails=False):
@@ -44,6 +67,7 @@ def attend(x):
     return np.asarray(cqsa.attention(x, x, x, mask=cqsa.window(4, 0), device="cpu"))
 
 
+@pytest.mark.usefixtures("_no_room")
 @pytest.mark.parametrize("mode", ["r", "a"])
 def test_the_cache_holds_one_chunk_during_each_slice(path, mode, monkeypatch):
     with netCDF4.Dataset(path, mode) as file:
@@ -54,6 +78,7 @@ def test_the_cache_holds_one_chunk_during_each_slice(path, mode, monkeypatch):
         assert file["x"].get_var_chunk_cache() == OWN_CACHE
 
 
+@pytest.mark.usefixtures("_no_room")
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_a_variable_that_is_or_was_named_like_a_dimension_stays_usable(path, is_renamed):
     if is_renamed:
@@ -67,6 +92,7 @@ def test_a_variable_that_is_or_was_named_like_a_dimension_stays_usable(path, is_
         assert np.allclose(file["feature"][...], result, atol=1e-5)
 
 
+@pytest.mark.usefixtures("_no_room")
 def test_the_cache_is_restored_after_an_error(path, monkeypatch):
     with netCDF4.Dataset(path) as file:
         file["x"].set_var_chunk_cache(*OWN_CACHE)
@@ -98,13 +124,12 @@ SELECTIONS = {
 }
 
 
+@pytest.mark.usefixtures("_no_room")
 @pytest.mark.parametrize("selection", SELECTIONS)
 def test_the_cache_behind_xarray_is_limited_only_if_slices_have_whole_chunks(path, selection, monkeypatch):
     select, size_bytes = SELECTIONS[selection]
     with xarray.open_dataset(path, drop_variables="feature") as dataset:
-        variable = dataset["x"]
-        while not isinstance(variable, netCDF4.Variable):
-            variable = xarray_wrapped(variable)
+        variable = variable_behind(dataset["x"])
         variable.set_var_chunk_cache(*OWN_CACHE)
         sizes = cache_sizes(monkeypatch, variable)
         assert np.allclose(attend(select(dataset["x"])), attend(select(X)), atol=1e-5)
@@ -127,10 +152,185 @@ def test_verify_keeps_the_cache_for_single_rows_of_pairs(tmp_path, argument, mon
     )
     out = cqsa.attention(x, x, x, device="cpu", **{argument: pairs})
     with xarray.open_dataset(tmp_path / "pairs.nc") as dataset:
-        variable = dataset["pairs"]
-        while not isinstance(variable, netCDF4.Variable):
-            variable = xarray_wrapped(variable)
+        variable = variable_behind(dataset["pairs"])
         variable.set_var_chunk_cache(*OWN_CACHE)
         sizes = cache_sizes(monkeypatch, variable)
         assert cqsa.verify(out, x, x, x, **{argument: dataset["pairs"]}).passed
         assert sizes == {OWN_CACHE[0]}
+
+
+@pytest.fixture
+def limits(monkeypatch):
+    """A list that collects the name of each variable whose cache is changed, and so emptied."""
+    names = []
+    limited_cache = netcdf_cache.limited_cache
+    monkeypatch.setattr(
+        netcdf_cache, "limited_cache", lambda *given: names.append(given[0].name) or limited_cache(*given)
+    )
+    return names
+
+
+def write_variables(path, chunks, **arrays):
+    variables = {name: ([f"{name}{axis}" for axis in range(array.ndim)], array) for name, array in arrays.items()}
+    encoding = {name: {"zlib": True, "chunksizes": chunks, "_FillValue": None} for name in arrays}
+    xarray.Dataset(variables).to_netcdf(path, encoding=encoding)
+    return path
+
+
+DURABLE = cqsa.Options(durable=True)
+CALLS = {
+    "attention": lambda x, out: cqsa.attention(x, x, x, device="cpu"),
+    "bias": lambda x, out: cqsa.attention(*[normal((64, 4))] * 3, bias=x, device="cpu"),
+    "gradients": lambda x, out: cqsa.attention_backward(x, x, x, x, device="cpu")[0],
+    "file": lambda x, out: cqsa.attention(x, x, x, device="cpu", out=out),
+    "job": lambda x, out: cqsa.attention(x, x, x, device="cpu", out=out, options=DURABLE),
+    "patches": lambda x, out: cqsa.attention(*[cqsa.patches(x, 3)] * 3, mask=cqsa.window(4, 0), device="cpu"),
+}
+
+
+@pytest.mark.parametrize("opener", [netCDF4.Dataset, xarray.open_dataset])
+@pytest.mark.parametrize("call", CALLS)
+def test_the_default_budget_leaves_the_cache_untouched(tmp_path, call, opener, limits):
+    x = normal((64, 64))
+    with opener(write_variables(tmp_path / "x.nc", (16, 32), x=x)) as file:
+        result = CALLS[call](file["x"], tmp_path / "out.h5")
+    assert not limits
+    assert np.allclose(result, CALLS[call](x, tmp_path / "expected.h5"), atol=1e-4)
+
+
+def test_caches_are_limited_exactly_if_together_they_exceed_what_the_plan_leaves(tmp_path, limits):
+    rng = np.random.default_rng(0)
+    outcomes = []
+    for case in range(16):
+        tokens, rows = rng.integers(300, 600), rng.integers(20, 100)
+        arrays = {name: normal((tokens, 16), seed=seed) for seed, name in enumerate("abc")}
+        names = rng.choice(list(arrays), 3).tolist()
+        with netCDF4.Dataset(write_variables(tmp_path / f"{case}.nc", (rows, 16), **arrays)) as file:
+            own_bytes = {name: int(rng.choice([10_000, 1 << 20])) for name in arrays}
+            for name in arrays:
+                file[name].set_var_chunk_cache(own_bytes[name])
+            inputs = [file[name] for name in names]
+            stored_bytes = -(-tokens // rows) * rows * 16 * 4
+            cache_bytes = sum(min(own_bytes[name], stored_bytes) for name in set(names))
+            plan = cqsa.plan(*inputs, device="cpu")
+            lacking_bytes = case % 2
+            memory = int(plan.memory_bytes + cache_bytes - lacking_bytes)
+            if cqsa.plan(*inputs, device="cpu", memory=memory).memory_bytes != plan.memory_bytes:
+                continue
+            limits.clear()
+            assert_close(cqsa.attention(*inputs, device="cpu", memory=memory), dense(*map(arrays.get, names)))
+        assert set(limits) == (set(names) if lacking_bytes else set())
+        outcomes.append(lacking_bytes)
+    assert min(outcomes.count(0), outcomes.count(1)) >= 4
+
+
+@pytest.mark.parametrize("has_room", [False, True])
+def test_a_first_pass_keeps_the_cache_only_in_memory_that_it_leaves(tmp_path, has_room, limits, monkeypatch):
+    points = np.random.default_rng(0).random((20_000, 2), "f4")
+    score = cqsa.gaussian(0.002)
+    run = FirstPass.run
+
+    def recorded(first):
+        limits[:] = ["began"]  # the sample before the plan does not count
+        return run(first)
+
+    monkeypatch.setattr(FirstPass, "run", recorded)
+    if not has_room:
+        monkeypatch.setattr(FirstPass, "unused_bytes", 0)
+    with netCDF4.Dataset(write_variables(tmp_path / "x.nc", (1000, 2), x=points)) as file:
+        result = cqsa.log_sum_exp(file["x"], file["x"], score=score, device="cpu")
+    assert set(limits) == ({"began"} if has_room else {"began", "x"})
+    squares = ((points[:50, None].astype("f8") - points) ** 2).sum(-1)
+    assert np.allclose(result[:50], np.log(np.exp(-squares / (2 * 0.002**2)).sum(1)), atol=1e-4)
+
+
+def test_a_resumed_job_limits_the_cache_if_its_own_blocks_leave_no_room(tmp_path, limits):
+    x = normal((4000, 64))
+    with netCDF4.Dataset(write_variables(tmp_path / "x.nc", (100, 64), x=x)) as file:
+        file["x"].set_var_chunk_cache(100_000)
+        inputs = [file["x"]] * 3
+        settings = {"mask": cqsa.window(4, 0), "device": "cpu", "out": tmp_path / "out.h5"}
+        whole = cqsa.Options(durable=True, threads=1, cover="cqs", chunks=1)
+        memory = cqsa.plan(*inputs, **settings, options=whole).memory_bytes
+        with pytest.raises(cqsa.JobStopped):
+            cqsa.attention(*inputs, **settings, options=replace(whole, max_time=0))
+        assert not limits
+        result = cqsa.attention(*inputs, **settings, memory=memory, options=cqsa.Options(durable=True, threads=1))
+    assert limits
+    assert np.allclose(result, attend(x), atol=1e-5)
+
+
+def from_bytes(path, files, monkeypatch):
+    return netCDF4.Dataset("in memory", memory=path.read_bytes())
+
+
+def before_a_chdir(path, files, monkeypatch):
+    monkeypatch.chdir(path.parent)
+    file = netCDF4.Dataset(path.name)
+    (path.parent / "other").mkdir()
+    monkeypatch.chdir("other")
+    return file
+
+
+def before_a_chdir_to_a_namesake(path, files, monkeypatch):
+    file = before_a_chdir(path, files, monkeypatch)
+    write_variables(path.name, (2, 2), feature=normal((4, 4)))
+    return file
+
+
+def before_a_move(path, files, monkeypatch):
+    file = netCDF4.Dataset(path)
+    shutil.move(path, path.with_suffix(".moved"))
+    return file
+
+
+def beside_h5py(path, files, monkeypatch):
+    files.enter_context(h5py.File(path))
+    return netCDF4.Dataset(path)
+
+
+@pytest.mark.usefixtures("_no_room")
+@pytest.mark.parametrize(
+    "opener", [from_bytes, before_a_chdir, before_a_chdir_to_a_namesake, before_a_move, beside_h5py]
+)
+def test_the_cache_is_left_alone_if_its_file_cannot_be_inspected(path, opener, monkeypatch):
+    with netCDF4.Dataset(path, "a") as file:
+        file.renameDimension("feature", "channel")
+    with ExitStack() as files:
+        variable = files.enter_context(opener(path, files, monkeypatch))["feature"]
+        assert np.allclose(attend(variable), attend(X), atol=1e-5)
+        assert np.array_equal(variable[...], X)
+
+
+class Renamed:
+    """An attribute that only xarray itself still finds."""
+
+    def __init__(self, original):
+        self._original = original
+
+    def __get__(self, instance, owner):
+        if sys._getframe(1).f_globals["__name__"].startswith("cqsa_arrays"):
+            raise AttributeError
+        return self._original.__get__(instance, owner)
+
+    def __set__(self, instance, value):
+        self._original.__set__(instance, value)
+
+
+PRIVATE_ATTRIBUTES = {
+    "autoclose": NetCDF4DataStore,
+    "lock": NetCDF4DataStore,
+    "datastore": NetCDF4ArrayWrapper,
+    "get_array": NetCDF4ArrayWrapper,
+    "key": LazilyVectorizedIndexedArray,
+}
+
+
+@pytest.mark.usefixtures("_no_room")
+@pytest.mark.parametrize("name", PRIVATE_ATTRIBUTES)
+def test_the_cache_is_left_alone_if_xarray_lacks_a_private_attribute(path, name, limits, monkeypatch):
+    owner = PRIVATE_ATTRIBUTES[name]
+    monkeypatch.setattr(owner, name, Renamed(getattr(owner, name)))
+    with xarray.open_dataset(path, drop_variables="feature") as dataset:
+        assert np.allclose(attend(dataset["x"].transpose().transpose()), attend(X), atol=1e-5)
+    assert not limits
