@@ -124,6 +124,14 @@ def _is_list_of(value: object, kind: type) -> bool:
 
 def broadcast_advice(source: TokenSource, argument: str, inputs: Inputs) -> str:
     """Return what to pass for a mask or bias whose shape does not broadcast to the pairs."""
+    advice = _rearranging_advice(source, argument, inputs)
+    if advice and _is_in_file(source):
+        return f"{advice} Read it into a NumPy array first."
+    return advice or _BROADCASTS
+
+
+def _rearranging_advice(source: TokenSource, argument: str, inputs: Inputs) -> str:
+    """Return the code that makes a mask or bias fit the pairs, or ""."""
     batch = inputs.lengths["batch"]
     keys = inputs.lengths["key"]
     rows, columns = source.shape[2:]
@@ -139,7 +147,7 @@ def broadcast_advice(source: TokenSource, argument: str, inputs: Inputs) -> str:
         return f"To see only the keys with these indices, pass np.isin(np.arange({keys}), mask)."
     if argument == "mask" and rows == keys and columns in vector_lengths:
         return "A mask hides whole keys, not single coordinates: pass mask.all(axis=-1)."
-    return _BROADCASTS
+    return ""
 
 
 def float_mask_advice(source: TokenSource) -> str:
@@ -219,7 +227,7 @@ def shared_axis_advice(request: Request, inputs: Inputs) -> str:
             continue
         if source.shape[0] not in (1, batch) or source.shape[1] not in (1, heads):
             return ""
-        calls.append(_broadcast_call(inputs, name, batch, heads))
+        calls.append(_broadcast_call(request, inputs, name, batch, heads))
     advice = f" Axes of length 1 are not broadcast. To share them without a copy, pass {' and '.join(calls)}."
     fits_as_heads = k.shape[:2] == v.shape[:2] == (1, key_heads) and q.shape[1] == query_heads
     if fits_as_heads and q.layout.name == "bhnd" and _is_in_file(k) and hasattr(request.q, "swapaxes"):
@@ -228,12 +236,14 @@ def shared_axis_advice(request: Request, inputs: Inputs) -> str:
     return advice
 
 
-def _broadcast_call(inputs: Inputs, name: str, batch: int, heads: int) -> str:
+def _broadcast_call(request: Request, inputs: Inputs, name: str, batch: int, heads: int) -> str:
     """Return the code that gives the input ``name`` this many batch entries and heads."""
     source = inputs[name]
     _, _, tokens, dim = source.shape
     axes = source.layout.name
-    array = name if "d" in axes else f"{name}[..., None]"
+    array = f"cqsa.open({name})[...]" if isinstance(request.argument(name), (str, os.PathLike)) else name
+    if "d" not in axes:
+        array += "[..., None]"
     if source.layout.tokens_outside_heads and "h" in axes:
         shape = (batch, tokens, heads, dim)
     else:

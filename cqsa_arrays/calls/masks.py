@@ -167,6 +167,8 @@ def check_sizes(mask: Mask, inputs: Inputs) -> None:
                 remedy = ""
                 if index == "batch" and _may_mean_batch(inputs):
                     remedy = f"{_FIRST_AXIS_IS_HEADS}."
+                elif index == "batch" and inputs.batch_axes:
+                    remedy = f"Give it an entry for each one of the batch axes {inputs.batch_axes}, in C order."
                 raise ArgumentError("mask", found, expected, remedy, sentence=sentence)
 
 
@@ -244,8 +246,8 @@ def _check_broadcast(source: TokenSource, argument: str, inputs: Inputs) -> None
         check_plain_pairs(source, argument, inputs)
         remedy = broadcast_advice(source, argument, inputs)
         given_shape = source.layout.physical_shape(source.shape)
-        if source.shape[0] in (1, pairs[0]):  # an array in a file needs the merged batch axis
-            pairs = inputs.unmerged(pairs)
+        if source.shape[0] in (1, pairs[0]):  # else its own batch axis is at fault, and is not merged
+            pairs = inputs.expected_shape(source, pairs)
         found = f"an array of shape {given_shape}"
         sentence = f"its shape {given_shape} does not broadcast to {pairs}, which is (batch, heads, queries, keys)"
         raise ArgumentError(argument, found, f"one that broadcasts to {pairs}", remedy, sentence=sentence)

@@ -37,7 +37,7 @@ def _comes_from_input_file(name: str, arguments: Namespace) -> bool:
 def _input_file_error(arguments: Namespace) -> ArgumentError | None:
     """Return the error for an input file that is one array, or that is followed by a name; None for other files."""
     from .. import files  # slow to import
-    from ..storage import DiskArray, split_reference
+    from ..storage import split_reference
     from .grid_inputs import has_grid
 
     missing = [name for name in arguments.arrays if not getattr(arguments, name)]
@@ -45,13 +45,24 @@ def _input_file_error(arguments: Namespace) -> ArgumentError | None:
         if has_grid(arguments):  # a grid is meant to be one array
             return None
         path, name = split_reference(arguments.input)
+        for reference in (arguments.input, path):
+            if _is_single_array(reference):
+                return _single_array_error(reference, missing)
         try:
-            if isinstance(files.open(arguments.input), DiskArray):
-                return _single_array_error(arguments, missing)
+            files.open(arguments.input)
         except ArgumentError as error:
             if name is not None:
                 return error.renamed("input").with_remedy(f"{error.remedy} {_file_advice(path, missing)}")
     return None
+
+
+def _is_single_array(reference: str) -> bool:
+    from .. import files
+    from ..storage import DiskArray
+
+    with suppress(CqsaError):
+        return isinstance(files.open(reference), DiskArray)
+    return False
 
 
 def _file_advice(path: str, missing: list[str]) -> str:
@@ -60,13 +71,13 @@ def _file_advice(path: str, missing: list[str]) -> str:
     return f"To read {names}, pass the file alone. Name any other array by its option, such as {example}"
 
 
-def _single_array_error(arguments: Namespace, missing: list[str]) -> ArgumentError:
-    array = host.quote(arguments.input)
+def _single_array_error(reference: str, missing: list[str]) -> ArgumentError:
+    array = host.quote(reference)
     options = " ".join(f"{flag_of(name)} {array if name in ('q', 'k', 'v') else 'FILE'}" for name in missing)
     expected = f"a file with {', '.join(f'/{name}' for name in missing)}"
     remedy = f"Name each input by its option instead, such as {options}"
-    sentence = f"{arguments.input} holds a single array, but the command needs {joined_words(missing)}"
-    return ArgumentError("input", f"{arguments.input}, which is a single array", expected, remedy, sentence=sentence)
+    sentence = f"{reference} holds a single array, but the command needs {joined_words(missing)}"
+    return ArgumentError("input", f"{reference}, which is a single array", expected, remedy, sentence=sentence)
 
 
 def spelling_of(parser: Parser, command: str) -> Callable[[Named], str]:

@@ -6,13 +6,12 @@ import json
 import os
 import time
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 from statistics import median
 
 from ..planner import MAX_LANES
 from ..storage import describe, target_of
 from ..system.errors import START_OVER, ArgumentError, StorageError, one_line
-from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_table
 from ..system.units import format_seconds
 from ..system.wording import Call, Choice, Phrase
@@ -68,7 +67,6 @@ class LaneStatus:
     left_by: str | None = None
 
 
-@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class JobStatus:
     """The saved progress of a durable job, returned by `status`. Print it for a summary.
@@ -110,7 +108,6 @@ class JobStatus:
     device: str
     lanes: tuple[LaneStatus, ...]
     finishing: tuple[str, ...] = ()
-    _needs_its_call: bool = field(default=False, repr=False, compare=False)  # only for the advice in the summary
 
     @property
     def running(self) -> bool:
@@ -137,9 +134,7 @@ class JobStatus:
     def to_json(self) -> str:
         """Return the status as JSON text."""
         more = {"running": self.running, "finished": self.finished, "slow": self.slow}
-        fields = asdict(self)
-        del fields["_needs_its_call"]
-        return json.dumps({**fields, **more})
+        return json.dumps({**asdict(self), **more})
 
     def __str__(self) -> str:
         if self.finished:
@@ -159,7 +154,7 @@ class JobStatus:
         lines += [f"  lane {lane.lane}: {', '.join(self._lane_facts(lane))}" for lane in shown]
         lines += [f"  the final step is computed by {one_line(who)}" for who in self.finishing[:MAX_LINES]]
         if not self.running:
-            how = "repeat the call that started it" if self._needs_its_call else f"cqsa resume {out}"
+            how = "repeat the call that started it" if needs_its_call(self.out) else f"cqsa resume {out}"
             lines.append(f"  resume it: {how}")
         return "\n".join(lines)
 
@@ -211,10 +206,11 @@ def call_status(out: str) -> JobStatus:
     while True:  # another process may start or finish the job between these checks
         retries.count()
         passes = unfinished_passes(out)
-        unfinished = _job_status(folder) if passes is None else _passes_status(passes)
+        if passes is not None:
+            return _passes_status(passes)
+        unfinished = _job_status(folder)
         if unfinished is not None:
-            is_stopped = unfinished.state == "stopped"
-            return replace(unfinished, _needs_its_call=is_stopped and needs_its_call(out))
+            return unfinished
         if os.path.exists(out):
             return finished_status(out)
         folder.require()  # raises ArgumentError, unless a job has just begun

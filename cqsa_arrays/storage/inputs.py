@@ -41,6 +41,10 @@ class Inputs:
         """Return ``shape`` with the caller's batch axes in place of its first axis, if they were merged."""
         return (*self.batch_axes, *shape[1:]) if self.batch_axes else shape
 
+    def expected_shape(self, source: TokenSource, shape: tuple[int, ...]) -> tuple[int, ...]:
+        """Return the merged ``shape`` as the caller must pass it for ``source``. A file has only one batch axis."""
+        return shape if "path" in source.identity else self.unmerged(shape)
+
     def with_masks(self, masks: tuple[TokenSource, ...]) -> Inputs:
         """Return the inputs with ``masks`` in place of all their mask arrays."""
         sources: dict[str, TokenSource | None] = dict.fromkeys(MASKS)

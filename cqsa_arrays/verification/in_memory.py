@@ -153,13 +153,14 @@ def _arrays(result: Any, request: Request) -> dict[str, Any]:
 
 def _source(array: Any, name: str, output: Output, request: Request) -> TokenSource:
     """Return the source of an array of the result, in the order in which it was computed."""
+    shape = tuple(array.shape)
+    if request.batch_axes and not (isinstance(array, DiskArray) or is_sliced(array)):  # merged like the inputs
+        shape = (*request.batch_axes, *shape[1:])
     if len(array.shape) > len(output.physical_shape) and output.layout.name.startswith("b"):
         array = _with_one_batch_axis(array, name, len(output.physical_shape) - 1)
     if tuple(array.shape) != output.physical_shape:
-        shape = tuple(array.shape)
         wanted = output.physical_shape
-        if request.batch_axes:  # they have been merged in both
-            shape = (*request.batch_axes, *shape[1:])
+        if request.batch_axes:
             wanted = (*request.batch_axes, *wanted[1:])
         found = f"{name} of shape {shape}"
         remedy = "Pass the arguments of the call that computed it."

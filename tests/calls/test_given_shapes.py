@@ -114,3 +114,50 @@ def test_the_advice_for_a_row_of_each_batch_entry_works(rows):
 def test_a_mask_without_batch_axes_is_compared_with_those_of_q():
     x = np.ones((2, 3, 4, 5, 8))
     assert "does not broadcast to (2, 3, 4, 5, 5)" in message(cqsa.attention, x, x, x, mask=np.ones((3, 3), bool))
+
+
+@pytest.mark.parametrize("shape", [(3, 2, 2, 30, 8), (5, 2, 30, 8), (4, 2, 31, 8), (30, 8)], ids=str)
+def test_verify_names_the_shape_of_a_result_on_disk_as_it_is(shape, tmp_path):
+    x = np.ones((2, 2, 2, 30, 8))
+    with h5py.File(tmp_path / "out.h5", "w") as file:
+        said = message(cqsa.verify, file.create_dataset("out", data=np.ones(shape)), x, x, x)
+    assert re.findall(r"\([\d, ]+\)", said) == [str(shape), str(x.shape)]
+
+
+@pytest.mark.parametrize(
+    ("call", "wrong"),
+    [
+        (lambda x, array: cqsa.attention(x, x, x, bias=array), (6, 4, 5, 7)),
+        (lambda x, array: cqsa.rms_norm(x, residual=array), (5, 4, 5, 8)),
+    ],
+    ids=["bias", "residual"],
+)
+def test_the_expected_shape_of_an_array_in_a_file_is_accepted(call, wrong, tmp_path):
+    rng = np.random.default_rng(0)
+    x = rng.standard_normal((2, 3, 4, 5, 8))
+    np.save(tmp_path / "wrong.npy", np.ones(wrong))
+    _, expected = re.findall(r"\([\d, ]+\)", message(call, x, tmp_path / "wrong.npy"))
+    array = rng.standard_normal(eval(expected))
+    np.save(tmp_path / "right.npy", array)
+    in_memory = array.reshape(2, 3, *array.shape[1:])
+    np.testing.assert_allclose(call(x, tmp_path / "right.npy"), call(x, in_memory), atol=1e-12)
+
+
+def test_advice_that_needs_an_array_says_how_to_get_it_from_a_file(tmp_path):
+    rng = np.random.default_rng(0)
+    q = rng.standard_normal((3, 2, 5, 8))
+    k = rng.standard_normal((1, 2, 9, 8))
+    path = tmp_path / "k.npy"
+    np.save(path, k)
+    calls = re.findall(r"np\.broadcast_to\(.*?\d\)\)", message(cqsa.attention, q, path, path))
+    shared = [eval(call, {"np": np, "cqsa": cqsa, "k": path, "v": path}) for call in calls]
+    np.testing.assert_allclose(cqsa.attention(q, *shared, device="cpu"), reference(q, k, k), atol=1e-12)
+    np.save(tmp_path / "rows.npy", np.ones((3, 5)))
+    assert "Read it into a NumPy array first" in message(cqsa.attention, q, q, q, bias=tmp_path / "rows.npy")
+
+
+def test_a_mask_for_another_batch_is_told_the_batch_axes():
+    x = np.random.default_rng(0).standard_normal((2, 3, 1, 5, 8))
+    assert "batch axes (2, 3), in C order" in message(cqsa.attention, x, x, x, mask=cqsa.lengths([5] * 4))
+    result = cqsa.attention(x, x, x, mask=cqsa.lengths([5, 2, 5, 5, 5, 5]), device="cpu")
+    np.testing.assert_allclose(result[0, 1], reference(x[0, 1], x[0, 1, :, :2], x[0, 1, :, :2]), atol=1e-12)

@@ -41,3 +41,11 @@ def test_a_job_at_a_path_where_nothing_exists(command, capsys):
     done = run_without_trial(capsys, *command.split(), "none.h5")
     assert done.code == 2
     assert done.err.endswith("out: none.h5 does not exist, and has no unfinished job. Check the path.\n")
+
+
+def test_a_file_of_one_array_that_is_followed_by_a_name(capsys):
+    np.save("x.npy", X)
+    done = run_without_trial(capsys, "plan", "x.npy:/qq")
+    assert done.code == 2
+    assert "--q x.npy --k x.npy --v x.npy" in done.err
+    assert "NAME" not in done.err

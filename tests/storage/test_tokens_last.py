@@ -87,7 +87,9 @@ def test_the_advice_for_matlab_works(capsys):
     uses = (lambda x: cqsa.attention(x, x, x), lambda x: cqsa.linear(X[:8], x), lambda x: cqsa.compare(x, X.T))
     for use in uses:
         for x in (opened.q, opened.q.T.T):
-            with pytest.raises(ArgumentError, match=r"300 x 8( are tokens x head_dim)?, name it .*x\.mat:/q\.T"):
+            with pytest.raises(
+                ArgumentError, match=r"(300 x 8 are tokens x head_dim|as MATLAB shows it), name it .*x\.mat:/q\.T"
+            ):
                 use(x)
     assert cqsa.attention(opened.q.T, "x.mat:/k.T", cqsa.open("x.mat.T").v) == EXPECTED
     assert "x.mat:/q.T" in run_command(capsys, "convert", "x.mat", "-o", "x.h5").err

@@ -53,6 +53,8 @@ _OWN_LAYOUT_INPUTS = (
     *PAIR_INPUTS, "weight", "up", "gate", "down", "up_bias", "gate_bias", "down_bias", "norm_weight", "norm_bias",
     "residual",
 )  # fmt: skip
+# Some calls with these arguments have no layout for them: layers, ``kernel_matrix``, ``patches`` and ``compare``.
+_LAYOUT_FREE_INPUTS = ("x", "y", "array", "result", "reference")
 # The nullable columns of AnnData, each with a way to get an array from the loaded column.
 _NULLABLE_COLUMNS = {
     "nullable-integer": "to_numpy(float, na_value=np.nan)",
@@ -317,12 +319,17 @@ def refuse_reversed(program: str, shape: tuple[int, ...], location: str, referen
     )  # fmt: skip
     if argument in _OWN_LAYOUT_INPUTS:
         as_stored = layout_advice(reference, usual.name, argument)
-        text = f"To use it as {seen}, {transposing_advice(reference)}. To use it as {stored}, pass {as_stored}."
+        text = (
+            f"To use it as {program} shows it, {transposing_advice(reference)}. To use it as stored, pass {as_stored}."
+        )
         if argument in PAIR_INPUTS:
             text += " In attention, the last axis has the keys."
         if len(shape) == 2 and 1 in shape:
             text += " If you need a vector, pass np.ravel of that array."
         remedy = Phrase.of(text)
+    elif argument in _LAYOUT_FREE_INPUTS:
+        call = _open_with_layout(reference, usual.name)
+        remedy = Phrase.of(remedy, f" If the call takes no layout, or splits heads, pass {call}.")
     sentence = (
         f"the order of the axes of {location} is unclear. It is stored as {stored}, but {program} shows it as {seen}"
         f" (attribute {attribute})"
@@ -332,12 +339,15 @@ def refuse_reversed(program: str, shape: tuple[int, ...], location: str, referen
 
 def layout_advice(reference: str, layout: object, argument: str) -> Choice | str:
     """Return what to pass to name the ``layout`` of the array that ``reference`` names. ``...`` is any layout."""
-    choice = Choice("layout", layout)
     if argument not in _OWN_LAYOUT_INPUTS:
-        return choice
+        return Choice("layout", layout)
+    return f"{_open_with_layout(reference, layout)} (for a command, save that with np.save)"
+
+
+def _open_with_layout(reference: str, layout: object) -> str:
     # As plain text, it does not become the option --layout, which describes only the main inputs.
     path = repr(reference) if reference else "files"
-    return f"cqsa.open({path}, {choice}) (for a command, save that with np.save)"
+    return f"cqsa.open({path}, {Choice('layout', layout)})"
 
 
 def refuse_group(group: h5py.Group, location: str, argument: str) -> None:

@@ -128,7 +128,10 @@ def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: b
         check_path_length("out", path, _STORE_CHARACTERS if is_zarr_name(path) else len(PART_SUFFIX))
     if _has_unfinished_job(path) and not of_job:
         restart = Choice("restart", True, rare=True)
-        remedy = Phrase.of("Finish it with ", Call("resume", path), ", or discard it with ", restart, ".")
+        remedy = Phrase.of(
+            "Finish it with ", Call("resume", path), ", or discard it with ", restart,
+            ". If its inputs were in memory, only the call that started it can finish it.",
+        )  # fmt: skip
         sentence = f"{path} has an unfinished job"
         raise ArgumentError("out", f"{path}, which has an unfinished job", "a new file", remedy, sentence=sentence)
     if is_zarr_name(path):

@@ -255,6 +255,20 @@ def test_the_advised_layout_of_a_mask_bias_or_weight_works(array, call, expected
     assert_close(call(advised_array(message)), expected)
 
 
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda x: cqsa.linear(x, X[:8], split_heads=2),
+        lambda x: cqsa.kernel_matrix(x, score=cqsa.gaussian(1.0)) @ X[:, 0],
+        lambda x: cqsa.compare(x, X).passed,
+    ],
+    ids=["split_heads", "kernel_matrix", "compare"],
+)
+def test_a_call_without_a_layout_for_its_array_is_sent_to_open(call):
+    message = refusal_of(call, write_reversed("MATLAB", X))
+    np.testing.assert_allclose(call(advised_array(message)), call(X), rtol=1e-5)
+
+
 def test_the_advice_for_a_vector_of_a_layer_works():
     message = refusal_of(lambda bias: cqsa.linear(X, X[:8], bias=bias), write_reversed("MATLAB", X[:1]))
     assert "np.ravel" in message
