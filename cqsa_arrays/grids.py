@@ -23,6 +23,7 @@ from .storage.grids.overflow import overflows
 from .storage.grids.patches import ARRAY
 from .storage.grids.patches import Patches as Patches
 from .storage.layout import MAX_GRID_RANK, TOKENS_FIRST, file_rank_error
+from .storage.libraries.views import element_shape
 from .storage.metadata.dimensions import own_dimensions
 from .storage.metadata.netcdf import netcdf_shape
 from .storage.opening.adapters import is_dataset
@@ -292,6 +293,7 @@ def _shape_of_cells(array: Any) -> tuple[int, ...]:
         remedy = "For a Dask array, call compute_chunk_sizes() first."
         raise ArgumentError(ARRAY, f"shape {array.shape}", "known lengths", remedy)
     shape = netcdf_shape(array) if is_dataset(array) else tuple(map(int, array.shape))
+    shape += element_shape(array)
     if not shape or 0 in shape:
         raise ArgumentError(ARRAY, f"shape {shape}", "at least one axis, and no axis of length 0")
     if len(shape) > MAX_GRID_RANK and is_on_disk(array) and not isinstance(array, np.ndarray):

@@ -8,7 +8,7 @@ from .request import Pass
 from .unapplied_types import refuse_booleans_as_bias, warn_of_lost_signs
 
 
-def warn_of_likely_mistakes(checked: Pass) -> None:
+def check_likely_mistakes(checked: Pass) -> None:
     """Warn of the arguments of a call, or raise ArgumentError where the result would surely be wrong.
 
     Call it once for each call: its passes may be checked several times.

@@ -32,7 +32,7 @@ from .call_cache import detached, remember, run_cached
 from .call_key import CallDescription, describe_call
 from .destinations import result_arrays, result_for_caller, stored_results, upload_result
 from .grids import has_patches
-from .likely_mistakes import warn_of_likely_mistakes
+from .likely_mistakes import check_likely_mistakes
 from .missing_values import explain_infinite_scores, explain_nan, filled_inputs
 from .origins import input_paths, known_inputs, output_attributes
 from .out_arrays import array_of, copy_result, disk_targets, given_arrays, must_wait_for_inputs
@@ -67,7 +67,7 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
         request = detached(request, description)
     with ExitStack() as opened:
         passes = check_call(request, opened)
-        warn_of_likely_mistakes(passes[-1])
+        check_likely_mistakes(passes[-1])
 
         targets = disk_targets(request.out)
         if targets:
@@ -152,7 +152,7 @@ def plan_call(request: Request) -> tuple[Plan, ...]:
     request, _ = merged_batches(checked_request(replace(request, dry_run=True)))
     with ExitStack() as opened:
         passes = check_call(request, opened)
-        warn_of_likely_mistakes(passes[-1])
+        check_likely_mistakes(passes[-1])
         jobs = plan_passes(request, passes, opened)
         return tuple(plan_with_skipping_note(job) for job in jobs)
 
@@ -166,7 +166,7 @@ def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[E
     warn_of_image_name(request.out)
     with ExitStack() as opened:
         passes = check_call(request, opened)
-        warn_of_likely_mistakes(passes[-1])
+        check_likely_mistakes(passes[-1])
         jobs = plan_passes(request, passes, opened)
         return _run_durable(jobs, opened, share, stop)
 

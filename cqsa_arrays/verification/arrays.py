@@ -13,7 +13,7 @@ from ..operations.exact import finite, norms
 from ..scoring.ranges import Range
 from ..storage import as_array, check_comparable, check_open, is_on_gpu
 from ..storage.libraries.sliced import is_frame, sliceable
-from ..storage.libraries.views import viewed_dataset
+from ..storage.libraries.views import element_shape, viewed_dataset
 from ..storage.opening.adapters import refuse_file_names
 from ..storage.opening.advice import conversion_advice
 from ..system.errors import ArgumentError
@@ -133,7 +133,7 @@ def comparable(value: Any, argument: str) -> Any:
     check_open(value, argument)
     check_comparable(value, argument)
     refuse_file_names(value, argument)
-    if is_frame(value) or viewed_dataset(value) is not None:
+    if is_frame(value) or viewed_dataset(value) is not None or element_shape(value):
         array = sliceable(value, argument)
     elif (
         hasattr(value, "shape")

@@ -144,9 +144,12 @@ def processes(ended: Ended) -> str:
 
 
 def plan_of(job: Job, record: durable.JobRecord) -> Plan:
-    """Return the plan that continues a job: the choices of its first run, with this job's device and budget."""
+    """Return the plan that continues a job: the choices of its first run, with this job's device and budget.
+
+    The caches of netCDF4 inputs are limited if its blocks leave them no room.
+    """
     plan = adopted_plan(job.plan.problem, job.plan.budget, job.request.options, job.gpu, job.plan.device, record)
-    fit_netcdf_caches(job.inputs, plan, kept_cache_bytes(job.inputs))  # its blocks may leave them less room
+    fit_netcdf_caches(job.inputs, plan, kept_cache_bytes(job.inputs))
     return replace(plan, why_all_pairs=job.plan.why_all_pairs, skipping_disk_bytes=job.plan.skipping_disk_bytes)
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from ...system.library_internals import is_lazy_in_xarray
 from ..metadata.conventions import library_of
 from .backing import sliced_by_dask
+from .views import element_shape
 
 
 def decoded_chunks_of(array: Any) -> tuple[int, ...] | None:
@@ -31,10 +32,7 @@ def chunks_of(array: Any) -> tuple[int, ...] | None:
 def stored_chunks_of(array: Any) -> tuple[int, ...] | None:
     """The chunks that ``chunks_of`` misses or has in another order. Only a budget with room for them may use them."""
     chunks = _first_chunks(array, _STORED_CHUNK_GETTERS)
-    if chunks is None:
-        return None
-    element_shape = getattr(array.dtype, "shape", ())  # PyTables stores vectors and matrices whole, as single elements
-    return (*chunks, *map(int, element_shape))
+    return None if chunks is None else chunks + element_shape(array)  # elements are stored whole
 
 
 def _first_chunks(array: Any, getters: Iterable[Callable[[Any], Any]]) -> tuple[int, ...] | None:

@@ -117,8 +117,7 @@ class InputCache:
             chunk = _chunk_of(variable)
             if chunk is None or variable.size <= math.prod(chunk):
                 return None
-            is_fixed = has_fixed_cache(variable)
-            if is_fixed or is_fixed is None:  # a wrong guess would leave the caller's variable unreadable
+            if has_fixed_cache(variable) in (True, None):  # a wrong guess would leave the caller's variable unreadable
                 return None
             return math.prod(chunk) * np.dtype(variable.dtype).itemsize
 

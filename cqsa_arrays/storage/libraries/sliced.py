@@ -24,7 +24,13 @@ from ...system.platforms import host
 from ...system.wording import type_phrase
 from ..dtypes import SUPPORTED, VECTOR_INPUTS, check_widening, copy_elements
 from ..layout import Layout
-from ..metadata.conventions import attributes_of, check_zero_fill, library_of, owner_of_attributes, refuse_matlab_object
+from ..metadata.conventions import (
+    attributes_of,
+    check_zero_fill,
+    library_of,
+    owner_of_attributes,
+    refuse_open_matlab_object,
+)
 from ..metadata.encoding import encoding_of
 from ..metadata.placeholders import refuse_placeholder
 from ..opening.advice import column_advice, conversion_advice
@@ -188,7 +194,7 @@ def masked_slice(array: Any, key: Any, argument: str) -> np.ndarray:
         if library_of(array) == "h5py":
             dataset = viewed_dataset(array)
             refuse_placeholder(array if dataset is None else dataset, argument)
-        refuse_matlab_object(attributes_of(owner_of_attributes(array)), "the array", argument)
+        refuse_open_matlab_object(owner_of_attributes(array), argument)
         block = _stored_slice(sliceable(array, argument), key, argument)
     encoding = encoding_of(array, block.dtype, argument)
     return block if encoding is None else encoding.decoded(block, argument)
@@ -298,9 +304,8 @@ def element_type(array: Any, argument: str) -> np.dtype:
     key = (slice(0, 1),) * len(array.shape)
     with read_errors(argument, key):
         dtype = _stored_slice(array, key, argument).dtype
-    attributes = attributes_of(array)
-    refuse_matlab_object(attributes, "the array", argument)
-    if dtype.kind in "iu" and str(attributes.get("dtype")) == "bfloat16":
+    refuse_open_matlab_object(array, argument)
+    if dtype.kind in "iu" and str(attributes_of(array).get("dtype")) == "bfloat16":
         remedy = f"Pass an HDF5 dataset by name, or np.asarray({argument}).view(ml_dtypes.bfloat16)."
         found = "integers that an attribute marks as bfloat16"
         sentence = "it holds integers that an attribute marks as the bits of bfloat16 numbers"

@@ -16,6 +16,12 @@ def viewed_dataset(array: object) -> Any:
     return h5py_viewed(array)
 
 
+def element_shape(array: Any) -> tuple[int, ...]:
+    """Return the axes that the type of ``array`` holds besides its shape, as in PyTables' arrays of vectors."""
+    dtype = getattr(array, "dtype", None)
+    return dtype.shape if isinstance(dtype, np.dtype) else ()
+
+
 class RowSliced:
     """Gives NumPy's shape, type and slicing to an ``array`` of vectors that slices only its first ``rank`` axes.
 

@@ -10,6 +10,7 @@ import base64
 import logging
 import posixpath
 import struct
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -55,6 +56,7 @@ _OWN_LAYOUT_INPUTS = (
 )  # fmt: skip
 # Some calls with these arguments have no layout for them: layers, ``kernel_matrix``, ``patches`` and ``compare``.
 _LAYOUT_FREE_INPUTS = ("x", "y", "array", "result", "reference")
+_MATLAB_OBJECT = ("MATLAB_class", "MATLAB_object_decode")
 # The nullable columns of AnnData, each with a way to get an array from the loaded column.
 _NULLABLE_COLUMNS = {
     "nullable-integer": "to_numpy(float, na_value=np.nan)",
@@ -91,6 +93,14 @@ def refuse_matlab_object(attributes: Mapping[str, Any], location: str, argument:
         sentence = f"{location} is {kind}, whose data only MATLAB can read (attribute MATLAB_object_decode)"
         remedy = "Convert it to numbers in MATLAB, as with double, table2array or posixtime, and save these."
         raise ArgumentError(argument, found, "an array of numbers", remedy, sentence=sentence)
+
+
+def refuse_open_matlab_object(array: Any, argument: str) -> None:
+    """Do what ``refuse_matlab_object`` does, for an open array of any library."""
+    attributes = attributes_of(array)
+    if library_of(array) == "tables" and isinstance(array, sys.modules["tables"].Array):  # its attrs are no mapping
+        attributes = {name: array.attrs[name] for name in _MATLAB_OBJECT if name in array.attrs}
+    refuse_matlab_object(attributes, "the array", argument)
 
 
 def missing_marks(array: Any, argument: str) -> dict[str, Any]:

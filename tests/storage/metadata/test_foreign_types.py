@@ -216,6 +216,22 @@ def test_matlab_objects_are_refused(way, stack):
             use(given_as(way, "data.mat", "times", stack))
 
 
+def test_a_matlab_object_that_is_open_in_pytables_is_refused():
+    with h5py.File("data.mat", "w", userblock_size=512) as file:
+        file["times"] = np.array([[0xDD000000, 2, 1, 1, 1, 1]], "uint32")
+        file["times"].attrs["MATLAB_class"] = np.bytes_("datetime")
+        file["times"].attrs["MATLAB_object_decode"] = np.int32(3)
+    with tables.open_file("data.mat") as file, pytest.raises(ArgumentError, match="of the class 'datetime'"):
+        cqsa.attention(X[:, :6], file.root.times, X[:1])
+
+
+def test_a_column_of_pytables_is_not_asked_for_the_attributes_of_matlab():
+    with tables.open_file("table.h5", "w") as file:
+        column = file.create_table("/", "table", np.rec.fromarrays([np.arange(60)], names="count")).cols.count
+        assert cqsa.compare(column, np.arange(60), tolerance=0).passed
+        assert_close(cqsa.attention(X, X, column), cqsa.attention(X, X, np.arange(60.0)))
+
+
 def write_reversed(program, array):
     """Return the name of a dataset in which ``program`` has stored ``array``, which it shows transposed."""
     with h5py.File("data.mat", "w") as file:

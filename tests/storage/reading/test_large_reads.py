@@ -363,6 +363,8 @@ def test_arrays_of_pytables_with_vectors_or_matrices_have_chunks_of_all_axes():
                 source.use_large_reads(has_room=True)
                 assert source.chunks == (*chunks, *x.shape[rank:])
             assert_close(cqsa.attention(array, array, array, device="cpu"), dense(x, x, x))
+            assert cqsa.compare(array, x, tolerance=0).passed
+            assert np.array_equal(cqsa.patches(array, 1, axes=0), x.reshape(len(x), -1))
             reached.add((rank, x.ndim))
     assert len(reached) == 6
 
