@@ -366,7 +366,7 @@ def check_rows(inputs: Inputs, name: str, shape: tuple[int, ...], layout: Layout
     source = inputs[name]
     batch, heads, tokens, dim = shape
     if source.shape[0] not in (1, batch) or source.shape[1] not in (1, heads) or source.shape[2:] != (tokens, dim):
-        expected = f"{inputs.expected_shape(source, layout.order(shape))}, which is {layout.axes}"
+        expected = f"{inputs.expected_shape(source, layout.order((batch, heads, tokens, dim)))}, which is {layout.axes}"
         remedy = "Only batch and heads are broadcast."
         if not inputs.batch_axes:  # no layout has several
             remedy += " Check the layout, too."
