@@ -33,7 +33,7 @@ def test_statistics_reports_options_and_errors(release):
     assert "relative Frobenius error 0.00104" in str(values["report"])
     assert values["options"] == cqsa.Options(threads=3, lanes=2, restart=True)
     assert isinstance(values["error"], cqsa.BudgetError)
-    assert "does not fit 1 B" in str(values["error"])
+    assert ("does not fit in 1 B" if release == "ebf2623" else "does not fit 1 B") in str(values["error"])
 
 
 @pytest.mark.parametrize("release", RELEASES)
