@@ -176,10 +176,12 @@ def _swapping_code(request: Request, inputs: Inputs, names: list[str]) -> str:
         if hasattr(array, "swapaxes"):
             arguments.append(f"{name}.swapaxes(-3, -2)")
         elif isinstance(array, (str, os.PathLike, DiskArray)):
-            arguments.append(f"cqsa.open(name, layout={layout!r}) as {name}")
+            arguments.append(f"cqsa.open(name, {Choice('layout', layout)}) as {name}")
         else:
             return ""
     code = joined_words(arguments)
+    if "cqsa.open" in code:  # --layout applies to all inputs
+        code += ". For a command, store such an array with these two axes exchanged"
     if "q" in names and hasattr(request.q, "swapaxes"):
         code += ". The result then has its heads before its tokens"
     return code
