@@ -321,10 +321,16 @@ def refuse_reversed(program: str, shape: tuple[int, ...], location: str, referen
         return
     stored = " x ".join(map(str, shape))
     seen = " x ".join(map(str, shape[::-1]))
+    stored_axes = stored
+    seen_axes = seen
+    if seen == stored:  # the lengths cannot tell the two orders apart, as in a square matrix
+        seen = "the transposed array"
+        stored_axes = "its stored axes"
+        seen_axes = f"its axes in {program}"
     attribute = "MATLAB_class" if program == "MATLAB" else "OCTAVE_NEW_FORMAT"
     found = f"{location} with the attribute {attribute}: stored as {stored}, shown by {program} as {seen}"
     remedy = Phrase.of(
-        f"If {seen} are {usual.axes}, {transposing_advice(reference)}. If {stored} are, pass ",
+        f"If {seen_axes} are {usual.axes}, {transposing_advice(reference)}. If {stored_axes} are, pass ",
         Choice("layout", usual.name), ".",
     )  # fmt: skip
     if argument in _OWN_LAYOUT_INPUTS:

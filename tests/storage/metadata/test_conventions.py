@@ -130,6 +130,14 @@ def test_axes_that_matlab_reverses_are_refused_unless_the_layout_is_named(tmp_pa
     assert run_command(capsys, "compare", f"{path}:/q", f"{path}:/k", "--layout", "nd").code == 0
 
 
+@pytest.mark.parametrize("shape", [(60, 60), (4, 60, 4)], ids=["square", "three axes"])
+def test_an_array_of_matlab_with_the_same_shape_in_both_orders_is_called_transposed(tmp_path, shape):
+    path = marked(tmp_path / "x.mat", normal(shape), MATLAB_class=np.bytes_(b"single"))
+    says = r"but MATLAB shows it as the transposed array.*If its axes in MATLAB are .*q\.T.*If its stored axes are"
+    with pytest.raises(ArgumentError, match=says):
+        cqsa.plan(f"{path}:/q", f"{path}:/k", f"{path}:/v")
+
+
 def test_an_attribute_layout_does_not_say_in_which_order_matlab_has_the_axes(tmp_path):
     path = marked(tmp_path / "x.mat", MATLAB_class=np.bytes_(b"single"), layout="nd")
     with pytest.raises(ArgumentError, match="MATLAB_class"):
