@@ -212,7 +212,10 @@ def is_cublas_without_memory(error: BaseException) -> bool:
 
 
 def gpu_uuid(index: int) -> str:
-    """Return the identity of GPU ``index``, which differs between cards. CuPy ends it at its first byte of 0."""
+    """Return the identity of GPU ``index``, which differs between cards.
+
+    It has all 16 bytes of the UUID, except that CuPy before 14.3 ends it at its first byte of 0.
+    """
     return bytes(_cuda().runtime.getDeviceProperties(index).get("uuid", b""))[:16].hex()
 
 
