@@ -1,12 +1,12 @@
 """Store what a release offers and writes, for the tests of this folder.
 
-    PYTHONPATH=CHECKOUT:tests python tests/releases/store_release.py COMMIT
+    PYTHONPATH=CHECKOUT:tests python tests/releases/store_release.py COMMIT [--no-jobs]
 
 ``stored/COMMIT.json`` gets the names and arguments that its reference lists, and the flags of its commands. A class
 that users do not construct has null for its arguments. ``stored/COMMIT.names`` gets the paths that pickles of these
 functions and classes contain. Nothing else is pinned; the fixtures of releases up to 0.4.0 also contain internal names.
 ``stored/COMMIT.tar.xz`` gets its examples, and a folder for each of ``JOBS``: the inputs, the output ``finished.h5`` of
-a whole run, and the stopped job of ``out.h5``.
+a whole run, and the stopped job of ``out.h5``. Pass ``--no-jobs`` if these are as in the release before.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ import cqsa_arrays as cqsa
 
 STORED = Path(__file__).parent / "stored"
 RELEASES = sorted(path.stem for path in STORED.glob("*.json"))
+RELEASES_WITH_JOBS = [release for release in RELEASES if (STORED / f"{release}.tar.xz").exists()]
 INPUTS = [f"qkv.h5:/{name}" for name in "qkv"]
 PLAIN_AVX2 = {"NUMBA_CPU_NAME": "haswell", "NUMBA_CPU_FEATURES": "+avx,+avx2,+fma"}  # as in conftest.py
 JOBS = {
@@ -138,11 +139,14 @@ def store_job(options):
     attend("out.h5", options, points * 3 // 5, causal=True)
 
 
-def main(commit):
-    os.environ.update(PLAIN_AVX2)
+def store_interface(commit):
     (STORED / f"{commit}.names").write_text("".join(f"{name}\n" for name in definitions()))
     lines = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in interface().items())
     (STORED / f"{commit}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def store_jobs(commit):
+    os.environ.update(PLAIN_AVX2)
     with tarfile.open(STORED / f"{commit}.tar.xz", "w:xz") as archive:
         archive.add(Path(cqsa.__file__).parents[1] / "examples", "examples")
         for name, options in JOBS.items():
@@ -153,4 +157,6 @@ def main(commit):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    store_interface(sys.argv[1])
+    if "--no-jobs" not in sys.argv:
+        store_jobs(sys.argv[1])

@@ -12,7 +12,17 @@ from pkgutil import resolve_name
 import h5py
 import numpy as np
 import pytest
-from store_release import INPUTS, JOBS, RELEASES, STORED, command_flags, definitions, interface, parameters
+from store_release import (
+    INPUTS,
+    JOBS,
+    RELEASES,
+    RELEASES_WITH_JOBS,
+    STORED,
+    command_flags,
+    definitions,
+    interface,
+    parameters,
+)
 from support.api_reference import resolve
 from support.command_line import environment
 from support.release_marks import by_release
@@ -116,7 +126,7 @@ def key_paths(tree, prefix=""):
     return {prefix}.union(*(key_paths(child, f"{prefix}/{key}") for key, child in children))
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", RELEASES_WITH_JOBS)
 def test_plans_keep_their_json_keys(unpack, release):
     unpack(release, "cqs-3")
     plan = cqsa.plan(*INPUTS, causal=True, device="cpu", out="new.h5", options=cqsa.Options(durable=True))

@@ -14,7 +14,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from store_release import INPUTS, JOBS, RELEASES
+from store_release import INPUTS, JOBS, RELEASES_WITH_JOBS
 from support.cases.durable_cases import Killed, log, run, start, wait
 from support.command_line import run_command
 from support.systems import needs_posix
@@ -41,7 +41,9 @@ SAME_BITS = {
     "ebf2623",
 }
 RESUME = ["resume", "out.h5", "--quiet"]
-every_job = pytest.mark.parametrize(("release", "name"), [(release, name) for release in RELEASES for name in JOBS])
+every_job = pytest.mark.parametrize(
+    ("release", "name"), [(release, name) for release in RELEASES_WITH_JOBS for name in JOBS]
+)
 
 
 def files():
@@ -111,7 +113,7 @@ def test_the_call_that_began_a_job_migrates_it_and_then_finds_it_finished(unpack
     assert caplog.text.count("q, k, v: the job began with other files") == 1
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", RELEASES_WITH_JOBS)
 def test_a_job_of_the_cpu_stays_there_beside_a_gpu(unpack, monkeypatch, release):
     unpack(release, "cqs-1")
     monkeypatch.setattr(placement, "_has_cupy", lambda _: True)

@@ -33,7 +33,8 @@ def test_statistics_reports_options_and_errors(release):
     assert "relative Frobenius error 0.00104" in str(values["report"])
     assert values["options"] == cqsa.Options(threads=3, lanes=2, restart=True)
     assert isinstance(values["error"], cqsa.BudgetError)
-    assert ("does not fit in 1 B" if release == "ebf2623" else "does not fit 1 B") in str(values["error"])
+    wording = "does not fit in 1 B" if release in ("ebf2623", "d855171") else "does not fit 1 B"
+    assert wording in str(values["error"])
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -52,10 +53,7 @@ def test_arrays_in_files(release, tmp_path, monkeypatch):
     np.testing.assert_allclose(cqsa.attention(array, X, X, device="cpu"), attend("causal", False), atol=1e-13)
 
 
-@pytest.mark.parametrize(
-    "release",
-    ["68f75de", "e334379", "9495188", "07f6aac", "52b292f", "d7eaeb2", "389a88d", "299b0d4", "ccb3ea6", "ebf2623"],
-)
+@pytest.mark.parametrize("release", [release for release in RELEASES if release not in ("dc534db", "2f2028e")])
 def test_plans(release):
     """If this fails after a change of fields, see ``system.pickles.defaults_for_new_fields``."""
     values = values_of(release)
