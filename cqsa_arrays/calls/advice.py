@@ -14,6 +14,7 @@ import numpy as np
 from ..engine import Inputs
 from ..scoring.expressions.tree import Table
 from ..scoring.masking.base import Mask
+from ..scoring.recipes import has_labels
 from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..scoring.scores.score import Distance
 from ..storage import TokenSource
@@ -243,6 +244,8 @@ def _broadcast_call(request: Request, inputs: Inputs, name: str, batch: int, hea
     axes = source.layout.name
     array = f"cqsa.open({name})[...]" if isinstance(request.argument(name), (str, os.PathLike)) else name
     if "d" not in axes:
+        if has_labels(request.argument(name)):  # pandas and xarray do not take None as an index
+            array = f"{name}.values"
         array += "[..., None]"
     if source.layout.tokens_outside_heads and "h" in axes:
         shape = (batch, tokens, heads, dim)

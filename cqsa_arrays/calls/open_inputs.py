@@ -37,6 +37,7 @@ from ..system.earlier_releases import NO_QUIRKS, Quirks
 from ..system.errors import ArgumentError
 from . import arguments, masks, scores
 from .earlier_masks import adopt_mask, column_as_begun, condition_of_earlier_call
+from .field_advice import refuse_field
 from .grids import (
     check_channel_labels,
     check_grid_labels,
@@ -59,7 +60,11 @@ def open_inputs(request: Request, stack: ExitStack) -> tuple[Request, Inputs, At
     """Open and check the inputs, which ``stack`` closes. Return the updated request, the inputs and the attention."""
     reduction = request.reduction
     if {spec.name for spec in reduction.inputs} >= _SCORED:
-        request, inputs, attention = _open_attention(request, stack)
+        try:
+            request, inputs, attention = _open_attention(request, stack)
+        except ArgumentError as error:
+            refuse_field(request, error)  # too many axes are refused where k is not known
+            raise
     else:
         arrays = request.arrays | _matched_rows(request)
         inputs = arguments.promoted(_open_sources(request, arrays, stack), reduction)

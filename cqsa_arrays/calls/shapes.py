@@ -11,6 +11,7 @@ from ..system.errors import ArgumentError
 from ..system.units import counted
 from ..system.wording import Choice, Phrase, joined_words
 from .advice import shape_advice, shared_axis_advice, transposing_hint
+from .field_advice import field_advice
 from .request import Request
 
 BATCH, HEADS, TOKENS, DIM = range(4)
@@ -106,7 +107,20 @@ def _check_shared_axes(request: Request, inputs: Inputs, given: Mapping[str, tup
 
 
 def _remedy(request: Request, inputs: Inputs, name: str) -> Phrase:
-    """Return the changes that would make the shapes agree. If none is known, say how the axes were read."""
+    """Return the changes that would make the shapes agree."""
+    joining = ""
+    if name == "v" and len(inputs.given_shape("k")) <= 2:
+        joining = field_advice(request, keys=inputs.k.shape[TOKENS])
+    if not joining:
+        return _axes_remedy(request, inputs, name)
+    # Names have matched the axes of v. After a broadcast, k has no names, and v would be read in another order.
+    if inputs.v.layout.name[-2] != "n":
+        return Phrase.of(joining)
+    return Phrase.of(_axes_remedy(request, inputs, name), " ", joining)
+
+
+def _axes_remedy(request: Request, inputs: Inputs, name: str) -> Phrase:
+    """Return how to exchange or broadcast axes so that the shapes agree. If nothing fits, say how they were read."""
     hints = shape_advice(request, inputs, name) + shared_axis_advice(request, inputs)
     order = order_advice(request, inputs)
     if order is not None:
