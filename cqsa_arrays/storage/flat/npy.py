@@ -22,9 +22,11 @@ from ...system.errors import StorageError
 from ..dtypes import BFLOAT16
 from ..stored_array import WHOLE_FILE
 from .array import ALIGNMENT, MAX_AXES, FlatArray, FlatFile, NewFile, check_end, damaged, read_record, record_text
+from .raw import EXAMPLE as RAW_EXAMPLE
 
 KIND = "npy"
 _MAGIC = b"\x93NUMPY"
+_NO_MAGIC = "it does not begin like an .npy file"
 # The number of bytes of the header's length, for each version of the format.
 _LENGTH_BYTES = {1: 2, 2: 4, 3: 4}
 _MAX_HEADER_BYTES = 1 << 16
@@ -49,6 +51,7 @@ def read(path: str) -> FlatFile:
     """Read the header, and the record of an output. Raises StorageError if the header is damaged."""
     size = os.path.getsize(path)
     with open(path, "rb", buffering=_BUFFER_BYTES) as file:
+        _refuse_raw_file(file, path)
         first = read_header(file, path)
         if first.unusable is None:
             check_end(first, path, size)
@@ -66,6 +69,17 @@ def read(path: str) -> FlatFile:
     return FlatFile(KIND, {WHOLE_FILE: first})
 
 
+def _refuse_raw_file(file: IO[bytes], path: str) -> None:
+    """Raise StorageError if ``file`` begins with other bytes than a header, as a file of ``np.memmap`` does."""
+    start = file.read(len(_MAGIC))
+    file.seek(0)
+    if not _MAGIC.startswith(start):
+        raise StorageError(
+            f"{damaged(path, _NO_MAGIC)} But if np.memmap wrote it, it is intact and has no header. Then pass the"
+            f" np.memmap, or rename the file and name its shape and type, as in {RAW_EXAMPLE}."
+        )
+
+
 def _output_file(arrays: list[FlatArray], record: bytes) -> FlatFile:
     """Give ``arrays`` the names and layouts in ``record``. Raises ValueError if it is not their record."""
     attributes, layouts = read_record(record)
@@ -78,7 +92,7 @@ def read_header(file: IO[bytes], path: str) -> FlatArray:
     start = file.read(len(_MAGIC) + 2)  # ends with the major and the minor version; the major one is start[-2]
     length_bytes = _LENGTH_BYTES.get(start[-2]) if len(start) > len(_MAGIC) + 1 else None
     if not start.startswith(_MAGIC) or length_bytes is None:
-        raise damaged(path, "it does not begin like an .npy file")
+        raise damaged(path, _NO_MAGIC)
     header_bytes = int.from_bytes(file.read(length_bytes), "little")
     header = file.read(min(header_bytes, _MAX_HEADER_BYTES)).decode("latin1")
     text = header[: header.rfind("}") + 1] or header  # do not search the padding, which may fill a page

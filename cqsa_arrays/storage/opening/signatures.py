@@ -16,6 +16,7 @@ _SAVE = "and pass its arrays, or save them with numpy.save"
 _OTHER_FORMATS = {
     rb"version https://git-lfs": "a Git LFS pointer. Fetch the file itself: git lfs pull",
     rb"CDF[\x01\x02\x05]": "a classic netCDF file. Pass the variables that xarray opens, or convert it: nccopy -k nc4",
+    rb"\x0e\x03\x13\x01": "an HDF4 file. Convert it to HDF5 with the HDF Group's tool: h4toh5",
     rb"MATLAB 5": f"a MATLAB file older than version 7.3. Load it with scipy.io.loadmat {_SAVE}",
     rb"PAR1": f"a Parquet file. Load it with pandas.read_parquet {_SAVE}",
     rb"ARROW1": f"an Arrow file. Load it with pandas.read_feather {_SAVE}",
@@ -23,6 +24,11 @@ _OTHER_FORMATS = {
     rb"PK\x03\x04": "a zip archive without .npy files or Zarr arrays. Unpack it",
     rb"\x1f\x8b\x08": "compressed with gzip. Unpack it",
     rb"\x80([\x02\x03][c}\]]|[\x04\x05]\x95)": f"a pickle, which can run code. If you trust it, load it {_SAVE}",
+    # The eighth byte is the edition. The heading of a weather bulletin may come first.
+    rb".*GRIB...[\x01\x02]": (
+        "a GRIB file. Install cfgrib and pass the variables that xarray opens, or convert it:"
+        " xarray.open_dataset(path, engine='cfgrib').to_netcdf('new.nc')"
+    ),
 }
 _TEXT_TABLES = (".csv", ".tsv", ".txt")
 # The advice for a damaged file.

@@ -4,6 +4,7 @@ import gzip
 import json
 import os
 import pickle
+import re
 import shutil
 import tracemalloc
 import zipfile
@@ -131,6 +132,11 @@ def _index(shard):
     return lambda path: path.write_text(json.dumps({"weight_map": {"q": shard}}))
 
 
+# The first bytes of files in formats that are only named.
+HDF4 = b"\x0e\x03\x13\x01\x00\x10"
+GRIB1 = b"GRIB\x00\x0a\x54\x01"
+GRIB2 = b"GRIB\xff\xff\x00\x02"
+BULLETIN = b"HTXA50 ECMF 011200\r\r\n" + GRIB2
 UNREADABLE = {
     "x.safetensors": (lambda path: path.write_text("version https://git-lfs.github.com/spec/v1\n"), "git lfs pull"),
     "x.nc": (lambda path: scipy.io.netcdf_file(path, "w").close(), "classic netCDF"),
@@ -153,6 +159,49 @@ def test_calls_say_why_a_container_cannot_be_read(name):
     for call in (cqsa.open, cqsa.segments, lambda path: cqsa.attention(f"{path}:q", K, V)):
         with pytest.raises(cqsa.StorageError, match=says):
             call(name)
+
+
+@pytest.mark.parametrize(
+    ("start", "says"),
+    [(HDF4, "an HDF4 file.*h4toh5"), *((start, "a GRIB file.*cfgrib") for start in (GRIB1, GRIB2, BULLETIN))],
+    ids=["HDF4", "GRIB 1", "GRIB 2", "bulletin"],
+)
+def test_hdf4_and_grib_are_named_unless_they_are_given_a_shape_and_type(start, says, capsys):
+    content = start.ljust(800, b"\x07")
+    Path("x.dat").write_bytes(content)
+    for name in ("x.dat", "x.dat:/t", "*.dat:/t"):
+        for call in (cqsa.open, lambda path: cqsa.patches(path, 3), lambda path: cqsa.attention(Q, K, path)):
+            with pytest.raises(cqsa.StorageError, match=says):
+                call(name)
+        assert re.search(says, run_command(capsys, "convert", name, "-o", "x.h5").err)
+    with pytest.raises(cqsa.StorageError, match=says):
+        describe("x.dat")
+    assert re.search(says, run_command(capsys, "info", "x.dat").err)
+
+    values = np.frombuffer(content, "uint8").reshape(200, 4)
+    assert_close(cqsa.attention(Q, K, "x.dat:200x4:uint8"), dense(Q, K, values))
+
+
+def test_the_advice_for_a_memory_map_named_npy_works():
+    mapped = np.memmap("v.npy", V.dtype, "w+", shape=V.shape)
+    mapped[:] = V
+    mapped.flush()
+    says = r"v\.npy is damaged: it does not begin like.*pass the np\.memmap, or rename the file and name its shape"
+    for name in ("v.npy", f"v.npy:200x8:{V.dtype}"):
+        with pytest.raises(cqsa.StorageError, match=says):
+            cqsa.attention(Q, K, name)
+
+    assert_close(cqsa.attention(Q, K, mapped), dense(Q, K, V))
+    del mapped  # Windows does not rename a mapped file
+    os.rename("v.npy", "v.bin")
+    assert_close(cqsa.attention(Q, K, f"v.bin:200x8:{V.dtype}"), dense(Q, K, V))
+
+
+@pytest.mark.parametrize("content", [b"", b"\x93NUM", b"\x93NUMPY\x09\x00"], ids=["empty", "cut", "version"])
+def test_a_damaged_header_is_not_taken_for_a_memory_map(content):
+    Path("x.npy").write_bytes(content)
+    with pytest.raises(cqsa.StorageError, match=r"is damaged: .* Copy or write it again\.$"):
+        cqsa.open("x.npy")
 
 
 def test_headers_past_the_limits_are_refused_in_little_memory():
