@@ -180,6 +180,17 @@ def test_rounding_at_every_tie_is_that_of_numpy(name, dtype):
         assert np.array_equal(array.get(), numbers.astype(dtype).astype("f4"), equal_nan=True)
 
 
+@pytest.mark.mock_ci(80)  # it has other instructions for bfloat16
+@pytest.mark.parametrize("dtype", [np.dtype("f2"), BFLOAT16], ids=str)
+def test_comparisons_of_16_bit_floats_are_those_of_numpy(dtype):
+    numbers = np.array([-np.inf, -2, -1, -0.0, 0, 1e-7, 1, np.inf, np.nan], dtype)
+    on_gpu = cupy.asarray(numbers)
+    for compare in np.greater, np.less_equal, np.equal, np.not_equal:
+        expected = compare(numbers[:, None].astype("f8"), numbers.astype("f8"))
+        assert np.array_equal(compare(on_gpu[:, None], on_gpu).get(), expected), compare.__name__
+    assert np.array_equal(cupy.isnan(on_gpu).get(), np.isnan(numbers))
+
+
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_child_that_is_forked_during_a_call_of_another_thread_does_not_hang(monkeypatch):
     in_call = threading.Event()

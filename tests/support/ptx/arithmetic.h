@@ -113,11 +113,14 @@ LANEWISE(bfe_u32, (u32), (a & field(b, c)) >> (b & 63))
     LANEWISE(widen_##type, from_##type, to_f64(a)) \
     LANEWISE(narrow_##type, from_f64, to_##type(a))
 
-#define FLOATING(type, f)                                     \
+#define REAL_COMPARISONS(type)                                \
     COMPARISONS(type, from_##type)                            \
-    CONVERSIONS(type)                                         \
     LANEWISE(ne_##type, from_##type, ((a < b) | (a > b)) ^ d) \
-    LANEWISE(nan_##type, from_##type, isunordered(a, b) ^ d)  \
+    LANEWISE(nan_##type, from_##type, isunordered(a, b) ^ d)
+
+#define FLOATING(type, f)                                     \
+    REAL_COMPARISONS(type)                                    \
+    CONVERSIONS(type)                                         \
     LANEWISE(s64_to_##type, (s64), to_##type(a))              \
     LANEWISE(u64_to_##type, (u64), to_##type(a))              \
     REAL(add, type, a + b)                                    \
@@ -143,6 +146,8 @@ FLOATING(ftz, f)
 FLOATING(f64, )
 CONVERSIONS(f16)
 CONVERSIONS(bf16)
+REAL_COMPARISONS(f16)
+REAL_COMPARISONS(bf16)
 
 static inline float round_down(double exact) { return (float)exact > exact ? nextafterf(exact, -INFINITY) : exact; }
 static inline float round_to_zero(double exact) { return copysignf(round_down(fabs(exact)), exact); }

@@ -20,6 +20,7 @@ _COMPARISONS = {
     "gtu": ("le", 0, 1), "geu": ("lt", 0, 1), "nan": ("nan", 0, 0), "num": ("nan", 0, 1),
 }  # fmt: skip
 _INTEGER_COMPARISONS = {"ne": "neu", "lo": "lt", "ls": "le", "hi": "gt", "hs": "ge"}
+_BITS_OF_ONE = {"f16": "0x3C00", "bf16": "0x3F80", "f32": "0x3F800000"}
 
 
 class Step(NamedTuple):
@@ -101,6 +102,12 @@ def _setp(parts, to, a, b, other=None):
     yield compute(f"{name}_{kind}", TEMPORARY if other else to, *((b, a) if swapped else (a, b)), d=str(negated))
     if other:
         yield compute(f"{parts[1]}_int", to, TEMPORARY, other)
+
+
+def _set(parts, to, a, b):
+    """A comparison whose result is a number: 1 of a floating-point type, or 0."""
+    yield from _setp(parts, TEMPORARY, a, b)
+    yield compute("selp", to, _BITS_OF_ONE[parts[-2]], "0", TEMPORARY)
 
 
 def _cvt(parts, to, *sources):
@@ -222,6 +229,7 @@ _LOWERINGS = {
     function.__name__[1:]: function
     for function in (
         _mov,
+        _set,
         _setp,
         _cvt,
         _cvta,
