@@ -8,7 +8,7 @@ wrong result. The host cannot read device addresses. Streams, events, modules an
 Selecting a device opens it, which fails if a test has marked it as taken.
 It cannot show speed, faults of machine code, work that truly overlaps, or quirks of a driver.
 
-It needs Linux on x86-64, gcc, nm, and the wheel cupy-cuda13x.
+It needs Linux on x86-64, gcc, nm, and the wheel cupy-cuda13x 14.2 or 14.3.
 """
 
 import os

@@ -1,8 +1,11 @@
 """Puts the mock's functions in the place of CUDA's, in this process's memory. No installed file is changed.
 
-The driver and cuBLAS are generated libraries of empty functions. CUDA's runtime is linked statically into a module
-of CuPy, whose symbol table says where its functions are. The first instructions of each function become a jump
-to Python.
+The first instructions of each function become a jump to Python. The driver and cuBLAS are generated libraries of empty
+functions. The rest depends on how CuPy reaches CUDA:
+
+- CuPy 14.2 links CUDA's runtime statically into one of its modules, whose symbol table says where the functions are.
+- CuPy 14.3 calls the Cython modules of cuda-bindings and nvmath-python, which export each function's address in a
+  capsule. The mock points these capsules at empty functions before CuPy reads them.
 """
 
 import atexit
@@ -38,6 +41,8 @@ _UNCHANGED = ("cudaGetErrorName", "cudaGetErrorString", "cudaRuntimeGetVersion")
 # Other functions of the runtime open the current device, and other functions of the driver need its context.
 _WITHOUT_CONTEXT = re.compile("cu(da)?(Get|SetDevice|Driver|DeviceGet|Ctx|Init|ModuleUnload)")
 
+_set_capsule_pointer = ctypes.PYFUNCTYPE(Int, ctypes.py_object, Word)(("PyCapsule_SetPointer", ctypes.pythonapi))
+
 _lock, _callbacks = threading.RLock(), {}
 
 
@@ -50,12 +55,43 @@ def install():
         raise RuntimeError("the mock of CUDA needs CuPy: pip install '.[cuda13]'")
     if "cupy" in sys.modules:
         raise RuntimeError("the mock of CUDA must be enabled before CuPy is imported")
-    for name, address in (_driver_symbols() | _runtime_symbols() | _cublas_symbols()).items():
+    for name, address in _symbols():
         _redirect(name, address)
     compiler.stop_at_ptx(importlib.import_module("cupy_backends.cuda.libs.nvrtc"))
     atexit.register(_disconnect)
     # A child would wait for ever if another thread held the lock during the fork.
     os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release)
+
+
+def _symbols():
+    """The name and address of each function to redirect. A function of the driver can have two addresses."""
+    tables = [_driver_symbols()]  # cqsa_arrays and NVRTC load the driver themselves
+    if b"cuda.bindings.cyruntime" in _cupy_binary("api/runtime").read_bytes():
+        tables.append(_capsule_symbols("cuda.bindings.cydriver", "libmock_driver.so"))
+        tables.append(_capsule_symbols("cuda.bindings.cyruntime", "libmock_runtime.so"))
+        # CuPy does not load the real cuBLAS if a library of this name is there.
+        tables.append(_capsule_symbols("nvmath.bindings.cycublas", "libcublas.so.13"))
+    else:
+        tables.append(_runtime_symbols())
+        tables.append(_cublas_symbols())
+    return [symbol for table in tables for symbol in table.items()]
+
+
+def _cupy_binary(module):
+    (path,) = Path(importlib.util.find_spec("cupy_backends").origin).parent.glob(f"cuda/{module}.*.so")
+    return path
+
+
+def _capsule_symbols(module, soname):
+    """Point the capsules of a Cython module at a new library of empty functions, and return its symbols."""
+    capsules = importlib.import_module(module).__pyx_capi__
+    names = [name for name in capsules if name.startswith("cu") and name not in _UNCHANGED]
+    symbols = {}
+    for name, address in _empty_library(soname, names).items():
+        _set_capsule_pointer(capsules[name], address)
+        versioned = f"{name}_v2"  # the capsules have the names of CUDA's headers, which hide this suffix
+        symbols[versioned if versioned in FUNCTIONS else name] = address
+    return symbols
 
 
 def _driver_symbols():
@@ -64,22 +100,23 @@ def _driver_symbols():
 
 
 def _cublas_symbols():
-    (path,) = Path(importlib.util.find_spec("cupy_backends").origin).parent.glob("cuda/libs/cublas.*.so")
-    table = subprocess.check_output(["nm", "-D", path], text=True)
+    table = subprocess.check_output(["nm", "-D", _cupy_binary("libs/cublas")], text=True)
     return _empty_library("libcublas.so.13", re.findall(r" U (cublas\w+)", table), "-Wl,--default-symver")
 
 
 def _empty_library(soname, names, *flags):
-    source = "".join(f'void {name}(void) {{ __asm__(".skip 16"); }}\n' for name in names)  # room for the jump
+    # Each function is only room for the jump. In C, a thousand of them would delay every process by half a second.
+    source = "".join(f".globl {name}\n.type {name}, @function\n{name}: .skip 16\n" for name in names)
     with tempfile.TemporaryDirectory() as folder:
-        command = ["gcc", "-shared", "-nostdlib", f"-Wl,-soname,{soname}", *flags, "-o", f"{folder}/{soname}"]
-        subprocess.run([*command, "-xc", "-"], input=source, text=True, check=True)
-        library = ctypes.CDLL(f"{folder}/{soname}")
+        path = f"{folder}/{soname}"
+        command = ["gcc", "-shared", "-nostdlib", "-Wl,-z,noexecstack", f"-Wl,-soname,{soname}", *flags]
+        subprocess.run([*command, "-o", path, "-xassembler", "-"], input=source, text=True, check=True)
+        library = ctypes.CDLL(path)
     return {name: _address_of(library[name]) for name in names}
 
 
 def _runtime_symbols():
-    (path,) = Path(importlib.util.find_spec("cupy_backends").origin).parent.glob("cuda/api/runtime.*.so")
+    path = _cupy_binary("api/runtime")
     table = subprocess.check_output(["nm", path], text=True)
     offsets = {name: int(at, 16) for at, name in re.findall(r"^(\w+) [tT] (cuda[A-Z]\w+|PyInit_\w+)$", table, re.M)}
     if not {"cudaMalloc", "cudaGetDeviceProperties"} <= set(offsets):
