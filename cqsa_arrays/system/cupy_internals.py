@@ -48,6 +48,11 @@ _NO_REDUCED_PRECISION = 16
 # cublasOperation_t.
 _NOT_TRANSPOSED = 0
 _TRANSPOSED = 1
+_ITEMSIZES = {"float32": 4, "float64": 8, "float16": 2, "bfloat16": 2}
+# On these compute capabilities, cuBLAS from 13.1.0 to before 13.6.1 has a fault in batched products whose factor has a
+# stride of 0 (NVIDIA's issues 6040940 and 5996751). A version is 10000 * major + 100 * minor + patch.
+_STRIDE_FAULT_CAPABILITIES = ("120", "121")
+_STRIDE_FAULT_VERSIONS = range(130100, 130601)
 
 
 def nvrtc_version() -> str:
@@ -87,6 +92,10 @@ class Matrices(NamedTuple):
     pitch: int
     stride: int
 
+    def starting_at(self, index: int) -> Matrices:
+        """Return the matrices from number ``index`` on."""
+        return self._replace(address=self.address + index * self.stride * _ITEMSIZES[self.dtype])
+
 
 def _gemm_arguments(matrices: Matrices, *, batched: bool) -> tuple[int, ...]:
     """The arguments that describe one operand to cuBLAS. Only the batched product takes a stride."""
@@ -100,6 +109,23 @@ def multiply_transposed(a: Matrices, b: Matrices, out: Matrices, shape: tuple[in
     Sums are float32 or float64, never TF32. ``cupy.matmul`` would follow ``CUPY_TF32``, let cuBLAS add partial sums in
     16 bits, and allow no wider result.
     """
+    count, rows, depth, columns = shape
+    if count > 1 and 0 in (a.stride, b.stride) and _has_stride_fault():
+        for index in range(count):
+            _gemm(a.starting_at(index), b.starting_at(index), out.starting_at(index), (1, rows, depth, columns), adds)
+    else:
+        _gemm(a, b, out, shape, adds)
+
+
+def _has_stride_fault() -> bool:
+    """Whether cuBLAS cannot be trusted with a stride of 0 between matrices on the current GPU."""
+    if _cuda().Device().compute_capability not in _STRIDE_FAULT_CAPABILITIES:
+        return False
+    return cublas().getVersion(cublas_handle()) in _STRIDE_FAULT_VERSIONS
+
+
+def _gemm(a: Matrices, b: Matrices, out: Matrices, shape: tuple[int, ...], adds: bool) -> None:
+    """Do the work of ``multiply_transposed`` in one call of cuBLAS."""
     library = cublas()
     handle = cublas_handle()
     count, rows, depth, columns = shape

@@ -38,6 +38,7 @@ def test_cublas_is_loaded_with_all_that_the_layers_call():
         assert loaded("libcublas")
         cublas = cupy_internals.cublas()
         assert all(map(callable, (cublas.gemmEx, cublas.gemmStridedBatchedEx, cublas.getMathMode, cublas.setMathMode)))
+        assert callable(cublas.getVersion)
         assert cublas.CUBLASError in cupy_internals.library_errors()
     """)
 

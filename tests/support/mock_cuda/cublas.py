@@ -16,6 +16,7 @@ from support.mock_cuda.devices import current
 from support.mock_cuda.memory import BACKING_OFFSET, ranges_of
 from support.mock_cuda.streams import enqueue, stream_of
 
+VERSION = 131100  # 13.11.0; tests may change it
 _FLOAT, _DOUBLE = 0, 1  # cudaDataType
 _DTYPES = {_FLOAT: np.float32, _DOUBLE: np.float64, 2: np.float16, 14: ml_dtypes.bfloat16}
 _NO_REDUCED_PRECISION = 16  # the only math mode here besides the default
@@ -39,6 +40,10 @@ def cublasCreate_v2(to):
 
 def cublasDestroy_v2(handle):
     _contexts.destroy(handle)
+
+
+def cublasGetVersion_v2(handle, to):
+    put(to, VERSION, Int)
 
 
 def cublasSetStream_v2(handle, stream):

@@ -12,7 +12,7 @@ from support.mock_cuda.abi import Int, Status, put, require
 
 # Shared memory that a thread block may use, by default and after asking for more.
 DEFAULT_SHARED_BYTES = 48 << 10
-MAX_SHARED_KIB = {70: 96, 75: 64, 80: 163, 86: 99, 89: 99, 90: 227, 100: 227, 120: 99}
+MAX_SHARED_KIB = {70: 96, 75: 64, 80: 163, 86: 99, 89: 99, 90: 227, 100: 227, 120: 99, 121: 99}
 MULTIPROCESSORS = 108
 _FIRST_CONTEXT = 4096
 
