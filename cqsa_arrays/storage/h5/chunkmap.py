@@ -76,6 +76,13 @@ def chunk_count(dataset: h5py.Dataset) -> int:
     return math.prod(ceil_div(n, size) for n, size in zip(dataset.shape, dataset.chunks, strict=True))
 
 
+def has_written_chunks(dataset_id: h5py.h5d.DatasetID) -> bool:
+    """Whether a chunked dataset stores any chunk. If not, h5py's ``read_direct_chunk`` uses an undefined size."""
+    if not hasattr(dataset_id, "chunk_iter"):  # before HDF5 1.12.3
+        return dataset_id.get_num_chunks() > 0
+    return dataset_id.chunk_iter(lambda chunk: True) is not None  # any result but None ends the iteration
+
+
 def chunk_map(dataset: h5py.Dataset) -> ChunkMap | None:
     """The map of ``dataset``; None if read-ahead would not help or would take too long to prepare."""
     if not dataset.chunks or not hasattr(dataset.id, "chunk_iter"):  # before HDF5 1.12.3

@@ -10,8 +10,10 @@ import h5py
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.caches import lazy_attribute
 from ...system.library_internals import h5py_lock
 from ..reading.strides import compact_slices, copy_rows
+from .chunkmap import has_written_chunks
 
 # HDF5's numbers of these filters.
 _DEFLATE = 1
@@ -37,6 +39,10 @@ class ChunkInflater:
         if shuffled:
             self.thread_bytes += min(self._chunk_bytes, _UNSHUFFLE_BYTES)
 
+    @lazy_attribute
+    def _has_written_chunks(self) -> bool:
+        return has_written_chunks(self._id)
+
     def copy(self, index: tuple[int, ...], wanted: tuple[Range, ...], block: np.ndarray) -> bool:
         """Copy the chunk ``index`` to its place in ``block``, which holds the ``wanted`` range of each axis.
 
@@ -48,6 +54,8 @@ class ChunkInflater:
         in_block = tuple(map(Range.within, overlap, wanted))
         out = block[in_block]
         try:
+            if not self._has_written_chunks:
+                return False
             with h5py_lock():  # older releases of h5py do not take it here, and HDF5 is not thread-safe
                 skipped_filters, data = self._id.read_direct_chunk(tuple(axis.start for axis in chunk_ranges))
             if skipped_filters:

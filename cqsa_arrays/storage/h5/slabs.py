@@ -11,6 +11,7 @@ import numpy as np
 from h5py import h5d, h5s
 
 from ...scoring.ranges import Range
+from ...system.caches import lazy_attribute
 from ...system.errors import StorageError
 from ...system.library_internals import h5py_lock
 from ...system.wording import Choice, Phrase
@@ -19,6 +20,7 @@ from ..flat import raw
 from ..metadata.netcdf import is_variable, unwritten_element
 from ..opening.signatures import refuse_other_format
 from ..reading.strides import copy_rows
+from .chunkmap import has_written_chunks
 from .strips import LONG_RUN_BYTES, PlainChunks, has_whole_rows, run_elements
 
 METADATA_CACHE_BYTES = 96 << 10
@@ -182,10 +184,16 @@ class _SlabReader:
         self._read_box(box, elements)
         return elements
 
+    @lazy_attribute
+    def _has_written_chunks(self) -> bool:
+        return has_written_chunks(self._id)
+
     def _from_whole_chunk(self, box: Box) -> np.ndarray:
         """Return ``box``, which lies in one chunk. No selection can reach the part of a chunk beyond the array."""
         corner = tuple(axis.start - axis.start % length for axis, length in zip(box, self.chunks, strict=True))
         try:
+            if not self._has_written_chunks:
+                return self._new_box(box)
             with h5py_lock():  # older releases of h5py do not take it here
                 _, data = self._id.read_direct_chunk(corner)
             chunk = np.frombuffer(data, self._dtype, math.prod(self.chunks)).reshape(self.chunks)

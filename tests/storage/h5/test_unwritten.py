@@ -180,6 +180,38 @@ def test_only_buffers_that_hdf5_may_skip_are_cleared(fill_time, is_filled):
         assert slabs.fills_unwritten(dataset) is is_filled
 
 
+class WatchedId(h5d.DatasetID):
+    """Notes the reads of stored chunks."""
+
+    def __init__(self, identifier):
+        self.direct_reads = 0
+
+    def read_direct_chunk(self, corner):
+        self.direct_reads += 1
+        return super().read_direct_chunk(corner)
+
+
+@pytest.mark.parametrize("libver", ["earliest", "latest"])
+@pytest.mark.parametrize("compression", [None, "gzip"])
+@pytest.mark.parametrize("written_rows", [0, 1])
+def test_stored_chunks_are_read_only_if_there_are_any(written_rows, compression, libver):
+    """Without any, h5py allocates an undefined number of bytes."""
+    expected = np.full((4000, 9), 7, "f4")
+    expected[4000 - written_rows :] = 1
+    with h5py.File("x.h5", "w", libver=libver) as file:
+        dataset = file.create_dataset("x", expected.shape, "f4", chunks=(1000, 8), fillvalue=7, compression=compression)
+        dataset[4000 - written_rows :] = 1
+    with h5py.File("x.h5", rdcc_nbytes=0) as file:
+        dataset = file["x"]
+        h5py.h5i.inc_ref(dataset.id)
+        watched = WatchedId(dataset.id.id)
+        with closing(as_source(h5py.Dataset(watched), "x")) as source:
+            out = np.empty(source.shape, "f4")
+            source.read(Range(0, 1), Range(0, 1), Range(0, 4000), out)
+    assert np.array_equal(out[0, 0], expected)
+    assert bool(watched.direct_reads) == bool(written_rows)
+
+
 def random_box(rng, shape):
     return tuple(Range(*sorted(rng.choice(length + 1, 2, replace=False).tolist())) for length in shape)
 
