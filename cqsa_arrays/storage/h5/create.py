@@ -20,6 +20,7 @@ from ..stored_array import Output
 from .attributes import write_attributes
 from .coordinates import write_coordinate
 from .links import H5PY_ERRORS
+from .slabs import open_unlocked
 from .stored import stored_dtype
 
 DATA_ALIGNMENT = 4096
@@ -59,7 +60,7 @@ def write_structure(
 def missing_root_attributes(path: str, outputs: Sequence[Output]) -> dict[str, str]:
     """Return the ``root_attributes`` for an unfinished output that a release has begun without them. Raises OSError."""
     result_names = {output.name for output in outputs}
-    with h5py.File(path, "r", locking=False) as file:  # the job has its own lock
+    with open_unlocked(path) as file:  # the job has its own lock
         copied = [name for name in file if name not in result_names and not is_placeholder(file[name])]
         dimensions = {name: (name,) if file[name].is_scale else () for name in copied}
         return root_attributes(dimensions, (file[name].attrs for name in result_names))
@@ -68,7 +69,7 @@ def missing_root_attributes(path: str, outputs: Sequence[Output]) -> dict[str, s
 def read_structure(path: str, outputs: Sequence[Output], attribute_names: Iterable[str]) -> FlatFile:
     """Return these attributes of the file, and the contiguous datasets of ``outputs``. Raises StorageError."""
     errors = as_storage_error(f"{path}: the unfinished output cannot be read", kinds=H5PY_ERRORS)
-    with errors, h5py.File(path, "r", locking=False) as file:  # the job has its own lock
+    with errors, open_unlocked(path) as file:  # the job has its own lock
         arrays = {}
         for output in outputs:
             dataset = file[output.name]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Sequence
+from typing import Any
 
 import h5py
 import numpy as np
@@ -43,16 +44,31 @@ CHUNK_BYTES = 7 << 10
 KiB."""
 
 
+def open_unlocked(path: str, **settings: Any) -> h5py.File:
+    """Open the file at ``path`` for reading, with these ``settings`` of h5py, and take no lock. Raises OSError.
+
+    If this process has it open in the same HDF5 library, the handles share its lock, and must name the same locking.
+    """
+    for locking in (False, None):
+        try:
+            return h5py.File(path, "r", locking=locking, **settings)
+        except OSError as error:
+            if "flag values don't match" not in str(error):  # h5py gives no error code for this
+                raise
+    return h5py.File(path, "r", locking=True, **settings)
+
+
 def open_for_reading(path: str, locking: bool | str | None) -> h5py.File:
     """Open the file at ``path`` in h5py, with a small metadata cache and no chunk cache. Raises StorageError.
 
     The chunk cache allocates from the C heap and fragments it: this took 20 MiB with a budget of 15 MiB.
     """
     try:
-        file = h5py.File(path, "r", rdcc_nbytes=0, locking=locking)
+        if locking is False:
+            file = open_unlocked(path, rdcc_nbytes=0)
+        else:
+            file = h5py.File(path, "r", rdcc_nbytes=0, locking=locking)
     except OSError as error:
-        if locking is False and "flag values don't match" in str(error):  # h5py gives no error code for this
-            return open_for_reading(path, None)  # this process has it open with a lock, which HDF5 shares
         refuse_other_format(path)
         raise StorageError(_why_not_opened(path, str(error))) from error
     config = file.id.get_mdc_config()

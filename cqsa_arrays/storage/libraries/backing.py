@@ -75,13 +75,12 @@ def backing_datasets(array: Any) -> Iterator[Any]:
 
 def _datasets_of_netcdf(variable: Any) -> Iterator[Any]:
     """Yield the dataset of a variable of netCDF4. That package hides its handles, so the file is opened again."""
-    import h5py
-
     from ..h5.links import H5PY_ERRORS
+    from ..h5.slabs import open_unlocked
 
     with suppress(*H5PY_ERRORS):
         group = variable.group()
         path = group.filepath()
         if os.path.isfile(path):
-            with h5py.File(path, locking=False) as file:  # netCDF4 may hold the lock
+            with open_unlocked(path) as file:  # netCDF4 may hold the lock
                 yield from backing_datasets(file[group.path][variable.name])

@@ -29,16 +29,15 @@ def has_fixed_cache(variable: Any) -> bool | None:
     a dimension, and is not its coordinate, is stored under another name, even after that dimension has been renamed.
     The caller holds the lock of that library.
     """
-    import h5py
-
     from ..h5.links import H5PY_ERRORS
+    from ..h5.slabs import open_unlocked
 
     group = variable.group()
     if variable.name in group.dimensions and variable.dimensions[:1] != (variable.name,):
         return True
     with suppress(*H5PY_ERRORS):
         if os.path.isfile(group.filepath()):
-            with h5py.File(group.filepath(), locking=False) as file:  # netCDF4 may hold the lock
+            with open_unlocked(group.filepath()) as file:  # netCDF4 may hold the lock
                 stored = file[group.path]
                 if NAMESAKE_PREFIX + variable.name in stored:
                     return True
