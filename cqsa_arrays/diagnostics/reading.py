@@ -84,7 +84,9 @@ def reading_cost(found: FileInfo, locking: Locking, follow_links: bool = False) 
 
 def _cost_of(array: DiskArray | Patches, label: str) -> ReadingCost:
     # The result goes to a file, which is not created: in memory, it might not fit.
-    with prepared(Request(q=array, k=array, v=array, out="out.h5", dry_run=True)) as job:
+    # An array matches itself, so its labels are not read.
+    request = Request(q=array, k=array, v=array, out="out.h5", dry_run=True, inputs_are_matched=True)
+    with prepared(request) as job:
         chosen = job.plan.chosen
         rate = _read_rate(job.inputs.k, chosen.heads, chosen.residency.key_chunk)
         read_s = chosen.traffic.input_read_bytes / rate

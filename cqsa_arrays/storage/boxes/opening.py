@@ -10,6 +10,7 @@ from ...scoring.recipes import has_labels
 from ..disk_array import DiskArray
 from ..dtypes import element_dtype
 from ..layout import MAX_FILE_RANK, NO_LAYOUT, file_rank_error
+from ..libraries.dataset_storage import is_virtual
 from ..libraries.host import base_memmap
 from ..libraries.labelled import labelled_values
 from ..libraries.sliced import element_type, is_sliced
@@ -78,7 +79,7 @@ def _dataset_boxes(dataset: Any, argument: str) -> BoxSource:
     from ..h5.boxes import Hdf5Boxes
     from ..h5.stored import inspect
 
-    if dataset.is_virtual:
+    if is_virtual(dataset):
         if dataset.ndim > MAX_FILE_RANK:
             raise file_rank_error(dataset.ndim, argument)
         virtual = virtual_array(dataset, argument, recorded_layout(dataset.shape))

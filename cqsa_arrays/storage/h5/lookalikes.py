@@ -18,6 +18,7 @@ import numpy as np
 from h5py import h5a, h5d, h5f, h5l, h5o, h5p
 
 from ...system.disks import absolute_path
+from ..libraries.dataset_storage import has_variable_length
 from ..metadata.conventions import changes_meaning
 from ..stored_array import StoredArray
 from .links import H5PY_ERRORS, decoded, encoded
@@ -80,7 +81,7 @@ def _outline_in(file: h5f.FileID, name: str, status: os.stat_result) -> Outline 
             return None
         parent = node
         node = h5o.open(parent, link_name)
-    if not isinstance(node, h5d.DatasetID):
+    if not isinstance(node, h5d.DatasetID) or has_variable_length(node):
         return None
     properties = node.get_create_plist()
     kind = properties.get_layout()

@@ -7,7 +7,7 @@ import os
 
 import h5py
 import numpy as np
-from h5py import h5d, h5t
+from h5py import h5t
 
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError
@@ -17,6 +17,7 @@ from ..dtypes import BFLOAT16, INTEGERS, NAMES, NEVER_BOOLEAN, element_dtype
 from ..layout import LAYOUTS, LSE_LAYOUTS, NO_LAYOUT, Layout, is_grid_only, parse_layout
 from ..layout_attribute import stated_layout
 from ..libraries.dataset_names import name_in_file
+from ..libraries.dataset_storage import has_external_files, has_variable_length, storage_kind
 from ..metadata.conventions import (
     describe_encoding,
     layout_advice,
@@ -36,7 +37,6 @@ from ..stored_array import StoredArray
 from .filters import missing_filters
 from .links import decoded, storage_errors
 
-_KINDS = {h5d.COMPACT: "compact", h5d.CONTIGUOUS: "contiguous", h5d.CHUNKED: "chunked", h5d.VIRTUAL: "virtual"}
 _CLASSES = {
     h5t.INTEGER: "integers of an unusual width",
     h5t.COMPOUND: "compound values (or complex numbers)",
@@ -70,15 +70,15 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
     """
     location = _location(dataset)
     with storage_errors(location):
-        properties = dataset.id.get_create_plist()
         kind = storage_kind(dataset)
-        _refuse_external_storage(location, properties.get_external_count())
+        _refuse_external_storage(dataset, location)
         if not undecoded:
             refuse_placeholder(dataset, argument)
             refuse_matlab_object(dataset.attrs, location, argument)
         ignored_encoding = describe_encoding(dataset) if undecoded else ""  # attributes such as scale_factor, as text
         refuse_empty_matlab_array(dataset, location, argument)
         dtype = stored_dtype(dataset, argument)
+        properties = dataset.id.get_create_plist()  # only now that strings are refused: see ``dataset_storage``
         encoding = None if ignored_encoding else encoding_of(dataset, dtype, argument, location, is_hdf5_input=True)
         reversed_by = reversing_program(dataset) if layout is None else ""
         shape = netcdf_shape(dataset)
@@ -159,7 +159,7 @@ def check_meaning(dataset: h5py.Dataset, argument: str) -> None:
         refuse_placeholder(dataset, argument)
         refuse_decoded_values(dataset, location, argument)
         refuse_reversed_axes(dataset, location, argument)
-        reason = missing_filters(dataset)
+        reason = None if has_variable_length(dataset.id) else missing_filters(dataset)  # the caller refuses strings
     if reason is not None:
         raise StorageError(f"{location} cannot be read: {reason}.")
 
@@ -193,11 +193,6 @@ def _location(dataset: h5py.Dataset) -> str:
     return f"{dataset.file.filename}:{decoded(name_in_file(dataset))}"
 
 
-def storage_kind(dataset: h5py.Dataset) -> str:
-    """HDF5's layout of ``dataset``: compact, contiguous, chunked or virtual."""
-    return _KINDS[dataset.id.get_create_plist().get_layout()]
-
-
 def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     """Element type of ``dataset``, from its *stored* type. Raises ArgumentError if that is not supported.
 
@@ -207,7 +202,8 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     """
     stored = dataset.id.get_type()
     # Masks and values may be booleans. For q and k, they are refused below.
-    if holds_booleans(dataset) and argument not in NEVER_BOOLEAN:
+    holds_booleans = stored == h5t.py_create(np.dtype(bool)) or holds_pytables_booleans(dataset)
+    if holds_booleans and argument not in NEVER_BOOLEAN:
         return np.dtype(bool)
     kind = stored.get_class()
     size = stored.get_size()
@@ -235,12 +231,12 @@ def stored_dtype(dataset: h5py.Dataset, argument: str) -> np.dtype:
     raise ArgumentError(argument, found, f"{NAMES} in this machine's byte order", "Convert it once with h5py.")
 
 
-def holds_booleans(dataset: h5py.Dataset) -> bool:
-    """Whether ``dataset`` has the booleans of h5py or PyTables. The bit fields of other programs may hold any flags."""
+def holds_pytables_booleans(dataset: h5py.Dataset) -> bool:
+    """Whether ``dataset`` has the booleans of PyTables. The bit fields of other programs may hold any flags."""
     stored = dataset.id.get_type()
-    if stored.get_class() == h5t.BITFIELD and stored.get_size() == 1:
-        return any(_is_text(dataset.attrs.get("CLASS"), name) for name in _PYTABLES_ARRAYS)
-    return bool(stored == h5t.py_create(np.dtype(bool)))
+    if stored.get_class() != h5t.BITFIELD or stored.get_size() != 1:
+        return False
+    return any(_is_text(dataset.attrs.get("CLASS"), name) for name in _PYTABLES_ARRAYS)
 
 
 def _conversion_advice(dataset: h5py.Dataset, kind: int, argument: str) -> str:
@@ -297,8 +293,8 @@ def _layout(attribute: object, asked: str | Layout | None, rank: int, argument: 
     raise ArgumentError(argument, found, expected, remedy, sentence=sentence)
 
 
-def _refuse_external_storage(location: str, external_count: int) -> None:
-    if external_count:
+def _refuse_external_storage(dataset: h5py.Dataset, location: str) -> None:
+    if has_external_files(dataset):
         remedy = "Copy it to a regular dataset."
         raise StorageError(f"{location} keeps its data in external files, which are not followed. {remedy}")
 

@@ -24,6 +24,7 @@ from ..parts.sources import PartsInput
 from ..source import Source
 from ..stored_array import StoredArray
 from .dataset_names import name_in_file
+from .dataset_storage import storage_kind
 from .host import MappedInput, memory_owner
 from .overlap import at_address, share_elements
 from .sliced import NETCDF_LOCK, SlicedInput
@@ -102,7 +103,7 @@ def place_of_array(array: Any) -> FileRegion | None:
     if is_dataset(array):
         from ..h5.open_virtual import path_of
 
-        size_bytes = array.id.get_storage_size() if array.chunks is None else 0
+        size_bytes = array.id.get_storage_size() if storage_kind(array) != "chunked" else 0
         offset = array.id.get_offset() if size_bytes else None
         elements = None if offset is None else FileBytes.of_range(Range(offset, offset + size_bytes))
         return FileRegion(path_of(array.file), name_in_file(array), elements, array)

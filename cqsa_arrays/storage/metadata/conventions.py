@@ -22,6 +22,7 @@ from ...system.library_internals import h5netcdf_dataset, netcdf4_joined
 from ...system.wording import Choice, Phrase
 from ..layout import DEFAULT_LAYOUTS, PAIR_INPUTS, transposing_advice
 from ..libraries.dataset_names import name_in_file
+from ..libraries.dataset_storage import attribute_names
 from ..libraries.views import viewed_dataset
 from .netcdf import DEFAULT_FILLS, prefilled_default
 
@@ -154,7 +155,7 @@ def refuse_other_packing(array: Any, attributes: Mapping[str, Any], location: st
     if all(is_mark(name, value) for name, value in attributes.items()):
         # Without packing, a valid range has one meaning, however it is spelled. ISTP has VALIDMIN and VALIDMAX.
         doubtful = {name: value for name, value in doubtful.items() if normalize(name) in FILLS}
-    for name in array.attrs:
+    for name in _names_of(array, array.attrs):
         neutral = _OTHER_PACKING.get(normalize(name))
         if neutral is not None and not np.all(np.asarray(array.attrs[name]) == neutral):
             doubtful[name] = array.attrs[name]
@@ -248,9 +249,14 @@ def unapplied_attributes(array: Any) -> dict[str, Any]:
         return {}
     return {
         name: attributes[name]
-        for name in attributes
+        for name in _names_of(array, attributes)
         if normalize(name) in _VALUE_ATTRIBUTES and not _has_no_effect(normalize(name), attributes[name], array)
     }
+
+
+def _names_of(array: Any, attributes: Mapping[str, Any]) -> list[str]:
+    """Return the names of the ``attributes`` of ``array``. For a dataset of strings, h5py may crash on listing them."""
+    return attribute_names(array) if dataset_behind(array) is array else list(attributes)
 
 
 def stated_attributes(array: Any) -> Any:

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from ..libraries.dataset_storage import has_variable_length, is_virtual
 from .placeholders import is_placeholder
 
 DEFAULT_FILLS = {
@@ -53,7 +54,7 @@ def is_variable(dataset: Any) -> bool:
 def netcdf_shape(dataset: Any) -> tuple[int, ...]:
     """Return the lengths of the dimensions of a variable. Any other dataset keeps its shape."""
     shape = dataset.shape
-    if not shape or None not in dataset.maxshape or dataset.is_virtual or not is_variable(dataset):
+    if not shape or None not in dataset.maxshape or is_virtual(dataset) or not is_variable(dataset):
         return shape
     # A scale of several axes cannot have scales itself. It is the dimension of its first axis.
     scales = scales_of(dataset) or ([dataset] if dataset.is_scale else [])
@@ -82,9 +83,12 @@ def is_short(dataset: Any) -> bool:
 
 def unwritten_element(dataset: Any) -> Any:
     """Return what netCDF reads beyond the end of a short variable, whether or not it was pre-filled."""
+    stated = np.ravel(dataset.attrs.get("_FillValue", ()))
+    if has_variable_length(dataset.id):
+        text = stated[0] if stated.size else ""
+        return text.encode("utf-8", "surrogateescape") if isinstance(text, str) else text  # h5py reads labels as bytes
     if dataset.dtype.kind not in "iuf":
         return dataset.fillvalue
-    stated = np.ravel(dataset.attrs.get("_FillValue", ()))
     if stated.size and stated.dtype.kind in "iuf":
         return stated[0]
     return (DEFAULT_FILLS | _UNWRITTEN_BYTES).get(dataset.dtype.name, np.nan)

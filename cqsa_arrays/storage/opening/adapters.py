@@ -23,6 +23,7 @@ from ..disk_array import DiskArray
 from ..dtypes import element_dtype
 from ..layout import PAIR_INPUTS, Layout, parse_layout
 from ..libraries.backing import backing_datasets, sliced_by_dask
+from ..libraries.dataset_storage import is_virtual
 from ..libraries.device import DeviceSource
 from ..libraries.dlpack import DLPACK_ERRORS, host_view, import_tensor
 from ..libraries.gpu_import import as_cupy, as_numpy, is_on_gpu
@@ -359,7 +360,7 @@ def virtual_array(
     dataset: Any, argument: str, layout: str | Layout | None = None, *, follow_links: bool = False
 ) -> DiskArray | None:
     """Return an open h5py dataset as the array of its sources; None unless it is virtual. Raises as ``dataset``."""
-    if not (dataset and dataset.is_virtual):
+    if not (dataset and is_virtual(dataset)):
         return None
     from ..h5.open_virtual import check_same_sources, may_have_other_sources, relocated
     from ..h5.stored import inspect

@@ -19,6 +19,7 @@ from ...system.units import format_bytes
 from .. import flat
 from ..dtypes import NAMES
 from ..grids.geometry import PatchGeometry, shape_text
+from ..libraries.dataset_storage import has_variable_length, storage_kind
 from ..metadata.placeholders import DIMENSION_MARK
 from ..parts.joining import check_fit, parts_fit, token_spans
 from ..parts.patterns import is_pattern, matches
@@ -292,7 +293,7 @@ def _is_dimension_only(dataset: Any) -> bool:
 def _describe_dataset(path: str, name: str, dataset: Any, locking: Locking, follow_links: bool) -> DatasetInfo:
     """Describe an h5py dataset of the file ``path``, an external link, or the error of opening either."""
     from ..h5.links import External, storage_errors
-    from ..h5.stored import inspect, storage_kind
+    from ..h5.stored import inspect
     from ..h5.virtual import source_names
 
     if isinstance(dataset, External):
@@ -312,7 +313,7 @@ def _describe_dataset(path: str, name: str, dataset: Any, locking: Locking, foll
         with storage_errors(name):
             # One assignment, so that an error leaves all three at their defaults.
             shape, kind, stored_bytes = tuple(dataset.shape or ()), storage_kind(dataset), dataset.id.get_storage_size()
-            if kind == VIRTUAL:
+            if kind == VIRTUAL and not has_variable_length(dataset.id):
                 sources = source_names(dataset, name)
             if dataset.shape == ():  # such as a grid mapping, which needs no advice about axes
                 return DatasetInfo(name, shape, "-", "-", kind, None, stored_bytes, "a single value", sources)

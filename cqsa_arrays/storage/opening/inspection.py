@@ -18,6 +18,7 @@ from ...system.lazy_loading import preload
 from .. import flat
 from ..dtypes import BFLOAT16
 from ..layout import MAX_FILE_RANK, Layout, file_rank_error
+from ..libraries.dataset_storage import has_variable_length
 from ..metadata.placeholders import is_placeholder
 from ..parts.joining import common_units, unreadable_part
 from ..parts.placement import Placement, Virtual
@@ -243,7 +244,7 @@ def flaw_of_sources(dataset: h5py.Dataset, visited: Sequence[str] = (), prefix: 
 
     Raises StorageError if HDF5 would fill in for a missing source.
     """
-    if not dataset.is_virtual:
+    if has_variable_length(dataset.id) or not dataset.is_virtual:  # strings are refused for their type
         return None
     from ..h5.growth import growth_flaw
     from ..h5.links import External, SourceSearch, find, follow, storage_errors, virtual_prefix

@@ -20,6 +20,7 @@ from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ..dtypes import SLICE_BYTES
 from ..grids.missing import MissingCells
+from ..libraries.dataset_storage import has_external_files
 from ..libraries.host import WINDOW_BYTES, MappedPages, base_memmap
 from ..libraries.netcdf_cache import has_fixed_cache, limited_cache
 from ..libraries.places import is_netcdf_variable, is_zarr_array, place_of_array
@@ -364,7 +365,7 @@ def _reusable_bytes(file: Any) -> int:
 
     def count(name: str, member: Any) -> None:
         nonlocal stored_bytes
-        if is_dataset(member) and not member.external:
+        if is_dataset(member) and not has_external_files(member):
             stored_bytes += member.id.get_storage_size()
 
     file.visititems(count)

@@ -149,6 +149,24 @@ def test_an_output_with_parts_of_pytables_booleans_verifies():
     assert cqsa.verify("out.h5").passed
 
 
+@pytest.mark.parametrize("way", ["name", "cqsa.open", "h5py"])
+def test_booleans_of_one_bit_are_read_as_pytables_3_12_writes_them(way, stack):
+    blocks = np.eye(2, dtype=bool)
+    one_bit = h5py.h5t.STD_B8LE.copy().encode()
+    one_bit = h5py.h5t.decode(one_bit[:-2] + b"\1\0")  # the type ends with its precision, which h5py cannot set
+    with h5py.File("flags.h5", "w") as file:
+        for name, array in {"pairs": PAIRS, "blocks": blocks, "ids": KEEP}.items():
+            dataset = h5py.h5d.create(file.id, name.encode(), one_bit, h5py.h5s.create_simple(array.shape))
+            dataset.write(h5py.h5s.ALL, h5py.h5s.ALL, array.view("u1"), one_bit)
+            file[name].attrs["CLASS"] = np.bytes_("ARRAY")
+    mask = cqsa.block_sparse(given_as(way, "flags.h5", "blocks", stack), 30)
+    assert_close(cqsa.attention(X, X, X, mask=mask), reference(mask=np.kron(blocks, np.ones((30, 30)))))
+    assert_close(cqsa.attention(X, X, X, mask=given_as(way, "flags.h5", "pairs", stack)), reference(mask=PAIRS))
+    if way != "cqsa.open":  # which gives booleans, and no ids
+        mask = cqsa.segments(given_as(way, "flags.h5", "ids", stack))
+        assert_close(cqsa.attention(X, X, X, mask=mask), reference(mask=KEEP[:, None] == KEEP))
+
+
 def test_bit_fields_of_other_programs_are_refused():
     with h5py.File("flags.h5", "w") as file:
         h5py.h5d.create(file.id, b"flags", h5py.h5t.STD_B8LE, h5py.h5s.create_simple((60,)))
