@@ -102,6 +102,16 @@ def test_layer_norm_of_constant_rows_is_zero(width, dtype):
     assert not cqsa.linear(x[:-1], x[:1], norm="layer").any()
 
 
+@pytest.mark.parametrize("width", [256, 257, 600, 1024])
+def test_small_squares_after_a_large_one_are_not_lost(width):
+    rng = np.random.default_rng(0)
+    x = np.repeat(10 ** rng.uniform(-4, -2.5, (500, 1)), width, axis=1).astype("f4")
+    x[:, 0] = rng.uniform(1, 1.4, 500)
+    expected = x / np.sqrt(np.mean(x.astype("f8") ** 2, axis=1, keepdims=True))
+    result = cqsa.rms_norm(x, eps=0, device="cpu")
+    np.testing.assert_allclose(result, expected, rtol=20 * np.finfo("f4").eps)
+
+
 @pytest.mark.parametrize("norm", [cqsa.layer_norm, cqsa.rms_norm])
 @pytest.mark.parametrize(("dtype", "power"), [("f4", 100), ("f8", 900)])
 def test_norms_do_not_depend_on_the_unit(norm, dtype, power):

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from .cuda import LayerLauncher
 
 # In longer rows, the running sums of BLAS lose the small squares that follow a large one. NumPy sums in pairs.
-MAX_PRODUCT_WIDTH = 1024
+# The limit allows for a BLAS with only four such sums, as MKL has on processors that it does not know.
+MAX_PRODUCT_WIDTH = 256
 
 
 @dataclass(frozen=True, kw_only=True)
