@@ -1,4 +1,4 @@
-"""Check for integers that xarray reads as booleans or with a sign, and that a call reads as they are stored.
+"""Check for integers that xarray or MATLAB reads as booleans or with a sign, and that a call reads as they are stored.
 
 Only new calls are checked. ``verify`` and the jobs that have begun keep their meaning.
 """
@@ -21,15 +21,19 @@ from .request import Pass, unfinished_call
 
 logger = logging.getLogger("cqsa_arrays")
 
+_BOOLEAN_MARKS: dict[UnappliedType, str] = {"booleans": "dtype = 'bool'", "logical": "MATLAB_class = 'logical'"}
+
 
 def refuse_booleans_as_bias(checked: Pass) -> None:
     """Raise ArgumentError for booleans that would be added to the scores as 0 and 1, while others hide keys."""
     if not checked.inputs.named.keys() >= {"q", "bias"}:  # the bias of a layer is always added
         return
-    if "booleans" in _unapplied_types(checked, "bias") and _is_new(checked):
-        found = "integers with the attribute dtype = 'bool'"
+    types = _unapplied_types(checked, "bias")
+    marks = [mark for kind, mark in _BOOLEAN_MARKS.items() if kind in types]
+    if marks and _is_new(checked):
+        found = f"integers with the attribute {marks[0]}"
         sentence = (
-            "it holds booleans that are stored as integers (attribute dtype = 'bool'), which would be added to the"
+            f"it holds booleans that are stored as integers (attribute {marks[0]}), which would be added to the"
             " scores as 0 and 1"
         )
         remedy = "To hide the keys where it is false, pass it as the mask."

@@ -41,8 +41,9 @@ _FLOAT32 = np.dtype("float32")
 _FLOAT64 = np.dtype("float64")
 _SCAN_ELEMENTS = 1 << 16
 
-UnappliedType = Literal["booleans", "signed"]
-"""What the attribute dtype = "bool" or _Unsigned = "false" says of integers that are read as they are stored."""
+UnappliedType = Literal["booleans", "logical", "signed"]
+"""What an attribute says of integers that are read as they are stored: dtype = "bool", MATLAB_class = "logical", or
+_Unsigned = "false"."""
 
 
 class MissingIntegersError(ArgumentError):
@@ -276,12 +277,14 @@ def encoding_of(
 
 
 def unapplied_type(array: Any, dtype: np.dtype, encoding: Encoding | None) -> UnappliedType | None:
-    """Return what xarray would make of the integers of ``array``, if reading them with ``encoding`` does not."""
+    """Return what xarray or MATLAB makes of the integers of ``array``, if reading them with ``encoding`` does not."""
     if dtype.kind not in "iu":
         return None
     attributes = attributes_of(array)
     if _flag(attributes.get("dtype")) == "bool":
         return "booleans"
+    if _flag(attributes.get("MATLAB_class")) == "logical":
+        return "logical"
     number_dtype = dtype if encoding is None else encoding.number_dtype
     if number_dtype.kind == "u" and _flag(attributes.get("_Unsigned")) == "false":
         return "signed"

@@ -86,6 +86,27 @@ def test_booleans_as_integers_in_zarr_are_refused_as_a_bias():
             cqsa.plan(X, X, X, bias=keep)
 
 
+def write_matlab(array, matlab_class, **storage):
+    with h5py.File("keep.mat", "w", userblock_size=512) as file:  # as save -v7.3 does
+        file.create_dataset("keep", data=array.T.astype("u1"), **storage)
+        file["keep"].attrs["MATLAB_class"] = np.bytes_(matlab_class)
+
+
+@pytest.mark.parametrize("compression", [None, "gzip"])
+@pytest.mark.parametrize("way", ["name", "cqsa.open", "netCDF4"])
+def test_a_logical_array_of_matlab_is_refused_as_a_bias_and_works_as_a_mask(way, compression, stack):
+    write_matlab(PAIRS, "logical", compression=compression)
+    keep = given_as(way, "keep.mat", "keep" if way == "netCDF4" else "keep.T", stack)
+    with pytest.raises(ArgumentError, match=r"MATLAB_class = 'logical'.*pass it as the mask"):
+        cqsa.attention(X, X, X, bias=keep)
+    assert_close(cqsa.attention(X, X, X, mask=keep), reference(mask=PAIRS.T if way == "netCDF4" else PAIRS))
+
+
+def test_integers_of_matlab_are_still_added():
+    write_matlab(PAIRS, "uint8")
+    assert_close(cqsa.attention(X, X, X, bias="keep.mat:/keep.T"), reference(bias=PAIRS))
+
+
 def test_other_integers_and_the_bias_of_a_layer_are_still_added():
     write_booleans()
     xr.Dataset({"bias": ("key", KEEP.astype("int8"))}).to_netcdf("bias.nc")
@@ -94,8 +115,10 @@ def test_other_integers_and_the_bias_of_a_layer_are_still_added():
 
 
 @pytest.mark.parametrize("continued_by", ["resume", "the call"])
-def test_a_job_that_adds_booleans_continues_and_verifies(continued_by, monkeypatch):
+@pytest.mark.parametrize("bias", ["keep.nc:/keep", "keep.mat:/keep.T"])
+def test_a_job_that_adds_booleans_continues_and_verifies(bias, continued_by, monkeypatch):
     write_booleans()
+    write_matlab(KEEP[None], "logical")
     q = np.tile(X, (100, 1))  # enough for several tasks
     np.save("q.npy", q)
     np.save("x.npy", X)
@@ -103,7 +126,7 @@ def test_a_job_that_adds_booleans_continues_and_verifies(continued_by, monkeypat
     def call(**settings):
         options = cqsa.Options(durable=True, lanes=2, **settings)
         names = "q.npy", "x.npy", "x.npy"
-        return cqsa.attention(*names, bias="keep.nc:/keep", out="out.h5", options=options)
+        return cqsa.attention(*names, bias=bias, out="out.h5", options=options)
 
     with monkeypatch.context() as as_released:
         as_released.setattr(likely_mistakes, "refuse_booleans_as_bias", lambda _: None)
@@ -114,7 +137,7 @@ def test_a_job_that_adds_booleans_continues_and_verifies(continued_by, monkeypat
     result = cqsa.resume("out.h5") if continued_by == "resume" else call()
     assert_close(result, reference(q=q, bias=KEEP))
     assert cqsa.verify("out.h5").passed
-    assert cqsa.verify(np.asarray(result), q, X, X, bias="keep.nc:/keep").passed
+    assert cqsa.verify(np.asarray(result), q, X, X, bias=bias).passed
 
 
 # ---- the booleans of PyTables
