@@ -26,6 +26,13 @@ def fit_netcdf_caches(inputs: Inputs, plan: Plan, max_bytes: int = sys.maxsize) 
             cache.set_room(has_room=has_room)
 
 
+def empty_netcdf_caches(inputs: Inputs) -> None:
+    """Empty the caches whose limit is lifted. Those of a loop over variables would otherwise add up."""
+    for cache in _caches_of(inputs):
+        with NETCDF_LOCK, suppress(*SLICE_ERRORS):  # a file that is closed has no cache
+            cache.set_room(has_room=False)
+
+
 def kept_cache_bytes(inputs: Inputs) -> int:
     """Return the memory of the caches whose limit is lifted."""
     caches = [cache for cache in _caches_of(inputs) if cache.has_room]

@@ -35,7 +35,7 @@ from .distance_units import with_checked_units
 from .gpu_kernel import plan_with_sound_kernel
 from .grids import has_patches, share_missing_cells, watch_overflow
 from .large_reads import plan_with_large_reads, with_reads
-from .netcdf_caches import fit_netcdf_caches, kept_cache_bytes
+from .netcdf_caches import empty_netcdf_caches, fit_netcdf_caches, kept_cache_bytes
 from .open_inputs import open_inputs
 from .options import DEFAULTS
 from .out_arrays import with_disk_targets
@@ -91,6 +91,9 @@ def check_pass(request: Request, stack: ExitStack) -> Pass:
     """Open the inputs of a checked ``request``, which ``stack`` closes, and check them and its outputs."""
     began = time.monotonic()
     request, inputs, attention = open_inputs(request, stack)
+    names_budget = request.memory is not None or request.options.host_memory is not None
+    if names_budget and not request.dry_run:
+        stack.callback(empty_netcdf_caches, inputs)
     rows = inputs.named[request.reduction.inputs[0].name]
     if request.layout is None and "q" in inputs.named:
         _warn_of_swapped_axes(request, inputs)

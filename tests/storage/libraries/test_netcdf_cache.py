@@ -4,6 +4,7 @@ import shutil
 import sys
 from contextlib import ExitStack
 from dataclasses import replace
+from pathlib import Path
 
 import h5py
 import netCDF4
@@ -12,11 +13,12 @@ import pytest
 import xarray
 from support.cases.dense import assert_close, dense
 from support.cases.storage_files import normal
+from support.systems import require_linux
 from xarray.backends.netCDF4_ import NetCDF4ArrayWrapper, NetCDF4DataStore
 from xarray.core.indexing import LazilyVectorizedIndexedArray
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import netcdf_caches
+from cqsa_arrays.calls import netcdf_caches, prepare
 from cqsa_arrays.skipping.first_pass import FirstPass
 from cqsa_arrays.storage.libraries import netcdf_cache, sliced
 from cqsa_arrays.system.library_internals import xarray_wrapped
@@ -161,7 +163,8 @@ def test_verify_keeps_the_cache_for_single_rows_of_pairs(tmp_path, argument, mon
 
 @pytest.fixture
 def limits(monkeypatch):
-    """A list that collects the name of each variable whose cache is changed, and so emptied."""
+    """A list that collects the name of each variable whose cache is changed, and so emptied, before a call ends."""
+    monkeypatch.setattr(prepare, "empty_netcdf_caches", lambda inputs: None)
     names = []
     limited_cache = netcdf_cache.limited_cache
     monkeypatch.setattr(
@@ -196,6 +199,60 @@ def test_the_default_budget_leaves_the_cache_untouched(tmp_path, call, opener, l
         result = CALLS[call](file["x"], tmp_path / "out.h5")
     assert not limits
     assert np.allclose(result, CALLS[call](x, tmp_path / "expected.h5"), atol=1e-4)
+
+
+def is_cached(variable):
+    """Whether all of ``variable`` can be read without its file."""
+    require_linux("the count of the bytes that a process has read")
+
+    def bytes_read():
+        return int(Path("/proc/self/io").read_text().split()[1])
+
+    before = bytes_read()
+    variable[...]
+    return bytes_read() - before < X.nbytes / 10
+
+
+BUDGETS = {"default": {}, "memory": {"memory": "1GiB"}, "host": {"options": cqsa.Options(host_memory="1GiB")}}
+
+
+@pytest.mark.parametrize("opener", [netCDF4.Dataset, xarray.open_dataset])
+@pytest.mark.parametrize("budget", BUDGETS)
+@pytest.mark.parametrize("call", ["attention", "gradients", "patches", "error"])
+def test_a_call_with_a_named_budget_leaves_the_cache_empty(tmp_path, call, budget, opener, monkeypatch):
+    stored_slice = sliced._stored_slice
+
+    def fail_at_the_end(array, key, argument):
+        block = stored_slice(array, key, argument)
+        if key[0].stop == 2000:
+            raise OSError("damaged")
+        return block
+
+    with opener(write_variables(tmp_path / "x.nc", (100, 16), x=X.reshape(2000, 16))) as file:
+        x = file["x"]
+        variable = variable_behind(x)
+        variable.set_var_chunk_cache(*OWN_CACHE)
+        if call == "attention":
+            cqsa.attention(X[0, :4], x, x, device="cpu", **BUDGETS[budget])
+        elif call == "gradients":
+            cqsa.attention_backward(X[0, :4], x, x, X[0, :4], device="cpu", **BUDGETS[budget])
+        elif call == "patches":
+            cqsa.attention(X[0, :4, :9], *[cqsa.patches(x, 3)] * 2, device="cpu", **BUDGETS[budget])
+        else:
+            monkeypatch.setattr(sliced, "_stored_slice", fail_at_the_end)
+            with pytest.raises(cqsa.StorageError, match="damaged"):
+                cqsa.attention(X[0, :4], x, x, device="cpu", **BUDGETS[budget])
+        assert is_cached(variable) == (budget == "default")
+        assert variable.get_var_chunk_cache() == OWN_CACHE
+
+
+def test_plans_and_fixed_caches_are_not_emptied(path):
+    with netCDF4.Dataset(path) as file:
+        file["x"][...]
+        cqsa.plan(X, file["x"], X, device="cpu", memory="1GiB")
+        cqsa.attention(X, file["feature"], X, device="cpu", memory="1GiB")
+        assert is_cached(file["x"])
+        assert np.array_equal(file["feature"][...], X)
 
 
 def test_caches_are_limited_exactly_if_together_they_exceed_what_the_plan_leaves(tmp_path, limits):
