@@ -3,9 +3,9 @@
 import h5py
 import pytest
 from support.cases.gpu_cases import normal
+from support.command_line import run_command
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.cli import main
 
 cupy = pytest.importorskip("cupy")
 pytestmark = pytest.mark.usefixtures("gpu", "folder")
@@ -31,10 +31,10 @@ def test_cupy_results_are_verified_against_their_own_inputs_only(name):
 
 
 @pytest.mark.mock_ci
-def test_one_line_compares_the_devices():
+def test_one_line_compares_the_devices(capsys):
     with h5py.File("in.h5", "w") as file:
         file.update(zip("qkvg", ARRAYS, strict=True))
     for device in "cuda", "cpu":
         cqsa.attention_backward(*(f"in.h5:/{name}" for name in "qkvg"), device=device, out=f"{device}.h5")
     for words in "cuda.h5 cpu.h5", "cuda.h5 --against cpu", "cpu.h5 --against cuda":
-        assert main(["compare", *words.split()]) == 0
+        assert run_command(capsys, "compare", *words.split()).code == 0
