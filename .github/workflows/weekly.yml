@@ -1,8 +1,8 @@
 name: Weekly
 
 # CI pins its packages. These runs install the newest, and so show when one of them has changed an interface, such as
-# the undocumented ones in cqsa_arrays/system/library_internals.py. They also test the oldest allowed versions, and run
-# the campaigns, which depend on chance.
+# the undocumented ones in cqsa_arrays/system/library_internals.py. They also test the oldest allowed versions and the
+# builds of conda-forge, and run the campaigns, which depend on chance.
 on:
   schedule:
     - cron: "17 4 * * 1"
@@ -24,6 +24,7 @@ jobs:
           - {environment: frameworks, python: "3.14"}
           - {environment: campaigns, python: "3.14"}
           - {environment: lowest, python: "3.11"}
+          - {environment: conda, python: "3.14"}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -31,5 +32,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
+      - if: matrix.environment == 'conda'
+        uses: mamba-org/setup-micromamba@v2
       - run: pip install tox
       - run: tox -e ${{ matrix.environment }}
