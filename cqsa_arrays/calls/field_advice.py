@@ -46,7 +46,7 @@ def field_advice(request: Request, keys: int) -> str:
     advice = f"If its {axis_text} has the tokens, join its other axes: {joining}"
     if request.argument("grad_output") is not None:
         advice += " Join the same axes of grad_output."
-    columns = math.prod(shape) // keys
+    columns = math.prod(shape[:token_axis] + shape[token_axis + 1 :])
     if columns > MAX_HEAD_DIM:
         advice += (
             f" That gives {columns} columns, so make a call for each slice of at most {MAX_HEAD_DIM}, or"

@@ -63,7 +63,7 @@ def open_inputs(request: Request, stack: ExitStack) -> tuple[Request, Inputs, At
         try:
             request, inputs, attention = _open_attention(request, stack)
         except ArgumentError as error:
-            refuse_field(request, error)  # too many axes are refused where k is not known
+            refuse_field(request, error)  # opening v has refused its axes, but the advice also depends on k
             raise
     else:
         arrays = request.arrays | _matched_rows(request)

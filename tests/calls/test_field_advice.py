@@ -151,3 +151,8 @@ def test_too_many_cells_are_to_be_passed_in_slices():
 def test_no_joining_is_advised_where_it_would_not_help(k_shape, v_shape):
     k = np.ones(k_shape)
     assert "join" not in refusal(cqsa.plan, k, k, np.ones(v_shape))
+
+
+def test_a_field_without_tokens_is_refused_for_its_axes():
+    with pytest.raises(cqsa.ArgumentError, match="dimensions"):
+        cqsa.attention(np.ones(0), np.ones(0), np.ones((0, 2, 2, 2, 2)))
