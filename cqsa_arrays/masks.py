@@ -294,7 +294,7 @@ def block_sparse(blocks: Any, block: int | tuple[int, int]) -> Mask:
         indptr, indices = (as_numpy(part, "blocks").astype(np.int64) for part in (blocks.indptr, blocks.indices))
         block_rows = np.repeat(np.arange(blocks.shape[0]), np.diff(indptr))
         return visible_blocks((block_rows, indices), blocks.shape, block_shape)
-    visible = read_whole(blocks, "blocks", "booleans")
+    visible = read_whole(blocks, "blocks")
     if visible.dtype != bool or not 2 <= visible.ndim <= 4:
         found = f"an array of {visible.dtype} with the shape {visible.shape}"
         expected = "booleans of shape (query blocks, key blocks), optionally after axes for batch and heads"

@@ -15,7 +15,7 @@ import numpy as np
 from ...system.errors import StorageError
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.dataset_names import name_in_file
-from ..libraries.dataset_storage import attribute_names, has_external_files, has_variable_length, is_virtual
+from ..libraries.dataset_storage import attribute_names, has_external_files, is_virtual, prepare_properties
 from ..libraries.sliced import NETCDF_LOCK
 from ..libraries.undecoded import without_decoding
 from ..metadata import netcdf
@@ -160,7 +160,7 @@ class _Hdf5Variable(FileVariable):
 
     @property
     def chunks(self) -> tuple[int, ...] | None:
-        return self.array.chunks if self._prepare_properties() else None
+        return self.array.chunks if prepare_properties(self.array) else None
 
     @property
     def is_external(self) -> bool:
@@ -235,23 +235,10 @@ class _Hdf5Variable(FileVariable):
     def reader(self) -> Callable[[Key], np.ndarray]:
         from ..h5.filters import missing_filters
 
-        obstacle = missing_filters(self.array) if self._prepare_properties() else None
+        obstacle = missing_filters(self.array) if prepare_properties(self.array) else None
         if obstacle is not None:
             raise StorageError(obstacle)
         return self._read
-
-    def _prepare_properties(self) -> bool:
-        """Return whether its creation properties may be asked for. For strings, that takes a read through this handle.
-
-        Call it only for labels that are read anyway: see ``dataset_storage``.
-        """
-        if not has_variable_length(self.array.id):
-            return True
-        if not self.array.size:
-            return False
-        with suppress(OSError):  # a read that fails for lack of a filter serves too
-            self.array[(0,) * self.array.ndim]
-        return True
 
     def _read(self, key: Key) -> np.ndarray:
         if self.array or self._reopen is None:

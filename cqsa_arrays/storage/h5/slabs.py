@@ -147,6 +147,16 @@ def read_slab(
     reader.read(start, lengths, step, out)
 
 
+def read_bytes(dataset: h5py.Dataset, key: tuple[int | slice, ...]) -> np.ndarray:
+    """Return ``dataset[key]`` as it is stored, for elements of one byte. ``key`` may leave out the last axes."""
+    key += (slice(None),) * (dataset.ndim - len(key))
+    slices = [part if isinstance(part, slice) else slice(part, part + 1) for part in key]
+    indices = [range(length)[part] for length, part in zip(dataset.shape, slices, strict=True)]
+    out = np.empty([len(axis) for axis in indices], np.uint8)
+    read_slab(dataset, [axis.start for axis in indices], out, step=[axis.step for axis in indices])
+    return out[tuple(slice(None) if isinstance(part, slice) else 0 for part in key)]
+
+
 class _SlabReader:
     """Makes the calls of HDF5 for one ``read_slab``. Its methods fill ``out`` from the first index of each axis on."""
 

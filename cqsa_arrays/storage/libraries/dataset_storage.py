@@ -7,6 +7,7 @@ h5py asks for them in ``chunks``, ``fillvalue``, ``external`` and ``is_virtual``
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 # From the specification of HDF5's format: the header message "External Data Files", and a flag of the header.
@@ -47,6 +48,20 @@ def has_external_files(dataset: Any) -> bool:
     if has_variable_length(dataset.id):
         return bool(h5o.get_info(dataset.id).hdr.mesg.present & _EXTERNAL_FILES_BIT)
     return bool(dataset.external)  # quicker: for the header, HDF5 visits the whole index of chunks
+
+
+def prepare_properties(dataset: Any) -> bool:
+    """Make it safe to ask for the creation properties of ``dataset``. Return False if that is not possible.
+
+    For strings, this reads an element, and so endangers their other handles. Use it only if they are read anyway.
+    """
+    if not has_variable_length(dataset.id):
+        return True
+    if not dataset.size:
+        return False
+    with suppress(OSError):  # a read that fails for lack of a filter serves too
+        dataset[(0,) * dataset.ndim]
+    return True
 
 
 def attribute_names(dataset: Any) -> list[Any]:

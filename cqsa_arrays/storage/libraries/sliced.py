@@ -27,6 +27,8 @@ from ..layout import Layout
 from ..metadata.conventions import (
     attributes_of,
     check_zero_fill,
+    dataset_behind,
+    is_hdf5_text,
     library_of,
     owner_of_attributes,
     refuse_open_matlab_object,
@@ -204,6 +206,14 @@ def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Return the slice of a ``sliceable`` array as a dense NumPy array, masked or not, without applying attributes."""
     if _is_foreign(array):
         return _foreign_slice(array, key, argument)
+    if is_hdf5_text(array):  # every caller refuses it, and needs only its type and shape for that
+        return np.broadcast_to(np.array("a text", object), array.shape or ())[key]
+    if dataset_behind(array) is array:
+        from ..h5.slabs import read_bytes
+        from ..h5.stored import holds_pytables_booleans
+
+        if array.shape and holds_pytables_booleans(array):  # h5py cannot convert those of PyTables 3.12
+            return read_bytes(array, key)
     return as_block(array[key], argument)
 
 

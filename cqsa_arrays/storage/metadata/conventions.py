@@ -22,7 +22,7 @@ from ...system.library_internals import h5netcdf_dataset, netcdf4_joined
 from ...system.wording import Choice, Phrase
 from ..layout import DEFAULT_LAYOUTS, PAIR_INPUTS, transposing_advice
 from ..libraries.dataset_names import name_in_file
-from ..libraries.dataset_storage import attribute_names
+from ..libraries.dataset_storage import has_variable_length
 from ..libraries.views import viewed_dataset
 from .netcdf import DEFAULT_FILLS, prefilled_default
 
@@ -140,6 +140,15 @@ def dataset_behind(array: Any) -> Any:
     return dataset if library_of(dataset) == "h5py" and hasattr(dataset, "attrs") else None
 
 
+def is_hdf5_text(array: Any) -> bool:
+    """Whether the ``dataset_behind`` an open ``array`` has strings or sequences of variable length.
+
+    Refuse it without reading it or listing its attributes: see ``dataset_storage``.
+    """
+    dataset = dataset_behind(array)
+    return dataset is not None and has_variable_length(dataset.id)
+
+
 def joined_variables(variable: Any) -> list[Any]:
     """Return the variable of each file of a netCDF4.MFDataset, and any other ``variable`` of netCDF4 alone."""
     return [variable] if hasattr(type(variable), "group") else netcdf4_joined(variable)
@@ -155,7 +164,7 @@ def refuse_other_packing(array: Any, attributes: Mapping[str, Any], location: st
     if all(is_mark(name, value) for name, value in attributes.items()):
         # Without packing, a valid range has one meaning, however it is spelled. ISTP has VALIDMIN and VALIDMAX.
         doubtful = {name: value for name, value in doubtful.items() if normalize(name) in FILLS}
-    for name in _names_of(array, array.attrs):
+    for name in array.attrs:
         neutral = _OTHER_PACKING.get(normalize(name))
         if neutral is not None and not np.all(np.asarray(array.attrs[name]) == neutral):
             doubtful[name] = array.attrs[name]
@@ -232,6 +241,8 @@ def refuse_attributes(attributes: Mapping[str, Any], location: str, argument: st
 
 def unapplied_attributes(array: Any) -> dict[str, Any]:
     """Return the attributes that change the values of ``array``, and that its library does not apply."""
+    if is_hdf5_text(array):  # it has no numbers to change
+        return {}
     library = library_of(array)
     attributes = stated_attributes(array)
     # xarray removes the attributes that it has applied, and leaves valid ranges in the stored units.
@@ -249,14 +260,9 @@ def unapplied_attributes(array: Any) -> dict[str, Any]:
         return {}
     return {
         name: attributes[name]
-        for name in _names_of(array, attributes)
+        for name in attributes
         if normalize(name) in _VALUE_ATTRIBUTES and not _has_no_effect(normalize(name), attributes[name], array)
     }
-
-
-def _names_of(array: Any, attributes: Mapping[str, Any]) -> list[str]:
-    """Return the names of the ``attributes`` of ``array``. For a dataset of strings, h5py may crash on listing them."""
-    return attribute_names(array) if dataset_behind(array) is array else list(attributes)
 
 
 def stated_attributes(array: Any) -> Any:

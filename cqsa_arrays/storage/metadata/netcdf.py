@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from ..libraries.dataset_storage import has_variable_length, is_virtual
+from ..libraries.dataset_storage import is_virtual, prepare_properties
 from .placeholders import is_placeholder
 
 DEFAULT_FILLS = {
@@ -84,7 +84,7 @@ def is_short(dataset: Any) -> bool:
 def unwritten_element(dataset: Any) -> Any:
     """Return what netCDF reads beyond the end of a short variable, whether or not it was pre-filled."""
     stated = np.ravel(dataset.attrs.get("_FillValue", ()))
-    if has_variable_length(dataset.id):
+    if not prepare_properties(dataset):  # strings, of which none is written
         text = stated[0] if stated.size else ""
         return text.encode("utf-8", "surrogateescape") if isinstance(text, str) else text  # h5py reads labels as bytes
     if dataset.dtype.kind not in "iuf":

@@ -17,7 +17,7 @@ from ...system.errors import ArgumentError
 from .. import flat
 from ..disk_array import DiskArray
 from ..layout import Layout
-from ..libraries.dataset_storage import has_variable_length, is_virtual
+from ..libraries.dataset_storage import is_virtual
 from ..libraries.gpu_import import is_on_gpu
 from ..libraries.sliced import NETCDF_LOCK, is_sliced, read_errors, read_slice, read_values
 from ..libraries.views import viewed_dataset
@@ -55,7 +55,7 @@ def as_integers(values: Any, argument: str, remedy: str) -> NDArray[np.int64]:
     >>> as_integers([0, 0, 1], "query_ids", "")
     array([0, 0, 1])
     """
-    array = read_whole(values, argument, "integers")
+    array = read_whole(values, argument)
     if array.dtype.kind not in "iu":
         raise ArgumentError(argument, _described(array), "integers", remedy)
     if array.dtype.kind == "u" and array.size and int(array.max()) > np.iinfo(np.int64).max:
@@ -97,11 +97,8 @@ def _real_number(value: Any) -> np.ndarray:
         return np.asarray(np.inf if value > 0 else -np.inf)
 
 
-def read_whole(values: Any, argument: str, expected: str = "real numbers") -> np.ndarray:
-    """Return all values of a small array of any library or file. Raises ArgumentError or StorageError.
-
-    HDF5's strings of variable length are refused unread, as other than the ``expected`` values.
-    """
+def read_whole(values: Any, argument: str) -> np.ndarray:
+    """Return all values of a small array of any library or file. Raises ArgumentError or StorageError."""
     if isinstance(values, (str, os.PathLike)):
         joined = _indirect_array(os.fspath(values), argument)
         if joined is not None:
@@ -112,7 +109,7 @@ def read_whole(values: Any, argument: str, expected: str = "real numbers") -> np
             if array is not None:
                 return array
         with _hdf5_dataset(path, name, argument) as dataset:
-            return _read_dataset(dataset, argument, expected)
+            return _read_dataset(dataset, argument)
     check_open(values, argument)
     refuse_file_names(values, argument)
     if isinstance(values, DiskArray):
@@ -123,7 +120,7 @@ def read_whole(values: Any, argument: str, expected: str = "real numbers") -> np
     if getattr(values, "shape", None) == () and mask_of(values) is not None and values.mask:
         raise ArgumentError(argument, "a masked number", "a number that is not masked")
     if is_dataset(values):
-        return _read_dataset(values, argument, expected)
+        return _read_dataset(values, argument)
     if is_sliced(values):
         return read_slice(values, (slice(None),) * len(values.shape or ()), argument)
     # These are copied to a NumPy array. ``as_array`` would leave the first on its GPU, and may refuse the second.
@@ -132,31 +129,20 @@ def read_whole(values: Any, argument: str, expected: str = "real numbers") -> np
     return as_array(values, argument)
 
 
-def _read_dataset(dataset: Any, argument: str, expected: str) -> np.ndarray:
+def _read_dataset(dataset: Any, argument: str) -> np.ndarray:
     """Return the values of an h5py dataset, with any records that a short netCDF variable lacks."""
     from ..h5.stored import holds_pytables_booleans
 
     with read_errors(argument, ...):
-        if has_variable_length(dataset.id):  # a read would endanger the other handles: see ``dataset_storage``
-            raise ArgumentError(argument, "an array of object", expected, dtype_advice(dataset.dtype, argument))
-        if holds_pytables_booleans(dataset):
-            flags = _stored_bytes(dataset)
-            return flags.astype(bool) if argument == "blocks" else flags  # the other arguments need numbers
+        # h5py reads the booleans of PyTables as uint8. The other arguments need numbers, and so accept them.
+        if argument == "blocks" and holds_pytables_booleans(dataset):
+            return read_slice(dataset, (), argument).astype(bool, copy=False)
         shape = netcdf_shape(dataset)
         if shape == dataset.shape:
             return read_slice(dataset, (), argument)
         elements = read_padded(dataset, tuple(slice(0, length) for length in shape))
     encoding = encoding_of(dataset, elements.dtype, argument)
     return elements if encoding is None else encoding.decoded(elements, argument)
-
-
-def _stored_bytes(dataset: Any) -> NDArray[np.uint8]:
-    """Return elements of one byte as they are stored. h5py cannot convert the bit fields of PyTables 3.12."""
-    from h5py import h5s
-
-    elements = np.zeros(dataset.shape, np.uint8)
-    dataset.id.read(h5s.ALL, h5s.ALL, elements, dataset.id.get_type())
-    return elements
 
 
 @contextmanager

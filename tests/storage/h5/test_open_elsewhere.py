@@ -100,7 +100,7 @@ def run_with_strings(*arguments):
     assert child.returncode == 0, child.stdout[-300:] + child.stderr
 
 
-@pytest.mark.parametrize("holder", ["h5py", "netCDF4", "xarray"])
+@pytest.mark.parametrize("holder", ["h5py", "h5netcdf", "netCDF4", "xarray"])
 def test_nothing_crashes_after_strings_were_read_through_a_closed_handle(holder):
     run_with_strings("after a read", holder)
 
@@ -108,6 +108,29 @@ def test_nothing_crashes_after_strings_were_read_through_a_closed_handle(holder)
 @pytest.mark.parametrize("holder", ["h5py", "xarray"])
 def test_descriptions_and_refusals_leave_strings_safe_for_other_libraries(holder):
     run_with_strings("without a read", holder)
+
+
+def test_refusals_of_strings_give_the_advice_of_their_argument():
+    with h5py.File("x.h5", "w") as file:
+        file["labels"] = ["a", "b"]
+    with pytest.raises(cqsa.ArgumentError, match="Read the labels from their file"):
+        cqsa.segments("x.h5:/labels")
+    with pytest.raises(cqsa.ArgumentError, match="Pass integers of shape"):
+        cqsa.lengths("x.h5:/labels")
+
+
+def test_short_strings_end_in_a_fill_value_that_no_attribute_names():
+    with netCDF4.Dataset("x.nc", "w") as file:
+        file.createDimension("token", None)
+        file.createDimension("feature", 4)
+        file.createVariable("x", "f4", ("token", "feature"))[:] = X
+        file["x"].coordinates = "owner"
+    with h5py.File("x.nc", "r+") as file:
+        file.create_dataset("owner", data=["a", "b"], dtype=h5py.string_dtype(), maxshape=(None,), fillvalue="NA")
+        file["owner"].dims[0].attach_scale(file["token"])
+    cqsa.attention(*["x.nc:/x"] * 3, out="out.h5")
+    with h5py.File("out.h5") as file:
+        assert list(file["owner"].asstr()) == ["a", "b", *["NA"] * 58]
 
 
 def create_strings(file, name, kind, rng):

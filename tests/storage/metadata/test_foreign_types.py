@@ -20,6 +20,7 @@ from support.command_line import run_command
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
 from cqsa_arrays.calls import likely_mistakes
+from cqsa_arrays.storage.libraries.sliced import read_slice
 
 RNG = np.random.default_rng(0)
 X = RNG.standard_normal((60, 8))
@@ -185,9 +186,20 @@ def test_booleans_of_one_bit_are_read_as_pytables_3_12_writes_them(way, stack):
     mask = cqsa.block_sparse(given_as(way, "flags.h5", "blocks", stack), 30)
     assert_close(cqsa.attention(X, X, X, mask=mask), reference(mask=np.kron(blocks, np.ones((30, 30)))))
     assert_close(cqsa.attention(X, X, X, mask=given_as(way, "flags.h5", "pairs", stack)), reference(mask=PAIRS))
+    assert cqsa.compare(given_as(way, "flags.h5", "pairs", stack), PAIRS).passed
+    assert not cqsa.compare(given_as(way, "flags.h5", "pairs", stack), ~PAIRS).passed
     if way != "cqsa.open":  # which gives booleans, and no ids
         mask = cqsa.segments(given_as(way, "flags.h5", "ids", stack))
         assert_close(cqsa.attention(X, X, X, mask=mask), reference(mask=KEEP[:, None] == KEEP))
+
+
+def test_slices_of_pytables_booleans_are_those_of_numpy(stack):
+    flags = PAIRS.reshape(6, 10, 60)
+    with tables.open_file("flags.h5", "w") as file:
+        file.create_carray("/", "flags", obj=flags, chunkshape=(2, 3, 7))
+    dataset = given_as("h5py", "flags.h5", "flags", stack)
+    for key in [(), np.s_[2, 1:9], np.s_[1:, 4, ::7], np.s_[5, 9, 50:99], np.s_[:, 3:3]]:
+        np.testing.assert_array_equal(read_slice(dataset, key, "out"), flags[key].view("u1"), strict=True)
 
 
 def test_bit_fields_of_other_programs_are_refused():

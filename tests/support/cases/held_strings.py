@@ -1,12 +1,13 @@
 """Use a file by name while another library holds its variables of strings. HDF5's issue 5359 may end this process.
 
-python -m support.cases.held_strings "after a read"|"without a read" h5py|netCDF4|xarray
+python -m support.cases.held_strings "after a read"|"without a read" h5py|h5netcdf|netCDF4|xarray
 """
 
 import io
 import sys
 from contextlib import redirect_stderr, redirect_stdout
 
+import h5netcdf
 import h5py
 import netCDF4
 import numpy as np
@@ -39,6 +40,8 @@ def write():
 def hold(holder):
     if holder == "netCDF4":
         return netCDF4.Dataset("x.nc")
+    if holder == "h5netcdf":
+        return h5netcdf.File("x.nc", "r")
     if holder == "xarray":
         return xarray.open_dataset("x.nc", drop_variables=["owner", "unwritten"])
     file = h5py.File("x.nc")
@@ -118,12 +121,18 @@ def check_output():
 def run(mode, holder):
     write()
     held = hold(holder)
+    # h5netcdf keeps no dataset open by itself.
+    beside = hold("h5py") if holder == "h5netcdf" else None  # noqa: F841
     checks = [check_description, check_info, check_conversion]
     for name in ("x.nc:/owner", "x.nc:/band", "x.nc:/band.T", "x*.nc:/station"):
         checks += refusals(name)
     if mode == "without a read":
         for check in checks:
             check()
+        with h5py.File("x.nc") as file, h5netcdf.File("x.nc", "r") as variables:
+            for strings in (file["band"], file["band"].asstr(), variables["band"]):
+                for check in refusals(strings):
+                    check()
         with h5py.File("x.nc") as file:
             assert [file[name].fillvalue for name in STRINGS] == [b"", b"", b"?", b"", b""]
         with xarray.open_dataset("x.nc", drop_variables=["owner", "unwritten"]) as dataset:
