@@ -19,7 +19,8 @@ from cqsa_arrays import StorageError
 from cqsa_arrays.storage import describe
 
 X = normal((100, 16))
-ZSTD, BLOSC, MADE_UP = 32015, 32001, 40000
+# Not blosc, which PyTables registers in an HDF5 library that it shares with h5py.
+ZSTD, LZ4, MADE_UP = 32015, 32004, 40000
 
 
 def filtered(path: Path, *filters: int, mask: int = 0) -> Path:
@@ -45,8 +46,8 @@ def without_hdf5plugin(monkeypatch):
     ("filters", "says"),
     [
         ((ZSTD,), r"the filter zstd \(32015\) is not installed: install hdf5plugin.*HDF5_PLUGIN_PATH"),
-        ((2, BLOSC), r"the filter blosc \(32001\) is not installed: install hdf5plugin"),
-        ((ZSTD, BLOSC), r"the filters zstd \(32015\) and blosc \(32001\) are not installed"),
+        ((2, LZ4), r"the filter lz4 \(32004\) is not installed: install hdf5plugin"),
+        ((ZSTD, LZ4), r"the filters zstd \(32015\) and lz4 \(32004\) are not installed"),
         ((MADE_UP,), r"the filter of an unknown name \(40000\) is not installed: set the variable HDF5_PLUGIN_PATH"),
     ],
 )
