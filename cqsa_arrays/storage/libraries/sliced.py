@@ -207,7 +207,8 @@ def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     if _is_foreign(array):
         return _foreign_slice(array, key, argument)
     if is_hdf5_text(array):  # every caller refuses it, and needs only its type and shape for that
-        return np.broadcast_to(np.array("a text", object), array.shape or ())[key]
+        unread = np.broadcast_to(np.array("<text>", object), array.shape or ())
+        return np.asarray(unread[key], object)
     if dataset_behind(array) is array:
         from ..h5.slabs import read_bytes
         from ..h5.stored import holds_pytables_booleans

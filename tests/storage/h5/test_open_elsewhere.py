@@ -113,6 +113,12 @@ def test_descriptions_and_refusals_leave_strings_safe_for_other_libraries(holder
 def test_refusals_of_strings_give_the_advice_of_their_argument():
     with h5py.File("x.h5", "w") as file:
         file["labels"] = ["a", "b"]
+        file["others"] = ["c", "d"]
+        file["title"] = "a"
+        with pytest.raises(cqsa.ArgumentError, match="object"):
+            cqsa.compare(file["labels"], file["others"])
+    with pytest.raises(cqsa.ArgumentError, match="real numbers"):
+        cqsa.gaussian("x.h5:/title")
     with pytest.raises(cqsa.ArgumentError, match="Read the labels from their file"):
         cqsa.segments("x.h5:/labels")
     with pytest.raises(cqsa.ArgumentError, match="Pass integers of shape"):
