@@ -42,6 +42,12 @@ def limit_of_the_user():
         yield
 
 
+@pytest.fixture
+def limit_for_the_process():
+    if all(map(blas._has_limit_per_thread, blas._libraries())):
+        pytest.skip("this BLAS has a limit for each thread, so runs share none")
+
+
 def test_a_call_in_another_thread_lowers_the_limit_and_leaves_it_to_the_user():
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(threads_during_a_call).result() == {1}
@@ -50,6 +56,7 @@ def test_a_call_in_another_thread_lowers_the_limit_and_leaves_it_to_the_user():
             assert threads() == 3
 
 
+@pytest.mark.usefixtures("limit_for_the_process")
 def test_the_last_of_overlapping_runs_restores_the_limit_in_any_thread():
     first = begun()
     with ThreadPoolExecutor(1) as pool:
@@ -60,6 +67,7 @@ def test_the_last_of_overlapping_runs_restores_the_limit_in_any_thread():
         assert threads() == 2
 
 
+@pytest.mark.usefixtures("limit_for_the_process")
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_limit_that_the_user_sets_during_a_run_stays(order):
     runs = [begun()]
