@@ -35,7 +35,7 @@ def test_the_weekly_workflow_and_tox_test_the_libraries_on_the_oldest_and_newest
     versions = re.findall(r"Python :: (3\.\d+)", text_of("setup.py"))
     tox = ConfigParser(interpolation=None)
     tox.read_string(text_of("tox.ini"))
-    assert weekly.keys() == {"newest", "lowest", "frameworks", "campaigns"}
+    assert weekly.keys() == {"newest", "lowest", "conda", "frameworks", "campaigns"}
     for name, version in {"lowest": versions[0], "newest": versions[-1]}.items():
         assert weekly[name] == version
         assert tox[f"testenv:{name}"]["basepython"] == f"python{version}"
