@@ -22,6 +22,7 @@ from ..libraries.gpu_import import is_on_gpu
 from ..libraries.sliced import NETCDF_LOCK, is_sliced, read_errors, read_slice, read_values
 from ..libraries.views import viewed_dataset
 from ..libraries.wrappers import mask_of, nested_arrays, unit_of
+from ..metadata.conventions import is_hdf5_text
 from ..metadata.encoding import encoding_of
 from ..metadata.netcdf import netcdf_shape, read_padded
 from ..parts.patterns import is_pattern
@@ -138,7 +139,7 @@ def _read_dataset(dataset: Any, argument: str) -> np.ndarray:
         if argument == "blocks" and holds_pytables_booleans(dataset):
             return read_slice(dataset, (), argument).astype(bool, copy=False)
         shape = netcdf_shape(dataset)
-        if shape == dataset.shape:
+        if shape == dataset.shape or is_hdf5_text(dataset):  # padding would read the strings
             return read_slice(dataset, (), argument)
         elements = read_padded(dataset, tuple(slice(0, length) for length in shape))
     encoding = encoding_of(dataset, elements.dtype, argument)

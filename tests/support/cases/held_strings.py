@@ -118,6 +118,17 @@ def check_output():
         assert list(file["band"].asstr()) == ["red", "green", "blue"]
 
 
+def forbid_reads_of_strings():
+    """Whether freed memory crashes a process is a matter of chance, so also watch the reads."""
+    read = h5py.Dataset.__getitem__
+
+    def read_numbers(dataset, *arguments, **keywords):
+        assert dataset.dtype != object, dataset.name
+        return read(dataset, *arguments, **keywords)
+
+    h5py.Dataset.__getitem__ = read_numbers
+
+
 def run(mode, holder):
     write()
     held = hold(holder)
@@ -127,6 +138,7 @@ def run(mode, holder):
     for name in ("x.nc:/owner", "x.nc:/band", "x.nc:/band.T", "x*.nc:/station"):
         checks += refusals(name)
     if mode == "without a read":
+        forbid_reads_of_strings()
         for check in checks:
             check()
         with h5py.File("x.nc") as file, h5netcdf.File("x.nc", "r") as variables:
