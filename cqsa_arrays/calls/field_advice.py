@@ -9,8 +9,9 @@ from typing import Any
 import numpy as np
 
 from ..scoring.recipes import has_labels
-from ..storage.metadata.conventions import owner_of_attributes, unapplied_attributes
+from ..storage.metadata.conventions import dataset_behind, owner_of_attributes, unapplied_attributes
 from ..storage.metadata.dimensions import dimension_names
+from ..storage.metadata.netcdf import default_fill
 from ..system.errors import ArgumentError, CqsaError
 from .arguments import MAX_HEAD_DIM, MAX_LINEAR_DIM, named_array
 from .request import Request
@@ -99,10 +100,17 @@ def _reshaping_advice(request: Request, v: Any, keys: int) -> str:
         return f"pass np.array(v).{reshape}."
     if hasattr(v, "reshape"):
         return f"pass v.{reshape}."
+    dataset = dataset_behind(v)
     if isinstance(request.argument("v"), (str, os.PathLike)):
         advice = f"read it, and pass cqsa.open(v)[...].{reshape}. For a command, save that with np.save."
+    elif dataset is not None and default_fill(dataset) is not None:  # h5py would read that value as data
+        from ..storage.h5.stored import location_of
+
+        advice = f"read it, and pass cqsa.open({location_of(dataset)!r})[...].{reshape}."
     elif unapplied_attributes(owner_of_attributes(v)):  # its own library would not unpack it, or mark missing values
         return by_xarray
     else:
         advice = f"read it, and pass np.asanyarray(v[...]).{reshape}."
-    return f"{advice} Or {by_xarray}" if dimension_names(v) else advice
+    if not dimension_names(v):
+        return advice
+    return f"{advice} Or, if all of it was written, {by_xarray}"  # xarray reads netCDF's default fill value as data

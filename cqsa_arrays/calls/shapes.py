@@ -113,9 +113,9 @@ def _remedy(request: Request, inputs: Inputs, name: str) -> Phrase:
         joining = field_advice(request, keys=inputs.k.shape[TOKENS])
     if not joining:
         return _axes_remedy(request, inputs, name)
-    # Names have matched the axes of v. After a broadcast, k has no names, and v would be read in another order.
-    if inputs.v.layout.name[-2] != "n":
-        return Phrase.of(joining)
+    # Names have matched the axes of v. After a broadcast of both q and k, v would be read in another order.
+    if inputs.v.layout.name[-2] != "n" and len(inputs.given_shape("q")) <= 2:
+        return Phrase.of("Axes of length 1 are not broadcast. ", joining)
     return Phrase.of(_axes_remedy(request, inputs, name), " ", joining)
 
 

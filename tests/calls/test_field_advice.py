@@ -4,6 +4,7 @@ import re
 from contextlib import ExitStack
 
 import dask.array
+import h5netcdf
 import h5py
 import netCDF4
 import numpy as np
@@ -11,7 +12,7 @@ import pytest
 import tables
 import xarray as xr
 import zarr
-from support.cases.dense import assert_close
+from support.cases.dense import assert_close, dense
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
@@ -156,3 +157,38 @@ def test_no_joining_is_advised_where_it_would_not_help(k_shape, v_shape):
 def test_a_field_without_tokens_is_refused_for_its_axes():
     with pytest.raises(cqsa.ArgumentError, match="dimensions"):
         cqsa.attention(np.ones(0), np.ones(0), np.ones((0, 2, 2, 2, 2)))
+
+
+def test_keys_that_named_heads_share_are_still_to_be_broadcast():
+    q = xr.DataArray(np.random.default_rng(0).standard_normal((20, 3, 4)), dims=("time", "head", "d"))
+    k = q[:, 0]
+    message = refusal(cqsa.attention, q, k, q)
+    assert "To share them without a copy, pass np.broadcast_to(k, (3, 20, 4))." in message
+    shared = np.broadcast_to(k, (3, 20, 4))
+    heads = q.values.swapaxes(0, 1)
+    assert_close(np.asarray(cqsa.attention(q, shared, q)).swapaxes(0, 1), dense(heads, shared, heads))
+
+
+def test_the_refusal_of_a_named_field_keeps_its_released_sentence():
+    field = field_of()
+    assert "Axes of length 1 are not broadcast." in refusal(cqsa.attention, field.time, field.time, field, score=SCORE)
+
+
+@pytest.mark.filterwarnings("ignore:.*(missing|NaN|fill)")
+@pytest.mark.parametrize("dtype", ["f4", "i2"])
+@pytest.mark.parametrize("library", [h5py.File, h5netcdf.File, netCDF4.Dataset], ids=lambda kind: kind.__module__)
+def test_cells_that_were_never_written_stay_missing(library, dtype):
+    with netCDF4.Dataset("field.nc", "w") as file:
+        for name, length in zip(DIMENSIONS[:3], LENGTHS[:3], strict=True):
+            file.createDimension(name, length)
+        variable = file.createVariable("t", dtype, DIMENSIONS[:3])
+        if dtype == "i2":
+            variable.scale_factor = 0.01
+        variable[:, :4] = field_of()[:, :4]
+        expected = smoothed(variable[...].filled(np.nan))
+    with library("field.nc", "r") as file:
+        message = refusal(cqsa.attention, DAYS, DAYS, file["t"], score=SCORE)
+        result = cqsa.attention(DAYS, DAYS, followed(message, file["t"]), score=SCORE)
+    assert "Or, if all of it was written, open it with xarray" in message
+    assert np.isnan(result[:, 36:]).all()
+    assert_close(result[:, :36], expected[:, :36])

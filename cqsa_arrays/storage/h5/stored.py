@@ -68,7 +68,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
     meaning is in doubt. Raises StorageError for external storage and truncated files. ``undecoded`` takes the values as
     they are stored, whatever attributes say. The sources of a virtual dataset are left to ``with_sources``.
     """
-    location = _location(dataset)
+    location = location_of(dataset)
     with storage_errors(location):
         kind = storage_kind(dataset)
         _refuse_external_storage(dataset, location)
@@ -154,7 +154,7 @@ def _file_on_disk(file: h5py.File) -> os.stat_result | None:
 
 def check_meaning(dataset: h5py.Dataset, argument: str) -> None:
     """Raise ArgumentError if attributes change the meaning of ``dataset``; StorageError if it cannot be read."""
-    location = _location(dataset)
+    location = location_of(dataset)
     with storage_errors(location):
         refuse_placeholder(dataset, argument)
         refuse_decoded_values(dataset, location, argument)
@@ -166,7 +166,7 @@ def check_meaning(dataset: h5py.Dataset, argument: str) -> None:
 
 def check_view(dataset: h5py.Dataset, argument: str) -> None:
     """Raise as ``inspect`` does for attributes of ``dataset`` that a view of it would not apply."""
-    location = _location(dataset)
+    location = location_of(dataset)
     with storage_errors(location):
         refuse_placeholder(dataset, argument)
         refuse_decoded_values(dataset, location, argument)
@@ -180,7 +180,7 @@ def check_view(dataset: h5py.Dataset, argument: str) -> None:
 def view_layout(dataset: h5py.Dataset, rank: int, argument: str, layout: str | Layout | None) -> Layout:
     """Return the layout of a view of ``dataset`` that has ``rank`` axes. Raises as ``inspect`` does for attributes."""
     check_view(dataset, argument)
-    location = _location(dataset)
+    location = location_of(dataset)
     with storage_errors(location):
         if layout is None:
             refuse_reversed_axes(dataset, location, argument)
@@ -188,7 +188,7 @@ def view_layout(dataset: h5py.Dataset, rank: int, argument: str, layout: str | L
         return _layout(attribute, layout, rank, argument, location)
 
 
-def _location(dataset: h5py.Dataset) -> str:
+def location_of(dataset: h5py.Dataset) -> str:
     """File and name of ``dataset``, for errors."""
     return f"{dataset.file.filename}:{decoded(name_in_file(dataset))}"
 
