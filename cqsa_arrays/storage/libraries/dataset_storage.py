@@ -24,6 +24,13 @@ def has_variable_length(dataset_id: Any) -> bool:
     return kind == h5t.VLEN or (kind == h5t.STRING and stored.is_variable_str())
 
 
+def has_sequences(dataset_id: Any) -> bool:
+    """Whether the elements are sequences of variable length, other than strings. ``dataset_id`` is ``dataset.id``."""
+    from h5py import h5t
+
+    return bool(dataset_id.get_type().get_class() == h5t.VLEN)
+
+
 def storage_kind(dataset: Any) -> str:
     """HDF5's layout of ``dataset``: compact, contiguous, chunked or virtual."""
     from h5py import h5d

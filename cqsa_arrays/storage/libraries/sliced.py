@@ -206,7 +206,8 @@ def _stored_slice(array: Any, key: Any, argument: str) -> np.ndarray:
     """Return the slice of a ``sliceable`` array as a dense NumPy array, masked or not, without applying attributes."""
     if _is_foreign(array):
         return _foreign_slice(array, key, argument)
-    if is_hdf5_text(array):  # every caller refuses it, and needs only its type and shape for that
+    # Every caller refuses text, and needs only its type and shape for that. HDF5 refuses a view of it as numbers.
+    if is_hdf5_text(array) and np.dtype(array.dtype).kind not in "biufc":
         unread = np.broadcast_to(np.array("<text>", object), array.shape or ())
         return np.asarray(unread[key], object)
     if dataset_behind(array) is array:

@@ -22,7 +22,7 @@ from ...system.library_internals import h5netcdf_dataset, netcdf4_joined
 from ...system.wording import Choice, Phrase
 from ..layout import DEFAULT_LAYOUTS, PAIR_INPUTS, transposing_advice
 from ..libraries.dataset_names import name_in_file
-from ..libraries.dataset_storage import has_variable_length
+from ..libraries.dataset_storage import has_sequences, has_variable_length
 from ..libraries.views import viewed_dataset
 from .netcdf import DEFAULT_FILLS, prefilled_default
 
@@ -141,12 +141,15 @@ def dataset_behind(array: Any) -> Any:
 
 
 def is_hdf5_text(array: Any) -> bool:
-    """Whether the ``dataset_behind`` an open ``array`` has strings or sequences of variable length.
+    """Whether the ``dataset_behind`` an open ``array`` has strings of variable length, or an array of sequences.
 
     Refuse it without reading it or listing its attributes: see ``dataset_storage``.
     """
     dataset = dataset_behind(array)
-    return dataset is not None and has_variable_length(dataset.id)
+    if dataset is None or not has_variable_length(dataset.id):
+        return False
+    is_vector = dataset.shape == () and has_sequences(dataset.id)  # h5py reads it as a plain array
+    return not is_vector
 
 
 def joined_variables(variable: Any) -> list[Any]:

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from ..libraries.dataset_storage import is_virtual, prepare_properties
+from ..libraries.dataset_storage import has_sequences, is_virtual, prepare_properties
 from .placeholders import is_placeholder
 
 DEFAULT_FILLS = {
@@ -83,8 +83,11 @@ def is_short(dataset: Any) -> bool:
 
 def unwritten_element(dataset: Any) -> Any:
     """Return what netCDF reads beyond the end of a short variable, whether or not it was pre-filled."""
+    is_prepared = prepare_properties(dataset)
+    if not is_prepared and has_sequences(dataset.id):  # as in h5py, they have no fill value
+        return None
     stated = np.ravel(dataset.attrs.get("_FillValue", ()))
-    if not prepare_properties(dataset):  # strings, of which none is written
+    if not is_prepared:  # strings, of which none is written
         text = stated[0] if stated.size else ""
         return text.encode("utf-8", "surrogateescape") if isinstance(text, str) else text  # h5py reads labels as bytes
     if dataset.dtype.kind not in "iuf":

@@ -139,6 +139,38 @@ def test_short_strings_end_in_a_fill_value_that_no_attribute_names():
         assert list(file["owner"].asstr()) == ["a", "b", *["NA"] * 58]
 
 
+def test_a_single_sequence_of_numbers_is_read_as_a_vector():
+    ids = np.arange(60) // 25
+    with h5py.File("x.h5", "w") as file:
+        file.create_dataset("ids", (), h5py.vlen_dtype("i8"))[()] = ids
+        masks = [cqsa.segments(file["ids"])]
+    masks.append(cqsa.segments("x.h5:/ids"))
+    for mask in masks:
+        np.testing.assert_array_equal(
+            cqsa.attention(X, X, X, mask=mask), cqsa.attention(X, X, X, mask=cqsa.segments(ids))
+        )
+
+
+def test_strings_that_are_viewed_as_numbers_cannot_be_read():
+    with h5py.File("x.h5", "w") as file:
+        file["labels"] = ["1.5", "2.5"]
+        with pytest.raises(cqsa.StorageError, match="cannot be read"):
+            cqsa.compare(file["labels"].astype("f8"), np.ones(2))
+
+
+def test_unwritten_sequences_are_not_copied_as_strings(caplog):
+    with netCDF4.Dataset("x.nc", "w") as file:
+        file.createDimension("token", None)
+        file.createDimension("feature", 4)
+        file.createVariable("x", "f4", ("token", "feature"))[:] = X
+        file.createVariable("ragged", file.createVLType("i4", "sequence"), ("token",))
+        file["x"].coordinates = "ragged"
+    cqsa.attention(*["x.nc:/x"] * 3, out="out.h5")
+    assert "the output lacks the coordinate 'ragged'" in caplog.text
+    with h5py.File("out.h5") as file:
+        assert "ragged" not in file
+
+
 def create_strings(file, name, kind, rng):
     shape = tuple(rng.integers(0 if kind != "virtual" else 1, 4, rng.integers(kind in ("chunked", "virtual"), 3)))
     maxshape = (h5s.UNLIMITED,) * len(shape) if kind == "chunked" else shape
