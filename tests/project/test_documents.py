@@ -66,7 +66,7 @@ def run(command: list[str], folder: Path) -> None:
 def test_code_runs(page: Path, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     """First each program of a page in an empty folder, then the commands, which may use the programs' files.
 
-    The CPU stands in for ``--device cuda``, so that the commands run on any machine.
+    The CPU stands in for ``--device cuda``, so that the commands run on any machine. Installations are left out.
     """
     for program in programs(page):
         folder = tmp_path_factory.mktemp("program")
@@ -79,7 +79,7 @@ def test_code_runs(page: Path, tmp_path: Path, tmp_path_factory: pytest.TempPath
         if words[0] == "cqsa":
             run([sys.executable, "-m", "cqsa_arrays", *words[1:]], tmp_path)
         else:
-            assert words[:2] == ["pip", "install"], line
+            assert words[:2] in (["pip", "install"], ["conda", "create"], ["conda", "activate"]), line
 
 
 def test_the_plans_of_a_billion_tokens_are_what_the_command_prints(capsys, tmp_path: Path, monkeypatch) -> None:
