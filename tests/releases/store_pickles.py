@@ -1,6 +1,8 @@
 """Store pickles of a release's masks, tables, scores and biases, and of what its calls return and raise.
 
-PYTHONPATH=CHECKOUT python tests/releases/store_pickles.py COMMIT
+PYTHONPATH=CHECKOUT:tests python tests/releases/store_pickles.py COMMIT
+
+It works in a temporary folder, because plans and files record the folder in which they were made.
 """
 
 import os
@@ -16,6 +18,10 @@ import numpy as np
 from store_release import STORED
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls.run import work_on
+from cqsa_arrays.durable import Share
+from cqsa_arrays.verification.partial import verify_partial
+from cqsa_arrays.verification.recomputation import compare_with_device
 
 X = np.random.default_rng(0).standard_normal((2, 2, 12, 2))
 
@@ -60,6 +66,36 @@ def file_and_array():
         return Path("x.h5").read_bytes(), array
 
 
+def opened_file():
+    """Return the bytes of "x.h5", and that file as it was opened by its relative name. No array of it was used."""
+    with TemporaryDirectory() as folder, chdir(folder):
+        with h5py.File("x.h5", "w") as file:
+            file["points"] = X
+        return Path("x.h5").read_bytes(), cqsa.open("x.h5")
+
+
+def failed_reports():
+    """Return a report of each class, with its text and its JSON."""
+    with TemporaryDirectory() as folder, chdir(folder):
+        np.save("x.npy", X)
+        inputs = ["x.npy"] * 3
+        for name in ("good.h5", "bad.h5"):
+            cqsa.attention(*inputs, device="cpu", out=name)
+        with h5py.File("bad.h5", "r+") as file:
+            file["out"][...] = 42
+        options = cqsa.Options(durable=True, lanes=2)
+        work_on(cqsa.attention.request(*inputs, device="cpu", out="open.h5", options=options), Share(1))
+        reports = [
+            cqsa.verify("bad.h5"),
+            cqsa.verify(X, cqsa.rms_norm, X),
+            cqsa.compare((X, X), (X, 2 * X)),
+            cqsa.compare("bad.h5", "good.h5"),
+            compare_with_device("bad.h5", "cpu"),
+            verify_partial("open.h5", tolerance=0),
+        ]
+    return [(report, str(report), report.to_json()) for report in reports]
+
+
 def returned_values(release):
     """Return values other than arguments by name, each as a pickle of its own."""
     values = {
@@ -67,6 +103,8 @@ def returned_values(release):
         "report": cqsa.compare(X + 1e-3, X),
         "options": cqsa.Options(threads=3, lanes=2, restart=True),
         "file and array": file_and_array(),
+        "opened file": opened_file(),
+        "failed reports": failed_reports(),
         "covers": [
             cqsa.plan(X, X, X, causal=True, device="cpu", options=cqsa.Options(**options)).build_cover()
             for options in ({"cover": "cqs", "chunks": 3}, {"cover": "rectangular"})
@@ -91,6 +129,8 @@ def returned_values(release):
 
 
 if __name__ == "__main__":
-    (STORED / f"{sys.argv[1]}-values.pickle").write_bytes(pickle.dumps(returned_values(sys.argv[1])))
+    with TemporaryDirectory() as folder, chdir(folder):
+        values = returned_values(sys.argv[1])
+    (STORED / f"{sys.argv[1]}-values.pickle").write_bytes(pickle.dumps(values))
     cases = [(name, value, attend(name, value)) for name, value in values_of(sys.argv[1])]
     (STORED / f"{sys.argv[1]}.pickle").write_bytes(pickle.dumps(cases))

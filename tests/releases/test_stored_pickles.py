@@ -1,5 +1,6 @@
 """What releases have pickled has the same meaning today."""
 
+import json
 import os
 import pickle
 
@@ -33,7 +34,7 @@ def test_statistics_reports_options_and_errors(release):
     assert "relative Frobenius error 0.00104" in str(values["report"])
     assert values["options"] == cqsa.Options(threads=3, lanes=2, restart=True)
     assert isinstance(values["error"], cqsa.BudgetError)
-    wording = "does not fit in 1 B" if release in ("ebf2623", "d855171") else "does not fit 1 B"
+    wording = "does not fit in 1 B" if release in ("ebf2623", "d855171", "7d336ff") else "does not fit 1 B"
     assert wording in str(values["error"])
 
 
@@ -62,3 +63,32 @@ def test_plans(release):
     for plan in (values["plan"], *values["plans"]):
         assert plan.to_dict()["memory_bytes"] == plan.memory_bytes > 0
         assert str(pickle.loads(pickle.dumps(plan))) == str(plan)
+
+
+def test_an_opened_file_looks_for_its_relative_name_in_the_current_folder(tmp_path, monkeypatch):
+    content, opened = values_of("7d336ff")["opened file"]
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "x.h5").write_bytes(content)
+    assert opened.path == "x.h5"
+    np.testing.assert_array_equal(opened.points[...], X)
+
+
+def assert_contains(now, then):
+    """Assert that the JSON value ``now`` differs from ``then`` only by further keys."""
+    if isinstance(then, dict):
+        for key, value in then.items():
+            assert_contains(now[key], value)
+    elif isinstance(then, list):
+        for item, earlier_item in zip(now, then, strict=True):
+            assert_contains(item, earlier_item)
+    else:
+        assert now == then
+
+
+def test_failed_reports_keep_their_lines_and_keys():
+    stored = values_of("7d336ff")["failed reports"]
+    assert len({type(report) for report, _, _ in stored}) == 6
+    for report, text, json_text in stored:
+        assert report.verdict == "failed"
+        assert str(report) == text
+        assert_contains(json.loads(report.to_json()), json.loads(json_text))
