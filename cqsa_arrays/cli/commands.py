@@ -14,7 +14,7 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Mapping
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import asdict
 from typing import Any, Literal
 
@@ -264,13 +264,16 @@ def submit(arguments: Namespace) -> None:
     print(f"{outcome}, {counted(array.tasks, 'task')}")
 
 
-def status(arguments: Namespace) -> None:
+def status(arguments: Namespace) -> str | None:
     """Print the status of a job, once or again and again."""
-    if arguments.watch:
-        with suppress(KeyboardInterrupt):
-            _watch(arguments)
-    else:
+    if not arguments.watch:
         print(_status_text(arguments, job_status(arguments.out)))
+        return None
+    try:
+        _watch(arguments)
+    except KeyboardInterrupt:  # without the usual message, which would suggest that the job has stopped
+        return "interrupted"
+    return None
 
 
 def _status_text(arguments: Namespace, current: JobStatus) -> str:

@@ -1,7 +1,7 @@
 """Entry point of the command: parse the arguments, run one subcommand, turn errors into messages and exit codes.
 
 Exit codes: 0 success; 1 a comparison or verification failed; 2 an error; 3 a job reached its time limit, with its
-progress committed; 4 a verification found no error, but the arithmetic does not determine some rows; 5 there is no
+progress committed; 4 a verification found no error, but cannot judge some rows; 5 there is no
 lane to take; 130 interrupted; 141 standard output was closed early; 143 terminated.
 """
 
@@ -55,7 +55,14 @@ INTERRUPTED = 130
 OUTPUT_CLOSED = 141
 TERMINATED = 143
 # The exit code for each outcome of a subcommand.
-EXIT_CODES = {None: DONE, "passed": DONE, "failed": 1, "undetermined": 4, "no lane": NO_LANE}
+EXIT_CODES = {
+    None: DONE,
+    "passed": DONE,
+    "failed": 1,
+    "undetermined": 4,
+    "no lane": NO_LANE,
+    "interrupted": INTERRUPTED,
+}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
