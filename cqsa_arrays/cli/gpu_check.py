@@ -24,13 +24,21 @@ def check_gpu_output(arguments: Namespace, places: Mapping[str, Any], stop: Stop
     stop.worked = True  # the time limit applies, even if this process has computed nothing
     progress = False if arguments.quiet else None
     try:
-        return spot_check(arguments.out, places, stop, locking=arguments.locking, progress=progress)
+        check = spot_check(arguments.out, places, stop, locking=arguments.locking, progress=progress)
     except (CqsaError, OSError, MemoryError) as error:  # such as moved inputs. The job itself has succeeded
         logger.debug("%s cannot be checked", arguments.out, exc_info=True)
-        return Skipped(one_line(str(error)) or "there is too little memory")
+        check = Skipped(one_line(str(error)) or "there is too little memory")
     except Exception as error:  # noqa: BLE001 - a defect of the check, which wrong rows might set off
         logger.warning("%s was not checked against the CPU, because the check raised %r", arguments.out, error)
         return Skipped(f"the check raised {type(error).__name__}")
+    if arguments.quiet and check is not None and _is_inconclusive(check):  # no summary will tell
+        out = one_line(arguments.out)
+        logger.warning("%s: %s; check it: cqsa verify %s", out, summary_line(check), out)
+    return check
+
+
+def _is_inconclusive(check: SpotCheck | Skipped) -> bool:
+    return isinstance(check, Skipped) or check.report.verdict == "undetermined"
 
 
 def json_fields(check: SpotCheck | Skipped | None) -> dict[str, Any]:
