@@ -35,6 +35,7 @@ from .comparison import compare
 from .error_report import ErrorReport
 from .in_memory import verify_result
 from .sliding_case import SLIDING_CASE, denoised
+from .tolerance import HEADINGS, Report, Verdict
 
 if TYPE_CHECKING:
     from ..operations.kernel_matrix import api as matrices
@@ -113,7 +114,7 @@ class CaseResult:
 
 
 @dataclass(frozen=True, slots=True)
-class DeviceReport:
+class DeviceReport(Report):
     """The machine and all results. ``gpu_unusable``: CuPy is installed, but no GPU can compute.
 
     ``kernel_failures`` are those of this check, and of earlier calls on a machine like this one.
@@ -125,16 +126,16 @@ class DeviceReport:
     kernel_failures: tuple[KernelFailure, ...] = ()
 
     @property
-    def passed(self) -> bool:
-        """Whether every device that should compute did so within the allowed errors."""
+    def verdict(self) -> Verdict:
+        """It has passed if every device that should compute did so within the allowed errors."""
         if self.gpu_unusable or self.kernel_failures:
-            return False
-        return not any(result.failures for result in self.results)
+            return "failed"
+        return "failed" if any(result.failures for result in self.results) else "passed"
 
     def __str__(self) -> str:
         failures = [line for result in self.results for line in result.failures]
         good = sum(not result.failures for result in self.results)
-        verdict = f"{'PASSED' if self.passed else 'FAILED'}: {good} of {len(self.results)} cases agree with float64."
+        verdict = f"{HEADINGS[self.verdict]}: {good} of {len(self.results)} cases agree with float64."
         if self.kernel_failures:
             failures += [f"not used on {failure.machine}: {failure.cause}" for failure in self.kernel_failures]
             verdict += f" Some kernels have failed here. {REPORT} {retry_advice()}"
@@ -145,6 +146,8 @@ class DeviceReport:
     def _table(self) -> list[str]:
         """Return the lines of the table, without the columns in which nothing was measured."""
         rows = [result.cells() for result in self.results]
+        if not rows:
+            return []
         headings = [heading for heading in rows[0] if any(row[heading] for row in rows)]
         columns = []
         for heading in headings:

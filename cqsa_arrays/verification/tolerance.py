@@ -14,6 +14,7 @@ that precision can be held to a result, and such a row never passes.
 from __future__ import annotations
 
 import json
+import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
@@ -32,6 +33,8 @@ from ..system.errors import ArgumentError
 from ..system.pickles import defaults_for_new_fields
 from ..system.tables import html_of_text
 from ..system.wording import Choice, Phrase
+
+logger = logging.getLogger("cqsa_arrays")
 
 # The errors of a row's elements are independent roundings. So a correct row has at most a few times the error of the
 # whole array, while a wholly wrong row is off by about 1. A factor of ten keeps the two far apart.
@@ -63,7 +66,7 @@ class Report(ABC):
     """Base class of the reports that `verify` and `compare` return.
 
     Every report has ``passed``, ``verdict`` and ``to_json()``. Print it to see the errors, with a summary on the first
-    line.
+    line. A report is true if it has passed. Testing the truth of any other logs its first line as a warning.
     """
 
     __slots__ = ()
@@ -74,13 +77,19 @@ class Report(ABC):
         """One of "passed", "failed" and "undetermined".
 
         A result has failed if an error exceeds its tolerance. Otherwise it is undetermined if the check could not
-        decide for some rows, usually because rounding alone can change them too much.
+        decide for some rows, usually because rounding alone can change them too much. It is also undetermined if all
+        compared elements of an array are NaN on both sides.
         """
 
     @property
     def passed(self) -> bool:
         """Whether the verdict is "passed". An undetermined result or a NaN error does not pass."""
         return self.verdict == "passed"
+
+    def __bool__(self) -> bool:
+        if not self.passed:  # else ``if report and not report.passed`` would lose the failure in silence
+            logger.warning("a report has not passed, so it counts as false: %s", str(self).splitlines()[0])
+        return self.passed
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {str(self).splitlines()[0]}>"
@@ -113,6 +122,11 @@ def _for_json(value: Any) -> Any:
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
+def tolerance_error(bound: object) -> ArgumentError:
+    """Return the error for a ``bound`` that is NaN, negative or no number."""
+    return ArgumentError("tolerance", bound, "a number, at least 0", "Leave it out for the dtype's default.")
+
+
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Tolerance:
@@ -140,7 +154,7 @@ class Tolerance:
     def __post_init__(self) -> None:
         for bound in (self.frobenius, self.lse, self.row_factor):
             if not isinstance(bound, Real) or not bound >= 0:
-                raise ArgumentError("tolerance", bound, "a number, at least 0", "Leave it out for the dtype's default.")
+                raise tolerance_error(bound)
 
     @property
     def row(self) -> float:
