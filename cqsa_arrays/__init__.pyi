@@ -60,9 +60,11 @@ from .system.errors import JobStopped as JobStopped
 from .system.errors import StorageError as StorageError
 from .verification.api import verify as verify
 from .verification.comparison import compare as compare
+from .verification.coverage import Coverage as Coverage
 from .verification.error_report import ElementError as ElementError
 from .verification.error_report import ErrorReport as ErrorReport
 from .verification.error_report import RowError as RowError
+from .verification.first_array_report import FirstArrayReport as FirstArrayReport
 from .verification.output_differences import OutputComparison as OutputComparison
 from .verification.outputs_report import OutputErrors as OutputErrors
 from .verification.outputs_report import OutputsReport as OutputsReport

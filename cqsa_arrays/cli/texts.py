@@ -40,7 +40,7 @@ EXIT_CODES = {
     1: "a check failed",
     2: "an error, which is described on standard error",
     3: 'the time limit was reached; "cqsa resume" continues the job',
-    4: "no error was found, but rounding leaves some rows undetermined",
+    4: "no error was found, but rounding leaves some rows undetermined, or all are NaN",
     5: '"cqsa lane" found no free lane',
     130: "interrupted by Ctrl-C",
     141: "standard output was closed early",
@@ -114,7 +114,8 @@ options and the names of its input files, so you need not repeat them. The input
 output passes if every error is small enough to be rounding. Rows are named by their position (batch, head, token).
 
 The exit code is 1 if an error exceeds its tolerance. It is 4 if no error was found but some rows are undetermined:
-their scores are so large that rounding alone can change the result by more than 1 percent.""",
+their scores are so large that rounding alone can change the result by more than 1 percent. It is also 4 if all
+checked elements of an array are NaN. --partial always takes a sample, even with --rows all.""",
         """\
 cqsa verify out.h5
 cqsa verify out.h5 --rows all --json

@@ -14,6 +14,7 @@ import numpy as np
 from ..calls.arguments import check_depth, checked_integer, promoted
 from ..durable import Depth, Finder, KnownInput, named_inputs, read_call, read_inputs, require_finished
 from ..durable.provenance.finished import written_time_ns
+from ..durable.provenance.unused_places import warn_of_unused_places
 from ..durable.records.job_record import stored_locking
 from ..durable.records.versions import MOVED_TO
 from ..engine import Inputs
@@ -31,14 +32,17 @@ from ..system.earlier_releases import Quirks
 from ..system.errors import ArgumentError
 from ..system.untraced import untraced
 from ..system.wording import Call, Phrase
-from .changed_inputs import with_input_note
+from .changed_inputs import warn_of_edited_inputs, with_input_note
 from .checks import Computation, RowChoice, StoredArrays, sampled
 from .chosen_heads import with_true_heads
 from .coordinates import all_coordinates, check_coordinates
 from .grid_reports import with_grid
 from .in_memory import request_of, verify_result
+from .result_files import check_written_by_call, output_file_of
+from .row_search import MAX_PLACES
+from .samples import check_sample
 from .tolerance import Report
-from .verifiers import verifier_for
+from .unfinished_replacement import warn_of_unfinished_replacement
 
 
 @untraced
@@ -65,7 +69,7 @@ def verify(
 
     ``verify("out.h5")``
         Checks the output file of any operation. The file records its inputs and settings, so you do not repeat them.
-        The inputs must have been files. You may also pass the `DiskArray` that the operation returned.
+        The inputs must have been files. You may also pass the `DiskArray` or the tuple that the operation returned.
     ``verify(result, q, k, v, causal=True)``
         Checks a result of `attention` or `statistics` that is in memory. Repeat the arguments of the original call.
     ``verify(result, cqsa.top_k, q, k, 10)``
@@ -81,7 +85,7 @@ def verify(
         For a result in memory, the positional arguments of the original call, optionally preceded by the operation.
     rows : int or None, default 256
         The number of rows to check in each batch entry and head: the first row, the last row and a random sample. None
-        checks all rows.
+        checks all rows. If the sample of an array is all NaN, rows that hold numbers are looked for and added.
     seed : int, default 0
         The seed of the random sample.
     tolerance : float, optional
@@ -94,11 +98,13 @@ def verify(
         of its blocks. "full" compares a hash of all the data, if the original call stored one (see `Options`), and
         also the coordinates that the output has copied, if that call had "full" too. If the rows fail, stored hashes
         are compared in any case, and the report first names any input that differs or is newer than the output.
+        If they pass, only the inputs that are newer than the output are hashed, and a difference logs a warning.
     q, k, v, bias : str or DiskArray, optional
         For an output file, the new location of an input that has moved, such as "file.h5:/q". By default each input is
         looked for first at its old location relative to the output, and then at the path that was originally given.
     mask : str, DiskArray or list of them, optional
-        For an output file, the new locations of the mask's arrays, in the order in which they were combined.
+        For an output file, the new locations of the mask's arrays, in the order in which they were combined. Masks are
+        not compared. A mask or a bias that the call did not have is ignored, with a warning.
     inputs : mapping, optional
         For an output file, the new locations of other inputs, by name, such as ``{"grad_output": "new.h5:/grad"}``.
     progress : bool, optional
@@ -112,14 +118,16 @@ def verify(
     Report
         An `ErrorReport` for attention and its statistics, and an `OutputsReport` for other operations.
         ``report.passed`` is True if every error is within its tolerance. A row never passes if its scores are so large
-        that rounding them may change its result by more than 1 %. The verdict is then "undetermined".
+        that rounding them may change its result by more than 1 %. The verdict is then "undetermined", as it is if
+        all checked elements of an array are NaN.
 
     Raises
     ------
     ArgumentError
-        If the file is not an output of this package, or if a result in memory does not match the arguments.
+        If the file is not an output of this package, or if a result in memory does not match the arguments. Also if
+        ``tolerance`` is NaN or negative, or if the arrays in files are not the results of one call.
     StorageError
-        If an input file is missing or has changed.
+        If an input file is missing or has changed, or if another file has taken the name of a `DiskArray`.
 
     Examples
     --------
@@ -142,9 +150,10 @@ def verify(
     chosen = sampled(rows, seed)
     reported_seed = None if rows is None else seed
     given = {name: value for name, value in named.items() if value is not None}
-    first = path[0] if isinstance(path, tuple) and path else path
-    if isinstance(first, DiskArray) and not (arguments or keywords or given):  # what a call with out= has returned
-        path = first.stored.path
+    results = path if isinstance(path, tuple) and path else (path,)
+    is_stored_result = isinstance(results[0], DiskArray) and not (arguments or keywords or given)
+    if is_stored_result:  # what a call with out= has returned
+        path = output_file_of(results)
     if not isinstance(path, (str, bytes, os.PathLike)):  # a result in memory
         request = request_of(path, arguments, keywords | given)
         report = verify_result(path, request, chosen, seed=reported_seed, tolerance=tolerance, progress=progress)
@@ -153,25 +162,37 @@ def verify(
         name = next(iter(keywords), "further")
         raise TypeError(f"verify() takes no {name} argument for an output file, which records its own call")
     is_full = check_inputs == "full"
-    call = opened_inputs(os.fsdecode(path), locking, named, "full" if is_full else "sampled")
-    return verify_call(
+    path = os.fsdecode(path)
+    warn_of_unfinished_replacement(path)
+    call = opened_inputs(path, locking, named, "full" if is_full else "sampled")
+    warn_of_unused_places(path, named, call.inputs, call.attention)
+    if is_stored_result:
+        check_written_by_call(results, call.output_names())
+    report = verify_call(
         call, chosen, seed=reported_seed, tolerance=tolerance, progress=progress, with_coordinates=is_full
     )
+    if report.passed and not is_full:  # a full check has compared the hashes already
+        warn_of_edited_inputs(call.inputs, call.arrays, path, written_time_ns(path))
+    return report
 
 
 def verify_call(
     call: StoredCall, rows: RowChoice, *, seed: int | None, progress: bool | None, tolerance: float | None = None,
-    with_coordinates: bool = False, choice: HeadChoice | None = None,
+    with_coordinates: bool = False, choice: HeadChoice | None = None, max_places: int = MAX_PLACES,
 ) -> Report:  # fmt: skip
-    """Check ``rows`` of the output of ``call``, whose inputs are found: in all heads, or in a ``choice`` of them."""
+    """Check ``rows`` of the output of ``call``, whose inputs are found: in all heads, or in a ``choice`` of them.
+
+    If they are all NaN, look at up to ``max_places`` others.
+    """
     with ExitStack() as stack:
         computation = replace(call.computation(stack), choice=choice)
         outputs, arrays = call.outputs(computation, stack)
         if with_coordinates:
             call.check_coordinates(arrays)
-        report = verifier_for(call.reduction).check_rows(
-            computation, outputs, rows, seed=seed, tolerance=tolerance, progress=progress, arrays=arrays
-        )
+        report = check_sample(
+            computation, outputs, rows, seed=seed, tolerance=tolerance, progress=progress, arrays=arrays,
+            max_places=max_places,
+        )  # fmt: skip
         report = with_true_heads(report, computation)
     if report.verdict == "failed":
         report = with_input_note(report, call.inputs, call.arrays, call.path, written_time_ns(call.path))
@@ -219,6 +240,11 @@ class StoredCall:
         """Return what was computed, with open inputs that ``stack`` closes."""
         inputs = promoted(_sources(self.arrays, stack), self.reduction)
         return Computation(self.reduction, inputs, self.attention, self.device, self.by_numba)
+
+    def output_names(self) -> list[str]:
+        """Return the names of the arrays that the call has computed."""
+        with ExitStack() as stack:
+            return list(self.computation(stack).output_shapes())
 
     def outputs(self, computation: Computation, stack: ExitStack) -> tuple[Inputs, StoredArrays]:
         """Open the arrays of the file, also as sources. Raises ArgumentError if they do not fit the inputs."""

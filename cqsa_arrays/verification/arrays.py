@@ -19,6 +19,7 @@ from ..storage.opening.advice import conversion_advice
 from ..system.errors import ArgumentError
 from ..system.wording import type_phrase
 from .block_reading import BlockReader, block_reader
+from .coverage import count_shared_nans, coverage_of
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .tolerance import Tolerance, row_scale, tolerance_of
 
@@ -53,7 +54,7 @@ def _compare_blocks(
     """Sum up the errors block by block, and keep the worst row and the worst element."""
     error_norm = 0.0
     reference_norm = 0.0
-    nans = infs = mismatches = 0
+    nans = shared_nans = infs = mismatches = 0
     worst_row = RowError((), -1.0)  # any real error is larger
     worst_element = ElementError((), -1.0, 0.0, 0.0)
     for leading, part in _blocks(shape):  # an index of the first axes, and a range of the next one
@@ -71,6 +72,7 @@ def _compare_blocks(
         error_norm = math.hypot(error_norm, float(norms(errors.ravel())))
         reference_norm = math.hypot(reference_norm, float(norms(sizes.ravel())))
         nans += int(np.isnan(got).sum())
+        shared_nans += count_shared_nans(got, expected)
         infs += int(np.isinf(got).sum())
         mismatches += int(mismatch.sum())
 
@@ -89,7 +91,8 @@ def _compare_blocks(
             )
     frobenius = ratio(error_norm, reference_norm)
     rows = math.prod(shape[:-1])
-    return ErrorReport(frobenius, worst_row, worst_element, nans, infs, mismatches, rows, tolerance)
+    coverage = coverage_of(rows, math.prod(shape), shared_nans)
+    return ErrorReport(frobenius, worst_row, worst_element, nans, infs, mismatches, rows, tolerance, coverage=coverage)
 
 
 def _blocks(shape: Index) -> Iterator[tuple[Index, Range]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
@@ -29,9 +30,10 @@ from ..system.tables import html_of_text
 from ..system.units import counted
 from ..system.wording import Call, Phrase
 from .attention_rows import compare_rows
-from .checks import tolerance_dtype
+from .checks import row_count, tolerance_dtype
+from .coverage import Coverage, coverage_lines, is_only_nan, out_of, sum_of
 from .error_report import ErrorReport, cells_text
-from .lane_sampler import PLACES_PER_LANE, LaneSampler, sampled_lanes_note
+from .lane_sampler import PLACES_PER_LANE, LaneSampler, PlaceChoice, sampled_lanes_note
 from .missing_rows import reference_with_gaps
 from .sources import exact_sources
 from .tolerance import HEADINGS, Report, Verdict, worst_verdict
@@ -75,6 +77,7 @@ class PartialReport(Report):
     places: tuple[PlaceReport, ...]
     lanes: int
     input_note: str = ""  # as in ``ErrorReport``
+    coverage: Coverage | None = None  # of all places together
 
     @property
     def verdict(self) -> Verdict:
@@ -83,13 +86,23 @@ class PartialReport(Report):
 
     def __str__(self) -> str:
         notes = [f"{HEADINGS[self.verdict]}: {self.input_note}"] if self.input_note else []
-        return "\n".join([*notes, *map(str, self.places), *sampled_lanes_note(self.lanes)])
+        noun = "cell" if any(place.report.grid for place in self.places) else "row"
+        together = [line.lstrip() for line in coverage_lines(self.coverage, noun, " in all places together")]
+        return "\n".join([*notes, *map(str, self.places), *together, *sampled_lanes_note(self.lanes)])
 
     def __repr__(self) -> str:
-        return f"<PartialReport {'PASSED' if self.passed else 'FAILED'}: {len(self.places)} places>"
+        return f"<PartialReport {HEADINGS[self.verdict]}: {len(self.places)} places>"
 
     def _repr_html_(self) -> str:
         return html_of_text(f"{repr(self)[1:-1]}\n{self}")
+
+
+class _Checked(NamedTuple):
+    """The ``errors`` of some ``rows`` of a place, in each of its ``head_count`` heads."""
+
+    errors: PlaceReport
+    rows: np.ndarray
+    head_count: int
 
 
 def check_saved_attention(
@@ -99,20 +112,44 @@ def check_saved_attention(
     path = request.out
     with prepared(request) as planned, skipping(planned) as job:
         sampler = LaneSampler.of(job, path, seed)
-        lanes, places = sampler.read_lanes(partial(_check_lane, sampler, rows, tolerance, progress))
+        check_lane = partial(_check_lane, sampler, rows, tolerance, progress)
+        lanes, places = sampler.read_lanes(partial(check_lane, sampler.sample))
+        if places and _are_only_nan(places) and all(place.errors.report.verdict != "failed" for place in places):
+            _, further_places = sampler.read_lanes(partial(check_lane, partial(sampler.search, lanes)))
+            places += further_places
+        total_rows = row_count(job.inputs.q)
     if not places:
         remedy = Phrase.of("Wait for the first commit, which ", Call("status", path), " shows.")
         found = f"{path}, of which nothing is committed yet"
         sentence = f"the job of {path} has not committed any work yet"
         raise ArgumentError("path", found, "a job with a commit", remedy, sentence=sentence)
-    return PartialReport(tuple(places), lanes)
+    return _joined(places, lanes, total_rows)
+
+
+def _are_only_nan(places: list[_Checked]) -> bool:
+    return all(is_only_nan(place.errors.report.coverage) for place in places)
+
+
+def _joined(places: list[_Checked], lanes: int, total_rows: int) -> PartialReport:
+    """Return the report on all ``places``. One that has only NaN passes if another has numbers."""
+    only_nan = _are_only_nan(places)
+    judged = []
+    head_counts = {}  # by group and token, because several lanes may hold a state of the same row
+    for errors, rows, head_count in places:
+        coverage = sum_of([errors.report.coverage], only_nan=only_nan)
+        judged.append(replace(errors, report=replace(errors.report, coverage=coverage)))
+        head_counts |= {(errors.group, row): head_count for row in rows.tolist()}
+    together = sum_of((errors.report.coverage for errors in judged), only_nan=only_nan)
+    coverage = replace(together, rows=sum(head_counts.values()), total_rows=total_rows)
+    return PartialReport(tuple(judged), lanes, coverage=coverage)
 
 
 def _check_lane(
-    sampler: LaneSampler, rows_per_lane: int, tolerance: float | None, progress: bool, lane: SavedLane
-) -> list[PlaceReport]:
+    sampler: LaneSampler, rows_per_lane: int, tolerance: float | None, progress: bool, choose: PlaceChoice,
+    lane: SavedLane,
+) -> list[_Checked]:  # fmt: skip
     """Return the errors at some places of a lane."""
-    sample = sampler.sample(lane.places, rows_per_lane // PLACES_PER_LANE)
+    sample = choose(lane, lane.places, rows_per_lane // PLACES_PER_LANE)
     # All states are read before the slow comparison, because the job may overwrite them.
     states = [None if place.finished else BlockStatistics(**lane.state_of(place, rows)) for place, rows in sample]
     reports = []
@@ -122,8 +159,11 @@ def _check_lane(
         else:
             out, lse = state.output(), state.lse()
         report = _check_place(sampler, place, rows, out, lse.reshape(out.shape[:3]), tolerance, progress)
+        head_count = out.shape[0] * out.shape[1]
+        report = out_of(report, head_count * len(place.rows))
         keys = _keys_seen(place)
-        reports.append(PlaceReport(lane.record.lane, place.finished, place.group.index, place.rows, keys, report))
+        errors = PlaceReport(lane.record.lane, place.finished, place.group.index, place.rows, keys, report)
+        reports.append(_Checked(errors, rows, head_count))
     return reports
 
 

@@ -12,9 +12,10 @@ from ..engine import Inputs
 from ..operations.attention.reference.rows import ReferenceRows
 from ..scoring.ranges import Range
 from .attention_rows import attention_reference, compare_rows
-from .checks import Computation, StoredArrays, tolerance_dtype
+from .checks import Computation, RunChoice, StoredArrays, row_count, tolerance_dtype
+from .coverage import out_of
 from .error_report import ErrorReport, cells_text, excused_text
-from .recomputed_rows import consecutive_rows, read_tokens, recompute
+from .recomputed_rows import read_tokens, recompute
 from .tolerance import HEADINGS, Report, Verdict, worst_verdict
 
 # A stored result may have this many times the error of the recomputed one, plus this share of its tolerance. Two
@@ -61,15 +62,16 @@ class PathComparison(Report):
         if self.stored.excused:
             lines.append(f"  {excused_text(self.stored.excused)}")
         lines += self.stored.undetermined_lines
+        lines += self.stored.coverage_lines
         return "\n".join([head, *lines])
 
 
 def compare_recomputed_attention(
-    computation: Computation, outputs: Inputs, arrays: StoredArrays, device: str, rows: int, seed: int
+    computation: Computation, outputs: Inputs, arrays: StoredArrays, device: str, run: RunChoice, seed: int
 ) -> PathComparison:
-    """Return the errors of ``rows`` consecutive rows as they are stored, and as ``device`` computes them."""
+    """Return the errors of a ``run`` of rows as they are stored, and as ``device`` computes them."""
     dtype = outputs["out"].dtype
-    chosen = consecutive_rows(computation.inputs.q.shape[2], rows, seed)
+    chosen = run(computation.inputs.q.shape[2])
     recomputed = recompute(computation, computation.reduction, chosen, arrays, device, dtype)
     computation = replace(computation, by_numba=computation.by_numba or recomputed.by_numba)
 
@@ -81,10 +83,11 @@ def compare_recomputed_attention(
 
     def errors_of(call: Computation, out: np.ndarray, lse: np.ndarray | None) -> ErrorReport:
         precision = tolerance_dtype(dtype, call.dtype, call.device)
-        return compare_rows(
+        report = compare_rows(
             out, lse, reference_for(call.device), precision, seed=seed, stored=dtype,
             has_float16_weights=call.arithmetic == "float16",
         )  # fmt: skip
+        return out_of(report, row_count(outputs["out"]))
 
     stored_out = read_tokens(outputs["out"], chosen).astype(np.float64)
     stored_lse = read_tokens(outputs["lse"], chosen).astype(np.float64)[..., 0]

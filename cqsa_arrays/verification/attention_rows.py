@@ -13,6 +13,7 @@ from ..operations.exact import MIN_WEIGHTS, finite, norms
 from ..planner.sample import Expected
 from ..storage import as_numpy
 from .arrays import argmax, check_shape, comparable, differences, ratio
+from .coverage import count_shared_nans, coverage_of
 from .error_report import ElementError, ErrorReport, Index, RowError
 from .tolerance import TOLERANCES, Allowance, Tolerance, allowance, before_overflow, tolerance_of
 
@@ -105,6 +106,7 @@ def compare_rows(
         undetermined=int((~determined).sum()),
         arithmetic=reference.arithmetic,
         excused=int(excused.sum()),
+        coverage=coverage_of(row_errors.size, got.size, count_shared_nans(got, expected)),
     )
 
 

@@ -8,7 +8,8 @@ from ..planner.reduction import Reduction
 from .attention_partial import PartialReport, check_saved_attention
 from .attention_recomputation import PathComparison, compare_recomputed_attention
 from .attention_rows import attention_reference, compare_rows
-from .checks import Computation, RowChoice, StoredArrays, tolerance_dtype
+from .checks import Computation, RowChoice, RunChoice, StoredArrays, row_count, tolerance_dtype
+from .coverage import out_of
 from .error_report import ErrorReport
 from .verifier import Verifier
 
@@ -26,10 +27,11 @@ class StatisticsVerifier(Verifier):
         if "lse" in outputs.named:
             lse = computation.output_rows(outputs, arrays, "lse", reference.rows)[..., 0]
         dtype = tolerance_dtype(outputs["out"].dtype, computation.dtype, computation.device)
-        return compare_rows(
+        report = compare_rows(
             out, lse, reference, dtype, seed=seed, tolerance=tolerance, stored=outputs["out"].dtype,
             has_float16_weights=computation.arithmetic == "float16",
         )  # fmt: skip
+        return out_of(report, row_count(outputs["out"]))
 
 
 class AttentionVerifier(StatisticsVerifier):
@@ -47,7 +49,7 @@ class AttentionVerifier(StatisticsVerifier):
         return check_saved_attention(request, rows, seed, tolerance, progress)
 
     def compare_with_device(
-        self, computation: Computation, outputs: Inputs, arrays: StoredArrays, *, device: str, rows: int,
+        self, computation: Computation, outputs: Inputs, arrays: StoredArrays, *, device: str, run: RunChoice,
         seed: int,
     ) -> PathComparison:  # fmt: skip
-        return compare_recomputed_attention(computation, outputs, arrays, device, rows, seed)
+        return compare_recomputed_attention(computation, outputs, arrays, device, run, seed)

@@ -1,9 +1,10 @@
-"""Tell from its inputs why a result has failed. An edit between the sampled blocks looks like a wrong computation."""
+"""Find inputs that were edited between their sampled blocks. That looks like a wrong computation, or is missed."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -12,11 +13,14 @@ from ..durable.provenance.inputs import describe_input, part_differences
 from ..storage import DiskArray
 from ..storage.grids.patches import cells_of
 from ..storage.inputs import MASKS
+from ..storage.integrity.file_state import state_at
 from ..system.errors import CqsaError
 from .attention_partial import PartialReport
 from .error_report import ErrorReport
 from .outputs_report import OutputsReport
 from .tolerance import Report
+
+logger = logging.getLogger("cqsa_arrays")
 
 AnyReport = TypeVar("AnyReport", bound=Report)
 _HAS_CHANGED = "an input has changed"
@@ -46,8 +50,7 @@ def with_input_note(
                 unreadable.append(array.stored.label)
                 continue
         now = described[key]
-        place = ", ".join(part_differences(record, now)) or array.stored.label
-        label = f"{'mask' if name in MASKS else name} ({place})"
+        label = _label(name, record, now, array)
         is_newer = _is_newer(now, record, written_ns)
         if now.full != record.full:
             changed.append(label)
@@ -71,9 +74,45 @@ def with_input_note(
     return replace(report, input_note=note)
 
 
+def warn_of_edited_inputs(
+    records: Mapping[str, KnownInput], arrays: Mapping[str, Any], result: str, written_ns: int
+) -> None:
+    """Warn of the ``arrays`` that are newer than ``result``, and no longer have their recorded hash.
+
+    An edit of a few rows changes few results, so a sample may pass. Other inputs are not read.
+    """
+    changed = []
+    described: dict[object, KnownInput] = {}
+    for name, record in records.items():
+        array = cells_of(arrays[name])
+        with suppress(CqsaError, OSError, MemoryError):  # the rows have been checked, and keep their verdict
+            if record.full is None or _modified_time_ns(array) <= written_ns:
+                continue
+            key = array.stored, record.patches is None
+            if key not in described:
+                described[key] = _describe(record, array)
+            if described[key].full != record.full:
+                changed.append(_label(name, record, described[key], array))
+    if changed:
+        logger.warning(
+            "%s, and has another hash than %s records: %s. The checked rows pass, but others may be out of date."
+            " Compute the result again", _HAS_CHANGED, result, ", ".join(changed),
+        )  # fmt: skip
+
+
 def names_changed_input(report: Report) -> bool:
     """Whether ``with_input_note`` has found another hash, so that the errors say nothing of the result."""
     return getattr(report, "input_note", "").startswith(_HAS_CHANGED)
+
+
+def _label(name: str, record: KnownInput, now: KnownInput, array: DiskArray) -> str:
+    """Return the name of an input, with its array or with those of its parts that differ."""
+    place = ", ".join(part_differences(record, now)) or array.stored.label
+    return f"{'mask' if name in MASKS else name} ({place})"
+
+
+def _modified_time_ns(array: DiskArray) -> int:
+    return max(state_at(path).mtime_ns for path in array.stored.paths)
 
 
 def _describe(record: KnownInput, array: DiskArray) -> KnownInput:

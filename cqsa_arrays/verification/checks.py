@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
@@ -27,14 +28,19 @@ from ..scoring.ranges import Range
 from ..storage import DiskArray
 from ..storage.converted import RepeatedHeads
 from ..storage.grids.patches import Patches
+from ..storage.pair_arrays import runs_of
 from ..system.blas import without_blas_threads
+from .coverage import out_of
 from .gaps import Gaps
 from .missing_rows import expected_with_gaps
 from .outputs_report import OutputsReport, output_errors
 from .sources import exact_sources, read_exactly
+from .tolerance import tolerance_error
 
 # Takes the number of tokens, and returns the rows to check in ascending order.
 RowChoice = Callable[[int], np.ndarray]
+# Takes the number of tokens, and returns the consecutive rows to recompute.
+RunChoice = Callable[[int], Range]
 # Takes R rows, and returns which of them count in each batch entry and head. It broadcasts to (batch, heads, R).
 RowFilter = Callable[[np.ndarray], Any]
 # The inputs and outputs of a file by name, each with a row for each token.
@@ -45,6 +51,16 @@ _BY_PRECISION = ("bfloat16", "float16", "float32", "float64")
 def sampled(count: int | None, seed: int) -> RowChoice:
     """Return the choice of ``count`` random rows, or with None of all."""
     return np.arange if count is None else partial(sample_rows, count=count, seed=seed)
+
+
+def with_rows(rows: RowChoice, further: np.ndarray) -> RowChoice:
+    """Return the choice of ``rows`` and of ``further`` ones, as far as an output has these."""
+    return lambda tokens: np.union1d(rows(tokens), further[further < tokens])
+
+
+def rows_of_run(run: RunChoice) -> RowChoice:
+    """Return the choice of all rows of a ``run``."""
+    return lambda tokens: np.arange(run(tokens).start, run(tokens).stop)
 
 
 def every_row(rows: np.ndarray) -> np.bool_:
@@ -105,14 +121,19 @@ class Computation:
         if self.choice is None:
             return read_output_rows(outputs, arrays, name, rows)
         source = outputs[name]
-        head_count = source.shape[0] * source.shape[1] // self.inputs.q.shape[0]
-        by_head = []
-        for batch, head in product(self.choice.batch, self.choice.heads(head_count)):
-            # A file of three axes is opened as (heads, tokens, dim), even if it has a batch instead.
-            stored_batch, stored_head = divmod(batch * head_count + head, source.shape[1])
-            heads = Range(stored_head, stored_head + 1)
-            by_head.append(rows_of(source, rows, Group(Range(stored_batch, stored_batch + 1), heads, heads)))
-        return np.reshape(by_head, (*self.choice.shape(head_count), len(rows), source.shape[3]))
+        by_head = [rows_of(source, rows, one_head(source, number)) for number in self.head_numbers(source)]
+        return np.reshape(by_head, (*self.choice.shape(self._heads_per_entry(source)), len(rows), source.shape[3]))
+
+    def head_numbers(self, output: TokenBlocks) -> Sequence[int]:
+        """Return the checked heads of an ``output``, numbered through all batch entries."""
+        if self.choice is None:
+            return range(output.shape[0] * output.shape[1])
+        head_count = self._heads_per_entry(output)
+        return [batch * head_count + head for batch, head in product(self.choice.batch, self.choice.heads(head_count))]
+
+    def _heads_per_entry(self, output: TokenBlocks) -> int:
+        # A file of three axes is opened as (heads, tokens, dim), even if it has a batch instead.
+        return output.shape[0] * output.shape[1] // self.inputs.q.shape[0]
 
     def output_shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the logical shape of each array of an output file: results of rows and columns, and copied inputs."""
@@ -154,8 +175,10 @@ def check_outputs(
     """Compare the chosen ``rows`` of ``outputs`` with the reference of ``computation``.
 
     ``arrays`` are the same outputs as arrays of a file, if they are in one. ``only`` limits the report to the outputs
-    that it names, and to the rows that pass their filters.
+    that it names, and to the rows that pass their filters. Raises ArgumentError if ``tolerance`` is NaN or negative.
     """
+    if tolerance is not None and not tolerance >= 0:
+        raise tolerance_error(tolerance)
     errors = []
     for name, expected in computation.expected(outputs, rows, progress).items():
         if only is not None and name not in only:
@@ -165,8 +188,14 @@ def check_outputs(
         reshaped = expected.reshaped(got.shape)
         counted = None if only is None else only[name](expected.rows)
         dtype = outputs[name].dtype
-        errors.append(output_errors(name, got, dtype, reshaped, tolerance, computation.arithmetic, counted))
+        of_rows = output_errors(name, got, dtype, reshaped, tolerance, computation.arithmetic, counted)
+        errors.append(out_of(of_rows, row_count(outputs[name])))
     return OutputsReport(str(computation.reduction), tuple(errors))
+
+
+def row_count(source: TokenBlocks) -> int:
+    """Return the number of rows in all batch entries and heads."""
+    return math.prod(source.shape[:3])
 
 
 def tolerance_dtype(output: np.dtype, inputs: np.dtype, device: str) -> str:
@@ -184,13 +213,25 @@ def coarsest(*dtypes: str) -> str:
     return min(dtypes, key=_BY_PRECISION.index)
 
 
-def read_output_rows(outputs: Inputs, arrays: StoredArrays | None, name: str, rows: np.ndarray) -> np.ndarray:
-    """Return ``rows`` of the output ``name``, (B, H, R, dim) in float64."""
+def one_head(source: TokenBlocks, number: int) -> Group:
+    """Return the head of ``source`` that has this ``number`` among those of all batch entries."""
+    batch, head = divmod(number, source.shape[1])
+    heads = Range(head, head + 1)
+    return Group(Range(batch, batch + 1), heads, heads)
+
+
+def read_output_rows(
+    outputs: Inputs, arrays: StoredArrays | None, name: str, rows: np.ndarray, group: Group | None = None
+) -> np.ndarray:
+    """Return ``rows`` of the output ``name``, as ``rows_of`` does."""
     array = arrays.get(name) if arrays else None
     if isinstance(array, DiskArray) and array.stored.chunks is not None:
-        key = tuple(rows if axis == "n" else slice(None) for axis in array.layout.name)
+        indices: dict[str, Any] = {"n": rows}
+        if group:
+            indices |= {"b": group.batch.slice, "h": group.query_heads.slice}
+        key = tuple(indices.get(axis, slice(None)) for axis in array.layout.name)
         return array.layout.logical(array[key]).astype(np.float64)  # one selection reads each chunk once
-    return rows_of(outputs[name], rows)
+    return rows_of(outputs[name], rows, group)
 
 
 def rows_of(source: TokenBlocks, rows: np.ndarray, group: Group | None = None) -> np.ndarray:
@@ -200,6 +241,8 @@ def rows_of(source: TokenBlocks, rows: np.ndarray, group: Group | None = None) -
     else:
         batch, heads = Range(0, source.shape[0]), Range(0, source.shape[1])
     values = np.empty((len(batch), len(heads), len(rows), source.shape[3]))
-    for i, row in enumerate(rows.tolist()):
-        read_exactly(source, batch, heads, Range(row, row + 1), values[:, :, i : i + 1])
+    done = 0
+    for run in runs_of(rows):
+        read_exactly(source, batch, heads, run, values[:, :, done : done + len(run)])
+        done += len(run)
     return values

@@ -49,7 +49,9 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
     -------
     Report
         An `ErrorReport` for two arrays, a `TupleReport` for tuples or statistics, and an `OutputComparison` for two
-        output files. ``report.passed`` is True if every error is within the tolerance. Print the report for details.
+        output files. Two outputs that each open as one array, such as .npy files, give a `FirstArrayReport`.
+        ``report.passed`` is True if every error is within the tolerance, unless an array is all NaN on both sides.
+        Print the report for details.
 
     Raises
     ------
@@ -60,7 +62,7 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
     Notes
     -----
     Elements are paired by position. A warning is logged if the two arrays have different labels, or have their named
-    dimensions in different orders.
+    dimensions in different orders. One is also logged if both are the same array.
 
     Tuples are compared array by array, and statistics by their output and log-sum-exp. In the results of `top_k`, keys
     with nearly equal scores may change places.

@@ -8,6 +8,7 @@ from ..scoring.ranges import Range
 from ..storage.grids.naming import cell_text
 from ..system.pickles import defaults_for_new_fields
 from ..system.units import counted
+from .coverage import Coverage, coverage_lines, is_only_nan
 from .tolerance import UNDETERMINED, Report, Tolerance, Verdict, heading
 
 Index = tuple[int, ...]
@@ -100,6 +101,8 @@ class ErrorReport(Report):
         Otherwise it is empty.
     origins : tuple of str
         If `compare` was given output files, a line for each that names the device and the kernel that computed it.
+    coverage : Coverage
+        How many of all rows were compared, and how many elements were NaN on both sides.
 
     Notes
     -----
@@ -127,6 +130,7 @@ class ErrorReport(Report):
     dimensions: tuple[str, ...] = ()
     input_note: str = ""
     origins: tuple[str, ...] = field(default=(), kw_only=True)
+    coverage: Coverage | None = field(default=None, kw_only=True)
 
     @property
     def verdict(self) -> Verdict:
@@ -138,7 +142,7 @@ class ErrorReport(Report):
         )
         if not within:
             return "failed"
-        return "undetermined" if self.undetermined else "passed"
+        return "undetermined" if self.undetermined or is_only_nan(self.coverage) else "passed"
 
     @property
     def allowed(self) -> str:
@@ -174,7 +178,15 @@ class ErrorReport(Report):
             " kernel, or their numbers leave the range of that type"
         ]
 
+    @property
+    def coverage_lines(self) -> list[str]:
+        """The lines about how much was compared."""
+        return coverage_lines(self.coverage, self._row_noun)
+
     def __str__(self) -> str:
+        return "\n".join([*self._lines(), *(f"  {origin}" for origin in self.origins)])
+
+    def _lines(self) -> list[str]:
         sampled = "" if self.seed is None else f", sampled with seed {self.seed}"
         row = self.worst_row
         element = self.worst_element
@@ -194,7 +206,7 @@ class ErrorReport(Report):
             lse_tolerance = f"(tolerance {_tolerance_text(self.tolerance.lse, self.lse.inherent)})"
             place = self._place(self.lse.index)
             lines.append(f"  log-sum-exp, worst at {place}: error {self.lse.error:.3g} {lse_tolerance}")
-        return "\n".join([*lines, *self.undetermined_lines, *(f"  {origin}" for origin in self.origins)])
+        return [*lines, *self.undetermined_lines, *self.coverage_lines]
 
 
 def cells_text(rows: Range, report: ErrorReport) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
@@ -17,14 +17,18 @@ from ..calls.skipping import skipping
 from ..durable import JobFolder, SavedLane, stored_request
 from ..durable.records.call_record import unfinished_passes
 from ..engine import Inputs
-from ..storage import dataset_in
+from ..storage import TokenSource, dataset_in
 from ..storage.writing.partfile import PASSES_SUFFIX
 from ..system.errors import ArgumentError
 from ..system.wording import Call, Phrase
-from .checks import RowFilter, check_outputs, computation_of, every_row, sampled
-from .lane_sampler import MAX_LANES, PLACES_PER_LANE, LaneSampler
+from .checks import Computation, RowChoice, RowFilter, check_outputs, computation_of, every_row, sampled, with_rows
+from .lane_sampler import MAX_LANES, PLACES_PER_LANE, LaneSampler, PlaceChoice
 from .outputs_report import OutputsReport
+from .row_search import RowSearch, all_nan_outputs
 from .sources import Patch, patched
+
+# Sampled rows, with the name of their output.
+NamedPatch = tuple[str, Patch]
 
 
 def check_finished_rows(
@@ -49,37 +53,56 @@ def check_finished_rows(
             for output in finished_pass.outputs
         }
 
-        patches: dict[str, list[Patch]] = {}  # the sampled rows of the current pass, by output
+        sampler = None
+        lanes = 0
+        patches: list[NamedPatch] = []  # the sampled rows of the current pass
         if JobFolder(paths[current]).exists:  # else the current pass has no job to sample
             current_request = replace(passes[current].request, out=paths[current]).with_arrays(earlier)
             job = stack.enter_context(prepared(current_request))
             job = stack.enter_context(skipping(job))
-            patches = _sampled_patches(LaneSampler.of(job, paths[current], seed), rows)
+            sampler = LaneSampler.of(job, paths[current], seed)
+            lanes, patches = sampler.read_lanes(partial(_patches_of_lane, sampler, rows, sampler.sample))
 
         shapes = computation.output_shapes()
         complete = {
             name: stack.enter_context(closing(array.source())) for name, array in earlier.items() if name in shapes
         }
-        # Which rows of each output count.
-        filters: dict[str, RowFilter] = dict.fromkeys(complete, every_row)
-        filters |= {name: partial(_is_patched, shapes[name], patches[name]) for name in patches if name in shapes}
-        if not filters:
+        if not complete and not any(name in shapes for name, _ in patches):
             remedy = Phrase.of("Try again when more is done, which ", Call("status", request.out), " shows.")
             found = f"{request.out}, of which no row is finished yet"
             sentence = f"the job of {request.out} has not finished any rows yet"
             raise ArgumentError("path", found, "finished rows", remedy, sentence=sentence)
 
-        def rows_to_check(tokens: int) -> np.ndarray:
-            # Random rows are only useful in complete outputs.
-            random_rows = sampled(rows if complete else 1, seed)(tokens)
-            patched_rows = [patch.rows for of_output in patches.values() for patch in of_output]
-            unique = np.unique(np.concatenate([random_rows, *patched_rows]))
-            return unique[unique < tokens]
+        check = partial(_check_patches, computation, complete, tolerance, progress)
+        random_rows = sampled(rows if complete else 1, seed)  # they are only useful in complete outputs
+        report = check(random_rows, patches)
+        nan_outputs = all_nan_outputs(report)
+        if not nan_outputs:
+            return report
+        search = RowSearch(computation, Inputs(**complete), None, random_rows, seed)
+        tokens = search.find([name for name in nan_outputs if name in complete])
+        if sampler is not None and not complete.keys() >= set(nan_outputs):
+            _, further = sampler.read_lanes(partial(_patches_of_lane, sampler, rows, partial(sampler.search, lanes)))
+            patches += further
+        return check(with_rows(random_rows, tokens), patches)
 
-        outputs = {name: complete.get(name) or patched(name, shapes[name], patches.get(name, ())) for name in shapes}
-        return check_outputs(
-            computation, Inputs(**outputs), rows_to_check, tolerance=tolerance, progress=progress, only=filters
-        )
+
+def _check_patches(
+    computation: Computation, complete: Mapping[str, TokenSource], tolerance: float | None, progress: bool,
+    rows: RowChoice, named_patches: list[NamedPatch],
+) -> OutputsReport:  # fmt: skip
+    """Check the patches of the current pass. Check their rows and further ``rows`` of the ``complete`` outputs."""
+    shapes = computation.output_shapes()
+    patches: dict[str, list[Patch]] = {}
+    for name, patch in named_patches:
+        patches.setdefault(name, []).append(patch)
+    # Which rows of each output count.
+    filters: dict[str, RowFilter] = dict.fromkeys(complete, every_row)
+    filters |= {name: partial(_is_patched, shapes[name], patches[name]) for name in patches if name in shapes}
+    if named_patches:
+        rows = with_rows(rows, np.concatenate([patch.rows for _, patch in named_patches]))
+    outputs = {name: complete.get(name) or patched(name, shapes[name], patches.get(name, ())) for name in shapes}
+    return check_outputs(computation, Inputs(**outputs), rows, tolerance=tolerance, progress=progress, only=filters)
 
 
 def _pass_outputs(request: Request) -> tuple[list[str], int]:
@@ -91,22 +114,13 @@ def _pass_outputs(request: Request) -> tuple[list[str], int]:
     return [request.out], 0
 
 
-def _sampled_patches(sampler: LaneSampler, rows: int) -> dict[str, list[Patch]]:
-    """Return about ``rows`` finished rows of all lanes together, by the name of their output."""
-    _, named_patches = sampler.read_lanes(partial(_patches_of_lane, sampler, rows))
-    patches: dict[str, list[Patch]] = {}
-    for name, patch in named_patches:
-        patches.setdefault(name, []).append(patch)
-    return patches
-
-
-def _patches_of_lane(sampler: LaneSampler, total_rows: int, lane: SavedLane) -> list[tuple[str, Patch]]:
+def _patches_of_lane(sampler: LaneSampler, total_rows: int, choose: PlaceChoice, lane: SavedLane) -> list[NamedPatch]:
     """Return this lane's share of ``total_rows`` finished rows, with the names of their outputs."""
     problem = sampler.job.plan.problem
     finished = [place for place in lane.places if place.finished]
     total_places = min(PLACES_PER_LANE, len(finished)) * min(sampler.saved.fact.lanes, MAX_LANES)
-    patches: list[tuple[str, Patch]] = []
-    for place, rows in sampler.sample(finished, total_rows // max(1, total_places)):
+    patches: list[NamedPatch] = []
+    for place, rows in choose(lane, finished, total_rows // max(1, total_places)):
         for field, values in zip(problem.result.outputs, sampler.finished_rows(lane, place, rows), strict=True):
             patch = Patch(place.group.batch, place.group.query_heads, rows, values)
             if problem.order:

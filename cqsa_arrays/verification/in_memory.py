@@ -36,8 +36,8 @@ from ..system.wording import joined_words
 from .checks import Computation, RowChoice, computation_of
 from .error_report import ErrorReport
 from .outputs_report import OutputsReport
+from .samples import check_sample
 from .sources import exact_sources
-from .verifiers import verifier_for
 
 # Memory budget for plans that only tell what was computed, and are not run.
 NO_LIMIT = 1 << 60
@@ -77,10 +77,7 @@ def verify_result(
         # Gradients and column sums: their files also hold statistics of the first pass, which calls do not return.
         if any(declared.copied for declared in request.reduction.inputs):
             outputs |= _forward_statistics(passes[0], computation)
-        verifier = verifier_for(computation.reduction)
-        return verifier.check_rows(
-            computation, Inputs(**outputs), rows, seed=seed, tolerance=tolerance, progress=progress
-        )
+        return check_sample(computation, Inputs(**outputs), rows, seed=seed, tolerance=tolerance, progress=progress)
 
 
 def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Request:

@@ -15,8 +15,10 @@ from ..calls.prepare import Job
 from ..calls.resumable.share import output_spec, plan_of
 from ..durable import JobFolder, Listing, Place, SavedJob, SavedLane, require_job
 from ..durable.records.near_key_files import require_findings
+from ..engine.missing_rows import MissingRows
 from ..system.errors import StorageError
 from .checks import rows_of
+from .row_search import MAX_PLACES, has_numbers, random_places
 
 # At most this many lanes are checked.
 MAX_LANES = 64
@@ -28,6 +30,8 @@ MAX_ATTEMPTS = 100
 ENDING_S = 0.05
 
 T = TypeVar("T")
+# Takes a lane, some of its places and a number of rows for each. Returns the places to check, with their rows.
+PlaceChoice = Callable[[SavedLane, Sequence[Place], int], list[tuple[Place, np.ndarray]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,10 +104,42 @@ class LaneSampler:
             self.saved.folder.require()
         return latest
 
-    def sample(self, places: Sequence[Place], rows_per_place: int) -> list[tuple[Place, np.ndarray]]:
+    def sample(self, lane: SavedLane, places: Sequence[Place], rows_per_place: int) -> list[tuple[Place, np.ndarray]]:
         """Return at most ``PLACES_PER_LANE`` random ``places``, each with random rows of it, at least one."""
         chosen = [places[index] for index in self._random_indices(len(places), PLACES_PER_LANE)]
         return [(place, place.rows.start + self._random_indices(len(place.rows), rows_per_place)) for place in chosen]
+
+    def search(
+        self, lane_count: int, lane: SavedLane, places: Sequence[Place], rows_per_place: int
+    ) -> list[tuple[Place, np.ndarray]]:
+        """Like ``sample``, for rows that hold numbers. That many lanes share the limit of a search."""
+        if not places:
+            return []
+        group = places[0].group
+        max_rows = MAX_PLACES // (min(lane_count, MAX_LANES) * len(group.batch) * len(group.query_heads))
+        starts = np.cumsum([0, *(len(place.rows) for place in places)])
+        candidates = np.sort(random_places(int(starts[-1]), max_rows, self.rng))
+        of_places = np.split(candidates, candidates.searchsorted(starts[1:-1]))
+        matches: list[tuple[Place, np.ndarray]] = []
+        for index in self.rng.permutation(len(places)).tolist():
+            place = places[index]
+            rows = of_places[index] - starts[index] + place.rows.start
+            if rows.size:
+                rows = rows[self._has_numbers(lane, place, rows)]
+            if rows.size:
+                matches.append((place, rows[self._random_indices(len(rows), rows_per_place)]))
+            if len(matches) == PLACES_PER_LANE:
+                break
+        return matches
+
+    def _has_numbers(self, lane: SavedLane, place: Place, rows: np.ndarray) -> np.ndarray:
+        """Return which ``rows`` of a place should hold numbers. Patches with a fill tell that without the output."""
+        if not place.finished:
+            return has_numbers(lane.state_of(place, rows)["acc"])
+        missing = MissingRows.of(self.job.plan.problem, self.job.inputs)
+        if missing is not None:
+            return ~missing.at(rows)
+        return np.logical_and.reduce([has_numbers(values) for values in self.finished_rows(lane, place, rows)])
 
     def _random_indices(self, total: int, count: int) -> np.ndarray:
         return np.sort(self.rng.choice(total, min(total, max(1, count)), replace=False))

@@ -18,9 +18,10 @@ from ..storage import TokenSource
 from ..system.pickles import defaults_for_new_fields
 from ..system.units import counted
 from .arrays import differences, is_integer
-from .checks import coarsest
+from .checks import coarsest, row_count
+from .coverage import count_shared_nans, coverage_of
 from .error_report import ErrorReport
-from .outputs_report import OutputErrors, OutputsReport, worst_place
+from .outputs_report import OutputErrors, OutputsReport, coverage_lines_of, worst_place
 from .sources import read_exactly
 from .ties import find_ties, score_differences
 from .tolerance import HEADINGS, Report, Tolerance, Verdict, row_scale, tolerance_of, worst_verdict
@@ -69,9 +70,6 @@ class OutputComparison(Report):
             return worst_verdict([of_unchecked, *(check.verdict for check in self.checks.values())])
         return worst_verdict(output.verdict for output in self.differences)
 
-    def __bool__(self) -> bool:
-        return self.passed
-
     def __str__(self) -> str:
         lines = [f"{HEADINGS[self.verdict]}: {self.subject}"]
         noun = "row"
@@ -83,6 +81,7 @@ class OutputComparison(Report):
                 f"  /{output.name:<10} relative difference {output.frobenius:.2g}, {beyond} of"
                 f" {output.rows} {noun}s beyond the tolerance{worst}"
             )
+        lines += coverage_lines_of(self.differences)
         if self.ties:
             lines.append(f"  In {counted(self.ties, noun)}, only keys of nearly equal scores have changed places.")
         if self.unchecked:
@@ -109,7 +108,8 @@ class _Block(NamedTuple):
     """The rows of some ``tokens`` of one head: the norms of their ``errors``, and the ``sizes`` of the other result.
 
     ``relative`` errors are those to which the tolerances apply. ``may_tie`` marks the rows of indices that a near tie
-    may explain. Ties that are certain have no error, and are counted as ``ties``.
+    may explain. Ties that are certain have no error, and are counted as ``ties``. ``shared_nans`` counts the elements
+    that are NaN in both results.
     """
 
     batch: int
@@ -120,6 +120,7 @@ class _Block(NamedTuple):
     relative: np.ndarray
     may_tie: np.ndarray
     ties: int
+    shared_nans: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +143,7 @@ class OutputPair:
         """Compare all rows, and keep up to ``max_tokens`` differing tokens. They are numbered from ``first_token``."""
         row_limit, frobenius_limit = self._limits()
         error_norm = other_norm = 0.0
-        beyond_row_limit = beyond_frobenius_limit = may_tie = ties = 0
+        beyond_row_limit = beyond_frobenius_limit = may_tie = ties = shared_nans = 0
         worst = (0, 0, first_token)
         worst_error = 0.0
         tokens = np.zeros(0, np.int64)
@@ -154,6 +155,7 @@ class OutputPair:
             beyond_frobenius_limit += int((block.relative > frobenius_limit).sum())
             may_tie += int(block.may_tie.sum())
             ties += block.ties
+            shared_nans += block.shared_nans
             start = first_token + block.tokens.start
             row = int(block.relative.argmax())
             if block.relative[row] > worst_error:
@@ -172,8 +174,10 @@ class OutputPair:
         else:  # all rows together fail, so at least one must count as failed
             beyond = max(beyond_row_limit, beyond_frobenius_limit, 1)
         share = float(np.nan_to_num(np.divide(worst_error, row_limit)))
+        all_rows = row_count(self.got)
+        coverage = coverage_of(all_rows, math.prod(self.got.shape), shared_nans)
         errors = OutputErrors(
-            self.name, math.prod(self.got.shape[:3]), beyond - may_tie, may_tie, frobenius, worst, share
+            self.name, all_rows, beyond - may_tie, may_tie, frobenius, worst, share, coverage=coverage
         )
         return Differences(errors, tokens, ties)
 
@@ -216,7 +220,8 @@ class OutputPair:
                 relative = errors / (np.maximum(sizes, 1) if self.name == "lse" else row_scale(sizes))
             if self.name == "scores":
                 relative = np.maximum(relative, score_differences(got, other))
-            yield _Block(b, h, part, errors, sizes, relative, may_tie, int(is_settled.sum()))
+            shared_nans = count_shared_nans(got, other)
+            yield _Block(b, h, part, errors, sizes, relative, may_tie, int(is_settled.sum()), shared_nans)
 
     def _read(self, batch: int, head: int, tokens: Range) -> np.ndarray:
         """Return some rows of both arrays in float64, (2, tokens, dim)."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import ml_dtypes
@@ -11,6 +12,7 @@ from ..operations.exact import finite, norms
 from ..planner.sample import Expected
 from ..storage.grids.naming import cell_text
 from ..system.pickles import defaults_for_new_fields
+from .coverage import Coverage, count_shared_nans, coverage_of, is_only_nan, lines_of_arrays
 from .error_report import excused_text
 from .tolerance import Report, Verdict, before_overflow, heading, worst_verdict
 
@@ -48,6 +50,8 @@ class OutputErrors:
         The shape of the grid if the rows are its cells, which the tokens count in C order. Otherwise it is empty.
     dimensions : tuple of str
         The names of the axes of that grid, if they have any.
+    coverage : Coverage
+        How many of all rows were compared, and how many elements were NaN on both sides.
     """
 
     name: str
@@ -60,12 +64,13 @@ class OutputErrors:
     excused: int = 0
     grid: tuple[int, ...] = ()
     dimensions: tuple[str, ...] = ()
+    coverage: Coverage | None = None
 
     @property
     def verdict(self) -> Verdict:
         if self.failed:
             return "failed"
-        return "undetermined" if self.undetermined else "passed"
+        return "undetermined" if self.undetermined or is_only_nan(self.coverage) else "passed"
 
     def __str__(self) -> str:
         noun, place = worst_place(self)
@@ -83,6 +88,12 @@ def worst_place(errors: OutputErrors) -> tuple[str, str]:
     if errors.grid:
         return "cell", cell_text(token, errors.grid, errors.dimensions)
     return "row", f"(batch {batch}, head {head}, token {token})"
+
+
+def coverage_lines_of(outputs: Sequence[OutputErrors]) -> list[str]:
+    """Return the lines about how much of the ``outputs`` was compared."""
+    noun = "cell" if any(output.grid for output in outputs) else "row"
+    return lines_of_arrays({output.name: output.coverage for output in outputs}, noun)
 
 
 @defaults_for_new_fields
@@ -114,12 +125,9 @@ class OutputsReport(Report):
         """The number of elements in which an infinite value has a negligible weight, so that NaN is right too."""
         return sum(output.excused for output in self.outputs)
 
-    def __bool__(self) -> bool:
-        return self.passed
-
     def __str__(self) -> str:
         summary = f"{heading(self.verdict, self.input_note)}{self.reduction}, against float64"
-        return "\n".join([summary, *map(str, self.outputs)])
+        return "\n".join([summary, *map(str, self.outputs), *coverage_lines_of(self.outputs)])
 
 
 @np.errstate(all="ignore")
@@ -138,6 +146,7 @@ def output_errors(
     counted = np.broadcast_to(True if counted is None else counted, got.shape[:3])
     got = got[counted]
     values = expected.values[counted]
+    coverage = coverage_of(len(got), got.size, count_shared_nans(got, values))
     allowed = finite(expected.allowed[counted])
     excused = np.zeros(got.shape, bool)
     if expected.may_be_nan is not None:  # an infinite value of negligible weight may give its infinity or NaN
@@ -196,6 +205,7 @@ def output_errors(
         worst=(batch, head, int(expected.rows[row])),
         worst_share=float(shares.max()),
         excused=int(excused.sum()),
+        coverage=coverage,
     )
 
 

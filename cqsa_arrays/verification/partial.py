@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping
 from dataclasses import replace
@@ -17,6 +18,8 @@ from .grid_reports import with_grid
 from .in_memory import NO_LIMIT
 from .tolerance import Report
 from .verifiers import verifier_for
+
+logger = logging.getLogger("cqsa_arrays")
 
 
 def verify_partial(
@@ -40,6 +43,7 @@ def verify_partial(
     A few ranges of rows of each lane, of at most 64 lanes, are sampled with ``seed``. Their finished rows are read from
     the file, and the outputs of earlier passes are checked too. This gives an ``OutputsReport``. Attention gives a
     ``PartialReport``, with about ``rows`` rows per lane. Its saved states are checked over the keys seen so far.
+    It always takes a sample: ``rows=None`` gives the default, with a warning.
 
     ``tolerance`` replaces the error allowed for the output, as in ``verify``, and ``locking`` the setting of the job.
     Inputs are found, named and compared as in ``verify``. ``progress`` shows a bar for each check that takes long.
@@ -48,8 +52,10 @@ def verify_partial(
     StorageError if its files are damaged, or change while they are read.
     """
     check_depth(check_inputs)
-    if rows is not None:
-        rows = checked_integer(rows, "rows", 1, "256 rows are enough to find a systematic error.")
+    if rows is None:
+        rows = 256
+        logger.warning("only a sample of an unfinished job is checked. To check all rows, verify the finished output")
+    rows = checked_integer(rows, "rows", 1, "256 rows are enough to find a systematic error.")
     seed = checked_integer(seed, "seed", 0, "Leave it out for 0.")
     path = target_of(os.fspath(path))
     named = {"q": q, "k": k, "v": v, "bias": bias, "mask": mask, **(inputs or {})}
@@ -58,7 +64,7 @@ def verify_partial(
     request = resumed(path, device="cpu", memory=NO_LIMIT, options=Options(locking=locking), named=named, depth=depth)
     request = replace(request, dry_run=True)
     verifier = verifier_for(request.reduction)
-    report = verifier.check_unfinished(request, rows=rows or 256, seed=seed, tolerance=tolerance, progress=progress)
+    report = verifier.check_unfinished(request, rows=rows, seed=seed, tolerance=tolerance, progress=progress)
     if report.verdict == "failed":
         _, records, _ = stored_request(path)
         report = with_input_note(report, records, request.arrays, f"the job of {path}", written_ns=None)

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import os
 from contextlib import ExitStack
+from functools import partial
+
+import numpy as np
 
 from ..calls.arguments import checked_integer
+from ..scoring.ranges import Range
 from ..storage import Locking
 from .api import opened_inputs
+from .attention_recomputation import PathComparison
+from .checks import rows_of_run
 from .grid_reports import with_grid
+from .row_search import RowSearch, all_nan_outputs
 from .tolerance import Report
+from .unfinished_replacement import warn_of_unfinished_replacement
 from .verifiers import verifier_for
 
 
@@ -18,16 +26,44 @@ def compare_with_device(
 ) -> Report:
     """Recompute ``rows`` consecutive rows of the output file ``path`` on ``device`` and compare both with float64.
 
-    The first row is chosen with ``seed`` and is the same in every batch and head. The report is an
-    ``OutputComparison``; for attention it is a ``PathComparison``. Raises the errors of ``verify`` and the operation.
+    The first row is chosen with ``seed`` and is the same in every batch and head. If these rows are all NaN, the run
+    moves to rows that are not. The report is an ``OutputComparison``; for attention it is a ``PathComparison``. Raises
+    the errors of ``verify`` and the operation.
     """
     rows = checked_integer(rows, "rows", 1, "256 rows are enough to find a systematic error.")
     seed = checked_integer(seed, "seed", 0, "Leave it out for 0.")
+    warn_of_unfinished_replacement(os.fspath(path))
     with ExitStack() as stack:
         call = opened_inputs(os.fspath(path), locking)
         computation = call.computation(stack)
         outputs, arrays = call.outputs(computation, stack)
         verifier = verifier_for(call.reduction)
         all_arrays = {**call.arrays, **arrays}
-        report = verifier.compare_with_device(computation, outputs, all_arrays, device=device, rows=rows, seed=seed)
+        compare = partial(verifier.compare_with_device, computation, outputs, all_arrays, device=device, seed=seed)
+        run = partial(_random_run, rows, seed)
+        report = compare(run=run)
+        if report.verdict == "undetermined":
+            stored = report.stored if isinstance(report, PathComparison) else report.checks["stored"]
+            search = RowSearch(computation, outputs, arrays, rows_of_run(run), seed)
+            tokens = search.find(all_nan_outputs(stored))
+            if tokens.size:
+                report = compare(run=partial(_run_among, tokens, rows))
     return with_grid(report, call.arrays.get("q"))
+
+
+def _random_run(rows: int, seed: int, token_count: int) -> Range:
+    """Return a range of ``rows`` rows with a random start, or all tokens if there are fewer."""
+    start = int(np.random.default_rng(seed).integers(0, max(1, token_count - rows + 1)))
+    return Range(start, min(start + rows, token_count))
+
+
+def _run_among(tokens: np.ndarray, rows: int, token_count: int) -> Range:
+    """Return the range of ``rows`` rows that has the most of the ascending ``tokens``.
+
+    >>> _run_among(np.array([2, 50, 52, 99]), 5, 100)
+    Range(start=50, stop=55)
+    """
+    starts = np.minimum(tokens, max(0, token_count - rows))
+    counts = tokens.searchsorted(starts + rows) - tokens.searchsorted(starts)
+    start = int(starts[counts.argmax()])
+    return Range(start, min(start + rows, token_count))

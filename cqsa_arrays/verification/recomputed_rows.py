@@ -20,7 +20,8 @@ from ..planner.reduction import Reduction
 from ..scoring.ranges import Range
 from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_source
 from ..storage.inputs import PAIRS
-from .checks import Computation, StoredArrays, check_outputs, coarsest, every_row
+from .checks import Computation, RunChoice, StoredArrays, check_outputs, coarsest, every_row, row_count, rows_of_run
+from .coverage import out_of
 from .gaps import Gaps
 from .output_differences import OutputComparison, OutputPair
 from .outputs_report import OutputErrors, OutputsReport
@@ -37,25 +38,15 @@ class Recomputed(NamedTuple):
     by_numba: bool
 
 
-def consecutive_rows(tokens: int, rows: int, seed: int) -> Range:
-    """Return a range of ``rows`` rows with a random start, or all ``tokens`` if there are fewer."""
-    start = int(np.random.default_rng(seed).integers(0, max(1, tokens - rows + 1)))
-    return Range(start, min(start + rows, tokens))
-
-
 def compare_recomputed_rows(
-    computation: Computation, outputs: Inputs, arrays: StoredArrays, device: str, rows: int, seed: int
+    computation: Computation, outputs: Inputs, arrays: StoredArrays, device: str, run: RunChoice
 ) -> OutputComparison:
-    """Compare ``rows`` consecutive stored rows with those that ``device`` computes, and check both against float64.
+    """Compare a ``run`` of stored rows with those that ``device`` computes, and check both against float64.
 
     Different reductions may own the rows of different outputs, as for the gradients of queries and of keys. Each is
     recomputed. Its rows are patched into the stored outputs, because the reference may read other rows of these.
     """
-
-    def rows_to_check(tokens: int) -> np.ndarray:
-        chosen = consecutive_rows(tokens, rows, seed)
-        return np.arange(chosen.start, chosen.stop)
-
+    rows_to_check = rows_of_run(run)
     stored_report = check_outputs(computation, outputs, rows_to_check)
     on_device = replace(computation, device=device)
     dtype = outputs[computation.reduction.returns[0]].dtype
@@ -64,7 +55,7 @@ def compare_recomputed_rows(
     errors: list[OutputErrors] = []  # recomputed rows against float64
     for reduction in Verified.of(computation.reduction).row_owners() or [computation.reduction]:
         tokens = computation.inputs[reduction.inputs[0].name].shape[2]
-        chosen = consecutive_rows(tokens, rows, seed)
+        chosen = run(tokens)
         patched_outputs = {}
         pairs: dict[str, OutputPair] = {}
         for name, values in recompute(computation, reduction, chosen, arrays, device, dtype).outputs.items():
@@ -78,7 +69,8 @@ def compare_recomputed_rows(
                 stored_rows = as_source(read_tokens(source, chosen), name)
                 new_rows = as_source(patch.values, name)
                 pairs[name] = OutputPair(name, stored_rows, new_rows, arithmetic, scores=pairs.get("scores"))
-                differences.append(pairs[name].differences(first_token=chosen.start).errors)
+                of_run = pairs[name].differences(first_token=chosen.start).errors
+                differences.append(out_of(of_run, row_count(source)))
         only = dict.fromkeys(patched_outputs, every_row)
         errors += check_outputs(on_device, outputs.updated(**patched_outputs), rows_to_check, only=only).outputs
     checks = {"stored": stored_report, f"{device} again": OutputsReport(stored_report.reduction, tuple(errors))}

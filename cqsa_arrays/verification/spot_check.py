@@ -27,6 +27,7 @@ from .changed_inputs import names_changed_input
 from .checks import Computation
 from .chosen_heads import evenly_spaced, smaller_choices
 from .computed_by import computed_by
+from .row_search import MAX_PLACES
 from .tolerance import Report
 from .verifiers import verifier_for
 
@@ -46,6 +47,8 @@ NUMPY_PAIR_S = 33e-9
 DOUBLING_ELEMENTS = 128
 # Reading the keys takes as long as this many more rows.
 READING_ROWS = 16
+# Looking at one more row of the output, if all sampled rows are NaN.
+PLACE_S = 2e-4
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +85,7 @@ def spot_check(
         batch, heads, _, _ = computation.inputs[queries].shape
         for choice, rows in _ever_smaller_checks(computation):
             check_s = estimated_check_s(replace(computation, choice=choice), rows)
-            is_costly = check_s > MAX_CHECK_S and check_s > MAX_JOB_SHARE * _estimated_job_s(call)
+            is_costly = _is_costly(call, check_s)
             if not is_costly and not stop.reason_within(check_s):
                 break
         else:
@@ -90,14 +93,32 @@ def spot_check(
                 return Skipped(f"even the first and the last row would take about {format_seconds(check_s)}")
             return Skipped("there is no time left for it")
     call = opened_inputs(out, locking, call.arrays)
-    report = verify_call(call, partial(_rows_to_check, rows), seed=SEED, progress=progress, choice=choice)
+    max_places = _affordable_places(call, check_s, stop)
+    check = partial(verify_call, call, seed=SEED, progress=progress, choice=choice, max_places=max_places)
+    report = check(partial(_rows_to_check, rows))
     if report.verdict == "failed" and rows < ROWS:  # the rounding errors of very few elements do not average out
         rows = ROWS
-        report = verify_call(call, partial(_rows_to_check, rows), seed=SEED, progress=progress, choice=choice)
+        report = check(partial(_rows_to_check, rows))
     if names_changed_input(report):
         return Skipped("an input has been edited since")
     checked_heads = batch * heads if choice is None else math.prod(choice.shape(heads))
     return SpotCheck(report, rows, checked_heads, batch * heads)
+
+
+def _is_costly(call: StoredCall, check_s: float) -> bool:
+    return check_s > MAX_CHECK_S and check_s > MAX_JOB_SHARE * _estimated_job_s(call)
+
+
+def _affordable_places(call: StoredCall, check_s: float, stop: Stop) -> int:
+    """Return how many rows a search for numbers may look at, in the time that a check of ``check_s`` leaves."""
+    places = MAX_PLACES
+    while places:
+        with_search_s = check_s + places * PLACE_S
+        # The rows that it finds must be checked before the job's time is over, too.
+        if not _is_costly(call, with_search_s) and not stop.reason_within(with_search_s + check_s):
+            break
+        places //= 2
+    return places
 
 
 def _ever_smaller_checks(computation: Computation) -> list[tuple[HeadChoice | None, int]]:

@@ -17,7 +17,9 @@ from ..system.pickles import defaults_for_new_base_fields
 from ..system.units import counted
 from .arrays import comparable, compare_arrays, is_integer
 from .block_reading import read_block
+from .coverage import is_only_nan, sum_of
 from .error_report import ErrorReport
+from .same_arrays import warn_of_same_array
 from .ties import find_ties, score_differences
 from .tolerance import HEADINGS, Tolerance, Verdict, worst_verdict
 
@@ -65,10 +67,11 @@ def has_several_arrays(result: Any, argument: str) -> bool:
 
 
 def compare_results(out: Any, reference: Any, tolerance: Tolerance | float | None) -> ErrorReport:
-    """Compare two arrays, or two results of several arrays, by position. Warn if their labels differ."""
+    """Compare two arrays, or two results of several arrays, by position. Warn of other labels, or the same array."""
     if has_several_arrays(out, "out") or has_several_arrays(reference, "reference"):
         return compare_tuples(out, reference, tolerance)
     report = compare_arrays(comparable(out, "out"), comparable(reference, "reference"), tolerance)
+    warn_of_same_array([(out, reference)])
     warn_of_labels([(out, reference)])
     return report
 
@@ -100,7 +103,10 @@ def compare_tuples(out: Any, reference: Any, tolerance: Tolerance | float | None
         else:
             reports.append(compare_arrays(array, expected_array, None))
     if isinstance(out, (tuple, list)) and isinstance(reference, (tuple, list)):
+        warn_of_same_array(zip(out, reference, strict=True))
         warn_of_labels(zip(out, reference, strict=True))
+    else:
+        warn_of_same_array([(out, reference)])
     return _joined(reports)
 
 
@@ -158,6 +164,7 @@ def _joined(reports: Sequence[ErrorReport]) -> TupleReport:
     positions = [position for position, report in enumerate(reports) if report.verdict == verdict]
     position = max(positions, key=lambda position: reports[position].frobenius)
     worst = reports[position]
+    coverages = [report.coverage for report in reports]
     return TupleReport(
         frobenius=worst.frobenius,
         worst_row=replace(worst.worst_row, index=(position, *worst.worst_row.index)),
@@ -168,5 +175,6 @@ def _joined(reports: Sequence[ErrorReport]) -> TupleReport:
         rows=sum(report.rows for report in reports),
         tolerance=worst.tolerance,
         undetermined=sum(report.undetermined for report in reports),
+        coverage=sum_of(coverages, only_nan=any(map(is_only_nan, coverages))),
         arrays=tuple(reports),
     )

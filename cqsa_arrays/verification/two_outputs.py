@@ -20,19 +20,24 @@ from ..operations.attention.reference.rounding import DEVIATIONS
 from ..operations.attention.reference.rows import sample_rows
 from ..planner.protocols import Verified
 from ..scoring.ranges import Range
-from ..storage import Layout, LazyArray, Locking, TokenSource, as_source, dataset, split_reference
+from ..storage import DiskArray, Layout, LazyArray, Locking, TokenSource, as_source, dataset, split_reference
 from ..storage.grids.patches import Patches
 from ..system.errors import ArgumentError, StorageError
 from .api import StoredCall, opened_inputs, stored_call
+from .arrays import compare_arrays
 from .checks import coarsest, tolerance_dtype
 from .computed_by import origin_lines
 from .error_report import ErrorReport
+from .first_array_report import FirstArrayReport
 from .grid_reports import with_grid
 from .output_differences import Differences, OutputComparison, OutputPair
 from .outputs_report import OutputsReport
+from .same_arrays import warn_of_same_array
+from .samples import check_sample
 from .sources import read_exactly
 from .tolerance import Tolerance
 from .tuples import compare_results, has_several_arrays, warn_of_labels
+from .unfinished_replacement import warn_of_unfinished_replacement
 from .verifiers import verifier_for
 
 # The reference judges this many random rows, besides those that differ.
@@ -51,22 +56,23 @@ def compare_files(
 ) -> ErrorReport | OutputComparison:  # fmt: skip
     """Compare two output files, or arrays in files or in memory.
 
-    A path that opens as one array is that array. Two output files are compared by their operation. An output file
-    beside an array or a tuple of arrays stands for the arrays that its call returns.
+    Two output files of one operation are compared by that operation. Otherwise a path that opens as one array is that
+    array, and an output file beside an array or a tuple of arrays stands for the arrays that its call returns.
     """
     given = {"result": result, "reference": reference}
     paths = {name: os.fspath(value) for name, value in given.items() if isinstance(value, (str, os.PathLike))}
     calls = {name: _call_in(path, locking) for name, path in paths.items()}
     origins = origin_lines(paths.values(), locking=locking)
+    for file in dict.fromkeys(split_reference(path)[0] for path in paths.values()):
+        warn_of_unfinished_replacement(file)
+    result_call = calls.get("result")
+    reference_call = calls.get("reference")
     for name, path in paths.items():
         try:
             given[name] = dataset(path, argument=name, layout=layout, locking=locking, follow_links=follow_links)
         except (ArgumentError, StorageError):  # not a single array: perhaps an output file
-            result_call = calls.get("result")
-            reference_call = calls.get("reference")
             if result_call is not None and reference_call is not None:
-                report = replace(_compare_outputs(result_call, reference_call, tolerance, seed), origins=origins)
-                return with_grid(report, result_call.rows(report.differences[0].name))
+                return _compare_calls(result_call, reference_call, tolerance, seed, origins)
             call = calls[name]
             if call is None:  # not an output file either
                 raise
@@ -78,7 +84,27 @@ def compare_files(
                 for output in call.reduction.returns
             )
             given[name] = arrays if len(arrays) > 1 else arrays[0]
-    return replace(compare_results(given["result"], given["reference"], tolerance), origins=origins)
+    if result_call is None or reference_call is None or _operation_of(result_call) != _operation_of(reference_call):
+        return replace(compare_results(given["result"], given["reference"], tolerance), origins=origins)
+    comparison = _compare_calls(result_call, reference_call, tolerance, seed, origins)
+    return _with_first_array(comparison, given["result"], given["reference"], tolerance)
+
+
+def _compare_calls(
+    result: StoredCall, reference: StoredCall, tolerance: Tolerance | float | None, seed: int, origins: tuple[str, ...]
+) -> OutputComparison:
+    """Return the report of ``_compare_outputs``, with the ``origins`` and the grid of the two files."""
+    report = replace(_compare_outputs(result, reference, tolerance, seed), origins=origins)
+    return with_grid(report, result.rows(report.differences[0].name))
+
+
+def _with_first_array(
+    comparison: OutputComparison, result: DiskArray, reference: DiskArray, tolerance: Tolerance | float | None
+) -> FirstArrayReport | OutputComparison:
+    """Add the errors of the arrays as which two outputs open. Released programs read these from the report."""
+    if result.shape != reference.shape:  # their layouts differ
+        return comparison
+    return FirstArrayReport.of(compare_arrays(result, reference, tolerance), comparison)
 
 
 def _call_in(reference: str, locking: Locking) -> StoredCall | None:
@@ -108,12 +134,15 @@ def _compare_outputs(
     subject = f"{operation}, {result.path} against {reference.path}"
     with ExitStack() as stack:
         pairs = _output_pairs(result, reference, tolerance, stack)
-        warn_of_labels((result.array(pair.name), reference.array(pair.name)) for pair in pairs)
+        arrays = [(result.array(pair.name), reference.array(pair.name)) for pair in pairs]
+        warn_of_same_array(arrays)
+        warn_of_labels(arrays)
         max_tokens = _max_tokens(reference, pairs[0].other)
         compared = [(pair, pair.differences(max_tokens=max_tokens)) for pair in pairs]
         errors = tuple(differences.errors for _, differences in compared)
         report = OutputComparison(subject, errors, {}, ties=sum(differences.ties for _, differences in compared))
-        if report.passed or tolerance is not None:
+        has_differences = any(of_output.failed or of_output.undetermined for of_output in errors)
+        if not has_differences or tolerance is not None:
             return report
         # The reference of a key takes the statistics of its queries from the file, so those that differ need a check.
         for pair in _statistics_pairs(result, reference, pairs[0].arithmetic, stack):
@@ -238,8 +267,7 @@ def _check_both(
             reduction = call.reduction if Verified.of(call.reduction).operation else shared.reduction
             computation = replace(shared, reduction=reduction, device=call.device, by_numba=call.by_numba)
             outputs, arrays = call.outputs(computation, stack)
-            verifier = verifier_for(reduction)
-            report = verifier.check_rows(computation, outputs, rows, seed=seed, arrays=arrays)
+            report = check_sample(computation, outputs, rows, seed=seed, arrays=arrays)
             if isinstance(report, ErrorReport) and len(differing) > _FEW_TOKENS:
                 # These rows were chosen for their errors, so that of all together may be as large as that of one.
                 report = replace(report, inherent=DEVIATIONS * report.inherent)

@@ -5,9 +5,11 @@ from __future__ import annotations
 from ..calls.request import Request
 from ..engine import Inputs
 from ..planner.reduction import Reduction
-from .checks import Computation, RowChoice, StoredArrays, check_outputs
+from .attention_recomputation import PathComparison
+from .checks import Computation, RowChoice, RunChoice, StoredArrays, check_outputs
 from .error_report import ErrorReport
 from .finished_rows import check_finished_rows
+from .output_differences import OutputComparison
 from .outputs_report import OutputsReport
 from .recomputed_rows import compare_recomputed_rows
 from .tolerance import Report
@@ -41,11 +43,11 @@ class Verifier:
         return check_finished_rows(request, rows, seed, tolerance, progress)
 
     def compare_with_device(
-        self, computation: Computation, outputs: Inputs, arrays: StoredArrays, *, device: str, rows: int,
+        self, computation: Computation, outputs: Inputs, arrays: StoredArrays, *, device: str, run: RunChoice,
         seed: int,
-    ) -> Report:  # fmt: skip
-        """Recompute ``rows`` consecutive rows on ``device``, and compare them and the stored rows with float64.
+    ) -> OutputComparison | PathComparison:  # fmt: skip
+        """Recompute a ``run`` of rows on ``device``, and compare them and the stored rows with float64.
 
-        ``arrays`` are the inputs and outputs of the file.
+        ``arrays`` are the inputs and outputs of the file. A report may show the ``seed`` of the run.
         """
-        return compare_recomputed_rows(computation, outputs, arrays, device, rows, seed)
+        return compare_recomputed_rows(computation, outputs, arrays, device, run)
