@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 from contextlib import suppress
+from pathlib import PurePath
 
 from .platforms import host
 
@@ -58,14 +59,30 @@ def require_free_space(folder: str, size_bytes: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def absolute_path(path: str) -> str:
-    """Like ``os.path.abspath``, but ".." after a symbolic link leads where the system takes it."""
+def absolute_path(path: str | os.PathLike[str]) -> str:
+    """Like ``os.path.abspath``, but ".." after a symbolic link leads where the system takes it.
+
+    Links are resolved only if ``abspath`` would lead elsewhere, and only up to the last "..".
+    """
     plain = os.path.abspath(path)
-    if os.pardir not in path.replace(os.sep, "/").split("/"):
+    names = PurePath(os.fsdecode(path)).parts
+    if os.pardir not in names or not can_name_a_file(os.fsdecode(path)):
         return plain
-    folder, name = os.path.split(path)
-    real_folder = os.path.realpath(folder)
-    return plain if os.path.realpath(os.path.dirname(plain)) == real_folder else os.path.join(real_folder, name)
+    end = len(names) - names[::-1].index(os.pardir)
+    parent = os.path.join(*names[:end])
+    real_parent = os.path.realpath(parent)
+    if real_parent == os.path.realpath(os.path.abspath(parent)):
+        return plain
+    return os.path.join(real_parent, *names[end:])
+
+
+def unambiguous_path(path: str | os.PathLike[str]) -> str:
+    """Return ``path`` for functions that shorten it by its text, as ``os.path.normpath`` and ``tempfile`` do.
+
+    It is unchanged, unless ".." follows a symbolic link in it.
+    """
+    absolute = absolute_path(path)
+    return os.fspath(path) if absolute == os.path.abspath(path) else absolute
 
 
 def sync_directory(path: str) -> None:
