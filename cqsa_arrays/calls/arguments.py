@@ -44,7 +44,7 @@ from ..storage.opening.adapters import check_open, is_plain
 from ..storage.opening.advice import number_advice
 from ..storage.writing.targets import DiskTarget
 from ..system.devices import Gpu
-from ..system.disks import can_name_a_file
+from ..system.disks import absolute_path, can_name_a_file, unambiguous_path
 from ..system.errors import ArgumentError
 from ..system.gpu_scope import is_cupy
 from ..system.limits import THREADS_VARIABLE, machine_bytes, processors, room_bytes, thread_limit
@@ -347,9 +347,9 @@ def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: S
 def scratch_directory(options: Options, out: Any) -> str | None:
     """Return the directory in the options, or else that of ``out``. None means the system's temporary one."""
     if options.scratch is not None:
-        return os.fspath(options.scratch)
+        return unambiguous_path(options.scratch)
     if isinstance(out, (str, os.PathLike)):
-        return os.path.dirname(os.path.abspath(out))
+        return os.path.dirname(absolute_path(out))
     arrays = out if isinstance(out, tuple) else (out,)
     return next(filter(None, (array.folder for array in arrays if isinstance(array, DiskTarget))), None)
 

@@ -8,6 +8,7 @@ from ..planner import Plan
 from ..storage.reading.cache_space import leave_disk_space, may_have_caches
 from ..storage.writing.target_sink import may_collect_everything
 from ..storage.zarr.output import is_zarr_name
+from ..system.disks import absolute_path
 from .out_arrays import disk_targets, must_wait_for_inputs
 from .request import Job, is_begun
 
@@ -39,7 +40,7 @@ def _output_bytes(job: Job) -> int:
         # Unfinished chunks give way to the arrays, so both together count once.
         array_bytes = size_bytes if may_wait or not are_elsewhere else 0
         return file_bytes + array_bytes
-    if not isinstance(out, (str, os.PathLike)) or _is_on_another_disk(os.path.dirname(os.path.abspath(out)), scratch):
+    if not isinstance(out, (str, os.PathLike)) or _is_on_another_disk(os.path.dirname(absolute_path(out)), scratch):
         return 0
     file_bytes = 0 if is_begun(job.request) else size_bytes
     copy_bytes = size_bytes if is_zarr_name(os.fspath(out)) else 0

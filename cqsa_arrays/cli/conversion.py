@@ -50,7 +50,7 @@ from ..storage.stored_array import GridAxes
 from ..storage.writing.creation import is_netcdf_name
 from ..storage.writing.partfile import names_other_format, warn_of_image_name
 from ..storage.zarr import output as zarr_output
-from ..system.disks import remove_if_present, sync_directory
+from ..system.disks import absolute_path, remove_if_present, sync_directory
 from ..system.errors import ArgumentError, StorageError
 from ..system.maps import allocate
 from ..system.platforms import host
@@ -203,7 +203,7 @@ def _with_dimensions(outputs: list[Output]) -> list[Output]:
 
 def _use_folder_of(out: str, sources: Collection[TokenSource], size_bytes: int) -> None:
     """Put temporary files beside ``out``, as far as that leaves room for a copy of ``size_bytes``."""
-    folder = os.path.dirname(os.path.abspath(out))
+    folder = os.path.dirname(absolute_path(out))
     for source in sources:
         unconverted(source).use_scratch(folder)
     is_reserved = os.path.exists(out + PART_SUFFIX)

@@ -25,7 +25,7 @@ from ..storage.opening.references import parse_reference
 from ..storage.parts.patterns import is_pattern, matches, other_order
 from ..storage.stored_array import GridAxes
 from ..storage.writing.creation import FLAT_FORMATS, extension_of, is_netcdf_name
-from ..system.disks import require_free_space
+from ..system.disks import absolute_path, require_free_space
 from ..system.errors import ArgumentError, as_storage_error
 from .conversion import checked_copy_path
 
@@ -82,7 +82,7 @@ def convert_image(
             output = replace(output, dimensions=tuple(f"dim_{axis}" for axis in range(len(image.shape))))
         file = stack.enter_context(OutputFile.create(out, [output], attributes={}, overwrite=overwrite))
         bar = stack.enter_context(closing(ProgressBar(output.size_bytes, output.size_bytes, what="convert", unit="B")))
-        runs = _runs(image, os.path.dirname(os.path.abspath(out)), bar, output.dtype.itemsize)
+        runs = _runs(image, os.path.dirname(absolute_path(out)), bar, output.dtype.itemsize)
         if dtype is not None:
             runs = _with_nan_in_gaps(runs, image, dtype)
         for start, values in runs:

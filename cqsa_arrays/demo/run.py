@@ -18,6 +18,7 @@ from ..engine import make_ready
 from ..planner import Plan
 from ..plotting.figures import PlotError
 from ..storage import DiskArray
+from ..system.disks import unambiguous_path
 from ..system.errors import ArgumentError, BudgetError
 from ..system.units import parse_bytes
 from ..verification.api import verify
@@ -86,7 +87,7 @@ def run_demo(
     BudgetError
         If ``memory`` is too small.
     """
-    directory = Path(directory)
+    directory = Path(unambiguous_path(directory))
     if not directory.is_dir():
         raise ArgumentError("directory", str(directory), "an existing directory", "Create it, or use '.'.")
     clean = recording.load_recording()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+from ..system.disks import absolute_path
+
 # Matplotlib falls back to "agg" if it finds no screen.
 _FILE_BACKENDS = ("agg", "cairo", "pdf", "pgf", "ps", "svg", "template")
 
@@ -29,4 +31,4 @@ def show_or_save(path: str | os.PathLike[str]) -> None:
         plt.show()
         return
     plt.savefig(path, dpi=130)
-    print(f"There is no screen, so the picture is saved as {os.path.abspath(path)}")
+    print(f"There is no screen, so the picture is saved as {absolute_path(path)}")

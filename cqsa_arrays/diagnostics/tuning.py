@@ -19,6 +19,7 @@ from ..calls.prepare import Job, prepared
 from ..calls.request import Request
 from ..calls.run import compute
 from ..planner import DISK, HOST, MEMORY, Candidate, Machine, choices_of, choose, estimated_on, rivals, same_for
+from ..system.disks import absolute_path
 from ..system.units import counted, format_seconds
 
 logger = logging.getLogger("cqsa_arrays")
@@ -70,7 +71,7 @@ def try_plans(request: Request) -> TuningReport:
     Plan 0 is the planner's usual choice. It stays unless another saves at least the share ``MIN_GAIN`` of its time.
     The results are written beside the output file, and removed.
     """
-    folder = os.path.dirname(os.path.abspath(request.out))
+    folder = os.path.dirname(absolute_path(request.out))
     options = replace(request.options, skip=False, overwrite=True)
     with (
         TemporaryDirectory(prefix=".cqsa-tune-", dir=folder) as place,

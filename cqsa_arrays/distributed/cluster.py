@@ -22,6 +22,7 @@ from ..durable.records.call_record import is_unfinished
 from ..durable.setup import BEGIN
 from ..storage import DiskArray, check_target
 from ..storage.inputs import PAIRS
+from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, BudgetError, CqsaError, StorageError
 from .copies import Copies
 from .inputs import in_files, not_in_a_file
@@ -63,7 +64,7 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
 
     Each task repeats a job's search for near points, so a task of such a job takes lanes until none is free.
     """
-    path = os.path.abspath(output_path(request.out))
+    path = absolute_path(output_path(request.out))
     shows_progress = request.options.progress
     request = _for_workers(replace(request, out=path), copies)
     with closing(Supervisor(path, retries)) as supervisor:
@@ -131,7 +132,7 @@ def _for_workers(request: Request, copies: Copies) -> Request:
             remedy = "Leave it out. To stop, interrupt the call."
             raise ArgumentError(name, given, "nothing, on a cluster", remedy, sentence=sentence)
     check_target(request.out, (), overwrite=True, of_job=True)
-    scratch = None if options.scratch is None else os.path.abspath(options.scratch)
+    scratch = None if options.scratch is None else absolute_path(options.scratch)
     request = replace(request, options=replace(options, scratch=scratch, progress=False))
     return _refer_to_function(in_files(request, copies), None)
 

@@ -20,6 +20,7 @@ from ...storage.opening.references import Reference, parse_reference
 from ...storage.parts.patterns import is_pattern, matches
 from ...storage.zarr.store import is_store
 from ...system.caches import lazy_attribute
+from ...system.disks import absolute_path, unambiguous_path
 from ...system.earlier_releases import NO_QUIRKS, Quirks
 from ...system.errors import ArgumentError, CqsaError, StorageError
 from ...system.wording import Call, Phrase, type_phrase
@@ -119,12 +120,17 @@ class Finder:
         )  # fmt: skip
 
     def _candidates(self, stored: KnownInput) -> list[str]:
-        """Paths to try: relative to the output (also with links resolved), as given, and the old absolute path."""
+        """Paths to try: relative to the output (also with links resolved), as given, and the old absolute path.
+
+        Earlier releases recorded paths by ``os.path.abspath``, which drops "link/..", so that reading is tried too.
+        """
         paths: list[str] = []
         if stored.relative is not None:
-            for out in (os.path.abspath(self.out), os.path.realpath(self.out)):
-                paths.append(os.path.normpath(os.path.join(os.path.dirname(out), stored.relative)))
-        paths += [os.path.abspath(path) for path in (stored.given, stored.path) if path is not None]
+            for out in (absolute_path(self.out), os.path.abspath(self.out), os.path.realpath(self.out)):
+                paths.append(_recorded_path(os.path.dirname(out), stored.relative))
+        for path in (stored.given, stored.path):
+            if path is not None:
+                paths += [absolute_path(path), os.path.abspath(path)]
         return list(dict.fromkeys(paths))
 
     def _open(self, name: str, path: str, dataset: str, stored: KnownInput) -> DiskArray:
@@ -143,9 +149,7 @@ class Finder:
 
     def _open_parts(self, name: str, folder: str, stored: KnownInput) -> DiskArray:
         """Open the recorded parts in ``folder``, whatever other files are there now."""
-        places = [
-            PartLocation(os.path.normpath(os.path.join(folder, part.file)), part.dataset) for part in stored.parts
-        ]
+        places = [PartLocation(_recorded_path(folder, part.file), part.dataset) for part in stored.parts]
         missing = [place.path for place in places if not os.path.exists(place.path)]
         if missing:
             others = f", and so are {len(missing) - 1} others" if len(missing) > 1 else ""
@@ -164,9 +168,9 @@ class Finder:
         path, dataset, _ = parse_reference(text, self.locking)
         if is_pattern(path):
             folder, files = matches(path)
-            recorded = {os.path.normpath(os.path.join(folder, part.file)) for part in stored.parts}
+            recorded = {_recorded_path(absolute_path(folder), part.file) for part in stored.parts}
             has_same_names = dataset is None or dataset.strip("/") == (stored.dataset or "").strip("/")
-            if recorded and has_same_names and recorded <= set(map(os.path.normpath, files)):
+            if recorded and has_same_names and recorded <= set(map(absolute_path, files)):
                 return self._open_parts(name, folder, stored)  # newer files are no parts of this input
             dataset = dataset or (stored.parts[0].dataset if stored.parts else stored.dataset)
             return self._as_recorded(name, self._opener(name, stored).array(Reference(path, dataset, False)), stored)
@@ -230,6 +234,11 @@ class Finder:
             extension = os.path.splitext(stored.parts[0].file)[1]
             argument = replace(argument, value=f"FOLDER/*{extension}")
         return Phrase.of(Call(self.command, self.out, (argument,)), ".")
+
+
+def _recorded_path(folder: str, relative: str) -> str:
+    """Return the path that a record has ``relative`` to ``folder``. In a record, ".." only drops the name before it."""
+    return os.path.normpath(os.path.join(unambiguous_path(folder), relative))
 
 
 def _is_listed(stored: KnownInput) -> bool:

@@ -38,7 +38,7 @@ from ...storage.parts.patterns import fixed_folder
 from ...storage.parts.sources import PartsInput
 from ...storage.source import Source
 from ...storage.stored_array import JOINED
-from ...system.disks import can_name_a_file
+from ...system.disks import absolute_path, can_name_a_file
 from ...system.earlier_releases import MARKS, NO_QUIRKS, Quirks
 from ...system.errors import START_OVER, ArgumentError, StorageError, as_storage_error
 from ...system.platforms import host
@@ -264,7 +264,7 @@ def describe_inputs(
     # Records describe the elements as stored, not in the type in which the call reads them.
     by_place: dict[object, KnownInput] = {}
     records = {}
-    folder = os.path.dirname(os.path.abspath(out))
+    folder = os.path.dirname(absolute_path(out))
     for name, source in inputs.named.items():
         if isinstance(source.innermost, PartsInput):
             key = source.innermost.content_key or name
@@ -287,7 +287,7 @@ def describe_inputs(
         argument = given.get(name)
         relative = _relative_path(path, folder)
         given_path = parse_reference(os.fspath(argument)).path if isinstance(argument, (str, os.PathLike)) else None
-        if given_path is not None and os.path.abspath(given_path) != path:
+        if given_path is not None and absolute_path(given_path) != path:
             given_path = None  # it leads to another file by now
         records[name] = replace(by_place[place], dataset=dataset, relative=relative, given=given_path, path=path)
     return {name: replace(record, patches=geometry_of(inputs[name])) for name, record in records.items()}
@@ -301,7 +301,7 @@ def _with_location(known: KnownInput, source: Source, folder: str) -> KnownInput
     if not array.on_disk:  # a virtual dataset in memory
         return known
     given_path: str | None = fixed_folder(array.pattern) or os.curdir
-    if not array.pattern or os.path.abspath(str(given_path)) != array.path:
+    if not array.pattern or absolute_path(str(given_path)) != array.path:
         given_path = None
     relative = _relative_path(array.path, folder)
     return replace(known, dataset=array.name, relative=relative, given=given_path, path=array.path)

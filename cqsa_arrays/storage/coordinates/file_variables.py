@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ...system.disks import absolute_path
 from ...system.errors import StorageError
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.dataset_names import name_in_file
@@ -111,7 +112,7 @@ def file_variable(array: Any) -> FileVariable | None:
     if library_of(array) != "zarr":
         return None
     if hasattr(array.store, "root"):
-        return _in_folder(array, os.path.abspath(os.path.join(array.store.root, array.path)))
+        return _in_folder(array, absolute_path(os.path.join(array.store.root, array.path)))
     return _ZarrVariable(array, repr(array.store), f"/{array.path}", partial(_open_in_store, array.store))
 
 

@@ -9,6 +9,7 @@ import os
 
 import numpy as np
 
+from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError
 from ..dtypes import element_dtype
 from ..layout import Layout, stored_layout
@@ -101,7 +102,7 @@ def stored_from(
     status = os.stat(path)
     axes = stored_layout(layout or array.layout, len(array.shape), argument)
     return StoredArray(
-        path=os.path.abspath(path), name=name if name == WHOLE_FILE else name.removeprefix("/"), shape=array.shape,
+        path=absolute_path(path), name=name if name == WHOLE_FILE else name.removeprefix("/"), shape=array.shape,
         layout=axes, dtype=array.dtype, kind=kind, chunks=None, filters=(),
         offset=array.offset, not_mapped=None, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
         opaque=array.opaque, fortran=array.fortran, compressed_member=array.compressed_member, file_inode=status.st_ino,

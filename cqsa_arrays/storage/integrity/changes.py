@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from ...system.disks import absolute_path
 from ...system.errors import StorageError
 from ...system.library_internals import dask_originals, h5netcdf_dataset, xarray_wrapped
 from ...system.platforms import host
@@ -80,7 +81,7 @@ class ChangeWatch:
                         self._watch_name(name, path)
                 else:  # an array in memory, or one that another library reads from files
                     for path in filter(os.path.exists, _files_of(array)):
-                        self._watch_name(name, os.path.abspath(path))
+                        self._watch_name(name, absolute_path(path))
             except FileNotFoundError:
                 raise _changed_error(name, str(path)) from None
 

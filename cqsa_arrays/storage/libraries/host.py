@@ -12,6 +12,7 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.arithmetic import round_up
 from ...system.caches import lazy_attribute
+from ...system.disks import absolute_path
 from ...system.maps import advise
 from ..dtypes import block_rows, check_widening, copy_elements
 from ..layout import Layout
@@ -230,7 +231,7 @@ def _map_identity(array: np.ndarray, owner: np.memmap) -> dict[str, object]:
     except OSError:  # the file was removed after it was mapped, as temporary files are
         return identity
     return identity | {
-        "path": os.path.abspath(owner.filename),
+        "path": absolute_path(owner.filename),
         "size": status.st_size,
         "mtime_ns": status.st_mtime_ns,
         "offset": owner.offset + array.ctypes.data - owner.ctypes.data,

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.disks import absolute_path
 from ...system.errors import CqsaError
 from ...system.library_internals import is_of_scipy_engine, scipy_engine_variable
 from ...system.platforms import host
@@ -109,21 +110,21 @@ def place_of_array(array: Any) -> FileRegion | None:
         return FileRegion(path_of(array.file), name_in_file(array), elements, array)
     if library_of(array) == "tables":
         node = getattr(array, "table", array)  # of a column
-        return FileRegion(os.path.abspath(node._v_file.filename), node._v_pathname)
+        return FileRegion(absolute_path(node._v_file.filename), node._v_pathname)
     if is_netcdf_variable(array):
         with NETCDF_LOCK:
             group = array.group()
-            return FileRegion(os.path.abspath(group.filepath()), posixpath.join(group.path, array.name))
+            return FileRegion(absolute_path(group.filepath()), posixpath.join(group.path, array.name))
     if is_of_scipy_engine(array):
         file, name = scipy_engine_variable(array)
         # Without a map, SciPy has read all of it.
-        return FileRegion(os.path.abspath(file.filename), f"/{name}") if file.use_mmap else None
+        return FileRegion(absolute_path(file.filename), f"/{name}") if file.use_mmap else None
     if library_of(array) == "tensorstore":
         return _place_of_tensorstore(array)
     if not is_zarr_array(array):
         return None
     folder = _local_folder(array.store)
-    return FileRegion(str(array.store_path) if folder is None else os.path.abspath(os.path.join(folder, array.path)))
+    return FileRegion(str(array.store_path) if folder is None else absolute_path(os.path.join(folder, array.path)))
 
 
 def _local_folder(store: Any) -> str | None:
@@ -137,7 +138,7 @@ def _local_folder(store: Any) -> str | None:
 def _place_of_tensorstore(array: Any) -> FileRegion | None:
     with suppress(AttributeError, KeyError, ValueError):  # an array in memory has no store
         if array.kvstore.spec().to_json()["driver"] == "file":
-            return FileRegion(os.path.abspath(array.kvstore.path))
+            return FileRegion(absolute_path(array.kvstore.path))
     return None
 
 

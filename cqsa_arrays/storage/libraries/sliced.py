@@ -18,6 +18,7 @@ import numpy.ma  # NumPy imports it only on first use
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
 from ...system.caches import lazy_attribute
+from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.library_internals import dask_prototype
 from ...system.platforms import host
@@ -377,7 +378,7 @@ class SlicedInput(Source):
         if identity is None and library_of(array) == "zarr" and hasattr(array.store, "root"):
             self.identity["linked_from"] = [os.path.join(array.store.root, array.path)]  # no output may replace it
         if dataset is not None:
-            self.identity["linked_from"] = [os.path.abspath(dataset.file.filename)]
+            self.identity["linked_from"] = [absolute_path(dataset.file.filename)]
             self.is_writable = dataset.file.mode != "r"
 
     @lazy_attribute

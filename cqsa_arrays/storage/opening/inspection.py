@@ -58,7 +58,7 @@ def inspect_array(
     visited = list(visited)
     shard = flat.shard_of(path, name, argument)
     if shard != path:
-        visited.append(os.path.abspath(path))
+        visited.append(absolute_path(path))
         path = shard
     stored = None
     if not is_hdf5(path):  # try the flat formats (.npy, safetensors, ...), then Zarr. Each returns None for others

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, CqsaError
 from ..disk_array import DiskArray, dataset_in
 from ..flat import raw
@@ -85,7 +86,7 @@ class Opener(NamedTuple):
         if any(are_matched):
             parts = with_results_marked(parts, are_matched, self.argument, self.locking)
             _warn_of_repeats(parts, self.argument)
-        array = joined(parts, os.path.abspath(folder), pattern, self.argument, is_grid=self.layout is TOKENS_FIRST)
+        array = joined(parts, absolute_path(folder), pattern, self.argument, is_grid=self.layout is TOKENS_FIRST)
         return DiskArray(array, self.locking)
 
     def _places_of(self, pattern: str, name: str | None) -> list[PartLocation]:
@@ -248,7 +249,7 @@ def refuse_joined_slices(array: object, entries: int, argument: str) -> None:
 
 
 def _common_folder(paths: Sequence[str]) -> str:
-    folders = [os.path.dirname(os.path.abspath(path)) for path in paths]
+    folders = [os.path.dirname(absolute_path(path)) for path in paths]
     try:
         return os.path.commonpath(folders)
     except ValueError:  # they are on different drives

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from ...scoring.ranges import Range
+from ...system.disks import absolute_path
 from ...system.errors import StorageError
 from ..layout import Layout
 from ..source import MapSupport, SourceMaker, TokenSource
@@ -32,7 +33,7 @@ class DeclaredSource(TokenSource):
 
     def __init__(self, path: str, array: Output) -> None:
         self._array = array
-        self._folder = os.path.dirname(os.path.abspath(path))
+        self._folder = os.path.dirname(absolute_path(path))
         self._label = place_of(os.path.basename(path), f"/{array.name}")
         self.shape = array.shape
         self.dtype = array.dtype

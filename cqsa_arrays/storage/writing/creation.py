@@ -10,7 +10,15 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ...system.disks import NO_ROOM_ERRNOS, SEPARATORS, free_disk_bytes, require_free_space, sync_directory, write_all
+from ...system.disks import (
+    NO_ROOM_ERRNOS,
+    SEPARATORS,
+    absolute_path,
+    free_disk_bytes,
+    require_free_space,
+    sync_directory,
+    write_all,
+)
 from ...system.errors import FREE_SPACE, START_OVER, CqsaError, StorageError
 from ...system.lazy_loading import LazyModule
 from ...system.platforms import host
@@ -155,7 +163,7 @@ def no_room_error(path: str, needed_bytes: int, error: Exception) -> StorageErro
         return StorageError(f"{failure} Another call may be writing it. If none is, run this one again.")
     if code is not None and code not in NO_ROOM_ERRNOS:  # h5py may report a full disk without a code
         return StorageError(failure)
-    folder = os.path.abspath(os.path.dirname(path))
+    folder = absolute_path(os.path.dirname(path))
     free_bytes = free_disk_bytes(folder)
     free = "" if free_bytes is None else f", which has {format_bytes(free_bytes)} free"
     return StorageError(f"{failure} It needs {format_bytes(needed_bytes)} on the disk of {folder}{free}. ", FREE_SPACE)

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import numpy as np
 
-from ...system.disks import SEPARATORS, can_name_a_file, is_in_use
+from ...system.disks import SEPARATORS, absolute_path, can_name_a_file, is_in_use
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Call, Choice, Phrase
@@ -167,7 +167,7 @@ def is_taken(path: str) -> bool:
 
 def _check_folder(path: str) -> None:
     """Raise ArgumentError unless the folder of ``path`` exists, is writable, and is outside any Zarr store."""
-    folder = os.path.dirname(os.path.abspath(path))
+    folder = os.path.dirname(absolute_path(path))
     if not os.path.isdir(folder):
         found = "is not a directory" if os.path.exists(folder) else "does not exist"
         sentence = f"the folder of {path} {found}"

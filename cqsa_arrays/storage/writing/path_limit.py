@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import secrets
 
-from ...system.disks import remove_if_present
+from ...system.disks import absolute_path, remove_if_present
 from ...system.errors import ArgumentError
 
 # MAX_PATH, less the final null.
@@ -22,10 +22,10 @@ def check_path_length(argument: str, path: str, added_characters: int, *, folder
 
     ``folder`` is where they will be created: by default, that of ``path``.
     """
-    absolute = os.path.abspath(path)
+    absolute = absolute_path(path)
     length = _length(absolute)
     max_length = MAX_PATH_CHARACTERS - added_characters
-    if length > max_length and _refuses_long_paths(os.path.abspath(folder or os.path.dirname(absolute))):
+    if length > max_length and _refuses_long_paths(absolute_path(folder or os.path.dirname(absolute))):
         found = f"{path}, whose full path has {length} characters"
         expected = f"at most {max_length}, because the files of this call need {added_characters} more"
         remedy = (

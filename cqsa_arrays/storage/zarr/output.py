@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from ...system.disks import has_free_space, sync_directory
+from ...system.disks import absolute_path, has_free_space, sync_directory
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Choice, Phrase
@@ -79,7 +79,7 @@ def check_replaceable(path: str, inputs: Sequence[str]) -> None:
     """Raise ArgumentError if something is at ``path`` that a Zarr output must not replace, even to overwrite."""
     store = Path(path).resolve()
     for input_path in inputs:
-        places = (Path(input_path), *Path(os.path.abspath(input_path)).parents)
+        places = (Path(input_path), *Path(absolute_path(input_path)).parents)
         if any(place.resolve().is_relative_to(store) for place in places):
             found = f"{path}, which holds an input"
             sentence = f"{path} holds an input, and inputs are never overwritten"

@@ -17,6 +17,7 @@ from typing import IO, Any
 import numpy as np
 
 from ...system.arithmetic import ceil_div
+from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ..boxes.sliced import SlicedBoxes
 from ..boxes.source import BoxSource
@@ -91,7 +92,7 @@ def coordinate_names(path: str) -> set[str]:
 
 def enclosing_store(folder: str) -> str | None:
     """Return the outermost Zarr array or group that is ``folder`` or contains it; None if there is none."""
-    inner = Path(os.path.abspath(folder))
+    inner = Path(absolute_path(folder))
     for candidate in (*reversed(inner.parents), inner):
         if is_store(str(candidate)):
             return str(candidate)
@@ -254,7 +255,7 @@ def stored(
         layout = layout or stated_layout(array.attrs, dimensions(array), array.shape, path)
         axes = stored_layout(layout, array.ndim, argument)
     return StoredArray(
-        path=os.path.abspath(file), name=name, shape=tuple(array.shape), layout=axes,
+        path=absolute_path(file), name=name, shape=tuple(array.shape), layout=axes,
         dtype=element_dtype(dtype, argument), kind=kind, chunks=chunks_of(array), filters=(),
         offset=None, not_mapped=KIND, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns,
         dimensions=dimensions(array), encoding=encoding, ignored_encoding=ignored_encoding,
