@@ -18,6 +18,7 @@ import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage import as_source
+from cqsa_arrays.system.platforms import host
 
 
 def arrays(seed: int = 0) -> np.ndarray:
@@ -80,6 +81,12 @@ def replace() -> None:
     os.replace("other.h5", "in.h5")
 
 
+@pytest.fixture
+def paths_untold(monkeypatch) -> None:
+    """The system does not tell where an open file is, as on Windows. Only then does a change of directory lose it."""
+    monkeypatch.setattr(host, "descriptor_path", lambda descriptor: None)
+
+
 def change_directory() -> None:
     os.mkdir("below")
     os.chdir("below")
@@ -93,7 +100,13 @@ def change_to_another_of_that_name() -> None:
 LOST = {one.__name__: one for one in (unlink, replace, change_directory, change_to_another_of_that_name)}
 
 
-@pytest.mark.parametrize("lose", LOST)
+@pytest.fixture(params=LOST)
+def lose(request) -> str:
+    if request.param.startswith("change_"):
+        request.getfixturevalue("paths_untold")
+    return request.param
+
+
 def test_an_open_data_set_is_read_whatever_has_its_name_now(lose, folder, expected):
     write(h5py.File("in.h5", "w")).close()
     with h5py.File("in.h5", "r") as file:
@@ -107,7 +120,6 @@ def test_an_open_data_set_is_read_whatever_has_its_name_now(lose, folder, expect
 
 
 @pytest.mark.parametrize("name", "qkv")
-@pytest.mark.parametrize("lose", LOST)
 def test_a_durable_job_of_a_file_that_lost_its_name_is_refused(name, lose, folder):
     write(h5py.File("in.h5", "w")).close()
     with h5py.File("in.h5", "r") as file:

@@ -2,56 +2,22 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import replace
 
 import h5py
 import numpy as np
 
-from ...system.disks import absolute_path
 from ...system.errors import StorageError
-from ...system.platforms import host
 from ..parts.placement import Indices, Runs
 from ..stored_array import StoredArray
+from .file_path import DEFAULT_DRIVERS, status_at
 from .indexing import read_indices
 from .links import SourceSearch, storage_errors, virtual_prefix
-from .stored import DEFAULT_DRIVERS
 from .virtual import mappings
 
 # The elements that are compared with those of HDF5: a box of this width in each of at most this many mappings.
 COMPARED_WIDTH = 4
 COMPARED_MAPPINGS = 16
-
-
-def path_of(file: h5py.File) -> str:
-    """Return the absolute path of an open file, also if the working directory has changed since it was opened.
-
-    If the system does not tell where it is, return where its name leads now.
-    """
-    if os.path.isabs(file.filename) or file.driver not in DEFAULT_DRIVERS:
-        return absolute_path(file.filename)
-    descriptor = file.id.get_vfd_handle()
-    with suppress(OSError):
-        if os.path.samestat(os.stat(file.filename), os.fstat(descriptor)):
-            return absolute_path(file.filename)
-    present_path = host.descriptor_path(descriptor)
-    if present_path is None:
-        return absolute_path(file.filename)
-    return os.path.join(os.path.dirname(present_path), os.path.basename(file.filename))
-
-
-def relocated(stored: StoredArray, file: h5py.File) -> StoredArray:
-    """Return the description of a dataset of ``file`` with the ``path_of`` that file."""
-    if stored.on_disk:
-        return stored
-    stored = replace(stored, path=path_of(file))
-    with suppress(OSError):
-        status = os.stat(stored.path)
-        if file.driver == "sec2" and os.path.samestat(status, os.fstat(file.id.get_vfd_handle())):
-            return replace(stored, file_size=status.st_size, file_mtime_ns=status.st_mtime_ns, file_inode=status.st_ino)
-    return stored
 
 
 def may_have_other_sources(dataset: h5py.Dataset, own: StoredArray) -> bool:
@@ -62,7 +28,7 @@ def may_have_other_sources(dataset: h5py.Dataset, own: StoredArray) -> bool:
     # HDF5 opens sources with the driver of their file: it would load them whole, or crash on a file object.
     if dataset.file.driver not in DEFAULT_DRIVERS:
         return False
-    if not own.on_disk:  # its name does not lead to it
+    if status_at(dataset.file, dataset.file.filename) is None:  # its name does not lead to it
         return True
     with storage_errors(own.place):
         search = SourceSearch((own.path,), anywhere=True, prefix=virtual_prefix(dataset))

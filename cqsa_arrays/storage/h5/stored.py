@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import math
-import os
 
 import h5py
 import numpy as np
 from h5py import h5t
 
-from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError
 from ...system.units import counted
 from ...system.wording import Phrase
@@ -34,6 +32,7 @@ from ..metadata.placeholders import refuse_placeholder
 from ..metadata.quantities import stated_unit
 from ..opening.advice import dtype_advice
 from ..stored_array import StoredArray
+from .file_path import DEFAULT_DRIVERS, path_of, status_at
 from .filters import missing_filters
 from .links import decoded, storage_errors
 
@@ -51,10 +50,6 @@ _CLASSES = {
 _NATIVE = tuple(map(np.dtype, ("f2", "f4", "f8", *INTEGERS)))
 _NUMBERS = (*_NATIVE, *(dtype.newbyteorder() for dtype in _NATIVE))
 _PYTABLES_ARRAYS = ("ARRAY", "CARRAY", "EARRAY")  # values of the attribute CLASS
-# The default driver has another name on Windows.
-DEFAULT_DRIVERS = ("sec2", "windows")
-_ON_DISK = (*DEFAULT_DRIVERS, "stdio", "direct", "mpio")
-"""h5py drivers that read one file on disk, under its own name. Others read from memory, several files or elsewhere."""
 
 _BFLOAT16_FIELDS = (15, 7, 8, 0, 7)
 """Position of the sign, position and size of the exponent, position and size of the mantissa, as HDF5 reports them."""
@@ -97,7 +92,8 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
         axes = NO_LAYOUT
     else:
         axes = _layout(layout_attribute, layout, len(shape), argument, location)
-    status = _file_on_disk(dataset.file)  # its ``os.stat`` result, or None
+    path = path_of(dataset.file)
+    status = status_at(dataset.file, path)
     size = math.prod(shape) * dtype.itemsize
     not_mapped = _why_not_mapped(dataset, kind, size, status is not None)  # a reason, or None
     offset = dataset.id.get_offset() if not_mapped is None else None
@@ -107,7 +103,7 @@ def inspect(dataset: h5py.Dataset, argument: str, layout: str | Layout | None, u
             " truncated: copy or write it again."
         )
     return StoredArray(
-        path=absolute_path(dataset.file.filename),
+        path=path,
         name=decoded(name_in_file(dataset)),
         shape=shape,
         layout=axes,
@@ -137,19 +133,6 @@ def dimensions(dataset: h5py.Dataset) -> tuple[str, ...] | None:
     scales = scales_of(dataset) if "DIMENSION_LIST" in dataset.attrs else None
     paths = [scale.name for scale in scales or ()]
     return tuple(decoded(path).rpartition("/")[2] for path in paths) if paths and None not in paths else None
-
-
-def _file_on_disk(file: h5py.File) -> os.stat_result | None:
-    """The ``os.stat`` result of an open file; None if its name does not lead to what HDF5 reads."""
-    if file.driver not in _ON_DISK:
-        return None
-    try:
-        status = os.stat(file.filename)
-    except OSError:  # removed, or relative to another directory
-        return None
-    # h5py gives the descriptor only for the default driver.
-    same = file.driver not in DEFAULT_DRIVERS or os.path.samestat(status, os.fstat(file.id.get_vfd_handle()))
-    return status if same else None
 
 
 def check_meaning(dataset: h5py.Dataset, argument: str) -> None:

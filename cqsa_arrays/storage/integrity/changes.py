@@ -194,7 +194,9 @@ def _files_of(array: Any) -> Iterator[str]:
             case "h5py" if (dataset := viewed_dataset(array)) is not None:  # a view, such as dataset.astype("f8")
                 yield from _files_of(dataset)
             case "h5py" if array.file.mode == "r":  # a file open for writing gets new times without new data
-                yield array.file.filename
+                from ..h5.file_path import path_of
+
+                yield path_of(array.file)
             case "dask":
                 for original in dask_originals(array):
                     yield from _files_of(original)

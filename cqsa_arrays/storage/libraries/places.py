@@ -102,7 +102,7 @@ def place_of_array(array: Any) -> FileRegion | None:
     if isinstance(array, np.ndarray):
         return place_of_map(array)
     if is_dataset(array):
-        from ..h5.open_virtual import path_of
+        from ..h5.file_path import path_of
 
         size_bytes = array.id.get_storage_size() if storage_kind(array) != "chunked" else 0
         offset = array.id.get_offset() if size_bytes else None

@@ -18,7 +18,6 @@ import numpy.ma  # NumPy imports it only on first use
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
 from ...system.caches import lazy_attribute
-from ...system.disks import absolute_path
 from ...system.errors import ArgumentError, StorageError, as_storage_error
 from ...system.library_internals import dask_prototype
 from ...system.platforms import host
@@ -378,7 +377,9 @@ class SlicedInput(Source):
         if identity is None and library_of(array) == "zarr" and hasattr(array.store, "root"):
             self.identity["linked_from"] = [os.path.join(array.store.root, array.path)]  # no output may replace it
         if dataset is not None:
-            self.identity["linked_from"] = [absolute_path(dataset.file.filename)]
+            from ..h5.file_path import path_of
+
+            self.identity["linked_from"] = [path_of(dataset.file)]
             self.is_writable = dataset.file.mode != "r"
 
     @lazy_attribute

@@ -362,14 +362,14 @@ def virtual_array(
     """Return an open h5py dataset as the array of its sources; None unless it is virtual. Raises as ``dataset``."""
     if not (dataset and is_virtual(dataset)):
         return None
-    from ..h5.open_virtual import check_same_sources, may_have_other_sources, relocated
+    from ..h5.open_virtual import check_same_sources, may_have_other_sources
     from ..h5.stored import inspect
 
     is_writable = dataset.file.mode != "r"
     if is_writable:
         dataset.file.flush()  # it may hold sources too, which are opened by name
     own = inspect(dataset, argument, layout)
-    stored = with_sources(relocated(own, dataset.file), dataset, argument, follow_links=follow_links)
+    stored = with_sources(own, dataset, argument, follow_links=follow_links)
     if stored.unreadable is None and may_have_other_sources(dataset, own):
         check_same_sources(dataset, own, stored, partial(read_wanted, stored, None))
     return DiskArray(replace(stored, file_mtime_ns=0) if is_writable else stored)

@@ -246,9 +246,9 @@ def flaw_of_sources(dataset: h5py.Dataset, visited: Sequence[str] = (), prefix: 
     """
     if has_variable_length(dataset.id) or not dataset.is_virtual:  # strings are refused for their type
         return None
+    from ..h5.file_path import path_of
     from ..h5.growth import growth_flaw
     from ..h5.links import External, SourceSearch, find, follow, storage_errors, virtual_prefix
-    from ..h5.open_virtual import path_of
     from ..h5.virtual import mappings, placements
 
     path = path_of(dataset.file)

@@ -25,7 +25,6 @@ from .portable import (
     can_copy_from_map,
     can_move_threads,
     copy_from_map,
-    descriptor_path,
     drop_from_cache,
     expect_read,
     mapped_file,
@@ -59,6 +58,8 @@ CRASHES = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.
 # macOS refuses to read or write 2 GiB or more in one call.
 _MAX_CALL_BYTES = 1 << 30
 _SCRATCH_BYTES = 1 << 20
+# MAXPATHLEN of macOS.
+_MAX_PATH_BYTES = 1024
 
 
 # Files
@@ -131,6 +132,17 @@ def remove(path: str) -> None:
 def link(source: str, target: str) -> None:
     """Create a hard link."""
     os.link(source, target)
+
+
+def descriptor_path(descriptor: int) -> str | None:
+    """Return the present path of an open file; None if the system does not tell. macOS does."""
+    if not hasattr(fcntl, "F_GETPATH"):
+        return None
+    try:
+        padded = fcntl.fcntl(descriptor, fcntl.F_GETPATH, bytes(_MAX_PATH_BYTES))
+    except OSError:
+        return None
+    return os.fsdecode(padded.partition(b"\0")[0])
 
 
 def name_fault(name: str) -> str | None:

@@ -118,7 +118,7 @@ def test_a_system_that_does_not_tell_where_an_open_file_is(monkeypatch):
     two_folders()
     join_virtually("a/absolute.h5", X, (15, 25), os.path.abspath("a/part"))
     os.chdir("a")
-    monkeypatch.setattr("cqsa_arrays.storage.h5.open_virtual.host.descriptor_path", lambda descriptor: None)
+    monkeypatch.setattr("cqsa_arrays.storage.h5.file_path.host.descriptor_path", lambda descriptor: None)
     with h5py.File("absolute.h5") as absolute, h5py.File("all.h5") as relative:
         os.chdir("../b")
         assert np.array_equal(read(absolute["x"], follow_links=True), X)
