@@ -29,10 +29,14 @@ class OpenedFile:
 
     Get a `DiskArray` as an attribute, such as ``file.q``, or by its path, such as ``file["/group/name"]``. An unknown
     name raises an AttributeError that lists the arrays in the file.
+
+    A relative path keeps referring to the folder in which it was opened, also after ``os.chdir`` or pickling.
     """
 
     # The files of a list, or the one file or pattern. Pickles of earlier releases have only the path.
     _files: Sequence[Reference] = ()
+    # The working directory in which they were opened. Pickles of earlier releases lack it, and use the present one.
+    _folder: str | None = None
 
     def __init__(
         self, path: str, arrays: Mapping[str, DiskArray], layout: str | None, locking: Locking, follow_links: bool,
@@ -40,6 +44,7 @@ class OpenedFile:
     ) -> None:  # fmt: skip
         self.path = path
         self._files = files
+        self._folder = _working_directory()
         self._arrays = dict(arrays)
         self._layout = layout
         self._locking = locking
@@ -55,7 +60,7 @@ class OpenedFile:
         if name not in self._arrays:
             try:
                 opener = Opener(self._layout, self._locking, name, self._follow_links)
-                self._arrays[name] = _open(opener, self._files or [Reference(self.path, None, False)], f"/{name}")
+                self._arrays[name] = _open(opener, self._references(), f"/{name}")
             except ArgumentError as error:
                 raise MissingArrayError.like(error) from error
         return self._arrays[name]
@@ -66,6 +71,13 @@ class OpenedFile:
 
     def __dir__(self) -> list[str]:
         return sorted(["path", *self._arrays])
+
+    def _references(self) -> Sequence[Reference]:
+        """Return its files as the user has named them, or by absolute paths if the working directory has changed."""
+        files = self._files or [Reference(self.path, None, False)]
+        if self._folder is None or self._folder == _working_directory():
+            return files
+        return [file._replace(path=os.path.join(self._folder, file.path)) for file in files]
 
     def _described(self) -> dict[str, StoredArray]:
         return {name: array.stored for name, array in self._arrays.items()}
@@ -80,6 +92,14 @@ class OpenedFile:
     def __repr__(self) -> str:
         shown = [f"{name} {array.layout}{array.shape} {array.dtype.name}" for name, array in self._described().items()]
         return f"<OpenedFile {one_line(self.path)}: {', '.join(shown) or 'no q, k or v in its root'}>"
+
+
+def _working_directory() -> str | None:
+    """Return the working directory; None if it was removed."""
+    try:
+        return os.getcwd()
+    except OSError:
+        return None
 
 
 Paths = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
