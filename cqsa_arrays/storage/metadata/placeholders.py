@@ -19,9 +19,14 @@ def is_placeholder(dataset: Any) -> bool:
     return isinstance(text, str) and text.startswith(DIMENSION_MARK)
 
 
+def is_bare_dimension(dataset: Any) -> bool:
+    """Whether the h5py ``dataset`` only stands for a dimension, and nobody has written data to it."""
+    return is_placeholder(dataset) and not dataset.id.get_storage_size()
+
+
 def refuse_placeholder(dataset: Any, argument: str) -> None:
-    """Raise ArgumentError if the h5py ``dataset`` only stands for a dimension, and nobody has written data to it."""
-    if is_placeholder(dataset) and not dataset.id.get_storage_size():
+    """Raise ArgumentError if the h5py ``dataset`` is a dimension without data."""
+    if is_bare_dimension(dataset):
         location = f"{dataset.file.filename}:{name_in_file(dataset)}"
         found = f"{location}, a netCDF dimension that has no variable"
         remedy = (

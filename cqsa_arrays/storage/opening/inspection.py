@@ -19,7 +19,7 @@ from .. import flat
 from ..dtypes import BFLOAT16
 from ..layout import MAX_FILE_RANK, Layout, file_rank_error
 from ..libraries.dataset_storage import has_variable_length
-from ..metadata.placeholders import is_placeholder
+from ..metadata.placeholders import is_bare_dimension, is_placeholder
 from ..parts.joining import common_units, unreadable_part
 from ..parts.placement import Placement, Virtual
 from ..stored_array import VIRTUAL, Flaw, StoredArray
@@ -285,6 +285,29 @@ def has_array(path: str, name: str, locking: Locking) -> bool:
         return has_link(file, name)
 
 
+def leads_to_array(path: str, name: str, locking: Locking, *, follow_links: bool) -> bool:
+    """Whether ``name`` is an array of any type in the file ``path``, or a link to one. Raises StorageError."""
+    if zarr_store.is_group(path):  # its arrays may be symbolic links, which are not listed
+        return zarr_store.metadata_file(path, name) is not None
+    names = array_names(path)
+    if names is not None:
+        return name.removeprefix("/") in names
+    visited: list[str] = []
+    while True:  # HDF5: each iteration opens one file
+        with opened(path, locking) as file:
+            from ..h5.links import External, find, follow
+
+            try:
+                target = find(file, name, "array")
+            except ArgumentError:
+                return False
+            if not isinstance(target, External):
+                return not is_bare_dimension(target)
+        visited.append(absolute_path(path))
+        path = follow(target, path, visited, anywhere=follow_links)
+        name = target.name
+
+
 def array_names(path: str) -> list[str] | None:
     """Return the names of all arrays of a file; None if it may be an HDF5 file."""
     shards = flat.read_index(path)
@@ -341,7 +364,7 @@ def _is_dimension_without_numbers(root: h5py.Group, name: str) -> bool:
         if isinstance(root.get(name, getlink=True), h5py.HardLink):
             node = root[name]
             is_scale = isinstance(node, h5py.Dataset) and node.is_scale
-            return is_scale and (node.dtype.kind in "OS" or (is_placeholder(node) and not node.id.get_storage_size()))
+            return is_scale and (node.dtype.kind in "OS" or is_bare_dimension(node))
     return False
 
 

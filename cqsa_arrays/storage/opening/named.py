@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from ...system.disks import absolute_path
@@ -20,7 +21,7 @@ from ..parts.patterns import fixed_folder, incomplete_folders, is_pattern, match
 from ..stored_array import JOINED, VIRTUAL, StoredArray, refuse_reversed_array
 from ..writing.partfile import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..zarr import store as zarr_store
-from .inspection import Locking, PartInspector, has_array, naming_file
+from .inspection import Locking, PartInspector, has_array, leads_to_array, naming_file
 from .references import Reference, only_name, parse_reference
 from .signatures import is_hdf5
 
@@ -88,6 +89,16 @@ class Opener(NamedTuple):
             _warn_of_repeats(parts, self.argument)
         array = joined(parts, absolute_path(folder), pattern, self.argument, is_grid=self.layout is TOKENS_FIRST)
         return DiskArray(array, self.locking)
+
+    def finds(self, path: str, name: str) -> bool:
+        """Whether the file ``path``, or each part of that pattern, has an array ``name``. Raises StorageError."""
+        has_name = partial(leads_to_array, name=name, locking=self.locking, follow_links=self.follow_links)
+        if not is_pattern(path):
+            return has_name(path)
+        files = matches(path).files
+        lacking = [file for file in files if not has_name(file)]
+        # As in ``parts``, the result of an earlier call is no part.
+        return len(lacking) < len(files) and all(is_made_from(file, files, self.locking) for file in lacking)
 
     def _places_of(self, pattern: str, name: str | None) -> list[PartLocation]:
         """Return the inputs that ``pattern`` matches. Warns if some may be missing, or meant in another order."""

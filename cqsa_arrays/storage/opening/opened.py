@@ -28,7 +28,8 @@ class OpenedFile:
     """The arrays in a file or in several files, returned by `open`. No file stays open.
 
     Get a `DiskArray` as an attribute, such as ``file.q``, or by its path, such as ``file["/group/name"]``. An unknown
-    name raises an AttributeError that lists the arrays in the file.
+    name raises an AttributeError that lists the arrays in the file. ``name in file`` tells whether the file has such an
+    array, or each of its parts does.
 
     A relative path keeps referring to the folder in which it was opened, also after ``os.chdir`` or pickling.
     """
@@ -64,6 +65,15 @@ class OpenedFile:
             except ArgumentError as error:
                 raise MissingArrayError.like(error) from error
         return self._arrays[name]
+
+    def __contains__(self, name: object) -> bool:
+        if not isinstance(name, str):
+            return False
+        name = name.lstrip("/")
+        if name in self._arrays:
+            return True
+        opener = Opener(self._layout, self._locking, name, self._follow_links)
+        return all(opener.finds(file.path, f"/{name}") for file in self._references())
 
     def __iter__(self) -> Iterator[str]:
         """Yield those of "q", "k" and "v" that the file has, and the names of other arrays that were accessed."""
