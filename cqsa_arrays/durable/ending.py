@@ -97,6 +97,7 @@ def publish_output(folder: JobFolder, job: JobRecord, *, overwrite: bool) -> Non
                 if not _publish_store(folder, job, overwrite=overwrite):
                     raise StorageError(appeared_message)
             elif overwrite:
+                host.inherit_permissions(paths.finished, folder.out)
                 host.replace(paths.finished, folder.out)
             elif link_once(paths.finished, folder.out):  # unlike a rename, a link never replaces a file
                 sync_directory(os.path.dirname(folder.out))  # sync the new name before the old one is removed

@@ -186,6 +186,7 @@ class OutputFile:
         if os.path.exists(self.path) and not self._overwrite:
             self.file.close()  # so that ``abandon`` does not remove it
             raise StorageError(f"{self.path} was created during the run. The result is {self.part}: rename it.")
+        host.inherit_permissions(self.part, self.path)
         try:
             host.replace(self.part, self.path)
         except OSError as error:

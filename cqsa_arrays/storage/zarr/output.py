@@ -355,7 +355,18 @@ def publish_store(staging: str, out: str, *, overwrite: bool) -> bool:
     with suppress(FileExistsError):
         os.close(host.open_file(replaced, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666))
     sync_directory(staging)
-    return _rename_unless_taken(os.path.join(staging, NEW_STORE), out)
+    store = os.path.join(staging, NEW_STORE)
+    if os.path.isdir(replaced):
+        host.inherit_permissions(store, replaced)
+    elif _is_empty_folder(out):  # the rename replaces it
+        host.inherit_permissions(store, out)
+    return _rename_unless_taken(store, out)
+
+
+def _is_empty_folder(path: str) -> bool:
+    with suppress(OSError):
+        return not os.listdir(path)
+    return False
 
 
 def _rename_unless_taken(folder: str, target: str) -> bool:

@@ -26,6 +26,7 @@ from .posix import (
     change_time_ns,
     copy_loop_functions,
     failure_in_child,
+    inherit_permissions,
     is_held_open,
     link,
     name_fault,

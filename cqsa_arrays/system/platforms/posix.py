@@ -13,9 +13,11 @@ import secrets
 import shlex
 import signal
 import socket
+import stat
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 
 from .portable import (
@@ -122,6 +124,22 @@ def rename(source: str, target: str) -> None:
 def replace(source: str, target: str) -> None:
     """Rename a file in one step, in place of any that has the name ``target``."""
     os.replace(source, target)
+
+
+def inherit_permissions(path: str, predecessor: str) -> None:
+    """Give a file or folder the permissions for group and others of the one that it is about to replace.
+
+    Does nothing if either is missing, or if the change is refused.
+    """
+    with suppress(OSError):
+        old = os.stat(predecessor)
+        new = os.stat(path)
+        group_bits = old.st_mode & stat.S_IRWXG
+        if old.st_gid != new.st_gid:  # what one group was allowed says nothing about another
+            group_bits &= new.st_mode
+        other_bits = old.st_mode & stat.S_IRWXO
+        kept_bits = stat.S_IMODE(new.st_mode) & ~(stat.S_IRWXG | stat.S_IRWXO)
+        os.chmod(path, kept_bits | group_bits | other_bits)
 
 
 def remove(path: str) -> None:

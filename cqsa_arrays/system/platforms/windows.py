@@ -205,6 +205,10 @@ def replace(source: str, target: str) -> None:
     _once_closed(os.replace, source, target)
 
 
+def inherit_permissions(path: str, predecessor: str) -> None:
+    """Windows has no permissions for group and others. A new file has those of its folder."""
+
+
 def remove(path: str) -> None:
     _once_closed(os.remove, path)
 
