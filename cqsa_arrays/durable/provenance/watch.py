@@ -103,6 +103,21 @@ class InputWatch:
             self.known[name] = replace(now, full=before.full, automatic=before.automatic, parts=tuple(parts))
             self._expect_parts(name)
 
+    def with_other_hashes(self, stored: Mapping[str, KnownInput]) -> list[str]:
+        """Hash the known inputs in full, and return the names of those whose ``stored`` full hash is another."""
+        in_doubt = []
+        for name, now in self.known.items():
+            full = stored[name].full
+            if full is not None and not (was_compared(now, full) and self._times_show_writes(name)):
+                in_doubt.append(name)
+        different = []
+        for name, hashed in self._with_full_hashes(in_doubt).items():
+            if hashed.full != stored[name].full:
+                different.append(name)
+            elif self._times_show_writes(name):
+                note_compared(hashed)
+        return different
+
     def _require_equal(self, name: str, before: KnownInput, now: KnownInput, out: str) -> None:
         different = differences(before, now)
         if different:

@@ -54,6 +54,10 @@ def attention_backward(
         The forward pass for the same inputs and keywords: either the result of `statistics`, or a file that `attention`
         wrote. If it is omitted, or is less precise than the computation, the forward pass runs first. A file is checked
         against the inputs and keywords. For statistics, only the shape is checked.
+
+        An input is compared in full only if the file has a hash of all its elements (see ``check_inputs`` in
+        `Options`), and either the input is in a newer file or you pass ``check_inputs="full"``. Otherwise, as for an
+        array in memory by default, only samples are compared, which can miss a small edit.
     causal, mask, scale, softcap, score, bias : optional
         As for `attention`. They are treated as constants, and have no gradient.
     layout, memory, device, dtype : optional

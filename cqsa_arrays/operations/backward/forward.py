@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from itertools import product
@@ -18,7 +19,7 @@ from ...calls.earlier_masks import is_other_form
 from ...calls.open_inputs import open_inputs
 from ...calls.prepare import checked_request
 from ...calls.request import Request
-from ...durable import describe_inputs, read_call, read_inputs, require_finished
+from ...durable import KnownInput, describe_inputs, read_call, read_inputs, require_finished
 from ...durable.provenance.inputs import differences
 from ...scoring.attention import Attention
 from ...scoring.block_statistics import BlockStatistics
@@ -28,6 +29,7 @@ from ...storage.inputs import Inputs
 from ...system.errors import ArgumentError
 from ...system.wording import joined_words
 from .reduction import KeyGradients, SavedStatistics
+from .stale_forward import edited_inputs, warn_of_samples
 
 logger = logging.getLogger("cqsa_arrays")
 # The rounding of a larger log-sum-exp shows in all weights of its row.
@@ -40,27 +42,53 @@ def with_forward(request: Request, forward: Any) -> Request:
     if not isinstance(forward, (BlockStatistics, DiskArray, str, os.PathLike)):
         raise ArgumentError("forward", shown(forward), "the result of statistics, or a file of attention", LEAVE_OUT)
     if isinstance(forward, BlockStatistics):
-        arrays: dict[str, Any] = {"acc": forward.acc, "m": forward.m, "l": forward.l}
-        dtype = cached_check(_arithmetic_of, request)
-    else:
-        path = forward.stored.path if isinstance(forward, DiskArray) else split_reference(os.fspath(forward))[0]
-        # The array of a Zarr output names its metadata file. Go up to the folder of the output.
-        path = path.removesuffix(os.sep + os.path.join("out", zarr_output.METADATA))
-        with ExitStack() as stack:
-            inputs, attention = _open_forward(request, stack)
-            arrays = _file_arrays(path, request, inputs.updated(grad_output=None), attention)
-        dtype = compute_dtype(inputs.q.dtype)
-    acc = arrays["acc"]
-    if arrays["m"].dtype != dtype or acc.dtype.itemsize < np.dtype(dtype).itemsize:
-        logger.warning("forward holds %s, but the arithmetic is %s, so the forward pass runs again", acc.dtype, dtype)
+        return _with_statistics(request, forward)
+    path = forward.stored.path if isinstance(forward, DiskArray) else split_reference(os.fspath(forward))[0]
+    # The array of a Zarr output names its metadata file. Go up to the folder of the output.
+    path = path.removesuffix(os.sep + os.path.join("out", zarr_output.METADATA))
+    with ExitStack() as stack:
+        inputs, attention = _open_forward(request, stack)
+        return _with_file(request, path, inputs.updated(grad_output=None), attention)
+
+
+def _with_statistics(request: Request, forward: BlockStatistics) -> Request:
+    arrays: dict[str, Any] = {"acc": forward.acc, "m": forward.m, "l": forward.l}
+    if _lacks_digits(arrays, cached_check(_arithmetic_of, request)):
         return request
-    is_normalized = "l" not in arrays  # a file has the output as acc and the log-sum-exp as m, so l is 1
-    if is_normalized and _has_large_numbers(arrays["m"]):
+    acc = arrays["acc"]
+    if acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
+        arrays["acc"] = MatchedArray(acc, Layout("bhnd"[-acc.ndim :]), {})
+    return replace(request, reduction=KeyGradients(normalized=False)).with_arrays(arrays)
+
+
+def _with_file(request: Request, path: str, inputs: Inputs, attention: Attention) -> Request:
+    is_full_check = request.options.check_inputs == "full"
+    recorded, stored_attention = _recorded_call(path, request)
+    current = describe_inputs(inputs, path, given={}, full=is_full_check)
+    _refuse_changes(path, _changed_facts(stored_attention, attention, inputs) + _changed_inputs(recorded, current))
+
+    arrays = _file_arrays(path, request, inputs)
+    if _lacks_digits(arrays, compute_dtype(inputs.q.dtype)):
+        return request
+    if _has_large_numbers(arrays["m"]):
         logger.warning("forward has a log-sum-exp beyond %d, which has lost digits. Its pass runs again", MAX_LSE)
         return request
-    if not is_normalized and acc.ndim <= 4:  # statistics have heads before tokens, whatever the layout
-        arrays["acc"] = MatchedArray(acc, Layout("bhnd"[-acc.ndim :]), {})
-    return replace(request, reduction=KeyGradients(normalized=is_normalized)).with_arrays(arrays)
+
+    # An edit matters only if the file is used, and finding one reads whole inputs.
+    _refuse_changes(path, edited_inputs(path, recorded, current, inputs, request))
+    if is_full_check:
+        warn_of_samples(path, recorded)
+    # A file has the output as acc and the log-sum-exp as m, so l is 1.
+    return replace(request, reduction=KeyGradients(normalized=True)).with_arrays(arrays)
+
+
+def _lacks_digits(arrays: Mapping[str, Any], dtype: str) -> bool:
+    """Whether the results of a forward pass do not suit arithmetic in ``dtype``. Warns if so."""
+    acc = arrays["acc"]
+    if arrays["m"].dtype == dtype and acc.dtype.itemsize >= np.dtype(dtype).itemsize:
+        return False
+    logger.warning("forward holds %s, but the arithmetic is %s, so the forward pass runs again", acc.dtype, dtype)
+    return True
 
 
 def _open_forward(request: Request, stack: ExitStack) -> tuple[Inputs, Attention]:
@@ -77,8 +105,8 @@ def _arithmetic_of(request: Request) -> str:
     return compute_dtype(inputs.q.dtype)
 
 
-def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attention) -> dict[str, DiskArray]:
-    """Return /out and /lse of a file as acc and m. Raises ArgumentError unless the same attention call wrote it."""
+def _recorded_call(path: str, request: Request) -> tuple[dict[str, KnownInput], Attention]:
+    """Return the inputs and the keywords that a file records. Raises ArgumentError unless attention wrote it."""
     require_finished(path)
     attributes = describe(path, locking=request.locking).attributes
     try:
@@ -90,20 +118,35 @@ def _file_arrays(path: str, request: Request, inputs: Inputs, attention: Attenti
     if not records or "reduction" in attributes:  # only other operations store a reduction
         sentence = f"{path} is not an output of attention"
         raise ArgumentError("forward", path, "a file that attention has written", LEAVE_OUT, sentence=sentence)
+    return records, stored
+
+
+def _changed_facts(stored: Attention, attention: Attention, inputs: Inputs) -> list[str]:
     if stored.mask != attention.mask and is_other_form(stored.mask, attention.mask, inputs):
         stored = replace(stored, mask=attention.mask)
     stored_facts = stored.to_dict()
     facts = attention.to_dict()
-    current = describe_inputs(inputs, path, given={}, full=request.options.check_inputs == "full")
-    changed = [name for name in Attention.facts if stored_facts.get(name) != facts.get(name)]
-    changed += sorted(records.keys() ^ current.keys())  # inputs that only one of the calls has
+    return [name for name in Attention.facts if stored_facts.get(name) != facts.get(name)]
+
+
+def _changed_inputs(records: Mapping[str, KnownInput], current: Mapping[str, KnownInput]) -> list[str]:
+    changed = sorted(records.keys() ^ current.keys())  # inputs that only one of the calls has
     for name, record in current.items():
         if set(differences(records.get(name, record), record)) - {"size"}:  # the size is that of the input's file
             changed.append(name)
+    return changed
+
+
+def _refuse_changes(path: str, changed: list[str]) -> None:
+    """Raise ArgumentError if any keywords or inputs have ``changed`` since the file was written."""
     if changed:
         actual = f"{path}, which was computed with another {' and '.join(changed)}"
         sentence = f"{path} was computed with another {joined_words(changed)} than this call"
         raise ArgumentError("forward", actual, "the inputs and keywords of this call", LEAVE_OUT, sentence=sentence)
+
+
+def _file_arrays(path: str, request: Request, inputs: Inputs) -> dict[str, DiskArray]:
+    """Return /out and /lse of a file as acc and m."""
     acc, m = (dataset_in(path, name, locking=request.locking, argument="forward") for name in ("/out", "/lse"))
     if m.stored.logical_shape != (*inputs.q.shape[:3], 1):
         raise ArgumentError("forward", f"/lse of shape {m.shape}", "one number for each query", LEAVE_OUT)
