@@ -103,7 +103,7 @@ class Options:
         call ``run_lane(out, device="cpu")`` compute them.
     checkpoint : float or str, optional
         Time between commits, in seconds or as text such as "10min". The default is chosen so that commits take at most
-        3 % of the run time.
+        3 % of the run time. Only a durable job commits, so a call that writes a file without ``durable`` warns.
     max_time : float or str, optional
         Time limit of a durable job, in seconds or as text such as "8h". At the limit, the job commits its progress and
         raises JobStopped.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import tempfile
 from collections.abc import Sequence
@@ -48,6 +49,8 @@ from .resumable.work import run_durable_passes
 from .skipping import plan_with_skipping_note, possible_first_pass, seems_to_skip, skipping
 from .whole_call import plan_whole
 
+logger = logging.getLogger("cqsa_arrays")
+
 
 def run_call(request: Request) -> dict[str, Any]:
     """Run a call, and return its results by name. A small call like an earlier one skips the checks and the plan."""
@@ -87,6 +90,7 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
             results = stored_results(request.out, request.reduction, request.locking)
             explain_infinite_scores(results, jobs)
             return results
+        _warn_of_unused_checkpoint(request)
         filled = filled_inputs(jobs)
         results = _run_jobs(jobs, opened)
         explain_nan({name: results[name] for name in request.reduction.returns}, filled, jobs[0].inputs)
@@ -94,6 +98,19 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
         if not given_arrays(request.out) and jobs[0].request.state.earlier_place == "host":
             return _with_earlier_on_gpu(request, jobs, results)
         return _with_given_arrays(request, jobs, results)
+
+
+def _warn_of_unused_checkpoint(request: Request) -> None:
+    """Warn if a call that is not durable writes a file, and has an interval for commits.
+
+    Other calls stay quiet: they cannot be durable, and may share their options with one that is.
+    """
+    if request.options.checkpoint is not None and isinstance(request.out, str):
+        logger.warning(
+            "checkpoint has no effect, because the call that writes %s is not durable: an interruption loses all its"
+            " work. To save its progress, also pass Options(durable=True)",
+            request.out,
+        )
 
 
 def _try_whole(request: Request, passes: list[Pass], description: CallDescription | None) -> dict[str, Any] | None:
