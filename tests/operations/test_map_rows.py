@@ -132,6 +132,19 @@ def test_only_the_same_call_continues_or_skips_a_job():
         cqsa.verify("o.h5")
 
 
+@pytest.mark.parametrize("threads", [1, 2])
+def test_the_error_state_of_the_caller_does_not_reach_the_blocks(threads):
+    states = []
+
+    def function(x):
+        states.append(np.geterr()["divide"])
+        return x
+
+    with np.errstate(divide="raise"):
+        cqsa.map_rows(function, X, block_rows=100, options=cqsa.Options(threads=threads))
+    assert set(states[1:]) == {"warn"}  # the first call is the trial
+
+
 def test_a_changed_input_is_named_in_place_of_the_function():
     def call(x, **options):
         np.save("x.npy", x)

@@ -361,7 +361,8 @@ def map_rows(
         Receives a copy of the same rows from each array, with the shape (rows, features), or (rows,) for a vector.
         16-bit floats are passed as float32. It must return the shape (rows, out_features) or (rows,), and each row of
         its result must depend only on the same row of its arguments. It is first called on a few rows as a trial, and
-        then from several threads at once, unless you pass ``Options(threads=1)``.
+        then from several threads at once, unless you pass ``Options(threads=1)``. The caller's ``np.errstate`` is not
+        passed to these threads, even if there is only one, so set it inside the function.
     *arrays : array_like, shape (..., tokens, features) or (tokens,)
         Any arrays or files that `attention` accepts. Their batch and head axes are broadcast to match the first array.
     block_rows : int, optional
