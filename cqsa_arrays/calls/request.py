@@ -112,6 +112,7 @@ class Request:
     batch_axes: tuple[int, ...] = ()  # those of the caller's arrays, if several were merged into one; for messages
     given_shapes: NamedShapes = ()  # those of the inputs before that; for messages
     keeps_alive: object = None  # plans are cached, so their reductions refer to the caller's objects only weakly
+    held_values_hash: str = ""  # of the plain values that the caller's function holds, if ``out`` is a path
     state: CallState = NO_STATE
 
     def __post_init__(self) -> None:

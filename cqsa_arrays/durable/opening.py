@@ -33,7 +33,7 @@ from .provenance.inputs import KnownInput, read_known_inputs
 from .records.call_record import unfinished_passes
 from .records.earlier_records import is_unbound
 from .records.folder import MAX_RETRIES, JobFolder, JobPaths, list_files
-from .records.job_record import JobRecord, choice, read_job_record
+from .records.job_record import HELD_VALUES_HASH, JobRecord, choice, read_job_record
 from .records.near_key_files import begins_afresh, require_findings, store_findings
 from .records.record_file import damaged, exists_now, link_once, write_record, write_record_once
 from .records.state_files import require_space
@@ -304,6 +304,8 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
     try:
         coordinates = spec.find_coordinates()
         attributes = {**spec.attributes, **hash_attributes(job.coordinates_hash), "job": job.mark}
+        if job.held_values_hash:
+            attributes[HELD_VALUES_HASH] = job.held_values_hash
         OutputFile.create(
             setup.out, spec.outputs, attributes=attributes, coordinates=coordinates,
             overwrite=setup.overwrite, inputs=spec.inputs, part=new.output,
@@ -351,6 +353,7 @@ def _new_job_record(setup: Setup) -> JobRecord:
         cpu_arithmetic=plan.cpu_arithmetic,
         deal=plan.deal,  # how tasks are assigned to lanes
         coordinates_hash=setup.coordinates_hash(),
+        held_values_hash=setup.held_values_hash,
     )
 
 

@@ -91,6 +91,8 @@ class Setup:
         Whether the caller has chosen the interval between commits.
     hash_limit_s
         The time limit that the default hash of a new job must respect.
+    held_values_hash
+        The hash of the plain values that the caller's function holds, which a new job records.
     """
 
     out: str
@@ -113,6 +115,7 @@ class Setup:
     call: PassesRecord | None = None
     has_fixed_interval: bool = False
     hash_limit_s: float | None = None
+    held_values_hash: str = ""
 
     @property
     def name(self) -> str:

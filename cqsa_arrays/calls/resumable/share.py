@@ -204,6 +204,7 @@ def setup_of(job: Job, stop: Stop, call: PassesRecord | None = None) -> Setup:
         lanes=options.lanes,
         call=call,
         has_fixed_interval=options.checkpoint is not None,
+        held_values_hash=request.held_values_hash,
     )
 
 

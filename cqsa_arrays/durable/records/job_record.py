@@ -18,6 +18,8 @@ from .folder import KEY, JobFolder, JobPaths
 from .record_file import Fields, fields_of, read_record
 from .versions import VERSION
 
+# The name of ``JobRecord.held_values_hash``, in the record and among the attributes of the output.
+HELD_VALUES_HASH = "held_values_hash"
 # The fields of a plan's choice that another machine must adopt to use the same cover, chunks and states.
 _COUNTS = ("query_parts", "key_parts", "batches", "heads", "tile_tokens")
 _MAX_PARTS = 1 << 50
@@ -34,7 +36,8 @@ class JobRecord:
     state files, which are in the directory ``states`` ("": the job's own). ``moves`` counts the moves to another
     device. ``arithmetic`` and ``deal`` are those of the plan. The last ``cpu_lanes`` of the lanes are for processors
     with the instruction set ``cpu_arithmetic``, beside a GPU. A job with full hashes of its inputs also has the
-    ``coordinates_hash`` of the coordinates that it has copied from them.
+    ``coordinates_hash`` of the coordinates that it has copied from them. A job of ``map_rows`` has the
+    ``held_values_hash`` of the function that it began with.
     """
 
     mark: str
@@ -58,6 +61,7 @@ class JobRecord:
     cpu_arithmetic: str = ""
     deal: str = BALANCED
     coordinates_hash: str = ""
+    held_values_hash: str = ""
 
     @property
     def is_of_another_release(self) -> bool:
@@ -167,6 +171,7 @@ def parse_job(fields: Fields) -> JobRecord:
         cpu_arithmetic=fields.text("cpu_arithmetic", _ARITHMETIC),
         deal=fields.text("deal", f"{BALANCED}|{CYCLIC}"),
         coordinates_hash=fields.text("coordinates_hash", "[0-9a-f]*") if "coordinates_hash" in fields.found else "",
+        held_values_hash=fields.text(HELD_VALUES_HASH, "[0-9a-f]*") if HELD_VALUES_HASH in fields.found else "",
         **_device_fields(fields),
     )
 

@@ -353,6 +353,12 @@ def map_rows(
     uses. The function is not stored in a job or an output file, so `resume` and `verify` cannot work from these files.
     To continue a durable job, repeat the call.
 
+    A repeated durable call is refused if the function has another name, other code, or other results for the first
+    rows. It warns if the function holds other numbers, text or tuples of them: in its defaults, its closure, the
+    arguments of a ``partial``, or the globals that its own code loads. It misses other changes, such as those of
+    arrays, lists, dicts, attributes, files, and functions that it calls or wraps. After any change, start over with
+    ``Options(durable=True, restart=True, overwrite=True)``.
+
     .. versionadded:: 0.2.0
 
     Parameters

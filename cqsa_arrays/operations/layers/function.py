@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
@@ -41,6 +42,7 @@ from ...system.units import counted
 from ...system.wording import Choice, Phrase, type_phrase
 from ..blocks import ALIGNMENT, BlockReduction, ScratchAllocator
 from ..exact import read_tokens, unit_roundoff
+from .held_values import held_values_hash
 from .layer import BLOCK_ELEMENTS, DEVICE_BLOCK_FACTOR, check_rows, refuse_empty
 
 if TYPE_CHECKING:
@@ -232,6 +234,9 @@ def function_request(function: Callable[..., Any], arrays: tuple[Any, ...], rows
     reduction = RowFunction(name=name, count=len(arrays), rows=rows, function=weakref.ref(wrapper))
     others = {declared.name: array for declared, array in zip(reduction.inputs, arrays, strict=True)}
     request = Request(reduction=reduction, others=others, keeps_alive=wrapper, **call)
+    # Before the trial, which may change the values. A cluster makes any call with a path durable.
+    if isinstance(request.out, (str, os.PathLike)):
+        request = replace(request, held_values_hash=held_values_hash(function))
     out = next(iter(given_arrays(with_disk_targets(request.out))), None)
     if request.device == "auto" and not any(map(is_on_gpu, (*arrays, out))):  # the function may need NumPy
         request = replace(request, device="cpu")
