@@ -123,7 +123,10 @@ def task_array(
     argument = "host_memory" if gpu else "memory"
     budget = options["host_memory"] if gpu else stored["memory"]
     if budget is None:
-        advice = Phrase.of("Begin the job with one, such as ", Choice(argument, "4GiB", rare=gpu), ".")
+        advice = Phrase.of(
+            "Begin the job with one, such as ", Choice(argument, "4GiB", rare=gpu), ". A job keeps its first budget, so"
+            " also add --restart, which discards finished work.",
+        )  # fmt: skip
         sentence = "the job has no such budget, so SLURM would not know how much memory to reserve"
         raise ArgumentError(argument, "a job without one", "the memory of each task", advice, sentence=sentence)
     if tasks < 1:

@@ -46,7 +46,10 @@ def test_submit_refuses_a_missing_job_memory_limit_or_sbatch(here, capsys, monke
     options = ("submit", "out.h5", "--slurm", "--tasks", "2")
     assert "no unfinished job" in run_command(capsys, *options).err
     assert run_command(capsys, *PREPARED).code == 0
-    assert "how much memory to reserve" in run_command(capsys, *options).err
+    refusal = run_command(capsys, *options).err
+    assert "how much memory to reserve" in refusal
+    assert "Begin the job with one, such as cqsa attend --memory 4GiB." in refusal
+    assert "--restart, which discards finished work" in refusal
     assert run_command(capsys, *PREPARED, "--memory", "64MiB", "--restart").code == 0
     monkeypatch.setattr(scripts.shutil, "which", lambda _name: None)
     assert "sbatch is not installed" in run_command(capsys, *options, "--go").err
