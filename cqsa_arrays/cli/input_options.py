@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from . import values
 from .groups import Option, OptionGroup, flag, listed, option, positional
+from .single_arrays import SingleArray
 
 _CONTENTS = {"q": "the queries", "k": "the keys", "v": "the values"}
 
@@ -98,16 +99,16 @@ LENGTHS = option(
 SEGMENTS = option(
     OptionGroup.MASKS, "--segments", values.PLACE,
     "array with an integer id for each token, such as its document; a query sees only the keys with the same id",
-    "no segments", dest="query_ids",
+    "no segments", dest="query_ids", action=SingleArray,
 )  # fmt: skip
 KEY_SEGMENTS = option(
     OptionGroup.MASKS, "--key-segments", values.PLACE, "array with separate ids for the keys", "the ids of --segments",
-    dest="key_ids",
+    dest="key_ids", action=SingleArray,
 )  # fmt: skip
 MASK = option(
     OptionGroup.MASKS, "--mask", values.PLACE,
     "boolean or 0/1 array that broadcasts to (batch, heads, queries, keys); true means that the query sees the key",
-    "none",
+    "none", action=SingleArray,
 )  # fmt: skip
 MASKS = (CAUSAL, WINDOW, OFFSET, LENGTHS, SEGMENTS, KEY_SEGMENTS, MASK)
 
@@ -165,6 +166,7 @@ SCORES = (
     option(
         OptionGroup.SCORES, "--bias", values.PLACE,
         "add this array to the scores; it must broadcast to (batch, heads, queries, keys)", "none",
+        action=SingleArray,
     ),
     option(
         OptionGroup.SCORES, "--alibi", values.FLOATS,
@@ -174,7 +176,7 @@ SCORES = (
     option(
         OptionGroup.SCORES, "--relative-bias", values.PLACE,
         "add a bias that depends on j - i to the score of query i and key j; the array lists it for j - i from -r to r,"
-        " and has the shape (2r + 1,) or (heads, 2r + 1)", "none", dest="table",
+        " and has the shape (2r + 1,) or (heads, 2r + 1)", "none", dest="table", action=SingleArray,
     ),
     flag(
         OptionGroup.ADVANCED, "--no-skip",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from ..system.gpu_models import MODELS
 from . import values
 from .groups import Option, OptionGroup, flag, option
+from .single_arrays import SingleArray
 from .values import Kind
 
 # ---- memory and devices
@@ -94,7 +95,9 @@ MOVED_INPUTS = (
     option(OptionGroup.MOVED, "--q", values.PLACE, "new location of the query array", _OLD_PLACE),
     option(OptionGroup.MOVED, "--k", values.PLACE, "new location of the key array", "as for --q"),
     option(OptionGroup.MOVED, "--v", values.PLACE, "new location of the value array", "as for --q"),
-    option(OptionGroup.MOVED, "--bias", values.PLACE, "new location of the bias array", "as for --q"),
+    option(
+        OptionGroup.MOVED, "--bias", values.PLACE, "new location of the bias array", "as for --q", action=SingleArray,
+    ),
     option(
         OptionGroup.MOVED, "--mask", values.PLACE,
         "new location of the mask array; if the mask has several arrays, repeat the option in their original order",
