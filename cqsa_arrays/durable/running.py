@@ -93,7 +93,20 @@ def begin_smaller(setup: Setup, error: DeviceMemoryError, stop: Stop) -> Setup:
 
 def _who_finishes(setup: Setup) -> tuple[str, ...]:
     """Return ``Ended.others`` after JobEnded: until the output has its name, another process is finishing it."""
-    return () if is_taken(setup.out) else ("the final step is computed by another process",)
+    if is_taken(setup.out) and not _awaits_its_name(setup):
+        return ()
+    return ("the final step is computed by another process",)
+
+
+def _awaits_its_name(setup: Setup) -> bool:
+    """Whether the job has yet to overwrite ``setup.out``, so that the file of that name is an old one."""
+    job = read_job_record(setup.folder)
+    if job is None or not (setup.overwrite or job.overwrite):
+        return False
+    paths = job.paths(setup.folder)
+    if zarr_output.is_zarr_name(setup.out) and not os.path.exists(paths.store):
+        return False
+    return os.path.exists(paths.finished)
 
 
 def _prepare_output_path(setup: Setup, stop: Stop) -> None:
