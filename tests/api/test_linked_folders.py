@@ -86,6 +86,7 @@ def test_records_that_have_dropped_the_link_still_lead_to_the_inputs(monkeypatch
         with pytest.raises(cqsa.JobStopped):
             cqsa.attention(q, k, k, out=f"{UP}/out.h5", options=STOP)
     assert_is_right(cqsa.resume(f"{UP}/out.h5"))
+    assert cqsa.verify(f"{UP}/done.h5", k=UP).passed
     os.chdir("disk")  # so that the names do not lead to the inputs as they were given
     assert cqsa.verify(f"../{UP}/done.h5").passed
 

@@ -171,11 +171,12 @@ class Finder:
             recorded = {_recorded_path(absolute_path(folder), part.file) for part in stored.parts}
             has_same_names = dataset is None or dataset.strip("/") == (stored.dataset or "").strip("/")
             if recorded and has_same_names and recorded <= set(map(absolute_path, files)):
-                return self._open_parts(name, folder, stored)  # newer files are no parts of this input
+                # Newer files are no parts of this input.
+                return self._open_parts(name, unambiguous_path(folder), stored)
             dataset = dataset or (stored.parts[0].dataset if stored.parts else stored.dataset)
             return self._as_recorded(name, self._opener(name, stored).array(Reference(path, dataset, False)), stored)
         if stored.parts and os.path.isdir(path) and not is_store(path):
-            return self._open_parts(name, path, stored)
+            return self._open_parts(name, _folder_of_parts(path, stored), stored)
         single = replace(stored, virtual=True) if stored.parts else stored  # a virtual dataset may join the parts now
         return self._open(name, path, dataset or stored.dataset or only_name(path) or f"/{name}", single)
 
@@ -238,7 +239,19 @@ class Finder:
 
 def _recorded_path(folder: str, relative: str) -> str:
     """Return the path that a record has ``relative`` to ``folder``. In a record, ".." only drops the name before it."""
-    return os.path.normpath(os.path.join(unambiguous_path(folder), relative))
+    return os.path.normpath(os.path.join(folder, relative))
+
+
+def _folder_of_parts(named: str, stored: KnownInput) -> str:
+    """Return the folder in which the recorded paths of parts begin, if the user has ``named`` it.
+
+    Earlier releases dropped "link/.." from that folder, and recorded the parts relative to what was left.
+    """
+    readings = (unambiguous_path(named), os.path.normpath(named))
+    for folder in readings:
+        if os.path.exists(_recorded_path(folder, stored.parts[0].file)):
+            return folder
+    return readings[0]
 
 
 def _is_listed(stored: KnownInput) -> bool:
