@@ -16,6 +16,7 @@ from ..durable import stored_request
 from ..durable.records.call_record import unfinished_passes
 from ..storage import target_of
 from ..system.codefiles import write_atomically
+from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, StorageError, as_storage_error, one_line
 from ..system.limits import processors
 from ..system.units import counted, format_seconds, parse_bytes
@@ -106,7 +107,7 @@ def task_array(
     Raises ArgumentError if there is no such job, if "cqsa resume" cannot continue it, or if it was begun without a
     memory budget: the default budget of the machine that began it says nothing about other machines.
     """
-    path = os.path.abspath(target_of(out))
+    path = absolute_path(target_of(out))
     stored, input_records, _ = stored_request(path)
     if any(record.dataset is None for record in input_records.values()):
         remedy = "Save its arrays to files that all nodes see, and begin the job with these."

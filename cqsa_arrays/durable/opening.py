@@ -19,7 +19,7 @@ from ..storage.integrity.coordinate_hash import hash_attributes
 from ..storage.writing.creation import has_named_dimensions
 from ..storage.writing.output import require_output_space
 from ..storage.zarr import output as zarr_output
-from ..system.disks import sync_directory
+from ..system.disks import absolute_path, sync_directory
 from ..system.earlier_releases import Quirks
 from ..system.errors import OR_START_OVER, START_OVER, ArgumentError, StorageError
 from ..system.platforms import host
@@ -344,7 +344,7 @@ def _new_job_record(setup: Setup) -> JobRecord:
         problem=setup.problem,
         inputs={name: known.record for name, known in inputs.items()},
         request=dict(setup.request),
-        states=os.path.abspath(setup.scratch) if setup.scratch else "",
+        states=absolute_path(setup.scratch) if setup.scratch else "",
         overwrite=setup.overwrite,
         pairs=plan.problem.pairs,
         flops=plan.problem.flops,

@@ -14,6 +14,7 @@ from support.systems import needs_posix
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
 from cqsa_arrays.calls.arguments import scratch_directory
+from cqsa_arrays.distributed.slurm import task_array
 from cqsa_arrays.durable.provenance import inputs
 from cqsa_arrays.storage.opening import named
 
@@ -95,6 +96,23 @@ def test_temporary_files_are_in_the_scratch_folder():
     descriptor, path = tempfile.mkstemp(dir=scratch_directory(Options(scratch=f"{UP}/results"), None))
     os.close(descriptor)
     assert os.path.samefile(os.path.dirname(path), "disk/project/results")
+
+
+def test_a_job_keeps_its_scratch_folder_and_is_found_by_slurm():
+    x = save("disk/project/x", X, "npy")
+    options = Options(durable=True, max_time=0, scratch=f"{UP}/results", lanes=2)
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.attention(x, x, x, out=f"{UP}/out.h5", memory="64MiB", device="cpu", options=options)
+    array = task_array(f"{UP}/out.h5", tasks=2, cpus=1, time_s=None, directives=())
+    assert os.path.realpath("disk/project/out.h5") in repr(array)
+    assert_is_right(cqsa.resume(f"{UP}/out.h5"))
+
+
+def test_a_repeated_call_returns_its_output():
+    x = save("disk/project/x", X, "npy")
+    for _ in range(2):
+        options = Options(durable=True, check_inputs="full")
+        assert_is_right(cqsa.attention(x, x, x, out=f"{UP}/results/out.h5", options=options))
 
 
 @pytest.mark.parametrize("source", ["x.npy", "x.nii", "x.mrc", "x.tif"])

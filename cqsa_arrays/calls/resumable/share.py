@@ -23,6 +23,7 @@ from ...planner.reduction import Reduction
 from ...scoring.attention import Attention
 from ...storage import target_of
 from ...system.devices import Gpu, gpus
+from ...system.disks import absolute_path
 from ...system.errors import (
     START_OVER,
     ArgumentError,
@@ -214,7 +215,7 @@ def _request_record(job: Job) -> dict[str, object]:
     options = request.options
     problem = job.plan.problem
     kept = {name: getattr(options, name) for name in (*JOB_OPTIONS, "reads")}
-    scratch = None if options.scratch is None else os.path.abspath(options.scratch)
+    scratch = None if options.scratch is None else absolute_path(options.scratch)
     return {
         **problem.facts,
         "memory": request.memory,

@@ -12,6 +12,7 @@ from ...scoring.masking.base import Mask
 from ...storage import describe
 from ...storage.integrity import coordinate_hash
 from ...storage.zarr import output as zarr_output
+from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ...system.wording import Choice, Phrase
 from ..records.earlier_records import upgraded
@@ -125,7 +126,7 @@ def _is_in_place(stored: KnownInput, now: KnownInput, out: str) -> bool:
         return False
     if [(part.file, part.dataset) for part in now.parts] != [(part.file, part.dataset) for part in stored.parts]:
         return False
-    folder = os.path.realpath(os.path.dirname(os.path.abspath(out)))
+    folder = os.path.realpath(os.path.dirname(absolute_path(out)))
     recorded_path = os.path.normpath(os.path.join(folder, stored.relative))
     return (os.path.realpath(now.path), now.dataset) == (recorded_path, stored.dataset)
 
