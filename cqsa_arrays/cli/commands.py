@@ -61,6 +61,7 @@ from .completion import script
 from .conversion import convert as copy_arrays
 from .conversion import source_to_copy
 from .image_conversion import ARRAY_NAME, ImageFiles, check_series_option, convert_image, image_files
+from .kept_settings import warn_of_kept_settings
 from .parser import build_parser
 from .process import REASONS
 from .requests import request_of
@@ -138,6 +139,7 @@ def _origin_suffix(arguments: Namespace) -> str:
 def _prepare(arguments: Namespace) -> None:
     """Begin the job, and compute nothing."""
     ended, first_plan = work_on(request_of(arguments), BEGIN, _stop(arguments))
+    warn_of_kept_settings(arguments)
     if arguments.json:
         print(json.dumps({"out": arguments.out, "left": ended.left, "plan": first_plan.to_dict()}))
     elif not arguments.quiet:

@@ -16,6 +16,7 @@ from ..calls.destinations import stored_results
 from ..calls.options import Options
 from ..calls.request import Request
 from ..calls.resumable.control import finished, output_path, status, take_lane
+from ..calls.resumable.other_values import comparing_held_values
 from ..calls.run import plan_call, work_on
 from ..durable import Share, Stop
 from ..durable.records.call_record import is_unfinished
@@ -67,7 +68,7 @@ def attend_on(run: Run, request: Request, copies: Copies, retries: int) -> dict[
     path = absolute_path(output_path(request.out))
     shows_progress = request.options.progress
     request = _for_workers(replace(request, out=path), copies)
-    with closing(Supervisor(path, retries)) as supervisor:
+    with comparing_held_values(request), closing(Supervisor(path, retries)) as supervisor:
         begun = run(_begin, (request,), 1, supervisor)[0]
         if isinstance(begun, CqsaError):  # returned, not raised, so that the cluster does not try again
             raise begun

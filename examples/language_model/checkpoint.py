@@ -74,7 +74,9 @@ class Weights:
                     continue  # transformers ignores these, too
                 if entry["dtype"] not in ("F16", "BF16", "F32", "F64"):
                     raise SystemExit(f"{file}: {stored} is quantized as {entry['dtype']}; this script needs floats")
-                self._places[name], self.shapes[name] = f"{file}:{stored}", tuple(entry["shape"])
+                # A job of map_rows holds this name, so it must not depend on how the folder was typed.
+                self._places[name] = f"{file.parent.resolve() / file.name}:{stored}"
+                self.shapes[name] = tuple(entry["shape"])
         tied = ["embed_tokens.weight", "lm_head.weight"] if config.get("tie_word_embeddings") else []
         for name, other in zip(tied, reversed(tied), strict=True):
             if name not in self.shapes and other in self.shapes:

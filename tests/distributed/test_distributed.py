@@ -184,6 +184,17 @@ def test_a_function_that_cannot_be_sent_is_refused(here, client) -> None:
         run(client, cqsa.map_rows, lambda x: x + lock.locked(), INPUTS["q"], out="out.h5", memory="40MiB")
 
 
+def test_only_the_caller_warns_of_a_function_with_other_values(here, client, caplog) -> None:
+    def call(top):
+        run(client, cqsa.map_rows, lambda x: np.minimum(x, top), INPUTS["q"], out="out.h5", memory="40MiB", lanes=2)
+
+    call(100)
+    call(100)
+    assert "holds other numbers" not in caplog.text
+    call(200)
+    assert caplog.text.count("holds other numbers") == 1
+
+
 def test_open_arrays_and_lazy_bfloat16(here, client) -> None:
     x, lazy = np.random.default_rng(0).standard_normal((3, 50, 8), "f4"), pytest.importorskip("dask.array")
     np.save("x.npy", x)
