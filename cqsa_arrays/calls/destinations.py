@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ..durable.provenance.finished import call_hash
 from ..engine import Inputs
 from ..engine.missing_rows import filled_queries
 from ..planner import Result
@@ -242,7 +243,9 @@ def _kernels_can_write(target: Any) -> bool:
 
 def stored_results(out: str, reduction: Reduction, locking: Locking) -> dict[str, DiskArray]:
     """Return the arrays of the finished file ``out`` that a call returns."""
-    return {name: dataset_in(out, f"/{name}", locking=locking, argument="out") for name in reduction.returns}
+    arrays = {name: dataset_in(out, f"/{name}", locking=locking, argument="out") for name in reduction.returns}
+    digest = call_hash(out, locking)
+    return {name: DiskArray(replace(array.stored, call_hash=digest), locking) for name, array in arrays.items()}
 
 
 def result_arrays(outputs: list[Output], out: Any, on_gpu: bool, model: Any) -> tuple[dict[str, Any], dict[str, Any]]:

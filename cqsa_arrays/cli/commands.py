@@ -34,7 +34,7 @@ from ..diagnostics.reading import reading_cost
 from ..diagnostics.tuning import try_plans
 from ..distributed import forecast
 from ..distributed.slurm import submit_script, task_array, write_script
-from ..durable import Ended, Share, Stop
+from ..durable import Ended, Share, Stop, warn_of_unused_places_in_output
 from ..durable.setup import BEGIN
 from ..durable.status import JobStatus
 from ..engine import ProgressBar, RunReport
@@ -109,6 +109,8 @@ def resume(arguments: Namespace) -> Verdict | None:
             final_status = finished(arguments.out)  # another process may have finished it meanwhile
             if final_status is None:
                 raise
+    else:
+        warn_of_unused_places_in_output(arguments.out, _moved_inputs(arguments))
     check = gpu_check.check_gpu_output(arguments, _moved_inputs(arguments), _stop(arguments))
     if arguments.json:
         print(json.dumps(json.loads(final_status.to_json()) | gpu_check.json_fields(check)))

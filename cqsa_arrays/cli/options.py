@@ -134,7 +134,7 @@ _VERIFY = (
     *_SAMPLE,
     flag(
         OptionGroup.OWN, "--partial",
-        "check an unfinished job: its finished rows and, for attention, the partial results of the other rows",
+        "check a sample of an unfinished job: its finished rows and, for attention, the others' partial results",
     ),
     *run.MOVED_INPUTS, run.CHECK_INPUTS, run.LOCKING, run.QUIET, run.JSON,
 )  # fmt: skip

@@ -65,7 +65,7 @@ class MachineReport:
     findings: tuple[Finding, ...]
 
     def __str__(self) -> str:
-        width = max(len(finding.subject) for finding in self.findings) + 2
+        width = max((len(finding.subject) for finding in self.findings), default=0) + 2
         lines = []
         for finding in self.findings:
             lines.append(f"{finding.subject:<{width}}{finding.found}")

@@ -128,6 +128,8 @@ class StoredArray:
     """Whether its parts were joined for patches. Messages about them then speak of axes, and advise no layout."""
     unapplied_type: UnappliedType | None = field(default=None, compare=False)
     """What xarray would make of its integers. Only the checks of a new call use it."""
+    call_hash: str = field(default="", compare=False)
+    """If a call has returned it, the hash of that call's record. A new file may get the inode of a removed one."""
 
     @property
     def has_parts(self) -> bool:

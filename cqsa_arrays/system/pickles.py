@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import MISSING, fields
+from collections.abc import Sequence
+from dataclasses import MISSING, Field, fields
 from typing import Any, TypeVar
 
 Class = TypeVar("Class", bound=type)
@@ -26,9 +27,7 @@ def defaults_for_new_fields(cls: Class) -> Class:
     """Decorate a frozen dataclass with slots, whose pickle is a list of values. New fields go last, with a default."""
 
     def set_state(self: Any, state: list[Any]) -> None:
-        for index, field in enumerate(fields(self)):
-            is_new = index >= len(state) and field.default is not MISSING
-            object.__setattr__(self, field.name, field.default if is_new else state[index])
+        _set_fields(self, fields(self), state)
 
     cls.__setstate__ = set_state  # type: ignore[attr-defined]
     return cls
@@ -36,15 +35,21 @@ def defaults_for_new_fields(cls: Class) -> Class:
 
 def defaults_for_new_base_fields(cls: Class) -> Class:
     """Decorate a subclass that adds one field to a class with ``defaults_for_new_fields``. Its value is the last."""
-    set_base_state = cls.__mro__[1].__setstate__  # type: ignore[attr-defined]
 
     def set_state(self: Any, state: list[Any]) -> None:
         *base_state, own_value = state
-        set_base_state(self, base_state)
-        object.__setattr__(self, fields(self)[-1].name, own_value)
+        *base_fields, own_field = fields(self)
+        _set_fields(self, base_fields, base_state)
+        object.__setattr__(self, own_field.name, own_value)
 
     cls.__setstate__ = set_state  # type: ignore[attr-defined]
     return cls
+
+
+def _set_fields(instance: object, declared: Sequence[Field[Any]], values: list[Any]) -> None:
+    for index, field in enumerate(declared):
+        is_new = index >= len(values) and field.default is not MISSING
+        object.__setattr__(instance, field.name, field.default if is_new else values[index])
 
 
 def without_stored_bytes(cls: Class) -> Class:

@@ -12,9 +12,17 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import check_depth, checked_integer, promoted
-from ..durable import Depth, Finder, KnownInput, named_inputs, read_call, read_inputs, require_finished
+from ..durable import (
+    Depth,
+    Finder,
+    KnownInput,
+    named_inputs,
+    read_call,
+    read_inputs,
+    require_finished,
+    warn_of_unused_places,
+)
 from ..durable.provenance.finished import written_time_ns
-from ..durable.provenance.unused_places import warn_of_unused_places
 from ..durable.records.job_record import stored_locking
 from ..durable.records.versions import MOVED_TO
 from ..engine import Inputs
@@ -156,8 +164,8 @@ def verify(
         path = output_file_of(results)
     if not isinstance(path, (str, bytes, os.PathLike)):  # a result in memory
         request = request_of(path, arguments, keywords | given)
-        report = verify_result(path, request, chosen, seed=reported_seed, tolerance=tolerance, progress=progress)
-        return with_grid(report, request.q)
+        errors = verify_result(path, request, chosen, seed=reported_seed, tolerance=tolerance, progress=progress)
+        return with_grid(errors, request.q)
     if arguments or keywords:
         name = next(iter(keywords), "further")
         raise TypeError(f"verify() takes no {name} argument for an output file, which records its own call")

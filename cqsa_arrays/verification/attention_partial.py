@@ -134,7 +134,7 @@ def _joined(places: list[_Checked], lanes: int, total_rows: int) -> PartialRepor
     """Return the report on all ``places``. One that has only NaN passes if another has numbers."""
     only_nan = _are_only_nan(places)
     judged = []
-    head_counts = {}  # by group and token, because several lanes may hold a state of the same row
+    head_counts: dict[tuple[int, int], int] = {}  # by group and token: several lanes may hold a state of one row
     for errors, rows, head_count in places:
         coverage = sum_of([errors.report.coverage], only_nan=only_nan)
         judged.append(replace(errors, report=replace(errors.report, coverage=coverage)))

@@ -6,6 +6,7 @@ import os
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
+from ..durable.provenance.finished import call_hash
 from ..storage import DiskArray
 from ..storage.stored_array import WHOLE_FILE
 from ..storage.zarr import store as zarr_store
@@ -41,7 +42,11 @@ def output_file_of(arrays: Sequence[Any]) -> str:
         if not isinstance(array, DiskArray):
             found = f"an array of {path} and {type_phrase(array)}"
             raise ArgumentError("path", found, "the arrays of one output", _REMEDY)
-        _check_not_replaced(array)
+        if _is_replaced(array):
+            raise StorageError(
+                f"{array.stored.label}: another file has taken this name since the array was opened, so the array can"
+                " no longer be checked. To check the new file, pass its name."
+            )
         other_path = place_in_output(array).path
         if other_path != path and not os.path.samefile(other_path, path):
             found = f"arrays of {path} and of {other_path}"
@@ -60,9 +65,16 @@ def check_written_by_call(arrays: Sequence[DiskArray], outputs: Collection[str])
             raise ArgumentError("path", array.stored.label, f"one of {expected}", _REMEDY, sentence=sentence)
 
 
-def _check_not_replaced(array: DiskArray) -> None:
-    if array.is_replaced():
-        raise StorageError(
-            f"{array.stored.label}: another file has taken this name since the array was opened, so the array can no"
-            " longer be checked. To check the new file, pass its name."
-        )
+def _is_replaced(array: DiskArray) -> bool:
+    """Whether another file has taken the name of that of ``array``. An edit in place changes only its time."""
+    stored = array.stored
+    try:
+        status = os.stat(stored.path)
+    except OSError:  # the check itself says what is missing
+        return False
+    # The inode alone proves nothing: the array may have been pickled on another machine.
+    if (status.st_size, status.st_mtime_ns) != (stored.file_size, stored.file_mtime_ns):
+        is_metadata = stored.kind == zarr_store.KIND  # which an edit of the elements does not touch
+        if is_metadata or stored.file_inode not in (0, status.st_ino):
+            return True
+    return bool(stored.call_hash) and stored.call_hash != call_hash(place_in_output(array).path, array.locking)

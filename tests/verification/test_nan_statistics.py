@@ -8,7 +8,7 @@ import cqsa_arrays as cqsa
 
 
 @pytest.mark.parametrize(("function", "names"), [(cqsa.column_sums, "qk"), (cqsa.attention_backward, "qkvg")])
-def test_an_output_of_nothing_but_nan_passes_only_if_a_key_is_nan(function, names, tmp_path):
+def test_an_output_of_nothing_but_nan_fails_unless_a_key_is_nan(function, names, tmp_path):
     arrays = dict(zip("qkvg", np.random.default_rng(0).standard_normal((4, 40, 4), "float32"), strict=True))
     verdicts = []
     for number, key_element in enumerate([0.0, np.nan]):
@@ -21,4 +21,4 @@ def test_an_output_of_nothing_but_nan_passes_only_if_a_key_is_nan(function, name
             for array in file.values():
                 array[...] = np.nan
         verdicts.append(cqsa.verify(out).verdict)
-    assert verdicts == ["failed", "passed"]
+    assert verdicts == ["failed", "undetermined"]

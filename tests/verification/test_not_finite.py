@@ -47,6 +47,12 @@ def other_kinds(number):
     return [other for other in NOT_FINITE if not np.array_equal(other, number, equal_nan=True)]
 
 
+def right_verdict(result):
+    """A right result passes, unless one of its arrays has nothing but NaN."""
+    arrays = result if isinstance(result, tuple) else [result]
+    return "undetermined" if any(np.isnan(array[...]).all() for array in arrays) else "passed"
+
+
 def stored(arrays):
     with h5py.File("in.h5", "w") as file:
         file.update(arrays)
@@ -63,7 +69,7 @@ def test_one_nan_or_infinity_of_another_kind_fails(operation, number):
         arguments = function, *(arrays[name] for name in names), *others
         result = function(*arguments[1:])
         report = cqsa.verify(result, *arguments)
-        assert (report.verdict, report.excused) == ("passed", 0), report
+        assert (report.verdict, report.excused) == (right_verdict(result), 0), report
         for array in result if isinstance(result, tuple) else [result]:
             for place in map(tuple, np.argwhere(~np.isfinite(array))[:1]):
                 right = array[place]
@@ -79,9 +85,9 @@ def test_one_nan_or_infinity_of_another_kind_fails(operation, number):
 def test_all_checks_of_files_see_another_kind(operation, output, name, number):
     function, names, _ = OPERATIONS[operation]
     arrays = arrays_with(name, number)
-    function(*stored({name: arrays[name] for name in names}), out="right.h5")
-    assert cqsa.verify("right.h5").passed
-    assert compare_with_device("right.h5", "cpu").passed
+    result = function(*stored({name: arrays[name] for name in names}), out="right.h5")
+    assert cqsa.verify("right.h5").verdict == right_verdict(result)
+    assert compare_with_device("right.h5", "cpu").verdict == right_verdict(result)
     for wrong in other_kinds(cqsa.open(f"right.h5:/{output}")[7, 2]):
         shutil.copy("right.h5", "wrong.h5")
         with h5py.File("wrong.h5", "r+") as file:
@@ -123,7 +129,9 @@ def test_an_infinite_value_of_negligible_weight_may_give_nan(dtype, gap, tmp_pat
         (spoiled := out.copy())[7, element] = wrong
         assert cqsa.verify(spoiled, q, k, v, rows=None).verdict == "failed"
     gradients = cqsa.attention_backward(q, k, v, np.ones_like(v))
-    assert cqsa.verify(gradients, cqsa.attention_backward, q, k, v, np.ones_like(v)).passed
+    report = cqsa.verify(gradients, cqsa.attention_backward, q, k, v, np.ones_like(v))
+    assert report.verdict == right_verdict(gradients) == "undetermined"
+    assert not any(errors.failed or errors.undetermined for errors in report.outputs)
 
     with h5py.File(path := tmp_path / "qkv.h5", "w") as file:
         file.update(q=q, k=k, v=v)
@@ -179,7 +187,7 @@ def test_gradients_are_excused_only_for_negligible_weights(infinite_key):
         for number in NOT_FINITE:
             changed = dk.copy()
             changed[key] = number
-            if cqsa.verify((dq, changed, dv), *arguments).passed:
+            if cqsa.verify((dq, changed, dv), *arguments).verdict != "failed":  # dq is all NaN, so none passes
                 passing.append(str(number))
         if key == infinite_key:
             assert passing == ["nan"]

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from ...durable import Ended, JobFolder, JobStatus, Share, Stop
+from ...durable import Ended, JobFolder, JobStatus, Share, Stop, warn_of_unused_places_in_output
 from ...durable.ending import remove_ended_passes, remove_remains
 from ...durable.records.call_record import is_unfinished
 from ...durable.status import call_status
@@ -154,6 +154,8 @@ def resume(
         except (ArgumentError, StorageError):
             if finished(path) is None:  # otherwise another process has finished it
                 raise
+    else:
+        warn_of_unused_places_in_output(path, new_places)
     return results_in(path)
 
 
@@ -254,6 +256,8 @@ def take_lane(
         except (ArgumentError, StorageError):
             if finished(out) is None:  # otherwise another process has finished it
                 raise
+    else:
+        warn_of_unused_places_in_output(out, named or {})
     return Ended(NO_WORK)
 
 

@@ -272,10 +272,12 @@ def resumed(
         options = _with_stored_options(options, stored["options"])
         finder = Finder(out, "resume", locking, depth, scratch_directory(options, out))
         arrays = {name: finder.find(name, record, new_places.get(name)) for name, record in stored_inputs.items()}
+        attention = Attention.from_dict(stored)
+        durable.warn_of_unused_places(out, named or {}, stored_inputs, attention)
         keeps_budget = memory is None and not moves and is_same_kind
         request = Request(
             reduction=Reduction.from_dict(stored),
-            attention=Attention.from_dict(stored),
+            attention=attention,
             memory=stored["memory"] if keeps_budget else memory,
             device=device or _device_here(stored["device"]),
             dtype=stored["dtype"],

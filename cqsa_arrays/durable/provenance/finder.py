@@ -207,7 +207,7 @@ class Finder:
             array = self._open_reference(name, stored, os.fspath(named))
         else:
             expected = 'the text "file.h5:/path" or an array of cqsa.open()'
-            raise ArgumentError(name, type_phrase(named), expected, "Leave it out to search for the file.")
+            raise ArgumentError(name, type_phrase(named), expected, self._advice_for_array(stored))
         different = self._differences(stored, array)
         if not different:
             return array
@@ -217,6 +217,19 @@ class Finder:
             f"{name}: {array.stored.label} is not the input that {self.out} was computed from"
             f" ({differences_text(different)}). Name that input: ", self._how_to_name(name, stored),
         )  # fmt: skip
+
+    def _advice_for_array(self, stored: KnownInput) -> str:
+        """Return what to do instead of passing an array in memory as the place of an input."""
+        if stored.dataset is not None:
+            return "Leave it out to search for the file."
+        if self.command == "resume":
+            return (
+                "It was an array in memory, so save it to a file and name that. To continue, you can repeat the call."
+            )
+        return (
+            "It was an array in memory, so save it to a file and name that. Or pass the result instead of the name of"
+            " its file, and repeat the arguments of the call, as in cqsa.verify(result, q, k, v)."
+        )
 
     def _differences(self, stored: KnownInput, array: DiskArray) -> list[str]:
         if self.depth == "structure":

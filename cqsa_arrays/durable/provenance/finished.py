@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping
+from hashlib import sha256
 from typing import Any, NoReturn
 
 from ...scoring.attention import Attention
 from ...scoring.masking.base import Mask
-from ...storage import describe
+from ...storage import Locking, describe
 from ...storage.integrity import coordinate_hash
+from ...storage.opening.info import output_attributes
 from ...storage.zarr import output as zarr_output
 from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
@@ -30,6 +32,13 @@ def read_call(attributes: Mapping[str, object]) -> tuple[Any, dict[str, Any]]:
     facts = {name: json.loads(str(attributes[name])) for name in names}
     upgraded_inputs = upgraded(inputs, inputs) if isinstance(inputs, dict) else inputs
     return upgraded_inputs, upgraded(facts, inputs)
+
+
+def call_hash(out: str, locking: Locking) -> str:
+    """Return a hash of the inputs and keywords that the output ``out`` records. Raises StorageError."""
+    attributes = output_attributes(out, locking)
+    facts = [attributes.get(name) for name in ("inputs", "reduction", *Attention.facts)]
+    return sha256(json.dumps(facts, default=str).encode()).hexdigest()
 
 
 def written_time_ns(out: str) -> int:

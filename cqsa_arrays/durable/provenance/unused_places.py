@@ -5,14 +5,17 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from ...scoring.attention import Attention
 from ...scoring.masking.condition import Condition
 from ...scoring.masking.intervals import Full
-from ...storage import DiskArray
+from ...storage import DiskArray, describe
 from ...storage.inputs import MASKS
-from .inputs import KnownInput
+from ...system.errors import CqsaError
+from .finished import read_call
+from .inputs import KnownInput, read_inputs
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -44,6 +47,15 @@ def warn_of_unused_places(
         _warn("bias", "no bias", out)
     elif _names_file(bias):
         _warn("bias", "no bias array", out)
+
+
+def warn_of_unused_places_in_output(out: str, named: Mapping[str, Any]) -> None:
+    """Like ``warn_of_unused_places``, for a job that is finished. Without a mask or a bias, nothing is read."""
+    if named.get("mask") is None and named.get("bias") is None:
+        return
+    with suppress(CqsaError, OSError, KeyError, ValueError, RecursionError):  # a finished job needs no record
+        records, facts = read_call(describe(out, locking=False).attributes)
+        warn_of_unused_places(out, named, read_inputs(records), Attention.from_dict(facts))
 
 
 def _names_file(place: object) -> bool:

@@ -165,15 +165,32 @@ def describe(path: str | os.PathLike[str], *, locking: Locking = None, follow_li
         if info is not None:
             return info
     with opened(path, locking) as file:
-        from ..h5.links import datasets, decoded
+        from ..h5.links import datasets
 
         rows = tuple(
             _describe_dataset(path, name, dataset, locking, follow_links)
             for name, dataset in datasets(file)
             if not _is_dimension_only(dataset)
         )
-        attributes = {decoded(name): _attribute(file, name) for name in file.attrs}
+        attributes = _root_attributes(file)
     return FileInfo(path, os.stat(path).st_size, rows, attributes)
+
+
+def output_attributes(path: str, locking: Locking = None) -> dict[str, object]:
+    """Return the ``attributes`` that ``describe`` gives for an output, without the time that its arrays take."""
+    if zarr_store.is_store(path):
+        return zarr_store.root_attributes(path)
+    info = _describe_flat(path)
+    if info is not None:
+        return info.attributes
+    with opened(path, locking) as file:
+        return _root_attributes(file)
+
+
+def _root_attributes(file: Any) -> dict[str, object]:
+    from ..h5.links import decoded
+
+    return {decoded(name): _attribute(file, name) for name in file.attrs}
 
 
 def _describe_joined(text: str, parsed: Reference, opener: Opener) -> FileInfo:
