@@ -33,6 +33,6 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - if: matrix.environment == 'conda'
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
       - run: pip install tox
       - run: tox -e ${{ matrix.environment }}
