@@ -3,9 +3,12 @@
 import shlex
 
 import h5py
+import mrcfile
 import netCDF4
+import nibabel
 import numpy as np
 import pytest
+import tifffile
 import zarr
 from safetensors.numpy import save_file
 from support.command_line import run_command
@@ -86,6 +89,21 @@ INPUT_FORMATS = {
 def test_an_input_format_is_read(name, write):
     write()
     np.testing.assert_allclose(cqsa.attention(name, K, V, **CPU), softmax_attention(Q, K, V), atol=1e-5)
+
+
+IMAGE_FORMATS = {
+    "NIfTI": ("q.nii", lambda: nibabel.save(nibabel.Nifti1Image(Q, np.eye(4)), "q.nii")),
+    "MRC": ("q.mrc", lambda: mrcfile.write("q.mrc", Q)),
+    "TIFF": ("q.tif", lambda: tifffile.imwrite("q.tif", Q)),
+}
+
+
+@pytest.mark.parametrize(("name", "write"), IMAGE_FORMATS.values(), ids=IMAGE_FORMATS)
+def test_an_image_format_is_converted(name, write, capsys):
+    write()
+    outcome = run_command(capsys, "convert", name, "-o", "q.h5")
+    assert outcome.code == 0, outcome
+    np.testing.assert_array_equal(cqsa.open("q.h5:/image")[...], Q, strict=True)
 
 
 @pytest.mark.parametrize("extension", ["h5", "npy", "safetensors", "zarr"])
