@@ -23,6 +23,7 @@ from ...system.errors import ArgumentError, BudgetError
 from ...system.untraced import untraced
 from ..ranges import Range
 from ..recipes import keeps_labels
+from .numpy_functions import ArrayFunction
 
 # Beyond every row and key, and small enough that adding a row to it stays inside 64 bits.
 FAR = 1 << 62
@@ -81,6 +82,7 @@ class Mask(ABC):
     # Array libraries then leave ``array & mask`` to the mask.
     __array_ufunc__ = None
     __array_priority__ = __pandas_priority__ = 10_000
+    __array_function__ = ArrayFunction()
 
     def __init_subclass__(cls) -> None:
         if "kind" in vars(cls):
