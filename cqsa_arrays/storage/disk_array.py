@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from numbers import Number
@@ -36,14 +36,17 @@ MAX_PARTS_CHECKED = 256
 
 
 class DiskArray:
-    """An array in a file, or in several files, that is read only when it is sliced. No file stays open.
+    """An array in a file, or in several files, that is read only when it is sliced.
 
     `open` returns such arrays, and so does every operation whose ``out`` is a path. Pass one to any operation as an
-    input, slice it to get a NumPy array, or read all of it with ``np.asarray``.
+    input, slice it to get a NumPy array, or read all of it with ``np.array``.
 
     Indexing works as in NumPy, except that an array in a Zarr store accepts the same indices as the zarr package. If
-    the data is contiguous in one file, a slice is a read-only view of a memory map. Otherwise it is a copy. Pickling
-    stores only the location of the data, so the array can be sent to any process that can read the same files.
+    the data is contiguous in one file, a slice is a read-only view of a memory map. Otherwise it is a copy.
+    ``np.asarray`` gives the same live view as a slice. A contiguous array that was sliced keeps its map, and with it a
+    file descriptor and address space, until it and its views are deleted.
+
+    Pickling stores only the location of the data, so the array can be sent to any process that can read the same files.
 
     Packed values are unpacked, and missing ones are NaN. A slice of integers with missing elements is therefore an
     array of floats.
@@ -60,7 +63,7 @@ class DiskArray:
     >>> import numpy as np, cqsa_arrays as cqsa
     >>> x = np.ones((100, 16), "float32")
     >>> result = cqsa.attention(x, x, x, out="result.h5")
-    >>> result.shape, result[:2].shape, np.asarray(result).dtype
+    >>> result.shape, result[:2].shape, np.array(result).dtype
     ((100, 16), (2, 16), dtype('float32'))
     """
 
@@ -117,6 +120,11 @@ class DiskArray:
 
     def __len__(self) -> int:
         return self.shape[0]
+
+    def __iter__(self) -> Iterator[np.ndarray]:
+        """Yield the rows. Without this method, pandas takes the array for a single value."""
+        for row in range(len(self)):
+            yield self[row]
 
     def __eq__(self, other: object) -> Any:
         if not isinstance(other, Number):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Any
@@ -70,6 +70,11 @@ class Patches(SourceMaker):
 
     def __len__(self) -> int:
         return self.geometry.cell_count
+
+    def __iter__(self) -> Iterator[np.ndarray]:
+        """Yield the rows. Without this method, pandas takes the patches for a single value."""
+        for row in range(len(self)):
+            yield self[row]
 
     def __getitem__(self, key: Any) -> np.ndarray:
         with closing(self.source()) as source:
