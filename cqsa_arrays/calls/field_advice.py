@@ -9,9 +9,21 @@ from typing import Any
 import numpy as np
 
 from ..scoring.recipes import has_labels
-from ..storage.metadata.conventions import dataset_behind, owner_of_attributes, unapplied_attributes
+from ..storage.disk_array import DiskArray
+from ..storage.metadata.conventions import (
+    CF_LIMITS,
+    attributes_of,
+    changes_values,
+    dataset_behind,
+    library_of,
+    owner_of_attributes,
+    unapplied_attributes,
+)
 from ..storage.metadata.dimensions import dimension_names
+from ..storage.metadata.encoding import Encoding, Undecoded, encoding_of
 from ..storage.metadata.netcdf import default_fill
+from ..storage.zarr import store as zarr_store
+from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, CqsaError
 from .arguments import MAX_HEAD_DIM, MAX_LINEAR_DIM, named_array
 from .request import Request
@@ -67,7 +79,7 @@ def _opened(request: Request, name: str) -> Any:
 def _shape(array: Any) -> tuple[int, ...]:
     """Return the shape of ``array``, or () if it has none."""
     if not isinstance(array, (list, tuple, range)):
-        return tuple(getattr(array, "shape", ()))
+        return tuple(getattr(array, "shape", None) or ())  # h5py has None for an array without a dataspace
     try:
         return np.shape(array)
     except (ValueError, TypeError):  # its items make no array
@@ -95,22 +107,98 @@ def _stacking_advice(v: Any, token_axis: int) -> str:
 def _reshaping_advice(request: Request, v: Any, keys: int) -> str:
     """Return how to join all axes of ``v`` but the first."""
     reshape = f"reshape({keys}, -1)"
-    by_xarray = "open it with xarray, and pass v.stack(cell=v.dims[1:])."
     if isinstance(v, (list, tuple)):
         return f"pass np.array(v).{reshape}."
     if hasattr(v, "reshape"):
         return f"pass v.{reshape}."
-    dataset = dataset_behind(v)
-    if isinstance(request.argument("v"), (str, os.PathLike)):
-        advice = f"read it, and pass cqsa.open(v)[...].{reshape}. For a command, save that with np.save."
-    elif dataset is not None and default_fill(dataset) is not None:  # h5py would read that value as data
-        from ..storage.h5.stored import location_of
 
-        advice = f"read it, and pass cqsa.open({location_of(dataset)!r})[...].{reshape}."
-    elif unapplied_attributes(owner_of_attributes(v)):  # its own library would not unpack it, or mark missing values
+    ranges = _encodings_with_ranges(v)
+    advice = _reading_advice(request, v, reshape)
+    if ranges:  # xarray ignores them
+        return _range_advice(v, ranges, advice, reshape)
+    by_xarray = "open it with xarray, and pass v.stack(cell=v.dims[1:])."
+    if not advice and not _has_default_fill(v):
         return by_xarray
-    else:
-        advice = f"read it, and pass np.asanyarray(v[...]).{reshape}."
+    advice = advice or f"open it with netCDF4, and pass v[...].{reshape}."
     if not dimension_names(v):
         return advice
     return f"{advice} Or, if all of it was written, {by_xarray}"  # xarray reads netCDF's default fill value as data
+
+
+def _reading_advice(request: Request, v: Any, reshape: str) -> str:
+    """Return how to read the decoded values of ``v`` and ``reshape`` them; "" if that takes another library."""
+    if isinstance(request.argument("v"), (str, os.PathLike)):
+        return f"read it, and pass cqsa.open(v)[...].{reshape}. For a command, save that with np.save."
+    if _has_default_fill(v):
+        location = _location_on_disk(dataset_behind(v))
+        return f"read it, and pass cqsa.open({location!r})[...].{reshape}." if location else ""
+    if unapplied_attributes(owner_of_attributes(v)):  # its own library would not unpack it, or mark missing values
+        return ""
+    return f"read it, and pass np.asanyarray(v[...]).{reshape}."
+
+
+def _has_default_fill(v: Any) -> bool:
+    """Whether h5py would read the unwritten elements of the netCDF variable ``v`` as data."""
+    dataset = dataset_behind(v)
+    return dataset is not None and default_fill(dataset) is not None
+
+
+def _location_on_disk(dataset: Any) -> str:
+    """Return the name by which ``cqsa.open`` finds an h5py dataset; "" if it has none, as in a file object."""
+    from ..storage.h5.open_virtual import path_of
+    from ..storage.h5.stored import location_of
+
+    path = absolute_path(dataset.file.filename)
+    is_found = os.path.isfile(path) and path == path_of(dataset.file)
+    return location_of(dataset) if is_found else ""
+
+
+def _range_advice(v: Any, ranges: list[Encoding], reading_advice: str, reshape: str) -> str:
+    """Return how to join the axes of a variable with valid ``ranges``, given its ``_reading_advice``."""
+    if reading_advice and library_of(v) == "netCDF4":
+        return reading_advice
+    if _is_in_zarr(v) or not all(map(_is_applied_by_netcdf4, ranges)):
+        by_hand = f"decode it into an array v with NaN outside its valid range, and pass v.{reshape}."
+        return reading_advice or by_hand
+    by_netcdf4 = f"open it with netCDF4, which applies its valid range, and pass v[...].{reshape}."
+    return f"{reading_advice} Or {by_netcdf4}" if reading_advice else by_netcdf4
+
+
+def _encodings_with_ranges(v: Any) -> list[Encoding]:
+    """Return the encodings of ``v`` and of its parts that have a valid range."""
+    if isinstance(v, DiskArray):
+        encodings = [stored.encoding for stored in (v.stored, *v.stored.parts)]
+    else:
+        encodings = [_stated_encoding(owner_of_attributes(v))]
+    return [encoding for encoding in encodings if encoding is not None and encoding.limits]
+
+
+def _stated_encoding(array: Any) -> Encoding | None:
+    """Return the encoding that the attributes of an open ``array`` state, even if its library applies them."""
+    dtype = getattr(array, "dtype", None)
+    if not isinstance(dtype, np.dtype) or dtype.kind not in "iuf":
+        return None
+    attributes = attributes_of(array)
+    stated = {name: attributes[name] for name in attributes if changes_values(name)}
+    try:
+        return encoding_of(Undecoded(stated, dtype), dtype, "v")
+    except ArgumentError:  # the error that is being explained comes first
+        return None
+
+
+def _is_in_zarr(v: Any) -> bool:
+    """Whether ``v``, or a part of it, is a Zarr array."""
+    if isinstance(v, DiskArray):
+        return any(stored.kind in zarr_store.KINDS for stored in (v.stored, *v.stored.parts))
+    return library_of(v) == "zarr"
+
+
+def _is_applied_by_netcdf4(encoding: Encoding) -> bool:
+    """Whether netCDF4 reads the valid range as we do: it knows only CF's names, and only limits in stored numbers."""
+    for limits in encoding.limits:
+        if not limits.attribute.startswith(CF_LIMITS):
+            return False
+        has_fraction = any(math.isfinite(limit) and limit % 1 for limit in (limits.low, limits.high))
+        if has_fraction and encoding.number_dtype.kind != "f":
+            return False
+    return True

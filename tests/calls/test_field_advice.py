@@ -1,7 +1,9 @@
 """A field of (time, lat, lon) is refused as ``v``, with advice that gives the right result if it is followed."""
 
+import io
 import re
 from contextlib import ExitStack
+from pathlib import Path
 
 import dask.array
 import h5netcdf
@@ -14,6 +16,7 @@ import xarray as xr
 import zarr
 from support.cases.dense import assert_close, dense
 from support.command_line import run_command
+from support.systems import needs_linux
 
 import cqsa_arrays as cqsa
 
@@ -192,3 +195,120 @@ def test_cells_that_were_never_written_stay_missing(library, dtype):
     assert "Or, if all of it was written, open it with xarray" in message
     assert np.isnan(result[:, 36:]).all()
     assert_close(result[:, :36], expected[:, :36])
+
+
+def write_field(name="field.nc", dtype="f8", fill_value=None, **attributes):
+    """Write a field with one huge number and unwritten cells. Return the smoothed field, in which both are missing."""
+    field = field_of().values.round(2)
+    field[3, 1, 2] = 300
+    with netCDF4.Dataset(name, "w") as file:
+        for dimension, length in zip(DIMENSIONS[:3], LENGTHS[:3], strict=True):
+            file.createDimension(dimension, length)
+        variable = file.createVariable("t", dtype, DIMENSIONS[:3], fill_value=fill_value)
+        variable.setncatts(attributes)
+        variable[:, :4] = field[:, :4]
+    field[3, 1, 2] = field[:, 4:] = np.nan
+    return smoothed(field)
+
+
+def assert_smoothed(v, expected):
+    result = cqsa.attention(DAYS, DAYS, v, score=SCORE)
+    np.testing.assert_allclose(result, expected, atol=1e-6)
+
+
+def in_file_object(library=h5py.File):
+    return library(io.BytesIO(Path("field.nc").read_bytes()), "r")
+
+
+OPENERS = {
+    "name": lambda stack: "field.nc:/t",
+    "pattern": lambda stack: "fiel*.nc:/t",
+    "cqsa.open": lambda stack: cqsa.open("field.nc:/t"),
+    "h5py": lambda stack: stack.enter_context(h5py.File("field.nc"))["t"],
+    "h5netcdf": lambda stack: stack.enter_context(h5netcdf.File("field.nc", "r"))["t"],
+    "file object": lambda stack: stack.enter_context(in_file_object())["t"],
+}
+RANGES = {
+    "valid_range": {"valid_range": [-5.0, 50.0]},
+    "valid_max and a fill value": {"valid_max": 50.0, "fill_value": -999.0},
+    "packed": {"dtype": "i2", "scale_factor": 0.01, "valid_range": np.int16([-500, 5000]), "fill_value": -999},
+}
+
+
+@pytest.mark.parametrize("attributes", RANGES.values(), ids=RANGES)
+@pytest.mark.parametrize("opener", OPENERS)
+def test_a_valid_range_is_left_to_netcdf4_and_never_to_xarray(opener, attributes):
+    expected = write_field(**attributes)
+    with ExitStack() as stack:
+        message = refusal(cqsa.attention, DAYS, DAYS, OPENERS[opener](stack), score=SCORE)
+    assert "xarray" not in message
+    _, advice = message.split("open it with netCDF4, which applies its valid range")
+    with netCDF4.Dataset("field.nc") as file:
+        assert_smoothed(followed(advice, file["t"]), expected)
+
+
+@pytest.mark.parametrize("attributes", RANGES.values(), ids=RANGES)
+def test_a_variable_of_netcdf4_applies_its_own_valid_range(attributes):
+    expected = write_field(**attributes)
+    with netCDF4.Dataset("field.nc") as file:
+        message = refusal(cqsa.attention, DAYS, DAYS, file["t"], score=SCORE)
+        assert "xarray" not in message
+        assert_smoothed(followed(message, file["t"]), expected)
+
+
+@pytest.mark.parametrize(
+    "attributes",
+    [{"VALIDMAX": 50.0}, {"dtype": "i2", "scale_factor": 0.01, "valid_range": [-5.0, 50.0]}],
+    ids=["ISTP", "unpacked limits"],
+)
+@pytest.mark.parametrize("opener", ["name", "h5py"])
+def test_no_library_is_advised_that_would_misread_the_range(opener, attributes):
+    write_field(fill_value=-999, **attributes)
+    with ExitStack() as stack:
+        message = refusal(cqsa.attention, DAYS, DAYS, OPENERS[opener](stack), score=SCORE)
+    assert not re.search("xarray|netCDF4", message)
+    assert ("cqsa.open(v)" if opener == "name" else "NaN outside its valid range") in message
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_netcdf4_is_not_advised_for_zarr(by_name):
+    attributes = {"valid_max": 50.0}
+    array = zarr.create_array("t.zarr", data=field_of().values, dimension_names=DIMENSIONS[:3], attributes=attributes)
+    message = refusal(cqsa.attention, DAYS, DAYS, "t.zarr" if by_name else array, score=SCORE)
+    assert not re.search("xarray|netCDF4", message)
+    assert ("cqsa.open(v)" if by_name else "NaN outside its valid range") in message
+
+
+def test_a_range_without_effect_leaves_the_advice_as_it_is():
+    write_field(valid_max=np.inf)
+    assert "open it with xarray" in refusal(cqsa.attention, DAYS, DAYS, "field.nc:/t", score=SCORE)
+
+
+@pytest.mark.parametrize("library", [h5py.File, h5netcdf.File], ids=lambda kind: kind.__module__)
+def test_no_file_is_named_for_a_file_object(library):
+    write_field()
+    with in_file_object(library) as file:
+        message = refusal(cqsa.attention, DAYS, DAYS, file["t"], score=SCORE)
+    assert not re.search(r"cqsa\.open|BytesIO", message)
+    assert "open it with netCDF4" in message
+    with netCDF4.Dataset("field.nc") as file:
+        assert_smoothed(followed(message, file["t"]), smoothed(file["t"][...].filled(np.nan)))
+
+
+@needs_linux("the path of a file descriptor")
+def test_no_namesake_of_the_file_is_named_in_another_folder(monkeypatch):
+    Path("other").mkdir()
+    write_field()
+    write_field("other/field.nc")
+    with h5py.File("field.nc") as file:
+        monkeypatch.chdir("other")
+        assert "cqsa.open" not in refusal(cqsa.attention, DAYS, DAYS, file["t"], score=SCORE)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_keys_without_a_dataspace_are_refused_beside_a_field(is_stored):
+    with h5py.File("k.h5", "w") as file:
+        file["k"] = h5py.Empty("f8")
+        k = file["k"] if is_stored else h5py.Empty("f8")
+        with pytest.raises(cqsa.ArgumentError):
+            cqsa.attention(DAYS, k, xr.DataArray(np.ones((1, 1, 20, 3, 5))))

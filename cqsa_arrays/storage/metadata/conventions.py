@@ -42,7 +42,7 @@ MARKS = (*FILLS, "validmin", "validmax", "validrange")  # these only mark elemen
 
 CF_SCALING = ("scale_factor", "add_offset", "_Unsigned")
 _CF_MISSING = ("_FillValue", "missing_value")
-_CF_LIMITS = ("valid_min", "valid_max", "valid_range")
+CF_LIMITS = ("valid_min", "valid_max", "valid_range")
 # Attributes with which other conventions pack values, each with the number that has no effect.
 _OTHER_PACKING = {"offset": 0, "intercept": 0, "scale": 1, "slope": 1, "gain": 1}
 # HDF-EOS and HDF4 use the names of CF for scale_factor * (stored - add_offset). These show that a file comes from them.
@@ -163,7 +163,7 @@ def _format_attributes(attributes: Mapping[str, Any]) -> str:
 
 def refuse_other_packing(array: Any, attributes: Mapping[str, Any], location: str, argument: str) -> None:
     """Raise ArgumentError if ``array``, whose unapplied ``attributes`` these are, may follow other rules than CF's."""
-    doubtful = {name: attributes[name] for name in attributes if name not in CF_SCALING + _CF_MISSING + _CF_LIMITS}
+    doubtful = {name: attributes[name] for name in attributes if name not in CF_SCALING + _CF_MISSING + CF_LIMITS}
     if all(is_mark(name, value) for name, value in attributes.items()):
         # Without packing, a valid range has one meaning, however it is spelled. ISTP has VALIDMIN and VALIDMAX.
         doubtful = {name: value for name, value in doubtful.items() if normalize(name) in FILLS}
