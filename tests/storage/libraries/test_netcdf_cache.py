@@ -117,12 +117,19 @@ def test_the_heap_gives_dropped_chunks_back_now_and_then(path, monkeypatch):
     assert len(releases) == 2
 
 
+def without_encoding(array):
+    """Like ``drop_encoding``, which loads the array in older versions of xarray."""
+    copy = array.copy(deep=False)
+    copy.encoding = {}
+    return copy
+
+
 SELECTIONS = {
     "whole": (lambda x: x, CHUNK_BYTES),
     "one head": (lambda x: x[1, 50:], CHUNK_BYTES),
     "transposed": (lambda x: x.transpose().transpose(), CHUNK_BYTES),
     "uneven": (lambda x: x[:, [0, 1, 500, 999]], OWN_CACHE[0]),
-    "unknown chunks": (lambda x: x if x is X else x.drop_encoding(), OWN_CACHE[0]),
+    "unknown chunks": (lambda x: x if x is X else without_encoding(x), OWN_CACHE[0]),
 }
 
 
