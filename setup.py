@@ -28,21 +28,22 @@ FORMATS = [
 ]  # fmt: skip
 DASK, RAY = ["distributed>=2024.8"], ["ray>=2.40,<3"]
 TOKENIZERS = "tokenizers>=0.20,<2"
+# Older Hypothesis warns in the first test of a process, because tests/conftest.py calls gc.freeze.
 TEST = [
-    "pytest>=8", "pytest-xdist>=3.5", "pytest-timeout>=2.3", "hypothesis>=6", "joblib>=1.4", "nbclient>=0.10",
+    "pytest>=8", "pytest-xdist>=3.5", "pytest-timeout>=2.3", "hypothesis>=6.140", "joblib>=1.4", "nbclient>=0.10",
     "ipykernel>=6.29", "psutil>=5.9", "scipy>=1.13", NVRTC, SCIKIT_IMAGE, TOKENIZERS, *PLOT, *FORMATS, *DASK,
     *IMAGES,
 ]  # fmt: skip
 
-# Older h5py: HDF5 crashes at the end of a process that has met a full disk. Older llvmlite: its LLVM spills registers.
-# Older NumPy: CuPy has no kernels for bfloat16.
+# Older h5py asks for the creation properties of each dataset that it opens, which can crash HDF5 if it has strings.
+# Older llvmlite: its LLVM spills registers. Older NumPy: CuPy has no kernels for bfloat16.
 # ml_dtypes 0.7.0 takes more than a second to import; 0.6.0 takes 10 ms.
 # deflate, the binding of libdeflate, decodes gzip chunks faster than zlib, and takes 70 kB.
 # threadpoolctl, a single file, keeps BLAS from starting threads beside ours; system/blas.py relies on the
 # limits per thread of 3.8. psutil tells what /proc tells on Linux.
 # Upper bounds exclude the next major release of each library that our code calls.
 NEEDS = [
-    "numpy>=2.1.2,<3", "h5py>=3.12.1,<4", "numba>=0.62,<1", "ml_dtypes>=0.5,!=0.7.0,<1", "tqdm>=4.66,<5",
+    "numpy>=2.1.2,<3", "h5py>=3.13,<4", "numba>=0.62,<1", "ml_dtypes>=0.5,!=0.7.0,<1", "tqdm>=4.66,<5",
     "deflate>=0.9,<1", "threadpoolctl>=3.8,<4", "llvmlite>=0.45,<1", 'psutil>=5.9,<9; sys_platform != "linux"',
 ]  # fmt: skip
 # Later versions have no wheels for Intel Macs, and llvmlite's source needs a build of LLVM.

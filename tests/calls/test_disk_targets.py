@@ -12,7 +12,7 @@ import pytest
 import xarray
 import zarr
 from support.cases.disk_targets import CHUNKED, KINDS, Targets, assert_holds
-from support.cases.storage_files import normal, require_h5py_views
+from support.cases.storage_files import normal
 from support.fresh_process import in_fresh_process
 from support.peak import added_by
 from support.systems import needs_linux
@@ -264,8 +264,6 @@ WAYS_TO_READ = {
 
 @pytest.mark.parametrize("way", WAYS_TO_READ)
 def test_another_data_set_in_the_file_of_an_input(way, run_file):
-    if way == "view":
-        require_h5py_views()
     x = WAYS_TO_READ[way](run_file)
     with pytest.raises(cqsa.ArgumentError, match="holds the input q"):
         cqsa.attention(x, x, x, out=run_file["x"])

@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 import scipy.sparse
 import xarray
-from support.cases.storage_files import normal, require_h5py_views
+from support.cases.storage_files import normal
 from support.systems import needs_linux
 
 import cqsa_arrays as cqsa
@@ -171,8 +171,6 @@ def run_file():
 
 @pytest.mark.parametrize("way", WAYS_TO_READ)
 def test_a_data_set_is_recognised_behind_other_libraries(way, run_file):
-    if way == "view of a virtual dataset":
-        require_h5py_views()
     x = WAYS_TO_READ[way](run_file)
     assert_refused(x, run_file["x"])
     np.testing.assert_allclose(cqsa.attention(x, x, x, out=run_file["y"]), cqsa.attention(X, X, X), atol=1e-5)

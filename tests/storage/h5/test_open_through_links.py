@@ -8,7 +8,7 @@ from collections.abc import Callable
 import h5py
 import numpy as np
 import pytest
-from support.cases.storage_files import normal, require_h5py_views
+from support.cases.storage_files import normal
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable.workers.checkpoint import LaneCheckpoint
@@ -109,7 +109,6 @@ def test_a_mask_or_a_bias_is_found_again(route, argument):
 
 
 def test_views_grids_and_comparisons_read_it():
-    require_h5py_views()
     write_data()
     with h5py.File("master.h5") as file:
         dataset = file["entry/data/frames"]
@@ -144,7 +143,6 @@ def test_out_may_be_another_dataset_but_not_the_input(route):
 
 
 def test_out_may_not_be_the_dataset_behind_a_view():
-    require_h5py_views()
     write_data()
     with h5py.File("master.h5", "r+") as file, pytest.raises(cqsa.ArgumentError, match="/scan/frames"):
         cqsa.attention(X, X, file["other"].astype("f8"), out=file["detector/frames"])

@@ -11,7 +11,6 @@ import pytest
 import xarray
 from h5py import VirtualSource, h5d, h5p, h5s, h5t
 from support.cases.part_files import join_virtually, save, save_parts, save_virtual
-from support.cases.storage_files import HAS_H5PY_VIEWS
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
@@ -121,9 +120,7 @@ def test_a_missing_source_is_named_on_every_way(fault, capsys):
         with h5py.File("part-1.h5", "w") as file:
             file["x" if fault == "too short" else "y"] = X[:60]
     with h5py.File("all.h5") as file:
-        arrays = [name, file["x"]]
-        if HAS_H5PY_VIEWS:
-            arrays.append(file["x"].astype("f8"))
+        arrays = [name, file["x"], file["x"].astype("f8")]
         calls = [lambda x=x: cqsa.attention(X, x, X) for x in arrays]
         calls.append(lambda: cqsa.attention(X, dask.array.from_array(file["x"]), X))
         calls += [lambda x=x: cqsa.compare(x, X) for x in arrays] + [lambda x=x: cqsa.alibi(x) for x in arrays]

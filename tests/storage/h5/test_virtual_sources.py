@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 from h5py import VirtualSource, h5d, h5p, h5s, h5t
 from support.cases.part_files import join_virtually, save, save_parts, save_virtual
-from support.cases.storage_files import HAS_H5PY_VIEWS
 from support.systems import needs_linux, needs_posix
 
 import cqsa_arrays as cqsa
@@ -49,8 +48,7 @@ def test_a_change_of_directory_does_not_change_the_sources():
         assert np.array_equal(read(file["x"]), X)
         cqsa.layer_norm(file["x"], out="out.h5")
         os.remove("part-1.h5")
-        if HAS_H5PY_VIEWS:
-            assert np.array_equal(read(file["x"].astype("f8")), X)
+        assert np.array_equal(read(file["x"].astype("f8")), X)
     assert cqsa.verify("out.h5").passed
 
 

@@ -6,7 +6,6 @@ import os
 import h5py
 import numpy as np
 import pytest
-from support.cases.storage_files import HAS_H5PY_VIEWS
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.testing import check_input
@@ -16,7 +15,6 @@ TABLE = np.zeros(60, [("id", "int64"), ("time", "float32"), ("place", "float32",
 TABLE["id"] = np.arange(60) // 20
 TABLE["time"] = X[:, 0]
 TABLE["place"] = X
-needs_views = pytest.mark.skipif(not HAS_H5PY_VIEWS, reason="views of h5py before 3.13 have no shape")
 
 
 @pytest.fixture
@@ -28,7 +26,6 @@ def file(tmp_path, monkeypatch):
         yield file
 
 
-@needs_views
 def test_views_pass_the_checks_of_formats(file):
     def save(array):
         return file.create_dataset(str(len(file)), data=array.astype("float64")).astype(array.dtype)
@@ -36,7 +33,6 @@ def test_views_pass_the_checks_of_formats(file):
     check_input(save, dtypes=["float32"])
 
 
-@needs_views
 @pytest.mark.parametrize(
     ("view", "values"),
     [
@@ -59,7 +55,6 @@ def test_views_are_inputs_of_every_operation(file, view, values):
     assert cqsa.compare(view(file), values, tolerance=0).passed
 
 
-@needs_views
 def test_views_are_masks_biases_and_small_arguments(file):
     def call(seen, bias, ids, widths):
         return cqsa.attention(X, X, X, mask=cqsa.segments(ids) & seen, bias=bias, score=cqsa.gaussian(widths))
@@ -69,7 +64,6 @@ def test_views_are_masks_biases_and_small_arguments(file):
     assert cqsa.compare(call(*views), call(X[:, 0] > 0, X[:, 0], TABLE["id"], 1)).passed
 
 
-@needs_views
 def test_a_view_has_the_layout_and_chunks_of_its_data_set(file):
     file["heads"] = X.reshape(30, 2, 3)
     file["heads"].attrs["layout"] = "nhd"
@@ -78,7 +72,6 @@ def test_a_view_has_the_layout_and_chunks_of_its_data_set(file):
     assert "in chunks of 7 x 3" in str(cqsa.plan(*[file["chunked"].astype("float64")] * 3))
 
 
-@needs_views
 @pytest.mark.parametrize(("name", "value"), [("scale_factor", 0.5), ("_FillValue", 1), ("dtype", "bfloat16")])
 def test_a_view_does_not_hide_the_attributes_of_its_data_set(file, name, value):
     file["packed"] = np.ones((60, 3), "uint16")
@@ -87,13 +80,11 @@ def test_a_view_does_not_hide_the_attributes_of_its_data_set(file, name, value):
         cqsa.attention(file["packed"].astype("float32"), X, X)
 
 
-@needs_views
 def test_the_file_of_a_view_is_not_overwritten(file):
     with pytest.raises(cqsa.ArgumentError, match=r"in\.h5 is an input, and inputs are never overwritten"):
         cqsa.attention(file["x"].astype("float64"), X, X, out="in.h5", options=cqsa.Options(overwrite=True))
 
 
-@needs_views
 def test_a_change_behind_a_view_is_noticed(file):
     times = itertools.count(1)
 
@@ -106,7 +97,6 @@ def test_a_change_behind_a_view_is_noticed(file):
         cqsa.map_rows(touching, opened["x"].astype("float64"))
 
 
-@needs_views
 def test_a_view_of_a_closed_file_is_refused(file):
     view = file["x"].astype("float64")
     file.close()

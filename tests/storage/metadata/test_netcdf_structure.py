@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 import xarray
 import zarr
-from support.cases.storage_files import require_h5py_views
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.storage.coordinates.finding import coordinates_of
@@ -81,7 +80,6 @@ def test_short_ids_are_refused_and_a_short_view_gives_a_warning(caplog):
     short_file(np.ones((4, 3)), X.shape, dtype="i4")
     with pytest.raises(cqsa.ArgumentError, match="missing integers"):
         cqsa.segments("x.nc:/x")
-    require_h5py_views()
     with h5py.File("x.nc") as file:
         assert as_read(file["x"].astype("f8"), (4, 3)).shape == (4, 3)
     assert "lacks the last records" in caplog.text

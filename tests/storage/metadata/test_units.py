@@ -11,7 +11,6 @@ import pandas as pd
 import pytest
 import xarray
 import zarr
-from support.cases.storage_files import require_h5py_views
 from support.wrappers import BATCHES, Forwarding, Holder, X, subclass
 
 import cqsa_arrays as cqsa
@@ -233,7 +232,6 @@ def test_a_dimension_without_a_variable_is_refused_in_each_argument():
             for call in calls:
                 with pytest.raises(cqsa.ArgumentError, match=r"x.nc:/time is a netCDF dimension .* np.arange\(12\)"):
                     call(time)
-        require_h5py_views()
         for call in (*calls, lambda time: cqsa.compare(time, X[:, 0])):
             with pytest.raises(cqsa.ArgumentError, match="a netCDF dimension"):
                 call(file["time"].astype("f8"))

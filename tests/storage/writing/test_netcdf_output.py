@@ -9,7 +9,6 @@ import netCDF4
 import numpy as np
 import pytest
 import xarray
-from support.cases.storage_files import require_h5py_views
 from support.command_line import run_command
 
 import cqsa_arrays as cqsa
@@ -233,7 +232,6 @@ def test_the_layout_of_an_unnamed_output_lapses_too():
     out = load("out.h5").out
     assert cqsa.open(by_name(out, "same.nc")).layout.name == "nhd"
     assert cqsa.open(by_name(out.T, "turned.nc")).layout.name == "hnd"
-    require_h5py_views()
     with h5py.File("turned.nc") as file:
         np.testing.assert_allclose(smooth(file["out"].astype("f8")), smooth(out.T.values))
 

@@ -10,7 +10,6 @@ from pathlib import Path
 import h5py
 import ml_dtypes
 import numpy as np
-import pytest
 from h5py import h5d, h5p, h5s, h5t
 
 from cqsa_arrays.scoring.ranges import Range
@@ -20,13 +19,6 @@ DTYPES = [np.dtype("f2"), BFLOAT16, np.dtype("f4"), np.dtype("f8")]
 AXES = {"b": 2, "h": 3, "n": 50, "d": 8}
 PAGE = 4096
 MADV_POPULATE_READ = 22
-# Views such as ``dataset.astype("f8")`` have no shape before h5py 3.13, so the library refuses them there.
-HAS_H5PY_VIEWS = h5py.version.version_tuple >= (3, 13)
-
-
-def require_h5py_views() -> None:
-    if not HAS_H5PY_VIEWS:
-        pytest.skip("views of h5py before 3.13 have no shape")
 
 
 def normal(shape: tuple[int, ...], dtype: object = "f4", seed: int = 0) -> np.ndarray:
