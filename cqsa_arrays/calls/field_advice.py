@@ -145,7 +145,7 @@ def _has_default_fill(v: Any) -> bool:
 
 def _location_on_disk(dataset: Any) -> str:
     """Return the name by which ``cqsa.open`` finds an h5py dataset; "" if it has none, as in a file object."""
-    from ..storage.h5.open_virtual import path_of
+    from ..storage.h5.file_path import path_of
     from ..storage.h5.stored import location_of
 
     path = absolute_path(dataset.file.filename)

@@ -25,7 +25,7 @@ from .references import Reference, parse_reference
 
 
 class OpenedFile:
-    """The arrays in a file or in several files, returned by `open`. No file stays open.
+    """The arrays in a file or in several files, returned by `open`. It keeps no file open itself.
 
     Get a `DiskArray` as an attribute, such as ``file.q``, or by its path, such as ``file["/group/name"]``. An unknown
     name raises an AttributeError that lists the arrays in the file. ``name in file`` tells whether the file has such an

@@ -8,7 +8,6 @@ import h5py
 import numpy as np
 import pytest
 from support.cases.part_files import join_virtually, save, save_parts
-from support.cases.storage_files import HAS_H5PY_VIEWS
 from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
@@ -57,8 +56,6 @@ USES = {
 
 @pytest.mark.parametrize("use", USES)
 def test_its_file_is_not_overwritten(x, use):
-    if use == "view" and not HAS_H5PY_VIEWS:
-        pytest.skip("this h5py has no views")
     before = Path("x.h5").read_bytes()
     os.chdir("../empty")
     with pytest.raises(cqsa.ArgumentError, match="inputs are never overwritten"):
