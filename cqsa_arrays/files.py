@@ -27,7 +27,7 @@ def open(
     ``.v`` or any other name. An .npy file or a raw binary file gives its only array. A raw file requires ``shape`` and
     ``dtype``.
 
-    Data is read only when an array is sliced or used in a computation. Contiguous arrays are memory-mapped from then on,
+    Data is read only when an array is sliced or used in a computation. A contiguous array is memory-mapped,
     and no other file stays open. If an array has its tokens (rows) along the last axis, use its transpose ``.T``.
 
     .. versionadded:: 0.1.0

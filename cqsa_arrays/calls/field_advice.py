@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,10 @@ from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, CqsaError
 from .arguments import MAX_HEAD_DIM, MAX_LINEAR_DIM, named_array
 from .request import Request
+
+# The ways to read a variable that has a valid range.
+_BY_NETCDF4 = "open it with netCDF4, which applies its valid range, and pass v[...].{reshape}."
+_BY_HAND = "decode it into an array v with NaN outside its valid range, and pass v.{reshape}."
 
 
 def refuse_field(request: Request, error: ArgumentError) -> None:
@@ -55,7 +60,7 @@ def field_advice(request: Request, keys: int) -> str:
         return ""
 
     axis_text = f"dimension {v.dims[token_axis]!r}" if has_labels(v) else "first axis"
-    joining = _stacking_advice(v, token_axis) if has_labels(v) else _reshaping_advice(request, v, keys)
+    joining = _labelled_advice(v, token_axis, keys) if has_labels(v) else _reshaping_advice(request, v, keys)
     advice = f"If its {axis_text} has the tokens, join its other axes: {joining}"
     if request.argument("grad_output") is not None:
         advice += " Join the same axes of grad_output."
@@ -93,6 +98,21 @@ def _token_axis(v: Any, k: Any, keys: int) -> int:
             if v.sizes.get(name) == keys:
                 return int(v.dims.index(name))
     return 0
+
+
+def _labelled_advice(v: Any, token_axis: int, keys: int) -> str:
+    """Return how to join all dimensions of the DataArray ``v`` but one. xarray has not applied its valid range."""
+    stored_dtype = v.encoding.get("dtype", v.dtype)
+    encoding = _stated_encoding({**v.encoding, **v.attrs}, stored_dtype)
+    if encoding is None or not encoding.limits:
+        return _stacking_advice(v, token_axis)
+    reshape = f"reshape({keys}, -1)"
+    if token_axis:
+        reshape = f"swapaxes(0, {token_axis}).{reshape}"
+    is_in_netcdf = os.path.isfile(str(v.encoding.get("source", "")))
+    if is_in_netcdf and _is_applied_by_netcdf4(encoding):
+        return _BY_NETCDF4.format(reshape=reshape)
+    return _BY_HAND.format(reshape=reshape)
 
 
 def _stacking_advice(v: Any, token_axis: int) -> str:
@@ -158,9 +178,8 @@ def _range_advice(v: Any, ranges: list[Encoding], reading_advice: str, reshape: 
     if reading_advice and library_of(v) == "netCDF4":
         return reading_advice
     if _is_in_zarr(v) or not all(map(_is_applied_by_netcdf4, ranges)):
-        by_hand = f"decode it into an array v with NaN outside its valid range, and pass v.{reshape}."
-        return reading_advice or by_hand
-    by_netcdf4 = f"open it with netCDF4, which applies its valid range, and pass v[...].{reshape}."
+        return reading_advice or _BY_HAND.format(reshape=reshape)
+    by_netcdf4 = _BY_NETCDF4.format(reshape=reshape)
     return f"{reading_advice} Or {by_netcdf4}" if reading_advice else by_netcdf4
 
 
@@ -169,16 +188,15 @@ def _encodings_with_ranges(v: Any) -> list[Encoding]:
     if isinstance(v, DiskArray):
         encodings = [stored.encoding for stored in (v.stored, *v.stored.parts)]
     else:
-        encodings = [_stated_encoding(owner_of_attributes(v))]
+        owner = owner_of_attributes(v)
+        encodings = [_stated_encoding(attributes_of(owner), getattr(owner, "dtype", None))]
     return [encoding for encoding in encodings if encoding is not None and encoding.limits]
 
 
-def _stated_encoding(array: Any) -> Encoding | None:
-    """Return the encoding that the attributes of an open ``array`` state, even if its library applies them."""
-    dtype = getattr(array, "dtype", None)
+def _stated_encoding(attributes: Mapping[str, Any], dtype: object) -> Encoding | None:
+    """Return the encoding that the ``attributes`` of an open array state, even if its library applies them."""
     if not isinstance(dtype, np.dtype) or dtype.kind not in "iuf":
         return None
-    attributes = attributes_of(array)
     stated = {name: attributes[name] for name in attributes if changes_values(name)}
     try:
         return encoding_of(Undecoded(stated, dtype), dtype, "v")

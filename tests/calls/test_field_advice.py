@@ -227,6 +227,7 @@ OPENERS = {
     "h5py": lambda stack: stack.enter_context(h5py.File("field.nc"))["t"],
     "h5netcdf": lambda stack: stack.enter_context(h5netcdf.File("field.nc", "r"))["t"],
     "file object": lambda stack: stack.enter_context(in_file_object())["t"],
+    "DataArray": lambda stack: stack.enter_context(xr.open_dataset("field.nc"))["t"],
 }
 RANGES = {
     "valid_range": {"valid_range": [-5.0, 50.0]},
@@ -261,7 +262,7 @@ def test_a_variable_of_netcdf4_applies_its_own_valid_range(attributes):
     [{"VALIDMAX": 50.0}, {"dtype": "i2", "scale_factor": 0.01, "valid_range": [-5.0, 50.0]}],
     ids=["ISTP", "unpacked limits"],
 )
-@pytest.mark.parametrize("opener", ["name", "h5py"])
+@pytest.mark.parametrize("opener", ["name", "h5py", "DataArray"])
 def test_no_library_is_advised_that_would_misread_the_range(opener, attributes):
     write_field(fill_value=-999, **attributes)
     with ExitStack() as stack:

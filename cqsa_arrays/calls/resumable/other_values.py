@@ -50,7 +50,7 @@ def _warn_if_other(request: Request, recorded: str) -> bool:
     logger.warning(
         "the function holds other numbers or text than when the job of %s began: in its defaults, its closure, its"
         " globals or the arguments of a partial. Rows that are finished are not computed again. If these values affect"
-        " the result, start over with Options(restart=True, overwrite=True), beside durable=True",
+        " the result, start over: add Options(restart=True, overwrite=True) to the durable call",
         request.out,
     )
     return True

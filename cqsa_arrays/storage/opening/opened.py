@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence, Set
@@ -10,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from ...system.errors import ArgumentError, MissingArrayError, one_line
+from ...system.errors import ArgumentError, MissingArrayError, StorageError, one_line
 from ...system.tables import html_table
 from ...system.units import format_bytes
 from ...system.wording import type_phrase
@@ -23,13 +24,15 @@ from .inspection import Locking, input_names
 from .named import Opener
 from .references import Reference, parse_reference
 
+logger = logging.getLogger("cqsa_arrays")
+
 
 class OpenedFile:
     """The arrays in a file or in several files, returned by `open`. It keeps no file open itself.
 
     Get a `DiskArray` as an attribute, such as ``file.q``, or by its path, such as ``file["/group/name"]``. An unknown
     name raises an AttributeError that lists the arrays in the file. ``name in file`` tells whether the file has such an
-    array, or each of its parts does.
+    array, or each of its parts does. If the file or a link in it cannot be read, that is false, with a warning.
 
     A relative path keeps referring to the folder in which it was opened, also after ``os.chdir`` or pickling.
     """
@@ -38,6 +41,8 @@ class OpenedFile:
     _files: Sequence[Reference] = ()
     # The working directory in which they were opened. Pickles of earlier releases lack it, and use the present one.
     _folder: str | None = None
+    # The device and inode of that directory, which keeps them if it is renamed. They mean nothing in a pickle.
+    _folder_id: tuple[int, int] | None = None
 
     def __init__(
         self, path: str, arrays: Mapping[str, DiskArray], layout: str | None, locking: Locking, follow_links: bool,
@@ -46,6 +51,7 @@ class OpenedFile:
         self.path = path
         self._files = files
         self._folder = _working_directory()
+        self._folder_id = _working_directory_id()
         self._arrays = dict(arrays)
         self._layout = layout
         self._locking = locking
@@ -73,7 +79,14 @@ class OpenedFile:
         if name in self._arrays:
             return True
         opener = Opener(self._layout, self._locking, name, self._follow_links)
-        return all(opener.finds(file.path, f"/{name}") for file in self._references())
+        try:
+            return all(opener.finds(file.path, f"/{name}") for file in self._references())
+        except StorageError as error:  # in released programs, this test never raises
+            logger.warning("/%s counts as absent, because it cannot be read: %s", name, error)
+            return False
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "_folder_id"}
 
     def __iter__(self) -> Iterator[str]:
         """Yield those of "q", "k" and "v" that the file has, and the names of other arrays that were accessed."""
@@ -87,6 +100,11 @@ class OpenedFile:
         files = self._files or [Reference(self.path, None, False)]
         if self._folder is None or self._folder == _working_directory():
             return files
+        if self._folder_id is not None and self._folder_id == _working_directory_id():
+            return files
+        is_relative = not all(os.path.isabs(file.path) for file in files)
+        if is_relative and not os.path.isdir(self._folder):  # as a pattern, its name might match another folder
+            raise StorageError(f"{self.path} was opened in {self._folder}, which no longer exists. Open it again.")
         return [file._replace(path=os.path.join(self._folder, file.path)) for file in files]
 
     def _described(self) -> dict[str, StoredArray]:
@@ -110,6 +128,15 @@ def _working_directory() -> str | None:
         return os.getcwd()
     except OSError:
         return None
+
+
+def _working_directory_id() -> tuple[int, int] | None:
+    """Return the device and the inode of the working directory; None if the system does not tell."""
+    try:
+        status = os.stat(os.curdir)
+    except OSError:
+        return None
+    return (status.st_dev, status.st_ino) if status.st_ino else None
 
 
 Paths = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]

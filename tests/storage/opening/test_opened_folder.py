@@ -102,3 +102,21 @@ def test_the_working_directory_may_be_gone():
     os.rmdir(f"../{SECOND}")
     assert np.array_equal(file.x, X)
     assert np.array_equal(cqsa.open(path).x, X)
+
+
+@needs_posix("renaming the working directory")
+def test_renaming_the_working_directory_is_no_change_of_folder():
+    write_runs(".h5")
+    file = cqsa.open("data.h5")
+    os.rename(f"../{FIRST}", "../old")
+    os.rename(f"../{SECOND}", f"../{FIRST}")
+    assert np.array_equal(file.x, X)
+
+
+def test_a_folder_that_is_gone_is_not_taken_for_a_pattern():
+    write_runs(".h5")
+    file = cqsa.open("data.h5")
+    os.chdir("..")
+    os.rename(FIRST, "old")
+    with pytest.raises(cqsa.StorageError, match="no longer exists"):
+        file["x"]

@@ -78,3 +78,14 @@ def test_each_part_must_have_the_array(path):
     file = cqsa.open(path)
     assert present(file, "x", "first", "lse") == ["x"]
     assert np.array_equal(file.x, X)
+
+
+def test_an_array_that_cannot_be_reached_is_absent_with_a_warning(caplog):
+    with h5py.File("in.h5", "w") as file:
+        file["x"] = X
+        file["far"] = h5py.ExternalLink("missing.h5", "/x")
+    file = cqsa.open("in.h5")
+    assert present(file, "x", "far") == ["x"]
+    os.remove("in.h5")
+    assert "x" not in file
+    assert ["counts as absent" in message for message in caplog.messages] == [True, True]
