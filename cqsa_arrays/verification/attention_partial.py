@@ -114,7 +114,7 @@ def check_saved_attention(
         sampler = LaneSampler.of(job, path, seed)
         check_lane = partial(_check_lane, sampler, rows, tolerance, progress)
         lanes, places = sampler.read_lanes(partial(check_lane, sampler.sample))
-        if places and _are_only_nan(places) and all(place.errors.report.verdict != "failed" for place in places):
+        if _needs_search(places, MissingRows.of(job.plan.problem, job.inputs)):
             _, further_places = sampler.read_lanes(partial(check_lane, partial(sampler.search, lanes)))
             places += further_places
         total_rows = row_count(job.inputs.q)
@@ -124,6 +124,15 @@ def check_saved_attention(
         sentence = f"the job of {path} has not committed any work yet"
         raise ArgumentError("path", found, "a job with a commit", remedy, sentence=sentence)
     return _joined(places, lanes, total_rows)
+
+
+def _needs_search(places: list[_Checked], missing: MissingRows | None) -> bool:
+    """Whether only missing rows were checked. The states of missing cells hold numbers, which are never used."""
+    if not places or any(place.errors.report.verdict == "failed" for place in places):
+        return False
+    if missing is not None and all(missing.at(place.rows).all() for place in places):
+        return True
+    return _are_only_nan(places)
 
 
 def _are_only_nan(places: list[_Checked]) -> bool:

@@ -12,7 +12,7 @@ from ..engine import Inputs
 from ..operations.attention.reference.rows import ReferenceRows
 from ..scoring.ranges import Range
 from .attention_rows import attention_reference, compare_rows
-from .checks import Computation, RunChoice, StoredArrays, row_count, tolerance_dtype
+from .checks import Computation, Runs, StoredArrays, row_count, tolerance_dtype
 from .coverage import out_of
 from .error_report import ErrorReport, cells_text, excused_text
 from .recomputed_rows import read_tokens, recompute
@@ -67,11 +67,11 @@ class PathComparison(Report):
 
 
 def compare_recomputed_attention(
-    computation: Computation, outputs: Inputs, arrays: StoredArrays, device: str, run: RunChoice, seed: int
+    computation: Computation, outputs: Inputs, arrays: StoredArrays, device: str, runs: Runs, seed: int
 ) -> PathComparison:
-    """Return the errors of a ``run`` of rows as they are stored, and as ``device`` computes them."""
+    """Return the errors of a run of rows as they are stored, and as ``device`` computes them."""
     dtype = outputs["out"].dtype
-    chosen = run(computation.inputs.q.shape[2])
+    chosen = runs["q"]
     recomputed = recompute(computation, computation.reduction, chosen, arrays, device, dtype)
     computation = replace(computation, by_numba=computation.by_numba or recomputed.by_numba)
 

@@ -8,7 +8,7 @@ from ..planner.reduction import Reduction
 from .attention_partial import PartialReport, check_saved_attention
 from .attention_recomputation import PathComparison, compare_recomputed_attention
 from .attention_rows import attention_reference, compare_rows
-from .checks import Computation, RowChoice, RunChoice, StoredArrays, row_count, tolerance_dtype
+from .checks import Computation, RowChoice, Runs, StoredArrays, row_count, tolerance_dtype
 from .coverage import out_of
 from .error_report import ErrorReport
 from .verifier import Verifier
@@ -49,7 +49,7 @@ class AttentionVerifier(StatisticsVerifier):
         return check_saved_attention(request, rows, seed, tolerance, progress)
 
     def compare_with_device(
-        self, computation: Computation, outputs: Inputs, arrays: StoredArrays, *, device: str, run: RunChoice,
+        self, computation: Computation, outputs: Inputs, arrays: StoredArrays, *, device: str, runs: Runs,
         seed: int,
     ) -> PathComparison:  # fmt: skip
-        return compare_recomputed_attention(computation, outputs, arrays, device, run, seed)
+        return compare_recomputed_attention(computation, outputs, arrays, device, runs, seed)

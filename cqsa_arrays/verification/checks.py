@@ -39,8 +39,8 @@ from .tolerance import tolerance_error
 
 # Takes the number of tokens, and returns the rows to check in ascending order.
 RowChoice = Callable[[int], np.ndarray]
-# Takes the number of tokens, and returns the consecutive rows to recompute.
-RunChoice = Callable[[int], Range]
+# The consecutive rows to recompute, by the input along whose tokens they lie.
+Runs = Mapping[str, Range]
 # Takes R rows, and returns which of them count in each batch entry and head. It broadcasts to (batch, heads, R).
 RowFilter = Callable[[np.ndarray], Any]
 # The inputs and outputs of a file by name, each with a row for each token.
@@ -56,11 +56,6 @@ def sampled(count: int | None, seed: int) -> RowChoice:
 def with_rows(rows: RowChoice, further: np.ndarray) -> RowChoice:
     """Return the choice of ``rows`` and of ``further`` ones, as far as an output has these."""
     return lambda tokens: np.union1d(rows(tokens), further[further < tokens])
-
-
-def rows_of_run(run: RunChoice) -> RowChoice:
-    """Return the choice of all rows of a ``run``."""
-    return lambda tokens: np.arange(run(tokens).start, run(tokens).stop)
 
 
 def every_row(rows: np.ndarray) -> np.bool_:
@@ -134,6 +129,16 @@ class Computation:
     def _heads_per_entry(self, output: TokenBlocks) -> int:
         # A file of three axes is opened as (heads, tokens, dim), even if it has a batch instead.
         return output.shape[0] * output.shape[1] // self.inputs.q.shape[0]
+
+    def row_input(self, output: str) -> str:
+        """Return the input whose tokens are the rows of ``output``. Values count as keys."""
+        name, _ = self.reduction.labelled_like(output)
+        return "k" if name == "v" else name
+
+    def rows_of_runs(self, runs: Runs, tokens: int) -> np.ndarray:
+        """With ``runs``, a ``RowChoice``. If queries and keys are equally many, each gets the rows of both."""
+        fitting = [run for name, run in runs.items() if self.inputs[name].shape[2] == tokens]
+        return np.unique(np.concatenate([np.arange(run.start, run.stop) for run in fitting]))
 
     def output_shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the logical shape of each array of an output file: results of rows and columns, and copied inputs."""

@@ -76,7 +76,7 @@ def is_only_nan(coverage: Coverage | None) -> bool:
 
 
 def coverage_lines(coverage: Coverage | None, noun: str, place: str = "") -> list[str]:
-    """Return the lines of a report on its ``coverage``. ``noun`` is what it calls a row.
+    """Return the lines of a report on its ``coverage``. ``noun`` is what it calls a row, and ``place`` says where.
 
     >>> coverage_lines(Coverage(512, 200_000, 8, only_nan=False), "row", " of /out")
     ['  compared a sample of 512 of 200,000 rows of /out; 8 elements are NaN on both sides']
@@ -91,7 +91,7 @@ def coverage_lines(coverage: Coverage | None, noun: str, place: str = "") -> lis
     if not coverage.only_nan:
         return [line]
     advice = "Look for NaN or infinities in the inputs."
-    return [line, f"  undetermined: all compared elements{place} are NaN, so no number was checked. {advice}"]
+    return [line, f"  undetermined: all these elements are NaN, so no number was checked. {advice}"]
 
 
 def lines_of_arrays(coverages: Mapping[str, Coverage | None], noun: str) -> list[str]:

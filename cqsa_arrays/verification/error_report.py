@@ -134,6 +134,9 @@ class ErrorReport(Report):
 
     @property
     def verdict(self) -> Verdict:
+        return self._verdict_of_errors()
+
+    def _verdict_of_errors(self) -> Verdict:
         within = (
             self.mismatches == 0
             and self.frobenius <= self.tolerance.frobenius + self.inherent

@@ -42,7 +42,10 @@ class FirstArrayReport(ErrorReport):
 
     def __str__(self) -> str:
         comparison = str(replace(self.comparison, origins=()))
-        lines = [*self._lines(), "  These figures describe the first array. The verdict is that of all arrays:"]
+        lines = self._lines()
+        if self._verdict_of_errors() != self.verdict:
+            lines[0] += " of the first array, which does not decide alone"
+        lines.append("  These figures describe the first array. The verdict is that of all arrays:")
         lines.append(indent(comparison, "  "))
         lines += [f"  {origin}" for origin in self.origins]
         return "\n".join(lines)

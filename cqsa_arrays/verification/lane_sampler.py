@@ -116,7 +116,8 @@ class LaneSampler:
         if not places:
             return []
         group = places[0].group
-        max_rows = MAX_PLACES // (min(lane_count, MAX_LANES) * len(group.batch) * len(group.query_heads))
+        places_per_row = min(lane_count, MAX_LANES) * len(group.batch) * len(group.query_heads)
+        max_rows = max(1, MAX_PLACES // places_per_row)
         starts = np.cumsum([0, *(len(place.rows) for place in places)])
         candidates = np.sort(random_places(int(starts[-1]), max_rows, self.rng))
         of_places = np.split(candidates, candidates.searchsorted(starts[1:-1]))
@@ -134,11 +135,11 @@ class LaneSampler:
 
     def _has_numbers(self, lane: SavedLane, place: Place, rows: np.ndarray) -> np.ndarray:
         """Return which ``rows`` of a place should hold numbers. Patches with a fill tell that without the output."""
-        if not place.finished:
-            return has_numbers(lane.state_of(place, rows)["acc"])
         missing = MissingRows.of(self.job.plan.problem, self.job.inputs)
         if missing is not None:
             return ~missing.at(rows)
+        if not place.finished:
+            return has_numbers(lane.state_of(place, rows)["acc"])
         return np.logical_and.reduce([has_numbers(values) for values in self.finished_rows(lane, place, rows)])
 
     def _random_indices(self, total: int, count: int) -> np.ndarray:

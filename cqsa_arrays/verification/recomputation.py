@@ -13,7 +13,6 @@ from ..scoring.ranges import Range
 from ..storage import Locking
 from .api import opened_inputs
 from .attention_recomputation import PathComparison
-from .checks import rows_of_run
 from .grid_reports import with_grid
 from .row_search import RowSearch, all_nan_outputs
 from .tolerance import Report
@@ -40,15 +39,30 @@ def compare_with_device(
         verifier = verifier_for(call.reduction)
         all_arrays = {**call.arrays, **arrays}
         compare = partial(verifier.compare_with_device, computation, outputs, all_arrays, device=device, seed=seed)
-        run = partial(_random_run, rows, seed)
-        report = compare(run=run)
+        row_inputs = {computation.row_input(name) for name in outputs.named}
+        runs = {name: _random_run(rows, seed, computation.inputs[name].shape[2]) for name in row_inputs}
+        report = compare(runs=runs)
         if report.verdict == "undetermined":
             stored = report.stored if isinstance(report, PathComparison) else report.checks["stored"]
-            search = RowSearch(computation, outputs, arrays, rows_of_run(run), seed)
-            tokens = search.find(all_nan_outputs(stored))
-            if tokens.size:
-                report = compare(run=partial(_run_among, tokens, rows))
+            search = RowSearch(computation, outputs, arrays, partial(computation.rows_of_runs, runs), seed)
+            moved_runs = _runs_with_numbers(search, all_nan_outputs(stored), rows)
+            if moved_runs:
+                report = compare(runs=runs | moved_runs)
     return with_grid(report, call.arrays.get("q"))
+
+
+def _runs_with_numbers(search: RowSearch, nan_outputs: list[str], rows: int) -> dict[str, Range]:
+    """Return new runs for the outputs that were all NaN. The numbers of queries and of keys may lie far apart."""
+    computation = search.computation
+    names_by_input: dict[str, list[str]] = {}
+    for name in nan_outputs:
+        names_by_input.setdefault(computation.row_input(name), []).append(name)
+    runs = {}
+    for row_input, names in names_by_input.items():
+        tokens = search.find(names)
+        if tokens.size:
+            runs[row_input] = _run_among(tokens, rows, computation.inputs[row_input].shape[2])
+    return runs
 
 
 def _random_run(rows: int, seed: int, token_count: int) -> Range:

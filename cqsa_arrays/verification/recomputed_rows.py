@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,7 +21,7 @@ from ..planner.reduction import Reduction
 from ..scoring.ranges import Range
 from ..storage import Layout, LazyArray, MatchedArray, TokenSource, as_source
 from ..storage.inputs import PAIRS
-from .checks import Computation, RunChoice, StoredArrays, check_outputs, coarsest, every_row, row_count, rows_of_run
+from .checks import Computation, Runs, StoredArrays, check_outputs, coarsest, row_count
 from .coverage import out_of
 from .gaps import Gaps
 from .output_differences import OutputComparison, OutputPair
@@ -39,14 +40,14 @@ class Recomputed(NamedTuple):
 
 
 def compare_recomputed_rows(
-    computation: Computation, outputs: Inputs, arrays: StoredArrays, device: str, run: RunChoice
+    computation: Computation, outputs: Inputs, arrays: StoredArrays, device: str, runs: Runs
 ) -> OutputComparison:
-    """Compare a ``run`` of stored rows with those that ``device`` computes, and check both against float64.
+    """Compare the ``runs`` of stored rows with those that ``device`` computes, and check both against float64.
 
     Different reductions may own the rows of different outputs, as for the gradients of queries and of keys. Each is
     recomputed. Its rows are patched into the stored outputs, because the reference may read other rows of these.
     """
-    rows_to_check = rows_of_run(run)
+    rows_to_check = partial(computation.rows_of_runs, runs)
     stored_report = check_outputs(computation, outputs, rows_to_check)
     on_device = replace(computation, device=device)
     dtype = outputs[computation.reduction.returns[0]].dtype
@@ -54,16 +55,14 @@ def compare_recomputed_rows(
     differences: list[OutputErrors] = []  # stored rows against recomputed rows
     errors: list[OutputErrors] = []  # recomputed rows against float64
     for reduction in Verified.of(computation.reduction).row_owners() or [computation.reduction]:
-        tokens = computation.inputs[reduction.inputs[0].name].shape[2]
-        chosen = run(tokens)
+        chosen = runs[reduction.inputs[0].name]
+        chosen_rows = np.arange(chosen.start, chosen.stop)
         patched_outputs = {}
         pairs: dict[str, OutputPair] = {}
         for name, values in recompute(computation, reduction, chosen, arrays, device, dtype).outputs.items():
             source = outputs[name]
             batch, heads, _, dim = source.shape
-            patch = Patch(
-                Range(0, batch), Range(0, heads), rows_to_check(tokens), values.reshape(batch, heads, -1, dim)
-            )
+            patch = Patch(Range(0, batch), Range(0, heads), chosen_rows, values.reshape(batch, heads, -1, dim))
             patched_outputs[name] = patched(name, source.shape, [patch], source)
             if name in computation.reduction.returns:
                 stored_rows = as_source(read_tokens(source, chosen), name)
@@ -71,7 +70,7 @@ def compare_recomputed_rows(
                 pairs[name] = OutputPair(name, stored_rows, new_rows, arithmetic, scores=pairs.get("scores"))
                 of_run = pairs[name].differences(first_token=chosen.start).errors
                 differences.append(out_of(of_run, row_count(source)))
-        only = dict.fromkeys(patched_outputs, every_row)
+        only = dict.fromkeys(patched_outputs, partial(np.isin, test_elements=chosen_rows))
         errors += check_outputs(on_device, outputs.updated(**patched_outputs), rows_to_check, only=only).outputs
     checks = {"stored": stored_report, f"{device} again": OutputsReport(stored_report.reduction, tuple(errors))}
     return OutputComparison(f"{stored_report.reduction}, stored rows against {device}", tuple(differences), checks)

@@ -73,8 +73,13 @@ def _is_replaced(array: DiskArray) -> bool:
     except OSError:  # the check itself says what is missing
         return False
     # The inode alone proves nothing: the array may have been pickled on another machine.
-    if (status.st_size, status.st_mtime_ns) != (stored.file_size, stored.file_mtime_ns):
-        is_metadata = stored.kind == zarr_store.KIND  # which an edit of the elements does not touch
-        if is_metadata or stored.file_inode not in (0, status.st_ino):
-            return True
-    return bool(stored.call_hash) and stored.call_hash != call_hash(place_in_output(array).path, array.locking)
+    has_changed = (status.st_size, status.st_mtime_ns) != (stored.file_size, stored.file_mtime_ns)
+    if stored.kind == zarr_store.KIND:  # its file holds only metadata, which an edit of elements does not touch
+        return has_changed and (not stored.call_hash or _has_other_call(array))
+    if has_changed and stored.file_inode not in (0, status.st_ino):
+        return True
+    return bool(stored.call_hash) and _has_other_call(array)
+
+
+def _has_other_call(array: DiskArray) -> bool:
+    return array.stored.call_hash != call_hash(place_in_output(array).path, array.locking)

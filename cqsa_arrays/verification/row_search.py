@@ -15,7 +15,7 @@ from .error_report import ErrorReport
 from .gaps import Gaps
 from .outputs_report import OutputsReport
 
-# A search looks at no more rows than this.
+# A search looks at no more places than this. Outputs of one shape get the same places.
 MAX_PLACES = 16_384
 # It reads this many at a time, and ends when it has found enough.
 _PLACES_PER_READ = 1024
@@ -60,17 +60,17 @@ class RowSearch:
         """Return ascending tokens with numbers: for each of the outputs ``names``, up to as many as the sample has."""
         tokens = np.zeros(0, np.int64)
         for name in names:
-            tokens = np.union1d(tokens, self._find_in(name, self.max_places // len(names)))
+            tokens = np.union1d(tokens, self._find_in(name))
         return tokens
 
-    def _find_in(self, name: str, max_places: int) -> np.ndarray:
+    def _find_in(self, name: str) -> np.ndarray:
         source = self.outputs[name]
         token_count = source.shape[2]
         sample = self.rows(token_count)
         gaps = self._gaps_that_explain(sample)
         heads = np.asarray(self.computation.head_numbers(source))
         rng = np.random.default_rng(self.seed)
-        places = random_places(len(heads) * token_count, max_places, rng)
+        places = random_places(len(heads) * token_count, self.max_places, rng)
         matches: list[int] = []
         for part in Range(0, len(places)).split(_PLACES_PER_READ):
             head_indices, tokens = np.divmod(places[part.slice], token_count)

@@ -12,6 +12,7 @@ import numpy as np
 
 from ..storage import DiskArray
 from ..storage.libraries.places import FileRegion, place_of_array
+from ..storage.metadata.conventions import library_of
 from ..storage.stored_array import StoredArray
 from ..system.gpu_scope import is_cupy
 
@@ -29,6 +30,8 @@ def _are_same(first: Any, second: Any) -> bool:
         return True
     if _memory_of(first) is not None and _memory_of(first) == _memory_of(second):
         return True
+    if _is_transposed(first) != _is_transposed(second):
+        return False
     places = _places_of(first)
     other_places = _places_of(second)
     return bool(places) and len(places) == len(other_places) and all(map(_is_same_place, places, other_places))
@@ -43,10 +46,16 @@ def _memory_of(array: Any) -> tuple[object, ...] | None:
     return None
 
 
+def _is_transposed(array: Any) -> bool:
+    return isinstance(array, DiskArray) and array.stored.transposed
+
+
 def _places_of(array: Any) -> list[FileRegion]:
     """Return where ``array`` is stored: one place for each of its parts, or none if it is not known to be in a file."""
     if isinstance(array, DiskArray):
         return list(map(_stored_place, array.stored.files))
+    if library_of(array) in ("tables", "tensorstore"):  # their columns and slices have the place of the whole
+        return []
     place = place_of_array(array)
     return [] if place is None else [place]
 

@@ -111,9 +111,10 @@ def _is_costly(call: StoredCall, check_s: float) -> bool:
 
 def _affordable_places(call: StoredCall, check_s: float, stop: Stop) -> int:
     """Return how many rows a search for numbers may look at, in the time that a check of ``check_s`` leaves."""
+    place_s = PLACE_S * len(call.reduction.returns)
     places = MAX_PLACES
     while places:
-        with_search_s = check_s + places * PLACE_S
+        with_search_s = check_s + places * place_s
         # The rows that it finds must be checked before the job's time is over, too.
         if not _is_costly(call, with_search_s) and not stop.reason_within(with_search_s + check_s):
             break

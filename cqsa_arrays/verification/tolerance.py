@@ -88,7 +88,8 @@ class Report(ABC):
 
     def __bool__(self) -> bool:
         if not self.passed:  # else ``if report and not report.passed`` would lose the failure in silence
-            logger.warning("a report has not passed, so it counts as false: %s", str(self).splitlines()[0])
+            first_line = str(self).splitlines()[0]
+            logger.warning('a report is false, because its verdict is "%s": %s', self.verdict, first_line)
         return self.passed
 
     def __repr__(self) -> str:

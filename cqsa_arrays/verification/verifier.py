@@ -6,7 +6,7 @@ from ..calls.request import Request
 from ..engine import Inputs
 from ..planner.reduction import Reduction
 from .attention_recomputation import PathComparison
-from .checks import Computation, RowChoice, RunChoice, StoredArrays, check_outputs
+from .checks import Computation, RowChoice, Runs, StoredArrays, check_outputs
 from .error_report import ErrorReport
 from .finished_rows import check_finished_rows
 from .output_differences import OutputComparison
@@ -43,11 +43,11 @@ class Verifier:
         return check_finished_rows(request, rows, seed, tolerance, progress)
 
     def compare_with_device(
-        self, computation: Computation, outputs: Inputs, arrays: StoredArrays, *, device: str, run: RunChoice,
+        self, computation: Computation, outputs: Inputs, arrays: StoredArrays, *, device: str, runs: Runs,
         seed: int,
     ) -> OutputComparison | PathComparison:  # fmt: skip
-        """Recompute a ``run`` of rows on ``device``, and compare them and the stored rows with float64.
+        """Recompute the ``runs`` of rows on ``device``, and compare them and the stored rows with float64.
 
-        ``arrays`` are the inputs and outputs of the file. A report may show the ``seed`` of the run.
+        ``arrays`` are the inputs and outputs of the file. A report may show the ``seed`` of the runs.
         """
-        return compare_recomputed_rows(computation, outputs, arrays, device, run)
+        return compare_recomputed_rows(computation, outputs, arrays, device, runs)

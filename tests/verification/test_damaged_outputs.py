@@ -79,6 +79,7 @@ def test_the_report_on_npy_outputs_still_describes_their_first_array():
     fields = json.loads(report.to_json())
     assert fields.pop("comparison")["verdict"] == "failed"
     assert fields == json.loads(named.to_json()) | {"passed": False, "verdict": "failed"}
+    assert str(report).splitlines()[0].endswith("which does not decide alone")
     assert str(report).splitlines()[-1].startswith("  b.npy: computed on")
     assert str(pickle.loads(pickle.dumps(report))) == str(report)
 

@@ -15,7 +15,7 @@ from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.durable import Share, Stop
 from cqsa_arrays.operations.attention.reference.rows import sample_rows
 from cqsa_arrays.verification import row_search, spot_check
-from cqsa_arrays.verification.lane_sampler import LaneSampler
+from cqsa_arrays.verification.lane_sampler import PLACES_PER_LANE, LaneSampler
 from cqsa_arrays.verification.partial import verify_partial
 from cqsa_arrays.verification.recomputation import compare_with_device
 
@@ -135,6 +135,22 @@ def test_the_rows_are_added_to_the_sample_in_memory_too():
     assert cqsa.verify(out + 1, *arguments).verdict == "failed"
 
 
+@pytest.mark.parametrize("keys", [1000, 3000])
+@pytest.mark.parametrize(
+    ("name", "output"), [("attention_backward", "dq"), ("attention_backward", "dk"), ("column_sums", "sums")]
+)
+def test_the_runs_of_queries_and_keys_move_separately(name, output, keys):
+    write_queries(range(2900, 2904), heads=1, tokens=3000)
+    np.save("k.npy", np.random.default_rng(0).standard_normal((1, keys, 4), "f4"))
+    np.save("grad.npy", np.ones((1, 3000, 4), "f4"))
+    mask = cqsa.segments(np.where(np.arange(3000) // 4 == 725, 1, 0), np.where(np.arange(keys) < 8, 1, 0))
+    arguments = ("q.npy", "k.npy", "k.npy", "grad.npy")[: 2 if name == "column_sums" else 4]
+    getattr(cqsa, name)(*arguments, mask=mask, out="out.h5")
+    assert compare_with_device("out.h5", "cpu").passed
+    edit_in_place("out.h5", output, lambda array: array + 1)
+    assert compare_with_device("out.h5", "cpu").verdict == "failed"
+
+
 def test_a_run_that_fails_does_not_move():
     write_queries(unsampled_rows(0))
     cqsa.attention("q.npy", "k.npy", "k.npy", out="out.h5")
@@ -217,6 +233,11 @@ def test_a_partial_check_judges_its_places_together(name, cover, valid):
     assert (ADVICE in str(report)) == (not valid)
     if name == "attention":
         assert report.verdict.upper() in repr(report)
+
+
+def test_a_partial_check_looks_beyond_the_states_of_missing_cells():
+    stop_job(cqsa.attention, *write_lake(), cover="cqs")
+    assert len(verify_partial("out.h5", rows=4).places) > 2 * PLACES_PER_LANE
 
 
 def test_a_partial_check_fails_if_valid_cells_are_nan(monkeypatch):

@@ -8,6 +8,7 @@ import shutil
 import h5py
 import numpy as np
 import pytest
+import zarr
 from support.cases.damaged_outputs import FORMATS, edit_in_place
 from support.command_line import run_without_trial
 
@@ -202,7 +203,8 @@ def test_an_array_that_is_compared_with_itself_gives_a_warning(warnings_of):
         assert [len(warnings_of(cqsa.compare, *pair)) for pair in same] == [1] * len(same)
         assert not warnings_of(cqsa.compare, file["a"], file["b"])
     ones = np.ones((4, 4))
-    for pair in (("two.h5:/a", "two.h5:/b"), (X, X.copy()), (ones, ones.T), (ones[:2], ones[2:])):
+    stored = cqsa.open("two.h5:/a")
+    for pair in (("two.h5:/a", "two.h5:/b"), (stored, stored.T), (X, X.copy()), (ones, ones.T), (ones[:2], ones[2:])):
         assert not warnings_of(cqsa.compare, *pair)
 
 
@@ -241,11 +243,16 @@ def test_verify_refuses_a_result_whose_name_another_file_has_taken(extension):
     first = cqsa.attention(*FILES, causal=True, out=path)
     opened = cqsa.open(f"{path}:/out")
     cqsa.attention(*FILES, out=path, options=OVERWRITE)
-    if extension != "zarr":
-        os.utime(path, (1, 1))  # it may have the time of the first
-    for stale in (first, opened)[: 1 if extension == "zarr" else 2]:
+    os.utime(first.stored.path, (1, 1))  # it may have the time of the first
+    for stale in (first, opened):
         with pytest.raises(cqsa.StorageError, match="another file has taken"):
             cqsa.verify(stale)
+
+
+def test_a_zarr_result_may_get_attributes():
+    result = cqsa.attention(*FILES, out="out.zarr")
+    zarr.open_array("out.zarr/out", mode="r+").attrs["units"] = "m"
+    assert cqsa.verify(result).passed
 
 
 def test_another_result_is_noticed_in_the_same_inode():

@@ -35,9 +35,14 @@ def read_call(attributes: Mapping[str, object]) -> tuple[Any, dict[str, Any]]:
 
 
 def call_hash(out: str, locking: Locking) -> str:
-    """Return a hash of the inputs and keywords that the output ``out`` records. Raises StorageError."""
+    """Return a hash of the inputs and keywords that the output ``out`` records. Raises StorageError.
+
+    The arrays of a Zarr store do not know the inode of its folder, so that counts too.
+    """
     attributes = output_attributes(out, locking)
     facts = [attributes.get(name) for name in ("inputs", "reduction", *Attention.facts)]
+    if os.path.isdir(out):
+        facts.append(os.stat(out).st_ino)
     return sha256(json.dumps(facts, default=str).encode()).hexdigest()
 
 
