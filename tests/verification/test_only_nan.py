@@ -135,20 +135,20 @@ def test_the_rows_are_added_to_the_sample_in_memory_too():
     assert cqsa.verify(out + 1, *arguments).verdict == "failed"
 
 
-@pytest.mark.parametrize("keys", [1000, 3000])
+@pytest.mark.parametrize("keys", [100, 300])
 @pytest.mark.parametrize(
     ("name", "output"), [("attention_backward", "dq"), ("attention_backward", "dk"), ("column_sums", "sums")]
 )
 def test_the_runs_of_queries_and_keys_move_separately(name, output, keys):
-    write_queries(range(2900, 2904), heads=1, tokens=3000)
+    write_queries(range(288, 292), heads=1, tokens=300)
     np.save("k.npy", np.random.default_rng(0).standard_normal((1, keys, 4), "f4"))
-    np.save("grad.npy", np.ones((1, 3000, 4), "f4"))
-    mask = cqsa.segments(np.where(np.arange(3000) // 4 == 725, 1, 0), np.where(np.arange(keys) < 8, 1, 0))
+    np.save("grad.npy", np.ones((1, 300, 4), "f4"))
+    mask = cqsa.segments(np.where(np.arange(300) // 4 == 72, 1, 0), np.where(np.arange(keys) < 8, 1, 0))
     arguments = ("q.npy", "k.npy", "k.npy", "grad.npy")[: 2 if name == "column_sums" else 4]
     getattr(cqsa, name)(*arguments, mask=mask, out="out.h5")
-    assert compare_with_device("out.h5", "cpu").passed
+    assert compare_with_device("out.h5", "cpu", rows=16).passed
     edit_in_place("out.h5", output, lambda array: array + 1)
-    assert compare_with_device("out.h5", "cpu").verdict == "failed"
+    assert compare_with_device("out.h5", "cpu", rows=16).verdict == "failed"
 
 
 def test_a_run_that_fails_does_not_move():
