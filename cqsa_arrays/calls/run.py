@@ -27,6 +27,7 @@ from ..storage.writing.target_sink import target_sink
 from ..system.errors import DeviceMemoryError, StorageError
 from ..system.gpu_scope import gpu_scope
 from ..system.trace import recorded
+from ..system.wording import Choice
 from .batches import merged_batches
 from .calibration import learn
 from .call_cache import detached, remember, run_cached
@@ -110,8 +111,9 @@ def _warn_of_unused_checkpoint(request: Request) -> None:
     if request.options.checkpoint is not None and isinstance(request.out, str):
         logger.warning(
             "checkpoint has no effect, because the call that writes %s is not durable: an interruption loses all its"
-            " work. To save its progress, also pass Options(durable=True)",
+            " work. To save its progress, also pass %s",
             request.out,
+            Choice("durable", True, rare=True),
         )
 
 

@@ -124,9 +124,10 @@ def test_random_calls_with_a_fill(seed, monkeypatch, caplog):
         assert (listed[is_missing] == -1).all()
         assert np.isnan(best.reshape(-1, 2)[is_missing]).all()
         assert not is_hidden[listed[listed >= 0]].any()
-        assert cqsa.verify(out, q, k, v, rows=8, **arguments).passed
-        assert cqsa.verify(lse, cqsa.log_sum_exp, q, k, rows=8, **arguments).passed
-        assert cqsa.verify((best, indices), cqsa.top_k, q, k, 2, rows=8, **arguments).passed
+        verdict = "undetermined" if is_missing.all() else "passed"
+        assert cqsa.verify(out, q, k, v, rows=8, **arguments).verdict == verdict
+        assert cqsa.verify(lse, cqsa.log_sum_exp, q, k, rows=8, **arguments).verdict == verdict
+        assert cqsa.verify((best, indices), cqsa.top_k, q, k, 2, rows=8, **arguments).verdict == verdict
     assert len(+reached) == 4, reached
     assert all("of the valid values are lost" in message for message in caplog.messages)
 

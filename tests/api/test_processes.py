@@ -197,8 +197,8 @@ def test_everything_copies(copied, folder):
 
 def test_a_report_on_tuples_loads_from_before_its_base_class_had_origins():
     report = cqsa.compare((np.ones(3), np.ones(2)), (np.ones(3), np.zeros(2)))
-    *inherited, origins, arrays = report.__getstate__()
-    assert (origins, arrays) == ((), report.arrays)
+    *inherited, origins, coverage, arrays = report.__getstate__()
+    assert (origins, coverage, arrays) == ((), report.coverage, report.arrays)
     loaded = object.__new__(type(report))
     loaded.__setstate__([*inherited, arrays])
     assert str(loaded) == str(report)

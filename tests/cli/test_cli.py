@@ -200,7 +200,7 @@ def test_verify_json_and_all_rows(command):
     found = json.loads(command("verify out.h5 --rows all --json").out)
     keys = {
         "passed", "frobenius", "worst_row", "worst_element", "nans", "infs", "mismatches", "rows", "tolerance", "lse",
-        "seed", "verdict", "inherent", "undetermined", "arithmetic", "excused",
+        "seed", "verdict", "inherent", "undetermined", "arithmetic", "excused", "coverage",
     }  # fmt: skip
     assert set(found) == keys
     assert (found["passed"], found["rows"], found["seed"]) == (True, 1000, None)

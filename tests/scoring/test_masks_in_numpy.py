@@ -20,7 +20,7 @@ MASKS = {
 @pytest.mark.parametrize("mask", MASKS.values(), ids=MASKS)
 def test_a_mask_is_refused_as_the_condition_of_np_where(mask):
     for value in (0, np.zeros((4, 4)), da.zeros((4, 4)), *MASKS.values()):
-        with pytest.raises(TypeError, match="Pass it as mask=, and combine masks with &"):
+        with pytest.raises(TypeError, match="Pass it as mask, and combine masks with &"):
             np.where(mask, value, -np.inf)
     assert bool(mask) is True
 

@@ -116,6 +116,7 @@ PYTHON_ALONE = (
     # The command checks its grids first, and has its own messages for these.
     "Pass cqsa.patches(array, 1), with an array or axes= that give the grid ",
     "Channels, such as the colours of an image, have no entry: name the other axes with axes=.",
+    "Options(restart=True, overwrite=True)",  # map_rows has no command
 )  # fmt: skip
 COMMAND_ALONE = (
     # No function converts files.

@@ -13,6 +13,8 @@ from ..request import Request, unfinished_job
 
 logger = logging.getLogger("cqsa_arrays")
 
+_START_OVER = "Options(restart=True, overwrite=True)"
+
 
 @contextmanager
 def comparing_held_values(request: Request) -> Iterator[None]:
@@ -50,7 +52,8 @@ def _warn_if_other(request: Request, recorded: str) -> bool:
     logger.warning(
         "the function holds other numbers or text than when the job of %s began: in its defaults, its closure, its"
         " globals or the arguments of a partial. Rows that are finished are not computed again. If these values affect"
-        " the result, start over: add Options(restart=True, overwrite=True) to the durable call",
+        " the result, start over: add %s to the durable call",
         request.out,
+        _START_OVER,
     )
     return True

@@ -26,7 +26,7 @@ def _call_function(
     """Return what the NumPy ``function`` would if masks had no ``__array_function__``."""
     if function is np.where and _is_mask_type(type(arguments[0])):
         raise TypeError(
-            "np.where cannot take a mask as its condition, because a mask is no array of booleans. Pass it as mask=,"
+            "np.where cannot take a mask as its condition, because a mask is no array of booleans. Pass it as mask,"
             " and combine masks with &."
         )
     if not isinstance(function, type(np.where)):  # it creates arrays, and has got the mask as ``like``
