@@ -135,7 +135,9 @@ for chunks in counts:
     peaks.append(peak / MIB)
     seconds.append(elapsed)
     loaded = sum(chunk.stop - chunk.start for chunk in cqsa.divide(TOKENS, chunks)[0].chunks)
-    difference = cqsa.compare(f"{settings['out']}:/out", f"{settings_for(1)['out']}:/out").frobenius
+    difference = 0.0  # the run with one chunk is the reference
+    if chunks > 1:
+        difference = cqsa.compare(f"{settings['out']}:/out", f"{settings_for(1)['out']}:/out").frobenius
     print(f"{chunks:6}{loaded:18,}{budgets[-1]:7.1f} MiB{peaks[-1]:11.1f} MiB{elapsed:6.2f} s{difference:25.1e}")
 
 # %%

@@ -137,14 +137,15 @@ def test_a_limit_that_is_far_too_small_is_said_in_one_line(share, tmp_path):
     [
         ("info in.h5", resource.RLIMIT_DATA),
         ("plan in.h5 --threads 2", resource.RLIMIT_AS),
-        ("compare in.h5:/q in.h5:/q", resource.RLIMIT_DATA),
-        ("compare in.h5:/q in.h5:/q", resource.RLIMIT_AS),
+        ("compare in.h5:/q copy.h5:/q", resource.RLIMIT_DATA),
+        ("compare in.h5:/q copy.h5:/q", resource.RLIMIT_AS),
     ],
     ids=["info, data", "plan, addresses", "compare, data", "compare, addresses"],
 )
 def test_every_command_says_in_one_line_that_a_limit_is_too_small(command, kind, tmp_path):
     """OpenBLAS, where it is refused memory, ends the process or goes on for ever; its exit code is 1, or 130."""
-    make_inputs(tmp_path / "in.h5", InputSpec(tokens=100))
+    for name in ("in.h5", "copy.h5"):
+        make_inputs(tmp_path / name, InputSpec(tokens=100))
     argv = [sys.executable, "-m", "cqsa_arrays", *command.split()]
     codes = []
     for limit in (40 * MIB, 100 * MIB, 126 * MIB, 130 * MIB, 400 * MIB):
