@@ -53,4 +53,9 @@ def _dropped_flags(arguments: Namespace) -> list[str]:
             continue
         if kept.get(name) is None or meaning_of(kept[name]) != meaning_of(given):
             flags.append(flag_of(name))
+    # These two have defaults, which count as not given.
+    if arguments.reads not in ("auto", kept.get("reads")):
+        flags.append("--reads")
+    if not arguments.skip and kept.get("skip"):
+        flags.append("--no-skip")
     return flags

@@ -30,7 +30,16 @@ def command(capsys, monkeypatch, tmp_path):
 
 @pytest.mark.parametrize("first", ["", SETTINGS])
 @pytest.mark.parametrize(
-    "new", ["--memory 2G", "--host-memory 3G", "--threads 2", "--scratch second", "--checkpoint 0"]
+    "new",
+    [
+        "--memory 2G",
+        "--host-memory 3G",
+        "--threads 2",
+        "--scratch second",
+        "--checkpoint 0",
+        "--reads mapped",
+        "--no-skip",
+    ],
 )
 def test_a_second_prepare_warns_of_a_new_setting(command, first, new):
     assert not command(f"{PREPARE} {first}")
@@ -38,6 +47,13 @@ def test_a_second_prepare_warns_of_a_new_setting(command, first, new):
     assert f"the new {new.split()[0]}. " in warning
     assert "--restart, which discards finished work" in warning
     assert not command(f"{PREPARE} {first} {new} --restart")
+
+
+def test_the_default_is_no_new_setting(command):
+    changed = f"{PREPARE} --reads positioned --no-skip"
+    command(changed)
+    assert not command(changed)
+    assert not command(PREPARE)
 
 
 def test_a_call_of_several_passes_warns_once_of_all_settings(command):
