@@ -62,7 +62,10 @@ def operation(describe: Callable[Arguments, Call[Result] | Request]) -> Operatio
 
     @untraced
     def plan(*args: Arguments.args, **kwargs: Arguments.kwargs) -> tuple[Plan, ...]:
-        """Return the plan of each pass that the call with these arguments would run. Only samples are read."""
+        """Return the plan of each pass that the call with these arguments would run.
+
+        Only samples are read, unless the inputs must be compared with a ``forward`` file in full.
+        """
         return plan_call(request(*args, **kwargs))
 
     @wraps(describe)  # the commands read its signature
