@@ -109,9 +109,7 @@ def _labelled_advice(v: Any, token_axis: int, keys: int) -> str:
     reshape = f"reshape({keys}, -1)"
     if token_axis:
         reshape = f"swapaxes(0, {token_axis}).{reshape}"
-    is_in_netcdf = os.path.isfile(str(v.encoding.get("source", "")))
-    if is_in_netcdf and _is_applied_by_netcdf4(encoding):
-        return _BY_NETCDF4.format(reshape=reshape)
+    # netCDF4 would read the variable as it is stored, but v may have been transposed or sliced since.
     return _BY_HAND.format(reshape=reshape)
 
 

@@ -24,7 +24,7 @@ DAYS = np.arange(20.0)
 SCORE = cqsa.gaussian(5)
 DIMENSIONS = ("time", "lat", "lon", "level", "member")
 LENGTHS = (20, 6, 9, 2, 3)
-JOINING = re.compile(r"pass (\S*\.reshape\(.*?\)|v\.stack\(.*?\))\.(?: |$)")
+JOINING = re.compile(r"pass (\S*(?: \d\))?\.reshape\(.*?\)|v\.stack\(.*?\))\.(?: |$)")
 
 
 @pytest.fixture(autouse=True)
@@ -237,7 +237,7 @@ RANGES = {
 
 
 @pytest.mark.parametrize("attributes", RANGES.values(), ids=RANGES)
-@pytest.mark.parametrize("opener", OPENERS)
+@pytest.mark.parametrize("opener", [name for name in OPENERS if name != "DataArray"])
 def test_a_valid_range_is_left_to_netcdf4_and_never_to_xarray(opener, attributes):
     expected = write_field(**attributes)
     with ExitStack() as stack:
@@ -246,6 +246,21 @@ def test_a_valid_range_is_left_to_netcdf4_and_never_to_xarray(opener, attributes
     _, advice = message.split("open it with netCDF4, which applies its valid range")
     with netCDF4.Dataset("field.nc") as file:
         assert_smoothed(followed(advice, file["t"]), expected)
+
+
+@pytest.mark.parametrize("attributes", RANGES.values(), ids=RANGES)
+@pytest.mark.parametrize("order", [("time", "lat", "lon"), ("lat", "time", "lon")], ids="-".join)
+@pytest.mark.parametrize("latitudes", [6, 4])
+def test_the_advice_for_a_data_array_with_a_range_is_about_that_array_and_not_its_file(attributes, order, latitudes):
+    expected = write_field(**attributes)[:, : 9 * latitudes]
+    days = xr.DataArray(DAYS, dims="time")
+    with xr.open_dataset("field.nc") as file:
+        v = file["t"].isel(lat=slice(latitudes)).transpose(*order)
+        message = refusal(cqsa.attention, days, days, v, score=SCORE)
+        decoded = v.where(v <= 50).values
+    assert not re.search("xarray|netCDF4", message)
+    assert "NaN outside its valid range" in message
+    assert_smoothed(followed(message, decoded), expected)
 
 
 @pytest.mark.parametrize("attributes", RANGES.values(), ids=RANGES)
