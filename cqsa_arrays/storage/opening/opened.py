@@ -7,7 +7,7 @@ import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -27,6 +27,18 @@ from .references import Reference, parse_reference
 logger = logging.getLogger("cqsa_arrays")
 
 
+class FolderMark(NamedTuple):
+    """What identifies a working directory after it was renamed.
+
+    Its inode alone does not, because a new folder may get that of a removed one. So a file that it leads to counts too.
+    """
+
+    folder_id: tuple[int, int]  # device and inode
+    file: str
+    file_inode: int
+    file_mtime_ns: int
+
+
 class OpenedFile:
     """The arrays in a file or in several files, returned by `open`. It keeps no file open itself.
 
@@ -41,17 +53,17 @@ class OpenedFile:
     _files: Sequence[Reference] = ()
     # The working directory in which they were opened. Pickles of earlier releases lack it, and use the present one.
     _folder: str | None = None
-    # The device and inode of that directory, which keeps them if it is renamed. They mean nothing in a pickle.
-    _folder_id: tuple[int, int] | None = None
+    # Inodes mean nothing on another machine, so a pickle has no mark.
+    _folder_mark: FolderMark | None = None
 
     def __init__(
         self, path: str, arrays: Mapping[str, DiskArray], layout: str | None, locking: Locking, follow_links: bool,
-        files: Sequence[Reference] = (),
+        files: Sequence[Reference] = (), folder_mark: FolderMark | None = None,
     ) -> None:  # fmt: skip
         self.path = path
         self._files = files
         self._folder = _working_directory()
-        self._folder_id = _working_directory_id()
+        self._folder_mark = folder_mark
         self._arrays = dict(arrays)
         self._layout = layout
         self._locking = locking
@@ -86,7 +98,9 @@ class OpenedFile:
             return False
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != "_folder_id"}
+        state = {**vars(self), "_folder": self._present_folder()}
+        state.pop("_folder_mark", None)
+        return state
 
     def __iter__(self) -> Iterator[str]:
         """Yield those of "q", "k" and "v" that the file has, and the names of other arrays that were accessed."""
@@ -95,17 +109,23 @@ class OpenedFile:
     def __dir__(self) -> list[str]:
         return sorted(["path", *self._arrays])
 
+    def _present_folder(self) -> str | None:
+        """Return the folder in which it was opened. If that is still the working directory, its name may be new."""
+        mark = self._folder_mark
+        if mark is not None and mark == _mark_working_directory(mark.file):
+            return _working_directory()
+        return self._folder
+
     def _references(self) -> Sequence[Reference]:
         """Return its files as the user has named them, or by absolute paths if the working directory has changed."""
         files = self._files or [Reference(self.path, None, False)]
-        if self._folder is None or self._folder == _working_directory():
-            return files
-        if self._folder_id is not None and self._folder_id == _working_directory_id():
+        folder = self._present_folder()
+        if folder is None or folder == _working_directory():
             return files
         is_relative = not all(os.path.isabs(file.path) for file in files)
-        if is_relative and not os.path.isdir(self._folder):  # as a pattern, its name might match another folder
-            raise StorageError(f"{self.path} was opened in {self._folder}, which no longer exists. Open it again.")
-        return [file._replace(path=os.path.join(self._folder, file.path)) for file in files]
+        if is_relative and not os.path.isdir(folder):  # as a pattern, its name might match another folder
+            raise StorageError(f"{self.path} was opened in {folder}, which no longer exists. Open it again.")
+        return [file._replace(path=os.path.join(folder, file.path)) for file in files]
 
     def _described(self) -> dict[str, StoredArray]:
         return {name: array.stored for name, array in self._arrays.items()}
@@ -137,6 +157,18 @@ def _working_directory_id() -> tuple[int, int] | None:
     except OSError:
         return None
     return (status.st_dev, status.st_ino) if status.st_ino else None
+
+
+def _mark_working_directory(file: str) -> FolderMark | None:
+    """Return the mark of the working directory, with the help of ``file``; None if the system does not tell."""
+    folder_id = _working_directory_id()
+    if folder_id is None:
+        return None
+    try:
+        status = os.stat(file)
+    except OSError:
+        return None
+    return FolderMark(folder_id, file, status.st_ino, status.st_mtime_ns)
 
 
 Paths = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
@@ -173,7 +205,7 @@ def open_file(
     for reason, label in label_by_reason.items():
         if reason is not None:
             warnings.warn(one_line(f"{label} cannot be read: {reason}."), stacklevel=4)
-    return OpenedFile(files[0].path, arrays, layout, locking, follow_links, files)
+    return OpenedFile(files[0].path, arrays, layout, locking, follow_links, files, _mark_working_directory(first))
 
 
 def _texts(path: Paths) -> list[str]:

@@ -2,6 +2,7 @@
 
 import os
 import pickle
+import shutil
 
 import h5py
 import numpy as np
@@ -11,6 +12,7 @@ import zarr
 from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.storage.opening import opened
 
 X = np.random.default_rng(0).standard_normal((40, 4), "f4")
 EXTENSIONS = (".h5", ".npz", ".safetensors", ".zarr")
@@ -105,12 +107,27 @@ def test_the_working_directory_may_be_gone():
 
 
 @needs_posix("renaming the working directory")
-def test_renaming_the_working_directory_is_no_change_of_folder():
-    write_runs(".h5")
-    file = cqsa.open("data.h5")
+@pytest.mark.parametrize("path", ["data.h5", "part-*.h5", "data.zarr"])
+def test_renaming_the_working_directory_is_no_change_of_folder(path):
+    write_runs(os.path.splitext(path)[1])
+    file = cqsa.open(path)
     os.rename(f"../{FIRST}", "../old")
     os.rename(f"../{SECOND}", f"../{FIRST}")
+    pickled = pickle.dumps(file)
     assert np.array_equal(file.x, X)
+    os.chdir("..")
+    assert np.array_equal(pickle.loads(pickled).x, X)
+
+
+@pytest.mark.parametrize("path", ["data.h5", "part-*.h5", "data.zarr"])
+def test_a_folder_with_the_inode_of_a_removed_one_is_another_folder(path, monkeypatch):
+    monkeypatch.setattr(opened, "_working_directory_id", lambda: (1, 1))
+    write_runs(os.path.splitext(path)[1])
+    file = cqsa.open(path)
+    os.chdir(f"../{SECOND}")
+    shutil.rmtree(f"../{FIRST}")
+    with pytest.raises(cqsa.StorageError, match="no longer exists"):
+        file["x"]
 
 
 def test_a_folder_that_is_gone_is_not_taken_for_a_pattern():
