@@ -7,6 +7,7 @@ that loads the kernels, less what was resident then.
 
 import json
 import sys
+import tracemalloc
 
 import numpy as np
 
@@ -25,6 +26,22 @@ def added_by(call, *arguments, **keywords) -> int:
     before = resident_bytes("VmRSS")
     call(*arguments, **keywords)
     return resident_bytes("VmHWM") - before
+
+
+def renew_interned_strings() -> None:
+    """Make Python rebuild its table of interned strings now, so that it does not during a measurement.
+
+    ``pathlib`` interns the name of each chunk of a Zarr array. After tens of thousands of new names, Python copies that
+    table of about 2 MB. No budget includes it.
+    """
+    tracemalloc.start()
+    for index in range(1_000_000):
+        before_bytes, _ = tracemalloc.get_traced_memory()
+        sys.intern(f"unused name {index}")
+        after_bytes, _ = tracemalloc.get_traced_memory()
+        if after_bytes - before_bytes > 100_000:
+            break
+    tracemalloc.stop()
 
 
 def cache_kernels() -> None:

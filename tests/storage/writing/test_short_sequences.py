@@ -9,7 +9,7 @@ import pytest
 from support.cases.disk_targets import CHUNKED, KINDS, Targets, assert_holds
 from support.cases.storage_files import normal
 from support.fresh_process import in_fresh_process
-from support.peak import added_by
+from support.peak import added_by, renew_interned_strings
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable.records.journal import Journal
@@ -232,6 +232,7 @@ def peak_and_budget(folder, kind, chunks, factor):
             out = targets.new(kind, x.shape, "f4", chunks)
             attend = partial(cqsa.attention, x, x, x, out=out, device="cpu", options=cqsa.Options(threads=1))
             memory = factor * smallest_budget(attend)
+            renew_interned_strings()
             peak_bytes = added_by(attend, memory=memory)
         return peak_bytes, memory
 
