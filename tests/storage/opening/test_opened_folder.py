@@ -120,12 +120,52 @@ def test_renaming_the_working_directory_is_no_change_of_folder(path):
 
 
 @pytest.mark.parametrize("path", ["data.h5", "part-*.h5", "data.zarr"])
-def test_a_folder_with_the_inode_of_a_removed_one_is_another_folder(path, monkeypatch):
+def test_a_folder_with_the_inode_of_a_removed_one_is_used_with_a_warning(path, monkeypatch, caplog):
     monkeypatch.setattr(opened, "_working_directory_id", lambda: (1, 1))
     write_runs(os.path.splitext(path)[1])
     file = cqsa.open(path)
     os.chdir(f"../{SECOND}")
     shutil.rmtree(f"../{FIRST}")
+    assert np.array_equal(file.x, -X)
+    [warning] = caplog.messages
+    assert "no longer exists" in warning
+
+
+@pytest.mark.parametrize("path", ["data.h5", "part-*.h5", "data.zarr"])
+def test_a_pickle_whose_folder_is_gone_keeps_to_the_working_directory_of_its_first_use(path, caplog):
+    write_runs(os.path.splitext(path)[1])
+    pickled = pickle.dumps(cqsa.open(path))
+    os.chdir("..")
+    os.rename(FIRST, "mounted")
+    os.chdir("mounted")
+    file = pickle.loads(pickled)
+    assert "x" in file
+    os.chdir(f"../{SECOND}")
+    assert np.array_equal(pickle.loads(pickle.dumps(file)).x, X)
+    assert np.array_equal(file.x, X)
+    [warning] = caplog.messages
+    assert warning.endswith("mounted")
+
+
+@needs_posix("renaming the working directory")
+def test_a_file_may_be_edited_after_the_working_directory_was_renamed(caplog):
+    write("data.h5", X)
+    file = cqsa.open("data.h5")
+    os.rename(f"../{FIRST}", "../renamed")
+    with h5py.File("data.h5", "a") as writer:
+        writer["y"] = 2 * X
+    os.utime("data.h5", (1, 1))  # the edit may have kept the time
+    assert np.array_equal(file.y, 2 * X)
+    assert np.array_equal(file.x, X)
+    [warning] = caplog.messages
+    assert "no longer exists" in warning
+
+
+@needs_posix("a way to remove the working directory")
+def test_a_pickle_is_refused_if_the_working_directory_is_gone_too():
+    write("data.h5", X)
+    file = pickle.loads(pickle.dumps(cqsa.open("data.h5")))
+    shutil.rmtree(os.getcwd())
     with pytest.raises(cqsa.StorageError, match="no longer exists"):
         file["x"]
 
