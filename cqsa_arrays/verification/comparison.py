@@ -62,7 +62,8 @@ def compare(out: Any, reference: Any, *, tolerance: Tolerance | float | None = N
     Notes
     -----
     Elements are paired by position. A warning is logged if the two arrays have different labels, or have their named
-    dimensions in different orders. One is also logged if both are the same array.
+    dimensions in different orders. One is also logged if both are one object, the same view of memory, or one stored
+    array that is given by names or as a `DiskArray`.
 
     Tuples are compared array by array, and statistics by their output and log-sum-exp. In the results of `top_k`, keys
     with nearly equal scores may change places.

@@ -1,4 +1,8 @@
-"""Warn if both sides of a comparison are one array, as after two calls that have shared their ``out``."""
+"""Warn if both sides of a comparison are one array, as after two calls that have shared their ``out``.
+
+Users compare large results tile by tile, so only cheap and certain cases count. Two maps of one path do not: the file
+may have been replaced between them.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +15,6 @@ from typing import Any
 import numpy as np
 
 from ..storage import DiskArray
-from ..storage.libraries.places import FileRegion, place_of_array
-from ..storage.metadata.conventions import library_of
 from ..storage.stored_array import StoredArray
 from ..system.gpu_scope import is_cupy
 
@@ -28,13 +30,10 @@ def warn_of_same_array(pairs: Iterable[tuple[Any, Any]]) -> None:
 def _are_same(first: Any, second: Any) -> bool:
     if first is second:
         return True
-    if _memory_of(first) is not None and _memory_of(first) == _memory_of(second):
-        return True
-    if _is_transposed(first) != _is_transposed(second):
-        return False
-    places = _places_of(first)
-    other_places = _places_of(second)
-    return bool(places) and len(places) == len(other_places) and all(map(_is_same_place, places, other_places))
+    if isinstance(first, DiskArray) and isinstance(second, DiskArray):
+        return _are_stored_as_one(first.stored, second.stored)
+    memory = _memory_of(first)
+    return memory is not None and memory == _memory_of(second)
 
 
 def _memory_of(array: Any) -> tuple[object, ...] | None:
@@ -46,29 +45,16 @@ def _memory_of(array: Any) -> tuple[object, ...] | None:
     return None
 
 
-def _is_transposed(array: Any) -> bool:
-    return isinstance(array, DiskArray) and array.stored.transposed
-
-
-def _places_of(array: Any) -> list[FileRegion]:
-    """Return where ``array`` is stored: one place for each of its parts, or none if it is not known to be in a file."""
-    if isinstance(array, DiskArray):
-        return list(map(_stored_place, array.stored.files))
-    if library_of(array) in ("tables", "tensorstore"):  # their columns and slices have the place of the whole
-        return []
-    place = place_of_array(array)
-    return [] if place is None else [place]
-
-
-def _stored_place(stored: StoredArray) -> FileRegion:
-    if stored.file_or_folder != stored.path:
-        return FileRegion(stored.file_or_folder)
-    return FileRegion(stored.path, stored.name)
-
-
-def _is_same_place(first: FileRegion, second: FileRegion) -> bool:
-    if first.name != second.name or (first.name is None and first.elements != second.elements):
+def _are_stored_as_one(first: StoredArray, second: StoredArray) -> bool:
+    """Whether both have the same parts, and the same order of their axes."""
+    if first.transposed != second.transposed or len(first.files) != len(second.files):
         return False
-    with suppress(OSError, ValueError):  # arrays in memory may have the names of files
-        return os.path.samefile(first.file, second.file)
+    return all(map(_have_same_place, first.files, second.files))
+
+
+def _have_same_place(first: StoredArray, second: StoredArray) -> bool:
+    if first.name != second.name:
+        return False
+    with suppress(OSError, ValueError):  # a virtual dataset in memory has no file
+        return os.path.samefile(first.path, second.path)
     return False
