@@ -137,15 +137,19 @@ class ErrorReport(Report):
         return self._verdict_of_errors()
 
     def _verdict_of_errors(self) -> Verdict:
-        within = (
+        is_lse_within = self.lse is None or self.lse.error <= self.tolerance.lse + self.lse.inherent
+        if not (self._are_rows_within and is_lse_within):
+            return "failed"
+        return "undetermined" if self.undetermined or is_only_nan(self.coverage) else "passed"
+
+    @property
+    def _are_rows_within(self) -> bool:
+        """Whether the errors of the array itself are within their tolerances."""
+        return (
             self.mismatches == 0
             and self.frobenius <= self.tolerance.frobenius + self.inherent
             and self.worst_row.error <= self.tolerance.row + self.worst_row.inherent
-            and (self.lse is None or self.lse.error <= self.tolerance.lse + self.lse.inherent)
         )
-        if not within:
-            return "failed"
-        return "undetermined" if self.undetermined or is_only_nan(self.coverage) else "passed"
 
     @property
     def allowed(self) -> str:
@@ -189,20 +193,29 @@ class ErrorReport(Report):
     def __str__(self) -> str:
         return "\n".join([*self._lines(), *(f"  {origin}" for origin in self.origins)])
 
-    def _lines(self) -> list[str]:
+    def _error_lines(self) -> list[str]:
+        """Return the heading, and the errors of the array unless no row could be judged."""
+        start = heading(self.verdict, self.input_note)
+        noun = self._row_noun
         sampled = "" if self.seed is None else f", sampled with seed {self.seed}"
+        # The errors of undetermined rows count as 0. But such a row can still fail, for example by a NaN.
+        is_unjudged = self.undetermined == self.rows and self._are_rows_within
+        if is_unjudged and not is_only_nan(self.coverage):
+            return [f"{start}no {noun} could be judged; checked {counted(self.rows, noun)}{sampled}"]
         row = self.worst_row
         element = self.worst_element
-        lines = [
-            f"{heading(self.verdict, self.input_note)}relative Frobenius error {self.frobenius:.3g} "
-            f"(tolerance {self.allowed}) "
-            f"over {counted(self.rows - self.undetermined, self._row_noun)}{sampled}",
-            f"  worst {self._row_noun} {self._place(row.index)}: relative error {row.error:.3g} "
+        return [
+            f"{start}relative Frobenius error {self.frobenius:.3g} (tolerance {self.allowed}) "
+            f"over {counted(self.rows - self.undetermined, noun)}{sampled}",
+            f"  worst {noun} {self._place(row.index)}: relative error {row.error:.3g} "
             f"(tolerance {_tolerance_text(self.tolerance.row, row.inherent)})",
             f"  worst element {self._place(element.index)}: off by {element.error:.3g}, got {element.got:.9g}, "
             f"expected {element.expected:.9g}",
-            f"  not finite: {self.nans} NaN, {self.infs} inf; {self.mismatches} unlike the reference",
         ]
+
+    def _lines(self) -> list[str]:
+        lines = self._error_lines()
+        lines.append(f"  not finite: {self.nans} NaN, {self.infs} inf; {self.mismatches} unlike the reference")
         if self.excused:
             lines.append(f"  {excused_text(self.excused)}")
         if self.lse is not None:

@@ -11,11 +11,13 @@ import pytest
 import zarr
 from support.cases.damaged_outputs import FORMATS, edit_in_place
 from support.command_line import run_without_trial
+from support.systems import needs_posix
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.cli import commands
 from cqsa_arrays.diagnostics.doctor import MachineReport
 from cqsa_arrays.storage import describe
+from cqsa_arrays.system.platforms import host
 from cqsa_arrays.verification import changed_inputs
 from cqsa_arrays.verification.device_check import DeviceReport
 from cqsa_arrays.verification.partial import verify_partial
@@ -196,16 +198,48 @@ def test_an_output_that_is_compared_with_itself_gives_a_warning(extension, warni
 
 def test_an_array_that_is_compared_with_itself_gives_a_warning(warnings_of):
     statistics = cqsa.statistics(X, X, X)
-    maps = [np.load("x.npy", mmap_mode="r") for _ in range(2)]
     with h5py.File("two.h5", "w") as file:
         file["a"] = file["b"] = np.ones((4, 4))
-        same = [(X, X), (X, X[...]), (statistics, statistics), maps, (file["a"], file["a"])]
-        assert [len(warnings_of(cqsa.compare, *pair)) for pair in same] == [1] * len(same)
-        assert not warnings_of(cqsa.compare, file["a"], file["b"])
+    zarr.create_array("x.zarr", data=X)
+    same = [(X, X), (X, X[...]), (statistics, statistics), ("x.npy", cqsa.open("./x.npy")), ("x.zarr", "./x.zarr")]
+    assert [len(warnings_of(cqsa.compare, *pair)) for pair in same] == [1] * len(same)
     ones = np.ones((4, 4))
     stored = cqsa.open("two.h5:/a")
     for pair in (("two.h5:/a", "two.h5:/b"), (stored, stored.T), (X, X.copy()), (ones, ones.T), (ones[:2], ones[2:])):
         assert not warnings_of(cqsa.compare, *pair)
+
+
+def test_a_report_names_no_errors_if_no_row_could_be_judged():
+    x = X[0, :32]
+    huge = 1e6 + x[:, 0]
+    wrong = np.full_like(x, 1e6)
+    report = cqsa.verify(wrong, x, x, x, bias=huge)
+    heading, *others = str(report).splitlines()
+    assert heading == "UNDETERMINED: no row could be judged; checked 32 rows, sampled with seed 0"
+    assert [line.split()[0] for line in others] == ["not", "undetermined", "compared"]
+    assert json.loads(report.to_json())["worst_element"]["got"] == 1e6
+
+    one_small_row = np.vstack([0 * huge, *[huge] * 31])
+    assert "over 1 row" in str(cqsa.verify(cqsa.attention(x, x, x, bias=one_small_row), x, x, x, bias=one_small_row))
+    wrong[3, 1] = np.nan
+    assert "worst element (0, 0, 3, 1): off by inf" in str(cqsa.verify(wrong, x, x, x, bias=huge))
+
+
+@needs_posix("replacing a file that is mapped")
+@pytest.mark.parametrize("extension", ["npy", "h5", "safetensors"])
+def test_an_old_result_and_its_replacement_are_two_arrays(extension, warnings_of):
+    old = np.asarray(cqsa.attention(*FILES, out=f"out.{extension}"))
+    new = cqsa.attention(*FILES, out=f"out.{extension}", options=OVERWRITE)
+    assert not warnings_of(cqsa.compare, np.asarray(new), old)
+    assert not warnings_of(cqsa.compare, new, old)
+
+
+def test_tiles_are_compared_without_a_search_of_the_maps_of_the_process(monkeypatch):
+    searches = []
+    monkeypatch.setattr(host, "mapped_file", searches.append)
+    first, second = (np.load("x.npy", mmap_mode="r") for _ in range(2))
+    assert cqsa.compare(first[0, :8], second[0, :8]).passed
+    assert searches == []
 
 
 @pytest.mark.parametrize("extension", FORMATS)
