@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -12,25 +11,19 @@ import numpy as np
 from ..scoring.recipes import has_labels
 from ..storage.disk_array import DiskArray
 from ..storage.metadata.conventions import (
-    CF_LIMITS,
-    attributes_of,
-    changes_values,
     dataset_behind,
-    library_of,
+    has_valid_range,
     owner_of_attributes,
     unapplied_attributes,
 )
 from ..storage.metadata.dimensions import dimension_names
-from ..storage.metadata.encoding import Encoding, Undecoded, encoding_of
 from ..storage.metadata.netcdf import default_fill
-from ..storage.zarr import store as zarr_store
 from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, CqsaError
 from .arguments import MAX_HEAD_DIM, MAX_LINEAR_DIM, named_array
 from .request import Request
 
-# The ways to read a variable that has a valid range.
-_BY_NETCDF4 = "open it with netCDF4, which applies its valid range, and pass v[...].{reshape}."
+# For a variable with a valid range, unless our own reader can read it.
 _BY_HAND = "decode it into an array v with NaN outside its valid range, and pass v.{reshape}."
 
 
@@ -102,14 +95,11 @@ def _token_axis(v: Any, k: Any, keys: int) -> int:
 
 def _labelled_advice(v: Any, token_axis: int, keys: int) -> str:
     """Return how to join all dimensions of the DataArray ``v`` but one. xarray has not applied its valid range."""
-    stored_dtype = v.encoding.get("dtype", v.dtype)
-    encoding = _stated_encoding({**v.encoding, **v.attrs}, stored_dtype)
-    if encoding is None or not encoding.limits:
+    if not has_valid_range(v):
         return _stacking_advice(v, token_axis)
     reshape = f"reshape({keys}, -1)"
     if token_axis:
         reshape = f"swapaxes(0, {token_axis}).{reshape}"
-    # netCDF4 would read the variable as it is stored, but v may have been transposed or sliced since.
     return _BY_HAND.format(reshape=reshape)
 
 
@@ -130,10 +120,9 @@ def _reshaping_advice(request: Request, v: Any, keys: int) -> str:
     if hasattr(v, "reshape"):
         return f"pass v.{reshape}."
 
-    ranges = _encodings_with_ranges(v)
     advice = _reading_advice(request, v, reshape)
-    if ranges:  # xarray ignores them
-        return _range_advice(v, ranges, advice, reshape)
+    if _is_limited(v):
+        return advice or _BY_HAND.format(reshape=reshape)
     by_xarray = "open it with xarray, and pass v.stack(cell=v.dims[1:])."
     if not advice and not _has_default_fill(v):
         return by_xarray
@@ -147,10 +136,13 @@ def _reading_advice(request: Request, v: Any, reshape: str) -> str:
     """Return how to read the decoded values of ``v`` and ``reshape`` them; "" if that takes another library."""
     if isinstance(request.argument("v"), (str, os.PathLike)):
         return f"read it, and pass cqsa.open(v)[...].{reshape}. For a command, save that with np.save."
+    if isinstance(v, DiskArray) and v.stored.has_parts:  # the caller may have passed a name, or a virtual dataset
+        return f"open it with cqsa.open, and pass v[...].{reshape}."
     if _has_default_fill(v):
         location = _location_on_disk(dataset_behind(v))
         return f"read it, and pass cqsa.open({location!r})[...].{reshape}." if location else ""
-    if unapplied_attributes(owner_of_attributes(v)):  # its own library would not unpack it, or mark missing values
+    # Its own library would not unpack it, or may leave missing values unmarked.
+    if unapplied_attributes(owner_of_attributes(v)) or has_valid_range(v):
         return ""
     return f"read it, and pass np.asanyarray(v[...]).{reshape}."
 
@@ -171,50 +163,9 @@ def _location_on_disk(dataset: Any) -> str:
     return location_of(dataset) if is_found else ""
 
 
-def _range_advice(v: Any, ranges: list[Encoding], reading_advice: str, reshape: str) -> str:
-    """Return how to join the axes of a variable with valid ``ranges``, given its ``_reading_advice``."""
-    if reading_advice and library_of(v) == "netCDF4":
-        return reading_advice
-    if _is_in_zarr(v) or not all(map(_is_applied_by_netcdf4, ranges)):
-        return reading_advice or _BY_HAND.format(reshape=reshape)
-    by_netcdf4 = _BY_NETCDF4.format(reshape=reshape)
-    return f"{reading_advice} Or {by_netcdf4}" if reading_advice else by_netcdf4
-
-
-def _encodings_with_ranges(v: Any) -> list[Encoding]:
-    """Return the encodings of ``v`` and of its parts that have a valid range."""
-    if isinstance(v, DiskArray):
-        encodings = [stored.encoding for stored in (v.stored, *v.stored.parts)]
-    else:
-        owner = owner_of_attributes(v)
-        encodings = [_stated_encoding(attributes_of(owner), getattr(owner, "dtype", None))]
-    return [encoding for encoding in encodings if encoding is not None and encoding.limits]
-
-
-def _stated_encoding(attributes: Mapping[str, Any], dtype: object) -> Encoding | None:
-    """Return the encoding that the ``attributes`` of an open array state, even if its library applies them."""
-    if not isinstance(dtype, np.dtype) or dtype.kind not in "iuf":
-        return None
-    stated = {name: attributes[name] for name in attributes if changes_values(name)}
-    try:
-        return encoding_of(Undecoded(stated, dtype), dtype, "v")
-    except ArgumentError:  # the error that is being explained comes first
-        return None
-
-
-def _is_in_zarr(v: Any) -> bool:
-    """Whether ``v``, or a part of it, is a Zarr array."""
-    if isinstance(v, DiskArray):
-        return any(stored.kind in zarr_store.KINDS for stored in (v.stored, *v.stored.parts))
-    return library_of(v) == "zarr"
-
-
-def _is_applied_by_netcdf4(encoding: Encoding) -> bool:
-    """Whether netCDF4 reads the valid range as we do: it knows only CF's names, and only limits in stored numbers."""
-    for limits in encoding.limits:
-        if not limits.attribute.startswith(CF_LIMITS):
-            return False
-        has_fraction = any(math.isfinite(limit) and limit % 1 for limit in (limits.low, limits.high))
-        if has_fraction and encoding.number_dtype.kind != "f":
-            return False
-    return True
+def _is_limited(v: Any) -> bool:
+    """Whether ``v``, or a part of it, has a valid range."""
+    if not isinstance(v, DiskArray):
+        return has_valid_range(v)
+    encodings = [stored.encoding for stored in v.stored.files]
+    return any(encoding is not None and encoding.limits for encoding in encodings)

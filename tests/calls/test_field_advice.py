@@ -227,25 +227,34 @@ OPENERS = {
     "h5py": lambda stack: stack.enter_context(h5py.File("field.nc"))["t"],
     "h5netcdf": lambda stack: stack.enter_context(h5netcdf.File("field.nc", "r"))["t"],
     "file object": lambda stack: stack.enter_context(in_file_object())["t"],
+    "netCDF4": lambda stack: stack.enter_context(netCDF4.Dataset("field.nc"))["t"],
     "DataArray": lambda stack: stack.enter_context(xr.open_dataset("field.nc"))["t"],
 }
 RANGES = {
     "valid_range": {"valid_range": [-5.0, 50.0]},
     "valid_max and a fill value": {"valid_max": 50.0, "fill_value": -999.0},
     "packed": {"dtype": "i2", "scale_factor": 0.01, "valid_range": np.int16([-500, 5000]), "fill_value": -999},
+    "limits of another type": {"dtype": "f4", "valid_range": [-5.1, 50.1]},
+    "ISTP": {"VALIDMAX": 50.0, "fill_value": -999.0},
+    "unpacked limits": {"dtype": "i2", "scale_factor": 0.01, "valid_range": [-5.0, 50.0], "fill_value": -999},
 }
 
 
 @pytest.mark.parametrize("attributes", RANGES.values(), ids=RANGES)
-@pytest.mark.parametrize("opener", [name for name in OPENERS if name != "DataArray"])
-def test_a_valid_range_is_left_to_netcdf4_and_never_to_xarray(opener, attributes):
-    expected = write_field(**attributes)
+@pytest.mark.parametrize("opener", OPENERS)
+def test_a_valid_range_is_left_to_no_other_library(opener, attributes):
+    write_field(**attributes)
     with ExitStack() as stack:
-        message = refusal(cqsa.attention, DAYS, DAYS, OPENERS[opener](stack), score=SCORE)
-    assert "xarray" not in message
-    _, advice = message.split("open it with netCDF4, which applies its valid range")
-    with netCDF4.Dataset("field.nc") as file:
-        assert_smoothed(followed(advice, file["t"]), expected)
+        v = OPENERS[opener](stack)
+        message = refusal(cqsa.attention, DAYS, DAYS, v, score=SCORE)
+        assert not re.search("xarray|netCDF4", message)
+        if "open it with cqsa.open" in message:
+            v = cqsa.open(v)
+        if opener == "cqsa.open" or "cqsa.open" in message:
+            with pytest.raises(cqsa.ArgumentError, match="outside its attribute"):  # our reader finds the huge number
+                followed(message, v)
+        else:
+            assert "NaN outside its valid range" in message
 
 
 @pytest.mark.parametrize("attributes", RANGES.values(), ids=RANGES)
@@ -263,27 +272,35 @@ def test_the_advice_for_a_data_array_with_a_range_is_about_that_array_and_not_it
     assert_smoothed(followed(message, decoded), expected)
 
 
-@pytest.mark.parametrize("attributes", RANGES.values(), ids=RANGES)
-def test_a_variable_of_netcdf4_applies_its_own_valid_range(attributes):
-    expected = write_field(**attributes)
+def test_a_range_counts_beside_attributes_that_our_reader_refuses():
+    write_field(dtype="i2", scale_factor=0.01, VALIDMAX=5000)
     with netCDF4.Dataset("field.nc") as file:
-        message = refusal(cqsa.attention, DAYS, DAYS, file["t"], score=SCORE)
-        assert "xarray" not in message
-        assert_smoothed(followed(message, file["t"]), expected)
+        assert "NaN outside its valid range" in refusal(cqsa.attention, DAYS, DAYS, file["t"], score=SCORE)
 
 
-@pytest.mark.parametrize(
-    "attributes",
-    [{"VALIDMAX": 50.0}, {"dtype": "i2", "scale_factor": 0.01, "valid_range": [-5.0, 50.0]}],
-    ids=["ISTP", "unpacked limits"],
-)
-@pytest.mark.parametrize("opener", ["name", "h5py", "DataArray"])
-def test_no_library_is_advised_that_would_misread_the_range(opener, attributes):
-    write_field(fill_value=-999, **attributes)
+def without_unpacking(stack):
+    variable = OPENERS["netCDF4"](stack)
+    variable.set_auto_scale(False)
+    return variable
+
+
+UNDECODED = {
+    "h5py view": lambda stack: OPENERS["h5py"](stack).astype("f4"),
+    "netCDF4": without_unpacking,
+    "DataArray": lambda stack: stack.enter_context(xr.open_dataset("field.nc", mask_and_scale=False))["t"],
+}
+
+
+@pytest.mark.parametrize("limits", [{}, {"valid_max": np.int16(5000)}], ids=["no range", "range"])
+@pytest.mark.parametrize("opener", UNDECODED)
+def test_the_refusal_of_a_packed_array_advises_other_libraries_only_without_a_range(opener, limits):
+    write_field(dtype="i2", scale_factor=0.01, fill_value=-999, **limits)
+    points = np.ones((20, 6, 2))
     with ExitStack() as stack:
-        message = refusal(cqsa.attention, DAYS, DAYS, OPENERS[opener](stack), score=SCORE)
-    assert not re.search("xarray|netCDF4", message)
-    assert ("cqsa.open(v)" if opener == "name" else "NaN outside its valid range") in message
+        message = refusal(cqsa.attention, points, points, UNDECODED[opener](stack))
+    assert "which is not applied here" in message
+    assert ("NaN outside its valid range" in message) == bool(limits)
+    assert bool(re.search("xarray|netCDF4", message)) != bool(limits)
 
 
 @pytest.mark.parametrize("by_name", [False, True])

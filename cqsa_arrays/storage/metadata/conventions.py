@@ -38,11 +38,12 @@ _VALUE_ATTRIBUTES = {
 underscores."""
 
 FILLS = ("fillvalue", "missingvalue")
-MARKS = (*FILLS, "validmin", "validmax", "validrange")  # these only mark elements as missing
+_LIMITS = ("validmin", "validmax", "validrange")
+MARKS = (*FILLS, *_LIMITS)  # these only mark elements as missing
 
 CF_SCALING = ("scale_factor", "add_offset", "_Unsigned")
 _CF_MISSING = ("_FillValue", "missing_value")
-CF_LIMITS = ("valid_min", "valid_max", "valid_range")
+_CF_LIMITS = ("valid_min", "valid_max", "valid_range")
 # Attributes with which other conventions pack values, each with the number that has no effect.
 _OTHER_PACKING = {"offset": 0, "intercept": 0, "scale": 1, "slope": 1, "gain": 1}
 # HDF-EOS and HDF4 use the names of CF for scale_factor * (stored - add_offset). These show that a file comes from them.
@@ -73,7 +74,7 @@ def refuse_decoded_values(dataset: h5py.Dataset, location: str, argument: str) -
 
     Attributes without effect are accepted: scale_factor 1, add_offset 0, a _FillValue of NaN, an infinite valid_range.
     """
-    refuse_attributes(unapplied_attributes(dataset), location, argument)
+    refuse_attributes(dataset, unapplied_attributes(dataset), location, argument)
     refuse_empty_matlab_array(dataset, location, argument)
     refuse_matlab_object(dataset.attrs, location, argument)
 
@@ -111,7 +112,7 @@ def missing_marks(array: Any, argument: str) -> dict[str, Any]:
     """
     marks = _value_attributes(array)
     others = {name: value for name, value in marks.items() if not is_mark(name, value)}
-    refuse_attributes(others, "the array", argument)
+    refuse_attributes(array, others, "the array", argument)
     return marks
 
 
@@ -163,7 +164,7 @@ def _format_attributes(attributes: Mapping[str, Any]) -> str:
 
 def refuse_other_packing(array: Any, attributes: Mapping[str, Any], location: str, argument: str) -> None:
     """Raise ArgumentError if ``array``, whose unapplied ``attributes`` these are, may follow other rules than CF's."""
-    doubtful = {name: attributes[name] for name in attributes if name not in CF_SCALING + _CF_MISSING + CF_LIMITS}
+    doubtful = {name: attributes[name] for name in attributes if name not in CF_SCALING + _CF_MISSING + _CF_LIMITS}
     if all(is_mark(name, value) for name, value in attributes.items()):
         # Without packing, a valid range has one meaning, however it is spelled. ISTP has VALIDMIN and VALIDMAX.
         doubtful = {name: value for name, value in doubtful.items() if normalize(name) in FILLS}
@@ -227,19 +228,32 @@ def check_zero_fill(array: Any, argument: str) -> None:
     logger.warning("%s is %s; its zeros are used as data. %s", argument, found, remedy)
 
 
-def refuse_attributes(attributes: Mapping[str, Any], location: str, argument: str) -> None:
-    """Raise ArgumentError if there are any ``attributes``."""
-    if attributes:
-        remedy = (
-            "Pass the variable that xarray or netCDF4 opens: these decode the values. If no value is missing, or they"
-            " are decoded already, delete the attribute."
-        )
-        has_default_fill = shown(attributes.get("_FillValue")) in map(repr, DEFAULT_FILLS.values())
-        if has_default_fill or any(normalize(name).startswith("valid") for name in attributes):
+def refuse_attributes(array: Any, attributes: Mapping[str, Any], location: str, argument: str) -> None:
+    """Raise ArgumentError for these ``attributes`` of ``array``, if there are any."""
+    if not attributes:
+        return
+    deleting = "If no value is missing, or they are decoded already, delete the attribute."
+    if has_valid_range(array):
+        remedy = f"Decode it yourself, with NaN outside its valid range, and pass that array. {deleting}"
+    else:
+        remedy = f"Pass the variable that xarray or netCDF4 opens: these decode the values. {deleting}"
+        if shown(attributes.get("_FillValue")) in map(repr, DEFAULT_FILLS.values()):
             remedy += " xarray ignores valid ranges and netCDF's default fill values: apply them with .where()."
-        found = f"{location} with the attribute {_format_attributes(attributes)}, which is not applied here"
-        sentence = f"{location} has the attribute {_format_attributes(attributes)}, which is not applied here"
-        raise ArgumentError(argument, found, "plain stored values, none of them missing", remedy, sentence=sentence)
+    found = f"{location} with the attribute {_format_attributes(attributes)}, which is not applied here"
+    sentence = f"{location} has the attribute {_format_attributes(attributes)}, which is not applied here"
+    raise ArgumentError(argument, found, "plain stored values, none of them missing", remedy, sentence=sentence)
+
+
+def has_valid_range(array: Any) -> bool:
+    """Whether the attributes of an open ``array`` limit its values.
+
+    Advice must not leave such an array to another library: xarray ignores all limits, and netCDF4 those that the type
+    of the variable cannot hold.
+    """
+    owner = owner_of_attributes(array)
+    attributes = attributes_of(owner)
+    limits = [name for name in attributes if normalize(name) in _LIMITS]
+    return any(not _has_no_effect(normalize(name), attributes[name], owner) for name in limits)
 
 
 def unapplied_attributes(array: Any) -> dict[str, Any]:

@@ -253,15 +253,15 @@ def encoding_of(
     packing = {name: value for name, value in attributes.items() if name not in marks}
     is_stored = isinstance(array, Undecoded) or (dataset is array and library_of(array) in STORING_LIBRARIES)
     if not is_stored:  # the caller may have decoded it already
-        refuse_attributes(packing, location, argument)
+        refuse_attributes(array, packing, location, argument)
     is_as_xarray = bool(packing) or (is_hdf5_input and bool(attributes))
     if not is_as_xarray:
         encoding = Encoding(dtype, dtype, dtype)
     else:
         refuse_other_packing(array, attributes, location, argument)
-        refuse_attributes(_invalid(packing, dtype), location, argument)
+        refuse_attributes(array, _invalid(packing, dtype), location, argument)
         if has_zero_fill(array):
-            refuse_attributes(packing | {"fill_value": 0}, location, argument)
+            refuse_attributes(array, packing | {"fill_value": 0}, location, argument)
         encoding = _unpacking(stated_attributes(array), dtype, marks, is_packed=bool(packing.keys() - {"_Unsigned"}))
     fills = _fills(marks, encoding)
     # Under another sign, the default fill value lies in the middle of the range. netCDF4 takes it for data, too.
