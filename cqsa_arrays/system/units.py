@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import re
 from fractions import Fraction
-from numbers import Integral, Real
+from numbers import Real
 
 from .errors import ArgumentError
 from .wording import Choice, Phrase
@@ -29,16 +30,16 @@ _UNITS_S = {"": 1, "s": 1, "sec": 1, "m": 60, "min": 60, "h": 3600, "hr": 3600, 
 _TIME = re.compile(r"\s*(\d{1,15}(?:\.\d{0,15})?|\.\d{1,15})\s*([A-Za-z]*)\s*", re.ASCII)
 
 
-def parse_bytes(value: int | str, argument: str) -> int:
-    """Parse a number of bytes: an int, or text such as "512MiB", "1.5 GiB" or "2GB". "1G" and "1Gi" mean "1GiB".
+def parse_bytes(value: float | str, argument: str) -> int:
+    """Parse a number of bytes: a number, or text such as "512MiB", "1.5 GiB" or "2GB". "1G" and "1Gi" mean "1GiB".
 
-    Raises ArgumentError, naming ``argument``, for anything else and for less than one byte.
+    The result is rounded down. Raises ArgumentError, naming ``argument``, for anything else and for less than one byte.
 
     >>> parse_bytes("1.5 KiB", "memory"), parse_bytes("1K", "memory"), parse_bytes("1KB", "memory")
     (1536, 1024, 1000)
     """
-    if isinstance(value, Integral) and not isinstance(value, bool):
-        if value >= 1:
+    if isinstance(value, Real) and not isinstance(value, bool):
+        if 1 <= value < math.inf:
             return int(value)
     elif isinstance(value, str):
         match = _BYTES.fullmatch(value)

@@ -134,7 +134,7 @@ CASES = [
     Case("no text", {"memory": ""}, f"memory: found ''; {BYTES}"),
     Case("0 bytes", {"memory": 0}, f"memory: found 0; {BYTES}"),
     Case("True bytes", {"memory": True}, f"memory: found True; {BYTES}"),
-    Case("1.5 bytes", {"memory": 1.5}, f"memory: found 1.5; {BYTES}"),
+    Case("0.5 bytes", {"memory": 0.5}, f"memory: found 0.5; {BYTES}"),
     Case("1KiB", {"memory": "1KiB"}, r"memory: .* not fit in 1 KiB \(memory='1KiB'\).*Pass memory=\d+", BudgetError),
     Case("host 12 bananas", option(host_memory="12 bananas"), "host_memory: found '12 bananas'; expected a positive"),
     Case("host 1KiB", option(host_memory="1KiB"), r"memory: .* not fit in 1 KiB \(host_memory='1KiB'\)", BudgetError),

@@ -152,6 +152,20 @@ def test_names_of_other_formats_are_refused(name):
     assert names() == ["in.h5"]
 
 
+def test_the_refusal_of_an_archive_of_numpy_names_the_format_that_can_be_written():
+    with pytest.raises(ArgumentError, match=r"zipped NumPy files, which cannot be written.* out\.npy"):
+        cqsa.attention(X, X, X, out="out.npz")
+
+
+@pytest.mark.parametrize("size", [1e9, np.float32(1e9)], ids=repr)
+def test_a_job_keeps_budgets_that_are_floats(size):
+    options = Options(durable=True, max_time=0, lanes=2, host_memory=size)
+    with pytest.raises(JobStopped):
+        cqsa.attention("in.h5:/q", "in.h5:/k", "in.h5:/v", memory=size, out="out.h5", options=options)
+    cqsa.resume("out.h5")
+    assert cqsa.verify("out.h5").passed
+
+
 @pytest.mark.parametrize("name", ["out.npz", "out.n5/", "out.h5.gz"])
 def test_commands_refuse_them_too(name, capsys):
     for command in (["attend", "in.h5", "-o"], ["plan", "in.h5", "-o"], ["make", "--tokens", 9]):

@@ -49,6 +49,9 @@ MASKS = st.just(Full()) | st.integers(-40, 40).map(Causal) | WINDOWS | pieces()
         (".5TiB", 1 << 39),
         ("2.TB", 2 * 10**12),
         ("1.9", 1),
+        (1.9, 1),
+        (1e9, 10**9),
+        (np.float32(2**30), 2**30),
     ],
 )
 def test_bytes_are_parsed(value, expected):
@@ -58,9 +61,10 @@ def test_bytes_are_parsed(value, expected):
 
 
 NOT_BYTES = "12 bananas|-1GiB|+1GiB|| |GiB|nan|inf|1e3|1,000|1 000|1.2.3|0x10|0|0.5|0GiB|1GiB 1|1 G iB|1EiB|٣|."
+NOT_BYTE_COUNTS = True, False, 0, -5, 0.5, -1e9, np.inf, np.nan, None, b"1GiB", (1,)
 
 
-@pytest.mark.parametrize("value", [*NOT_BYTES.split("|"), True, False, 0, -5, 1.5, None, b"1GiB", (1,)], ids=repr)
+@pytest.mark.parametrize("value", [*NOT_BYTES.split("|"), *NOT_BYTE_COUNTS], ids=repr)
 def test_parse_bytes_names_the_argument_of_an_invalid_size(value):
     with pytest.raises(ArgumentError) as caught:
         parse_bytes(value, "host_memory")

@@ -35,7 +35,7 @@ PASSES_SUFFIX = ".passes"
 _STORE_CHARACTERS = len(".part.new-01234567/store/column_sums/c.100.100.0")
 
 _OTHER_FORMATS = {
-    ".npz": "NumPy", ".bin": "raw", ".raw": "raw", ".n5": "N5", ".pt": "PyTorch", ".pth": "PyTorch",
+    ".npz": "zipped NumPy", ".bin": "raw", ".raw": "raw", ".n5": "N5", ".pt": "PyTorch", ".pth": "PyTorch",
     ".gguf": "GGUF", ".onnx": "ONNX",
     ".cdf": "netCDF-3", ".mat": "MATLAB", ".h5ad": "AnnData", ".csv": "text", ".tsv": "text", ".txt": "text",
     ".json": "JSON", ".jsonl": "JSON", ".yaml": "YAML", ".yml": "YAML", ".xml": "XML", ".parquet": "Parquet",
@@ -84,6 +84,8 @@ def check_name(path: str) -> None:
     if extension in _OTHER_FORMATS:
         stem = os.path.splitext(path.rstrip(SEPARATORS))[0].removesuffix(".h5")
         remedy = f"Write {stem}.h5, and convert it afterwards."
+        if extension == ".npz":
+            remedy += f" The result of an operation can also go to {stem}.npy."
         found = f"{path}, which has the extension of {_OTHER_FORMATS[extension]} files"
         sentence = f"{path} has the extension of {_OTHER_FORMATS[extension]} files, which cannot be written"
         raise ArgumentError("out", found, expected, remedy, sentence=sentence)
