@@ -17,7 +17,8 @@ from ..scoring.masking.base import Mask
 from ..scoring.recipes import has_labels
 from ..scoring.scores.bias import BiasSum, DistanceBias
 from ..scoring.scores.score import Distance
-from ..storage import TokenSource
+from ..storage import MatchedArray, TokenSource
+from ..storage.libraries.sliced import is_frame
 from ..system.errors import ArgumentError
 from ..system.wording import type_phrase
 from .request import Request
@@ -123,31 +124,38 @@ def _is_list_of(value: object, kind: type) -> bool:
     return isinstance(value[0], kind) or isinstance(value[-1], kind)
 
 
-def broadcast_advice(source: TokenSource, argument: str, inputs: Inputs) -> str:
-    """Return what to pass for a mask or bias whose shape does not broadcast to the pairs."""
-    advice = _rearranging_advice(source, argument, inputs)
+def indexable(name: str, given: Any) -> str:
+    """Return the code for the argument ``name`` that can be indexed as in NumPy, which lists and pandas cannot."""
+    if isinstance(given, MatchedArray):
+        given = given.array
+    return f"np.asarray({name})" if isinstance(given, (list, tuple, range)) or is_frame(given) else name
+
+
+def broadcast_advice(source: TokenSource, given: Any, argument: str, inputs: Inputs) -> str:
+    """Return what to pass for a ``given`` mask or bias whose shape does not broadcast to the pairs."""
+    advice = _rearranging_advice(source, indexable(argument, given), argument, inputs)
     if advice and _is_in_file(source):
         return f"{advice} Read it into a NumPy array first."
     return advice or _BROADCASTS
 
 
-def _rearranging_advice(source: TokenSource, argument: str, inputs: Inputs) -> str:
-    """Return the code that makes a mask or bias fit the pairs, or ""."""
+def _rearranging_advice(source: TokenSource, array: str, argument: str, inputs: Inputs) -> str:
+    """Return the code that makes a mask or bias fit the pairs, or "". ``array`` is the code for the ``argument``."""
     batch = inputs.lengths["batch"]
     keys = inputs.lengths["key"]
     rows, columns = source.shape[2:]
     vector_lengths = [opened.shape[3] for opened in inputs.named.values()]
     row_shapes = (batch, keys), (*inputs.batch_axes, keys)
     if inputs.batch_axes and source.layout.order(source.shape) in row_shapes:
-        return f"For one row per batch entry, pass {argument}.reshape{(*inputs.batch_axes, 1, 1, keys)}."
+        return f"For one row per batch entry, pass {array}.reshape{(*inputs.batch_axes, 1, 1, keys)}."
     if source.shape == (1, 1, batch, keys) and not inputs.batch_axes:
-        return f"For one row per batch entry, pass {argument}[:, None, None, :]."
+        return f"For one row per batch entry, pass {array}[:, None, None, :]."
     if (rows, columns) == (keys, 1):
-        return f"For one element per key, pass {argument}[..., None, :, 0]."
+        return f"For one element per key, pass {array}[..., None, :, 0]."
     if argument == "mask" and source.dtype.kind in "iu" and source.shape[:3] == (1, 1, 1):
         return f"To see only the keys with these indices, pass np.isin(np.arange({keys}), mask)."
     if argument == "mask" and rows == keys and columns in vector_lengths:
-        return "A mask hides whole keys, not single coordinates: pass mask.all(axis=-1)."
+        return f"A mask hides whole keys, not single coordinates: pass {array}.all(axis=-1)."
     return ""
 
 

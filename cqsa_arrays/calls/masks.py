@@ -213,7 +213,7 @@ def open_pairs(
     elif type(array) is np.ndarray and array.shape[-1:] in ((), (1,)) and not (keeps_column and _is_column(array)):
         # One element serves all keys. Stored jobs record the shape with all keys, but errors name the user's.
         with closing(as_source(np.atleast_1d(array), argument)) as source:
-            _check_broadcast(source, argument, inputs)
+            _check_broadcast(source, array, argument, inputs)
         array = np.broadcast_to(array, (*array.shape[:-1], inputs.k.shape[2]))
     source = as_source(array, argument)
     if isinstance(array, DiskArray) and "d" not in source.layout.name:
@@ -240,11 +240,11 @@ def _readable_gpu_array(array: Any, argument: str, *, transposed: bool) -> Any:
     return LazyArray(on_gpu.shape, on_gpu.dtype, lambda key: to_host(on_gpu[key]))
 
 
-def _check_broadcast(source: TokenSource, argument: str, inputs: Inputs) -> None:
+def _check_broadcast(source: TokenSource, given: Any, argument: str, inputs: Inputs) -> None:
     pairs = tuple(inputs.lengths.values())
     if any(length not in (1, full) for length, full in zip(source.shape, pairs, strict=True)):
         check_plain_pairs(source, argument, inputs)
-        remedy = broadcast_advice(source, argument, inputs)
+        remedy = broadcast_advice(source, given, argument, inputs)
         given_shape = source.layout.physical_shape(source.shape)
         if source.shape[0] in (1, pairs[0]):  # else its own batch axis is at fault, and is not merged
             pairs = inputs.expected_shape(source, pairs)
@@ -253,9 +253,12 @@ def _check_broadcast(source: TokenSource, argument: str, inputs: Inputs) -> None
         raise ArgumentError(argument, found, f"one that broadcasts to {pairs}", remedy, sentence=sentence)
 
 
-def usable_pairs(source: TokenSource, argument: str, inputs: Inputs) -> TokenSource:
-    """Return ``source`` with elements that kernels read. Raises ArgumentError unless it broadcasts to all pairs."""
-    _check_broadcast(source, argument, inputs)
+def usable_pairs(source: TokenSource, given: Any, argument: str, inputs: Inputs) -> TokenSource:
+    """Return the ``source`` of a ``given`` array with elements that kernels read.
+
+    Raises ArgumentError unless it broadcasts to all pairs.
+    """
+    _check_broadcast(source, given, argument, inputs)
     dtype = source.dtype
     if argument == "bias":
         compute = np.dtype(compute_dtype(inputs.q.dtype))

@@ -258,7 +258,7 @@ def _open_pairs(
 
     def open_array(array: Any, name: str, transposed: bool = False, keeps_column: bool = False) -> TokenSource:
         source = masks.open_pairs(array, name, inputs, transposed=transposed, keeps_column=keeps_column)
-        return masks.usable_pairs(_opened_for(request, source, stack), name, inputs)
+        return masks.usable_pairs(_opened_for(request, source, stack), array, name, inputs)
 
     def open_mask_array(name: str, part: GivenArray, keeps_column: bool) -> TokenSource:
         refuse_column_from_patches(part.array, "mask")

@@ -138,7 +138,7 @@ def problem_of(checked: Pass, *, saves_memory: bool = False) -> Problem:
     problem = arguments.build_problem(request.reduction, checked.inputs, result, checked.attention, checked.gpu)
     has_tokens = all(problem.rows.shape) and problem.key_tokens > 0
     if Scored.of(request.reduction).needs_pairs and has_tokens and not problem.pairs:
-        remedy = "Check its offset: 0 aligns the first query with the first key."
+        remedy = "If it has an offset, check it: 0 aligns the first query with the first key."
         found = f"{problem.definition}, which hides all keys"
         sentence = f"it hides all keys ({problem.definition})"
         raise ArgumentError("mask", found, "one that shows some", remedy, sentence=sentence)

@@ -10,7 +10,7 @@ from ..storage import LAYOUTS, DiskArray, Layout, Shape4
 from ..system.errors import ArgumentError
 from ..system.units import counted
 from ..system.wording import Choice, Phrase, joined_words
-from .advice import shape_advice, shared_axis_advice, transposing_hint
+from .advice import indexable, shape_advice, shared_axis_advice, transposing_hint
 from .field_advice import field_advice
 from .request import Request
 
@@ -30,7 +30,7 @@ def check_shapes(request: Request, inputs: Inputs, max_dim: int) -> None:
     given = {name: inputs.given_shape(name) for name in "qkv" if name in inputs.named}
     for name, shape in given.items():
         _check_lengths(inputs, name, shape, max_dim)
-    _refuse_single_vector(inputs)
+    _refuse_single_vector(request, inputs)
     _check_shared_axes(request, inputs, given)
 
 
@@ -71,7 +71,7 @@ def _check_lengths(inputs: Inputs, name: str, given_shape: tuple[int, ...], max_
     raise ArgumentError(name, _length_text(DIM, dim), f"a length of at most {max_dim}", remedy, sentence=sentence)
 
 
-def _refuse_single_vector(inputs: Inputs) -> None:
+def _refuse_single_vector(request: Request, inputs: Inputs) -> None:
     """Raise ArgumentError if q or k is one vector, which was read as many tokens of one element."""
     for name, other in (("q", "k"), ("k", "q")):
         tokens = inputs[name].shape[TOKENS]
@@ -80,7 +80,7 @@ def _refuse_single_vector(inputs: Inputs) -> None:
                 f"its shape ({tokens},) is read as {tokens} tokens of one element,"
                 f" but the vectors of {other} have length {tokens}"
             )
-            remedy = f"For a single vector, pass {name}[None]."
+            remedy = f"For a single vector, pass {indexable(name, request.argument(name))}[None]."
             raise ArgumentError(name, "1 dimension", "the axes (..., tokens, head_dim)", remedy, sentence=sentence)
 
 

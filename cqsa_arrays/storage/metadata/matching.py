@@ -305,10 +305,22 @@ def _choose_query_axes(q: _Axes, k: _Axes) -> None:
     if k_fits and not q_fits:
         q.letters = q.letters_for(k.letter_by_name)
     elif q_fits == k_fits:
-        remedy = Phrase.of("Name the axes of q with ", Choice("layout"), ": the other arrays are matched to it.")
         expected = f"the order of those of q, {q.names}"
         sentence = f"its dimensions {k.names} are in another order than those of q, {q.names}"
-        raise ArgumentError("k", f"the dimensions {k.names}", expected, remedy, sentence=sentence)
+        raise ArgumentError("k", f"the dimensions {k.names}", expected, _order_remedy(q, k), sentence=sentence)
+
+
+def _order_remedy(q: _Axes, k: _Axes) -> Phrase:
+    """Return what to do if q and k have a dimension of the same name in different places."""
+    if not len(q.names) == len(k.names) == 2:
+        return Phrase.of("Name the axes of q with ", Choice("layout"), ": the other arrays are matched to it.")
+    # Two sets of points share the dimension of their coordinates. The ``stack`` of xarray leaves that one first.
+    hints = [
+        f"If the points of {name} are its columns, pass {name}.T."
+        for name, axes, other in (("q", q, k), ("k", k, q))
+        if axes.names[0] in other.names
+    ]
+    return Phrase.of(" ".join(hints), " For an array in a file, append .T to its name.")
 
 
 def _names_agree(q: _Axes, k: _Axes) -> bool:
