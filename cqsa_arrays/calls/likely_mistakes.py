@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from .large_integers import points_among, warn_of_rounded_points
 from .masks import warn_of_missing_batch
+from .query_columns import warn_of_query_columns
 from .request import Pass
 from .unapplied_types import refuse_booleans_as_bias, warn_of_lost_signs
 
@@ -17,5 +18,6 @@ def check_likely_mistakes(checked: Pass) -> None:
     refuse_booleans_as_bias(checked)
     warn_of_lost_signs(checked)
     warn_of_missing_batch(request, checked.inputs)
+    warn_of_query_columns(checked)
     if request.score is not None and not request.dry_run:  # a plan reads no values
         warn_of_rounded_points(checked.attention.score, points_among(checked.inputs.named))

@@ -59,6 +59,7 @@ def pages_with(*languages: str) -> pytest.MarkDecorator:
 def run(command: list[str], folder: Path) -> None:
     done = subprocess.run(command, cwd=folder, env=environment(), capture_output=True, text=True)
     assert done.returncode == 0, f"{shlex.join(command)}\n{done.stdout}{done.stderr}"
+    assert "is a column" not in done.stderr  # readers would copy a bias or a mask that applies to the queries
 
 
 @pytest.mark.slow

@@ -101,4 +101,6 @@ def test_the_notebook_runs(tmp_path: Path, monkeypatch) -> None:
     tables = "".join(one["data"].get("text/html", "") for one in outputs if "data" in one)
     for part in ("<caption>q.npy</caption>", "<caption>plan ", "<caption>out.npy:out</caption>", "<caption>PASSED"):
         assert part in tables
-    assert "attend: 100%" in "".join(one.get("text", "") for one in outputs)
+    printed = "".join(one.get("text", "") for one in outputs)
+    assert "attend: 100%" in printed
+    assert "is a column" not in printed
