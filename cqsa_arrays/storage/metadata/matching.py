@@ -312,7 +312,7 @@ def _choose_query_axes(q: _Axes, k: _Axes) -> None:
 
 def _order_remedy(q: _Axes, k: _Axes) -> Phrase:
     """Return what to do if q and k have a dimension of the same name in different places."""
-    if not len(q.names) == len(k.names) == 2:
+    if q.letters != "nd" or k.letters != "nd":
         return Phrase.of("Name the axes of q with ", Choice("layout"), ": the other arrays are matched to it.")
     # Two sets of points share the dimension of their coordinates. The ``stack`` of xarray leaves that one first.
     hints = [
