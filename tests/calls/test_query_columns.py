@@ -140,3 +140,13 @@ def test_a_command_warns_unless_it_combines_masks(argument, others, count, capsy
     words = f"--{argument}", saved(COLUMNS[argument]), *others
     outcome = run_without_trial(capsys, "attend", "qkv.npz", "-o", "out.h5", "--quiet", *words)
     assert (outcome.code, outcome.err.count("is a column")) == (0, count)
+
+
+def test_a_resumed_job_is_quiet_because_its_arguments_cannot_change(caplog):
+    np.save("x.npy", X)
+    options = cqsa.Options(durable=True, max_time=0, lanes=2)
+    with pytest.raises(cqsa.JobStopped):
+        cqsa.attention("x.npy", "x.npy", "x.npy", bias=saved(COLUMNS["bias"]), out="out.h5", options=options)
+    query_columns._warned.clear()
+    cqsa.resume("out.h5")
+    assert caplog.text.count("is a column") == 1
