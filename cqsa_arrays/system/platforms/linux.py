@@ -16,6 +16,7 @@ from pathlib import Path
 from . import posix
 from .linux_limits import available_bytes, memory_bytes, mount_point, own_limits, own_usage, processors, status_bytes
 from .linux_maps import can_copy_from_map, copy_from_map
+from .linux_permissions import inherit_permissions
 from .portable import NO_PROCESS, UNKNOWN_START, MappedFile
 from .posix import (
     CUDA_DRIVER,
@@ -26,7 +27,6 @@ from .posix import (
     change_time_ns,
     copy_loop_functions,
     failure_in_child,
-    inherit_permissions,
     is_held_open,
     link,
     name_fault,

@@ -126,20 +126,22 @@ def replace(source: str, target: str) -> None:
     os.replace(source, target)
 
 
-def inherit_permissions(path: str, predecessor: str) -> None:
+def inherit_permissions(path: str, predecessor: str, *, allowed_group_bits: int = stat.S_IRWXG) -> None:
     """Give a file or folder the permissions for group and others of the one that it is about to replace.
 
-    Does nothing if either is missing, or if the change is refused.
+    Does nothing if either is missing, or if the change is refused. Only ``linux`` passes ``allowed_group_bits``.
     """
     with suppress(OSError):
         old = os.stat(predecessor)
         new = os.stat(path)
-        group_bits = old.st_mode & stat.S_IRWXG
+        group_bits = old.st_mode & allowed_group_bits
         if old.st_gid != new.st_gid:  # what one group was allowed says nothing about another
             group_bits &= new.st_mode
         other_bits = old.st_mode & stat.S_IRWXO
         kept_bits = stat.S_IMODE(new.st_mode) & ~(stat.S_IRWXG | stat.S_IRWXO)
-        os.chmod(path, kept_bits | group_bits | other_bits)
+        mode = kept_bits | group_bits | other_bits
+        if mode != stat.S_IMODE(new.st_mode):  # on ZFS, any chmod drops the entries that a file has inherited
+            os.chmod(path, mode)
 
 
 def remove(path: str) -> None:

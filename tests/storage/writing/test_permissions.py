@@ -1,9 +1,12 @@
-"""An output takes the permissions for group and others of the file or folder that it replaces."""
+"""An output takes the permissions for group and others, and the access list, of the file or folder that it replaces."""
 
 import errno
 import os
 import random
 import stat
+import struct
+from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import pytest
@@ -103,6 +106,7 @@ def test_a_refused_change_fails_no_job(out, durable, monkeypatch):
 
     refused = []
     attend(out)
+    os.chmod(out, 0o700)
     monkeypatch.setattr(os, "chmod", refuse)
     np.testing.assert_allclose(attend(out, durable=durable, overwrite=True), cqsa.attention(X, X, X), atol=1e-6)
     assert len(refused) == 1
@@ -136,3 +140,114 @@ def test_only_those_bits_change_and_another_group_gains_none(has_same_group):
     finally:  # so that they can be removed
         os.chmod("old", 0o700)
         os.chmod("new", 0o700)
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("out", ["out.h5", "out.zarr"])
+def test_a_mode_that_stays_is_not_set_again(out, durable, monkeypatch):
+    """On ZFS, any chmod drops the entries that a file has inherited from its folder."""
+    changed = []
+    attend(out)
+    monkeypatch.setattr(os, "chmod", lambda path, mode: changed.append(path))
+    attend(out, durable=durable, overwrite=True)
+    assert changed == []
+
+
+ACCESS = "system.posix_acl_access"
+DEFAULT = "system.posix_acl_default"
+
+
+class AccessList(NamedTuple):
+    """The rights, from 0 to 7, of a list that names one user and one group."""
+
+    owner: int
+    named_user: int
+    owning_group: int
+    named_group: int
+    mask: int
+    others: int
+
+    def packed(self):
+        tags = (0x01, 0x02, 0x04, 0x08, 0x10, 0x20)
+        ids = (-1, os.getuid(), -1, os.getgid(), -1, -1)  # a container may know no other ids
+        entries = [struct.pack("<HHi", *entry) for entry in zip(tags, self, ids, strict=True)]
+        return struct.pack("<I", 2) + b"".join(entries)
+
+
+def set_list(path, rights, attribute=ACCESS):
+    if host.NAME != "linux":
+        pytest.skip("only the module for Linux copies access lists")
+    try:
+        os.setxattr(path, attribute, rights.packed())
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        pytest.skip("this disk has no access lists")
+
+
+def random_list(rng):
+    return AccessList(*(rng.randrange(8) for _ in AccessList._fields))
+
+
+@pytest.mark.parametrize("has_default_list", [False, True])
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("out", ["out.h5", "out.npy", "out.zarr"])
+def test_a_replaced_output_keeps_its_access_list(out, durable, has_default_list):
+    if has_default_list:
+        set_list(".", AccessList(owner=7, named_user=0, owning_group=7, named_group=7, mask=7, others=5), DEFAULT)
+    attend(out)
+    rights = 7 if out == "out.zarr" else 6
+    private = AccessList(owner=rights, named_user=rights, owning_group=0, named_group=0, mask=rights, others=0)
+    set_list(out, private)
+    attend(out, durable=durable, overwrite=True)
+    assert os.getxattr(out, ACCESS) == private.packed()
+
+
+def test_an_output_without_a_list_limits_the_default_list_of_its_folder():
+    attend("out.h5")
+    os.chmod("out.h5", 0o640)
+    default = AccessList(owner=6, named_user=6, owning_group=6, named_group=6, mask=6, others=4)
+    set_list(".", default, DEFAULT)
+    attend("out.h5", overwrite=True)
+    assert os.getxattr("out.h5", ACCESS) == default._replace(mask=4, others=0).packed()
+
+
+@pytest.mark.parametrize("has_same_group", [True, False])
+def test_a_list_changes_no_rights_of_the_owner_and_gives_none_to_another_group(has_same_group):
+    Path("old").touch()
+    Path("new").touch()
+    if not has_same_group:
+        give_another_group("old")
+    rng = random.Random(0)
+    for _ in range(200):
+        old = random_list(rng)
+        new = random_list(rng)
+        set_list("old", old)
+        set_list("new", new)
+        host.inherit_permissions("new", "old")
+        expected = old._replace(owner=new.owner, owning_group=old.owning_group if has_same_group else 0)
+        assert os.getxattr("new", ACCESS) == expected.packed()
+
+
+@pytest.mark.parametrize("has_same_group", [True, False])
+def test_if_a_list_is_refused_the_group_gets_only_what_it_had(has_same_group, monkeypatch):
+    def refuse(path, attribute, value):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    Path("old").touch()
+    Path("new").touch()
+    if not has_same_group:
+        give_another_group("old")
+    rng = random.Random(0)
+    for _ in range(200):
+        old = random_list(rng)
+        set_list("old", old)
+        new_mode = rng.randrange(0o1000)
+        os.chmod("new", new_mode)
+        with monkeypatch.context() as patched:
+            patched.setattr(os, "setxattr", refuse)
+            host.inherit_permissions("new", "old")
+        group_bits = (old.owning_group & old.mask) << 3
+        if not has_same_group:
+            group_bits &= new_mode
+        assert mode_of("new") == new_mode & 0o700 | group_bits | old.others
