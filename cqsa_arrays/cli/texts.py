@@ -237,7 +237,8 @@ Write OUT.h5.sbatch, a script for a SLURM job array whose tasks share the job th
 when it reaches its time limit or its node fails, until the output is complete. The script is submitted only with --go.
 
 First create the job with --prepare and a budget for RAM, which SLURM reserves for each task: --memory for a CPU job,
-or --host-memory for a GPU job.""",
+or --host-memory for a GPU job. If --sbatch has --mem, --mem-per-cpu or --mem-per-gpu, SLURM reserves that instead, and
+the job needs no budget.""",
         """\
 cqsa attend qkv.h5 -o job.h5 --device cpu --memory 4G --workers 8 --prepare
 cqsa submit job.h5 --slurm --workers 8 --max-time 8h""",

@@ -28,19 +28,22 @@ logger = logging.getLogger("cqsa_arrays")
 WARNING_S = 120
 # The shortest time limit that is accepted.
 MIN_TIME_S = 600
+# The options of sbatch that reserve memory. It accepts only one of them.
+_MEMORY_OPTIONS = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
 
 
 @dataclass(frozen=True, slots=True)
 class TaskArray:
     """A request to SLURM: ``tasks`` tasks, each with processors and memory, and optionally a GPU and a time limit.
 
-    ``directives`` are further options of sbatch, such as "--partition=long".
+    ``directives`` are further options of sbatch, such as "--partition=long". ``memory_bytes`` is None if they
+    reserve the memory.
     """
 
     out: str
     tasks: int
     cpus: int
-    memory_bytes: int
+    memory_bytes: int | None
     gpu: bool = False
     time_s: float | None = None
     directives: tuple[str, ...] = ()
@@ -57,16 +60,17 @@ class TaskArray:
             if not directive.isprintable():
                 raise ArgumentError("sbatch", ascii(directive), "an option on one line", "Pass each one separately.")
         name = re.sub(r"[^\w.+-]", "_", os.path.basename(self.out))
-        memory_mib = -(-self.memory_bytes >> 20)  # rounded up
         directives = [
             f"--job-name=cqsa-{name}",
             f"--array=0-{self.tasks - 1}",
             f"--cpus-per-task={self.cpus}",
-            f"--mem={memory_mib}M",
             "--requeue",
             "--open-mode=append",
             f"--signal=B:USR1@{WARNING_S}",  # before the time limit, to the batch shell alone
         ]
+        if self.memory_bytes is not None:
+            memory_mib = -(-self.memory_bytes >> 20)  # rounded up
+            directives.append(f"--mem={memory_mib}M")
         if self.gpu:
             directives.append("--gres=gpu:1")
         if self.minutes is not None:
@@ -79,9 +83,14 @@ class TaskArray:
 _BODY = """\
 # Each task takes lanes of the job until none is free. Shortly before the time limit it commits and is queued again.
 # SLURM may signal this script alone, so the script tells the worker. The worker ignores repeated signals.
+# Each "||" keeps the script running if you add "set -e".
 stop_worker() {{
   stopping=yes
-  if [ -n "$worker" ]; then kill -TERM $worker 2>/dev/null; fi
+  if [ -n "$worker" ]; then kill -TERM $worker 2>/dev/null || true; fi
+}}
+wait_for_worker() {{
+  code=0
+  wait $worker || code=$?
 }}
 worker= stopping= again=
 trap 'again=yes; stop_worker' USR1
@@ -90,8 +99,8 @@ cqsa resume {out} --quiet &
 worker=$!
 if [ -n "$stopping" ]; then stop_worker; fi  # the signal came before the worker
 # SLURM kills the worker once this script ends.
-wait $worker; code=$?
-while kill -0 $worker 2>/dev/null; do wait $worker; code=$?; done  # each signal ends a wait
+wait_for_worker
+while kill -0 $worker 2>/dev/null; do wait_for_worker; done  # each signal ends a wait
 if [ -n "$again" ] && [ $code -ne 0 ]; then
   scontrol requeue "${{SLURM_ARRAY_JOB_ID}}_${{SLURM_ARRAY_TASK_ID}}"
 fi
@@ -104,8 +113,8 @@ def task_array(
 ) -> TaskArray:
     """Return what the unfinished job of ``out`` needs of SLURM: at most as many tasks as there are lanes to compute.
 
-    Raises ArgumentError if there is no such job, if "cqsa resume" cannot continue it, or if it was begun without a
-    memory budget: the default budget of the machine that began it says nothing about other machines.
+    Raises ArgumentError if there is no such job, if "cqsa resume" cannot continue it, or if neither its budget nor
+    a directive says how much memory to reserve: the default budget of one machine says nothing about others.
     """
     path = absolute_path(target_of(out))
     stored, input_records, _ = stored_request(path)
@@ -123,10 +132,12 @@ def task_array(
     # SLURM reserves RAM. On a GPU, ``memory`` is the budget of the device, and ``host_memory`` that of the RAM.
     argument = "host_memory" if gpu else "memory"
     budget = options["host_memory"] if gpu else stored["memory"]
-    if budget is None:
+    has_memory_directive = any(map(_reserves_memory, directives))
+    if budget is None and not has_memory_directive:
         advice = Phrase.of(
-            "Begin the job with one, such as ", Choice(argument, "4GiB", rare=gpu), ". A job keeps its first budget, so"
-            " also add --restart, which discards finished work.",
+            "Pass --sbatch=--mem=... with the memory of each task, or use a budget instead. Begin the job with one,"
+            " such as ", Choice(argument, "4GiB", rare=gpu), ". A job keeps its first budget, so also add --restart,"
+            " which discards finished work.",
         )  # fmt: skip
         sentence = "the job has no such budget, so SLURM would not know how much memory to reserve"
         raise ArgumentError(argument, "a job without one", "the memory of each task", advice, sentence=sentence)
@@ -137,8 +148,19 @@ def task_array(
         remedy = "Tasks commit some minutes before it. A bare number is seconds: for minutes, append min."
         raise ArgumentError("time_s", format_seconds(time_s), f"at least {format_seconds(MIN_TIME_S)}", remedy)
     threads = cpus or options["threads"] or processors()
-    memory_bytes = process_bytes(parse_bytes(budget, argument), threads, gpu=gpu)
+    memory_bytes = None
+    if not has_memory_directive:
+        memory_bytes = process_bytes(parse_bytes(budget, argument), threads, gpu=gpu)
     return TaskArray(path, max(1, min(tasks, lanes)), threads, memory_bytes, gpu, time_s, directives)
+
+
+def _reserves_memory(directive: str) -> bool:
+    """Whether ``directive`` has an option for memory. It may hold several options, quoted values and a comment."""
+    try:
+        words = shlex.split(directive, comments=True)
+    except ValueError:  # a quote is not closed, which sbatch will report
+        words = directive.split()
+    return any(word.partition("=")[0] in _MEMORY_OPTIONS for word in words)
 
 
 def _max_lanes_left(out: str) -> int:

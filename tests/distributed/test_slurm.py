@@ -36,8 +36,7 @@ def test_the_script_asks_for_what_the_job_needs(here, capsys) -> None:
     options = ("--slurm", "--tasks", "9", "--time", "8h", "--sbatch=--partition=long")
     said = run_command(capsys, "submit", "out.h5", *options)
     assert "submit it with sbatch" in said.out
-    text = Path("out.h5.sbatch").read_text()
-    asked = [line.removeprefix("#SBATCH ") for line in text.splitlines() if line.startswith("#SBATCH ")]
+    asked = directives()
     assert {"--array=0-5", "--cpus-per-task=4", "--mem=372M", "--time=480", "--requeue", "--partition=long"} <= {*asked}
     subprocess.run(["bash", "-n", "out.h5.sbatch"], check=True)
 
@@ -47,7 +46,7 @@ def test_submit_refuses_a_missing_job_memory_limit_or_sbatch(here, capsys, monke
     assert "no unfinished job" in run_command(capsys, *options).err
     assert run_command(capsys, *PREPARED).code == 0
     refusal = run_command(capsys, *options).err
-    assert "how much memory to reserve" in refusal
+    assert "how much memory to reserve. Pass --sbatch=--mem=... " in refusal
     assert "Begin the job with one, such as cqsa attend --memory 4GiB." in refusal
     assert "--restart, which discards finished work" in refusal
     assert run_command(capsys, *PREPARED, "--memory", "64MiB", "--restart").code == 0
@@ -55,6 +54,31 @@ def test_submit_refuses_a_missing_job_memory_limit_or_sbatch(here, capsys, monke
     assert "sbatch is not installed" in run_command(capsys, *options, "--go").err
     assert "at least 1" in run_command(capsys, *options[:-1], "0").err
     assert "at least 10 min" in run_command(capsys, *options, "--time", "2min").err
+
+
+def directives() -> list[str]:
+    lines = Path("out.h5.sbatch").read_text().splitlines()
+    return [line.removeprefix("#SBATCH ") for line in lines if line.startswith("#SBATCH ")]
+
+
+WITH_MEMORY = ("--mem=1G", "--mem 1G", "--mem-per-cpu=500M", "--mem-per-gpu=1G", "--nice=1 '--mem-per-cpu=500M'")
+WITHOUT_MEMORY = ("--mem-bind=local", "--comment='not --mem=1G'", "--nice=1 # --mem=1G", "--comment=it's")
+
+
+@pytest.mark.parametrize("has_budget", [True, False])
+def test_memory_in_a_directive_replaces_that_of_the_budget(here, capsys, has_budget) -> None:
+    budget = ("--memory", "64MiB") if has_budget else ()
+    assert run_command(capsys, *PREPARED, *budget).code == 0
+    submit = ("submit", "out.h5", "--slurm", "--tasks", "2", "--sbatch=--partition=main")
+    for directive in WITH_MEMORY:
+        assert run_command(capsys, *submit, f"--sbatch={directive}").code == 0
+        assert [line for line in directives() if "--mem" in line] == [directive]
+    for directive in WITHOUT_MEMORY:
+        said = run_command(capsys, *submit, f"--sbatch={directive}")
+        if has_budget:
+            assert {"--mem=368M", directive} <= {*directives()}
+        else:
+            assert (said.code, "how much memory to reserve" in said.err) == (2, True)
 
 
 @pytest.mark.parametrize(("x", "refusal"), [(np.ones((9, 4)), "arrays in memory"), ("qkv.h5:/q", "given to map_rows")])
@@ -90,8 +114,11 @@ def test_the_answer_of_sbatch_is_shown(stub, capsys) -> None:
 
 # Sends SLURM's warning of the time limit to its task, until the task tells it to stop.
 WARNED = "trap 'stop=yes' TERM; while [ -z $stop ] && kill -USR1 $PPID; do sleep 0.05; done; echo committed; exit 143"
+# Users add such lines to the script. bash takes the same options as arguments.
+SHELL_OPTIONS = pytest.mark.parametrize("shell", ["bash", "bash -e", "bash -euo pipefail"])
 
 
+@SHELL_OPTIONS
 @pytest.mark.parametrize(
     ("worker", "succeeds", "printed"),
     [
@@ -101,28 +128,40 @@ WARNED = "trap 'stop=yes' TERM; while [ -z $stop ] && kill -USR1 $PPID; do sleep
     ],
     ids=["finished", "failed", "time limit"],
 )
-def test_a_task_is_queued_again_only_at_its_time_limit(stub, worker, succeeds, printed) -> None:
+def test_a_task_is_queued_again_only_at_its_time_limit(stub, worker, succeeds, printed, shell) -> None:
     stub("cqsa", worker)
     stub("scontrol", 'echo "$@"')
     script = scripts.write_script(scripts.TaskArray("out.h5", tasks=2, cpus=1, memory_bytes=1 << 30))
     variables = {"PATH": os.environ["PATH"], "SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"}
-    task = subprocess.run(["bash", script], env=variables, capture_output=True, text=True, check=False)
+    task = subprocess.run([*shell.split(), script], env=variables, capture_output=True, text=True, check=False)
     assert (task.returncode == 0, task.stdout) == (succeeds, printed), task.stderr
 
 
+@SHELL_OPTIONS
+def test_a_signal_after_the_end_of_the_worker_keeps_its_exit_code(stub, shell) -> None:
+    """SLURM sends SIGTERM to the task that it requeues."""
+    stub("cqsa", WARNED)
+    stub("scontrol", "kill -TERM $PPID; echo requeued")
+    script = scripts.write_script(scripts.TaskArray("out.h5", tasks=2, cpus=1, memory_bytes=1 << 30))
+    variables = {"PATH": os.environ["PATH"], "SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"}
+    task = subprocess.run([*shell.split(), script], env=variables, capture_output=True, text=True, check=False)
+    assert (task.returncode, task.stdout) == (143, "committed\nrequeued\n"), task.stderr
+
+
+@SHELL_OPTIONS
 @pytest.mark.parametrize(
     "signalling",
     ["kill -TERM $PPID", "kill -TERM $PPID; kill -TERM $PPID", "kill -TERM 0"],
     ids=["to the script, as with proctrack/cgroup", "twice", "to all, as with proctrack/linuxproc"],
 )
-def test_after_sigterm_a_task_tells_its_worker_and_waits_for_it(stub, signalling) -> None:
+def test_after_sigterm_a_task_tells_its_worker_and_waits_for_it(stub, signalling, shell) -> None:
     waiting = "n=0; while [ -z $stop ] && [ $n -lt 400 ]; do sleep 0.05; n=$((n + 1)); done"
     ending = 'sleep 0.2; echo "stopped: $stop"; exit 143'
     stub("cqsa", f"trap 'stop=yes' TERM; {signalling}; {waiting}; {ending}")
     stub("scontrol", 'echo "$@"')
     script = scripts.write_script(scripts.TaskArray("out.h5", tasks=2, cpus=1, memory_bytes=1 << 30))
     with open("log", "w") as log:  # a pipe would wait for the worker itself
-        task = subprocess.run(["bash", script], stdout=log, start_new_session=True, check=False)
+        task = subprocess.run([*shell.split(), script], stdout=log, start_new_session=True, check=False)
     assert (task.returncode, Path("log").read_text()) == (143, "stopped: yes\n")
 
 
