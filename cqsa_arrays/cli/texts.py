@@ -235,6 +235,7 @@ while cqsa lane shared.h5 --quiet; do :; done""",
         """\
 Write OUT.h5.sbatch, a script for a SLURM job array whose tasks share the job that writes OUT.h5. A task is requeued
 when it reaches its time limit or its node fails, until the output is complete. The script is submitted only with --go.
+An earlier script is kept as OUT.h5.sbatch.1, .2 and so on, unless it differs only in the range of --array.
 
 First create the job with --prepare and a budget for RAM, which SLURM reserves for each task: --memory for a CPU job,
 or --host-memory for a GPU job. If --sbatch has --mem, --mem-per-cpu or --mem-per-gpu, SLURM reserves that instead, and

@@ -19,6 +19,7 @@ from ..system.codefiles import write_atomically
 from ..system.disks import absolute_path
 from ..system.errors import ArgumentError, StorageError, as_storage_error, one_line
 from ..system.limits import processors
+from ..system.platforms import host
 from ..system.units import counted, format_seconds, parse_bytes
 from ..system.wording import Choice, Phrase
 from .cluster import process_bytes
@@ -30,6 +31,7 @@ WARNING_S = 120
 MIN_TIME_S = 600
 # The options of sbatch that reserve memory. It accepts only one of them.
 _MEMORY_OPTIONS = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
+_ARRAY_RANGE = re.compile(rb"(?<=^#SBATCH --array=)[0-9,-]+", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,10 +193,35 @@ def submit_script(script: str) -> str:
 
 
 def write_script(array: TaskArray) -> str:
-    """Write the script beside the output, and return its path."""
+    """Write the script beside the output, and return its path. An earlier script that differs gets another name."""
     path = f"{array.out}.sbatch"
+    script = array.script().encode()
     with as_storage_error(path):
-        write_atomically(Path(path), array.script().encode())
+        if os.path.isfile(path) and not _is_same_but_for_range(path, script):
+            _keep_old_script(path)
+        write_atomically(Path(path), script)
     if array.minutes is not None:  # users of sbatch may have meant a bare number as minutes
         logger.info("each task requests a time limit of %s", counted(array.minutes, "minute"))
     return path
+
+
+def _is_same_but_for_range(path: str, script: bytes) -> bool:
+    """Whether the file ``path`` holds ``script``, except for the range of tasks, which shrinks as lanes finish."""
+    try:
+        old_script = Path(path).read_bytes()
+    except PermissionError:  # another user's script can still be renamed
+        return False
+    return _ARRAY_RANGE.sub(b"", old_script) == _ARRAY_RANGE.sub(b"", script)
+
+
+def _keep_old_script(path: str) -> None:
+    """Append the first free number to the name of a script, which the user may have edited."""
+    number = 1
+    while os.path.lexists(f"{path}.{number}"):
+        number += 1
+    kept_path = f"{path}.{number}"
+    host.rename(path, kept_path)
+    logger.warning(
+        "the earlier script differs from the new one, and is kept as %s. Copy any edits that you still need.",
+        one_line(kept_path),
+    )

@@ -81,6 +81,52 @@ def test_memory_in_a_directive_replaces_that_of_the_budget(here, capsys, has_bud
             assert (said.code, "how much memory to reserve" in said.err) == (2, True)
 
 
+def kept_scripts() -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in Path().glob("out.h5.sbatch.*")}
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (b"cqsa resume", b"module load caf\xe9\ncqsa resume"),
+        (b"--array=0-1", b"--array=0-1%1"),
+        (b"--array=0-1", b"--array=0-1 --qos=long"),
+        (b"--cpus-per-task=2", b"--cpus-per-task=3"),
+    ],
+    ids=["a command that is not UTF-8", "a limit on running tasks", "an option after the range", "another number"],
+)
+def test_every_edited_script_is_kept(here, capsys, old, new) -> None:
+    assert run_command(capsys, *PREPARED, "--memory", "64MiB").code == 0
+    submit = ("submit", "out.h5", "--slurm", "--tasks", "2")
+    assert run_command(capsys, *submit).code == 0
+    script = Path("out.h5.sbatch")
+    written = script.read_bytes()
+    edited = written.replace(old, new)
+    expected = {}
+    for name in ("out.h5.sbatch.1", "out.h5.sbatch.2"):
+        script.write_bytes(edited)
+        expected[name] = edited
+        said = run_command(capsys, *submit)
+        assert (said.code, name in said.err) == (0, True)
+        assert (script.read_bytes(), kept_scripts()) == (written, expected)
+        edited += b"# once more\n"
+
+
+def test_a_script_that_differs_only_in_its_range_is_not_kept(here, capsys) -> None:
+    assert run_command(capsys, *PREPARED, "--memory", "64MiB").code == 0
+    for tasks in (2, 2, 5, 1):
+        said = run_command(capsys, "submit", "out.h5", "--slurm", "--tasks", tasks)
+        assert f"--array=0-{tasks - 1}" in directives()
+        assert (said.err, kept_scripts()) == ("", {})
+
+
+def test_a_refused_directive_leaves_the_script_in_place(here, capsys) -> None:
+    assert run_command(capsys, *PREPARED, "--memory", "64MiB").code == 0
+    Path("out.h5.sbatch").write_text("edited")
+    assert run_command(capsys, "submit", "out.h5", "--slurm", "--tasks", "2", "--sbatch=a\nb").code == 2
+    assert (Path("out.h5.sbatch").read_text(), kept_scripts()) == ("edited", {})
+
+
 @pytest.mark.parametrize(("x", "refusal"), [(np.ones((9, 4)), "arrays in memory"), ("qkv.h5:/q", "given to map_rows")])
 def test_a_job_that_only_its_script_can_continue_is_refused(here, capsys, x, refusal) -> None:
     with pytest.raises(cqsa.JobStopped):
