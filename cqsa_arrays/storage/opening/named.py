@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -29,6 +30,7 @@ logger = logging.getLogger("cqsa_arrays")
 
 # What a call writes beside its output.
 _OUTPUT_SUFFIXES = (PART_SUFFIX, f"{PART_SUFFIX}.done", JOB_SUFFIX, PASSES_SUFFIX, ".sbatch")
+_OLD_SCRIPT_SUFFIX = re.compile(r"\.sbatch\.[0-9]+")
 
 
 class PartLocation(NamedTuple):
@@ -197,6 +199,8 @@ class Opener(NamedTuple):
             return False
         real = os.path.join(os.path.realpath(path), "")
         output = os.path.realpath(self.output)
+        if _OLD_SCRIPT_SUFFIX.fullmatch(os.path.realpath(path).removeprefix(output)):
+            return True
         if any(real.startswith(os.path.join(output + suffix, "")) for suffix in _OUTPUT_SUFFIXES):
             return True
         if not real.startswith(os.path.join(output, "")):

@@ -1,6 +1,7 @@
 """A pattern drops nothing and adds nothing in silence, and says if its order is in doubt."""
 
 import os
+from pathlib import Path
 
 import h5py
 import numpy as np
@@ -102,6 +103,15 @@ def test_stores_and_folders_without_the_array_are_named(caplog):
         cqsa.layer_norm("*[02t].zarr/x", out="out.zarr", options=cqsa.Options(overwrite=True))
     cqsa.open("*[02t].zarr/x")
     assert not caplog.text
+
+
+def test_a_pattern_skips_the_scripts_of_its_own_job():
+    os.mkdir("data")
+    np.save("data/part.npy", X)
+    for suffix in ("sbatch", "sbatch.1", "sbatch.12"):
+        Path(f"data/out.npy.{suffix}").write_text("#!/bin/bash\n")
+    np.save("data/out.npy.sbatch.1.npy", X)  # not one of our names
+    assert cqsa.layer_norm("data/*", out="data/out.npy").shape == (2 * len(X), 4)
 
 
 def test_a_name_that_no_part_has_lists_those_that_are_present():
