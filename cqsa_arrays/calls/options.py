@@ -52,7 +52,8 @@ class Options:
         the host's memory. When the CPU computes, the smaller of ``host_memory`` and ``memory`` applies.
     scratch : path, optional
         Directory for partial results that do not fit in memory, and for decoded chunks of inputs. The default is the
-        directory of the output file, or the system's temporary directory if there is no output file.
+        directory of the output file, or the system's temporary directory if there is no output file. A durable job
+        commits its partial results there, so the directory must last until the job is finished.
     cover : {"auto", "cqs", "rectangular"}, default "auto"
         How the pairs of queries and keys are divided into tasks. With "auto", the planner chooses.
     chunks : int, optional
@@ -91,8 +92,9 @@ class Options:
         and only on a terminal or in a notebook. With True it appears at once, and a log file gets one line each minute.
     durable : bool, default False
         Whether to run the call as a job that can be resumed. This requires ``out`` to be a path. The job regularly
-        commits (saves) its progress to the folder ``out + ".job"``. After an interruption, the same call continues from
-        the last commit. Ctrl-C commits and then stops, and a second Ctrl-C stops at once.
+        commits (saves) its progress to the folder ``out + ".job"``, and to ``scratch`` if that is set. After an
+        interruption, the same call continues from the last commit. Ctrl-C commits and then stops, and a second Ctrl-C
+        stops at once.
     lanes : int, default 1
         Number of lanes, which are independent shares of the work. Several processes can compute the lanes of one
         durable job at the same time. The last bits of the result depend on this number. Each GPU gets at least one

@@ -41,7 +41,8 @@ def resources(devices: tuple[str, ...] = DEVICES) -> tuple[Option, ...]:
         ),
         option(
             OptionGroup.RESOURCES, "--scratch", Kind("DIR"),
-            "directory for partial results that do not fit in memory, and for decoded chunks of inputs",
+            "directory for partial results that do not fit in memory, and for decoded chunks of inputs; a job commits"
+            " its progress there, so the directory must last until the job is finished",
             "the directory of the output file",
         ),
     )  # fmt: skip

@@ -70,8 +70,9 @@ Compute softmax(scale * q @ k.T) @ v from the arrays /q, /k and /v of the input 
 /out, and the log-sum-exp of the scores of each query as /lse. It is an HDF5 file, unless its name ends in .nc, .npy,
 .safetensors or .zarr.
 
-The job saves its progress in the directory OUT.h5.job. After an interruption, repeat the command or run "cqsa resume
-OUT.h5". If the job is finished and its inputs are unchanged, nothing is computed again.
+The job saves its progress in the directory OUT.h5.job, and in that of --scratch if you name one. Both must last until
+the job is finished. After an interruption, repeat the command or run "cqsa resume OUT.h5". If the job is finished and
+its inputs are unchanged, nothing is computed again.
 
 If a GPU has computed the result, the command checks 32 rows of each head against the CPU, or fewer if that would take
 long. If they are wrong, the output file is kept and the exit code is 1.""",
