@@ -19,7 +19,7 @@ from ..layout import TOKENS_FIRST, Layout
 from ..parts.joining import joined
 from ..parts.outputs import is_made_from, with_results_marked
 from ..parts.patterns import fixed_folder, incomplete_folders, is_pattern, matches, other_order
-from ..stored_array import JOINED, VIRTUAL, StoredArray, refuse_reversed_array
+from ..stored_array import JOINED, VIRTUAL, WHOLE_FILE, StoredArray, refuse_reversed_array
 from ..writing.partfile import JOB_SUFFIX, PART_SUFFIX, PASSES_SUFFIX
 from ..zarr import store as zarr_store
 from .inspection import Locking, PartInspector, has_array, leads_to_array, naming_file
@@ -192,8 +192,8 @@ class Opener(NamedTuple):
     def _is_own_output(self, path: str, name: str | None, files: Sequence[str]) -> bool:
         """Whether ``path`` is the output of the call, or lies in it or in the files of its job.
 
-        A file of that name that has the array stays a part, so that it is not overwritten, unless it was computed from
-        the other ``files``.
+        A file of that name that has the array, or may have it, stays a part, so that it is not overwritten, unless it
+        was computed from the other ``files``.
         """
         if self.output is None or os.path.basename(self.output) not in path:
             return False
@@ -209,8 +209,28 @@ class Opener(NamedTuple):
             if name is not None or not is_hdf5(path):  # else any of its datasets may be meant
                 self._in_file(path, name, is_part=True)
         except CqsaError:
-            return True
+            if _is_empty(path) or self._surely_lacks(path, name):
+                return True
         return is_made_from(output, files, self.locking)
+
+    def _surely_lacks(self, path: str, name: str | None) -> bool:
+        """Whether the file opens, and has no array ``name``. Without a name, it must have other than one array."""
+        try:
+            if name is None:
+                return not only_name(path, self.argument, self.locking)
+            if name == WHOLE_FILE or (raw.described(name) is not None and not is_hdf5(path)):  # no list has these
+                return False
+            return not has_array(path, name, self.locking)
+        except CqsaError:
+            return False
+
+
+def _is_empty(path: str) -> bool:
+    """Whether nothing is stored in this file or folder, or it has been removed."""
+    try:
+        return not os.listdir(path) if os.path.isdir(path) else os.path.getsize(path) == 0
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
 
 
 def _refuse_tiff_slices(pattern: str, first: str, argument: str) -> None:

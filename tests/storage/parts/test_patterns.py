@@ -158,3 +158,53 @@ def test_names_in_place_of_an_array_lead_to_open(kind):
     assert np.array_equal(cqsa.open(pd.Series(names)), X)
     with pytest.raises(ArgumentError, match="the name of a file"):
         cqsa.open(X)
+
+
+def truncate(path):
+    os.truncate(path, os.path.getsize(path) - 8)
+
+
+@pytest.mark.parametrize(
+    ("form", "damage"),
+    [
+        ("h5", truncate),
+        ("npy", truncate),
+        ("safetensors", truncate),
+        ("npy", lambda path: np.save(path, np.array(["a", "b"]))),
+        ("h5", lambda path: save("part-2", np.array([b"a", b"b"]))),
+    ],
+)
+def test_a_part_that_cannot_be_opened_is_no_old_output(form, damage):
+    pattern = save_parts(X, [8, 8, 8], form)
+    opened_before = cqsa.open(pattern)
+    out = f"part-2.{form}"
+    damage(out)
+    before = Path(out).read_bytes()
+    for x in (pattern, opened_before):
+        with pytest.raises(cqsa.CqsaError, match=out):
+            cqsa.layer_norm(x, out=out, options=cqsa.Options(overwrite=True))
+    assert Path(out).read_bytes() == before
+
+
+def test_a_short_raw_part_is_no_old_output():
+    for number, part in enumerate(np.split(X, 3)):
+        part.tofile(f"part-{number}.dat")
+    truncate("part-2.dat")
+    with pytest.raises(cqsa.CqsaError, match=r"part-2\.dat"):
+        cqsa.layer_norm("part-*.dat:8x4:float64", out="part-2.dat", options=cqsa.Options(overwrite=True))
+
+
+@pytest.mark.parametrize("form", ["h5", "safetensors"])
+@pytest.mark.parametrize("old", ["empty", "of other inputs", "of the parts"])
+def test_an_old_output_among_the_matches_is_replaced(old, form):
+    pattern = save_parts(X, [8, 8, 8], form)
+    out = f"part-out.{form}"
+    if old == "empty":
+        Path(out).touch()
+    else:
+        x = pattern if old == "of the parts" else X
+        cqsa.attention(x, x, x, out=out)
+    names = [pattern] if form == "h5" else [pattern, pattern.removesuffix(":x")]
+    for name in names:
+        result = cqsa.attention(name, name, name, out=out, options=cqsa.Options(overwrite=True))
+        np.testing.assert_allclose(result, cqsa.attention(X, X, X), atol=1e-12)
