@@ -113,6 +113,7 @@ class Request:
     given_shapes: NamedShapes = ()  # those of the inputs before that; for messages
     keeps_alive: object = None  # plans are cached, so their reductions refer to the caller's objects only weakly
     held_values_hash: str = ""  # of the plain values that the caller's function holds, if ``out`` is a path
+    files_read_earlier: tuple[str, ...] = ()  # read to make this request; like inputs, ``out`` may not replace them
     state: CallState = NO_STATE
 
     def __post_init__(self) -> None:

@@ -34,6 +34,7 @@ from .call_cache import detached, remember, run_cached
 from .call_key import CallDescription, describe_call
 from .destinations import result_arrays, result_for_caller, stored_results, upload_result
 from .grids import has_patches
+from .input_files import protect_input_files
 from .likely_mistakes import check_likely_mistakes
 from .missing_values import explain_infinite_scores, explain_nan, filled_inputs
 from .origins import input_paths, known_inputs, output_attributes
@@ -73,6 +74,7 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
     with ExitStack() as opened:
         passes = check_call(request, opened)
         check_likely_mistakes(passes[-1])
+        protect_input_files(request, passes)
 
         targets = disk_targets(request.out)
         if targets:
@@ -188,6 +190,7 @@ def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[E
     with ExitStack() as opened:
         passes = check_call(request, opened)
         check_likely_mistakes(passes[-1])
+        protect_input_files(request, passes)
         jobs = plan_passes(request, passes, opened)
         return _run_durable(jobs, opened, share, stop)
 

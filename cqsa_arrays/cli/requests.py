@@ -19,11 +19,15 @@ from ..planner import LANES_OF_WORKER, MAX_LANES
 from ..scoring.masking.base import Mask
 from ..scoring.masking.condition import as_mask
 from ..scoring.scores.score import Distance
+from ..storage.opening.parameters import files_of
 from ..system.errors import ArgumentError
 from .grid_inputs import grid_inputs, has_grid
 from .options import OPERATIONS
 from .parser import has_declared_inputs, input_references
 from .synthetic_inputs import declared_inputs
+
+# The options that may name an array which is read into memory, and so becomes no input of the call.
+_PARAMETERS = ("query_ids", "key_ids", "keys", "slopes", "table", "gaussian", "laplacian", "decay")
 
 
 def request_of(arguments: Namespace, *, progress: bool = False) -> Request:
@@ -55,7 +59,19 @@ def request_of(arguments: Namespace, *, progress: bool = False) -> Request:
         "bias": _bias(arguments, bias),
     }
     keywords = {name: given[name] for name in signature(function.request).parameters if name in given}
-    return replace(function.request(**keywords), dry_run=arguments.command == "plan")
+    request = function.request(**keywords)
+    files = (*request.files_read_earlier, *_files_of_parameters(arguments))
+    return replace(request, dry_run=arguments.command == "plan", files_read_earlier=files)
+
+
+def _files_of_parameters(arguments: Namespace) -> list[str]:
+    """Return the files from which the options have read their numbers."""
+    files = []
+    for name in _PARAMETERS:
+        value = vars(arguments).get(name)
+        if isinstance(value, str):
+            files += files_of(value, name)
+    return files
 
 
 def _options(arguments: Namespace, progress: bool) -> Options:

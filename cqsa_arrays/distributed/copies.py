@@ -38,6 +38,11 @@ def is_lazy(array: Any) -> bool:
     return library_of(array) == "dask" and hasattr(array, "to_zarr")
 
 
+def is_copied(array: Any) -> bool:
+    """Whether workers get a copy of ``array``: it is an array of Dask or of xarray."""
+    return is_lazy(array) or (library_of(array) == "xarray" and hasattr(array, "dtype"))
+
+
 def _compute_here(array: Any) -> Any:
     return array.compute(scheduler="synchronous")
 
@@ -55,8 +60,7 @@ class Copies:
 
     def place_of(self, array: Any, argument: str, request: Request) -> str | None:
         """Return the path of a Zarr array with the content of ``array``; None unless it is a Dask or xarray array."""
-        is_labelled = library_of(array) == "xarray" and hasattr(array, "dtype")
-        if not (is_labelled or is_lazy(array)):
+        if not is_copied(array):
             return None
         if not (find_spec("dask") and find_spec("zarr")):
             remedy = "Pass the name of its file, or install them: pip install dask zarr."
@@ -69,7 +73,7 @@ class Copies:
         is_distributed = array.chunks is not None  # other arrays are in this process, or are read by it
         if not is_distributed:
             array = array.chunk("auto")
-        name = f"xarray-{tokenize(array)}" if is_labelled else array.name
+        name = array.name if is_lazy(array) else f"xarray-{tokenize(array)}"
         store = f"{request.out}.inputs/{re.sub(r'[^0-9A-Za-z-]', '-', name)}.zarr"
         continues_job = is_unfinished(request.out) and not request.options.restart
         if store not in self._written and not (continues_job and os.path.exists(store)):

@@ -10,19 +10,22 @@ from typing import Any
 import numpy as np
 
 from ..calls.arguments import named_array
-from ..calls.masks import with_arrays
+from ..calls.input_files import protect_places
+from ..calls.masks import checked_mask, with_arrays
 from ..calls.parts import takes_call_layout, with_parts_opened
 from ..calls.request import Request
+from ..scoring.masking.condition import Condition
 from ..storage import DiskArray, dataset, place_of
 from ..storage.flat import raw
 from ..storage.grids.patches import Patches, cells_of
 from ..storage.layout import NO_LAYOUT, TOKENS_FIRST, Layout
 from ..storage.libraries.host import base_memmap
+from ..storage.libraries.places import FileRegion, places_behind
 from ..storage.metadata.conventions import library_of
 from ..storage.opening.adapters import check_open, is_dataset
 from ..system.errors import ArgumentError, CqsaError
 from ..system.wording import type_phrase
-from .copies import Copies
+from .copies import Copies, is_copied
 
 
 def in_files(request: Request, copies: Copies) -> Request:
@@ -39,6 +42,7 @@ def in_files(request: Request, copies: Copies) -> Request:
         return named_array(place or array, argument, layout, request.options)
 
     request = with_parts_opened(request)
+    _protect_copied_files(request)
     inputs = {}
     for spec in request.reduction.all_inputs:
         if spec.made_by is not None and spec.name not in request.arrays:  # an earlier pass computes it
@@ -52,6 +56,21 @@ def in_files(request: Request, copies: Copies) -> Request:
         inputs[spec.name] = array
     mask = with_arrays(request.mask, lambda array: open_array(array, "mask"))
     return replace(request.with_arrays(inputs), mask=mask, bias=open_array(request.bias, "bias"))
+
+
+def _protect_copied_files(request: Request) -> None:
+    """Raise ArgumentError if the output may not replace a file behind a copied array. Workers see only the copies."""
+    if not os.path.exists(request.out):
+        return
+    arrays = list(request.arrays.values())
+    mask = checked_mask(request.mask)
+    if isinstance(mask, Condition):
+        arrays += [given.array for given in mask.arrays]
+    places: list[FileRegion] = []
+    for array in map(cells_of, arrays):
+        if is_copied(array):
+            places += places_behind(array)
+    protect_places(request, places)
 
 
 def not_in_a_file(argument: str, found: str, remedy: str = "Write it to a file that all workers see.") -> ArgumentError:

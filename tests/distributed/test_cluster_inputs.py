@@ -214,3 +214,26 @@ def test_parts_and_transposed_arrays_reach_the_workers():
         out = on_cluster(pattern, file["x"], save_parts(x.T, (1, 39), "npy", "last", 1) + ".T", lanes=2)
     assert np.allclose(out, cqsa.attention(x, x, x), atol=1e-5)
     assert cqsa.verify("out.h5").passed
+
+
+@pytest.mark.parametrize("chunks", [None, {}], ids=["xarray", "dask"])
+@pytest.mark.parametrize("argument", ["q", "bias", "mask"])
+def test_the_file_behind_a_copied_array_is_kept(argument, chunks):
+    arrays = {"q": X, "bias": X[0, :, 0], "mask": X[0, :, 0] > 0}
+    dimensions = ("head", "time", "site") if argument == "q" else ("time",)
+    xarray.Dataset(dict.fromkeys(("tas", "pr"), (dimensions, arrays[argument]))).to_netcdf("data.nc")
+    with xarray.open_dataset("data.nc", chunks=chunks) as data:
+        arguments = {"q": "x.npy", argument: data.tas, "out": "data.nc"}
+        with pytest.raises(cqsa.ArgumentError, match=r"already exists, and an input is read from it\. Choose"):
+            on_cluster(**arguments)
+        with pytest.raises(cqsa.ArgumentError, match="It also holds /pr"):
+            on_cluster(**arguments, options=cqsa.Options(overwrite=True))
+    assert sorted(os.listdir()) == ["data.nc", "x.npy"]
+
+
+def test_a_file_of_nothing_but_copied_arrays_is_replaced():
+    require_posix("replacing an open file")
+    xarray.Dataset(dict.fromkeys("qkv", (("head", "time", "site"), X))).to_netcdf("data.nc")
+    with xarray.open_dataset("data.nc") as data:
+        result = on_cluster(data.q, data.k, data.v, out="data.nc", options=cqsa.Options(overwrite=True))
+    np.testing.assert_allclose(result, cqsa.attention(X, X, X), atol=1e-5)

@@ -46,7 +46,9 @@ def expected(here, monkeypatch):
 
 def old_store():
     os.makedirs("out.zarr/out")
-    Path("out.zarr/zarr.json").write_text('{"zarr_format": 3, "node_type": "group"}')
+    Path("out.zarr/zarr.json").write_text(
+        '{"zarr_format": 3, "node_type": "group", "attributes": {"creator": "cqsa_arrays 0.1.0"}}'
+    )
     Path("out.zarr/out/c.9").write_text("old")
     return content()
 

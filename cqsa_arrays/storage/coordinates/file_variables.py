@@ -21,6 +21,7 @@ from ..libraries.sliced import NETCDF_LOCK
 from ..libraries.undecoded import without_decoding
 from ..metadata import netcdf
 from ..metadata.conventions import dataset_behind, joined_variables, library_of
+from ..metadata.creator import is_own_creator
 from ..metadata.encoding import Encoding, Undecoded, encoding_of
 from ..metadata.placeholders import NAMESAKE_PREFIX, is_placeholder
 from ..opening.archives import READ_ERRORS
@@ -98,7 +99,7 @@ class FileVariable(ABC):
     @property
     def is_in_output(self) -> bool:
         """Whether its file is an output of this package."""
-        return str(plain_value(self.creator())).startswith("cqsa_arrays ")
+        return is_own_creator(plain_value(self.creator()))
 
 
 def file_variable(array: Any) -> FileVariable | None:

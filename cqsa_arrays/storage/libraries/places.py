@@ -7,6 +7,7 @@ import posixpath
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,7 +15,7 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.disks import absolute_path
 from ...system.errors import CqsaError
-from ...system.library_internals import is_of_scipy_engine, scipy_engine_variable
+from ...system.library_internals import is_of_scipy_engine, scipy_engine_variable, xarray_contents
 from ...system.platforms import host
 from ...system.platforms.portable import MappedFile
 from ..disk_array import DiskArray
@@ -24,6 +25,7 @@ from ..opening.adapters import is_dataset, virtual_array
 from ..parts.sources import PartsInput
 from ..source import Source
 from ..stored_array import StoredArray
+from .backing import backing_arrays
 from .dataset_names import name_in_file
 from .dataset_storage import storage_kind
 from .host import MappedInput, memory_owner
@@ -78,6 +80,12 @@ class FileRegion(NamedTuple):
         with suppress(OSError, ValueError):  # a file in memory, or elsewhere, has only its name
             return os.path.samefile(self.file, other.file)
         return self.file == other.file
+
+    def lies_in(self, path: str) -> bool:
+        """Whether ``path`` is its file, or a Zarr store that holds it."""
+        if os.path.isdir(path):
+            return Path(os.path.realpath(self.file)).is_relative_to(os.path.realpath(path))
+        return self.is_in_file_of(FileRegion(path))
 
     def overlaps(self, other: FileRegion) -> bool:
         """Whether writing to this array may change the ``other``. In doubt, it may."""
@@ -174,19 +182,35 @@ def place_of_map(array: np.ndarray, *, is_written: bool = False) -> FileRegion |
     return FileRegion(mapped.path, elements=FileBytes(mapped.offset, array.shape, array.strides, array.itemsize))
 
 
-def places_of_source(source: Source) -> Iterator[FileRegion]:
-    """Yield the places from which ``source`` reads, as far as they can be traced."""
+def places_of_source(source: Source, *, may_compute: bool = True) -> Iterator[FileRegion]:
+    """Yield the places from which ``source`` reads, as far as they can be traced.
+
+    If it ``may_compute``, a small slice of a Dask array helps to trace it.
+    """
     source = source.innermost
     path = source.identity.get("path")
     if isinstance(source, PartsInput):
         yield from _places_of_stored(source.files.array)
     elif isinstance(path, str) and not isinstance(source, MappedInput):
         yield _named_place(path, source.identity.get("dataset"), own_bytes(source))
+    elif isinstance(source, SlicedInput) and _uses_dask(source.array) and not may_compute:
+        yield from places_behind(source.array)
     elif isinstance(source, SlicedInput):
         for array in source.backing_arrays():
             yield from _places_of_array(array)
     else:  # an array in memory, or an open dataset whose name does not lead to its file
         yield from _places_of_array(getattr(source, "dataset" if "opened_as" in source.identity else "array", None))
+
+
+def places_behind(array: Any) -> Iterator[FileRegion]:
+    """Yield the places from which an array of another library reads, as far as they can be traced without a read."""
+    for backing in backing_arrays(array):
+        yield from _places_of_array(backing)
+
+
+def _uses_dask(array: Any) -> bool:
+    """Whether it is an array of Dask, or one of xarray that wraps such an array."""
+    return "dask" in (library_of(array), library_of(xarray_contents(array)))
 
 
 def _places_of_array(array: Any) -> Iterator[FileRegion]:

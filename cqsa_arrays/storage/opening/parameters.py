@@ -182,6 +182,15 @@ def _stored_unit(reference: str, argument: str) -> Any:
     return None if place is None else unit_of(zarr_store.open_array(*place, argument))
 
 
+def files_of(reference: str, argument: str) -> list[str]:
+    """Return the files that ``read_whole`` reads for a name. Raises as it does."""
+    indirect = _indirect_array(reference, argument)
+    if indirect is not None:
+        return [indirect.stored.path, *indirect.stored.linked_from, *indirect.stored.paths]
+    path, name = resolve_reference(reference, argument)
+    return [path, flat.shard_of(path, name, argument)]
+
+
 def _indirect_array(reference: str, argument: str) -> DiskArray | None:
     """Open a pattern, a name with ".T", an external link or a virtual dataset. Return None for other names."""
     path, name, transposed = parse_reference(reference)

@@ -136,14 +136,33 @@ def check_target(path: str, inputs: Sequence[str], *, overwrite: bool, of_job: b
         )  # fmt: skip
         sentence = f"{path} has an unfinished job"
         raise ArgumentError("out", f"{path}, which has an unfinished job", "a new file", remedy, sentence=sentence)
+    refuse_inputs(path, inputs)
     if is_zarr_name(path):
-        zarr_output.check_replaceable(path, inputs)
+        zarr_output.check_replaceable(path)
     else:
-        _check_replaceable_file(path, inputs)
-    _check_replaceable_file(path + PART_SUFFIX, inputs)
+        _check_replaceable_file(path)
+    _check_replaceable_file(path + PART_SUFFIX)
     if is_taken(path) and not overwrite:
         remedy = Phrase.of("Choose another name, or replace it with ", Choice("overwrite", True, rare=True), ".")
         raise ArgumentError("out", f"{path}, which exists", "a new file", remedy, sentence=f"{path} already exists")
+
+
+def refuse_inputs(path: str, inputs: Sequence[str]) -> None:
+    """Raise ArgumentError if an output at ``path``, or its unfinished file, would replace one of ``inputs``."""
+    if is_zarr_name(path):
+        zarr_output.refuse_inputs(path, inputs)
+    else:
+        _refuse_input_file(path, inputs)
+    _refuse_input_file(path + PART_SUFFIX, inputs)
+
+
+def _refuse_input_file(path: str, inputs: Sequence[str]) -> None:
+    if os.path.isdir(path):  # a file never replaces it
+        return
+    if os.path.exists(path) and any(os.path.exists(file) and os.path.samefile(path, file) for file in inputs):
+        found = f"{path}, which is an input"
+        sentence = f"{path} is an input, and inputs are never overwritten"
+        raise ArgumentError("out", found, "another file", "Choose another name.", sentence=sentence)
 
 
 def warn_of_image_name(out: object) -> None:
@@ -195,16 +214,12 @@ def _has_unfinished_job(path: str) -> bool:
     return any(map(os.path.exists, records))
 
 
-def _check_replaceable_file(path: str, inputs: Sequence[str]) -> None:
+def _check_replaceable_file(path: str) -> None:
     """Raise ArgumentError if something is at ``path`` that must not be replaced, even with ``overwrite``."""
     if os.path.isdir(path):
         found = f"{path}, a directory"
         sentence = f"{path} is a directory"
         raise ArgumentError("out", found, "the name of a file", "Name a file in it.", sentence=sentence)
-    if os.path.exists(path) and any(os.path.exists(file) and os.path.samefile(path, file) for file in inputs):
-        found = f"{path}, which is an input"
-        sentence = f"{path} is an input, and inputs are never overwritten"
-        raise ArgumentError("out", found, "another file", "Choose another name.", sentence=sentence)
     if os.path.exists(path) and not os.path.isfile(path):  # --overwrite would put a file in place of /dev/null
         found = f"{path}, which is not a regular file"
         sentence = f"{path} exists, and is not a regular file"

@@ -31,11 +31,13 @@ from ..dtypes import BFLOAT16
 from ..flat import FlatArray, FlatFile, npy
 from ..integrity.content import Check, never_stop
 from ..layout_attribute import layout_attributes
+from ..metadata.creator import is_own_creator
 from ..metadata.default_dimensions import completed_dimensions
 from ..rawfile import CHECKSUM_BYTES, RawFile
 from ..writing.creation import extension_of, no_room_error
 from .coordinates import chunk_bytes, chunk_of
 from .store import COORDINATES, coordinate_names
+from .store import root_attributes as store_attributes
 
 # Folders in the staging folder: the new store, and the one that it overwrites.
 NEW_STORE = "store"
@@ -75,8 +77,8 @@ def check_writable(path: str, dtype: np.dtype) -> None:
         raise ArgumentError("out", found, "the package zarr", "Install it: pip install zarr.", sentence=sentence)
 
 
-def check_replaceable(path: str, inputs: Sequence[str]) -> None:
-    """Raise ArgumentError if something is at ``path`` that a Zarr output must not replace, even to overwrite."""
+def refuse_inputs(path: str, inputs: Sequence[str]) -> None:
+    """Raise ArgumentError if the store ``path`` holds one of ``inputs``."""
     store = Path(path).resolve()
     for input_path in inputs:
         places = (Path(input_path), *Path(absolute_path(input_path)).parents)
@@ -84,6 +86,10 @@ def check_replaceable(path: str, inputs: Sequence[str]) -> None:
             found = f"{path}, which holds an input"
             sentence = f"{path} holds an input, and inputs are never overwritten"
             raise ArgumentError("out", found, "another name", "Choose another name.", sentence=sentence)
+
+
+def check_replaceable(path: str) -> None:
+    """Raise ArgumentError if something is at ``path`` that a Zarr output must not replace, even to overwrite."""
     reason = _reason_to_keep(path)
     if reason is not None:
         remedy = "Remove it yourself, or choose another name."
@@ -108,6 +114,8 @@ def _reason_to_keep(path: str) -> str | None:
     others = names - _OUTPUT_FILES - _listed_arrays(path) - coordinate_names(path)
     if others:
         return f"holds more than an output (it also has {min(others)})"
+    if "out" in names and "lse" not in names and not is_own_creator(store_attributes(path).get("creator")):
+        return "has a member named out, but is not an output"
     return None
 
 

@@ -1,0 +1,79 @@
+"""Keep an output from replacing a file that the call reads, but that none of its inputs names.
+
+``check_target`` guards the files that inputs name.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import NoReturn
+
+from ..storage import check_target
+from ..storage.libraries.file_contents import other_arrays
+from ..storage.libraries.places import FileRegion, places_of_source
+from ..storage.metadata.creator import is_own_creator
+from ..storage.opening.info import output_attributes
+from ..storage.writing.partfile import refuse_inputs
+from ..system.errors import ArgumentError, StorageError
+from .origins import input_paths
+from .request import Pass, Request, unfinished_call
+
+
+def protect_input_files(request: Request, passes: Sequence[Pass]) -> None:
+    """Raise ArgumentError if the output of a checked ``request`` may not replace a file that the call reads."""
+    if not isinstance(request.out, str):
+        return
+    refuse_inputs(request.out, request.files_read_earlier)
+    if not os.path.exists(request.out):
+        return
+    places: list[FileRegion] = []
+    named_paths = []
+    for checked in passes:
+        named_paths += input_paths(checked.inputs)
+        for source in checked.inputs.named.values():
+            places += places_of_source(source, may_compute=False)
+    protect_places(request, places, named_paths)
+
+
+def protect_places(request: Request, places: Iterable[FileRegion], named_paths: Sequence[str] = ()) -> None:
+    """Raise ArgumentError if inputs are read from ``places`` in the output's file, unless the call updates that file.
+
+    An update needs ``overwrite``, and a file that is an output of this package or holds nothing but inputs.
+    """
+    out = request.out
+    places_in_output = [place for place in places if place.lies_in(out)]
+    if not places_in_output:
+        return
+    check_target(out, named_paths, overwrite=True, of_job=request.options.durable)  # its reasons come first
+    if not _may_overwrite(request):
+        _refuse(out, "an input is read from it")
+    if _is_own_output(out):
+        return
+    try:
+        others = other_arrays(out, places_in_output)
+    except StorageError:
+        _refuse(out, "an input is read from it. It may hold other arrays, so it is not replaced")
+    if others:
+        _refuse(out, f"an input is read from it. It also holds {others[0]}, so it is not replaced")
+
+
+def _may_overwrite(request: Request) -> bool:
+    """Whether the call has ``overwrite``, or continues a job that was begun with it."""
+    if request.options.overwrite:
+        return True
+    record = unfinished_call(request)
+    return record is not None and record.overwrite
+
+
+def _is_own_output(path: str) -> bool:
+    with suppress(StorageError):
+        return is_own_creator(output_attributes(path, locking=False).get("creator"))
+    return False
+
+
+def _refuse(out: str, reason: str) -> NoReturn:
+    sentence = f"{out} already exists, and {reason}"
+    found = f"{out}, which exists and holds an input"
+    raise ArgumentError("out", found, "a new file", "Choose another name.", sentence=sentence) from None
