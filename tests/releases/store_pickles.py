@@ -74,15 +74,26 @@ def opened_file():
         return Path("x.h5").read_bytes(), cqsa.open("x.h5")
 
 
+def result_in_a_file():
+    """Return the bytes and modification times of "x.npy" and "out.h5", and the result, with that relative path."""
+    with TemporaryDirectory() as folder, chdir(folder):
+        np.save("x.npy", X)
+        result = cqsa.attention("x.npy", "x.npy", "x.npy", device="cpu", out="out.h5")
+        result.stored = replace(result.stored, path="out.h5")
+        files = {name: (Path(name).read_bytes(), os.stat(name).st_mtime_ns) for name in ("x.npy", "out.h5")}
+        return files, result
+
+
 def failed_reports():
     """Return a report of each class, with its text and its JSON."""
     with TemporaryDirectory() as folder, chdir(folder):
         np.save("x.npy", X)
         inputs = ["x.npy"] * 3
-        for name in ("good.h5", "bad.h5"):
+        for name in ("good.h5", "bad.h5", "good.npy", "bad.npy"):
             cqsa.attention(*inputs, device="cpu", out=name)
         with h5py.File("bad.h5", "r+") as file:
             file["out"][...] = 42
+        np.load("bad.npy", mmap_mode="r+")[...] = 42
         options = cqsa.Options(durable=True, lanes=2)
         work_on(cqsa.attention.request(*inputs, device="cpu", out="open.h5", options=options), Share(1))
         reports = [
@@ -90,6 +101,7 @@ def failed_reports():
             cqsa.verify(X, cqsa.rms_norm, X),
             cqsa.compare((X, X), (X, 2 * X)),
             cqsa.compare("bad.h5", "good.h5"),
+            cqsa.compare("bad.npy", "good.npy"),
             compare_with_device("bad.h5", "cpu"),
             verify_partial("open.h5", tolerance=0),
         ]
@@ -104,6 +116,7 @@ def returned_values(release):
         "options": cqsa.Options(threads=3, lanes=2, restart=True),
         "file and array": file_and_array(),
         "opened file": opened_file(),
+        "result in a file": result_in_a_file(),
         "failed reports": failed_reports(),
         "covers": [
             cqsa.plan(X, X, X, causal=True, device="cpu", options=cqsa.Options(**options)).build_cover()

@@ -4,6 +4,7 @@ import json
 import os
 import pickle
 
+import h5py
 import numpy as np
 import pytest
 from store_pickles import X, attend
@@ -34,7 +35,8 @@ def test_statistics_reports_options_and_errors(release):
     assert "relative Frobenius error 0.00104" in str(values["report"])
     assert values["options"] == cqsa.Options(threads=3, lanes=2, restart=True)
     assert isinstance(values["error"], cqsa.BudgetError)
-    wording = "does not fit in 1 B" if release in ("ebf2623", "d855171", "7d336ff") else "does not fit 1 B"
+    is_reworded = release in ("ebf2623", "d855171", "7d336ff", "83d580b8")
+    wording = "does not fit in 1 B" if is_reworded else "does not fit 1 B"
     assert wording in str(values["error"])
 
 
@@ -73,6 +75,41 @@ def test_an_opened_file_looks_for_its_relative_name_in_the_current_folder(tmp_pa
     np.testing.assert_array_equal(opened.points[...], X)
 
 
+def test_an_opened_file_whose_folder_is_gone_warns_and_uses_the_current_folder(tmp_path, monkeypatch, caplog):
+    content, opened = values_of("83d580b8")["opened file"]
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "x.h5").write_bytes(content)
+    assert "points" in opened
+    np.testing.assert_array_equal(opened.points[...], X)
+    assert caplog.text.count("which no longer exists. It is now looked for in the working directory") == 1
+
+
+@pytest.fixture
+def result_in_a_file(tmp_path, monkeypatch):
+    """Return the pickled result of a call, after restoring its input and output in the working directory."""
+    files, result = values_of("83d580b8")["result in a file"]
+    monkeypatch.chdir(tmp_path)
+    for name, (content, modified_ns) in files.items():
+        (tmp_path / name).write_bytes(content)
+        os.utime(name, ns=(modified_ns, modified_ns))
+    return result
+
+
+def test_a_result_in_a_file_is_read_and_verified(result_in_a_file):
+    np.testing.assert_allclose(result_in_a_file[...], attend("causal", False), atol=1e-13)
+    assert cqsa.verify(result_in_a_file).passed
+
+
+def test_a_result_in_a_file_remembers_its_call(result_in_a_file):
+    before = os.stat("out.h5")
+    with h5py.File("out.h5", "r+") as file:
+        file.attrs.modify("scale", "0.5")
+    os.utime("out.h5", ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert os.path.getsize("out.h5") == before.st_size  # so only the recorded call tells the files apart
+    with pytest.raises(cqsa.StorageError, match="another file has taken this name"):
+        cqsa.verify(result_in_a_file)
+
+
 def assert_contains(now, then):
     """Assert that the JSON value ``now`` differs from ``then`` only by further keys."""
     if isinstance(then, dict):
@@ -85,10 +122,20 @@ def assert_contains(now, then):
         assert now == then
 
 
-def test_failed_reports_keep_their_lines_and_keys():
-    stored = values_of("7d336ff")["failed reports"]
-    assert len({type(report) for report, _, _ in stored}) == 6
+@pytest.mark.parametrize(("release", "classes"), [("7d336ff", 6), ("83d580b8", 7)])
+def test_failed_reports_keep_their_lines_and_keys(release, classes):
+    stored = values_of(release)["failed reports"]
+    assert len({type(report) for report, _, _ in stored}) == classes
     for report, text, json_text in stored:
         assert report.verdict == "failed"
         assert str(report) == text
         assert_contains(json.loads(report.to_json()), json.loads(json_text))
+
+
+def test_a_report_of_two_npy_outputs_keeps_its_comparison_and_coverage():
+    reports = [report for report, _, _ in values_of("83d580b8")["failed reports"]]
+    [report] = [report for report in reports if isinstance(report, cqsa.FirstArrayReport)]
+    assert not report
+    assert (report.coverage.rows, report.coverage.is_sample) == (48, False)
+    verdicts = {errors.name: errors.verdict for errors in report.comparison.differences}
+    assert verdicts == {"out": "failed", "lse": "passed"}
