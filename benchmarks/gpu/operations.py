@@ -434,8 +434,7 @@ def linear_attention() -> Iterator[Case]:
         yield Case(name, partial(ours, *as_cupy(*tensors)), {"flash-linear-attention": partial(flash_linear, tensors)})
     host = normal(3, 1, 8, 1 << 18, 64, dtype=F16).transpose(2, 3).contiguous().cpu()
     streamed = partial(ours, *host.numpy(), device="cuda:0")
-    peers = {"its copies alone": lambda: host.to(DEVICE)[0].cpu()}
-    yield Case("linear attention, float16, 8 x 262144 x 64, streamed", lambda: torch.from_numpy(streamed()), peers)
+    yield Case("linear attention, float16, 8 x 262144 x 64, streamed", lambda: torch.from_numpy(streamed()), {})
 
 
 def run_section(cases: Iterator[Case], budget_s: float, path: Path) -> bool:
