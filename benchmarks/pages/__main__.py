@@ -42,6 +42,7 @@ PARTS = {
     "durable_jobs": file_tables.durable_jobs,
     "covers": file_tables.covers,
     "faults": file_tables.faults,
+    "gpu_billion": gpu_tables.billion,
     "gpu_dense_job": gpu_tables.dense_job,
     "gpu_streaming": gpu_tables.streaming,
     "gpu_whole_calls": gpu_tables.whole_calls,

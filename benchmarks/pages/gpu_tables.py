@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from statistics import median
 from typing import NamedTuple
 
+from benchmarks.pages.file_tables import FinishedJob, finished_job
 from benchmarks.pages.markup import Row, duration, speed, stored_table, table
 from benchmarks.pages.stored import exists, find, select
 
@@ -17,13 +19,18 @@ TYPICAL_CALLS = (
     "float32, D = 64, N = 16384",
     "float64, D = 64, N = 8192",
     "window of 1024, N = 32768",
+    "1 block in 8, N = 32768",
+    "10 scattered labels, N = 8192",
     "gradients, bfloat16, D = 128, N = 32768",
+    "kernel matrix times a vector, float32, D = 3, N = 131072, h = 0.1",
     "Gaussian density, float32, D = 3, N = 262144",
     "Gaussian density, float32, D = 4096, N = 16384",
     "top 10, float32, D = 128, 16384 x 1048576",
     "linear attention, float32, 16 x 8192 x 128, causal",
 )
 SLOWEST_SHOWN = 4
+# A stored row names this as its peer. It only copies pageable memory, so it is neither a rival nor a lower bound.
+NOT_A_PEER = "its copies alone"
 
 
 class DenseJob(NamedTuple):
@@ -34,6 +41,14 @@ class DenseJob(NamedTuple):
     resident_s: float
     verify_s: float
     peak_mib: int
+
+
+class LinearJob(NamedTuple):
+    """A job whose time grows linearly with its size. It has run once without a break, and once with a kill."""
+
+    unbroken_s: float
+    peak_mib: int
+    resumed: FinishedJob
 
 
 def peer_of(call: dict) -> str:
@@ -49,7 +64,12 @@ def peer_of(call: dict) -> str:
 def compared_calls() -> dict[str, dict]:
     """Return the measured calls that have a peer, by name."""
     results = [f"gpu_{section}" for section in SECTIONS.split() if exists(f"gpu_{section}")]
-    return {call["call"]: call | {"result": result} for result in results for call in select(result) if call["ratio"]}
+    calls = [call | {"result": result} for result in results for call in select(result)]
+    return {call["call"]: call for call in calls if call["fastest peer"] not in (None, NOT_A_PEER)}
+
+
+def median_speed() -> float:
+    return median(call["ratio"] for call in compared_calls().values())
 
 
 def calls_below(ratio: float) -> int:
@@ -70,7 +90,7 @@ def whole_calls() -> str:
     return (
         f"Of {len(calls)} measured calls, the library is slower than the fastest other one in "
         f"{calls_below(1)}, and less than half as fast in {calls_below(0.5)}.\n"
-        f"The table includes the {SLOWEST_SHOWN} worst.\n\n"
+        f"The median relative speed is {speed(median_speed())}. The table includes the {SLOWEST_SHOWN} worst.\n\n"
         f"{table(('Call', 'Time', 'Fastest other library', 'Its time', 'Relative speed'), rows)}"
     )
 
@@ -92,6 +112,31 @@ def dense_job() -> str:
     }
     rows = [Row("gpu_dense", label, duration(seconds)) for label, seconds in times.items()]
     return f"{table(('Job', 'Time'), rows)}\n\nThe process of the first job took {job.peak_mib / 1024:.1f} GiB of RAM."
+
+
+def read_linear_job(result: str) -> LinearJob:
+    [unbroken] = (step for step in select(result) if "out.h5" in step["step"] and "--device cuda" in step["step"])
+    return LinearJob(unbroken["s"], unbroken["peak MiB"], finished_job(result, "killed.h5"))
+
+
+def read_and_write_s() -> float:
+    """Return the time of only reading the input of the job of 2^30 tokens, and writing as many bytes as it does."""
+    return find("gpu_billion", step="only reading the input and writing the output")["s"]
+
+
+def billion() -> str:
+    def job_row(result: str, label: str) -> Row:
+        job = read_linear_job(result)
+        times = map(duration, (job.unbroken_s, job.resumed.seconds, job.resumed.verify_s))
+        return Row(result, label, *times, f"{max(job.peak_mib, job.resumed.peak_mib)} MiB")
+
+    baseline = "For comparison, only reading that input and writing as many bytes as its output has"
+    rows = [
+        job_row("gpu_voxels", "Non-local means of 1024³ voxels, in 4 GiB of GPU memory"),
+        job_row("gpu_billion", "Window of 128 over 2<sup>30</sup> tokens, in 1 GiB of GPU memory"),
+        Row("gpu_billion", baseline, duration(read_and_write_s()), None, None, None),
+    ]
+    return table(("Job", "Time", "Killed once and resumed", "Time of `cqsa verify`", "Peak RAM"), rows)
 
 
 def streaming() -> str:

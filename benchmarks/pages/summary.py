@@ -3,8 +3,15 @@
 from __future__ import annotations
 
 from benchmarks.pages.file_tables import finished_job
-from benchmarks.pages.gpu_tables import calls_below, compared_calls, read_dense_job
-from benchmarks.pages.markup import Row, duration, grid, table
+from benchmarks.pages.gpu_tables import (
+    calls_below,
+    compared_calls,
+    median_speed,
+    read_and_write_s,
+    read_dense_job,
+    read_linear_job,
+)
+from benchmarks.pages.markup import Row, duration, grid, speed, table
 from benchmarks.pages.stored import REFERENCE, find, hardware, load
 
 DIM = 64
@@ -50,6 +57,8 @@ def headline_row(result: str, task: str, time: str, comparison: str) -> tuple[st
         device = f"{hardware(result).removeprefix('NVIDIA ')}, version {machine['cqsa_arrays']}"
     else:
         device = f"{machine['cores']} cores"
+    if stored.get("file_system") == "tmpfs":
+        task += "; files in RAM"
     return task, device, time, comparison
 
 
@@ -71,6 +80,18 @@ def headline() -> str:
             f"in 1 GiB of GPU memory and {gpu.peak_mib / 1024:.1f} GiB of RAM",
             duration(gpu.streamed_s),
             f"all arrays on the GPU: {duration(gpu.resident_s)}",
+        ),
+        headline_row(
+            "gpu_voxels",
+            "Denoising 1024³ voxels from HDF5, in 4 GiB of GPU memory",
+            duration(read_linear_job("gpu_voxels").unbroken_s),
+            "-",
+        ),
+        headline_row(
+            "gpu_billion",
+            "Sliding-window attention, 2³⁰ tokens (16 GiB of HDF5), in 1 GiB of GPU memory",
+            duration(read_linear_job("gpu_billion").unbroken_s),
+            f"only reading and writing: {duration(read_and_write_s())}",
         ),
         headline_row(
             "billion_voxels",
@@ -112,7 +133,8 @@ def headline() -> str:
         ),
         headline_row(
             "gpu_backward",
-            f"**Slower** in {calls_below(1)} of {len(compared_calls())} GPU calls, "
+            f"**Slower** in {calls_below(1)} of {len(compared_calls())} GPU calls "
+            f"(median of all: {speed(median_speed())} times as fast as the best other library), "
             "such as gradients of 32,768 bfloat16 tokens",
             duration(gradients["ms"] / 1e3),
             f"{gradients['fastest peer']}: {duration(gradients['peer ms'] / 1e3)}",
