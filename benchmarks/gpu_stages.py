@@ -65,10 +65,14 @@ def sanitizer_steps(tool: str) -> list[Step]:
         "linear-attention": ("linear_attention", "test_types_and or test_masks_and and (segments or decay)"),
         "masks": ("mask_tiles", "test_hidden_nan or test_each_pair"),
         "window": ("window_kernel", "test_long_rows or test_every_score or test_hidden_nan"),
-        "wide": ("wide", "share_their"),
+        "wide-scores": ("wide", "share_their_scores"),
         # Every kernel with a score; rows.cu has no other use. And merge.cu.
         "scores": ("variants few_rows", "test_scores or test_parts_of_the_keys_are_merged and random-37"),
     }
+    # Under racecheck, the tests of long vectors together would exceed the limit of a step.
+    for dtype in ("f2", "f4"):
+        selections[f"wide-gradients-{dtype}"] = "wide", f"share_their_weights and {dtype} and not waves"
+        selections[f"wide-gradients-{dtype}-waves"] = "wide", f"share_their_weights and {dtype} and waves"
     sanitizer = (
         f"compute-sanitizer --tool {tool} --error-exitcode 3 --kernel-name kns=attend --report-api-errors no"
         " --print-limit 3"
@@ -88,7 +92,7 @@ def layer_race_steps() -> list[Step]:
     """Return the runs that tell whose fault an illegal access of the layers under racecheck is.
 
     The first checks the accesses of cuBLAS too, and the second rules out the order of launches. The third does not use
-    this library, so only the tool can make it fail.
+    this library, so only the tool can make it fail. On an H200 with CUDA 13.0 the first passes, and the others fail.
     """
     test = f"-m pytest -n 0 -q -x -p no:cacheprovider {gpu_files('layers')} -k 'test_types_and and turned-bfloat16'"
     sanitizer = "compute-sanitizer --error-exitcode 3 --print-limit 20"
