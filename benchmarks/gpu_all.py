@@ -11,14 +11,17 @@ publish a result, copy its file to benchmarks/results. Nothing else may use the 
 to 324 GiB for the stage "many". If the disk is slow, give the stages with large files a folder in RAM; their results
 then say so.
 
-With only half an hour of a GPU like the H200, run these commands in this order. Each takes less than ten minutes.
-Those that do not fit into the half hour wait for the next GPU, as does the rest of a stage that was cut off:
+On a GPU like the H200 with 16 cores, these commands take about 45 minutes together, and each less than ten. With less
+time, run them in this order; the rest waits for the next GPU. "check" needs 14 minutes, so its second command continues
+the first. "billion" needs more than 5.5 minutes, of which 2.5 make its input, and "races" needs 5 or more.
 
     python benchmarks/gpu_all.py --only check --minutes 9
-    python benchmarks/gpu_all.py --only billion --minutes 4 --directory /dev/shm
+    python benchmarks/gpu_all.py --only check --minutes 9
+    python benchmarks/gpu_all.py --only billion --minutes 9 --directory /dev/shm
     python benchmarks/gpu_all.py --only voxels --minutes 4 --directory /dev/shm
-    python benchmarks/gpu_all.py --only operations --minutes 8
-    python benchmarks/gpu_all.py --only races sanitize tiles --minutes 3
+    python benchmarks/gpu_all.py --only operations --minutes 9
+    python benchmarks/gpu_all.py --only races --minutes 7
+    python benchmarks/gpu_all.py --only sanitize tiles --minutes 4
     python benchmarks/gpu_all.py --only dense --minutes 5 --directory /dev/shm
 """
 
