@@ -24,7 +24,7 @@ from support.systems import needs_linux
 import cqsa_arrays as cqsa
 from cqsa_arrays import ArgumentError
 from cqsa_arrays.calls.run import work_on
-from cqsa_arrays.durable import BEGIN
+from cqsa_arrays.durable.setup import BEGIN
 from cqsa_arrays.storage import describe
 
 X = normal((24, 4)).astype("float32")
