@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import NoReturn
 
 from ..storage import check_target
-from ..storage.libraries.file_contents import other_arrays
+from ..storage.libraries.file_contents import first_other_array
 from ..storage.libraries.places import FileRegion, places_of_source
 from ..storage.metadata.creator import is_own_creator
 from ..storage.opening.info import output_attributes
@@ -52,11 +52,11 @@ def protect_places(request: Request, places: Iterable[FileRegion], named_paths: 
     if _is_own_output(out):
         return
     try:
-        others = other_arrays(out, places_in_output)
+        other = first_other_array(out, places_in_output)
     except StorageError:
         _refuse(out, "an input is read from it. It may hold other arrays, so it is not replaced")
-    if others:
-        _refuse(out, f"an input is read from it. It also holds {others[0]}, so it is not replaced")
+    if other is not None:
+        _refuse(out, f"an input is read from it. It also holds {other}, so it is not replaced")
 
 
 def _may_overwrite(request: Request) -> bool:

@@ -2,8 +2,9 @@
 
 import os
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
+from unittest.mock import create_autospec
 
 import dask.array
 import h5netcdf
@@ -26,6 +27,7 @@ from cqsa_arrays import ArgumentError
 from cqsa_arrays.calls.run import work_on
 from cqsa_arrays.durable.setup import BEGIN
 from cqsa_arrays.storage import describe
+from cqsa_arrays.storage.libraries.places import FileRegion
 
 X = normal((24, 4)).astype("float32")
 OVERWRITE = cqsa.Options(overwrite=True)
@@ -110,6 +112,32 @@ def test_drawn_files_are_replaced_exactly_if_all_their_arrays_are_read():
                     cqsa.attention(*inputs, out=path, options=OVERWRITE)
         outcomes[is_all_read, len(names) > 1] += 1
     assert min(outcomes[True, False], outcomes[True, True], outcomes[False, True]) >= 5
+
+
+@replaces_open_files
+def test_a_variable_with_the_name_of_a_dimension_is_known_as_an_input(keep):
+    with netCDF4.Dataset("data.nc", "w") as file:
+        file.createDimension("time", len(X))
+        file.createDimension("site", 4)
+        file.createVariable("site", "f4", ("time", "site"))[:] = X
+    result = cqsa.layer_norm(READERS["netCDF4"](keep, "data.nc", "site"), out="data.nc", options=OVERWRITE)
+    np.testing.assert_allclose(result, cqsa.layer_norm(X), atol=1e-5)
+
+
+@replaces_open_files
+@pytest.mark.parametrize("has_others", [False, True])
+def test_the_arrays_of_a_file_are_not_compared_in_pairs(has_others, keep, monkeypatch):
+    count = 12
+    with h5py.File("data.h5", "w") as file:
+        for number in range(2 * count if has_others else count):
+            file[f"day-{number}"] = X
+    file = keep(h5py.File("data.h5"))
+    x = dask.array.concatenate([dask.array.from_array(file[f"day-{number}"]) for number in range(count)])
+    overlaps = create_autospec(FileRegion.overlaps, side_effect=FileRegion.overlaps)
+    monkeypatch.setattr(FileRegion, "overlaps", overlaps)
+    with pytest.raises(ArgumentError, match="It also holds") if has_others else nullcontext():
+        cqsa.layer_norm(x, out="data.h5", options=OVERWRITE)
+    assert overlaps.call_count <= count
 
 
 def test_two_slices_of_one_variable_are_one_array(keep):

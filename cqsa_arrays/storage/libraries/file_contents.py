@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import posixpath
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import closing
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,7 @@ from ...scoring.ranges import Range
 from .. import flat
 from ..coordinates.attached import BOUNDS_ATTRIBUTES
 from ..coordinates.variable import plain_value
+from ..metadata.placeholders import NAMESAKE_PREFIX
 from ..opening.inspection import opened
 from ..zarr import store as zarr_store
 from .places import FileBytes, FileRegion, place_of_array
@@ -21,19 +23,22 @@ from .places import FileBytes, FileRegion, place_of_array
 _NAMING_ATTRIBUTES = ("coordinates", "grid_mapping", *BOUNDS_ATTRIBUTES)
 
 
-def other_arrays(path: str, places: Sequence[FileRegion]) -> list[str]:
-    """Return the names of the arrays of a file or a Zarr store that lie in none of the ``places``.
+def first_other_array(path: str, places: Sequence[FileRegion]) -> str | None:
+    """Return the name of an array of a file or a Zarr store that lies in none of its ``places``; None if all do.
 
     Coordinates, bounds and grid mappings do not count. Raises StorageError if the file cannot be listed.
     """
-    names = []
-    for name, place in _arrays_in(path):
-        if place is None or not any(map(place.overlaps, places)):
-            names.append(name)
-    return names
+    read_names = {place.name for place in places}
+    with closing(_arrays_in(path)) as arrays:
+        for name, place in arrays:
+            if name.replace(NAMESAKE_PREFIX, "") in read_names:  # far quicker than a comparison with every place
+                continue
+            if place is None or not any(map(place.overlaps, places)):
+                return name
+    return None
 
 
-def _arrays_in(path: str) -> Iterator[tuple[str, FileRegion | None]]:
+def _arrays_in(path: str) -> Generator[tuple[str, FileRegion | None], None, None]:
     """Yield the name and the place of each array. A link to another file and a damaged dataset have no place."""
     header = flat.flat_file(path)
     if header is not None:
