@@ -287,6 +287,18 @@ def test_a_forward_file_is_kept_if_its_pass_runs_again(out, caplog):
     assert "lse" in cqsa.open(out)
 
 
+def test_a_forward_file_is_kept_by_a_worker_in_another_folder(monkeypatch):
+    x = X.astype("float16")
+    out = os.path.abspath("forward.h5")
+    cqsa.attention(x, x, x, out=out)
+    options = cqsa.Options(durable=True, overwrite=True)
+    request = cqsa.attention_backward.request(x, x, x, x, forward="forward.h5", out=out, options=options)
+    os.mkdir("worker")
+    monkeypatch.chdir("worker")
+    with pytest.raises(ArgumentError, match="inputs are never overwritten"):
+        work_on(request, BEGIN)
+
+
 @pytest.mark.parametrize("zarr_format", [2, 3])
 @pytest.mark.parametrize("member", ["out", "out/run1"])
 def test_a_zarr_group_of_the_user_is_kept_if_its_member_is_named_out(member, zarr_format):

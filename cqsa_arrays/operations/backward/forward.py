@@ -26,6 +26,7 @@ from ...scoring.block_statistics import BlockStatistics
 from ...scoring.ranges import Range
 from ...storage import DiskArray, Layout, MatchedArray, dataset_in, describe, split_reference, zarr_output
 from ...storage.inputs import Inputs
+from ...system.disks import absolute_path
 from ...system.errors import ArgumentError
 from ...system.wording import joined_words
 from .reduction import KeyGradients, SavedStatistics
@@ -46,7 +47,7 @@ def with_forward(request: Request, forward: Any) -> Request:
     path = forward.stored.path if isinstance(forward, DiskArray) else split_reference(os.fspath(forward))[0]
     # The array of a Zarr output names its metadata file. Go up to the folder of the output.
     path = path.removesuffix(os.sep + os.path.join("out", zarr_output.METADATA))
-    request = replace(request, files_read_earlier=(path,))  # it is no input if its pass runs again
+    request = replace(request, files_read_earlier=(absolute_path(path),))  # it is no input if its pass runs again
     with ExitStack() as stack:
         inputs, attention = _open_forward(request, stack)
         return _with_file(request, path, inputs.updated(grad_output=None), attention)
