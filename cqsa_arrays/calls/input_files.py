@@ -46,7 +46,8 @@ def protect_places(request: Request, places: Iterable[FileRegion], named_paths: 
     places_in_output = [place for place in places if place.lies_in(out)]
     if not places_in_output:
         return
-    check_target(out, named_paths, overwrite=True, of_job=request.options.durable)  # its reasons come first
+    # A file that may never be replaced, such as that of a named input, keeps its own error.
+    check_target(out, named_paths, overwrite=True, of_job=request.options.durable)
     if not _may_overwrite(request):
         _refuse(out, "an input is read from it")
     if _is_own_output(out):

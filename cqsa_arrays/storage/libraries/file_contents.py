@@ -60,7 +60,7 @@ def _hdf5_arrays(path: str) -> Iterator[tuple[str, FileRegion | None]]:
 
         with storage_errors(path):
             nodes = dict(datasets(file))
-            describing_names = _names_in(file.attrs)  # xarray lists the coordinates of no variable here
+            describing_names = _names_in(file.attrs)  # xarray lists here the coordinates that no variable uses
             for node in nodes.values():
                 if isinstance(node, h5py.Dataset):
                     describing_names |= _names_in(node.attrs)

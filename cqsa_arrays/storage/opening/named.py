@@ -214,11 +214,12 @@ class Opener(NamedTuple):
         return is_made_from(output, files, self.locking)
 
     def _surely_lacks(self, path: str, name: str | None) -> bool:
-        """Whether the file opens, and has no array ``name``. Without a name, it must have other than one array."""
+        """Whether the file opens and lacks the array ``name``; without a name, whether it has no default array."""
         try:
             if name is None:
                 return not only_name(path, self.argument, self.locking)
-            if name == WHOLE_FILE or (raw.described(name) is not None and not is_hdf5(path)):  # no list has these
+            # These names stand for the file's bytes, so they are in no list of its arrays.
+            if name == WHOLE_FILE or (raw.described(name) is not None and not is_hdf5(path)):
                 return False
             return not has_array(path, name, self.locking)
         except CqsaError:

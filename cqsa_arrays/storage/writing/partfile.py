@@ -157,7 +157,7 @@ def refuse_inputs(path: str, inputs: Sequence[str]) -> None:
 
 
 def _refuse_input_file(path: str, inputs: Sequence[str]) -> None:
-    if os.path.isdir(path):  # a file never replaces it
+    if os.path.isdir(path):  # _check_replaceable_file refuses a directory
         return
     if os.path.exists(path) and any(os.path.exists(file) and os.path.samefile(path, file) for file in inputs):
         found = f"{path}, which is an input"
