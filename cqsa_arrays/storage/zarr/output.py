@@ -115,7 +115,7 @@ def _reason_to_keep(path: str) -> str | None:
     if others:
         return f"holds more than an output (it also has {min(others)})"
     if "out" in names and "lse" not in names and not is_own_creator(store_attributes(path).get("creator")):
-        return "has a member named out, but is not an output"
+        return "already exists with a member named out, but is not an output"
     return None
 
 
