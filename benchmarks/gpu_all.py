@@ -12,10 +12,9 @@ to 324 GiB for the stage "many". If the disk is slow, give the stages with large
 then say so.
 
 On a GPU like the H200 with 16 cores, these commands take about 45 minutes together, and each less than ten. With less
-time, run them in this order; the rest waits for the next GPU. "check" needs 14 minutes, so its second command continues
-the first. "billion" needs more than 5.5 minutes, of which 2.5 make its input, and "races" needs 5 or more.
+time, run them in this order; the rest waits for the next GPU. "check" needs 14 minutes, so run its command twice.
+"billion" needs more than 5.5 minutes, of which 2.5 make its input, and "races" needs 5 or more.
 
-    python benchmarks/gpu_all.py --only check --minutes 9
     python benchmarks/gpu_all.py --only check --minutes 9
     python benchmarks/gpu_all.py --only billion --minutes 9 --directory /dev/shm
     python benchmarks/gpu_all.py --only voxels --minutes 4 --directory /dev/shm
