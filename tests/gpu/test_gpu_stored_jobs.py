@@ -9,6 +9,8 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
+from support.cases import paged_jobs
+from support.cases.dense import dense
 from support.random_calls.launches import record_launches
 from support.release_marks import marks_of
 
@@ -102,3 +104,53 @@ def test_a_job_that_has_moved_from_the_cpu_continues_on_the_gpu(unpack, monkeypa
     cqsa.resume("out.h5", device="cuda")
     assert launched
     assert cqsa.verify("out.h5", rows=64).passed
+
+
+# The smallest budgets of 0.10.5, for the GPU and for the host.
+by_paged_job = pytest.mark.parametrize(
+    ("name", "memory", "host_memory"), [("few-queries", 15_872, 59_507_712), ("window", 38_912, 55_135_232)]
+)
+
+
+def exact_output_of_paged_job(name):
+    inputs, mask = paged_jobs.JOBS[name]
+    q, k, v = map(np.load, inputs)
+    if mask is None:
+        return dense(q, k, v)
+    rows = []
+    for query in range(len(q)):
+        near = slice(max(0, query - paged_jobs.WINDOW), query + paged_jobs.WINDOW + 1)
+        rows.append(dense(q[query : query + 1], k[near], v[near]))
+    return np.concatenate(rows)
+
+
+@by_paged_job
+def test_a_paged_job_resumes_within_its_smallest_budgets(unpack, caplog, name, memory, host_memory):
+    unpack("739947ea-gpu-paging", name)
+    paged_jobs.write_inputs(name)
+    status = cqsa.status("out.h5")
+    assert 0 < status.done_pairs < status.pairs
+    caplog.set_level(logging.WARNING)
+
+    out = cqsa.resume("out.h5")
+
+    (warning,) = other_warnings(caplog)  # a plan above its budget would be another
+    assert "begun with cqsa_arrays 0.10.5" in warning
+    with h5py.File("out.h5") as file:
+        plan = json.loads(file.attrs["plan"])
+    assert plan["device"] == "cuda:0"
+    assert plan["memory_bytes"] <= plan["budget"]["memory_bytes"] == memory
+    assert plan["budget"]["host_bytes"] == host_memory
+    exact = exact_output_of_paged_job(name)
+    np.testing.assert_allclose(out[...], exact, rtol=0, atol=2e-3 * np.abs(exact).max())
+    assert cqsa.verify("out.h5", rows=64).passed
+
+
+@by_paged_job
+def test_the_smallest_budgets_of_a_paged_job_are_enough_for_a_new_one(gpu, folder, name, memory, host_memory):
+    if gpu.capability != (9, 0):
+        pytest.skip("the budgets are those of compute capability 9.0")
+    paged_jobs.write_inputs(name)
+    plan = paged_jobs.call(cqsa.plan, name, memory, host_memory)
+    assert plan.memory_bytes <= memory
+    assert plan.chosen.host_bytes <= host_memory
