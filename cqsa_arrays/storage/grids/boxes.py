@@ -33,6 +33,21 @@ def boxes_of(cells: Range, grid: Shape, max_cells: int) -> Iterator[tuple[Range,
         start = stop
 
 
+def whole_boxes(cells: Range, grid: Shape, max_cells: int) -> Iterator[Range]:
+    """Cut ``cells`` into ranges of at most ``max_cells``, which end only where a box of ``boxes_of`` ends.
+
+    >>> [(part.start, part.stop) for part in whole_boxes(Range(8, 43), (5, 10), 25)]
+    [(8, 30), (30, 43)]
+    """
+    start = cells.start
+    for part, _ in boxes_of(cells, grid, max_cells):
+        if part.stop - start > max_cells:
+            yield Range(start, part.start)
+            start = part.start
+    if start < cells.stop:
+        yield Range(start, cells.stop)
+
+
 def largest_box(grid: Shape, max_cells: int) -> Shape:
     """Return a shape that contains each box of ``boxes_of`` with these arguments.
 
