@@ -68,6 +68,11 @@ class PatchGeometry:
         """Whether a row holds only the channels of its own cell."""
         return math.prod(self.sizes) == 1
 
+    def padded_shape(self, box_shape: Shape) -> Shape:
+        """Return the shape of a box of cells with its margins, and with all channels joined into a last axis."""
+        lengths = (length + size - 1 for length, size in zip(box_shape, self.sizes, strict=True))
+        return *lengths, math.prod(self.channels)
+
     def __str__(self) -> str:
         if self.is_presence:
             return f"the cells that are not missing in a grid of {shape_text(self.grid)}"

@@ -290,6 +290,14 @@ def patches_in(source: Source | None) -> PatchSource | None:
     return source if isinstance(source, PatchSource) else None
 
 
+def copyable_patches(source: TokenSource) -> PatchSource | None:
+    """Return the patches of ``source`` if its rows only repeat the elements of padded boxes, as a GPU can."""
+    patches = source.original if type(source) is ConvertedSource else source
+    if not isinstance(patches, PatchSource) or patches.layout != ROWS or patches.geometry.is_single_cell:
+        return None
+    return patches if np.can_cast(patches.dtype, source.dtype, "safe") else None
+
+
 def share_decoded_chunks(sources: Iterable[TokenSource]) -> None:
     """Give all patches of one array among ``sources`` the same temporary file. They must be closed together."""
     first_by_array: dict[object, CopiedBoxes] = {}
