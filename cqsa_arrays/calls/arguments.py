@@ -37,7 +37,7 @@ from ..storage.boxes.memory import HostBoxes
 from ..storage.boxes.source import BoxSource
 from ..storage.converted import unrepeated
 from ..storage.dtypes import dtype_name
-from ..storage.grids.source import patches_in
+from ..storage.grids.source import copyable_patches, patches_in
 from ..storage.layout import LETTERS, PAIR_INPUTS, Layout
 from ..storage.libraries.tensors import refuse_unreadable
 from ..storage.opening.adapters import check_open, is_plain
@@ -446,6 +446,7 @@ def operand_of(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
         paged = unrepeated(source)
         in_place = paged.in_place and source.dtype == read_as
     window_bytes, map_obstacle = source.mapping()  # for a file: the window of its memory map, or why it has none
+    patches = None if gpu is None else copyable_patches(source)
     return Operand(
         shape=source.shape,
         dtype=dtype_name(source.dtype),
@@ -461,6 +462,7 @@ def operand_of(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
         map_obstacle=map_obstacle,
         stored_share=_stored_share(source),
         head_repeats=1 if paged is source else source.shape[1] // paged.shape[1],
+        patches=None if patches is None else patches.geometry,
     )
 
 

@@ -15,6 +15,7 @@ from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durabi
 from ..planner.kernel import GENERAL, NUMBA
 from ..planner.launches import with_short_launches, with_short_parts
 from ..planner.protocols import Compiled
+from ..planner.spare import with_spare_memory
 from ..planner.symmetry import SYMMETRIC, is_symmetric
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceMemoryError
@@ -127,7 +128,8 @@ def adopted_plan(
 
 
 def _completed(plan: Plan, machine: Machine, options: Options, gpu: Gpu | None, lanes: int) -> Plan:
-    """Return ``plan`` with its times and kernel, divided into ``lanes``, and with commits if it is durable."""
+    """Return ``plan`` with optional buffers, times and kernel, in ``lanes``, and with commits if it is durable."""
+    plan = replace(plan, chosen=with_spare_memory(plan.problem, plan.chosen, machine, plan.budget))
     plan = calibrated(plan, machine, gpu)
     plan = with_kernel(plan, gpu)
     plan = replace(plan, reads=options.reads, thread_reason=arguments.thread_reason(options, gpu))

@@ -19,6 +19,7 @@ from ..calls.prepare import Job, prepared
 from ..calls.request import Request
 from ..calls.run import compute
 from ..planner import DISK, HOST, MEMORY, Candidate, Machine, choices_of, choose, estimated_on, rivals, same_for
+from ..planner.spare import with_spare_memory
 from ..system.disks import absolute_path
 from ..system.units import counted, format_seconds
 
@@ -101,6 +102,7 @@ def _plans_to_try(job: Job, machine: Machine) -> list[Candidate]:
     plans = [usual, *others][:MAX_PLANS]
     if job.gpu is None:
         return plans
+    plans = [with_spare_memory(problem, plan, machine, budget) for plan in plans]
     return [estimated_on(job.gpu, problem, plan, machine) for plan in plans]
 
 

@@ -69,6 +69,8 @@ def _column_buffers(problem: Problem, sizes: Residency) -> Iterator[Buffer]:
 def device_buffers(problem: Problem, sizes: Residency) -> Iterator[Buffer]:
     """Yield the device buffers of a run on a GPU. Inputs and results that are device arrays belong to the caller."""
     yield from _chunks(problem, sizes, _DEVICE_TERMS)
+    if sizes.box_bytes:
+        yield Buffer("box", "box of cells", MEMORY, (1, sizes.box_bytes), "uint8")
     if sizes.state is not None:  # a chunk takes a slot even if the result holds all of its state
         elements = aligned(max(1, sizes.query_chunk * sizes.state_row_bytes)) // np.dtype(sizes.state.dtype).itemsize
         yield Buffer("states", "states", MEMORY, (sizes.state_slots, elements), sizes.state.dtype)

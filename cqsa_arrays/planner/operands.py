@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from ..scoring.state_layout import Field
+from ..storage.grids.geometry import PatchGeometry
 from ..storage.inputs import MASKS as MASKS
 from ..system.pickles import defaults_for_new_fields
 
@@ -37,6 +38,8 @@ class Operand:
     stored_share: float = 1.0
     # This many consecutive heads are the same head of the caller's array, and a block holds it only once.
     head_repeats: int = 1
+    # The input's patches, if a GPU can make them from boxes of cells.
+    patches: PatchGeometry | None = None
 
     @property
     def file_bytes(self) -> int:

@@ -310,7 +310,7 @@ class Problem:
         """Return ``to_dict`` as a record of ``system.json_text``."""
         operands = {name: asdict(operand) for name, operand in self.named.items()}
         for entry in operands.values():  # outputs store this, and must not depend on the file system of an input
-            del entry["window_bytes"], entry["map_obstacle"], entry["head_repeats"]
+            del entry["window_bytes"], entry["map_obstacle"], entry["head_repeats"], entry["patches"]
         names = [output.name for output in (*self.result.outputs, *self.result.column_outputs)]
         result = asdict(self.result)
         del result["column_outputs"], result["writer_bytes"]

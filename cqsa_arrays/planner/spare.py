@@ -1,0 +1,66 @@
+"""Spend memory that the chosen plan leaves unused on buffers that only save time.
+
+They change no cut and no bit, so they are no part of a plan's identity. Each resume of a job gets them again, or not.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from .buffers import all_buffers
+from .candidates import Candidate
+from .choose import fits_budget
+from .machine import Machine
+from .memory_table import for_devices, host_terms, terms_of, total_bytes
+from .patch_boxes import MAX_BOX_BYTES, box_bytes, box_cells
+from .plan import Budget
+from .problem import Problem
+from .sizes import DEVICE_ALIGNMENT, Residency
+
+
+def with_spare_memory(problem: Problem, chosen: Candidate, machine: Machine, budget: Budget) -> Candidate:
+    """Return ``chosen`` with those optional buffers for which ``budget`` has room."""
+    if not machine.gpu:
+        return chosen
+    return _with_patch_boxes(problem, chosen, budget)
+
+
+def _with_patch_boxes(problem: Problem, chosen: Candidate, budget: Budget) -> Candidate:
+    """Add the buffer for a box of cells, from which the GPU makes patches. All inputs share it."""
+    spare_bytes = _spare_device_bytes(chosen, budget)
+    max_bytes = min(MAX_BOX_BYTES, spare_bytes - spare_bytes % DEVICE_ALIGNMENT)
+    size_bytes = 0
+    for name, operand in problem.inputs:
+        if operand.patches is None:
+            continue
+        _, _, block_cells, _ = chosen.buffer(name).shape
+        cells = box_cells(operand.patches, operand.itemsize, block_cells, max_bytes)
+        if cells:
+            size_bytes = max(size_bytes, box_bytes(operand.patches, operand.itemsize, cells))
+    if not size_bytes:
+        return chosen
+    return _resized_if_it_fits(problem, chosen, replace(chosen.residency, box_bytes=size_bytes), budget)
+
+
+def _resized_if_it_fits(problem: Problem, chosen: Candidate, sizes: Residency, budget: Budget) -> Candidate:
+    """Return ``chosen`` with the buffers and memory tables of ``sizes``; unchanged if those exceed a budget."""
+    buffers = all_buffers(problem, sizes, chosen.states, gpu=True)
+    resized = replace(
+        chosen,
+        residency=sizes,
+        buffers=buffers,
+        terms=terms_of(problem, sizes, buffers, gpu=True),
+        host_terms=host_terms(problem, sizes, buffers),
+    )
+    if fits_budget(resized, budget) and _spare_device_bytes(resized, budget) >= 0:
+        return resized
+    return chosen
+
+
+def _spare_device_bytes(candidate: Candidate, budget: Budget) -> int:
+    """Return how much more memory the GPU may take. If it shares the RAM, the memory of the host counts too."""
+    limit_bytes = budget.memory_bytes
+    if budget.shared_bytes is not None:
+        host_bytes = total_bytes(for_devices(candidate.host_terms, budget.devices))
+        limit_bytes = min(limit_bytes, budget.shared_bytes - host_bytes)
+    return limit_bytes - candidate.memory_bytes
