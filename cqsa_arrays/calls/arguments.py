@@ -20,7 +20,6 @@ from ..planner.kernel import NUMBA, VECTOR
 from ..planner.reduction import Reduction
 from ..planner.symmetry import q_is_k
 from ..scoring.attention import Attention
-from ..scoring.masking.condition import grid_of
 from ..storage import (
     LAYOUTS,
     DeviceSource,
@@ -395,15 +394,13 @@ def build_problem(
     compute = compute_dtype(inputs[reduction.inputs[0].name].dtype)
     operands: list[tuple[str, Operand]] = []
     first_name_by_content: dict[object, str] = {}
-    # A GPU hides repeated uploads behind its arithmetic, except under a window in a grid.
-    shares_blocks = gpu is None or grid_of(attention.mask) is not None
     for name, source in inputs.named.items():
         if not reduction.axis_of(name):  # kernels do not read it
             continue
         operand = operand_of(source, compute, gpu)
         if any(unconverted(inputs[earlier]) is unconverted(source) for earlier, _ in operands):
             operand = replace(operand, held_bytes=0)  # its caches are counted for the earlier input
-        if shares_blocks and not operand.in_place:
+        if not operand.in_place:
             content_key = source.content_key
             if content_key is not None:
                 operand = replace(operand, same_as=first_name_by_content.get(content_key, ""))

@@ -11,9 +11,10 @@ from typing import Any
 from ..durable import JobRecord
 from ..kernels.cpu.processor import this_instruction_set
 from ..kernels.numba.processor import numba_target
-from ..planner import Budget, Machine, Plan, Problem, adopt_plan, choose, durability, fit_threads, kernel_of, lanes_of
+from ..planner import Budget, Machine, Plan, Problem, adopt_plan, durability, fit_threads, kernel_of, lanes_of
 from ..planner.kernel import GENERAL, NUMBA
 from ..planner.launches import with_short_launches, with_short_parts
+from ..planner.paging import choose_on
 from ..planner.protocols import Compiled
 from ..planner.spare import with_spare_memory
 from ..planner.symmetry import SYMMETRIC, is_symmetric
@@ -51,6 +52,7 @@ def plan_for(
         _choose_within,
         problem,
         budget,
+        gpu=gpu,
         cover=options.cover,
         chunks=chunks,
         device=gpu.name if gpu else "cpu",
@@ -70,15 +72,15 @@ def plan_for(
 
 
 def _choose_within(problem: Problem, budget: Budget, machine: Machine, **choices: Any) -> Plan:
-    """Like ``choose``, but if a GPU shares the RAM and the plan exceeds it, plan again with what the host leaves."""
-    plan = choose(problem, budget, machine, **choices)
+    """Like ``choose_on``, but if a GPU shares the RAM and the plan exceeds it, plan again with what the host leaves."""
+    plan = choose_on(problem, budget, machine, **choices)
     host_bytes = plan.chosen.host_bytes
     if budget.shared_bytes is None or plan.memory_bytes + host_bytes <= budget.shared_bytes:
         return plan
     origin = f"what the host leaves of {format_bytes(budget.shared_bytes)} of shared RAM"
     rest = replace(budget, memory_bytes=max(0, budget.shared_bytes - host_bytes), origin=origin, host_bytes=host_bytes)
     try:
-        return choose(problem, rest, machine, **choices)
+        return choose_on(problem, rest, machine, **choices)
     except BudgetError as error:  # a GPU gets more than that share only if both budgets are given
         host_budget = Choice("host_memory", budget.host_bytes, rare=True)
         raise error.with_advice(" The GPU shares the RAM, so also pass ", host_budget, ".") from None

@@ -18,7 +18,8 @@ from ..calls.plans import with_kernel
 from ..calls.prepare import Job, prepared
 from ..calls.request import Request
 from ..calls.run import compute
-from ..planner import DISK, HOST, MEMORY, Candidate, Machine, choices_of, choose, estimated_on, rivals, same_for
+from ..planner import DISK, HOST, MEMORY, Candidate, Machine, choices_of, estimated_on, rivals, same_for
+from ..planner.paging import choose_on
 from ..planner.spare import with_spare_memory
 from ..system.disks import absolute_path
 from ..system.units import counted, format_seconds
@@ -97,7 +98,10 @@ def _plans_to_try(job: Job, machine: Machine) -> list[Candidate]:
     """Return the planner's usual choice, and then its best rivals."""
     problem = job.plan.problem
     budget = job.plan.budget
-    usual = choose(problem, budget, machine, cover="auto", chunks=None, device=job.plan.device, durable=True).chosen
+    usual = choose_on(
+        problem, budget, machine, gpu=job.gpu, cover="auto", chunks=None, device=job.plan.device, durable=True, lanes=1,
+        interval_s=None,
+    ).chosen  # fmt: skip
     others = (rival for rival in rivals(problem, budget, machine, MAX_PLANS) if same_for(rival) != same_for(usual))
     plans = [usual, *others][:MAX_PLANS]
     if job.gpu is None:

@@ -177,8 +177,8 @@ def shared_buffers(plan: Plan, *, across_axes: bool) -> Iterator[tuple[list[str]
     """Yield the names of the inputs that have the same elements, with one buffer that has the slots of them all."""
     problem = plan.problem
     for names in problem.shared_inputs(across_axes=across_axes):
-        # Inputs along one axis need the same blocks, so the slots of each axis count once.
-        slots_by_axis = {problem.axes[name]: plan.chosen.buffer(name).shape[0] for name in names}
+        # Inputs along one axis need the same blocks, so only the slots of the first count.
+        slots_by_axis = {problem.axes[name]: plan.chosen.buffer(name).shape[0] for name in reversed(names)}
         buffer = plan.chosen.buffer(names[0])
         yield names, replace(buffer, shape=(sum(slots_by_axis.values()), *buffer.shape[1:]))
 

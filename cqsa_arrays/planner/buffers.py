@@ -25,6 +25,8 @@ from .sizes import DISK, HOST, MEMORY, Buffer, Residency, aligned
 # them, smaller ones would cost more in calls than in copying.
 STAGING_BYTES = 4 << 20
 STAGING_BUFFERS = 8
+# A large job gets this size instead, if its budgets have room: threads then wait less for the interpreter.
+LARGE_STAGING_BYTES = 16 << 20
 # Number of buffers of that size through which finished rows are copied off the device, each by its own thread.
 OUTPUT_SLOTS = 4
 # The memory table's names for chunks of inputs; for attention, a CPU holds one query chunk at a time.
@@ -68,7 +70,12 @@ def _column_buffers(problem: Problem, sizes: Residency) -> Iterator[Buffer]:
 
 def device_buffers(problem: Problem, sizes: Residency) -> Iterator[Buffer]:
     """Yield the device buffers of a run on a GPU. Inputs and results that are device arrays belong to the caller."""
-    yield from _chunks(problem, sizes, _DEVICE_TERMS)
+    # Of the inputs that have the same elements and the same axis, only the first needs slots.
+    repeated = {name for names in problem.shared_inputs(across_axes=False) for name in names[1:]}
+    for buffer in _chunks(problem, sizes, _DEVICE_TERMS):
+        if buffer.name in repeated:
+            buffer = replace(buffer, shape=(0, *buffer.shape[1:]))
+        yield buffer
     if sizes.box_bytes:
         yield Buffer("box", "box of cells", MEMORY, (1, sizes.box_bytes), "uint8")
     if sizes.state is not None:  # a chunk takes a slot even if the result holds all of its state
@@ -95,7 +102,7 @@ def _host_buffers(problem: Problem, sizes: Residency, states: str) -> Iterator[B
     else:
         staging_buffers = 0
     # A staging buffer holds at least one vector, and the vectors of a bias are long.
-    staging_bytes = STAGING_BYTES
+    staging_bytes = _staging_bytes(sizes)
     for operand in copied_inputs:
         vector_bytes = aligned(operand.shape[3] * operand.itemsize)
         if _serves_all_tiles(problem, operand) and vector_bytes > 2 * STAGING_BYTES:
@@ -113,6 +120,10 @@ def _host_buffers(problem: Problem, sizes: Residency, states: str) -> Iterator[B
     # Between tasks, states wait on the GPU, or all on the host, or in a file, which they reach one chunk at a time.
     waiting_rows = {MEMORY: 0, HOST: problem.query_tokens, DISK: sizes.query_chunk}[states]
     yield from _state_rows("waiting states", "page-locked states", HOST, sizes, waiting_rows)
+
+
+def _staging_bytes(sizes: Residency) -> int:
+    return LARGE_STAGING_BYTES if sizes.large_staging else STAGING_BYTES
 
 
 def _serves_all_tiles(problem: Problem, operand: Operand) -> bool:
@@ -243,11 +254,14 @@ def keys_at_once(problem: Problem, sizes: Residency) -> int:
 def keys_of_block(problem: Problem, sizes: Residency) -> int | None:
     """Return how many keys a thread block takes if few rows see many keys, or None if it takes all keys of a launch.
 
-    Keys that are copied in are not divided, because copying takes longer.
+    Keys that are copied in compete with the states of the parts for the budget, so the plan decides about them.
     """
+    if sizes.whole_keys or not (problem.keys_in_place or sizes.divides_copied_keys):
+        return None
     # Dividing the keys changes the bits. A job does not record whether its scratch is lean, so it always divides them.
-    divides_keys = problem.keys_in_place and (not sizes.lean_scratch or problem.result.place == "file")
-    if sizes.whole_keys or not divides_keys or OnGpu.of(problem.reduction).walked_window(problem):
+    if sizes.lean_scratch and problem.result.place != "file":
+        return None
+    if OnGpu.of(problem.reduction).walked_window(problem):
         return None
     return part_keys(sizes.key_heads, sizes.rows_per_key_head, keys_at_once(problem, sizes))
 
@@ -262,13 +276,13 @@ def output_slot(problem: Problem, residency: Residency) -> tuple[int, int]:
     """Return the number of rows and the size in bytes of a slot for finished rows.
 
     A row here has all heads that the group has of one batch entry. A slot holds at most one query chunk of the group,
-    and at most ``STAGING_BYTES`` unless a single row is larger.
+    and at most a staging buffer unless a single row is larger.
     """
     heads = min(residency.query_heads, problem.query_heads)
     entries = 1 if residency.lean_scratch else residency.query_heads // heads
     row_bytes = heads * problem.result.row_bytes
     padding = 8 * (len(problem.result.outputs) - 1)  # to align each output
-    rows = min(max(1, (STAGING_BYTES - padding) // row_bytes), entries * residency.query_chunk)
+    rows = min(max(1, (_staging_bytes(residency) - padding) // row_bytes), entries * residency.query_chunk)
     return rows, aligned(rows * row_bytes + padding)
 
 

@@ -23,7 +23,7 @@ from .memory_table import MemoryTerm, host_terms, terms_of, total_bytes
 from .problem import Problem
 from .protocols import Blocked, OnGpu
 from .sizes import CHUNK_TABLE_BYTES, DISK, MEMORY, Buffer, Residency
-from .streaming import SAMPLED_TILES, key_passes, sampled_tiles, sliding_slots, writes_behind
+from .streaming import kept_blocks, key_passes, sliding_slots, visible_blocks, writes_behind
 
 # State slots on a GPU that keeps its other states elsewhere: one is copied in, one is updated, one is copied out.
 STREAMED_STATE_SLOTS = 3
@@ -105,6 +105,11 @@ class Candidate:
         return {buffer.name: buffer for buffer in self.buffers}[name]
 
     @property
+    def divides_copied_keys(self) -> bool:
+        """Whether thread blocks divide keys that are uploaded, which changes the bits."""
+        return self.residency.divides_copied_keys
+
+    @property
     def states_on_disk(self) -> bool:
         return self.states == DISK
 
@@ -127,24 +132,6 @@ def _query_heads(group: tuple[int, int]) -> int:
     """Return the number of query heads in a group, over all its batch entries."""
     batches, heads = group
     return batches * heads
-
-
-def _visible_blocks(problem: Problem, machine: Machine, query_parts: int, key_parts: int) -> float:
-    """Return how many key blocks a query tile sees, as the mean over at most ``SAMPLED_TILES`` tiles."""
-    queries = Cut(problem.query_tokens, query_parts, machine.tile_tokens)
-    keys = Cut(problem.key_tokens, key_parts, machine.tile_tokens)
-    blocks = 0
-    for rows in sampled_tiles(queries):
-        if len(rows) == 0:
-            continue
-        uncounted = 0  # the first block that is not yet counted for these rows
-        for run in problem.attention.mask.runs(rows):
-            start, stop = max(run.start, 0), min(run.stop, keys.tokens)
-            if start < stop:
-                first = max(keys.index_of(start), uncounted)
-                uncounted = keys.index_of(stop - 1) + 1
-                blocks += uncounted - first
-    return blocks / min(query_parts, SAMPLED_TILES)
 
 
 def _is_one_launch(problem: Problem, keys: int) -> bool:
@@ -215,6 +202,7 @@ def cqs_residency(problem: Problem, machine: Machine, group: tuple[int, int], st
         state_slots=slots.states,
         lean_scratch=machine.lean_scratch,
         whole_keys=machine.whole_keys,
+        divides_copied_keys=machine.divides_copied_keys,
         cqs_chunks=chunks,
     )
 
@@ -224,7 +212,7 @@ def cqs_candidate(problem: Problem, machine: Machine, group: tuple[int, int], st
     residency = cqs_residency(problem, machine, group, states, chunks)
     # On average a task has as many live chunk pairs as a chunk sees chunks; under a narrow mask that is less than the
     # quorum size.
-    visible_chunks = ceil(_visible_blocks(problem, machine, chunks, chunks))
+    visible_chunks = ceil(visible_blocks(problem, machine, chunks, chunks))
     loads = float(max(1, min(set_size(chunks), visible_chunks)))
     groups = problem.batch * problem.query_heads / residency.query_heads
     access = AccessPattern(
@@ -234,6 +222,7 @@ def cqs_candidate(problem: Problem, machine: Machine, group: tuple[int, int], st
         steps=ceil(groups * chunks * loads),
         rows_per_step=residency.query_chunk,
         first_keys=residency.key_chunk,
+        rows_are_keys=machine.gpu and residency.is_square and loads == set_size(chunks),
     )
     return _build_candidate("cqs", problem, machine, group, (chunks, chunks), states, residency, access)
 
@@ -294,6 +283,7 @@ def rectangular_residency(
         state_slots=query_slots,
         lean_scratch=machine.lean_scratch,
         whole_keys=machine.whole_keys,
+        divides_copied_keys=machine.divides_copied_keys,
         writes_behind=has_spare_state,
         slides=sliding is not None,
     )
@@ -316,6 +306,7 @@ def rectangular_candidate(
     residency = rectangular_residency(problem, machine, group, key_block, query_parts, keys_stay=keys_stay)
     groups = problem.batch * problem.query_heads / residency.query_heads
     key_loads = 1.0  # how often each key is read
+    kept_loads = 0.0
     steps_per_tile = 1.0
     first_keys = residency.key_chunk
     if keys_stay:  # the first step needs the keys that the first tile sees, rounded up to whole blocks
@@ -323,21 +314,26 @@ def rectangular_candidate(
         visible_keys = sum(len(run & Range(0, problem.key_tokens)) for run in runs)
         first_keys = round_up(max(visible_keys, 1), residency.key_chunk)
     elif key_parts > 1:
-        steps_per_tile = max(1.0, _visible_blocks(problem, machine, query_parts, key_parts))
-        if machine.gpu:  # each step copies a whole block
+        steps_per_tile = max(1.0, visible_blocks(problem, machine, query_parts, key_parts))
+        if machine.gpu:  # each step copies a whole block, unless the tile before has left it in its slot
             key_loads = query_parts * steps_per_tile / key_parts
+            kept = kept_blocks(problem, machine, query_parts, key_parts, residency.key_slots)
+            kept_loads = min(query_parts * kept / key_parts, max(0.0, key_loads - 1))
+            key_loads -= kept_loads
         else:  # a CPU reads only the visible keys of a block
             key_loads = key_passes(problem, machine, query_parts, key_parts)
+    is_one_pass = key_loads <= 1 if machine.gpu else residency.writes_behind or residency.slides
     access = AccessPattern(
         query_loads=1.0,
         key_loads=key_loads,
+        kept_loads=kept_loads,
         state_moves=0.0,
         steps=ceil(groups * query_parts * steps_per_tile),
         rows_per_step=residency.query_chunk,
         first_keys=first_keys,
         same_rows=key_parts > 1 and not keys_stay,
         keys_stay=keys_stay,
-        rows_are_keys=(residency.writes_behind or residency.slides) and residency.is_square,
+        rows_are_keys=is_one_pass and residency.is_square,
     )
     return _build_candidate("rectangular", problem, machine, group, (query_parts, key_parts), MEMORY, residency, access)
 

@@ -29,7 +29,10 @@ from .whole_plan import whole_candidate
 
 COVERS = ("auto", "cqs", "rectangular")
 # The fields that distinguish the candidates of a problem.
-CHOICES = ("cover", "query_parts", "key_parts", "batches", "heads", "states", "tile_tokens", "keys_stay")
+CHOICES = (
+    "cover", "query_parts", "key_parts", "batches", "heads", "states", "tile_tokens", "keys_stay",
+    "divides_copied_keys",
+)  # fmt: skip
 
 # CQS Divide is the default cover. These limits say when the rectangular cover is chosen instead.
 # CQS may take at most this many times as long as the rectangular cover.
@@ -274,7 +277,8 @@ def adopt_plan(
 
 def candidate_like(problem: Problem, machine: Machine, stored: Mapping[str, Any]) -> Candidate:
     """Return the candidate with the choices of ``stored``, as ``machine`` computes it."""
-    machine = replace(machine, tile=stored["tile_tokens"])
+    divides_copied_keys = machine.gpu and stored.get("divides_copied_keys", False)  # a job records it only if so
+    machine = replace(machine, tile=stored["tile_tokens"], divides_copied_keys=divides_copied_keys)
     if machine.gpu and "lean_scratch" in stored:  # a job records it only if it changes the bits
         machine = replace(machine, lean_scratch=stored["lean_scratch"])
     group = (stored["batches"], stored["heads"])

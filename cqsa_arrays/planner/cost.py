@@ -13,6 +13,7 @@ from ..kernels.cpu.tiles import MAX_ITEMS, PROBLEM_KEYS_PER_SEGMENT, SYMMETRIC_T
 from ..scoring.ranges import Range
 from ..storage.inputs import PAIRS
 from ..system.arithmetic import ceil_div
+from ..system.pickles import defaults_for_new_fields
 from .groups import COLUMNS, ROWS, WHOLE
 from .machine import Machine, Rates
 from .problem import Problem
@@ -32,14 +33,19 @@ WIDE_ROW_BYTES = 16 << 10
 WIDE_SLOWDOWN = 1.5
 
 
+@defaults_for_new_fields
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """Bytes that a run moves between memory and files; 0 for arrays that are used in place."""
+    """Bytes that a run moves between memory and files; 0 for arrays that are used in place.
+
+    ``kept_bytes`` are keys that a GPU need not read again, because it has just computed the tile before.
+    """
 
     input_read_bytes: int
     state_read_bytes: int
     state_written_bytes: int
     output_written_bytes: int
+    kept_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +55,7 @@ class AccessPattern:
     The first call needs ``first_keys`` keys. ``same_rows``: most calls continue the rows of the previous call.
     ``keys_stay``: each call sees all keys of its rows; the first call that needs a key block loads it.
     ``rows_are_keys``: a query tile also serves as a key block, if their inputs are the same.
+    ``kept_loads``: the loads of each key, beyond ``key_loads``, that a tile saves by following the one before it.
     """
 
     query_loads: float
@@ -60,6 +67,7 @@ class AccessPattern:
     same_rows: bool = False
     keys_stay: bool = False
     rows_are_keys: bool = False
+    kept_loads: float = 0.0
 
 
 def traffic(problem: Problem, access: AccessPattern, query_heads: int) -> Traffic:
@@ -88,6 +96,7 @@ def traffic(problem: Problem, access: AccessPattern, query_heads: int) -> Traffi
         state_read_bytes=int(moved_bytes),
         state_written_bytes=int(moved_bytes),
         output_written_bytes=problem.output_bytes if problem.result.place == "file" else 0,
+        kept_bytes=int(access.kept_loads * problem.distinct_bytes(COLUMNS)),
     )
 
 

@@ -80,7 +80,10 @@ def lanes_read_bytes(problem: Problem, chosen: Candidate, lanes: int) -> int:
     keys_are_resident = chosen.cover == "rectangular" and (chosen.keys_stay or chosen.key_parts == 1)
     extra_loads = min(lanes, chosen.query_parts) - 1 if keys_are_resident else 0
     key_bytes = sum(operand.file_bytes for operand in problem.along(COLUMNS).values())
-    return round((chosen.traffic.input_read_bytes + extra_loads * key_bytes) * problem.stored_share)
+    read_bytes = chosen.traffic.input_read_bytes + extra_loads * key_bytes
+    if lanes > 1:  # they take the tiles in turn, so no tile follows its neighbour
+        read_bytes += chosen.traffic.kept_bytes
+    return round(read_bytes * problem.stored_share)
 
 
 def shared_s(problem: Problem, chosen: Candidate, lanes: int, machine: Machine) -> float:

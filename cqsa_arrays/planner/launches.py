@@ -37,7 +37,7 @@ from .sizes import MEMORY
 _ANY_GPU = Machine(threads=1, cache_bytes=0, rates=Rates(), gpu=True)
 
 
-def _slowest(gpu: Gpu) -> Gpu:
+def slowest_like(gpu: Gpu) -> Gpu:
     """Return the slowest GPU that computes the same bits."""
     return Gpu(None, "slowest", 0, gpu.capability, slowest_attributes(gpu.capability))
 
@@ -55,7 +55,7 @@ def with_short_launches(problem: Problem, gpu: Gpu) -> Problem:
     if blocked.tile_rows:  # a row sees one chunk of keys, however many there are
         return problem
     if blocked.block_rows(problem, gpu=True):
-        row_s = gpu_pair_s(problem, _as_one_step(problem), _slowest(gpu))
+        row_s = gpu_pair_s(problem, _as_one_step(problem), slowest_like(gpu))
         return replace(problem, max_block_rows=max(1, int(MAX_WAVE_S / row_s)))
     problem = replace(problem, max_step_keys=None, max_launch_keys=None)  # earlier limits must not affect the new ones
     undivided_keys = _keys_of_wave(problem, gpu, is_full=False)
@@ -77,7 +77,7 @@ def _keys_of_wave(problem: Problem, gpu: Gpu, *, is_full: bool) -> int:
     # If the blocks do not even fill the smallest GPU, several may share the keys of a row.
     blocks = ceil_div(sizes.query_heads * sizes.query_chunk, block_rows)
     sharing = min(key_parts_of(problem, step, gpu), max(1, MIN_MULTIPROCESSORS // blocks))
-    pair_s = gpu_pair_s(problem, step, _slowest(gpu))
+    pair_s = gpu_pair_s(problem, step, slowest_like(gpu))
     key_s = MIN_MULTIPROCESSORS * block_rows * pair_s / sharing
     if is_full and blocks > MIN_MULTIPROCESSORS:  # blocks that share a multiprocessor slow each other down
         key_s *= resident_blocks_of(problem, step, gpu)

@@ -95,6 +95,7 @@ class Machine:
     ``cache_bytes`` is the size of the page cache; ``tile`` replaces the usual ``tile_tokens``. With
     ``lean_scratch`` the kernel gets the least memory that it works with; it is then slower for few rows. With
     ``whole_keys``, thread blocks never divide the keys, which saves the memory for their states but changes the bits.
+    Otherwise they divide keys that are in place, and with ``divides_copied_keys`` also those that are uploaded.
     """
 
     threads: int
@@ -104,6 +105,7 @@ class Machine:
     tile: int | None = None
     lean_scratch: bool = False
     whole_keys: bool = False
+    divides_copied_keys: bool = False
 
     @property
     def tile_tokens(self) -> int:

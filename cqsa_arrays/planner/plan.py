@@ -277,6 +277,8 @@ class Plan:
             facts["deal"] = self.deal
         if chosen.residency.lean_scratch and self.bits_depend_on_scratch:
             facts["lean scratch"] = True
+        if chosen.divides_copied_keys:
+            facts["divided keys"] = True
         if problem.skipping is not None:
             facts["skipping"] = problem.skipping.to_dict()
         if self.cpu_lanes:
@@ -418,6 +420,8 @@ class Plan:
             f"  heads        {heads}",
             f"  states       {states}",
         ]
+        if chosen.divides_copied_keys:
+            lines.append("  keys         divided among thread blocks, because the rows are few")
         if self.lanes > 1:
             lines.append(f"  lanes        {self._lanes_line()}")
         if self.durability is not None:

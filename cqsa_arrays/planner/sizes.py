@@ -70,8 +70,10 @@ class Residency:
     cqs_chunks: int = 0  # 0 for the rectangular cover
     whole_keys: bool = False  # see ``Machine``
     slides: bool = False  # key blocks stay resident until a window in a grid has passed them
+    divides_copied_keys: bool = False  # see ``Machine``
     # The following are granted by ``planner.spare``, after the plan has been chosen.
     box_bytes: int = 0  # for the box of cells from which a GPU makes patches; with 0, the host makes them
+    large_staging: bool = False  # for staging buffers and output pieces
 
     @property
     def is_square(self) -> bool:

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from .buffers import all_buffers
+from .buffers import LARGE_STAGING_BYTES, all_buffers
 from .candidates import Candidate
 from .choose import fits_budget
+from .groups import WHOLE
 from .machine import Machine
 from .memory_table import for_devices, host_terms, terms_of, total_bytes
 from .patch_boxes import MAX_BOX_BYTES, box_bytes, box_cells
@@ -17,12 +18,18 @@ from .plan import Budget
 from .problem import Problem
 from .sizes import DEVICE_ALIGNMENT, Residency
 
+# A job that reads or writes this much repays the page-locking of large staging buffers.
+LARGE_JOB_BYTES = 1 << 30
+# A step must fill this many of them. Fewer would leave threads idle.
+MIN_LARGE_PIECES = 3
+
 
 def with_spare_memory(problem: Problem, chosen: Candidate, machine: Machine, budget: Budget) -> Candidate:
     """Return ``chosen`` with those optional buffers for which ``budget`` has room."""
     if not machine.gpu:
         return chosen
-    return _with_patch_boxes(problem, chosen, budget)
+    chosen = _with_patch_boxes(problem, chosen, budget)
+    return _with_large_staging(problem, chosen, budget)
 
 
 def _with_patch_boxes(problem: Problem, chosen: Candidate, budget: Budget) -> Candidate:
@@ -40,6 +47,23 @@ def _with_patch_boxes(problem: Problem, chosen: Candidate, budget: Budget) -> Ca
     if not size_bytes:
         return chosen
     return _resized_if_it_fits(problem, chosen, replace(chosen.residency, box_bytes=size_bytes), budget)
+
+
+def _with_large_staging(problem: Problem, chosen: Candidate, budget: Budget) -> Candidate:
+    """Enlarge the staging buffers and output pieces of a job that copies much, and in long blocks."""
+    sizes = chosen.residency
+    output_bytes = 0 if problem.result.on_device else problem.output_bytes
+    if max(chosen.traffic.input_read_bytes, output_bytes) < LARGE_JOB_BYTES:
+        return chosen
+    slots = [chosen.buffer(name) for name in problem.named if problem.axes[name] != WHOLE]
+    upload_bytes = sum(buffer.slot_bytes for buffer in slots if buffer.size_bytes)
+    download_bytes = sizes.query_heads * sizes.query_chunk * problem.result.row_bytes if output_bytes else 0
+    if max(upload_bytes, download_bytes) < MIN_LARGE_PIECES * LARGE_STAGING_BYTES:
+        return chosen
+    if budget.host_bytes is not None:  # the bounds of rows and the caches of inputs also live on what is left
+        used_bytes = total_bytes(for_devices(chosen.host_terms, budget.devices))
+        budget = replace(budget, host_bytes=(used_bytes + budget.host_bytes) // 2)
+    return _resized_if_it_fits(problem, chosen, replace(sizes, large_staging=True), budget)
 
 
 def _resized_if_it_fits(problem: Problem, chosen: Candidate, sizes: Residency, budget: Budget) -> Candidate:

@@ -55,6 +55,53 @@ def sampled_tiles(queries: Cut) -> Iterator[Range]:
     return (queries[(2 * number + 1) * queries.parts // (2 * samples)] for number in range(samples))
 
 
+def visible_blocks(problem: Problem, machine: Machine, query_parts: int, key_parts: int) -> float:
+    """Return how many key blocks a query tile sees, as the mean over at most ``SAMPLED_TILES`` tiles."""
+    queries = Cut(problem.query_tokens, query_parts, machine.tile_tokens)
+    keys = Cut(problem.key_tokens, key_parts, machine.tile_tokens)
+    mask = problem.attention.mask
+    blocks = sum(len(run) for rows in sampled_tiles(queries) for run in _block_runs(mask, rows, keys))
+    return blocks / min(query_parts, SAMPLED_TILES)
+
+
+def kept_blocks(problem: Problem, machine: Machine, query_parts: int, key_parts: int, slots: int) -> float:
+    """Return how many of the ``visible_blocks`` a GPU still has from the tile before, as under a window.
+
+    That is none if any tile sees more blocks than there are ``slots``, because they replace each other.
+    """
+    if key_parts <= slots:  # too few blocks to tell a narrow mask from a dense one
+        return 0.0
+    queries = Cut(problem.query_tokens, query_parts, machine.tile_tokens)
+    keys = Cut(problem.key_tokens, key_parts, machine.tile_tokens)
+    mask = problem.attention.mask
+    kept = 0
+    for rows in sampled_tiles(queries):
+        runs = _block_runs(mask, rows, keys)
+        if sum(map(len, runs)) > slots:
+            return 0.0
+        if runs and rows.start > 0:
+            earlier_runs = _block_runs(mask, queries[queries.index_of(rows.start - 1)], keys)
+            kept += sum(len(run & earlier) for run in runs for earlier in earlier_runs)
+    return kept / min(query_parts, SAMPLED_TILES)
+
+
+def _block_runs(mask: Mask, rows: Range, keys: Cut) -> list[Range]:
+    """Return the numbers of the blocks of ``keys`` that ``rows`` see, as disjoint ranges."""
+    if len(rows) == 0:
+        return []
+    block_runs = []
+    uncounted = 0  # the first block that is not yet in a range
+    for run in mask.runs(rows):
+        start = max(run.start, 0)
+        stop = min(run.stop, keys.tokens)
+        if start < stop:
+            first = max(keys.index_of(start), uncounted)
+            uncounted = keys.index_of(stop - 1) + 1
+            if first < uncounted:
+                block_runs.append(Range(first, uncounted))
+    return block_runs
+
+
 def key_passes(problem: Problem, machine: Machine, query_parts: int, key_parts: int) -> float:
     """Estimate how often each key is read if no block stays resident between query tiles.
 

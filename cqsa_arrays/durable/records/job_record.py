@@ -129,6 +129,8 @@ def choice(plan: Plan) -> dict[str, Any]:
     choices = {name: getattr(plan.chosen, name) for name in ("cover", "states", "keys_stay", *_COUNTS)}
     if plan.bits_depend_on_scratch:
         choices["lean_scratch"] = plan.chosen.residency.lean_scratch
+    if plan.chosen.divides_copied_keys:
+        choices["divides_copied_keys"] = True
     return choices
 
 
@@ -182,8 +184,9 @@ def _device_fields(fields: Fields) -> dict[str, Any]:
     chosen.text("cover", "cqs|rectangular")
     chosen.text("states", f"{MEMORY}|{HOST}|{DISK}")
     chosen.flag("keys_stay")
-    if "lean_scratch" in chosen.found:
-        chosen.flag("lean_scratch")
+    for name in ("lean_scratch", "divides_copied_keys"):
+        if name in chosen.found:
+            chosen.flag(name)
     for name in _COUNTS:
         chosen.integer(name, 1, _MAX_PARTS)
     return {

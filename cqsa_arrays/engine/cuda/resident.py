@@ -97,8 +97,7 @@ class DeviceResident(Resident):
         self._upload = upload = _upload_pipeline(accesses.values(), staging, stack)
         arena.allocate(plan.workspace_bytes)  # takes about as long as the copy threads take to start
         self.pages = {}
-        tiles_are_key_blocks = chosen.residency.slides and chosen.residency.is_square
-        for names, buffer in shared_buffers(plan, across_axes=tiles_are_key_blocks):
+        for names, buffer in shared_buffers(plan, across_axes=chosen.residency.is_square):
             name = names[0]
             pages = DevicePages(inputs[name], accesses[name], upload, arena, buffer, problem.axes[name])
             self.pages |= dict.fromkeys(names, pages)
