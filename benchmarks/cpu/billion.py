@@ -30,10 +30,14 @@ from cqsa_arrays.storage import InputSpec, make_inputs
 
 TOKEN_BYTES = 37
 KILL_AT_SHARE = 0.25
+STOPPED_EXIT_CODE = 3
 
 
-def run(command: str, kill_when: Callable[[], bool] | None = None) -> dict[str, object]:
-    """Return the row of a ``cqsa`` command, which must succeed, or last until it is killed."""
+def run(command: str, kill_when: Callable[[], bool] | None = None, *, may_stop: bool = False) -> dict[str, object]:
+    """Return the row of a ``cqsa`` command, which must succeed, or last until it is killed.
+
+    With ``may_stop``, it may also end at its time limit.
+    """
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
     words, began = [sys.executable, "-m", "cqsa_arrays", *command.split()], time.perf_counter()
     with subprocess.Popen(words, env=environment, stdout=sys.stderr) as process:
@@ -42,7 +46,8 @@ def run(command: str, kill_when: Callable[[], bool] | None = None) -> dict[str, 
                 os.kill(process.pid, signal.SIGKILL)
             time.sleep(0.2)
         process.returncode = os.waitstatus_to_exitcode(ended[1])
-    if process.returncode != (-signal.SIGKILL if kill_when else 0):
+    has_stopped = may_stop and process.returncode == STOPPED_EXIT_CODE
+    if not has_stopped and process.returncode != (-signal.SIGKILL if kill_when else 0):
         sys.exit(f"cqsa {command}: exit code {process.returncode}" + ", before the kill" * bool(kill_when))
     step = f"`cqsa {shlex.join(command.split())}`" + ", until SIGKILL" * bool(kill_when)
     return {"step": step, "s": round(time.perf_counter() - began, 2), "peak MiB": ended[2].ru_maxrss >> 10}
