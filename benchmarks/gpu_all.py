@@ -11,13 +11,15 @@ publish a result, copy its file to benchmarks/results. Nothing else may use the 
 to 324 GiB for the stage "many". If the disk is slow, give the stages with large files a folder in RAM; their results
 then say so.
 
-On a GPU like the H200 with 16 cores, these commands take about 45 minutes together, and each less than ten. With less
+On a GPU like the H200 with 16 cores, these commands take about 50 minutes together, and each less than ten. With less
 time, run them in this order; the rest waits for the next GPU. "check" needs 14 minutes, so run its command twice.
-"billion" needs more than 5.5 minutes, of which 2.5 make its input, and "races" needs 5 or more.
+"races" needs 5 minutes or more. "billion" also runs the job "few_queries", which has the same input. "from_host" runs
+40 drawn calls; ``python -m benchmarks.gpu.from_host --only N ...`` repeats some of them.
 
     python benchmarks/gpu_all.py --only check --minutes 9
     python benchmarks/gpu_all.py --only billion --minutes 9 --directory /dev/shm
-    python benchmarks/gpu_all.py --only voxels --minutes 4 --directory /dev/shm
+    python benchmarks/gpu_all.py --only voxels --minutes 5 --directory /dev/shm
+    python benchmarks/gpu_all.py --only from_host --minutes 9 --directory /dev/shm
     python benchmarks/gpu_all.py --only operations --minutes 9
     python benchmarks/gpu_all.py --only races --minutes 7
     python benchmarks/gpu_all.py --only sanitize tiles --minutes 4

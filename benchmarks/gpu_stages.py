@@ -105,8 +105,10 @@ def layer_race_steps() -> list[Step]:
     return [Step(name, command, limit_s=180, one_core=True, tool=tool) for name, (tool, command) in runs.items()]
 
 
-def job_step(job: str, trial_tokens: int) -> Step:
-    return Step(job, f"-m benchmarks.gpu.jobs --only {job} --results {{out}}", f"--tokens {trial_tokens}")
+def job_step(*jobs: str, trial_tokens: int) -> Step:
+    """Return the step that runs ``jobs`` in one process, so that they can share an input."""
+    command = f"-m benchmarks.gpu.jobs --only {' '.join(jobs)} --results {{out}}"
+    return Step("-".join(jobs), command, f"--tokens {trial_tokens}")
 
 
 def tiles_step(architecture: int) -> Step:
@@ -138,17 +140,19 @@ STAGES = {
         # Again those that have failed beside others.
         pytest_step("tests-alone", "-n 1 -m 'not whole_gpu' tests/gpu", FEW_TESTS, journal="tests"),
     ],
-    "billion": [job_step("billion", 4096)],
-    "voxels": [job_step("voxels", 10**3)],
+    "billion": [job_step("few_queries", "billion", trial_tokens=4096)],
+    "voxels": [job_step("voxels", trial_tokens=10**3)],
+    # The calls of the trial have both kinds of places, and several results.
+    "from_host": [Step("from_host", "-m benchmarks.gpu.from_host --results {out}", "--trial --only 7 9 12")],
     "operations": [operations_step(section) for section in SECTIONS],
     "races": [*layer_race_steps(), *sanitizer_steps("racecheck")],
     "sanitize": [*sanitizer_steps("memcheck"), *sanitizer_steps("synccheck")],
     "tiles": [tiles_step(architecture) for architecture in (75, 80, 86)],
-    "dense": [job_step("dense", 3072)],
-    "few_queries": [job_step("few_queries", 4096)],
+    "dense": [job_step("dense", trial_tokens=3072)],
 }
 # These run only if they are named.
 FURTHER_STAGES = {
+    "few_queries": [job_step("few_queries", trial_tokens=4096)],  # "billion" includes it
     "streaming": [
         Step("gpu", "-m benchmarks.gpu.attention --results {out}", "--tokens 256 --repeats 1 --budgets 1GiB"),
         Step(

@@ -1,6 +1,6 @@
 """Finish and verify the main jobs on a GPU, by the commands that a user types.
 
-    python -m benchmarks.gpu.jobs --directory DIR [--only billion voxels dense few_queries] [--results DIR]
+    python -m benchmarks.gpu.jobs --directory DIR [--only few_queries billion voxels dense] [--results DIR]
 
 dense: one causal head of 2^24 tokens, D = 64, float16, in 1 GiB of GPU memory. It is killed after a commit and
 resumed, then runs unbroken, and both outputs must have the same bytes. The baseline is the kernel on resident arrays.
@@ -8,8 +8,10 @@ billion: a window of 128 over 2^30 tokens, D = 8, float16, with q = k = v. It is
 verified, and then runs unbroken on the GPU and on all cores. The baseline only reads the input and writes as many bytes
 as the output has.
 voxels: non-local means of a phantom of 1024^3 voxels, in 4 GiB of GPU memory. It is killed after a commit, resumed and
-verified, and a slab of the result is compared with that of the CPU. Then it runs unbroken.
-few_queries: 16 queries against those 2^30 keys, on the GPU and on all cores.
+verified, and a slab of the result is compared with that of the CPU. Then it runs unbroken. All cores run it
+for 30 s, which gives an estimate of their time for the whole job.
+few_queries: 16 queries against the 2^30 keys of "billion", on the GPU and on all cores. If both jobs run, they share
+one input file.
 
 DIR needs 37 GiB. Inputs are in the page cache if RAM allows it. The result names the file system of DIR, which may be
 in RAM, such as /dev/shm.
@@ -24,6 +26,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import chdir
 from functools import partial
 
 import cupy
@@ -33,19 +36,24 @@ import numpy as np
 import cqsa_arrays as cqsa
 from benchmarks.cpu.billion import has_committed, run
 from benchmarks.cpu.billion_voxels import DENOISING, PATCH, RADIUS, write_scan
+from benchmarks.gpu.random_tokens import HEAD_DIM, write_tokens
 from benchmarks.report import ROOT, machine, store, table
+from cqsa_arrays.durable import status
 from cqsa_arrays.system.devices import describe_gpu
 from cqsa_arrays.system.platforms import host
 
 GPU = "--device cuda:0 --memory 1GiB"
 CPU = "--device cpu --memory 1GiB"
-SHARED_INPUT = "--head-dim 8 --dtype float16 --layout nd --shared"
+TOKEN_FORMAT = f"--head-dim {HEAD_DIM} --dtype float16 --layout nd --shared"
+# Each job runs in a folder of its own. This file lies beside these folders, so that a later job finds it.
+TOKENS_FILE = "../x.h5"
 COPY_BYTES = 4 << 20
 # A shorter job is only a trial. It needs more chunks and commits than it would get, or it could not be killed.
 MIN_TIMED_TOKENS = 1 << 22
 # The planes of the voxels that the CPU computes again, and the largest relative difference of any voxel among them.
 SLAB_PLANES = 8
 SLAB_TOLERANCE = 1e-5
+CPU_VOXELS_TIME = "30s"
 
 
 def resident(path: str) -> dict[str, object]:
@@ -99,28 +107,38 @@ def read_and_write(source: str, written_bytes: int) -> dict[str, object]:
 
 
 def compile_kernels(job: str, tokens: int) -> None:
-    run(f"make tiny.h5 --tokens {min(tokens, 16384)} {SHARED_INPUT}")
+    run(f"make tiny.h5 --tokens {min(tokens, 16384)} {TOKEN_FORMAT}")
     run(f"attend tiny.h5 -o warm.h5 {job}")
     os.remove("tiny.h5")
     os.remove("warm.h5")
+
+
+def provide_tokens(tokens: int) -> Iterator[dict[str, object]]:
+    """Write ``TOKENS_FILE`` and yield the row of that step, unless an earlier job has written it."""
+    if os.path.exists(TOKENS_FILE):
+        return
+    began = time.perf_counter()
+    write_tokens(TOKENS_FILE, tokens)
+    yield {"step": "writing the input", "s": round(time.perf_counter() - began, 2), "peak MiB": None}
 
 
 def billion(tokens: int) -> Iterator[dict[str, object]]:
     is_trial = tokens < MIN_TIMED_TOKENS
     window = "--window 127,0"
     compile_kernels(f"{window} {GPU}", tokens)
-    yield run(f"make x.h5 --tokens {tokens} {SHARED_INPUT}")
+    yield from provide_tokens(tokens)
     commits = "--chunks 7 --checkpoint 0s" if is_trial else "--checkpoint 1s"
-    yield run(f"attend x.h5 -o killed.h5 {window} {GPU} {commits}", partial(has_committed, "killed.h5", share=0.01))
+    has_begun = partial(has_committed, "killed.h5", share=0.01)
+    yield run(f"attend {TOKENS_FILE} -o killed.h5 {window} {GPU} {commits}", has_begun)
     yield run("resume killed.h5")
     yield run("verify killed.h5")
     output_bytes = os.path.getsize("killed.h5")
     os.remove("killed.h5")
-    yield read_and_write("x.h5", output_bytes)
-    yield run(f"attend x.h5 -o out.h5 {window} {GPU}")
+    yield read_and_write(TOKENS_FILE, output_bytes)
+    yield run(f"attend {TOKENS_FILE} -o out.h5 {window} {GPU}")
     os.remove("out.h5")
     compile_kernels(f"{window} {CPU}", tokens)
-    yield run(f"attend x.h5 -o out.h5 {window} {CPU}")
+    yield run(f"attend {TOKENS_FILE} -o out.h5 {window} {CPU}")
 
 
 def compare_slab(length: int) -> dict[str, object]:
@@ -139,6 +157,17 @@ def compare_slab(length: int) -> dict[str, object]:
     return row | {"step": f"{planes} planes on the CPU, from which the GPU's differ by at most {difference:.2g}"}
 
 
+def denoise_on_cpu(limit: str) -> dict[str, object]:
+    """Denoise scan.h5 on the CPU with the flags of a time ``limit``, and estimate the time of the whole job."""
+    row = run(f"attend scan.h5:/volume -o begun.h5 {DENOISING} {CPU} {limit}", may_stop=True)
+    job = status("begun.h5")
+    if job.finished:
+        return row | {"done share": 1.0, "whole s": row["s"]}
+    done_share = job.done_pairs / job.pairs
+    left_s = job.computed_s * (1 / done_share - 1)
+    return row | {"done share": round(done_share, 3), "whole s": round(row["s"] + left_s, 1)}
+
+
 def voxels(tokens: int) -> Iterator[dict[str, object]]:
     is_trial = tokens < MIN_TIMED_TOKENS
     length = round(tokens ** (1 / 3))
@@ -153,23 +182,25 @@ def voxels(tokens: int) -> Iterator[dict[str, object]]:
     yield compare_slab(length)
     os.remove("killed.h5")
     yield run(f"attend scan.h5:/volume -o out.h5 {job}")
+    os.remove("out.h5")
+    yield denoise_on_cpu("--chunks 7 --max-time 0.001s" if is_trial else f"--max-time {CPU_VOXELS_TIME}")
 
 
 def few_queries(tokens: int) -> Iterator[dict[str, object]]:
-    run(f"make q.h5 --tokens 16 --seed 1 {SHARED_INPUT}")
-    run(f"make x.h5 --tokens {tokens} {SHARED_INPUT}")
+    run(f"make q.h5 --tokens 16 --seed 1 {TOKEN_FORMAT}")
+    yield from provide_tokens(tokens)
     for out, device in ("gpu.h5", GPU), ("cpu.h5", CPU):
         compile_kernels(f"--q q.h5:/q {device}", tokens)
-        yield run(f"attend x.h5 -o {out} --q q.h5:/q {device}")
+        yield run(f"attend {TOKENS_FILE} -o {out} --q q.h5:/q {device}")
     yield run("verify gpu.h5")
 
 
 def main() -> None:
     jobs = {
+        "few_queries": (few_queries, 1 << 30),
         "billion": (billion, 1 << 30),
         "voxels": (voxels, 1 << 30),
         "dense": (dense, 1 << 24),
-        "few_queries": (few_queries, 1 << 30),
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=jobs, default=list(jobs))
@@ -177,15 +208,15 @@ def main() -> None:
     parser.add_argument("--directory", type=os.path.abspath, default=tempfile.gettempdir())
     parser.add_argument("--results", type=os.path.abspath, default=ROOT / "benchmarks" / "results")
     arguments = parser.parse_args()
-    for name in arguments.only:
-        rows, tokens = jobs[name][0], arguments.tokens or jobs[name][1]
-        origin = {"machine": machine(), "gpu": describe_gpu(0).model, "tokens": tokens}
-        origin["file_system"] = host.file_system(arguments.directory)
-        with tempfile.TemporaryDirectory(dir=arguments.directory) as folder:
-            os.chdir(folder)
+    with tempfile.TemporaryDirectory(dir=arguments.directory) as shared_folder:
+        for name in arguments.only:
+            job, full_tokens = jobs[name]
+            tokens = arguments.tokens or full_tokens
+            origin = {"machine": machine(), "gpu": describe_gpu(0).model, "tokens": tokens}
+            origin["file_system"] = host.file_system(arguments.directory)
             path = f"{arguments.results}/gpu_{name}.json"
-            table(rows(tokens), keep=lambda rows, path=path, origin=origin: store(path, origin | {"rows": rows}))
-            os.chdir(arguments.directory)
+            with tempfile.TemporaryDirectory(dir=shared_folder) as folder, chdir(folder):
+                table(job(tokens), keep=lambda rows, path=path, origin=origin: store(path, origin | {"rows": rows}))
 
 
 if __name__ == "__main__":
