@@ -249,6 +249,11 @@ def _plan_within_budget(request: Request, passes: list[Pass], stack: ExitStack) 
         if attempt.refusal is None:
             return attempt
         refusals.append(attempt.refusal)
+    if passes[0].cpu_may_take_over:
+        on_cpu = replace(request, device="cpu").with_state(device_reason="no plan for the GPU fits the budget")
+        attempt = _plan_within_budget(on_cpu, check_call(on_cpu, stack), stack)
+        if attempt.refusal is None:
+            return attempt
     if _has_earlier_on_gpu(passes):
         return _plan_beside_budget(request, stack, on_gpu=refusals[0], on_host=refusals[-1])
     return _Attempt([], refusals[-1])

@@ -180,6 +180,7 @@ def plan_pass(checked: Pass) -> Job:
         device=checked.device,
         device_reason=checked.device_reason,
         gpu_would_not_pay=checked.gpu_would_not_pay,
+        cpu_may_take_over=checked.cpu_may_take_over,
         values=checked.values,
         plan=plan,
     )

@@ -207,6 +207,7 @@ class Pass:
     device: Any = None
     device_reason: str = ""
     gpu_would_not_pay: bool = False
+    cpu_may_take_over: bool = False
     # Set by ``skipping``, if the pairs that matter depend on the values. It keeps them from being measured twice.
     values: Values | None = None
 

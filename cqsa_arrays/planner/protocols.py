@@ -91,6 +91,9 @@ class Compiled(Ability):
 class OnGpu(Ability):
     """Has a kernel for a GPU."""
 
+    # Whether the CPU needs longer for each element than a copy to a GPU does, however few the operations are.
+    is_slow_on_cpu: ClassVar[bool] = False
+
     def gpu_code(self, problem: Problem, sizes: Residency, gpu: Gpu) -> GpuCode | Variant:
         """Describe the kernel for ``gpu``, without importing CuPy."""
         raise NotImplementedError
