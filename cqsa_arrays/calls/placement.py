@@ -21,23 +21,28 @@ from ..system.gpu_scope import USE_THE_CPU
 from ..system.units import format_seconds
 from . import arguments
 from .destinations import describe_result
-from .out_arrays import given_arrays
+from .out_arrays import dtype_of, given_arrays
 from .plans import plan_for
 from .request import Pass, Request, unfinished_job
 
 # Under a window in a grid, "auto" takes a GPU only if it is estimated to be this many times as fast as the CPU.
 MIN_GRID_SPEEDUP = 1.5
+# A reduction that ``is_slow_on_cpu`` takes a GPU from this many elements of its inputs on. In linear attention, 16
+# cores need 0.2 to 0.3 s for them, with vectors of 32 as of 128. A shorter call would not repay the start of CUDA.
+MIN_GPU_ELEMENTS = 40_000_000
 
 
 class Placement(NamedTuple):
     """The ``device`` of all passes of a call. If "auto" has become "cpu", the plan shows the ``reason`` to the user.
 
-    ``gpu_would_not_pay`` says that the CPU was chosen only because it is faster, so the call may still use a GPU.
+    ``gpu_would_not_pay`` says that the CPU was only preferred, so the call may still use a GPU.
+    ``cpu_may_take_over`` says that the call returns to the CPU if no plan for the GPU fits its budgets.
     """
 
     device: Any
     reason: str = ""
     gpu_would_not_pay: bool = False
+    cpu_may_take_over: bool = False
 
     @classmethod
     def requested(cls, request: Request) -> Placement:
@@ -86,6 +91,8 @@ def _device_by_work(first: Pass) -> Placement:
         if gpu is not None and windows_in(first.attention.mask):
             return _faster_device(first, problem, gpu)
         return Placement("auto" if gpu else "cpu")
+    if OnGpu.of(reduction).is_slow_on_cpu:
+        return _device_by_elements(first)
     if flops < devices.MIN_GPU_FLOPS:
         reason = f"a GPU pays from {devices.MIN_GPU_FLOPS:.0e} operations on, and this call has {flops:.2g}"
     else:
@@ -94,6 +101,28 @@ def _device_by_work(first: Pass) -> Placement:
             f" {flops / copied_bytes:.2g}"
         )
     return Placement("cpu", reason, gpu_would_not_pay=True)
+
+
+def _device_by_elements(first: Pass) -> Placement:
+    """Choose the device of a call with few operations, whose time on the CPU depends on the size of its inputs."""
+    elements = sum(prod(source.shape) for source in first.inputs.named.values())
+    if elements < MIN_GPU_ELEMENTS:
+        reason = f"a GPU pays from {MIN_GPU_ELEMENTS:.0e} elements of the inputs on, and this call has {elements:.2g}"
+        return Placement("cpu", reason, gpu_would_not_pay=True)
+    if _widens_16_bits(first):
+        return Placement("cpu", "a GPU would give this result the accuracy of 16 bits", gpu_would_not_pay=True)
+    if devices.resolve_device("auto", None) is None:
+        return Placement("cpu")
+    return Placement("auto", cpu_may_take_over=True)
+
+
+def _widens_16_bits(first: Pass) -> bool:
+    """Whether the inputs have 16 bits and the result of the call has more."""
+    request = first.request
+    targets = given_arrays(request.out)
+    requested_dtype = dtype_of(targets, request.dtype) if targets else request.dtype
+    input_dtype = first.rows.dtype
+    return input_dtype.itemsize == 2 and arguments.resolve_dtype(requested_dtype, input_dtype).itemsize > 2
 
 
 def _faster_device(first: Pass, on_cpu: Problem, gpu: Gpu) -> Placement:
@@ -149,6 +178,7 @@ def place(checked: Pass, placement: Placement) -> None:
     checked.device = device
     checked.device_reason = placement.reason
     checked.gpu_would_not_pay = placement.gpu_would_not_pay
+    checked.cpu_may_take_over = placement.cpu_may_take_over
     if device == "cpu" and request.device == "auto":  # ``device_for`` chose it, so no array is on a GPU
         return
     if not isinstance(request.reduction, OnGpu):

@@ -57,6 +57,8 @@ class _Pass(Reduction, Scored, OnGpu, Blocked):
     shape: tuple[int, int, int, int]
     offsets: tuple[int, ...] = (0,)
 
+    is_slow_on_cpu = True  # its many small NumPy calls gain little from more cores
+
     @property
     def _sum_shape(self) -> tuple[int, int]:
         """The shape of one sum. To normalize, it has a further column for the weights."""
