@@ -74,6 +74,21 @@ def test_a_copy_and_a_launch_on_the_same_bytes_must_be_ordered(first, waits):
     assert len(races) == (0 if waits else 1)
 
 
+@pytest.mark.parametrize("waits", [False, True])
+def test_a_strided_copy_of_cupy_counts_as_a_copy(waits):
+    source, target = cupy.zeros((2, 256), "i4")
+    cupy.cuda.Device().synchronize()
+    with recorded_races() as races:
+        with cupy.cuda.Stream(non_blocking=True) as earlier:
+            target.reshape(2, 128)[...] = source.reshape(128, 2).T
+        with cupy.cuda.Stream(non_blocking=True) as later:
+            if waits:
+                later.wait_event(earlier.record())
+            kernel_of("a[i] = 1;")((1,), (128,), (target[128:],))
+    cupy.cuda.Device().synchronize()
+    assert len(races) == (0 if waits else 1)
+
+
 def test_a_queued_copy_reads_pageable_memory_when_it_runs():
     source = np.zeros(128, "i4")
     array = cupy.empty(128, "i4")

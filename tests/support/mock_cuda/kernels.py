@@ -112,13 +112,45 @@ def cuLaunchKernel(function, blocks: Int, y: Int, z: Int, threads: Int, ty: Int,
     require(fits, Status.INVALID_VALUE, f"{blocks} blocks, {threads} threads, {shared} bytes of shared memory")
     addresses = (Word * len(kernel.parameter_sizes)).from_address(values)
     arguments = list(map(ctypes.string_at, addresses, kernel.parameter_sizes))
+    written = range(0)
+    if kernel.name.startswith("cupy_copy__"):
+        *_, target, indexer = arguments
+        arguments[-1] = _with_poisoned_index(indexer)
+        written = _addresses_of(target, _itemsize_in(kernel.name))
 
     def run():
         memory = {"arrays": ranges_of(device), "backing_offset": BACKING_OFFSET}
         Machine(module.ptx, blocks, threads, shared, *arguments, entry=kernel.name, **memory).run()
 
     launches[device, kernel.name] += 1
-    enqueue(stream, run, pointers=_pointers(arguments))
+    enqueue(stream, run, pointers=_pointers(arguments), written=written)
+
+
+def _with_poisoned_index(indexer):
+    """CuPy's CIndexer has a size, a shape and an index. The host leaves the index unset, for each thread to set.
+
+    It thus has whatever the heap held, often the address of an earlier array. A kernel that used it would now fault.
+    """
+    index_bytes = (len(indexer) - 8) // 2
+    return indexer[: len(indexer) - index_bytes] + b"\xff" * index_bytes
+
+
+def _itemsize_in(name):
+    """A kernel's name ends with the type of its output, such as float32 or bool."""
+    bits = re.search(r"\d+$", name)
+    return int(bits[0]) // 8 if bits else 1
+
+
+def _addresses_of(array, itemsize):
+    """The bytes of CuPy's CArray, as far as they are contiguous. Its gaps may belong to other arrays."""
+    start, _, *axes = memoryview(array).cast("q")
+    shape, strides = axes[: len(axes) // 2], axes[len(axes) // 2 :]
+    size_bytes = itemsize
+    for length, stride in zip(reversed(shape), reversed(strides), strict=True):
+        if length > 1 and stride != size_bytes:
+            break
+        size_bytes *= length
+    return range(start, start + size_bytes)
 
 
 def _pointers(arguments):

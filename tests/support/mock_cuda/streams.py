@@ -115,7 +115,7 @@ def recorded_races():
     """Yield a list that describes each copy and launch that use the same bytes, without either waiting for the other.
 
     The mock runs such a pair in one order only, which may happen to be the right one. A launch counts as using the
-    bytes to which its arguments point.
+    bytes to which its arguments point. A launch of CuPy's copy kernel also counts as a copy.
     """
     global _races
     _races = []
