@@ -122,7 +122,7 @@ def test_the_checks_notice_a_wrong_cell_and_wrong_patches(monkeypatch, capsys):
         file["out"][3, 4, 5] += 1
     assert not cqsa.verify("cell.h5", rows=None).passed
     assert not cqsa.compare("cell.h5", "right.h5").passed
-    monkeypatch.setattr(source, "_indices_inside", lambda wanted, length, edge: np.r_[wanted.slice].clip(0, length - 1))
+    monkeypatch.setattr(source, "indices_inside", lambda wanted, length, edge: np.r_[wanted.slice].clip(0, length - 1))
     attend("edges.h5")
     assert not cqsa.verify("edges.h5").passed
 

@@ -22,6 +22,7 @@ from ..integrity.content import Check, never_stop
 from ..layout import Layout
 from ..source import MapSupport, Source, TokenSource
 from .boxes import boxes_of, largest_box
+from .edges import PaddedAxis, indices_inside
 from .gather import gather_patches
 from .geometry import PatchGeometry
 from .missing import UNPACKED_CELLS, MissingCells
@@ -181,11 +182,59 @@ class PatchSource(TokenSource):
             gather_patches(padded, self.geometry.sizes, out[part.within(cells)])
             del padded  # before the next box is read
 
+    def read_box(self, box: Box, out: np.ndarray) -> None:
+        """Write the cells of ``box`` and of its margins to ``out``, with the values that they have in patches.
+
+        ``out`` has the ``padded_shape`` of the box. It may be larger than ``staging_bytes``, and is padded in place.
+        """
+        check_widening(self.dtype, out.dtype, "patches")
+        geometry = self.geometry
+        axes = list(map(PaddedAxis.of, self._with_margins(box), geometry.grid, geometry.edges))
+        for runs in product(*(axis.runs for axis in axes)):
+            places = tuple(slice(run.place, run.place + len(run.cells)) for run in runs)
+            self._read_cells(tuple(run.cells for run in runs), out[places])
+        for number, axis in enumerate(axes):
+            along_axis = out.swapaxes(0, number)
+            for place, original in axis.repeats.items():
+                along_axis[place] = along_axis[original]
+
+    def _read_cells(self, box: Box, out: np.ndarray) -> None:
+        """Write the cells of a ``box`` within the grid to ``out``, piece by piece."""
+        geometry = self.geometry
+        shape = tuple(map(len, box))
+        for _, piece in boxes_of(Range(0, math.prod(shape)), shape, self._piece_cells):
+            stored = [Range(0, length) for length in geometry.array_shape]
+            for axis, outer, inner in zip(geometry.axes, box, piece, strict=True):
+                stored[axis] = Range(outer.start + inner.start, outer.start + inner.stop)
+            elements = self._rounded(self.cells.read(tuple(stored)))
+            target = out[tuple(inner.slice for inner in piece)]
+            with np.errstate(invalid="ignore"):  # signaling NaN
+                target.reshape(elements.shape, copy=False)[...] = elements
+            del elements  # before the next piece is read
+
+    @lazy_attribute
+    def _piece_cells(self) -> int:
+        """The most cells of such a piece within ``staging_bytes``: more than of a padded box, if it is not rounded."""
+        stored = self.cells.box_dtype
+        elements = self._padded_elements(self._box_cells)
+        if np.can_cast(stored, self.dtype, "safe") and not self.fills_cells:
+            max_bytes = self.staging_bytes(self.dtype)
+            while self.cells.staging_bytes(2 * elements) + 2 * elements * stored.itemsize <= max_bytes:
+                elements *= 2
+        return elements // math.prod(self.geometry.channels)
+
     def as_type(self, elements: np.ndarray, dtype: np.dtype) -> np.ndarray:
         """Return the ``elements`` of a box as ``dtype``, in C order, after rounding them to the type of this source.
 
         Missing elements get the fill. The axes of the grid come first, and the channels are joined into a last one.
         """
+        elements = self._rounded(elements)
+        with np.errstate(invalid="ignore"):  # signaling NaN
+            elements = np.ascontiguousarray(elements, dtype)
+        return elements.reshape(*elements.shape[: len(self.geometry.axes)], -1)
+
+    def _rounded(self, elements: np.ndarray) -> np.ndarray:
+        """Return ``elements`` with the axes of the grid first, filled, and with values of the type of this source."""
         geometry = self.geometry
         elements = elements.transpose(*geometry.axes, *geometry.channel_axes)
         if self.overflow_watch is not None:
@@ -197,8 +246,7 @@ class PatchSource(TokenSource):
                 elements = elements.astype(self.dtype)
             if self.dtype != np.bool_:
                 elements = self._filled(elements, self.dtype)
-            elements = np.ascontiguousarray(elements, dtype)
-        return elements.reshape(*elements.shape[: len(geometry.axes)], -1)
+        return elements
 
     def _filled(self, elements: np.ndarray, dtype: np.dtype) -> np.ndarray:
         """Return a copy of ``elements`` in ``dtype`` with the fill in its gaps; without a fill, ``elements`` itself."""
@@ -220,7 +268,7 @@ class PatchSource(TokenSource):
             elif edge == "wrap" and len(wanted) < length:
                 runs[axis] = [Range(wanted.start % length, length), Range(0, wanted.stop % length)]
             else:
-                indices = _indices_inside(wanted, length, edge)
+                indices = indices_inside(wanted, length, edge)
                 run = Range(int(indices.min()), int(indices.max()) + 1)
                 runs[axis] = [run]
                 orders[axis] = indices - run.start
@@ -259,16 +307,6 @@ class PatchSource(TokenSource):
 
     def close(self) -> None:
         self.cells.close()
-
-
-def _indices_inside(wanted: Range, length: int, edge: str) -> np.ndarray:
-    """Return the indices that ``np.pad`` copies to the ``wanted`` ones, which may lie outside an axis of ``length``."""
-    indices = np.arange(wanted.start, wanted.stop)
-    if edge == "wrap":
-        return indices % length
-    period = max(1, 2 * (length - 1))
-    indices %= period
-    return np.minimum(indices, period - indices)
 
 
 def _read_runs(cells: BoxSource, runs: list[list[Range]]) -> np.ndarray:

@@ -16,9 +16,10 @@ from support.cases.box_arrays import FORMS, in_hdf5, max_rank_of
 from support.cases.patch_cases import random_patches, rows_by_numpy
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.planner import patch_boxes
 from cqsa_arrays.scoring.ranges import Range
 from cqsa_arrays.storage.grids import gather, source
-from cqsa_arrays.storage.grids.boxes import boxes_of, largest_box
+from cqsa_arrays.storage.grids.boxes import boxes_of, largest_box, whole_boxes
 from cqsa_arrays.verification.patches import ReferencePatches
 
 ONE = Range(0, 1)
@@ -53,6 +54,41 @@ def test_random_patches(tmp_path, monkeypatch, form):
         reached["wraps"] += "wrap" in case.edges
         reached["four axes"] += len(case.shape) >= 4
     assert min(reached.values()) >= 2, reached
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_random_padded_boxes(tmp_path, monkeypatch, form):
+    rng = np.random.default_rng(list(FORMS).index(form))
+    for number in range(10):
+        case = random_patches(rng, max_rank=max_rank_of(form), max_elements=20_000)
+        array = (100 * rng.random(case.shape)).astype(rng.choice(["u2", ">i4", "f2", "f4", "f8"]))
+        monkeypatch.setattr(source, "BOX_ELEMENTS", int(rng.choice([20, 1 << 17])))
+        dtype = rng.choice(["float16", "float32"])
+        box = tuple(Range(*sorted(rng.choice(length + 1, 2, replace=False).tolist())) for length in case.grid)
+        all_rows = rows_by_numpy(array, **case.arguments).astype(dtype).reshape(*case.grid, -1)
+        expected = all_rows[tuple(axis.slice for axis in box)]
+        folder = tmp_path / str(number)
+        folder.mkdir()
+        with ExitStack() as stack:
+            rows = cqsa.patches(FORMS[form](rng, folder, array, stack), **case.arguments, dtype=dtype)
+            made = stack.enter_context(closing(rows.source()))
+            padded = np.full(made.geometry.padded_shape(expected.shape[:-1]), np.nan, dtype)
+            made.read_box(box, padded)
+        gathered = np.empty(expected.shape, dtype).reshape(-1, expected.shape[-1])
+        gather.gather_patches(padded, case.size, gathered)
+        np.testing.assert_array_equal(gathered.reshape(expected.shape), expected, err_msg=str(case))
+
+
+def test_ranges_of_whole_boxes_hold_each_cell_once_and_add_no_box():
+    rng = np.random.default_rng(0)
+    for _ in range(300):
+        grid = tuple(rng.integers(1, 7, rng.integers(1, 5)).tolist())
+        wanted = Range(*sorted(rng.choice(np.prod(grid) + 1, 2, replace=False).tolist()))
+        max_cells = int(rng.integers(1, 50))
+        parts = list(whole_boxes(wanted, grid, max_cells))
+        assert all(0 < len(part) <= max_cells for part in parts)
+        boxes = [box for part in parts for box in boxes_of(part, grid, max_cells)]
+        assert boxes == list(boxes_of(wanted, grid, max_cells))
 
 
 def test_boxes_hold_each_cell_once_and_fit_the_largest():
@@ -187,6 +223,23 @@ def test_a_read_takes_no_more_memory_than_it_states(tmp_path, shape, axes, size,
         finally:
             tracemalloc.stop()
         assert peak_bytes <= made.staging_bytes(block.dtype) <= 6 << 20
+
+
+@pytest.mark.parametrize("shape", [(5, 340, 1024), (3, 3, 4, 9000), (340_000, 3)])
+@pytest.mark.parametrize(("stored", "fill"), [("u1", None), ("f4", None), ("f4", 1.0), ("f8", None)])
+def test_a_large_padded_box_takes_no_more_memory_than_is_stated(tmp_path, shape, stored, fill):
+    rows = cqsa.patches(in_hdf5(tmp_path / "x.h5", np.ones(shape, stored)), 3, dtype="f4", fill=fill)
+    with closing(rows.source()) as made:
+        max_cells = patch_boxes.box_cells(made.geometry, 4, len(rows), patch_boxes.MAX_BOX_BYTES)
+        _, box = next(boxes_of(Range(0, len(rows)), shape, max_cells))
+        padded = np.empty(made.geometry.padded_shape(tuple(map(len, box))), "f4")
+        tracemalloc.start()
+        try:
+            made.read_box(box, padded)
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert peak_bytes <= made.staging_bytes(padded.dtype)
 
 
 @pytest.mark.parametrize(
