@@ -18,9 +18,12 @@ from ...planner import Buffer, Group
 from ...scoring.ranges import Range
 from ...storage import DeviceSource, HostSource, TokenSource, unconverted
 from ...storage.converted import RepeatedHeads
+from ...storage.grids.boxes import whole_boxes
+from ...storage.grids.source import patches_in
 from ...system.gpu_scope import select_gpu
 from ..pages import BlockRanges, Blocks
 from .arena import Arena
+from .patches import device_patches
 from .strided import contiguous_places, copy_strided, in_stored_order
 from .transfer import BlockCopy, block_copies
 from .upload import Slot, UploadPipeline
@@ -77,6 +80,7 @@ class DevicePages(Blocks):
         _, self._heads, self._tokens, _ = buffer.shape
         self._vector_bytes = source.shape[3] * source.dtype.itemsize
         self._free = [Slot(block, cupy.cuda.Event(disable_timing=True)) for block in arena.take(buffer)]
+        self._device_patches = device_patches(source, self._tokens, upload)
 
     def load(self, tokens: Range, needed: Range | None = None) -> Any:
         place = self._place(self._current, tokens)
@@ -161,6 +165,9 @@ class DevicePages(Blocks):
         elif self._access is Access.COPIED:
             parts = self._parts(place, _UNLIMITED)
             upload.request(slot, used, [copy for part in parts for copy in self._block_copies(slot, part)])
+        elif self._device_patches is not None:
+            _, _, tokens = place
+            self._device_patches.fill(slot, used, tokens)
         else:
             parts = self._parts(place, upload.staging.buffer_bytes)
             read = self._read if self._vector_bytes <= upload.staging.buffer_bytes else self._read_long_vector
@@ -231,6 +238,12 @@ class DevicePages(Blocks):
         """Yield the parts of a block, each of at most ``max_bytes``."""
         batch, heads, tokens = place
         assert len(heads) * len(batch) <= self._heads
+        patches = patches_in(self._source)
+        if patches is not None and len(batch) == len(heads) == 1:
+            # A part that began and ended within lines of the grid would be read as three boxes, not one.
+            for cells in whole_boxes(tokens, patches.geometry.grid, max(1, max_bytes // self._vector_bytes)):
+                yield Part(batch, heads, cells, (cells.start - tokens.start) * self._vector_bytes)
+            return
         token_major = self._source.token_major
         has_gaps = len(tokens) < self._tokens
         for part in contiguous_places(place, self._vector_bytes, max_bytes, token_major=token_major, has_gaps=has_gaps):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -60,6 +61,9 @@ class UploadPipeline:
 
     ``copy_threads`` copy blocks of arrays in memory: ``request`` collects them, and ``submit`` sends them together.
     ``readers`` read the blocks of other sources part by part.
+
+    ``box`` is device memory for one box of cells, if the plan has room for it. A reader holds ``box_lock`` while it
+    queues the upload of a box and the copy that reads it, so that no other box comes between them on the stream.
     """
 
     device: cupy.cuda.Device
@@ -69,6 +73,8 @@ class UploadPipeline:
     readers: Workers | None
     requested: list[_Upload] = field(default_factory=list)
     reading: list[Batch] = field(default_factory=list)
+    box: Any = None
+    box_lock: threading.Lock = field(default_factory=threading.Lock)
 
     def request(self, slot: Slot, after: tuple[cupy.cuda.Event, ...], blocks: list[BlockCopy]) -> None:
         """Add ``blocks``, which go to ``slot`` after the events ``after``, to the next ``submit``."""
@@ -90,7 +96,7 @@ class UploadPipeline:
             upload.slot.pending = partial(self.copy_threads.wait, request)
 
     def read(self, slot: Slot, parts: Iterable[T], read_part: Callable[[T], None]) -> None:
-        """Have readers call ``read_part`` for every part of a block; each call puts one copy on the copy stream."""
+        """Have readers call ``read_part`` for every part of a block; each call puts its copies on the copy stream."""
         assert self.readers is not None, "blocks that Python reads need reader threads"
         # It refers neither to the slot nor to this object. The collector would free a cycle late, and in any thread.
         arrived = partial(_record, self.device, slot.arrived, self.copy_stream)

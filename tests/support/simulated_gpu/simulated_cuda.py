@@ -85,14 +85,30 @@ def unowned_memory(ptr: int, size_bytes: int, owner: list[MemoryPointer], device
     return SimpleNamespace(bytes=whole[ptr - whole.ctypes.data :][:size_bytes], device=device)
 
 
+class ArrayData(NamedTuple):
+    """The ``data`` of an array: a pointer that does not keep its memory alive."""
+
+    ptr: int
+    device_id: int
+
+    def __add__(self, offset: int) -> ArrayData:
+        return ArrayData(self.ptr + offset, self.device_id)
+
+
 class Array(np.ndarray):
     """``cupy.ndarray``: made at a place of some memory."""
 
-    def __new__(cls, shape, dtype=float, memptr=None):
+    def __new__(cls, shape, dtype=float, memptr=None, strides=None):
         if memptr is None:
             return np.full(shape, np.nan if np.dtype(dtype).kind == "f" else 99, dtype).view(cls)
-        memory, offset = memptr
         size = int(np.prod(shape)) * np.dtype(dtype).itemsize
+        if isinstance(memptr, ArrayData):
+            require_same_device(memptr.device_id, current_device())
+            if strides is not None:
+                size = int(np.dot(np.subtract(shape, 1), strides)) + np.dtype(dtype).itemsize
+            return np.ndarray(shape, dtype, bytes_at(memptr.ptr, size), 0, strides).view(cls)
+        assert strides is None
+        memory, offset = memptr
         return memory.bytes[offset : offset + size].view(dtype).reshape(shape).view(cls)
 
     def __array_finalize__(self, of) -> None:
@@ -100,7 +116,7 @@ class Array(np.ndarray):
 
     @property
     def data(self):
-        return SimpleNamespace(ptr=self.ctypes.data, device_id=self._device)
+        return ArrayData(self.ctypes.data, self._device)
 
     @property
     def device(self):
