@@ -96,6 +96,8 @@ class DeviceResident(Resident):
         stack.callback(device.synchronize)  # even after an error, no memory is released while the device uses it
         self._upload = upload = _upload_pipeline(accesses.values(), staging, stack)
         arena.allocate(plan.workspace_bytes)  # takes about as long as the copy threads take to start
+        if chosen.residency.box_bytes:
+            [upload.box] = slots_of("box")
         self.pages = {}
         for names, buffer in shared_buffers(plan, across_axes=chosen.residency.is_square):
             name = names[0]
@@ -206,7 +208,8 @@ def _upload_pipeline(accesses: Collection[Access], staging: StagingPool, stack: 
     has_copies = Access.COPIED in accesses
     has_reads = Access.READ in accesses
     thread_count = max(1, READER_THREADS // 2) if has_copies and has_reads else READER_THREADS
-    stream = Stream(non_blocking=True)
+    # With the usual priority, a kernel that makes patches would wait until all blocks of a launch have started.
+    stream = Stream(non_blocking=True, priority=-1)
     readers = stack.enter_context(reusable_workers(thread_count, "reader")) if has_reads else None
     copy_threads = None
     if has_copies:
