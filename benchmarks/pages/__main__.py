@@ -48,7 +48,7 @@ PARTS = {
     "gpu_whole_calls": gpu_tables.whole_calls,
     "many_gpus": gpu_tables.many_gpus,
     "memory_caption": partial(caption, "memory"),
-    "scaling_caption": partial(caption, "scaling"),
+    "scaling_caption": partial(caption, "scaling", "gpu_kernels"),
 }
 
 

@@ -28,7 +28,7 @@ TYPICAL_CALLS = (
     "top 10, float32, D = 128, 16384 x 1048576",
     "linear attention, float32, 16 x 8192 x 128, causal",
 )
-SLOWEST_SHOWN = 4
+SLOWEST_SHOWN = 6
 # A stored row names this as its peer. It only copies pageable memory, so it is neither a rival nor a lower bound.
 NOT_A_PEER = "its copies alone"
 
@@ -72,9 +72,13 @@ def median_speed() -> float:
     return median(call["ratio"] for call in compared_calls().values())
 
 
+def worst_speed() -> float:
+    return min(call["ratio"] for call in compared_calls().values())
+
+
 def calls_below(ratio: float) -> int:
-    """Return the number of calls with less than this relative speed, as the tables round it."""
-    return sum(round(call["ratio"], 2) < ratio for call in compared_calls().values())
+    """Return the number of calls with less than this relative speed."""
+    return sum(call["ratio"] < ratio for call in compared_calls().values())
 
 
 def whole_calls() -> str:

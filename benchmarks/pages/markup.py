@@ -62,8 +62,9 @@ def origin(result: str) -> str:
     """Return the words that introduce the command of a result. They omit what the top of the page says."""
     if is_like_reference(result):
         return "Measured with"
-    place = ", with all files in RAM" if load(result).get("file_system") == "tmpfs" else ""
-    words = f"Commit {load(result)['commit']}, on {hardware(result)}{place}"
+    stored = load(result)
+    place = ", with all files in RAM" if stored.get("file_system") == "tmpfs" else ""
+    words = f"Commit {stored['commit']}, measured {stored['date']} on {hardware(result)}{place}"
     return f"{OLDER} {words}" if is_older(result) else words
 
 

@@ -10,11 +10,14 @@ from benchmarks.pages.gpu_tables import (
     read_and_write_s,
     read_dense_job,
     read_linear_job,
+    worst_speed,
 )
 from benchmarks.pages.markup import Row, duration, grid, speed, table
 from benchmarks.pages.stored import REFERENCE, find, hardware, load
 
 DIM = 64
+VOXELS_JOB = "Denoising 1024³ voxels from HDF5, patches of 3³ in a window of 7³"
+WINDOW_JOB = "Attention in a window of 128, 2³⁰ tokens of dimension 8, q = k = v (16 GiB of HDF5)"
 
 
 def setup() -> str:
@@ -83,26 +86,25 @@ def headline() -> str:
         ),
         headline_row(
             "gpu_voxels",
-            "Denoising 1024³ voxels from HDF5, in 4 GiB of GPU memory",
+            f"{VOXELS_JOB}, in 4 GiB of GPU memory",
             duration(read_linear_job("gpu_voxels").unbroken_s),
             "-",
         ),
         headline_row(
             "gpu_billion",
-            "Sliding-window attention, 2³⁰ tokens (16 GiB of HDF5), in 1 GiB of GPU memory",
+            f"{WINDOW_JOB}, in 1 GiB of GPU memory",
             duration(read_linear_job("gpu_billion").unbroken_s),
             f"only reading and writing: {duration(read_and_write_s())}",
         ),
         headline_row(
             "billion_voxels",
-            f"Denoising 1024³ voxels from HDF5, killed and resumed, in {volume.peak_mib} MiB of RAM",
+            f"{VOXELS_JOB}, killed and resumed, in {volume.peak_mib} MiB of RAM",
             duration(volume.seconds, 2),
             "-",
         ),
         headline_row(
             "billion_finished",
-            "Sliding-window attention, 2³⁰ tokens (16 GiB of HDF5), "
-            f"killed and resumed, in {window.peak_mib} MiB of RAM",
+            f"{WINDOW_JOB}, killed and resumed, in {window.peak_mib} MiB of RAM",
             duration(window.seconds, 2),
             f"only reading: {duration(reading['s'], 2)}",
         ),
@@ -134,8 +136,8 @@ def headline() -> str:
         headline_row(
             "gpu_backward",
             f"**Slower** in {calls_below(1)} of {len(compared_calls())} GPU calls "
-            f"(median of all: {speed(median_speed())} times as fast as the best other library), "
-            "such as gradients of 32,768 bfloat16 tokens",
+            f"(median of all: {speed(median_speed())} times as fast as the best other library; "
+            f"worst: {speed(worst_speed())}), such as gradients of 32,768 bfloat16 tokens",
             duration(gradients["ms"] / 1e3),
             f"{gradients['fastest peer']}: {duration(gradients['peer ms'] / 1e3)}",
         ),

@@ -45,11 +45,13 @@ def test_a_table_has_its_commit_and_command_but_no_targets_or_local_paths(markup
     words = ["/env/python", "-m", "benchmarks.cpu.masks", "--json", "/a/b.json", "--tokens", "8", "--directory=/c"]
     monkeypatch.setattr(sys, "orig_argv", words)
     monkeypatch.setattr(report, "commit", lambda: "def5678")
-    store(import_module("benchmarks.pages.stored").REFERENCE, date="2000-01-01")
+    stored = import_module("benchmarks.pages.stored")
+    store(stored.REFERENCE, date="2000-01-01")
     report.store(tmp_path / "new.json", {"gpu": "NVIDIA A100", "rows": [{"N": 8, "ratio": 1.5, "asked": 2}]})
+    date = stored.load("new")["date"]
     assert markup.stored_table("new") == (
         "| N | ratio |\n| ---: | ---: |\n| 8 | 1.5 |\n\n"
-        "<small>Commit def5678, on NVIDIA A100: `python -m benchmarks.cpu.masks --tokens 8`</small>"
+        f"<small>Commit def5678, measured {date} on NVIDIA A100: `python -m benchmarks.cpu.masks --tokens 8`</small>"
     )
 
 
@@ -58,8 +60,15 @@ def test_only_older_rows_are_marked(markup, store):
     store("new")
     assert markup.table(["Task"], [markup.Row("old", "first"), markup.Row("new", "second")]) == (
         "| Task |\n| --- |\n| first † |\n| second |\n\n"
-        "<small>Measured with: `run new`<br>† Commit 0000000, on 2 cores of Intel Xeon (AVX-512): `run old`</small>"
+        "<small>Measured with: `run new`<br>"
+        "† Commit 0000000, measured 2026-05-31 on 2 cores of Intel Xeon (AVX-512): `run old`</small>"
     )
+
+
+def test_calls_are_counted_by_their_speed_before_it_is_rounded(store):
+    ratios = {"just below": 0.498, "just above": 0.502}
+    store("gpu_forward", rows=[{"call": name, "fastest peer": "cuDNN", "ratio": ratios[name]} for name in ratios])
+    assert import_module("benchmarks.pages.gpu_tables").calls_below(0.5) == 1
 
 
 def test_every_relative_speed_is_the_second_time_over_the_first():
