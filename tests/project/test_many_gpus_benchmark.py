@@ -30,7 +30,7 @@ def benchmarks(monkeypatch):
 
 
 @pytest.mark.campaign  # the benchmark kills its long job by the clock
-def test_every_part_runs_and_the_readme_shows_the_result(benchmarks, tmp_path, monkeypatch) -> None:
+def test_every_part_runs_and_the_benchmarks_page_shows_the_result(benchmarks, tmp_path, monkeypatch) -> None:
     (tmp_path / "sitecustomize.py").write_text(SIMULATION)
     environment = os.environ | {"PYTHONPATH": f"{tmp_path}:{ROOT}:{ROOT / 'tests'}", "TMPDIR": str(tmp_path)}
     argv = [sys.executable, "-m", "benchmarks.gpu.many_gpus", *SMALL.split(), "--results", tmp_path]
@@ -45,10 +45,12 @@ def test_every_part_runs_and_the_readme_shows_the_result(benchmarks, tmp_path, m
     stored = import_module("benchmarks.pages.stored")
     shutil.copy(stored.RESULTS / f"{stored.REFERENCE}.json", tmp_path)
     monkeypatch.setattr(stored, "RESULTS", tmp_path)
-    tables = import_module("benchmarks.pages.gpu_tables")
-    row = f"| 512 tokens, dimension 64, causal, cqsa lane, file | 2 | {scaling[-1]['speed-up']:.2f} |"
-    assert row in tables.many_gpus()
-    assert "s, two processes" in tables.many_gpus_in_detail()
+    page = import_module("benchmarks.pages.gpu_tables").many_gpus()
+    cell = import_module("benchmarks.pages.markup").cell
+    last = scaling[-1]
+    assert f"| 512 | 64 | causal | cqsa lane, file | 2 | {cell(last['s'])} | {cell(last['speed-up'])} |" in page
+    assert "| s, two processes |" in page
+    assert "| SIGKILL |" in page
 
 
 @needs_posix("sysconf, by which the benchmarks describe the machine")
