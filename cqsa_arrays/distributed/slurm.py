@@ -25,7 +25,7 @@ from ..system.wording import Choice, Phrase
 from .cluster import process_bytes
 
 logger = logging.getLogger("cqsa_arrays")
-# SLURM sends a signal this many seconds before the time limit, give or take half a minute.
+# SLURM sends a signal this many seconds before the time limit, or up to a minute earlier.
 WARNING_S = 120
 # The shortest time limit that is accepted.
 MIN_TIME_S = 600
