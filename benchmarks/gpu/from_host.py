@@ -223,6 +223,8 @@ def main() -> int:
     input_bytes = TRIAL_BYTES if arguments.trial else INPUT_BYTES
     small_calls = [draw_call(arguments.seed, number, min(input_bytes, COMPILING_BYTES)) for number in numbers]
     compile_kernels(small_calls, arguments.directory)
+    # This process has to start CUDA too. That takes over a second, so the first call would not get a second run.
+    run_untimed(small_calls[0], directory=arguments.directory)
 
     origin = {"machine": machine(), "gpu": describe_gpu(0).model, "seed": arguments.seed}
     origin["file_system"] = host.file_system(arguments.directory)
