@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from ..system.arithmetic import ceil_div
 from ..system.caches import lazy_attribute, plan_cache
 from ..system.devices import Gpu
+from ..system.errors import BudgetError
 from .candidates import DEVICE_PART_S, Candidate, cqs_candidate, mean_visible_keys, rectangular_candidate
 from .choose import MAX_INTERVAL_S, candidate_like, choices_of, choose, fits_budget
 from .durability import shortest_interval_s
@@ -54,8 +55,10 @@ def choose_on(problem: Problem, budget: Budget, machine: Machine, *, gpu: Gpu | 
     if gpu is None or problem.grid is not None:  # the tiles in a grid follow from its window
         return choose(problem, budget, machine, **choices)
 
-    # Shared inputs save more under the rectangular cover, but must not take a dense job from CQS Divide.
-    plan = choose(_with_distinct_inputs(problem), budget, machine, **choices)
+    try:  # shared inputs save more under the rectangular cover, but must not take a dense job from CQS Divide
+        plan = choose(_with_distinct_inputs(problem), budget, machine, **choices)
+    except BudgetError:  # they also need fewer slots
+        plan = choose(problem, budget, machine, **choices)
     machine = replace(machine, tile=plan.chosen.tile_tokens, lean_scratch=plan.chosen.residency.lean_scratch)
     plan = _with_inputs_of(problem, plan, machine)
     if machine.lean_scratch:  # the budget has nothing to spare

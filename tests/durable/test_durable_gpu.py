@@ -11,6 +11,7 @@ from dataclasses import replace
 import h5py
 import numpy as np
 import pytest
+from support.cases.planner_cases import keep_first_choice
 from support.simulated_gpu.simulated_cuda import simulated_gpu
 
 import cqsa_arrays as cqsa
@@ -63,6 +64,7 @@ def call(request, here, monkeypatch):
     if request.param == "keys that stay":
         choose = importlib.import_module("cqsa_arrays.planner.choose")
         choose.choose.cache_clear()
+        keep_first_choice(monkeypatch)
         monkeypatch.setattr(choose, "rectangular_candidates", keys_stay)
         assert plan_of(common, options).chosen.keys_stay
     if request.param.startswith("states"):

@@ -8,6 +8,7 @@ import os
 import h5py
 import pytest
 from support.cases.gpu_cases import least_bytes, qkv, sized
+from support.cases.planner_cases import keep_first_choice
 
 import cqsa_arrays as cqsa
 from cqsa_arrays import Options
@@ -77,6 +78,7 @@ def moving(request, monkeypatch):
     def only(problem, machine, budget_bytes, lanes):
         yield rectangular_candidate(problem, machine, (1, 1), sized(1600, 512), 4, keys_stay=True)
 
+    keep_first_choice(monkeypatch)
     monkeypatch.setattr(choose, "rectangular_candidates", only)
     return Options(cover="rectangular", durable=True, checkpoint_s=0.0)
 

@@ -26,6 +26,7 @@ from support.cases.gpu_cases import (
     qkv,
     sized,
 )
+from support.cases.planner_cases import keep_first_choice
 from support.our_threads import ours_alive
 
 import cqsa_arrays as cqsa
@@ -179,6 +180,7 @@ def test_long_heads_begin_and_end_in_two_tiles(gpu, monkeypatch):
         def only(problem, machine, budget_bytes, lanes):
             yield replace(rectangular_candidate(problem, machine, (1, 1), 1024, 1), edge_tiles=2)
 
+        keep_first_choice(monkeypatch)
         monkeypatch.setattr(importlib.import_module("cqsa_arrays.planner.choose"), "rectangular_candidates", only)
         call["options"] = Options(cover="rectangular")
     assert cqsa.plan(*arrays, **call).chosen.edge_tiles == 2

@@ -16,6 +16,7 @@ from cqsa_arrays.planner.candidates import DEVICE_PART_S
 from cqsa_arrays.planner.gpu_rates import estimated_on, key_parts_of
 from cqsa_arrays.planner.lane_division import lanes_read_bytes
 from cqsa_arrays.planner.launches import with_short_launches
+from cqsa_arrays.planner.spare import with_spare_memory
 from cqsa_arrays.system.devices import resolve_devices
 
 MIB = 1 << 20
@@ -95,9 +96,12 @@ def test_large_staging_buffers_need_a_large_job_and_room_in_both_budgets():
 
     roomy = planned(WINDOW)
     assert staging_mib(roomy) == [16, 16]
-    for tight in planned(WINDOW, host=96 * MIB), planned(WINDOW, roomy.memory_bytes - MIB):
-        assert staging_mib(tight) == [4, 4]
-        assert tight.identity == roomy.identity
+    small_host = planned(WINDOW, host=96 * MIB)
+    assert staging_mib(small_host) == [4, 4]
+    assert small_host.identity == roomy.identity
+    machine = arguments.machine(cqsa.Options(), model("h200"))
+    small_gpu = replace(roomy.budget, memory_bytes=roomy.memory_bytes - 1)
+    assert not with_spare_memory(roomy.problem, small_host.chosen, machine, small_gpu).residency.large_staging
     assert staging_mib(planned(problem(queries=1 << 24, mask=cqsa.window(127, 0), **BILLION))) == [4, 4]
 
 
@@ -122,6 +126,12 @@ def test_a_dense_job_keeps_cqs_if_its_inputs_are_one_array():
     plan = planned(sharing(one, "q", "k", "v"), 128 * MIB)
     assert plan.cover_name == "cqs"
     assert read_bytes(plan) == read_bytes(planned(one, 128 * MIB)) // 3
+
+
+def test_the_memory_of_a_plan_is_enough_as_its_budget():
+    one = sharing(problem(queries=1 << 16), "q", "k", "v")
+    memory = planned(one, chunks=1).memory_bytes
+    assert planned(one, memory, chunks=1).memory_bytes <= memory
 
 
 def test_long_blocks_do_not_make_launches_long():

@@ -221,7 +221,7 @@ def test_the_bytes_read_are_counted_once_as_the_plan_does(gpus, files, durable) 
     options = Options(durable=durable, cover="rectangular")
     with jobs.prepared(jobs.Request(q="x.npy", k="x.npy", v="x.npy", out="out.h5", device=TWO, options=options)) as job:
         read = (run_share(job, Share()).report if durable else compute(job)[1]).input_read_bytes
-    assert read == 5 * 2048 * 8 * 4, "each GPU reads half of the queries, and all keys and values"
+    assert read == 3 * 2048 * 8 * 4, "each GPU reads half of the queries, and all keys, which are also the values"
     assert read == lanes_read_bytes(job.plan.problem, job.plan.chosen, 2)
 
 

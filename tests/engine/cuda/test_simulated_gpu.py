@@ -18,6 +18,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
+from support.cases.planner_cases import keep_first_choice
 from support.cases.simulated_calls import exact
 from support.our_threads import ours_alive, running
 from support.simulated_gpu import simulated_cuda
@@ -209,6 +210,7 @@ def keys_stay(monkeypatch):
             yield rectangular_candidate(problem, machine, (1, heads), block, tiles, keys_stay=True)
 
         choose.choose.cache_clear()
+        keep_first_choice(monkeypatch)
         monkeypatch.setattr(choose, "rectangular_candidates", only)
         return Options(cover="rectangular", overwrite=True)
 
@@ -271,6 +273,7 @@ def test_the_first_and_the_last_heads_are_computed_in_two_launches(gpu, cover, o
         else:
             yield candidates.rectangular_candidate(problem, machine, (1, 1), problem.key_tokens, 1)
 
+    keep_first_choice(monkeypatch)
     monkeypatch.setattr(choose, f"{cover}_candidates", single_heads)
     kernel, starts, found = importlib.import_module("cqsa_arrays.kernels.cuda.kernel").CudaKernel, [], []
     accumulate = kernel.accumulate

@@ -8,7 +8,7 @@ from dataclasses import replace
 from hypothesis import strategies as st
 
 from cqsa_arrays.operations.attention.reduction import SoftmaxAttention, Statistics
-from cqsa_arrays.planner import Budget, Candidate, Machine, Operand, Plan, Problem, Rates, Result, choose
+from cqsa_arrays.planner import Budget, Candidate, Machine, Operand, Plan, Problem, Rates, Result, choose, paging
 from cqsa_arrays.planner.candidates import cqs_candidate, rectangular_candidate
 from cqsa_arrays.planner.enumeration import KEY_BLOCK_TOKENS, chunk_counts, head_groups
 from cqsa_arrays.planner.machine import TILE_TOKENS
@@ -151,3 +151,9 @@ def key_blocks(one: Problem) -> list[int]:
         return [longest * TILE_TOKENS]
     longest = min(longest, KEY_BLOCK_TOKENS // TILE_TOKENS)
     return sorted({(longest >> shift) * TILE_TOKENS for shift in range(longest.bit_length())})
+
+
+def keep_first_choice(monkeypatch) -> None:
+    """Let a test force a plan on a GPU by the candidates of ``choose``: no second choice replaces or caches it."""
+    monkeypatch.setattr(paging, "MIN_RUN_S", float("inf"))
+    monkeypatch.setattr("cqsa_arrays.calls.plans.choose_on", paging.choose_on.__wrapped__)
