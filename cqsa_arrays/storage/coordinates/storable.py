@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -52,8 +52,7 @@ def storable(variable: Variable, encoding: Mapping[str, Any]) -> Variable:
     if cftime is not None and isinstance(first, cftime.datetime):
         return _of_calendar_dates(variable, first.calendar, encoding)
     _text(first)  # raises for other objects
-    as_texts: Callable[..., Any] = np.frompyfunc(_text, 1, 1)
-    return variable.mapped(as_texts, TEXT)
+    return variable.mapped(_texts, TEXT)
 
 
 def with_readable_gaps(variable: Variable) -> Variable:
@@ -106,6 +105,11 @@ def with_nan_for_missing_times(times: np.ndarray) -> np.ndarray:
 
 def _with_attribute(variable: Variable, name: str, value: str) -> Variable:
     return replace(variable, attributes={**variable.attributes, name: value})
+
+
+def _texts(labels: np.ndarray) -> Any:
+    objects = labels.astype(object)  # a function of objects does not take NumPy's StringDType
+    return np.frompyfunc(_text, 1, 1)(objects)
 
 
 def _text(label: object) -> str:

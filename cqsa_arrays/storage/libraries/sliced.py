@@ -417,7 +417,7 @@ class SlicedInput(Source):
             block = self._without_mask(self._library_slice(key, cuts_chunks=cuts_chunks))
         if block.shape != expected:
             raise StorageError(f"{self._label}: its slice {slices} has the shape {block.shape} instead of {expected}.")
-        if block.dtype.kind in "cmMOSU" or block.dtype.names:
+        if block.dtype.kind in "cmMOSUT" or block.dtype.names:
             raise StorageError(f"{self._label}: its slice {slices} has the type {block.dtype} instead of {self.dtype}.")
         return block
 

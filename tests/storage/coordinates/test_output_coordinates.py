@@ -176,6 +176,7 @@ LABELS = {
     "no leap": [cftime.DatetimeNoLeap(year, 3, 1) for year in (1, 2000, 9000)],
     "categories": pd.Categorical(["a", "b", "a"]),
     "strings of pandas": pd.array(["a", "b", "c"], "string"),
+    "strings of NumPy": np.array(["a", "Zürich", ""], np.dtypes.StringDType()),
 }
 
 
@@ -190,6 +191,14 @@ def test_types_of_labels(kind, caplog):
             np.testing.assert_array_equal(labels, np.asarray(LABELS[kind]))
             assert labels.dtype.kind == np.asarray(LABELS[kind]).dtype.kind or labels.dtype.kind in "TU"
     assert not caplog.text
+
+
+def test_the_text_labels_of_an_opened_store_select_from_the_output():
+    by_name(series().assign_coords(station=pd.Index(list("abcd"))), "in.zarr")
+    x = xarray.open_zarr("in.zarr").x
+    for out in OUTS:
+        smooth(x, out)
+        np.testing.assert_allclose(load(out).out.sel(station="c"), smooth(series())[:, 2], atol=1e-5)
 
 
 def test_dates_of_a_time_zone_are_stored_in_utc_and_a_multi_index_as_its_levels():
@@ -209,6 +218,7 @@ def test_dates_of_a_time_zone_are_stored_in_utc_and_a_multi_index_as_its_levels(
         ("label", pd.interval_range(0, 3)), ("a/b", [1, 2, 3]), ("two words", [1, 2, 3]), ("lse", [1, 2, 3]),
         ("zarr.json", [1, 2, 3]), ("n" * 300, [1, 2, 3]), ("label", [b"a", b"b", "é".encode("latin-1")]),
         ("label", pd.array([True, False, None])), ("label", [cftime.DatetimeNoLeap(10**n, 1, 1) for n in (0, 3, 6)]),
+        ("label", np.array(["a", "b", None], np.dtypes.StringDType(na_object=None))),
     ],
     ids=lambda value: str(value)[:12],
 )  # fmt: skip

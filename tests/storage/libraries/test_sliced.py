@@ -208,3 +208,16 @@ def test_lazy_arrays_may_call_attention_themselves() -> None:
     k = dask.array.from_array(normal((1, 64, 8)), chunks=(1, 16, 8)) * 1
     q = dask.array.map_blocks(lambda block: cqsa.attention(block, k, k), k, dtype="f4", meta=np.empty((0, 0, 0), "f4"))
     assert cqsa.attention(q, k, k).shape == (1, 64, 8)
+
+
+@pytest.mark.parametrize("dtype", [object, np.dtypes.StringDType()], ids=str)
+def test_slices_of_text_are_refused(dtype):
+    class Texts:
+        shape = (6, 3)
+        dtype = np.dtype("float32")
+
+        def __getitem__(self, key):
+            return np.full(self.shape, "1", dtype)[key]
+
+    with pytest.raises(cqsa.StorageError, match="instead of float32"):
+        cqsa.layer_norm(Texts())
