@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+
+from .scoring.expressions.advice import LARGE_INTEGERS
+from .scoring.expressions.integers import INTEGER_LIMIT
 from .scoring.expressions.tracing import trace_condition
 from .scoring.expressions.tree import Table
 from .scoring.masking.base import Mask
@@ -14,6 +19,7 @@ from .storage.opening.parameters import units_of
 from .system.errors import ArgumentError
 from .system.untraced import untraced
 
+logger = logging.getLogger("cqsa_arrays")
 _LARGEST = 2.0**64
 
 
@@ -28,7 +34,8 @@ def table(values: Any) -> Table:
     ----------
     values : array_like, shape (n,)
         Numbers or booleans, such as one for each head, query or key. The distinct tables of one score function may
-        contain at most 65,536 numbers in total.
+        contain at most 65,536 numbers in total. They are kept in float64, which rounds integers beyond 2^53. A warning
+        is logged if different integers become equal.
 
     Returns
     -------
@@ -49,15 +56,23 @@ def table(values: Any) -> Table:
     >>> bool(np.allclose(out, cqsa.attention(q, k, v, bias=cqsa.alibi([0.5, 0.25]))))
     True
     """
-    numbers = read_whole(values, "values")
-    if numbers.dtype != bool:
-        numbers = as_floats(numbers, "values", _LARGEST)
+    given = read_whole(values, "values")
+    numbers = given if given.dtype == bool else as_floats(given, "values", _LARGEST)
     if numbers.ndim != 1 or not numbers.size:
         remedy = "Pass values.ravel() for one row or column. An array with an element for each pair is a mask or bias."
         raise ArgumentError("values", f"an array of shape {numbers.shape}", "a vector of numbers", remedy)
     result = Table(numbers)
     result.units = tuple(map(str, units_of(values, "values")))
+    _warn_of_merged_integers(given, result)
     return result
+
+
+def _warn_of_merged_integers(given: np.ndarray, rounded: Table) -> None:
+    """Warn if different integers are equal in their table. A score would take different ids for the same."""
+    if given.dtype.kind not in "iu" or max(map(abs, rounded.extremes)) < INTEGER_LIMIT:
+        return
+    if len(np.unique(rounded.numbers)) < len(np.unique(given)):
+        logger.warning("a table rounds integers beyond 2^53, so different ones have become equal. %s", LARGE_INTEGERS)
 
 
 @untraced
@@ -77,7 +92,8 @@ def visible(function: Callable[..., Any]) -> Mask:
         A function of any of the indices ``query``, ``key``, ``head`` and ``batch``. It returns True where the query
         sees the key. It may use ``+ - *``, comparisons, ``& | ^ ~``, ``abs``, ``np.minimum``, ``np.maximum``,
         ``np.clip``, ``np.where``, and a `table` of integers. It may also use ``// % **`` if the divisor or exponent is
-        positive and depends on nothing but ``head`` and ``batch``.
+        positive and depends on nothing but ``head`` and ``batch``. Its constants and tables must lie between -2^53 and
+        2^53.
 
     Returns
     -------

@@ -10,6 +10,10 @@ TABLE = (
     "If it has a number for each query, key or head, make a cqsa.table(array) first, and index that. If it has one for"
     " each pair, pass it as the mask or bias."
 )
+LARGE_INTEGERS = (
+    "For ids, number them with one call of np.unique(..., return_inverse=True)[1] over all ids that are compared. For"
+    " times, subtract one reference time from all of them while they are still integers, or use a coarser unit."
+)
 WHOLE_NUMBERS = (
     "Round the numbers to whole units first. For a condition on real numbers, write"
     " np.where(condition, product, -np.inf) in a score."

@@ -18,6 +18,8 @@ from .tree import FUNCTIONS, PREDICATES, Array, Node, Table, of_tokens, variable
 
 Interval = tuple[Array, Array]  # the least and the largest value
 VARIABLES = ("batch", "head", "query", "key")
+# Trees hold their numbers in float64, in which an integer of this size may be a rounded one.
+INTEGER_LIMIT = 2**53
 _BOUNDS_AT_ONCE = 1024
 # If each number is compared with more than this many others, converting them to the shortest type first is faster.
 _NARROWING_GAIN = 8
@@ -90,7 +92,7 @@ def magnitude(node: Node, lengths: Mapping[str, int]) -> float:
 def fractions_of(node: Node) -> Array:
     """Return the constants and entries of tables that are not exact integers."""
     parts: Any = (getattr(part, "numbers", part) for part in walk(node) if isinstance(part, (float, Table)))
-    return np.hstack([[], *(np.extract((part % 1 != 0) | (abs(part) >= 2**53), part) for part in parts)])
+    return np.hstack([[], *(np.extract((part % 1 != 0) | (abs(part) >= INTEGER_LIMIT), part) for part in parts)])
 
 
 def is_of_indices(node: Node) -> bool:

@@ -324,7 +324,10 @@ def trace_condition(function: Callable[..., Any]) -> Node:
     node = trace(function, CONDITIONS)
     wrong = integers.fractions_of(node)
     if wrong.size:
-        raise ArgumentError("mask", f"the number {wrong[0]:g} in a condition", "whole numbers", advice.WHOLE_NUMBERS)
+        found = f"the number {wrong[0]:g} in a condition"
+        if integers.INTEGER_LIMIT <= abs(wrong[0]) < np.inf:
+            raise ArgumentError("mask", found, "whole numbers between -2^53 and 2^53", advice.LARGE_INTEGERS)
+        raise ArgumentError("mask", found, "whole numbers", advice.WHOLE_NUMBERS)
     if not _is_predicate(node):
         remedy = "Return a comparison, such as key <= query."
         sentence = "the function returns a number instead of a condition"
