@@ -5,11 +5,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
+from ..planner.reduction import Reduction
 from ..storage import check_target
 from ..storage.libraries.file_contents import first_other_array
 from ..storage.libraries.places import FileRegion, places_of_source
@@ -40,7 +42,7 @@ def protect_input_files(request: Request, passes: Sequence[Pass]) -> None:
 def protect_places(request: Request, places: Iterable[FileRegion], named_paths: Sequence[str] = ()) -> None:
     """Raise ArgumentError if inputs are read from ``places`` in the output's file, unless the call updates that file.
 
-    An update needs ``overwrite``, and a file that is an output of this package or holds nothing but inputs.
+    An update needs ``overwrite``, and a file that holds nothing but inputs and the results that it records.
     """
     out = request.out
     places_in_output = [place for place in places if place.lies_in(out)]
@@ -50,10 +52,8 @@ def protect_places(request: Request, places: Iterable[FileRegion], named_paths: 
     check_target(out, named_paths, overwrite=True, of_job=request.options.durable)
     if not _may_overwrite(request):
         _refuse(out, "an input is read from it")
-    if _is_own_output(out):
-        return
     try:
-        other = first_other_array(out, places_in_output)
+        other = first_other_array(out, places_in_output, _recorded_results(out))
     except StorageError:
         _refuse(out, "an input is read from it. It may hold other arrays, so it is not replaced")
     if other is not None:
@@ -68,10 +68,17 @@ def _may_overwrite(request: Request) -> bool:
     return record is not None and record.overwrite
 
 
-def _is_own_output(path: str) -> bool:
-    with suppress(StorageError):
-        return is_own_creator(output_attributes(path, locking=False).get("creator"))
-    return False
+def _recorded_results(path: str) -> set[str]:
+    """Return the names of the arrays that this package has written, if the attributes of a file name an operation.
+
+    The file may hold more: users add variables to outputs, and xarray copies the attributes to new files.
+    """
+    with suppress(StorageError, ValueError, RecursionError):
+        attributes = output_attributes(path, locking=False)
+        if is_own_creator(attributes.get("creator")):
+            facts = {"reduction": json.loads(str(attributes["reduction"]))} if "reduction" in attributes else {}
+            return Reduction.from_dict(facts).file_arrays
+    return set()
 
 
 def _refuse(out: str, reason: str) -> NoReturn:

@@ -66,6 +66,8 @@ class Core(ABC):
     kind: ClassVar[str]
     # The outputs, computed or copied from inputs, that a call returns.
     returns: ClassVar[tuple[str, ...]] = ("out",)
+    # The other outputs that a file gets.
+    also_in_file: ClassVar[tuple[str, ...]] = ()
     # The first field of the state may be accumulated in the memory of the first output.
     accumulates_in_output: ClassVar[bool] = False
     # New results are arrays of the library of the first input, not always of NumPy or CuPy.
@@ -149,6 +151,12 @@ class Reduction(Core):
                 specs += spec.made_by.all_inputs
         specs += self.inputs
         return tuple({spec.name: spec for spec in specs}.values())
+
+    @property
+    def file_arrays(self) -> set[str]:
+        """The names of the arrays in its output file, without the coordinates."""
+        copied = [spec.name for spec in self.inputs if spec.copied]
+        return {*self.returns, *self.also_in_file, *copied}
 
     def axis_of(self, name: str) -> str | None:
         """Return the axis along which the input ``name`` lies. Undeclared inputs, such as masks, lie like "q"."""

@@ -91,11 +91,12 @@ def xarray_contents(array: Any) -> Any:
 
 
 def xarray_wrapped(array: Any) -> Any:
-    """Return the next array inside a DataArray, a lazy indexer of xarray or its handle of a backend; None if unknown.
+    """Return the next array inside a DataArray, a Variable, a lazy indexer of xarray or its handle of a backend.
 
-    This may open the backend's file.
+    Return None if it is unknown. This may open the backend's file.
     """
-    if isinstance(array, sys.modules["xarray"].DataArray):
+    xarray = sys.modules["xarray"]
+    if isinstance(array, (xarray.DataArray, xarray.Variable)):
         return xarray_contents(array)
     if hasattr(type(array), "get_array"):
         return array.get_array()

@@ -37,6 +37,8 @@ READERS = {
     "xarray": lambda keep, path, name: keep(xarray.open_dataset(path))[name],
     "xarray on h5netcdf": lambda keep, path, name: keep(xarray.open_dataset(path, engine="h5netcdf"))[name],
     "expression": lambda keep, path, name: keep(xarray.open_dataset(path, chunks={}))[name] * 1,
+    "Variable": lambda keep, path, name: keep(xarray.open_dataset(path)).variables[name],
+    "Variable of dask": lambda keep, path, name: keep(xarray.open_dataset(path, chunks={})).variables[name],
     "netCDF4": lambda keep, path, name: keep(netCDF4.Dataset(path))[name],
     "netCDF4 for writing": lambda keep, path, name: keep(netCDF4.Dataset(path, "a"))[name],
     "h5netcdf": lambda keep, path, name: keep(h5netcdf.File(path))[name],
@@ -211,6 +213,68 @@ def test_an_output_is_updated_in_place_only_with_overwrite(out, keep):
         cqsa.attention(x, x, x, out=out)
     result = cqsa.attention(x, x, x, out=out, options=OVERWRITE)
     np.testing.assert_allclose(result, cqsa.attention(first, first, first), atol=1e-5)
+
+
+# For each operation, a call and the arrays of its file.
+WRITERS = {
+    "attention": (lambda x, **named: cqsa.attention(x, x, x, **named), "out lse"),
+    "log_sum_exp": (lambda x, **named: cqsa.log_sum_exp(x, x, **named), "lse"),
+    "top_k": (lambda x, **named: cqsa.top_k(x, x, 2, **named), "scores indices"),
+    "column_sums": (lambda x, **named: cqsa.column_sums(x, x, **named), "sums m l"),
+    "backward": (lambda x, **named: cqsa.attention_backward(x, x, x, x, **named), "dq dk dv m l delta"),
+    "linear_attention": (lambda x, **named: cqsa.linear_attention(x, x, x, causal=True, **named), "out"),
+    "layer_norm": (cqsa.layer_norm, "out"),
+    "map_rows": (lambda x, **named: cqsa.map_rows(np.negative, x, **named), "out"),
+}
+RESULT_NAMES = {name for _, names in WRITERS.values() for name in names.split()}
+
+
+@replaces_open_files
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("writer", WRITERS)
+def test_every_output_with_its_coordinates_is_updated_in_place(writer, durable, keep):
+    call, names = WRITERS[writer]
+    with_descriptions(dataset("tas")).to_netcdf("data.nc")
+    for out in ("out.h5", "out.nc", "out.zarr"):
+        call("data.nc:/tas", out=out, options=cqsa.Options(durable=durable))
+        settings = {"engine": "zarr", "consolidated": False} if out.endswith(".zarr") else {"engine": "netcdf4"}
+        opened = keep(xarray.open_dataset(out, **settings))
+        assert RESULT_NAMES & opened.keys() == set(names.split())
+        assert {"time_bounds", "height"} <= opened.variables.keys()
+        x = opened[names.split()[0]].variable
+        assert len(cqsa.attention(x, x, x, out=out, options=OVERWRITE)) == len(X)
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+def test_a_variable_that_was_added_to_an_output_is_kept_under_any_name(writer):
+    call, names = WRITERS[writer]
+    call(dataset("tas").tas, out="out.nc")
+    for added in sorted({"pr", *RESULT_NAMES} - set(names.split())):
+        xarray.load_dataset("out.nc").assign({added: dataset("tas").tas}).to_netcdf("copy.nc")
+        with xarray.open_dataset("copy.nc") as opened:
+            assert_refused(opened[names.split()[0]], "copy.nc", f"It also holds /{added},")
+
+
+@pytest.mark.parametrize("reduction", ['{"kind": "of a later version"}', "no JSON", "[1]"])
+def test_an_unknown_operation_excuses_nothing(reduction, keep):
+    cqsa.attention(X, X, X, out="out.h5")
+    with h5py.File("out.h5", "a") as file:
+        file.attrs["reduction"] = reduction
+    assert_refused(READERS["dask"](keep, "out.h5", "out"), "out.h5", "It also holds /lse")
+
+
+def test_a_name_of_a_result_in_a_group_is_not_excused(keep):
+    cqsa.attention(X, X, X, out="out.h5")
+    with h5py.File("out.h5", "a") as file:
+        file["mine/lse"] = X
+    assert_refused(READERS["dask"](keep, "out.h5", "out"), "out.h5", "It also holds /mine/lse")
+
+
+def test_an_output_with_added_variables_is_replaced_if_no_input_is_read_from_it():
+    cqsa.attention(X, X, X, out="out.nc")
+    dataset("pr").to_netcdf("out.nc", mode="a")
+    cqsa.attention(X, X, X, out="out.nc", options=OVERWRITE)
+    assert "pr" not in xarray.load_dataset("out.nc")
 
 
 @replaces_open_files

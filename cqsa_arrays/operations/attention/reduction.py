@@ -72,6 +72,7 @@ class SoftmaxAttention(Reduction, Scored, Compiled, OnGpu, StateOutputs, HasWhol
     """The mean of the values that each query sees, weighted by ``exp(score)``. A file also gets the log-sum-exp."""
 
     kind = "attention"
+    also_in_file = ("lse",)
     accumulates_in_output = calibrates = takes_patches = True
     relevance: ClassVar[Relevance] = WEIGHTED_SUMS
     # Whether a later pass computes the scores again, in panels. The CPU's row kernel would round them differently.

@@ -217,6 +217,7 @@ class FusedGradients(QueryGradients):
 
     kind = "backward.fused"
     returns = Gradients.returns
+    also_in_file = ("delta",)
 
     def outputs(self, inputs: Inputs, dtype: str, compute: str, *, in_file: bool) -> tuple[Field, ...]:
         dq, delta = super().outputs(inputs, dtype, compute, in_file=in_file)

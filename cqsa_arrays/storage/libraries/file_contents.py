@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import posixpath
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -23,14 +23,17 @@ from .places import FileBytes, FileRegion, place_of_array
 _NAMING_ATTRIBUTES = ("coordinates", "grid_mapping", *BOUNDS_ATTRIBUTES)
 
 
-def first_other_array(path: str, places: Sequence[FileRegion]) -> str | None:
+def first_other_array(path: str, places: Sequence[FileRegion], results: Collection[str]) -> str | None:
     """Return the name of an array of a file or a Zarr store that lies in none of its ``places``; None if all do.
 
-    Coordinates, bounds and grid mappings do not count. Raises StorageError if the file cannot be listed.
+    Coordinates, bounds and grid mappings do not count, nor do the arrays at its root that ``results`` names. Raises
+    StorageError if the file cannot be listed.
     """
     read_names = {place.name for place in places}
     with closing(_arrays_in(path)) as arrays:
         for name, place in arrays:
+            if name.removeprefix("/") in results:
+                continue
             if name.replace(NAMESAKE_PREFIX, "") in read_names:  # far quicker than a comparison with every place
                 continue
             if place is None or not any(map(place.overlaps, places)):
@@ -46,8 +49,10 @@ def _arrays_in(path: str) -> Generator[tuple[str, FileRegion | None], None, None
             span = Range(array.offset, array.offset + array.nbytes)
             yield name, FileRegion(path, elements=FileBytes.of_range(span))
     elif os.path.isdir(path):
+        coordinates = zarr_store.coordinate_names(path)
         for name in zarr_store.names(path) or ():
-            yield name, FileRegion(os.path.join(path, name))
+            if name not in coordinates:
+                yield name, FileRegion(os.path.join(path, name))
     else:
         yield from _hdf5_arrays(path)
 
