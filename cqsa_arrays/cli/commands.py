@@ -62,6 +62,7 @@ from .conversion import convert as copy_arrays
 from .conversion import source_to_copy
 from .image_conversion import ARRAY_NAME, ImageFiles, check_series_option, convert_image, image_files
 from .kept_settings import warn_of_kept_settings
+from .old_result import job_to_wait_for, wait_or_take_over
 from .parser import build_parser
 from .process import REASONS
 from .requests import request_of
@@ -71,6 +72,7 @@ logger = logging.getLogger("cqsa_arrays")
 
 WATCH_EVERY_S = 3.0
 ALREADY_FINISHED = "already finished, nothing to compute (--overwrite computes it again)"
+FINISHED_BY_ANOTHER = "finished by the other process"
 
 
 def _text(arguments: Namespace, report: Any) -> str:
@@ -83,7 +85,7 @@ def attend(arguments: Namespace) -> Verdict | None:
         _prepare(arguments)
         return None
     request = request_of(arguments, progress=not arguments.quiet)
-    return _run(request, arguments, {**request.arrays, "mask": arguments.mask})
+    return _run(request, arguments, {**request.arrays, "mask": arguments.mask}, may_wait=True)
 
 
 def operation(arguments: Namespace) -> Verdict | None:
@@ -104,7 +106,7 @@ def resume(arguments: Namespace) -> Verdict | None:
     if final_status is None:
         try:
             request = resumed(arguments.out, **_changes(arguments))
-            return _run(request, arguments, request.arrays)
+            return _run(request, arguments, request.arrays, may_wait=False)
         except (ArgumentError, StorageError):
             final_status = finished(arguments.out)  # another process may have finished it meanwhile
             if final_status is None:
@@ -201,13 +203,17 @@ def _stop(arguments: Namespace) -> Stop:
     return stop
 
 
-def _run(request: Request, arguments: Namespace, places: Mapping[str, Any]) -> Verdict | None:
+def _run(request: Request, arguments: Namespace, places: Mapping[str, Any], *, may_wait: bool) -> Verdict | None:
     """Run a durable job whose inputs are at ``places``, check a GPU's result, and print a summary.
 
-    A signal or the time limit makes the job commit its progress and stop.
+    A signal or the time limit makes the job commit its progress and stop. A command that ``may_wait`` does not leave
+    an old result in place while another process computes the only lane.
     """
     stop = _stop(arguments)
     ended, last_plan = work_on(request, Share(), stop)
+    waits = may_wait and job_to_wait_for(arguments.out, ended) is not None
+    if waits:
+        ended, last_plan = wait_or_take_over(request, ended, last_plan, stop)
     require_ended(arguments.out, ended)
     prints_text = not (arguments.json or arguments.quiet)
     if prints_text:
@@ -215,7 +221,7 @@ def _run(request: Request, arguments: Namespace, places: Mapping[str, Any]) -> V
         if ended.report.elapsed_s:
             summary_text = _summary(ended.report, last_plan)
         else:
-            summary_text = f"{ALREADY_FINISHED}{_origin_suffix(arguments)}"
+            summary_text = f"{FINISHED_BY_ANOTHER if waits else ALREADY_FINISHED}{_origin_suffix(arguments)}"
         print(summary_text, flush=True)
     check = gpu_check.check_gpu_output(arguments, places, stop)
     if arguments.json:
