@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from .bandwidth_order import warn_of_bandwidth_order
 from .large_integers import points_among, warn_of_rounded_points
 from .masks import warn_of_missing_batch
 from .query_columns import warn_of_query_columns
-from .request import Pass
+from .request import Pass, Request
 from .unapplied_types import refuse_booleans_as_bias, warn_of_lost_signs
 
 
-def check_likely_mistakes(checked: Pass) -> None:
-    """Warn of the arguments of a call, or raise ArgumentError where the result would surely be wrong.
+def check_likely_mistakes(call: Request, passes: Sequence[Pass]) -> None:
+    """Warn of the arguments of a ``call``, or raise ArgumentError where the result would surely be wrong.
 
     Call it once for each call: its passes may be checked several times.
     """
+    checked = passes[-1]
     request = checked.request
     refuse_booleans_as_bias(checked)
     warn_of_lost_signs(checked)
     warn_of_missing_batch(request, checked.inputs)
     warn_of_query_columns(checked)
+    if call.score is not None:
+        warn_of_bandwidth_order(call.score, passes[0].inputs.k)
     if request.score is not None and not request.dry_run:  # a plan reads no values
         warn_of_rounded_points(checked.attention.score, points_among(checked.inputs.named))

@@ -73,7 +73,7 @@ def _check_plan_run(request: Request, description: CallDescription | None) -> di
         request = detached(request, description)
     with ExitStack() as opened:
         passes = check_call(request, opened)
-        check_likely_mistakes(passes[-1])
+        check_likely_mistakes(request, passes)
         protect_input_files(request, passes)
 
         targets = disk_targets(request.out)
@@ -175,7 +175,7 @@ def plan_call(request: Request) -> tuple[Plan, ...]:
     request, _ = merged_batches(checked_request(replace(request, dry_run=True)))
     with ExitStack() as opened:
         passes = check_call(request, opened)
-        check_likely_mistakes(passes[-1])
+        check_likely_mistakes(request, passes)
         jobs = plan_passes(request, passes, opened)
         return tuple(plan_with_skipping_note(job) for job in jobs)
 
@@ -189,7 +189,7 @@ def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[E
     warn_of_image_name(request.out)
     with ExitStack() as opened:
         passes = check_call(request, opened)
-        check_likely_mistakes(passes[-1])
+        check_likely_mistakes(request, passes)
         protect_input_files(request, passes)
         jobs = plan_passes(request, passes, opened)
         return _run_durable(jobs, opened, share, stop)

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 import numpy as np
 
 from ...calls.arguments import named_array
+from ...calls.bandwidth_order import warn_of_bandwidth_order
 from ...calls.grids import patches_refusal
 from ...calls.large_integers import warn_of_rounded_points
 from ...calls.missing_values import filled_inputs, missing_places
@@ -263,6 +264,7 @@ def matrix_of(request: Request) -> KernelMatrix:
         _warn_of_missing_points(checked)
         warn_of_lost_signs(checked, _NAMES)
         warn_of_rounded_points(request.score, {own_name: checked.inputs[name] for name, own_name in _NAMES.items()})
+        warn_of_bandwidth_order(request.score, checked.inputs.k, _NAMES["q"], _NAMES["k"])
         rows = axis_of_points(named_array(x, "x", None, options))
         columns = rows if y is None else axis_of_points(named_array(y, "y", None, options))
         watch.check()
