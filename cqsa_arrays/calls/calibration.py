@@ -7,7 +7,6 @@ of one problem, and the fastest is chosen from then on.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import math
 import os
@@ -41,6 +40,7 @@ from ..scoring.masking.intervals import Causal, Full, Window
 from ..system.codefiles import CodeFile, home_folder
 from ..system.devices import Gpu
 from ..system.gpu_models import model_key
+from ..system.json_text import record_hash
 from ..version import __version__
 
 DEFAULT_FOLDER = "~/.cache/cqsa_arrays"
@@ -255,9 +255,8 @@ def remember_choices(plan: Plan, machine: Machine, gpu: Gpu | None, choices: Map
 
 def _tuning_key(problem: Problem, budget: Budget, machine: Machine, gpu: Gpu | None) -> str:
     """Return a hash of everything that the time of a plan depends on. File names do not count."""
-    described: dict[str, Any] = problem.to_dict()
+    described = problem.json_record()
     for name in (*problem.named, "result"):
         described[name] = {key: value for key, value in described[name].items() if key != "description"}
     limits = budget.memory_bytes, budget.host_bytes, machine.threads
-    text = json.dumps([described, limits, name_of(gpu, problem.rows.dtype)], sort_keys=True, default=str)
-    return hashlib.sha256(text.encode()).hexdigest()
+    return record_hash([described, limits, name_of(gpu, problem.rows.dtype)])

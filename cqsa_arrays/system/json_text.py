@@ -5,6 +5,7 @@ A *record* is made of JSON-compatible values. It may also hold NumPy arrays, ``R
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -87,6 +88,29 @@ def json_parts(record: Any, *, sort_keys: bool = False) -> Iterator[str]:
         yield from parts_of(value)
 
     return parts_of(record)
+
+
+def record_hash(record: Any) -> str:
+    """Return a hash of a record. It reads the bytes of arrays, which is far quicker than encoding their numbers."""
+    text = json.dumps(record, sort_keys=True, default=_stand_in)
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def _stand_in(value: Any) -> str:
+    """Return a short text that identifies a value which JSON lacks."""
+    match value:
+        case np.ndarray():
+            digest = hashlib.sha256(f"{value.dtype.str}{value.shape}".encode())
+            flags: Any = ["external_loop", "buffered", "zerosize_ok"]
+            for items in np.nditer(value, flags, order="C", buffersize=_MAX_SLICE_ITEMS):  # a view is not copied whole
+                digest.update(np.ascontiguousarray(items).data)
+        case Repeats(make, first_equal):
+            digest = hashlib.sha256(_stand_in(first_equal).encode())
+            for first in np.unique(first_equal):
+                digest.update(record_hash(make(int(first))).encode())
+        case _:
+            return str(value)
+    return digest.hexdigest()
 
 
 def _slices(items: Any) -> Iterator[Any]:

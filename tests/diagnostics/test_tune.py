@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tracemalloc
 
 import h5py
 import numpy as np
@@ -72,6 +73,26 @@ def test_later_calls_use_the_fastest(inputs, tmp_path, capsys, monkeypatch) -> N
     np.testing.assert_allclose(
         cqsa.open(f"{tmp_path}/out.h5")["out"][...], cqsa.attention(q, k, v, causal=True), atol=1e-6
     )
+
+
+def test_the_key_tells_long_masks_apart_without_listing_them() -> None:
+    tokens = 200_000
+    x = np.zeros((tokens, 4), "f4")
+
+    def key_and_peak(seed):
+        times = cqsa.table(np.cumsum(np.random.default_rng(seed).integers(1, 10, tokens)))
+        mask = cqsa.visible(lambda query, key: abs(times[query] - times[key]) <= 160)
+        plan = cqsa.plan(x, x, x, mask=mask, memory="64MiB", device="cpu", out="out.h5")
+        machine = arguments.machine(cqsa.Options(), None)
+        tracemalloc.start()
+        try:
+            return calibration._tuning_key(plan.problem, plan.budget, machine, None), tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    keys, peaks = zip(*map(key_and_peak, (0, 0, 1)), strict=True)
+    assert keys[0] == keys[1] != keys[2]
+    assert max(peaks) < tokens * 4
 
 
 def test_a_job_that_was_begun_keeps_its_plan(inputs, tmp_path, capsys, monkeypatch) -> None:

@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 
-from cqsa_arrays.system.json_text import Encoded, Repeats, json_parts, json_text, plain
+from cqsa_arrays.system.json_text import Encoded, Repeats, json_parts, json_text, plain, record_hash
 
 
 def draw(rng, depth=0):
@@ -40,6 +40,15 @@ def test_random_records(seed):
         assert plain(record) == value
         assert json_text(record) == json.dumps(value)
         assert "".join(json_parts(record, sort_keys=True)) == json.dumps(value, sort_keys=True)
+
+
+def test_a_hash_depends_on_every_number_and_not_on_the_order_in_memory():
+    table = np.arange(50_000).reshape(5, -1)
+    assert record_hash({"a": table, "b": 1}) == record_hash({"b": 1, "a": np.asfortranarray(table)})
+    records = [table, table.reshape(10, -1), table.view("f8"), table[:0], table + (table == 49_999)]
+    for firsts in ([0, 0, 2], [0, 1, 1]):
+        records += [Repeats(make, np.array(firsts)) for make in (table.__getitem__, (-table).__getitem__)]
+    assert len({record_hash([record]) for record in records}) == len(records)
 
 
 def test_a_long_table_comes_in_short_parts():
