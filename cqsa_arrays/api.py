@@ -33,7 +33,7 @@ def attention(
     score: Distance | Callable[..., Any] | None = None,
     bias: Any = None,
     layout: str | None = None,
-    memory: int | str | None = None,
+    memory: float | str | None = None,
     device: str | Sequence[str] = "auto",
     dtype: Any = None,
     out: Any = None,
@@ -85,7 +85,7 @@ def attention(
         The order of the axes of ``q``, ``k`` and ``v``, where b is the batch, h the heads, n the tokens (rows) and d
         the elements of a row. The default is the ``layout`` attribute of an array in a file. Without that attribute it
         is "bhnd", "hnd" or "nd", depending on the number of dimensions.
-    memory : int or str, optional
+    memory : float or str, optional
         The memory budget, in bytes or as text such as "512MiB". On the CPU it limits how much the call adds to the
         resident memory of the process. On a GPU it limits the GPU memory that the call uses. It does not include an
         array passed as ``out``, or the libraries and kernels that the first call loads. The default is half of the
@@ -167,7 +167,7 @@ def plan(
     score: Distance | Callable[..., Any] | None = None,
     bias: Any = None,
     layout: str | None = None,
-    memory: int | str | None = None,
+    memory: float | str | None = None,
     device: str | Sequence[str] = "auto",
     dtype: Any = None,
     out: Any = None,
@@ -230,7 +230,7 @@ def statistics(
     score: Distance | Callable[..., Any] | None = None,
     bias: Any = None,
     layout: str | None = None,
-    memory: int | str | None = None,
+    memory: float | str | None = None,
     device: str | Sequence[str] = "auto",
     options: Options = DEFAULTS,
 ) -> Call[BlockStatistics]:
@@ -290,7 +290,7 @@ def log_sum_exp(
     score: Distance | Callable[..., Any] | None = None,
     bias: Any = None,
     layout: str | None = None,
-    memory: int | str | None = None,
+    memory: float | str | None = None,
     device: str | Sequence[str] = "auto",
     out: Any = None,
     options: Options = DEFAULTS,

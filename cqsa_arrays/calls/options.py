@@ -47,7 +47,7 @@ class Options:
 
     Parameters
     ----------
-    host_memory : int or str, optional
+    host_memory : float or str, optional
         Budget for host memory (RAM), in bytes or as text such as "2GiB". When a GPU computes, the default is half of
         the host's memory. When the CPU computes, the smaller of ``host_memory`` and ``memory`` applies.
     scratch : path, optional
@@ -129,7 +129,7 @@ class Options:
     Options(durable=True, max_time='8h')
     """
 
-    host_memory: int | str | None = None
+    host_memory: float | str | None = None
     scratch: str | os.PathLike[str] | None = None
     cover: str = "auto"
     chunks: int | None = None

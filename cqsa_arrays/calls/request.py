@@ -99,7 +99,7 @@ class Request:
     attention: Attention | None = None
     mask_arrays: tuple[Any, ...] = ()  # the arrays that the mask reads
     layout: str | None = None
-    memory: int | str | None = None
+    memory: float | str | None = None
     device: str | Sequence[str] = "auto"
     dtype: Any = None
     out: Any = None

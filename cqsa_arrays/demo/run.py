@@ -45,7 +45,7 @@ def run_demo(
     directory: str | os.PathLike[str],
     *,
     samples: int | None = None,
-    memory: int | str = "64MiB",
+    memory: float | str = "64MiB",
     plot: bool = True,
     keep: bool = False,
     progress: bool | None = None,
@@ -64,7 +64,7 @@ def run_demo(
         Existing directory for the HDF5 files and the plot.
     samples : int, optional
         Number of samples to use from the beginning of the recording. The default is all 108,000.
-    memory : int or str, default "64MiB"
+    memory : float or str, default "64MiB"
         Memory budget, in bytes or as text such as "64MiB".
     plot : bool, default True
         Whether to write cqsa_demo.png.
@@ -124,7 +124,7 @@ def run_demo(
 
 
 def _attend(
-    inputs: Path, output: Path, h: float, memory: int | str, progress: bool | None
+    inputs: Path, output: Path, h: float, memory: float | str, progress: bool | None
 ) -> tuple[DiskArray, Plan, float, int | None]:
     """Compute attention from file to file. Return the result, its plan, the seconds and the peak memory in bytes."""
     qkv = [f"{inputs}:/{name}" for name in "qkv"]

@@ -37,7 +37,7 @@ def attend(
     v: Any,
     *,
     out: Any,
-    memory: int | str,
+    memory: float | str,
     lanes: int | None = None,
     causal: bool = False,
     mask: Any = None,
@@ -71,7 +71,7 @@ def attend(
         block, to the folder ``out + ".inputs"``.
     out : str or path-like
         The file to write, as for `attention`.
-    memory : int or str
+    memory : float or str
         The memory budget of each worker process, in bytes or as text such as "2GiB". Dask kills a worker that exceeds
         its own memory limit, so keep the budget at least 500 MiB below that limit.
     lanes : int, optional
@@ -127,7 +127,7 @@ def run(
     operation: Any,
     *arguments: Any,
     out: Any,
-    memory: int | str,
+    memory: float | str,
     lanes: int | None = None,
     retries: int = 3,
     resources: Mapping[str, float] | None = None,

@@ -172,7 +172,7 @@ def _begin(request: Request) -> _BegunJob | CqsaError:
 
 
 def _take_lane(
-    out: str, share: Share, memory: int | str | None, check_inputs: str, with_function: Request | None
+    out: str, share: Share, memory: float | str | None, check_inputs: str, with_function: Request | None
 ) -> None:
     """Compute ``share`` of the job on a worker: lanes, or a part of the final step.
 

@@ -73,7 +73,7 @@ def resume(
     out: str | os.PathLike[str],
     *,
     device: str | None = None,
-    memory: int | str | None = None,
+    memory: float | str | None = None,
     max_time: float | str | None = None,
     progress: bool | None = None,
     check_inputs: str = "sampled",
@@ -96,7 +96,7 @@ def resume(
     device : str, optional
         A different device to continue on, such as "cpu" or "cuda". The remaining work is then rounded as on that
         device, so the last bits of the result can change.
-    memory : int or str, optional
+    memory : float or str, optional
         A different memory budget, in bytes or as text such as "4GiB". By default the job keeps its budget. If you pass
         ``device``, it gets the default budget of that device instead.
     max_time : float or str, optional
@@ -166,7 +166,7 @@ def run_lane(
     lane: int | None = None,
     *,
     device: str | None = None,
-    memory: int | str | None = None,
+    memory: float | str | None = None,
     max_time: float | str | None = None,
     progress: bool | None = None,
     check_inputs: str = "sampled",
@@ -244,7 +244,7 @@ def lane_of(ended: Ended, lane: int | None) -> int | None:
 
 
 def take_lane(
-    out: str, share: Share, *, device: str | None, memory: int | str | None, options: Options,
+    out: str, share: Share, *, device: str | None, memory: float | str | None, options: Options,
     named: Mapping[str, Any] | None = None, stop: Stop | None = None,
 ) -> Ended:  # fmt: skip
     """Compute ``share`` of the job that writes ``out``. See ``share.run_share``."""

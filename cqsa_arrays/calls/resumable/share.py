@@ -237,7 +237,7 @@ def resumed(
     out: str,
     *,
     device: str | None,
-    memory: int | str | None,
+    memory: float | str | None,
     options: Options,
     named: Mapping[str, Any] | None = None,
     depth: Depth = "sampled",

@@ -183,7 +183,7 @@ def kernel_matrix(
     y: Any = None,
     *,
     score: Distance | Callable[..., Any],
-    memory: int | str | None = None,
+    memory: float | str | None = None,
     device: str | Sequence[str] = "auto",
     options: Options = DEFAULTS,
 ) -> KernelMatrix:
@@ -206,7 +206,7 @@ def kernel_matrix(
     score : Distance or callable
         The logarithm of the kernel: the result of `gaussian` or `laplacian`, or a function of ``squared_distance`` as
         for `attention`.
-    memory : int or str, optional
+    memory : float or str, optional
         The memory budget, as for `attention`. The matrix and its transpose share it. It does not include the vectors
         that you multiply or their products. With vectors on a GPU, the points and their neighbours stay there, within
         this budget, until the matrix is deleted or another call lacks memory.

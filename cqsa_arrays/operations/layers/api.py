@@ -36,7 +36,7 @@ def linear(
     x: Any, weight: Any, bias: Any = None, *, rotary: Mapping[str, Any] | None = None,
     norm: str | None = None, norm_weight: Any = None, norm_bias: Any = None, eps: float = 1e-5,
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
-    layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
+    layout: str | None = None, memory: float | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
 ) -> Call[Array]:  # fmt: skip
     """Compute ``x @ weight.T + bias`` block by block, within a memory budget.
@@ -69,7 +69,7 @@ def linear(
         features. The batch axis is optional.
     layout : {"bhnd", "bnhd", "hnd", "nhd", "nd"}, optional
         The order of the axes in the arrays that have heads, as for `attention`.
-    memory : int or str, optional
+    memory : float or str, optional
         The memory budget, in bytes or as text such as "512MiB". The default is half of the memory of the machine or the
         GPU.
     device : str, default "auto"
@@ -119,7 +119,7 @@ def feed_forward(
     up_bias: Any = None, down_bias: Any = None, gate_bias: Any = None,
     norm: str | None = None, norm_weight: Any = None, norm_bias: Any = None, eps: float = 1e-5,
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
-    layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
+    layout: str | None = None, memory: float | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
 ) -> Call[Array]:  # fmt: skip
     """Compute ``activation(x @ up.T) @ down.T``, keeping the hidden activations of only one block of rows at a time.
@@ -182,7 +182,7 @@ def feed_forward(
 def layer_norm(
     x: Any, weight: Any = None, bias: Any = None, *, eps: float = 1e-5,
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
-    layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
+    layout: str | None = None, memory: float | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
 ) -> Call[Array]:  # fmt: skip
     """Compute ``(x - mean) / sqrt(variance + eps) * weight + bias`` over the last axis.
@@ -230,7 +230,7 @@ def layer_norm(
 def rms_norm(
     x: Any, weight: Any = None, bias: Any = None, *, eps: float = 1e-5,
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
-    layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
+    layout: str | None = None, memory: float | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
 ) -> Call[Array]:  # fmt: skip
     """Compute ``x / sqrt(mean(x**2) + eps) * weight + bias`` over the last axis.
@@ -277,7 +277,7 @@ def rotary(
     x: Any, *, base: float = 10000.0, frequencies: Any = None, offset: int = 0, interleaved: bool = False,
     angle_dtype: str = "float64",
     residual: Any = None, split_heads: int | None = None, join_heads: bool = False,
-    layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
+    layout: str | None = None, memory: float | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
 ) -> Call[Array]:  # fmt: skip
     """Apply a rotary position embedding, which rotates pair i of a token's features by ``position * frequencies[i]``.
@@ -344,7 +344,7 @@ def rotary(
 @operation
 def map_rows(
     function: Callable[..., Any], *arrays: Any, block_rows: int | None = None,
-    layout: str | None = None, memory: int | str | None = None, device: str | Sequence[str] = "auto",
+    layout: str | None = None, memory: float | str | None = None, device: str | Sequence[str] = "auto",
     dtype: Any = None, out: Any = None, options: Options = DEFAULTS,
 ) -> Call[Array]:  # fmt: skip
     """Apply a function to the rows of one or more arrays, block by block.
@@ -442,7 +442,7 @@ def _with_norm(layer: Dense, norm: str | None, eps: float, arrays: Mapping[str, 
 
 def _layer_request(
     layer: Layer, arrays: Mapping[str, Any], split_heads: int | None, join_heads: bool, layout: str | None,
-    memory: int | str | None, device: str | Sequence[str], dtype: Any, out: Any, options: Options,
+    memory: float | str | None, device: str | Sequence[str], dtype: Any, out: Any, options: Options,
 ) -> Request:  # fmt: skip
     """Return the request of ``layer``, with the arguments that all layers have."""
     check_layout(layout)

@@ -51,7 +51,7 @@ def linear_attention(
     normalize: bool = True,
     mask: Any = None,
     layout: str | None = None,
-    memory: int | str | None = None,
+    memory: float | str | None = None,
     device: str | Sequence[str] = "auto",
     dtype: Any = None,
     out: Any = None,

@@ -28,7 +28,7 @@ def top_k(
     score: Distance | Callable[..., Any] | None = None,
     bias: Any = None,
     layout: str | None = None,
-    memory: int | str | None = None,
+    memory: float | str | None = None,
     device: str | Sequence[str] = "auto",
     out: Any = None,
     options: Options = DEFAULTS,
