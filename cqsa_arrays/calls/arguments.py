@@ -306,7 +306,7 @@ def checked_flag(value: Any, argument: str, remedy: str = "Leave it out for Fals
     return bool(value)
 
 
-def resolve_budget(memory: int | str | None, options: Options, out: Any, gpus: Sequence[Gpu]) -> Budget:
+def resolve_budget(memory: float | str | None, options: Options, out: Any, gpus: Sequence[Gpu]) -> Budget:
     """Return the memory budget, and the directory for states that do not fit in it.
 
     On the CPU, the smaller of ``memory`` and ``host_memory`` counts. With GPUs, ``memory`` bounds each GPU and
@@ -362,7 +362,7 @@ def _host_total() -> tuple[int, str]:
     return total_bytes, "this machine's"
 
 
-def share_threads(inputs: Inputs, memory: int | str | None, options: Options, *, may_spend: bool) -> None:
+def share_threads(inputs: Inputs, memory: float | str | None, options: Options, *, may_spend: bool) -> None:
     """Let the threads of a job on the CPU also decode its compressed inputs. A GPU has reader threads of its own.
 
     If it ``may_spend``, a share of the budget goes to this. Tokens get it only from a large budget, because their
