@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from support import mock_cuda
 from support.cases.device_patch_cases import (
     check_job,
     check_random_slots,
@@ -10,6 +11,11 @@ from support.cases.device_patch_cases import (
     random_job,
 )
 from support.cases.gpu_cases import sized
+from support.mock_cuda import memory
+from support.mock_cuda.linking import FUNCTIONS
+
+import cqsa_arrays as cqsa
+from cqsa_arrays.planner import spare
 
 pytestmark = pytest.mark.usefixtures("gpu", "no_race", "folder", "no_thread_is_left")
 
@@ -42,3 +48,44 @@ def test_a_sliding_job_keeps_its_bits():
 @pytest.mark.usefixtures("two_gpus")
 def test_each_gpu_has_its_own_box():
     check_job(random_job(np.random.default_rng(0), (30, 33), lanes=2, device=["cuda:0", "cuda:1"]), 2048)
+
+
+@pytest.fixture
+def uploads(monkeypatch):
+    """The sizes of all copies to the GPU. The mock runs neither copies nor kernels."""
+    if not mock_cuda.enabled():
+        pytest.skip("needs the mock")
+    sizes = []
+
+    def count(to, to_pitch, source, pitch, width, height, kind, stream):
+        if kind == memory._TO_DEVICE:
+            sizes.append(width * height)
+
+    monkeypatch.setattr("cqsa_arrays.engine.cuda.self_test._self_test", lambda *_: True)
+    monkeypatch.setitem(FUNCTIONS, "cuLaunchKernel", lambda *_: None)
+    monkeypatch.setattr(memory, "cudaMemcpy2DAsync", count)
+    return sizes
+
+
+def denoise(volume):
+    rows, values = (cqsa.patches(volume, size, dtype="float32") for size in (3, 1))
+    cqsa.attention(rows, rows, values, mask=cqsa.grid_window(volume.shape, 1), device="cuda:0", memory="256MiB")
+
+
+@pytest.mark.mock_ci
+@pytest.mark.parametrize("dtype", ["u2", "f4"])
+def test_a_volume_is_uploaded_a_few_times_and_not_as_patches(uploads, dtype):
+    volume = np.zeros((15, 250, 270), dtype)
+    denoise(volume)
+    assert 2 <= sum(uploads) / (4 * volume.size) <= 6
+
+
+@pytest.mark.mock_ci
+def test_without_a_box_the_host_cuts_its_patches_between_lines(uploads, monkeypatch):
+    monkeypatch.setattr(spare, "MAX_BOX_BYTES", 0)
+    volume = np.zeros((16, 256, 256), "u2")
+    denoise(volume)
+    of_patches = [size for size in uploads if size % 27 == 0]
+    assert sum(of_patches) == 27 * 4 * volume.size
+    assert len(of_patches) > len(volume)  # a staging buffer holds less than a plane
+    assert all(size % (27 * 4 * 256) == 0 for size in of_patches)

@@ -69,7 +69,7 @@ def check_random_slots(seed, count, *, max_rank=4, row_types=ROW_TYPES):
                 expected = np.empty((1, 1, len(block), source.shape[3]), source.dtype)
                 source.read(ONE, ONE, block, expected)
 
-                max_cells = int(rng.integers(1 + len(block) // 8, 2 * len(block) + 1))
+                max_cells = 1 + len(block) // int(rng.integers(1, 8))
                 box_bytes = patch_boxes.box_bytes(patches.geometry, source.dtype.itemsize, max_cells)
                 upload.box = cupy.zeros(box_bytes, "u1")
                 guard_bytes = 64
