@@ -148,7 +148,7 @@ def _check_array(out: Any, output: Output, inputs: Inputs, batch_axes: tuple[int
         _check_memory(array_of(out), inputs)
     place = _place_of(out)
     if place is not None:
-        _check_place(place, inputs)
+        _check_place(place, inputs, is_target=is_target)
     if is_target:
         out.check()
 
@@ -172,13 +172,21 @@ def _check_memory(out: Any, inputs: Inputs) -> None:
         raise ArgumentError("out", found, "contiguous vectors", "Create it with cupy.empty.", sentence=sentence)
 
 
-def _check_place(place: FileRegion, inputs: Inputs) -> None:
-    """Raise ArgumentError if an input is read from ``place``."""
+def _check_place(place: FileRegion, inputs: Inputs, *, is_target: bool) -> None:
+    """Raise ArgumentError if an input is read from ``place``, which may be that of a ``DiskTarget``."""
     for name, source in inputs.named.items():
+        # Releases have allowed this for xarray's Variables. It is safe, because such a target waits for the inputs.
+        if is_target and _is_xarray_variable(source):
+            continue
         if any(map(place.overlaps, places_of_source(source))):
             found = f"{place.label}, which holds the input {name}"
             sentence = f"{place.label} holds the input {name}, and inputs are never overwritten"
             raise ArgumentError("out", found, "an array of its own", "Pass a separate array.", sentence=sentence)
+
+
+def _is_xarray_variable(source: Source) -> bool:
+    array = getattr(source.innermost, "array", None)
+    return library_of(array) == "xarray" and not hasattr(array, "variable")  # a DataArray has one
 
 
 def must_wait_for_inputs(targets: Sequence[DiskTarget], inputs: Inputs) -> bool:

@@ -377,3 +377,13 @@ def test_a_zarr_output_without_lse_is_replaced():
     cqsa.layer_norm(X, out="out.zarr")
     assert "lse" not in cqsa.open("out.zarr")
     assert cqsa.layer_norm(X[:5], out="out.zarr", options=OVERWRITE).shape == (5, 4)
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_the_array_behind_a_lazy_variable_is_written_only_after_it_was_read(step, keep):
+    x = normal((3000, 8), "float32")
+    xarray.Dataset({"x": (("token", "feature"), x)}).to_zarr("x.zarr", consolidated=False)
+    variable = keep(xarray.open_dataset("x.zarr", engine="zarr", consolidated=False)).variables["x"][::step]
+    target = zarr.open_array("x.zarr/x", mode="r+")
+    cqsa.attention(variable, variable, variable, out=target, options=cqsa.Options(chunks=7))
+    np.testing.assert_allclose(target[...], cqsa.attention(x, x, x)[::step], atol=1e-5)
