@@ -34,10 +34,11 @@ from ..storage import (
 )
 from ..storage.boxes.memory import HostBoxes
 from ..storage.boxes.source import BoxSource
-from ..storage.converted import unrepeated
+from ..storage.converted import ConvertedSource, unrepeated
 from ..storage.dtypes import dtype_name
 from ..storage.grids.source import copyable_patches, patches_in
 from ..storage.layout import LETTERS, PAIR_INPUTS, Layout
+from ..storage.libraries.host import MemmapSource
 from ..storage.libraries.tensors import refuse_unreadable
 from ..storage.opening.adapters import check_open, is_plain
 from ..storage.opening.advice import number_advice
@@ -401,12 +402,23 @@ def build_problem(
         if any(unconverted(inputs[earlier]) is unconverted(source) for earlier, _ in operands):
             operand = replace(operand, held_bytes=0)  # its caches are counted for the earlier input
         if not operand.in_place:
-            content_key = source.content_key
+            content_key = source.content_key if gpu is None else _upload_key(source)
             if content_key is not None:
                 operand = replace(operand, same_as=first_name_by_content.get(content_key, ""))
                 first_name_by_content.setdefault(content_key, name)
         operands.append((name, operand))
     return Problem(reduction, tuple(operands), result, compute, attention, q_is_k=gpu is None and q_is_k(inputs))
+
+
+def _upload_key(source: TokenSource) -> object:
+    """Return a key that is equal for inputs whose blocks a GPU can share; None if that is unknown.
+
+    A memory map has no ``content_key``, which would also change the kernel of a stopped job on the CPU.
+    """
+    mapped = source.original if type(source) is ConvertedSource else source
+    if isinstance(mapped, MemmapSource):
+        return mapped.array.ctypes.data, mapped.array.strides, mapped.shape, mapped.dtype, source.dtype
+    return source.content_key
 
 
 def compute_dtype(dtype: np.dtype) -> str:

@@ -38,8 +38,8 @@ MAX_SLOWDOWN_OF_ONE_PASS = 1.4
 MIN_THREAD_BLOCKS = 64
 # A length that does not fit is multiplied by this.
 SHORTENING = 0.75
-# On a CPU, a key block of a job would take at most this share of the budget.
-MAX_CPU_BLOCK_SHARE = 0.5
+# The share of its budget that a job may need on a CPU. The rest is for more threads, and for the CPU's way of reading.
+MAX_CPU_SHARE = 0.75
 # A shorter run would not repay the second choice.
 MIN_RUN_S = 0.005
 # A job is dense if its rows see at least this share of the keys on average, as under a causal mask.
@@ -179,20 +179,27 @@ class _Search:
             yield from self._streaming_candidates(group)
 
     def _cqs_candidates(self, groups: list[tuple[int, int]]) -> Iterator[Candidate]:
-        """Yield the plan's chunks, and a single one, for each of ``groups``."""
+        """Yield the plan's chunks for each of ``groups``, and a single chunk for groups that need no more."""
         problem = self.plan.problem
         chosen = self.plan.chosen
         rates = self.machine.rates
         max_interval_s = max(self.max_interval_s, shortest_interval_s(problem, chosen, rates))
-        divisions = [(chosen.states, chosen.query_parts)]
+        divisions = [(chosen.states, chosen.query_parts, groups)]
         if not self.keeps_chunks and chosen.query_parts > 1:
-            divisions.append((MEMORY, 1))
-        for states, chunks in divisions:
-            for group in reversed(groups):  # the smallest first
+            divisions.append((MEMORY, 1, list(filter(self._is_short, groups))))
+        for states, chunks, its_groups in divisions:
+            for group in reversed(its_groups):  # the smallest first
                 candidate = cqs_candidate(problem, self.machine, group, states, chunks)
                 if not self._fits(candidate) or shortest_interval_s(problem, candidate, rates) > max_interval_s:
                     break
                 yield candidate
+
+    def _is_short(self, group: tuple[int, int]) -> bool:
+        """Whether all tokens of ``group`` together take no longer to upload and compute than a long tile."""
+        problem = self.plan.problem
+        rates = self.machine.rates
+        upload_s = problem.distinct_bytes(ROWS, COLUMNS) / rates.copied_bytes
+        return self._share(group) * max(upload_s, self._compute_s) <= self._tile_s
 
     def _streaming_candidates(self, group: tuple[int, int]) -> Iterator[Candidate]:
         """Yield rectangular candidates whose blocks hide Python, or are as long as fit."""
@@ -215,13 +222,13 @@ class _Search:
         problem = self.plan.problem
         rates = self._machine_in_ram.rates
         batches, heads = group
-        share = batches * heads / (problem.batch * problem.query_heads)
-        compute_s = share * problem.pairs * rates.device_s(problem.rows.dtype, problem.flops_per_pair)
+        share = self._share(group)
+        compute_s = share * self._compute_s
 
         download_rate = rates.disk_write_bytes if problem.result.place == "file" else rates.copied_bytes
         download_s = 0.0 if problem.result.on_device else share * problem.output_bytes / download_rate
         rows_s = max(share * problem.distinct_bytes(ROWS) / rates.copied_bytes, download_s, compute_s)
-        tile = _tokens_within(PYTHON_FACTOR * (rates.tile_s + rates.launch_s), problem.query_tokens, rows_s)
+        tile = _tokens_within(self._tile_s, problem.query_tokens, rows_s)
         tile = max(tile, ceil_div(rates.device_wave_rows, batches * heads))  # fewer rows would not fill the GPU
 
         block = problem.key_tokens
@@ -229,9 +236,6 @@ class _Search:
             tile_compute_s = compute_s * min(1.0, tile / problem.query_tokens)
             keys_s = max(share * problem.distinct_bytes(COLUMNS) / rates.copied_bytes, tile_compute_s)
             block = _tokens_within(PYTHON_FACTOR * rates.launch_s, problem.key_tokens, keys_s)
-            if problem.result.place == "file":  # the job may move to a CPU, which holds a block in a wider type
-                key_bytes = share * problem.batch * problem.key_heads * problem.column_dim * problem.compute_itemsize
-                block = min(block, max(1, int(MAX_CPU_BLOCK_SHARE * self._budget_bytes / key_bytes)))
         return _Lengths(tile=tile, block=min(block, problem.max_step_keys or block))
 
     def _longest_fitting(
@@ -257,8 +261,10 @@ class _Search:
             yield candidate_of(units)
 
     def _fits(self, candidate: Candidate) -> bool:
-        """Whether ``candidate`` fits the budgets, and its parts are short enough."""
+        """Whether ``candidate`` fits the budgets, also after a move to a CPU, and its parts are short enough."""
         if not fits_budget(candidate, self.plan.budget):
+            return False
+        if self._max_cpu_bytes is not None and self._cpu_bytes(candidate) > self._max_cpu_bytes:
             return False
         return estimated_on(self.gpu, self.plan.problem, candidate, self.machine).part_s <= DEVICE_PART_S
 
@@ -287,6 +293,39 @@ class _Search:
             read_bytes=lanes_read_bytes(problem, candidate, self.lanes),
             thread_blocks=min(sizes.query_heads, sizes.key_heads) * row_blocks * key_parts,
         )
+
+    def _cpu_bytes(self, candidate: Candidate) -> int:
+        """Return about the least memory in which a CPU continues a job with the choices of ``candidate``."""
+        cpu = replace(self.machine, gpu=False, threads=1, lean_scratch=True)
+        return candidate_like(self.plan.problem, cpu, choices_of(candidate)).memory_bytes
+
+    @lazy_attribute
+    def _max_cpu_bytes(self) -> float | None:
+        """The limit on ``_cpu_bytes``; None unless the plan is that of a job which can move to a CPU as it is."""
+        budget = self.plan.budget
+        if self.plan.problem.result.place != "file":
+            return None
+        limit_bytes = min(budget.memory_bytes, budget.host_bytes or budget.memory_bytes)  # a CPU obeys both
+        own_bytes = self._cpu_bytes(self.plan.chosen)
+        if own_bytes > limit_bytes:
+            return None
+        return max(own_bytes, MAX_CPU_SHARE * limit_bytes)
+
+    def _share(self, group: tuple[int, int]) -> float:
+        """Return the share of all heads that ``group`` has."""
+        batches, heads = group
+        return batches * heads / (self.plan.problem.batch * self.plan.problem.query_heads)
+
+    @property
+    def _compute_s(self) -> float:
+        """The arithmetic of all heads on a busy GPU."""
+        problem = self.plan.problem
+        return problem.pairs * self.machine.rates.device_s(problem.rows.dtype, problem.flops_per_pair)
+
+    @property
+    def _tile_s(self) -> float:
+        """The time of a query tile that hides Python."""
+        return PYTHON_FACTOR * (self.machine.rates.tile_s + self.machine.rates.launch_s)
 
     @property
     def _budget_bytes(self) -> int:

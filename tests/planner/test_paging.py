@@ -134,6 +134,24 @@ def test_the_memory_of_a_plan_is_enough_as_its_budget():
     assert planned(one, memory, chunks=1).memory_bytes <= memory
 
 
+@pytest.mark.parametrize(
+    ("one", "memory", "host"), [(FEW_QUERIES, GIB, 96 * MIB), (FEW_QUERIES, 96 * MIB, GIB), (WINDOW, 96 * MIB, GIB)]
+)
+def test_a_job_can_still_move_to_the_cpu(one, memory, host):
+    plan = planned(sharing(one, "k", "v"), memory, host=host)
+    cpu = arguments.machine(cqsa.Options(threads=1), None)
+    assert adopt_plan(one, Budget(96 * MIB, "memory", None), cpu, "cpu", choice(plan)).memory_bytes <= 96 * MIB
+
+
+@pytest.mark.parametrize("dtype", ["float16", "int16"])
+def test_a_memory_map_is_uploaded_once(tmp_path, dtype):
+    x = np.lib.format.open_memmap(tmp_path / "x.npy", "w+", dtype, (1 << 22, 8))
+    plan = cqsa.plan(x, x, x, mask=cqsa.window(127, 0), device="cuda:h200", memory="64MiB", out=tmp_path / "out.h5")
+    assert read_bytes(plan) == plan.problem.q.file_bytes
+    shifted = cqsa.plan(x[1:], x[:-1], x[:-1], device="cuda:h200", out=tmp_path / "out.h5")
+    assert [operand.same_as for operand in shifted.problem.operands] == ["", "", "k"]
+
+
 def test_long_blocks_do_not_make_launches_long():
     one = problem(heads_per_key=256, queries=64, keys=1 << 20, dim=128, dtype="float64")
     assert planned(one, 4 * GIB, gpu="t4").chosen.part_s <= DEVICE_PART_S
