@@ -58,7 +58,7 @@ class Work:
         if rows not in self._pairs:
             blocks = self.step.keys if self.step is not None else ()
             if self.step is not None and self.step.has_all_keys:  # one count is faster than one for each block
-                blocks = (Range(blocks[0].start, blocks[-1].stop),)
+                blocks = (Range(0, blocks[-1].stop),)
             mask = intervals_of(self.group.share(attention).mask)
             count_pairs = mask.total_work if isinstance(mask, HeadMasks) else mask.work
             batches, heads, _ = self.group.rows_shape(rows)

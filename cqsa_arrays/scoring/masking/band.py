@@ -74,8 +74,9 @@ class Band(IntervalMask):
 
     def _rows_with_keys(self, rows: Range) -> Range:
         """Return those of ``rows`` that see a key, if every integer were the index of a key."""
-        gap = self.high.at - self.low.at  # the width of the band at row 0
-        match self.high.slope - self.low.slope:
+        low, high = self.low, self.high
+        gap = high.at - low.at  # the width of the band at row 0
+        match high.slope - low.slope:
             case 0:
                 return rows if gap > 0 else Range(rows.start, rows.start)
             case 1:

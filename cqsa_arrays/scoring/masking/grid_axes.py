@@ -9,11 +9,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import NamedTuple
 
 from ..ranges import Range
-from .band import Line
 from .base import joined
 
 
@@ -101,33 +99,51 @@ def _pairs_below(reaches: Sequence[Reach], query_stop: int, key_stop: int) -> in
     last_query = query_stop - 1
     last_key = key_stop - 1
     of_all = of_queries = of_keys = of_both = 1
-    for reach in reversed(reaches):
-        length = reach.length
+    for length, differences in reversed(reaches):
         last_query, query = divmod(last_query, length)
         last_key, key = divmod(last_key, length)
         of_both = (
-            _axis_pairs(reach, 0, query, 0, key) * of_all
-            + _axis_pairs(reach, query, query + 1, 0, key) * of_queries
-            + _axis_pairs(reach, 0, query, key, key + 1) * of_keys
-            + _axis_pairs(reach, query, query + 1, key, key + 1) * of_both
+            _axis_pairs(differences, query, key) * of_all
+            + _keys_below(differences, query, key) * of_queries
+            + _queries_below(differences, key, query) * of_keys
+            + any(each.start <= key - query < each.stop for each in differences) * of_both
         )
-        of_queries *= _axis_pairs(reach, query, query + 1, 0, length)
-        of_queries += _axis_pairs(reach, 0, query, 0, length) * of_all
-        of_keys *= _axis_pairs(reach, 0, length, key, key + 1)
-        of_keys += _axis_pairs(reach, 0, length, 0, key) * of_all
-        of_all *= _axis_pairs(reach, 0, length, 0, length)
+        of_queries *= _keys_below(differences, query, length)
+        of_queries += _axis_pairs(differences, query, length) * of_all
+        of_keys *= _queries_below(differences, key, length)
+        of_keys += _axis_pairs(differences, length, key) * of_all
+        of_all *= _axis_pairs(differences, length, length)
     return of_both
 
 
-@lru_cache(maxsize=256)  # the four corners of a rectangle, and consecutive steps, have most counts in common
-def _axis_pairs(reach: Reach, query_start: int, query_stop: int, key_start: int, key_stop: int) -> int:
-    """Return the number of visible pairs of these coordinates along one axis."""
-    queries = Range(query_start, query_stop)
-    keys = Range(key_start, key_stop)
-    return sum(
-        Line(differences.stop, 1).keys_below(queries, keys) - Line(differences.start, 1).keys_below(queries, keys)
-        for differences in reach.differences
-    )
+def _axis_pairs(differences: Iterable[Range], query_stop: int, key_stop: int) -> int:
+    """Return the number of visible pairs of the coordinates below these stops, along one axis."""
+    pairs = 0
+    for each in differences:
+        pairs += _pairs_from(each.start, query_stop, key_stop) - _pairs_from(each.stop, query_stop, key_stop)
+    return pairs
+
+
+def _pairs_from(difference: int, query_stop: int, key_stop: int) -> int:
+    """Return the number of pairs below these stops whose key exceeds its query by at least ``difference``."""
+    below_key_stop = _triangle(key_stop - difference) - _triangle(key_stop - difference - query_stop)
+    below_zero = _triangle(-difference) - _triangle(-difference - query_stop)
+    return below_key_stop - below_zero
+
+
+def _triangle(side: int) -> int:
+    """Return 1 + 2 + ... + ``side``."""
+    return side * (side + 1) // 2 if side > 0 else 0
+
+
+def _keys_below(differences: Iterable[Range], query: int, key_stop: int) -> int:
+    """Return how many coordinates below ``key_stop`` a ``query`` sees, along one axis."""
+    return sum(max(0, min(query + each.stop, key_stop) - max(query + each.start, 0)) for each in differences)
+
+
+def _queries_below(differences: Iterable[Range], key: int, query_stop: int) -> int:
+    """Return how many coordinates below ``query_stop`` see a ``key``, along one axis."""
+    return sum(max(0, min(key + 1 - each.start, query_stop) - max(key + 1 - each.stop, 0)) for each in differences)
 
 
 def visible_runs(reaches: Sequence[Reach], queries: Range) -> tuple[Range, ...]:
