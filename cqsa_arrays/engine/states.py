@@ -6,7 +6,7 @@ import os
 import tempfile
 from abc import ABC, abstractmethod
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -72,6 +72,13 @@ class StateStore(ABC):
         return self._layout.view(memory, self._current.rows_shape(chunk), first)
 
 
+class _ResidentState(NamedTuple):
+    """The memory of a state, and its views."""
+
+    flat: np.ndarray
+    fields: State
+
+
 class HostStates(StateStore):
     """States on the CPU. Each row of ``blocks`` has room for one token's state in all heads.
 
@@ -87,7 +94,7 @@ class HostStates(StateStore):
         super().__init__(layout, accumulator, file, on_disk=on_disk)
         self._blocks = blocks
         self._holds_all = holds_all
-        self._resident: dict[Range, np.ndarray] = {}
+        self._resident: dict[Range, _ResidentState] = {}
 
     def begin(self, group: Group) -> None:
         super().begin(group)
@@ -102,19 +109,20 @@ class HostStates(StateStore):
             first_row = chunk.start if self._holds_all else 0
             memory = self._blocks[0][first_row:]
             flat = self._layout.flat(memory, self._current.rows_shape(chunk))
+            fields = self._view(flat, chunk)
             if self._file is not None and self._file.rows_of(chunk):
                 self._file.read(chunk, flat)
             else:
-                self._layout.clear(self._view(flat, chunk))
-            self._resident[chunk] = flat
+                self._layout.clear(fields)
+            self._resident[chunk] = _ResidentState(flat, fields)
         self._unsaved.add(chunk)
-        return self._view(self._resident[chunk], chunk)
+        return self._resident[chunk].fields
 
     def store(self, chunk: Range) -> None:
         """Keep the state that ``load`` has returned."""
         if self._on_disk and self._file is not None:
             self._unsaved.clear()
-            self._file.write(chunk, (self._resident.pop(chunk),))
+            self._file.write(chunk, (self._resident.pop(chunk).flat,))
 
     def finished(self, chunk: Range) -> None:
         """Discard the state of rows that were passed to the results."""
@@ -122,7 +130,7 @@ class HostStates(StateStore):
         self._blocks.reverse()  # with two blocks, the next state takes the other one
 
     def _save(self, chunk: Range, file: StateFile) -> None:
-        file.write(chunk, (self._resident[chunk],))
+        file.write(chunk, (self._resident[chunk].flat,))
 
 
 def scratch_file(directory: str | None, buffer: Buffer, places: Places | None = None) -> StateFile:

@@ -92,7 +92,8 @@ class CommittedOutput:
             output.read_into(window, pages.start)
             touched = self.apply_to(pages.start, window)
             # Write each run of touched pages. The flags change where a run starts and where it stops.
-            edges = np.diff(touched, prepend=False, append=False)
+            bounded = np.concatenate(([False], touched, [False]))
+            edges = bounded[1:] != bounded[:-1]
             for first, last in (np.flatnonzero(edges) * PAGE).reshape(-1, 2).tolist():
                 output.write_from(window[first:last], pages.start + first)
 
@@ -105,7 +106,8 @@ class CommittedOutput:
         entries = self._entries_within(start, start + len(window))
         # Vectors are copied whole, so the window needs a margin for those that cross one of its ends.
         margin = max((entry.size_bytes for entry, _ in entries), default=0)
-        padded = np.pad(window, margin)
+        padded = np.empty(len(window) + 2 * margin, np.uint8)
+        padded[margin : margin + len(window)] = window
         entries_by_journal: defaultdict[int, list[Entry]] = defaultdict(list)
         for entry, journal_number in entries:
             entries_by_journal[journal_number].append(entry)
