@@ -455,7 +455,7 @@ def operand_of(source: TokenSource, compute: str, gpu: Gpu | None) -> Operand:
         paged = unrepeated(source)
         in_place = paged.in_place and source.dtype == read_as
     window_bytes, map_obstacle = source.mapping()  # for a file: the window of its memory map, or why it has none
-    patches = None if gpu is None else copyable_patches(source)
+    patches = copyable_patches(source)
     return Operand(
         shape=source.shape,
         dtype=dtype_name(source.dtype),

@@ -84,7 +84,13 @@ def terms_of(problem: Problem, sizes: Residency, buffers: Iterable[Buffer], *, g
         *(MemoryTerm(buffer.term, buffer.size_bytes) for buffer in resident),
         MemoryTerm("output pieces", sizes.threads * _output_piece_bytes(problem, sizes)),
         *_process_terms(problem, sizes, tile_bytes, readers=1, writers=sizes.threads, threads=2 * sizes.threads + 1),
+        MemoryTerm("threads for patches", sizes.patch_threads * patch_thread_bytes(problem)),
     )
+
+
+def patch_thread_bytes(problem: Problem) -> int:
+    """Return the memory of a thread that makes patches for the CPU."""
+    return max(operand.staging_bytes for operand in problem.operands) + THREAD_BYTES
 
 
 def host_terms(problem: Problem, sizes: Residency, buffers: Sequence[Buffer]) -> tuple[MemoryTerm, ...]:

@@ -38,7 +38,7 @@ class Operand:
     stored_share: float = 1.0
     # This many consecutive heads are the same head of the caller's array, and a block holds it only once.
     head_repeats: int = 1
-    # The input's patches, if a GPU can make them from boxes of cells.
+    # The input's patches, if they only repeat the elements of boxes of cells.
     patches: PatchGeometry | None = None
 
     @property

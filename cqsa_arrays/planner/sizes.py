@@ -74,6 +74,7 @@ class Residency:
     # The following are granted by ``planner.spare``, after the plan has been chosen.
     box_bytes: int = 0  # for the box of cells from which a GPU makes patches; with 0, the host makes them
     large_staging: bool = False  # for staging buffers and output pieces
+    patch_threads: int = 0  # that make patches for a CPU; with 0, the calling thread makes them
 
     @property
     def is_square(self) -> bool:

@@ -12,7 +12,7 @@ from .candidates import Candidate
 from .choose import fits_budget
 from .groups import WHOLE
 from .machine import Machine
-from .memory_table import for_devices, host_terms, terms_of, total_bytes
+from .memory_table import for_devices, host_terms, patch_thread_bytes, terms_of, total_bytes
 from .patch_boxes import MAX_BOX_BYTES, box_bytes, box_cells
 from .plan import Budget
 from .problem import Problem
@@ -22,14 +22,31 @@ from .sizes import DEVICE_ALIGNMENT, Residency
 LARGE_JOB_BYTES = 1 << 30
 # A step must fill this many of them. Fewer would leave threads idle.
 MIN_LARGE_PIECES = 3
+# More threads that make patches would mostly wait for the GIL.
+MAX_PATCH_THREADS = 8
+# A smaller block of patches takes less time to make than to hand to other threads.
+MIN_THREADED_BLOCK_BYTES = 4 << 20
 
 
 def with_spare_memory(problem: Problem, chosen: Candidate, machine: Machine, budget: Budget) -> Candidate:
     """Return ``chosen`` with those optional buffers for which ``budget`` has room."""
     if not machine.gpu:
-        return chosen
+        return _with_patch_threads(problem, chosen, budget)
     chosen = _with_patch_boxes(problem, chosen, budget)
     return _with_large_staging(problem, chosen, budget)
+
+
+def _with_patch_threads(problem: Problem, chosen: Candidate, budget: Budget) -> Candidate:
+    """Add the threads that make patches for the CPU. All inputs share them."""
+    blocks_bytes = [chosen.buffer(name).slot_bytes for name, operand in problem.inputs if operand.patches is not None]
+    if not blocks_bytes or max(blocks_bytes) < MIN_THREADED_BLOCK_BYTES:
+        return chosen
+    affordable = (budget.memory_bytes - chosen.memory_bytes) // patch_thread_bytes(problem)
+    threads = min(chosen.residency.threads, MAX_PATCH_THREADS, affordable)
+    if threads < 2:
+        return chosen
+    sizes = replace(chosen.residency, patch_threads=threads)
+    return replace(chosen, residency=sizes, terms=terms_of(problem, sizes, chosen.buffers, gpu=False))
 
 
 def _with_patch_boxes(problem: Problem, chosen: Candidate, budget: Budget) -> Candidate:
