@@ -216,6 +216,11 @@ def h5py_lock() -> Any:
     return phil
 
 
+def holds_h5py_lock() -> bool:
+    """Whether this thread holds that lock, as in a callback of ``visititems``. Other threads would wait for it."""
+    return "h5py" in sys.modules and bool(h5py_lock()._is_owned())
+
+
 def h5netcdf_dataset(variable: Any) -> Any:
     """Return the h5py dataset of a variable of h5netcdf; None for a group or a file."""
     if not hasattr(type(variable), "shape"):

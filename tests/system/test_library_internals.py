@@ -187,6 +187,11 @@ def test_h5py_lock_is_held_while_h5py_is_in_hdf5(dataset):
     assert acquired == [False, True]
 
 
+def test_a_thread_knows_whether_it_holds_the_lock_of_h5py(dataset):
+    assert dataset.file.visit(lambda _: internals.holds_h5py_lock()) is True
+    assert not internals.holds_h5py_lock()
+
+
 @pytest.mark.parametrize(("module", "opener"), [("h5netcdf", "File"), ("h5netcdf.legacyapi", "Dataset")])
 def test_h5netcdf_dataset_is_that_of_h5py(tmp_path, caplog, module, opener):
     with getattr(pytest.importorskip(module), opener)(write_netcdf(tmp_path / "x.nc"), "r") as file:
