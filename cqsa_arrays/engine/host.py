@@ -20,12 +20,14 @@ from ..planner.protocols import Blocked
 from ..planner.symmetry import is_symmetric
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State, part_of_state, rows_of_state
+from ..storage.converted import unrepeated
 from ..storage.inputs import Inputs
 from ..system.arithmetic import round_up
 from ..system.maps import allocate
-from ..system.workers import Pool
+from ..system.workers import Pool, Workers
 from .column_states import ColumnStates
-from .pages import Pages, open_pages
+from .pages import Pages, shared_buffers
+from .patch_pages import PatchPages, suits_patch_threads
 from .resident import Resident
 from .results import OutputResults
 from .schedule import Work
@@ -62,7 +64,8 @@ class HostResident(Resident):
         chosen = plan.chosen
         sizes = chosen.residency
         self.problem = problem
-        self.pages = open_pages(plan, inputs)
+        self.pages = _open_pages(plan, inputs, stack)
+        self._patch_pages = {name: pages for name, pages in self.pages.items() if isinstance(pages, PatchPages)}
         self._results = results
         self._kernel = stack.enter_context(closing(problem.reduction.host_kernel(problem, sizes, slots_of)))
 
@@ -86,6 +89,8 @@ class HostResident(Resident):
         can_stream = isinstance(self._kernel, StreamingKernel) and not self._mixes_masks
         self._kernel_reads_keys = has_few_rows and not problem.keys_in_place and can_stream
         self._is_symmetric = is_symmetric(problem, sizes)  # q is k, and one weight serves both directions
+        self._reads_visible_keys = not problem.keys_in_place and not self._is_symmetric
+        self._tile_rows = Blocked.of(problem.reduction).tile_rows or 1
 
         self._is_pipelined = sizes.writes_behind and Blocked.of(problem.reduction).queues_parts
         self._writer = stack.enter_context(closing(Pool(1, "behind"))) if sizes.writes_behind else None
@@ -114,9 +119,21 @@ class HostResident(Resident):
             if not self._accumulate_stored(work, part, state):  # load the columns after all
                 self._kernel.accumulate(replace(part, columns=super()._columns(work)), state)
         else:
+            self._load_ahead(work, upcoming)
             self._kernel.accumulate(part, state)
         if work.ends_step:
             self.states.store(work.step.queries)
+
+    def _load_ahead(self, work: Work, upcoming: Work | None) -> None:
+        """Have other threads make the patches of the ``upcoming`` step while the kernel computes ``work``."""
+        if not self._patch_pages or upcoming is None or upcoming.step is None or upcoming.group != work.group:
+            return
+        for name, tokens in self._blocks_of(upcoming):
+            if name in self._patch_pages:
+                input_tokens = tokens.scaled(self.problem.tokens_per_row[name])
+                self._patch_pages[name].load_ahead(input_tokens, self._needed(upcoming, name, tokens))
+        for pages in self._patch_pages.values():
+            pages.release()
 
     def _accumulate_by_mask(self, part: Part, state: State) -> None:
         """Compute a part whose heads differ in their masks, as in a plan for a GPU. The kernel takes one mask."""
@@ -202,11 +219,33 @@ class HostResident(Resident):
     def _needed(self, work: Work, name: str, tokens: Range) -> Range:
         """A CPU reads only the visible part of a block of columns, in whole tiles of the reduction."""
         problem = self.problem
-        if problem.axes[name] == COLUMNS and not problem.keys_in_place and not self._is_symmetric:
+        if self._reads_visible_keys and problem.axes[name] == COLUMNS:
             visible = work.visible(problem.attention, tokens)
-            tile = Blocked.of(problem.reduction).tile_rows or 1
+            tile = self._tile_rows
             tokens &= Range(visible.start // tile * tile, round_up(visible.stop, tile))
         return super()._needed(work, name, tokens)
+
+
+def _open_pages(plan: Plan, inputs: Inputs, stack: ExitStack) -> dict[str, Pages]:
+    """Return the pages of each input. Inputs with the same elements share them, if their blocks are alike."""
+    problem = plan.problem
+    sizes = plan.chosen.residency
+    # With a second slot, a block is read while the kernel computes: leave the kernel some processors.
+    threads = max(1, sizes.threads // sizes.query_slots)
+    makers = stack.enter_context(closing(Workers(sizes.patch_threads, "patches"))) if sizes.patch_threads else None
+    pages: dict[str, Pages] = {}
+    for names, buffer in shared_buffers(plan, across_axes=sizes.is_square):
+        first = names[0]
+        along = problem.axes[first]
+        repeats = problem.named[first].head_repeats
+        source = unrepeated(inputs[first]) if repeats > 1 else inputs[first]
+        shared: Pages
+        if makers is not None and suits_patch_threads(source):
+            shared = stack.enter_context(closing(PatchPages(source, buffer, along, makers, repeats)))
+        else:
+            shared = Pages(source, buffer, along, threads, repeats)
+        pages |= dict.fromkeys(names, shared)
+    return pages
 
 
 def _kernel_takes_group(plan: Plan) -> bool:

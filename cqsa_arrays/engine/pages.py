@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from bisect import bisect_right, insort
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import replace
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -16,13 +18,12 @@ from ..planner import Buffer, Group, Plan
 from ..planner.groups import WHOLE
 from ..scoring.ranges import Range
 from ..storage import TokenSource
-from ..storage.converted import unrepeated
-from ..storage.inputs import Inputs
 from ..system.maps import allocate
 from .reads import locate, read_compiled
 
 # The batch entries, heads and tokens of a block in its array.
 BlockRanges = tuple[Range, Range, Range]
+_START = attrgetter("start")
 
 
 def unflattened(flat: Any, shape: tuple[int, ...], *, token_major: bool) -> Any:
@@ -40,10 +41,13 @@ class Blocks(ABC):
         self._head_repeats = head_repeats  # how many heads of a group use each head of the source
         self._along = along
         self._group: Group | None = None
+        self._whole: BlockRanges | None = None  # the place of all tokens of the current group
 
     def begin(self, group: Group) -> None:
         """Switch to the heads of ``group``."""
         self._group = group
+        shape = self._source.shape
+        self._whole = group.block_of(self._along, Range(0, shape[2]), shape, self._head_repeats)
 
     @abstractmethod
     def load(self, tokens: Range, needed: Range | None = None) -> Any:
@@ -71,7 +75,12 @@ class Blocks(ABC):
         return self._group
 
     def _place(self, group: Group, tokens: Range) -> BlockRanges:
-        return group.block_of(self._along, tokens, self._source.shape, self._head_repeats)
+        if group is not self._group or self._whole is None:
+            return group.block_of(self._along, tokens, self._source.shape, self._head_repeats)
+        batch, heads, all_tokens = self._whole
+        if self._along == WHOLE or all_tokens.stop == 1:
+            return self._whole
+        return batch, heads, tokens if all_tokens.includes(tokens) else tokens & all_tokens
 
     def _block(self, memory: Any, *outer: int) -> Any:
         """The start of ``memory`` as a block, in the axis order of the source, so that each read is one long run."""
@@ -93,6 +102,7 @@ class Pages(Blocks):
         self._threads = threads
         self._in_place = source.in_place and source.dtype == buffer.dtype
         self._resident: OrderedDict[Range, int] = OrderedDict()
+        self._in_token_order: list[Range] = []  # the resident blocks again
         self._filled: dict[int, Range] = {}  # the tokens that were read into each slot
         self._free = list(range(buffer.shape[0]))
         self._slots = allocate(buffer.shape, buffer.dtype)
@@ -100,8 +110,7 @@ class Pages(Blocks):
     def begin(self, group: Group) -> None:
         super().begin(group)
         if self._along != WHOLE:
-            self._free += self._resident.values()
-            self._resident.clear()
+            self._evict_all()
 
     def load(self, tokens: Range, needed: Range | None = None) -> np.ndarray:
         """Return the block of ``tokens``. Of the ``needed`` tokens, read those that its slot does not have yet."""
@@ -114,30 +123,49 @@ class Pages(Blocks):
             _, _, needed = self._place(self._current, needed)
         slot = self._slot_of(tokens)
         block = self._block(self._slots[slot], len(batch), len(heads), len(tokens))
+        filled = self._filled.get(slot)
+        if filled is None:
+            filled = Range(needed.start, needed.start)
+        elif filled.includes(needed):
+            return block
         # The tokens that a slot has are one range. Extend it on both sides until it includes the needed ones.
-        filled = self._filled.get(slot, Range(needed.start, needed.start))
         extended = Range(min(filled.start, needed.start), max(filled.stop, needed.stop))
         try:
             for missing in (Range(extended.start, filled.start), Range(filled.stop, extended.stop)):
                 if len(missing):
                     self._read(batch, heads, missing, block[:, :, missing.within(tokens)])
         except BaseException:
-            self._free.append(self._resident.pop(tokens))  # incomplete: it must not count as resident
+            self._evict(tokens)  # incomplete: it must not count as resident
             raise
         self._filled[slot] = extended
         return block
 
     def _slot_of(self, tokens: Range) -> int:
         """Return the slot of a block, and mark it as recently used. A new block gets an empty slot."""
-        if tokens not in self._resident:
-            if self._free:
-                slot = self._free.pop()
-            else:
-                _, slot = self._resident.popitem(last=False)
-            self._resident[tokens] = slot
-            self._filled.pop(slot, None)
-        self._resident.move_to_end(tokens)
-        return self._resident[tokens]
+        slot = self._resident.get(tokens)
+        if slot is not None:
+            self._resident.move_to_end(tokens)
+            return slot
+        if not self._free:
+            self._evict(self._least_recent)
+        slot = self._free.pop()
+        self._resident[tokens] = slot
+        insort(self._in_token_order, tokens, key=_START)
+        self._filled.pop(slot, None)
+        return slot
+
+    @property
+    def _least_recent(self) -> Range:
+        return next(iter(self._resident))
+
+    def _evict(self, tokens: Range) -> None:
+        self._free.append(self._resident.pop(tokens))
+        self._in_token_order.remove(tokens)
+
+    def _evict_all(self) -> None:
+        self._free += self._resident.values()
+        self._resident.clear()
+        self._in_token_order.clear()
 
     def unread(self, tokens: Range) -> tuple[np.ndarray, StoredBlock] | None:
         """Describe a block for a kernel that reads it itself: return an array like it, and where it is stored.
@@ -167,10 +195,14 @@ class Pages(Blocks):
     def holds(self, group: Group, tokens: Range) -> bool:
         if self._in_place:
             return True
-        if group != self._group:
+        if group is not self._group and group != self._group:
             return False
         _, _, tokens = self._place(group, tokens)
-        return any((self._filled[slot] & tokens) == tokens for slot in self._resident.values())
+        earlier_blocks = bisect_right(self._in_token_order, tokens.start, key=_START)
+        if not earlier_blocks:
+            return False
+        slot = self._resident[self._in_token_order[earlier_blocks - 1]]
+        return self._filled[slot].includes(tokens)
 
 
 def shared_buffers(plan: Plan, *, across_axes: bool) -> Iterator[tuple[list[str], Buffer]]:
@@ -181,19 +213,3 @@ def shared_buffers(plan: Plan, *, across_axes: bool) -> Iterator[tuple[list[str]
         slots_by_axis = {problem.axes[name]: plan.chosen.buffer(name).shape[0] for name in reversed(names)}
         buffer = plan.chosen.buffer(names[0])
         yield names, replace(buffer, shape=(sum(slots_by_axis.values()), *buffer.shape[1:]))
-
-
-def open_pages(plan: Plan, inputs: Inputs) -> dict[str, Pages]:
-    """Return the pages of each input. Inputs with the same elements share them, if their blocks are alike."""
-    problem = plan.problem
-    sizes = plan.chosen.residency
-    # With a second slot, a block is read while the kernel computes: leave the kernel some processors.
-    threads = max(1, sizes.threads // sizes.query_slots)
-    pages: dict[str, Pages] = {}
-    for names, buffer in shared_buffers(plan, across_axes=sizes.is_square):
-        first = names[0]
-        repeats = problem.named[first].head_repeats
-        source = unrepeated(inputs[first]) if repeats > 1 else inputs[first]
-        shared = Pages(source, buffer, problem.axes[first], threads, repeats)
-        pages |= dict.fromkeys(names, shared)
-    return pages

@@ -10,6 +10,7 @@ from ..planner import Group, Problem
 from ..planner.groups import COLUMNS, ROWS, WHOLE
 from ..planner.kernel import InputBlock, Part
 from ..scoring.ranges import Range
+from ..system.caches import lazy_attribute
 from .pages import Blocks
 from .schedule import Work
 from .states import StateStore
@@ -32,11 +33,16 @@ class Resident(ABC):
 
     def reads(self, work: Work) -> Iterator[tuple[Blocks, Range]]:
         """Iterate over what the step of ``work`` reads, as (input, token range)."""
+        for name, tokens in self._blocks_of(work):
+            yield self.pages[name], self._needed(work, name, tokens)
+
+    def _blocks_of(self, work: Work) -> Iterator[tuple[str, Range]]:
+        """Yield the name of an input with each of its blocks of rows or columns, in the order of ``load``."""
         assert work.step is not None
         for along, ranges in ((ROWS, (work.step.queries,)), (COLUMNS, work.step.keys)):
             for tokens in ranges:
-                for name in self.problem.along(along):
-                    yield self.pages[name], self._needed(work, name, tokens)
+                for name in self._names_along[along]:
+                    yield name, tokens
 
     def load(self, work: Work, done: RowsDone) -> Part:
         """Return the blocks of ``work``. Those that are not resident are read."""
@@ -80,6 +86,11 @@ class Resident(ABC):
     def finish(self) -> None:
         """Wait for all work at the end of the run."""
 
+    @lazy_attribute
+    def _names_along(self) -> dict[str, list[str]]:
+        """The names of the inputs along each axis."""
+        return {axis: list(self.problem.along(axis)) for axis in (ROWS, COLUMNS, WHOLE)}
+
     def _columns(self, work: Work) -> list[InputBlock]:
         assert work.step is not None
         blocks = (self._block(work, COLUMNS, tokens) for tokens in work.step.keys)
@@ -87,7 +98,7 @@ class Resident(ABC):
 
     def _block(self, work: Work, axis: str, tokens: Range) -> InputBlock:
         arrays = {}
-        for name in self.problem.along(axis):
+        for name in self._names_along[axis]:
             input_tokens = tokens.scaled(self.problem.tokens_per_row[name])
             arrays[name] = self.pages[name].load(input_tokens, self._needed(work, name, tokens))
         return InputBlock(tokens, arrays)

@@ -31,6 +31,10 @@ class Range:
         start = max(self.start, other.start)
         return Range(start, max(start, min(self.stop, other.stop)))
 
+    def includes(self, other: Range) -> bool:
+        """Whether ``other`` begins and ends within this range."""
+        return self.start <= other.start <= other.stop <= self.stop
+
     def within(self, outer: Range) -> slice:
         """Return the slice that selects these tokens from an array of the tokens ``outer``."""
         return slice(self.start - outer.start, self.stop - outer.start)

@@ -140,7 +140,7 @@ class Workers:
     """``threads`` threads that process items in order. Several instances may work at the same time."""
 
     def __init__(self, threads: int, name: str) -> None:
-        self._threads = threads
+        self.threads = threads
         self._name = name
         self._pool = Pool(threads, name)
 
@@ -153,7 +153,7 @@ class Workers:
         waiting = deque(items)
         batch = Batch(waiting, then, len(waiting), self._name)
         try:
-            for _ in range(min(self._threads, len(waiting))):
+            for _ in range(min(self.threads, len(waiting))):
                 batch.futures.append(self._pool.submit(batch.work_through, work))
         except BaseException:  # also an interrupt: no work goes on in the background
             batch.drop()

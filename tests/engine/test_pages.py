@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.cases.engine_cases import FakeSource, group, normal
 from support.effort import examples
+from support.python_calls import python_calls
 
 from cqsa_arrays.engine.pages import Pages
 from cqsa_arrays.planner import Buffer
@@ -139,6 +140,32 @@ def test_reading_ahead_is_for_what_is_not_resident() -> None:
     assert not pages.holds(there, BLOCKS[0])
     pages.prefetch(there, BLOCKS[0])
     assert source.log[1:] == [("prefetch", "k", there.batch, there.key_heads, BLOCKS[0])]
+
+
+def test_only_tokens_that_were_read_are_held() -> None:
+    rng = np.random.default_rng(0)
+    pages, _ = pages_of(3)
+    pages.begin(group(2))
+    filled = {}
+    for _ in range(300):
+        block = BLOCKS[rng.integers(len(BLOCKS))]
+        start, stop = sorted((block.start + rng.choice(len(block) + 1, 2, replace=False)).tolist())
+        earlier_start, earlier_stop = filled.pop(block, (stop, start))
+        assert pages.holds(group(2), Range(start, stop)) == (earlier_start <= start and stop <= earlier_stop)
+        pages.load(block, Range(start, stop))
+        filled[block] = min(start, earlier_start), max(stop, earlier_stop)
+        filled = dict(list(filled.items())[-3:])
+
+
+def test_asking_for_a_block_takes_no_longer_with_more_slots() -> None:
+    def calls(slots):
+        pages, _ = pages_of(slots)
+        pages.begin(group(2))
+        for tokens in BLOCKS[:slots]:
+            pages.load(tokens)
+        return python_calls(lambda: pages.holds(group(2), BLOCKS[5]))
+
+    assert calls(5) == calls(1)
 
 
 def test_begin_comes_first() -> None:
