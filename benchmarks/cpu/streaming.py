@@ -3,8 +3,15 @@
     python -m benchmarks.cpu.streaming file    [--tokens 131072]  from a cold file in a tenth of its size, and in RAM
     python -m benchmarks.cpu.streaming covers  [--tokens 32768]   both covers on one job, states in memory and on disk
     python -m benchmarks.cpu.streaming memory                     peak resident memory beside plan and budget
+    python -m benchmarks.cpu.streaming serial  [--tokens 67108864] [--planes 32]  the time that threads cannot share
 
 Files lie in --directory and are put out of the page cache before each run. Results are stored in benchmarks/results/.
+
+"serial" runs the two jobs of a billion tokens on a slab of 1024 x 1024 planes and on fewer tokens, from the page cache,
+once with one thread and once with 16. It needs Linux, but not 16 cores, because its times are processor seconds. The
+serial time is that of the calling thread, except while it takes part in a launch that wakes other threads. It includes
+planning, hashes and the final checksums, but not the start of Python or waits for the disk. Background threads make
+patches, read ahead, write and commit. They delay a job only if they take longer than the kernel that runs beside them.
 """
 
 from __future__ import annotations
@@ -15,19 +22,24 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from statistics import median
 
+import h5py
 import numpy as np
 
 import cqsa_arrays as cqsa
+from benchmarks.cpu.billion_voxels import NOISE, PATCH, RADIUS
+from benchmarks.cpu.serial_time import times_of
 from benchmarks.report import ROOT, machine, store, table
 from cqsa_arrays.storage import InputSpec, make_inputs
 from cqsa_arrays.system.units import format_bytes
 
 MIB = 1 << 20
 TESTS = ROOT / "tests"
+MANY_THREADS = 16
 
 
 def forget(path: Path) -> None:
@@ -132,10 +144,71 @@ def memory(directory: Path) -> Iterator[dict[str, object]]:
     out.unlink()
 
 
+def denoise(source: Path, **keywords: object) -> None:
+    with h5py.File(source) as file:
+        volume = file["volume"]
+        rows = cqsa.patches(volume, PATCH, dtype="float32")
+        values = cqsa.patches(volume, 1, dtype="float32")
+        mask = cqsa.grid_window(volume.shape, RADIUS)
+        cqsa.attention(rows, rows, values, mask=mask, score=cqsa.gaussian(300), **keywords)
+
+
+def slide_window(source: Path, **keywords: object) -> None:
+    stored = cqsa.open(source)
+    cqsa.attention(stored.q, stored.k, stored.v, mask=cqsa.window(127, 0), **keywords)
+
+
+def write_slab(path: Path, planes: int, length: int) -> None:
+    random = np.random.default_rng(0)
+    with h5py.File(path, "w") as file:
+        volume = file.create_dataset("volume", (planes, length, length), "uint16")
+        for z in range(planes):
+            volume[z] = random.normal(1500, NOISE, (length, length)).astype("uint16")
+
+
+def write_tokens(path: Path, tokens: int) -> None:
+    make_inputs(path, InputSpec(tokens, head_dim=8, dtype="float16", layout="nd", shared=True), overwrite=True)
+
+
+def serial(directory: Path, tokens: int, planes: int) -> Iterator[dict[str, object]]:
+    """The serial time of a job with a plan for many threads, as a share of the job's time on one thread."""
+    source = directory / "bench.h5"
+    small_source = directory / "bench-small.h5"
+    out = directory / "bench-out.h5"
+
+    def run(job: Callable[..., None], path: Path, threads: int) -> None:
+        options = cqsa.Options(threads=threads, durable=True, overwrite=True, progress=False)
+        job(path, out=out, memory="1GiB", device="cpu", options=options)
+
+    def row(name: str, job: Callable[..., None]) -> dict[str, object]:
+        run(job, small_source, MANY_THREADS)  # compiles
+        out.unlink()
+        one_thread_s = times_of(partial(run, job, source, 1), 1).total_s
+        out.unlink()
+        times = times_of(partial(run, job, source, MANY_THREADS), MANY_THREADS)
+        for path in (source, small_source, out):
+            path.unlink()
+        return {
+            "job": name,
+            "one thread s": round(one_thread_s, 2),
+            "serial s": round(times.serial_s, 3),
+            "serial %": round(100 * times.serial_s / one_thread_s, 2),
+            "background %": round(100 * times.background_s / one_thread_s, 1),
+        }
+
+    write_slab(small_source, 16, 128)
+    write_slab(source, planes, 1024)
+    yield row(f"non-local means of {planes} x 1024 x 1024 voxels", denoise)
+    write_tokens(small_source, 1 << 20)
+    write_tokens(source, tokens)
+    yield row(f"window of 128 over {tokens:,} tokens", slide_window)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=("file", "covers", "memory"))
+    parser.add_argument("what", choices=("file", "covers", "memory", "serial"))
     parser.add_argument("--tokens", type=int)
+    parser.add_argument("--planes", type=int, default=32)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--directory", type=Path, default=Path("."))
     arguments = parser.parse_args()
@@ -143,6 +216,7 @@ def main() -> None:
         "file": lambda: from_file(arguments.directory, arguments.tokens or 131072, arguments.repeats),
         "covers": lambda: covers(arguments.directory, arguments.tokens or 32768, arguments.repeats),
         "memory": lambda: memory(arguments.directory),
+        "serial": lambda: serial(arguments.directory, arguments.tokens or 1 << 26, arguments.planes),
     }
     rows = table(measured[arguments.what]())
     store(f"benchmarks/results/{arguments.what}.json", {"machine": machine(), "rows": rows})
