@@ -11,7 +11,7 @@ from typing import cast
 
 import numpy as np
 
-from ..kernels.base import ignore_rows
+from ..kernels.base import RowsDone, ignore_rows
 from ..planner import Group, Plan
 from ..planner.enumeration import cpu_mixes_masks, head_groups
 from ..planner.groups import COLUMNS, distinct_heads
@@ -24,7 +24,7 @@ from ..storage.converted import unrepeated
 from ..storage.inputs import Inputs
 from ..system.arithmetic import round_up
 from ..system.maps import allocate
-from ..system.workers import Pool, Workers
+from ..system.workers import Batch, Pool, Workers
 from .column_states import ColumnStates
 from .pages import Pages, shared_buffers
 from .patch_pages import PatchPages, suits_patch_threads
@@ -64,8 +64,12 @@ class HostResident(Resident):
         chosen = plan.chosen
         sizes = chosen.residency
         self.problem = problem
-        self.pages = _open_pages(plan, inputs, stack)
-        self._patch_pages = {name: pages for name, pages in self.pages.items() if isinstance(pages, PatchPages)}
+        self._patch_makers = None
+        if sizes.patch_threads and any(suits_patch_threads(inputs[name]) for name in problem.named):
+            self._patch_makers = stack.enter_context(closing(Workers(sizes.patch_threads, "patches")))
+        self.pages = _open_pages(plan, inputs, self._patch_makers, stack)
+        self._loading: Batch | None = None  # runs ``_load_ahead``; the pages are its own until the next ``load``
+        stack.callback(self._drop_loading)
         self._results = results
         self._kernel = stack.enter_context(closing(problem.reduction.host_kernel(problem, sizes, slots_of)))
 
@@ -103,6 +107,12 @@ class HostResident(Resident):
         if self._column_states is not None:
             self._column_states.begin(group)
 
+    def load(self, work: Work, done: RowsDone) -> Part:
+        if self._loading is not None:
+            self._loading.wait()
+            self._loading = None
+        return super().load(work, done)
+
     def accumulate(self, work: Work, part: Part, upcoming: Work | None) -> None:
         """Give the part and its state to the CPU kernel. The last branch is the ordinary one."""
         assert work.step is not None
@@ -119,21 +129,25 @@ class HostResident(Resident):
             if not self._accumulate_stored(work, part, state):  # load the columns after all
                 self._kernel.accumulate(replace(part, columns=super()._columns(work)), state)
         else:
-            self._load_ahead(work, upcoming)
+            if self._patch_makers is not None and upcoming and upcoming.step and upcoming.group == work.group:
+                self._loading = self._patch_makers.start([upcoming], self._load_ahead)
             self._kernel.accumulate(part, state)
         if work.ends_step:
             self.states.store(work.step.queries)
 
-    def _load_ahead(self, work: Work, upcoming: Work | None) -> None:
-        """Have other threads make the patches of the ``upcoming`` step while the kernel computes ``work``."""
-        if not self._patch_pages or upcoming is None or upcoming.step is None or upcoming.group != work.group:
-            return
+    def _load_ahead(self, upcoming: Work) -> None:
+        """Start to make the patches of the ``upcoming`` step. Runs in another thread, while the kernel computes."""
+        patch_pages = {name: pages for name, pages in self.pages.items() if isinstance(pages, PatchPages)}
         for name, tokens in self._blocks_of(upcoming):
-            if name in self._patch_pages:
+            if name in patch_pages:
                 input_tokens = tokens.scaled(self.problem.tokens_per_row[name])
-                self._patch_pages[name].load_ahead(input_tokens, self._needed(upcoming, name, tokens))
-        for pages in self._patch_pages.values():
+                patch_pages[name].load_ahead(input_tokens, self._needed(upcoming, name, tokens))
+        for pages in patch_pages.values():
             pages.release()
+
+    def _drop_loading(self) -> None:
+        if self._loading is not None:
+            self._loading.drop()
 
     def _accumulate_by_mask(self, part: Part, state: State) -> None:
         """Compute a part whose heads differ in their masks, as in a plan for a GPU. The kernel takes one mask."""
@@ -226,13 +240,12 @@ class HostResident(Resident):
         return super()._needed(work, name, tokens)
 
 
-def _open_pages(plan: Plan, inputs: Inputs, stack: ExitStack) -> dict[str, Pages]:
+def _open_pages(plan: Plan, inputs: Inputs, makers: Workers | None, stack: ExitStack) -> dict[str, Pages]:
     """Return the pages of each input. Inputs with the same elements share them, if their blocks are alike."""
     problem = plan.problem
     sizes = plan.chosen.residency
     # With a second slot, a block is read while the kernel computes: leave the kernel some processors.
     threads = max(1, sizes.threads // sizes.query_slots)
-    makers = stack.enter_context(closing(Workers(sizes.patch_threads, "patches"))) if sizes.patch_threads else None
     pages: dict[str, Pages] = {}
     for names, buffer in shared_buffers(plan, across_axes=sizes.is_square):
         first = names[0]

@@ -2,7 +2,6 @@
 
 import threading
 from contextlib import closing
-from itertools import pairwise
 
 import h5py
 import numpy as np
@@ -11,6 +10,8 @@ from support.cases.engine_cases import group
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.engine import patch_pages
+from cqsa_arrays.engine.host import HostResident
+from cqsa_arrays.engine.pace import Pace
 from cqsa_arrays.engine.patch_pages import PatchPages
 from cqsa_arrays.operations.attention.cpu import DiagonalAttention
 from cqsa_arrays.planner import Buffer, choose, spare, streaming
@@ -109,35 +110,37 @@ def test_an_error_ahead_is_raised_by_the_next_load_and_leaves_nothing_resident(m
 
 def test_a_sliding_window_makes_each_patch_once_and_while_the_kernel_runs(made, monkeypatch):
     accumulate = DiagonalAttention.accumulate
-    start = Workers.start
-    events = []
+    load_ahead = HostResident._load_ahead
+    has_loaded_ahead = threading.Semaphore(0)
+    cells_by_step = []
+
+    def loaded_ahead(self, upcoming):
+        load_ahead(self, upcoming)
+        for pages in self.pages.values():
+            pages._wait()
+        has_loaded_ahead.release()
 
     def computed(self, part, state):
-        events.append(part.rows.tokens)
+        if part.rows.tokens.stop < VOLUME.size:
+            assert has_loaded_ahead.acquire(timeout=60)
+        cells_by_step.append(sum(len(cells) for cells, _ in made))
         accumulate(self, part, state)
 
-    def started(self, *arguments):
-        if self._name == "patches":
-            events.append("patches")
-        return start(self, *arguments)
+    def loaded(self, work, done, load=HostResident.load):
+        part = load(self, work, done)
+        assert not cells_by_step or cells_by_step[-1] == sum(len(cells) for cells, _ in made)
+        return part
 
-    def waited(batch, wait=patch_pages.Batch.wait):
-        if batch.name == "patches":
-            events.append("wait")
-        wait(batch)
-
+    monkeypatch.setattr(Pace, "rows", lambda _, work: len(work.rows))
+    monkeypatch.setattr(HostResident, "_load_ahead", loaded_ahead)
+    monkeypatch.setattr(HostResident, "load", loaded)
     monkeypatch.setattr(DiagonalAttention, "accumulate", computed)
-    monkeypatch.setattr(Workers, "start", started)
-    monkeypatch.setattr(patch_pages.Batch, "wait", waited)
     plan = denoise(VOLUME, cqsa.plan, threads=4)
     assert plan.chosen.residency.key_slots < plan.chosen.key_parts
     denoise(VOLUME, threads=4)
     assert {thread for _, thread in made} == {"cqsa-patches"}
-    assert sum(len(cells) for cells, _ in made) == 2 * VOLUME.size  # of the rows and of the values
-    first_kernel = next(index for index, event in enumerate(events) if isinstance(event, Range))
-    later_events = events[first_kernel:]
-    assert later_events.count("patches") > plan.chosen.query_parts
-    assert ("patches", "wait") not in pairwise(later_events)
+    assert len(cells_by_step) == plan.chosen.query_parts
+    assert cells_by_step[-1] == 2 * VOLUME.size  # of the rows and of the values
 
 
 @pytest.mark.parametrize("seed", range(8))
