@@ -7,6 +7,7 @@ A ``group`` is a pair: the batch entries and the query heads of each that go thr
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from math import ceil
 from typing import NamedTuple
 
@@ -30,6 +31,8 @@ STREAMED_STATE_SLOTS = 3
 # Slots of a GPU that streams key blocks past query tiles, unless the whole run has fewer blocks or tiles.
 STREAMED_KEY_SLOTS = 3
 STREAMED_QUERY_SLOTS = 2
+# In one pass over the keys, a tile loads one new block. This leaves room for the rounding of a mean.
+MAX_NEW_BLOCKS = 1.01
 # A GPU with resident keys has this many slots for query tiles, one for each queued launch. It has at most as many
 # extra slots for the key blocks of the next heads.
 TILES_IN_FLIGHT = 4
@@ -307,6 +310,7 @@ def rectangular_candidate(
     groups = problem.batch * problem.query_heads / residency.query_heads
     key_loads = 1.0  # how often each key is read
     kept_loads = 0.0
+    is_one_pass = machine.gpu or residency.writes_behind or residency.slides  # of an input of both rows and keys
     steps_per_tile = 1.0
     first_keys = residency.key_chunk
     if keys_stay:  # the first step needs the keys that the first tile sees, rounded up to whole blocks
@@ -316,13 +320,16 @@ def rectangular_candidate(
     elif key_parts > 1:
         steps_per_tile = max(1.0, visible_blocks(problem, machine, query_parts, key_parts))
         if machine.gpu:  # each step copies a whole block, unless the tile before has left it in its slot
-            key_loads = query_parts * steps_per_tile / key_parts
-            kept = kept_blocks(problem, machine, query_parts, key_parts, residency.key_slots)
-            kept_loads = min(query_parts * kept / key_parts, max(0.0, key_loads - 1))
-            key_loads -= kept_loads
+            all_loads = query_parts * steps_per_tile / key_parts
+            kept = partial(kept_blocks, problem, machine, query_parts, key_parts)
+            kept_loads = min(query_parts * kept(residency.key_slots) / key_parts, max(0.0, all_loads - 1))
+            key_loads = all_loads - kept_loads
+            if residency.is_square and problem.has_rows_as_columns and key_loads > 1:  # it has the slots of both
+                is_one_pass = steps_per_tile - kept(residency.key_slots + residency.query_slots) <= MAX_NEW_BLOCKS
+                if is_one_pass:
+                    kept_loads = all_loads - 1
         else:  # a CPU reads only the visible keys of a block
             key_loads = key_passes(problem, machine, query_parts, key_parts)
-    is_one_pass = key_loads <= 1 if machine.gpu else residency.writes_behind or residency.slides
     access = AccessPattern(
         query_loads=1.0,
         key_loads=key_loads,

@@ -79,7 +79,8 @@ def lanes_read_bytes(problem: Problem, chosen: Candidate, lanes: int) -> int:
     """Return the bytes of inputs that all ``lanes`` read at most. Each lane loads resident keys for itself."""
     keys_are_resident = chosen.cover == "rectangular" and (chosen.keys_stay or chosen.key_parts == 1)
     extra_loads = min(lanes, chosen.query_parts) - 1 if keys_are_resident else 0
-    key_bytes = sum(operand.file_bytes for operand in problem.along(COLUMNS).values())
+    # On a GPU, an input has no slots if it is loaded as another one.
+    key_bytes = sum(each.file_bytes for name, each in problem.along(COLUMNS).items() if chosen.buffer(name).shape[0])
     read_bytes = chosen.traffic.input_read_bytes + extra_loads * key_bytes
     if lanes > 1:  # they take the tiles in turn, so no tile follows its neighbour
         read_bytes += chosen.traffic.kept_bytes

@@ -25,7 +25,7 @@ from ..storage.inputs import MASKS, PAIRS
 from ..system.caches import lazy_attribute, plan_cache
 from ..system.deprecation import deprecated_property
 from ..system.json_text import plain
-from .groups import COLUMNS, WHOLE
+from .groups import COLUMNS, ROWS, WHOLE
 from .operands import Operand, Result
 from .protocols import Fusing, Reshaping, Scored
 from .reduction import Reduction
@@ -105,6 +105,11 @@ class Problem:
             operand.same_as or name: operand.file_bytes for name, operand in self.inputs if self.axes[name] in axes
         }
         return sum(sizes.values())
+
+    @property
+    def has_rows_as_columns(self) -> bool:
+        """Whether one array is read both for rows and for columns."""
+        return self.distinct_bytes(ROWS, COLUMNS) < self.distinct_bytes(ROWS) + self.distinct_bytes(COLUMNS)
 
     def with_operands(self, **operands: Operand) -> Problem:
         """Return the problem with these inputs."""

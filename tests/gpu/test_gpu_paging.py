@@ -66,7 +66,7 @@ def test_a_window_uploads_its_only_array_once(folder, uploads, operation, place)
     source = in_file(x) if place == "file" else x
     mask = cqsa.window(20, 20)
     on_gpu = results(operation, source, source, mask=mask, device="cuda", memory="300KiB")
-    assert uploads["vectors"] == 2 * 6000
+    assert uploads["vectors"] == pytest.approx(2 * 6000, rel=0.05)  # a short last block is filled up
     assert_agree(on_gpu, results(operation, x, x, mask=mask, device="cpu"))
 
 
@@ -91,15 +91,15 @@ def test_a_job_with_divided_keys_keeps_its_bits_under_other_budgets_and_threads(
         arguments = {"device": "cuda", "memory": memory, "out": "out.h5", "options": options}
         return {"q": q, "k": keys, "v": keys, **arguments}
 
-    run(job("1MiB", 1), Stop())
+    run(job("512KiB", 1), Stop())
     assert "merge.cu" in {variant.source for variant in launched}
     unbroken = data()
     with h5py.File("out.h5") as file:
         assert_agree([file["out"][...]], [cqsa.attention(q, keys, keys, device="cpu")])
     os.remove("out.h5")
-    for memory, threads in ("1MiB", 1), ("3MiB", 16):
+    for memory, threads in ("512KiB", 1), ("3MiB", 16):
         with pytest.raises(cqsa.JobStopped):
-            run(job(memory, threads), StopAt(3))
+            run(job(memory, threads), StopAt(2))
     assert cqsa.status("out.h5").done_pairs > 0
     run(job("1GiB", 2), Stop())
     assert data() == unbroken

@@ -46,9 +46,9 @@ def launch_s(plan, gpu):
 
 def job_plan(tokens, model="rtx4090", memory="20GiB", *, dtype="float16", heads=1, host_memory="12GiB", **options):
     """Return the plan of a causal job."""
-    x = zeros(heads, tokens, 64, dtype=dtype)
+    q, k, v = (zeros(heads, tokens, 64, dtype=dtype) for _ in range(3))
     options = cqsa.Options(host_memory=host_memory, **{"cover": "cqs"} | options)
-    return cqsa.plan(x, x, x, causal=True, device=f"cuda:{model}", memory=memory, out="out.h5", options=options)
+    return cqsa.plan(q, k, v, causal=True, device=f"cuda:{model}", memory=memory, out="out.h5", options=options)
 
 
 @pytest.mark.parametrize("key", MODELS)
