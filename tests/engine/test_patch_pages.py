@@ -199,6 +199,12 @@ def test_a_caller_that_holds_the_lock_of_h5py_makes_the_patches_itself(made, tmp
     assert made[-1][1] == "cqsa-patches"
 
 
+def test_a_process_with_a_limit_on_its_address_space_starts_no_further_threads(made, monkeypatch):
+    monkeypatch.setattr("cqsa_arrays.engine.patch_pages.room_bytes", lambda: 1 << 40)
+    denoise(VOLUME, threads=4)
+    assert {thread for _, thread in made} == {threading.current_thread().name}
+
+
 def test_an_array_of_another_library_is_read_only_by_the_caller(made):
     class Sliced:
         shape, dtype, ndim = VOLUME.shape, VOLUME.dtype, VOLUME.ndim
