@@ -33,7 +33,7 @@ PYTHON_FACTOR = 2.5
 # Times and reads within this factor count as equal: the estimates cannot tell smaller differences.
 TOLERANCE = 1.1
 # Under a narrow mask, a plan that reads each input once may be estimated to take this many times as long.
-MAX_SLOWDOWN_OF_ONE_PASS = 1.4
+MAX_SLOWDOWN_OF_ONE_PASS = 2.0
 # Fewer thread blocks leave most of a large GPU idle, and take longer than is estimated.
 MIN_THREAD_BLOCKS = 64
 # A length that does not fit is multiplied by this.

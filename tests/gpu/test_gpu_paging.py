@@ -65,7 +65,7 @@ def test_a_window_uploads_its_only_array_once(folder, uploads, operation, place)
     x = normal(1, 2, 6000, 8)
     source = in_file(x) if place == "file" else x
     mask = cqsa.window(20, 20)
-    on_gpu = results(operation, source, source, mask=mask, device="cuda", memory="300KiB")
+    on_gpu = results(operation, source, source, mask=mask, device="cuda", memory="200KiB")
     assert uploads["vectors"] == pytest.approx(2 * 6000, rel=0.05)  # a short last block is filled up
     assert_agree(on_gpu, results(operation, x, x, mask=mask, device="cpu"))
 

@@ -80,6 +80,12 @@ def test_a_window_reads_one_array_once(heads):
     assert len(plan.groups) * plan.chosen.query_parts < 500
 
 
+def test_a_window_on_both_sides_reads_one_array_once_in_a_small_budget():
+    x = np.broadcast_to(np.zeros(64, "f2"), (1 << 23, 64))
+    (plan,) = cqsa.log_sum_exp.plan(x, x, mask=cqsa.window(300, 300), device="cuda:h200", memory="64MiB")
+    assert read_bytes(plan) == GIB
+
+
 def test_lanes_do_not_count_on_the_blocks_of_a_neighbouring_tile():
     plan = planned(sharing(WINDOW, "q", "k", "v"))
     assert lanes_read_bytes(plan.problem, plan.chosen, 4) == pytest.approx(32 * GIB, rel=0.01)
