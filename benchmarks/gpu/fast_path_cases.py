@@ -6,11 +6,9 @@ removed, which need not be the general kernel.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
-from types import ModuleType
 from typing import Any, NamedTuple
 
 import cupy
@@ -19,6 +17,7 @@ import numpy as np
 
 import cqsa_arrays as cqsa
 from benchmarks.cpu.fast_paths import NEVER, replacing
+from benchmarks.gpu.preparation import normal
 from benchmarks.gpu.timing import Call
 from cqsa_arrays.engine.cuda.pages import Access, access_to
 from cqsa_arrays.kernels.cuda.forward import forward_variant
@@ -26,8 +25,6 @@ from cqsa_arrays.kernels.cuda.source import flattened
 from cqsa_arrays.kernels.cuda.variants import choose_variant
 from cqsa_arrays.operations.linear_attention.variants import chunks_variant
 
-# Large inputs repeat this many random numbers. It is a prime, so the rows repeat no sooner.
-PERIOD = 1_000_003
 DECODED_KEYS = 1 << 22  # in all heads together
 ON_GPU: dict[str, Any] = {"device": "cuda:0", "options": cqsa.Options(progress=False)}
 
@@ -41,13 +38,6 @@ class Case(NamedTuple):
     description: str
     make_call: Callable[[], Call]
     switched_off: AbstractContextManager[Any]
-
-
-def normal(shape: Shape, dtype: str, seed: int = 0, xp: ModuleType = np) -> Any:
-    """Return an array of ``xp``, which is NumPy or CuPy."""
-    count = min(math.prod(shape), PERIOD)
-    period = np.random.default_rng(seed).standard_normal(count, "float32").astype(dtype)
-    return xp.resize(xp.asarray(period), shape)
 
 
 def resident(function: Callable[..., Any], dtype: str, shapes: list[Shape], **keywords: Any) -> Callable[[], Call]:

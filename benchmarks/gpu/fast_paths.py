@@ -17,11 +17,8 @@ gradients" time the same kernel twice, and most calls in 16 bits depend on half.
 from __future__ import annotations
 
 import argparse
-import multiprocessing
-import os
 import sys
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from statistics import median
 from typing import Any, NamedTuple
@@ -32,6 +29,7 @@ import numpy as np
 
 import cqsa_arrays as cqsa
 from benchmarks.gpu.fast_path_cases import CASES, Case
+from benchmarks.gpu.preparation import compile_kernels
 from benchmarks.gpu.timing import Call, take_turn
 from benchmarks.report import ROOT, machine, store, table
 from cqsa_arrays.calls import call_cache, whole_call
@@ -44,7 +42,6 @@ TURNS = 5
 WARMING_CALLS = 2  # a GPU records the second call, and replays the third
 MIN_GAIN = 1.1
 MAX_DIFFERENCE = 0.01
-MAX_COMPILING_PROCESSES = 12
 
 Row = dict[str, Any]
 Switch = AbstractContextManager[Any]
@@ -140,14 +137,6 @@ def run_untimed(number: int) -> None:
     difference_of(CASES[number])
 
 
-def compile_kernels(numbers: Sequence[int]) -> None:
-    """Run these ``CASES`` in many processes, which store their kernels on disk."""
-    processes = min(len(os.sched_getaffinity(0)), len(numbers), MAX_COMPILING_PROCESSES)
-    with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn")) as pool:
-        for number in numbers:
-            pool.submit(run_untimed, number)  # the timed run reports any error
-
-
 def main() -> int:
     paths = list(dict.fromkeys(case.path for case in CASES))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -158,7 +147,7 @@ def main() -> int:
     arguments = parser.parse_args()
     numbers = [number for number, case in enumerate(CASES) if case.path in arguments.only]
     origin = {"machine": machine(), "gpu": describe_gpu(0).model}
-    compile_kernels(numbers)
+    compile_kernels(run_untimed, numbers)
 
     def keep(rows: list[Row]) -> None:
         store(f"{arguments.results}/gpu_fast_paths.json", origin | {"rows": rows})

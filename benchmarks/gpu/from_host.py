@@ -18,7 +18,6 @@ DIR should be in RAM, such as /dev/shm, or else the disk is measured.
 from __future__ import annotations
 
 import argparse
-import multiprocessing
 import os
 import sys
 import tempfile
@@ -35,6 +34,7 @@ import numpy as np
 
 import cqsa_arrays as cqsa
 from benchmarks.gpu.host_call_drawing import Call, draw_call
+from benchmarks.gpu.preparation import compile_kernels, normal
 from benchmarks.report import ROOT, machine, store, table
 from cqsa_arrays.system.devices import describe_gpu
 from cqsa_arrays.system.platforms import host
@@ -42,9 +42,6 @@ from cqsa_arrays.system.platforms import host
 INPUT_BYTES = 512 << 20
 COMPILING_BYTES = 1 << 20
 TRIAL_BYTES = 32 << 10
-MAX_COMPILING_PROCESSES = 12
-# The large input repeats this many random numbers. It is a prime, so the rows repeat no sooner.
-PERIOD = 1_000_003
 COMPARED_ROWS = 64
 MAX_DIFFERENCE = 0.01
 MIN_PAGED, PAGING_SLACK_S = 0.5, 0.1
@@ -137,9 +134,8 @@ def timed(function: Callable[[], Any]) -> tuple[float, Any]:
 
 def measure(call: Call, directory: str) -> Measurement:
     """Time ``call`` in all four ways, with its files in ``directory``. Raises CqsaError if it is refused."""
-    rng = np.random.default_rng(call.number)
-    large = np.resize(rng.standard_normal(PERIOD, "float32").astype(call.dtype), call.shape)
-    few = rng.standard_normal((call.few, call.dim)).astype(call.dtype)
+    large = normal(call.shape, call.dtype, seed=call.number)
+    few = normal((call.few, call.dim), call.dtype, seed=call.number + 1)
     seconds = {}
     last_rows = {}
     with tempfile.TemporaryDirectory(dir=directory) as folder, chdir(folder):
@@ -203,13 +199,6 @@ def run_untimed(call: Call, directory: str) -> None:
         measure(call, directory)
 
 
-def compile_kernels(calls: Sequence[Call], directory: str) -> None:
-    """Run ``calls`` in many processes, which store their kernels on disk."""
-    processes = min(len(os.sched_getaffinity(0)), len(calls), MAX_COMPILING_PROCESSES)
-    with multiprocessing.get_context("spawn").Pool(processes) as pool:
-        pool.map(partial(run_untimed, directory=directory), calls, chunksize=1)
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seed", type=int, default=1)
@@ -222,7 +211,7 @@ def main() -> int:
     numbers = arguments.only or range(arguments.calls)
     input_bytes = TRIAL_BYTES if arguments.trial else INPUT_BYTES
     small_calls = [draw_call(arguments.seed, number, min(input_bytes, COMPILING_BYTES)) for number in numbers]
-    compile_kernels(small_calls, arguments.directory)
+    compile_kernels(partial(run_untimed, directory=arguments.directory), small_calls)
     # This process has to start CUDA too. That takes over a second, so the first call would not get a second run.
     run_untimed(small_calls[0], directory=arguments.directory)
 

@@ -55,7 +55,7 @@ def test_a_refused_call_is_stored_and_fails_the_run(from_host, tmp_path, monkeyp
         return from_host.main()
 
     monkeypatch.setattr(from_host, "measure", measure)
-    monkeypatch.setattr(from_host, "compile_kernels", lambda calls, directory: None)
+    monkeypatch.setattr(from_host, "compile_kernels", lambda run, cases: None)
     assert [run("5"), run("32", "5")] == [0, 1]
     stored = json.loads((tmp_path / "gpu_from_host.json").read_text())
     assert [(row["number"], row["falls short"]) for row in stored["rows"]] == [(32, "refused: no room"), (5, "")]

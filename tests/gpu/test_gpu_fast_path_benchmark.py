@@ -99,7 +99,7 @@ def run(benchmark, tmp_path, monkeypatch, capsys):
 
     monkeypatch.setattr(benchmark, "seconds_of", seconds_of)
     monkeypatch.setattr(benchmark, "results_of", lambda case, switch: [np.ones(3)] * 2)
-    monkeypatch.setattr(benchmark, "compile_kernels", lambda numbers: None)
+    monkeypatch.setattr(benchmark, "compile_kernels", lambda run, cases: None)
     monkeypatch.setattr(sys, "argv", ["fast_paths", "--results", str(tmp_path), "--only", "divided keys", "few.cu"])
     return run_main
 
