@@ -57,7 +57,7 @@ def attention(dtype: str, queries: Shape, keys: Shape | None = None, **keywords:
 
 
 def gradients(dtype: str, shape: Shape) -> Callable[[], Call]:
-    """The call gets the statistics of its forward pass, which would dilute the gain."""
+    """The forward pass is computed beforehand, because its time would dilute the gain."""
 
     def make_call() -> Call:
         q, k, v, grad_output = (normal(shape, dtype, seed, cupy) for seed in range(4))
@@ -68,12 +68,12 @@ def gradients(dtype: str, shape: Shape) -> Callable[[], Call]:
 
 
 def decoding(dtype: str, query_heads: int, key_heads: int) -> Callable[[], Call]:
-    """One query has so many keys that the GPU takes longer than the host."""
+    """The keys are so many that the GPU's time exceeds the host's, which would otherwise hide the gain."""
     return attention(dtype, (query_heads, 1, 128), (key_heads, DECODED_KEYS // key_heads, 128))
 
 
-def top_10(queries: Shape, keys: Shape, **keywords: Any) -> Callable[[], Call]:
-    return resident(lambda q, k, **rest: cqsa.top_k(q, k, 10, **rest), "float32", [queries, keys], **keywords)
+def top_10(queries: Shape, keys: Shape) -> Callable[[], Call]:
+    return resident(lambda q, k, **rest: cqsa.top_k(q, k, 10, **rest), "float32", [queries, keys])
 
 
 def product_of_matrix(points: int, bandwidth: float) -> Call:
@@ -150,17 +150,15 @@ def kernel_families() -> Iterator[Case]:
     yield Case("hopper.cu", "float16, 8 heads of 8192 tokens", attention("float16", (8, 8192, 128)), switched_off)
 
     switched_off = replacing("kernels.cuda.variants.choose_variant", lambda *problem, **_: forward_variant(*problem))
-    # hopper.cu takes no dimension above 512.
     problems = {
-        "half.cu": ("float16", 768),
+        "half.cu": ("float16", 768),  # up to 512, hopper.cu would take the call
         "split.cu": ("float32", 64),
         "split_wide.cu": ("float32", 256),
         "double.cu": ("float64", 64),
     }
     for source, (dtype, dim) in problems.items():
-        yield Case(
-            source, f"{dtype}, 8 heads of 4096 tokens, D = {dim}", attention(dtype, (8, 4096, dim)), switched_off
-        )
+        make_call = attention(dtype, (8, 4096, dim))
+        yield Case(source, f"{dtype}, 8 heads of 4096 tokens, D = {dim}", make_call, switched_off)
 
     switched_off = replacing("kernels.cuda.variants.few_variant", lambda *_: None)
     for source, dtype in {"few.cu": "float16", "few_plain.cu": "float32"}.items():

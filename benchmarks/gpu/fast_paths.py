@@ -2,16 +2,16 @@
 
     python -m benchmarks.gpu.fast_paths [--only replays "divided keys" ...] [--results DIR]
 
-Runs with and without a path take turns. Each fills the caches anew, and then times its call in a loop. A gain is the
-time without the path divided by the time with it: the median of five turns, beside the least and the greatest.
-"difference" is the largest relative difference between the results of both runs.
+Runs with and without a path take turns. Each run warms up, and then times its call in a loop. A gain is the time
+without the path divided by the time with it. A row shows the median, the least and the greatest gain of five turns.
+"difference" is the largest relative difference between the results with and without the path.
 
-The last line names the paths that gain less than a tenth in all their calls. It is left out, and the exit code is 1,
-if a call is refused, if a kernel has failed, or if a difference is above 0.01. The rows replace those in
-DIR/gpu_fast_paths.json, also with --only.
+The last line names the paths that gain less than a tenth in all their calls. If a call is refused, a kernel has
+failed, or a difference is above 0.01, that line is left out and the exit code is 1. Each run overwrites
+DIR/gpu_fast_paths.json, even with --only.
 
-The calls are chosen for a Hopper GPU, and need about 10 GiB of its memory. On other GPUs, "hopper.cu" and "wgmma in
-gradients" time the same kernel twice, and most calls in 16 bits depend on half.cu.
+The calls are chosen for a Hopper GPU, and the largest has 4 GiB of inputs. On other GPUs, "hopper.cu" and "wgmma in
+gradients" time the same kernel twice. Those GPUs need half.cu, whatever it gains on Hopper.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Times(NamedTuple):
 
 @contextmanager
 def warm_call(case: Case, switch: Switch) -> Iterator[Call]:
-    """Yield the call of ``case`` under ``switch``. No plan, kernel or recording gets in or out."""
+    """Yield the call of ``case`` under ``switch``. It shares no plan, kernel or recording with other runs."""
     clear_caches()
     try:
         with switch, patch.object(call_cache, "_CALLS", {}), patch.object(whole_call, "_SHORT_CALLS", {}):

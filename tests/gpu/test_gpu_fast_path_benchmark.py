@@ -20,7 +20,7 @@ import cqsa_arrays as cqsa
 
 pytestmark = pytest.mark.mock_ci
 ROOT = Path(__file__).parents[2]
-# The paths that leave the kernels and their grids as they are show in calls of these functions.
+# Some paths change neither kernels nor grids. Calls of these functions show whether they are taken.
 WATCHED = [
     "cqsa_arrays.kernels.cuda.recording.Recording.replay",
     "cqsa_arrays.engine.cuda.copy_threads.CopyThreads.send",
@@ -38,13 +38,13 @@ class Work(NamedTuple):
 
 
 @pytest.fixture
-def benchmark(gpu, monkeypatch):
+def fast_paths(gpu, monkeypatch):
     monkeypatch.syspath_prepend(ROOT)
     return import_module("benchmarks.gpu.fast_paths")
 
 
 @pytest.fixture
-def work_of(benchmark, large_device, monkeypatch):
+def work_of(fast_paths, large_device, monkeypatch):
     """A function that returns the ``Work`` of a case. No kernel runs, so the calls can have their real sizes."""
     if not mock_cuda.enabled():
         pytest.skip("needs the mock")
@@ -57,7 +57,7 @@ def work_of(benchmark, large_device, monkeypatch):
     def work_of_case(case, switch):
         with ExitStack() as stack:
             compiled = stack.enter_context(spy("cqsa_arrays.kernels.cuda.cubin.compiled"))
-            call = stack.enter_context(benchmark.warm_call(case, switch))
+            call = stack.enter_context(fast_paths.warm_call(case, switch))
             spies = {name: stack.enter_context(spy(name)) for name in WATCHED}
             grids.clear()
             call()
@@ -85,7 +85,7 @@ def test_each_switch_changes_the_work_of_its_call(work_of, group):
 
 
 @pytest.fixture
-def run(benchmark, tmp_path, monkeypatch, capsys):
+def run(fast_paths, tmp_path, monkeypatch, capsys):
     """A function that runs three cases with made-up times. It returns the exit code, the output and the stored rows."""
 
     def seconds_of(case, switch):
@@ -93,13 +93,13 @@ def run(benchmark, tmp_path, monkeypatch, capsys):
         return 0.004 * gain if switch is case.switched_off else 0.004
 
     def run_main():
-        exit_code = benchmark.main()
+        exit_code = fast_paths.main()
         rows = json.loads((tmp_path / "gpu_fast_paths.json").read_text())["rows"]
         return exit_code, capsys.readouterr().out, rows
 
-    monkeypatch.setattr(benchmark, "seconds_of", seconds_of)
-    monkeypatch.setattr(benchmark, "results_of", lambda case, switch: [np.ones(3)] * 2)
-    monkeypatch.setattr(benchmark, "compile_kernels", lambda run, cases: None)
+    monkeypatch.setattr(fast_paths, "seconds_of", seconds_of)
+    monkeypatch.setattr(fast_paths, "results_of", lambda case, switch: [np.ones(3)] * 2)
+    monkeypatch.setattr(fast_paths, "compile_kernels", lambda run, cases: None)
     monkeypatch.setattr(sys, "argv", ["fast_paths", "--results", str(tmp_path), "--only", "divided keys", "few.cu"])
     return run_main
 
@@ -115,7 +115,7 @@ def test_one_call_that_gains_is_enough_for_a_path(run):
 
 
 @pytest.mark.parametrize("fault", ["other results", "NaN", "refusal", "failed kernel"])
-def test_after_a_fault_all_rows_are_stored_but_no_path_is_judged(benchmark, run, monkeypatch, fault):
+def test_after_a_fault_all_rows_are_stored_but_no_path_is_judged(fast_paths, run, monkeypatch, fault):
     def results_of(case, switch):
         factor = 1.0
         if case.path == "few.cu" and switch is case.switched_off:
@@ -124,9 +124,9 @@ def test_after_a_fault_all_rows_are_stored_but_no_path_is_judged(benchmark, run,
             factor = {"other results": 1.02, "NaN": np.nan}.get(fault, 1.0)
         return [np.ones(3), factor * np.ones(3)]
 
-    monkeypatch.setattr(benchmark, "results_of", results_of)
+    monkeypatch.setattr(fast_paths, "results_of", results_of)
     if fault == "failed kernel":
-        monkeypatch.setattr(benchmark, "failures_on", lambda index: [SimpleNamespace(cause="it does not compile")])
+        monkeypatch.setattr(fast_paths, "failures_on", lambda index: [SimpleNamespace(cause="it does not compile")])
     exit_code, output, rows = run()
     assert exit_code == 1
     assert "less than a tenth" not in output
