@@ -154,3 +154,21 @@ def test_the_smallest_budgets_of_a_paged_job_are_enough_for_a_new_one(gpu, folde
     plan = paged_jobs.call(cqsa.plan, name, memory, host_memory)
     assert plan.memory_bytes <= memory
     assert plan.chosen.host_bytes <= host_memory
+
+
+def test_a_job_whose_keys_are_divided_goes_on_dividing_them(unpack, monkeypatch, caplog):
+    unpack("ad568036-gpu-divided-keys", "few-queries")
+    paged_jobs.write_inputs("few-queries")
+    status = cqsa.status("out.h5")
+    assert 0 < status.done_pairs < status.pairs
+    launched = record_launches(monkeypatch)
+    caplog.set_level(logging.WARNING)
+
+    out = cqsa.resume("out.h5")
+
+    assert "merge.cu" in {variant.source for variant in launched}
+    (warning,) = other_warnings(caplog)  # a plan above its budget would be another
+    assert "begun with cqsa_arrays 0.10.6" in warning
+    np.testing.assert_allclose(results_in("out.h5"), results_in("finished.h5"), rtol=1e-5, atol=1e-5)
+    exact = exact_output_of_paged_job("few-queries")
+    np.testing.assert_allclose(out[...], exact, rtol=0, atol=2e-3 * np.abs(exact).max())

@@ -1,4 +1,4 @@
-"""The GPU jobs that tests/releases/store_gpu_paging.py stores. A change here would invalidate its archives."""
+"""The GPU jobs of store_gpu_paging.py and store_gpu_divided_keys.py. A change here would invalidate their archives."""
 
 import os
 
