@@ -24,9 +24,8 @@ from ..storage.metadata.dimensions import is_file_name
 from ..storage.metadata.stored_labels import LEVELS
 from ..storage.writing.creation import no_room_error
 from ..storage.zarr.store import metadata_file
-from ..system.disks import require_free_space
+from ..system.disks import rename_folder, require_free_space
 from ..system.errors import ArgumentError, as_storage_error
-from ..system.platforms import host
 from ..system.wording import type_phrase
 
 # The name of the values of an xarray.DataArray, in a group with their labels.
@@ -124,7 +123,7 @@ def _copy(array: Any, argument: str, store: str, request: Request, compute: Call
             # Raise before the old copy is lost, if an existing output may not be replaced.
             check_target(request.out, (), overwrite=request.options.overwrite, of_job=True)
             shutil.rmtree(store, ignore_errors=True)
-            host.rename(temporary, store)
+            rename_folder(temporary, store)
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
 

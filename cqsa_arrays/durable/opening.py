@@ -19,7 +19,7 @@ from ..storage.integrity.coordinate_hash import hash_attributes
 from ..storage.writing.creation import has_named_dimensions
 from ..storage.writing.output import require_output_space
 from ..storage.zarr import output as zarr_output
-from ..system.disks import absolute_path, sync_directory
+from ..system.disks import absolute_path, rename_folder, sync_directory
 from ..system.earlier_releases import Quirks
 from ..system.errors import OR_START_OVER, START_OVER, ArgumentError, StorageError
 from ..system.platforms import host
@@ -318,7 +318,7 @@ def _create_job_directory(setup: Setup, job: JobRecord, directory: str) -> bool:
         store_findings(new, setup.plan)  # the results of the search for pairs to skip, if there was one
         write_record(new.record, job.to_dict())
         sync_directory(new.directory)
-        host.rename(new.directory, directory)
+        rename_folder(new.directory, directory)
     except OSError:
         if os.path.isdir(new.directory):
             raise

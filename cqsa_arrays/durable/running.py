@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import secrets
-import shutil
 from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 
 from ..storage import RawFile
 from ..storage.writing.partfile import is_taken
 from ..storage.zarr import output as zarr_output
-from ..system.disks import remove_if_present, sync_directory
+from ..system.disks import copy_file, remove_if_present, sync_directory
 from ..system.errors import ArgumentError, CqsaError, DeviceMemoryError
 from . import ending
 from .ending import JobEnded, is_complete, publish_output, remove_job
@@ -216,7 +215,7 @@ def _ordered_output(opened: OpenJob) -> str:
     if not exists_now(paths.ordered):
         copy = f"{paths.ordered}.new-{secrets.token_hex(4)}"
         try:
-            shutil.copy(paths.output, copy)
+            copy_file(paths.output, copy)
             with closing(RawFile(copy, opened.output.file.label, write=True)) as file:
                 order.restore_file(opened.output, file)
                 file.sync()

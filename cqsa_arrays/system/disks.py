@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import shutil
 from contextlib import suppress
 from pathlib import PurePath
 
 from .platforms import host
+
+logger = logging.getLogger("cqsa_arrays")
 
 # A file system that is not listed may be shared between machines. It may cache names, and its locks can hang or be
 # invisible to other machines.
@@ -20,6 +23,11 @@ LOCAL_FILE_SYSTEMS = frozenset((
 SEPARATORS = os.sep + (os.altsep or "")
 # The disk is full, the user's quota is spent, or the file has reached its limit.
 NO_ROOM_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+# Object stores refuse to rename a folder with any of these errors.
+_NO_FOLDER_RENAMES = (*host.UNSUPPORTED_ERRNOS, errno.EPERM, errno.EXDEV)
+
+# The texts that ``warn_once`` has logged in this process.
+_warned: set[str] = set()
 
 
 def is_local(path: str) -> bool:
@@ -86,8 +94,41 @@ def unambiguous_path(path: str | os.PathLike[str]) -> str:
 
 
 def sync_directory(path: str) -> None:
-    """Make the names in the directory ``path`` survive a power loss."""
-    host.sync_directory(path or ".")
+    """Make the names in the directory ``path`` survive a power loss. Only warns if its disk cannot do that."""
+    try:
+        host.sync_directory(path or ".")
+    except OSError as error:
+        if error.errno not in host.UNSUPPORTED_ERRNOS:
+            raise
+        text = "the disk of %s cannot sync folders, so a power loss may undo recent commits, or the name of an output"
+        warn_once(text, absolute_path(path))
+
+
+def warn_once(text: str, path: str) -> None:
+    """Log that the disk of ``path`` lacks a call, unless this process has logged that ``text`` for any path."""
+    if text not in _warned:
+        _warned.add(text)
+        logger.warning(text, path)
+
+
+def rename_folder(source: str, target: str) -> None:
+    """Rename a folder as ``host.rename`` does. If the disk cannot do that, the OSError says what needs it."""
+    try:
+        host.rename(source, target)
+    except OSError as error:
+        if error.errno in _NO_FOLDER_RENAMES:
+            error.strerror = f"{error.strerror} (jobs and Zarr outputs need a disk that can rename folders)"
+        raise
+
+
+def copy_file(source: str, target: str) -> None:
+    """Copy a file, with its permissions if the disk can set them."""
+    shutil.copyfile(source, target)
+    try:
+        shutil.copymode(source, target)
+    except OSError as error:
+        if error.errno not in (*host.UNSUPPORTED_ERRNOS, errno.EPERM):  # the last from SMB
+            raise
 
 
 def write_all(descriptor: int, data: bytes) -> None:

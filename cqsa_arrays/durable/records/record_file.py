@@ -34,9 +34,7 @@ READABLE_FORMATS = (3, 4, FORMAT, PARTS_FORMAT)
 # The largest number that a record may contain.
 MAX_NUMBER = 1 << 100
 # Errors of systems and disks that refuse hard links. Windows reports most refusals as EINVAL, such as OneDrive's.
-NO_LINKS = (
-    errno.EPERM, errno.EACCES, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK, errno.EXDEV,
-)  # fmt: skip
+NO_LINKS = (*host.UNSUPPORTED_ERRNOS, errno.EPERM, errno.EACCES, errno.EMLINK, errno.EXDEV)
 # Errors for a file that was removed: before it was opened, or by another machine afterwards.
 GONE = (errno.ENOENT, errno.ESTALE)
 _MAX_RECORD_BYTES = 1 << 30

@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from ...system.disks import absolute_path, has_free_space, sync_directory
+from ...system.disks import absolute_path, has_free_space, rename_folder, sync_directory
 from ...system.errors import ArgumentError
 from ...system.platforms import host
 from ...system.wording import Choice, Phrase
@@ -379,7 +379,7 @@ def _is_empty_folder(path: str) -> bool:
 
 def _rename_unless_taken(folder: str, target: str) -> bool:
     try:
-        host.rename(folder, target)
+        rename_folder(folder, target)
     except OSError as error:
         if error.errno in _NAME_TAKEN:
             return False

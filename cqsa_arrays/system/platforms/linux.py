@@ -17,7 +17,7 @@ from . import posix
 from .linux_limits import available_bytes, memory_bytes, mount_point, own_limits, own_usage, processors, status_bytes
 from .linux_maps import can_copy_from_map, copy_from_map
 from .linux_permissions import inherit_permissions
-from .portable import NO_PROCESS, UNKNOWN_START, MappedFile
+from .portable import NO_PROCESS, UNKNOWN_START, UNSUPPORTED_ERRNOS, MappedFile
 from .posix import (
     CUDA_DRIVER,
     ENDING_SIGNALS,
@@ -28,6 +28,7 @@ from .posix import (
     copy_loop_functions,
     failure_in_child,
     is_held_open,
+    lacks_locks,
     link,
     name_fault,
     native_file,
@@ -56,7 +57,7 @@ MAP_FILE_SYSTEMS = frozenset((
 _LONG_READ_BYTES = 4 << 20
 # Discarded data all go to one buffer, which fits in a core's cache.
 _SCRATCH_BYTES = 64 << 10
-_NO_RESERVATION = (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EPERM)  # the last from a sandbox
+_NO_RESERVATION = (*UNSUPPORTED_ERRNOS, errno.EPERM)  # the last from a sandbox
 # struct flock of 64-bit Linux: type, whence, start, length, process.
 _FLOCK = struct.Struct("hhqqi4x")
 _WRITE_LOCK = _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 1, 0)

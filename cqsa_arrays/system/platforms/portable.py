@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import platform
 from contextlib import suppress
@@ -10,6 +11,10 @@ from typing import NamedTuple
 # Special results of ``process_start``.
 NO_PROCESS = 0
 UNKNOWN_START = -1
+# ENOTSUPP, which is internal to Linux, but reaches programs from NFS and Lustre.
+_ENOTSUPP = 524
+# The answers of a disk that lacks a call. ENOTSUP and EOPNOTSUPP differ on macOS.
+UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, _ENOTSUPP)
 
 
 class MappedFile(NamedTuple):

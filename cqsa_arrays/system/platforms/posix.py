@@ -23,6 +23,7 @@ from functools import cache
 from .portable import (
     NO_PROCESS,
     UNKNOWN_START,
+    UNSUPPORTED_ERRNOS,
     available_bytes,
     can_copy_from_map,
     can_move_threads,
@@ -100,7 +101,7 @@ def sync_file(descriptor: int) -> None:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
         except OSError as error:
             # These errors mean that the file system lacks F_FULLFSYNC.
-            if error.errno not in (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY):
+            if error.errno not in (*UNSUPPORTED_ERRNOS, errno.ENOTTY):
                 raise
         else:
             return
@@ -209,6 +210,16 @@ def lock_until_closed(descriptor: int) -> bool:
 def is_locked(path: str) -> bool | None:
     """Whether a live process has called ``lock_until_closed`` for the file; None if that cannot be known."""
     return None
+
+
+def lacks_locks(path: str) -> bool:
+    """Whether the disk of the file ``path`` refuses the kind of lock that HDF5 takes, no matter who holds one."""
+    try:
+        with open(path, "rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return error.errno in (*UNSUPPORTED_ERRNOS, errno.ENOLCK)  # the last from NFS without its lock service
+    return False
 
 
 def native_file(descriptor: int) -> int:

@@ -27,6 +27,7 @@ from . import win32
 from .portable import (
     NO_PROCESS,
     UNKNOWN_START,
+    UNSUPPORTED_ERRNOS,
     available_bytes,
     can_copy_from_map,
     can_move_threads,
@@ -284,6 +285,11 @@ def is_locked(path: str) -> bool | None:
         if ctypes.get_last_error() == win32.ERROR_LOCK_VIOLATION:
             return True
     return None
+
+
+def lacks_locks(path: str) -> bool:
+    """Not detected here, so a refused lock stays an error."""
+    return False
 
 
 def _lock(handle: int, kind: int) -> bool:
