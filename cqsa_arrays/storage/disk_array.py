@@ -26,6 +26,7 @@ from .parts.agreement import PartLabels
 from .parts.joining import check_fit, parts_fit, with_encodings
 from .parts.placement import Indices
 from .reading.array_reading import Gatherer, memory_map, open_source, read_wanted
+from .reading.positioned import read_by_position
 from .reading.selection import select
 from .source import TokenSource
 from .stored_array import JOINED, StoredArray, refuse_reversed_array
@@ -42,9 +43,9 @@ class DiskArray:
     input, slice it to get a NumPy array, or read all of it with ``np.array``.
 
     Indexing works as in NumPy, except that an array in a Zarr store accepts the same indices as the zarr package. If
-    the data is contiguous in one file, a slice is a read-only view of a memory map. Otherwise it is a copy.
-    ``np.asarray`` gives the same live view as a slice. A contiguous array that was sliced keeps its map, and with it a
-    file descriptor and address space, until it and its views are deleted.
+    the data is contiguous in one file, and its disk supports memory maps, a slice is a read-only view of such a map.
+    Otherwise it is a copy. ``np.asarray`` gives the same live view as a slice. A contiguous array that was sliced keeps
+    its map, and with it a file descriptor and address space, until it and its views are deleted.
 
     Pickling stores only the location of the data, so the array can be sent to any process that can read the same files.
 
@@ -175,7 +176,10 @@ class DiskArray:
     def _mapped_values(self, key: Any) -> np.ndarray:
         if self._map is None:
             self._map = memory_map(self.stored)
-        elements = self._map.view(np.ndarray)[key]
+        if self._map is None:  # the disk has no maps
+            elements = select(self.stored.shape, self.stored.dtype, key, partial(read_by_position, self.stored))
+        else:
+            elements = self._map.view(np.ndarray)[key]
         encoding = self.stored.encoding
         if encoding is not None and encoding.only_marks and not encoding.has_missing(elements):
             return elements  # a view, which may be larger than memory

@@ -30,8 +30,12 @@ class ContiguousBoxes(ContiguousInput, BoxSource):
 
     def read(self, box: Box) -> np.ndarray:
         elements = np.empty(shape_of(box), self.dtype)
-        self._elements.read(box, elements, self._read_into)
+        self.read_into(box, elements)
         return elements
+
+    def read_into(self, box: Box, out: np.ndarray) -> None:
+        """Like ``read``, into an array ``out`` of the stored type."""
+        self._elements.read(box, out, self._read_into)
 
     def staging_bytes(self, elements: int) -> int:
         """A buffer for one read, and as much of a map, less the window that plans count for each thread."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -10,6 +11,7 @@ from typing import Literal
 import numpy as np
 
 from ...system.errors import StorageError, as_storage_error
+from ...system.platforms import host
 from ..converted import decoded
 from ..opening.archives import open_data
 from ..opening.inspection import Locking, opened
@@ -21,6 +23,7 @@ from ..source import TokenSource
 from ..stored_array import HDF5_KINDS, StoredArray
 from ..zarr import store as zarr_store
 from .contiguous import ContiguousSource, TransposedSource
+from .positioned import picked, read_by_position
 
 
 def open_source(stored: StoredArray, locking: Locking) -> TokenSource:
@@ -45,15 +48,20 @@ def _open_stored_elements(stored: StoredArray, locking: Locking) -> TokenSource:
     return open_chunked(stored, locking)
 
 
-def memory_map(stored: StoredArray) -> np.memmap:
-    """Map the whole of an array that has an offset."""
+def memory_map(stored: StoredArray) -> np.memmap | None:
+    """Map the whole of an array that has an offset. Return None if its disk has no shared maps."""
     assert stored.offset is not None
     order: Literal["C", "F"] = "F" if stored.fortran else "C"
     with (
         as_storage_error(f"{stored.label}: cannot be mapped"),
         open_data(stored.path, stored.compressed_member) as file,
     ):
-        return np.memmap(file, stored.dtype, "r", stored.offset, stored.shape, order)
+        try:
+            return np.memmap(file, stored.dtype, "r", stored.offset, stored.shape, order)
+        except OSError as error:
+            if error.errno not in (*host.UNSUPPORTED_ERRNOS, errno.ENODEV):
+                raise
+            return None
 
 
 def read_wanted(stored: StoredArray, locking: Locking, wanted: Sequence[Indices]) -> np.ndarray:
@@ -71,9 +79,16 @@ def read_wanted(stored: StoredArray, locking: Locking, wanted: Sequence[Indices]
     elif stored.kind in zarr_store.KINDS:
         return zarr_store.read_values(stored, tuple(map(as_key, wanted)), is_orthogonal=True)
     else:
-        box = memory_map(stored).view(np.ndarray)[tuple(slice(axis[0], axis[-1] + 1) for axis in wanted)]
-        elements = box[np.ix_(*(np.subtract(axis, axis[0]) for axis in wanted))]
+        elements = _read_flat(stored, wanted)
     return stored.decoded(elements)
+
+
+def _read_flat(stored: StoredArray, wanted: Sequence[Indices]) -> np.ndarray:
+    whole = memory_map(stored)
+    if whole is None:
+        return read_by_position(stored, wanted)
+    box = whole.view(np.ndarray)[tuple(slice(axis[0], axis[-1] + 1) for axis in wanted)]
+    return picked(box, wanted)
 
 
 class Gatherer:
