@@ -42,8 +42,8 @@ def open(
         The order of the axes, as for `attention`. It overrides the ``layout`` attribute of the arrays. MATLAB stores
         axes in reverse order, so its arrays need either a layout or ``.T`` before they can be used in a computation.
     locking : bool or "best-effort", optional
-        Whether to lock an HDF5 file while it is open. Pass False on file systems that do not support locks. By default
-        HDF5 decides.
+        Whether to lock an HDF5 file while it is open. By default, and with "best-effort", it is locked if its disk has
+        locks. True requires the lock. Pass False if locks hang, or to read a file that another program has locked.
     follow_links : bool, default False
         Whether external links and virtual datasets may point to any file. By default they may point only to files in
         the folder of ``path`` or its subfolders.

@@ -85,8 +85,10 @@ class Options:
         Whether external links in input files may point to any file. By default they may point only to files in the
         folder of the input file or its subfolders.
     locking : bool or "best-effort", optional
-        Whether to lock HDF5 files that are opened by path. Pass False on file systems that do not support locks. By
-        default HDF5 decides. `verify` and `resume` later use the same setting.
+        Whether to lock the HDF5 files that the call opens by path. By default, and with "best-effort", a file is locked
+        if its disk has locks. True requires the lock. Pass False if locks hang, or to read a file that another program
+        has locked. Arrays from `open` and `patches` keep their own setting. `resume` later uses the same setting, and
+        `verify` uses it for the inputs, but not for the output.
     progress : bool, optional
         Whether to show a progress bar on standard error. By default it appears once the call has run for five seconds,
         and only on a terminal or in a notebook. With True it appears at once, and a log file gets one line each minute.

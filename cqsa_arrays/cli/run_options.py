@@ -147,7 +147,7 @@ FOLLOW_LINKS = flag(
 )
 LOCKING = option(
     OptionGroup.ADVANCED, "--locking", values.WHETHER,
-    "HDF5 file locking: on, off (for file systems without locks) or best-effort", "the setting of the HDF5 library",
+    "HDF5 file locking: on, off (if locks hang) or best-effort", "on if the disk has locks",
 )  # fmt: skip
 
 # ---- printing

@@ -57,7 +57,7 @@ def write_windows(path: str | os.PathLike[str], noisy: np.ndarray) -> None:
 
     pilot = moving_average(noisy, PILOT_WIDTH)
     samples = len(noisy)
-    with h5py.File(path, "w") as file:
+    with h5py.File(path, "w", locking=False) as file:  # some disks have no locks
         for name, dim in (("q", WINDOW + 1), ("k", WINDOW + 1), ("v", WINDOW)):
             file.create_dataset(name, (samples, dim), "f4").attrs["layout"] = "nd"
         for block in Range(0, samples).split(_BLOCK_WINDOWS):

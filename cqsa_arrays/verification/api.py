@@ -100,7 +100,7 @@ def verify(
         The largest relative error that passes. The default is a bound on the relative Frobenius error that depends on
         the dtype, plus the error that rounding large scores causes in any computation of that precision.
     locking : bool, optional
-        Pass False on file systems that do not support locks. By default the inputs are opened as in the original call.
+        Whether to lock HDF5 files, as for `open`. By default the inputs are opened as in the original call.
     check_inputs : {"sampled", "full"}, default "sampled"
         How to check that the input files are unchanged. "sampled" detects a change in the size of a file or in a sample
         of its blocks. "full" compares a hash of all the data, if the original call stored one (see `Options`), and

@@ -380,7 +380,7 @@ def _through_files(request: Request, folder: str) -> Request:
 
     path = os.path.join(folder, "qkv.h5")
     arrays = {name: array for name, array in request.arrays.items() if array is not None}
-    with h5py.File(path, "w") as file:
+    with h5py.File(path, "w", locking=False) as file:  # some disks have no locks
         file.update(arrays)
     out = os.path.join(folder, "out.h5")
     options = Options(cover="cqs", chunks=3, durable=True, progress=False)

@@ -13,8 +13,10 @@ from h5py import h5d, h5s
 
 from ...scoring.ranges import Range
 from ...system.caches import lazy_attribute
+from ...system.disks import warn_once
 from ...system.errors import StorageError
 from ...system.library_internals import h5py_lock
+from ...system.platforms import host
 from ...system.wording import Choice, Phrase
 from ..boxes.tiles import Box, intersection, key_of, moved, shape_of, split, within
 from ..flat import raw
@@ -44,6 +46,18 @@ CHUNK_BYTES = 7 << 10
 KiB."""
 
 
+class _LockingAdvice(Choice):
+    """The setting in a message. The command line has one option for it, but functions take it in different ways."""
+
+    def __str__(self) -> str:
+        setting = super().__str__()
+        option = Choice(self.name, self.value, rare=True)
+        return (
+            f"{setting} to cqsa.open or cqsa.verify, or {option} to an operation that names the file. To"
+            f" cqsa.patches, pass the array from cqsa.open(..., {setting})"
+        )
+
+
 def open_unlocked(path: str, **settings: Any) -> h5py.File:
     """Open the file at ``path`` for reading, with these ``settings`` of h5py, and take no lock. Raises OSError.
 
@@ -64,10 +78,7 @@ def open_for_reading(path: str, locking: bool | str | None) -> h5py.File:
     The chunk cache allocates from the C heap and fragments it: this took 20 MiB with a budget of 15 MiB.
     """
     try:
-        if locking is False:
-            file = open_unlocked(path, rdcc_nbytes=0)
-        else:
-            file = h5py.File(path, "r", rdcc_nbytes=0, locking=locking)
+        file = _open_file(path, locking, rdcc_nbytes=0)
     except OSError as error:
         refuse_other_format(path)
         raise StorageError(_why_not_opened(path, str(error))) from error
@@ -76,6 +87,26 @@ def open_for_reading(path: str, locking: bool | str | None) -> h5py.File:
     config.initial_size = config.min_size = config.max_size = METADATA_CACHE_BYTES
     file.id.set_mdc_config(config)
     return file
+
+
+def _open_file(path: str, locking: bool | str | None, **settings: Any) -> h5py.File:
+    """Open a file for reading. If its disk has no locks, do without one, unless ``locking`` is True."""
+    if locking is False:
+        return open_unlocked(path, **settings)
+    try:
+        return h5py.File(path, "r", locking=locking, **settings)
+    except OSError as error:
+        # Ask the disk. If this process has the file open without a lock, HDF5 only reports that the settings differ.
+        if locking is True or not (_is_about_locks(str(error)) and host.lacks_locks(path)):
+            raise
+    file = open_unlocked(path, **settings)
+    text = "the disk of %s has no locks, so its HDF5 files are read without a lock. Let no program write them meanwhile"
+    warn_once(text, path)
+    return file
+
+
+def _is_about_locks(message: str) -> bool:
+    return "unable to lock" in message or "file locking" in message
 
 
 def _why_not_opened(path: str, message: str) -> str | Phrase:
@@ -87,12 +118,12 @@ def _why_not_opened(path: str, message: str) -> str | Phrase:
         return f"{path} is truncated ({message}). Copy or write it again."
     if "signature not found" in message:
         return f"{path} is not an HDF5 file. If it holds only raw numbers, name their type and shape: {raw.EXAMPLE}"
-    if "unable to lock" in message or "file locking" in message:
+    if _is_about_locks(message):
         return Phrase.of(
             f"{path} cannot be locked ({message}). Another program may be writing it: wait until it has finished. If"
             " you have it open in netCDF4, pass the open variable. If no program is writing it, or the disk has no"
-            " locks, open the file without locking: ",
-            Choice("locking", False, rare=True), ", or the variable HDF5_USE_FILE_LOCKING=FALSE",
+            " locks, open the file without locking: pass ", _LockingAdvice("locking", False),
+            ". To turn all locks off, start the program with the variable HDF5_USE_FILE_LOCKING=FALSE",
         )  # fmt: skip
     if "already open for write" in message:
         return (

@@ -64,7 +64,7 @@ def test_a_lock_is_named_with_what_can_be_done(inputs, capsys):
         for call in (cqsa.open, lambda path: cqsa.attention(*named(path)), lambda path: cqsa.plan(*named(path))):
             with pytest.raises(StorageError, match=says):
                 call(inputs)
-        assert "--locking off" in run_command(capsys, "plan", inputs).err
+        assert "pass --locking off. To turn" in run_command(capsys, "plan", inputs).err
     opened = cqsa.open(inputs)
     with locked(inputs):
         if opened.q.stored.offset is None:
@@ -76,6 +76,20 @@ def test_a_lock_is_named_with_what_can_be_done(inputs, capsys):
         opened = cqsa.open(inputs, locking=False)
         assert np.array_equal(cqsa.attention(opened.q, opened.k, opened.v), expected)
         assert np.array_equal(opened.q[...], X)
+
+
+def test_each_function_is_given_advice_that_it_takes(inputs):
+    cqsa.attention(*named(inputs), out="out.h5")
+    with locked(inputs, Path("out.h5")):
+        with pytest.raises(StorageError, match=r"pass locking=False to cqsa\.open"):
+            cqsa.open(inputs)
+        q = cqsa.open(f"{inputs}:/q", locking=False)
+        with pytest.raises(StorageError, match=r"To cqsa\.patches, pass the array from cqsa\.open\(\.+, locking=False"):
+            cqsa.patches(f"{inputs}:/q", 3)
+        assert np.array_equal(cqsa.patches(q, 3)[:5], cqsa.patches(X, 3)[:5])
+        with pytest.raises(StorageError, match=r"pass locking=False to cqsa\.open or cqsa\.verify"):
+            cqsa.verify("out.h5")
+        assert cqsa.verify("out.h5", locking=False).passed
 
 
 def test_a_folder_called_locks_is_not_a_lock(tmp_path):
