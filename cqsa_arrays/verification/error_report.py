@@ -215,7 +215,9 @@ class ErrorReport(Report):
 
     def _lines(self) -> list[str]:
         lines = self._error_lines()
-        lines.append(f"  not finite: {self.nans} NaN, {self.infs} inf; {self.mismatches} unlike the reference")
+        is_sample = self.coverage is not None and self.coverage.is_sample
+        scope = f" (counted only in the {self._row_noun}s that were checked)" if is_sample else ""
+        lines.append(f"  not finite: {self.nans} NaN, {self.infs} inf; {self.mismatches} unlike the reference{scope}")
         if self.excused:
             lines.append(f"  {excused_text(self.excused)}")
         if self.lse is not None:
