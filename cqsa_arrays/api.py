@@ -97,7 +97,8 @@ def attention(
         holds the arrays. For other arrays it uses the first usable GPU, or the CPU if there is no GPU or the problem is
         small.
     dtype : dtype_like, optional
-        The dtype of the result. The default is the common dtype of the inputs.
+        The dtype of the result. The default is the common dtype of the inputs. It does not set the arithmetic: to
+        compute in float64, pass a float64 ``q``.
     out : array or path, optional
         An array to fill, or the path of a new file. The array may be a NumPy or CuPy array, a memory map, an h5py
         dataset, a netCDF4 variable or a Zarr array. A call that fills it cannot be resumed, and an error may leave it

@@ -10,6 +10,7 @@ from .masks import warn_of_missing_batch
 from .query_columns import warn_of_query_columns
 from .request import Pass, Request
 from .unapplied_types import refuse_booleans_as_bias, warn_of_lost_signs
+from .wide_output import warn_of_wide_output
 
 
 def check_likely_mistakes(call: Request, passes: Sequence[Pass]) -> None:
@@ -23,6 +24,7 @@ def check_likely_mistakes(call: Request, passes: Sequence[Pass]) -> None:
     warn_of_lost_signs(checked)
     warn_of_missing_batch(request, checked.inputs)
     warn_of_query_columns(checked)
+    warn_of_wide_output(call, checked)
     if call.score is not None:
         warn_of_bandwidth_order(call.score, passes[0].inputs.k)
     if request.score is not None and not request.dry_run:  # a plan reads no values

@@ -186,6 +186,11 @@ def unfinished_call(request: Request) -> PassesRecord | JobRecord | None:
     return unfinished_passes(request.state.call_out or os.fspath(request.out)) or unfinished_job(request)
 
 
+def is_new(request: Request) -> bool:
+    """Whether the request begins its work, instead of continuing a job."""
+    return not request.resumes and unfinished_call(request) is None
+
+
 def earlier_job(request: Request) -> JobRecord | None:
     """Return the record of the unfinished job, if another release began it."""
     record = unfinished_job(request)

@@ -17,7 +17,7 @@ from ..storage.metadata.encoding import STORING_LIBRARIES, UnappliedType, encodi
 from ..storage.opening.adapters import is_dataset, is_plain, is_short_in_h5netcdf
 from ..system.errors import ArgumentError
 from .arguments import named_array
-from .request import Pass, unfinished_call
+from .request import Pass, is_new
 
 logger = logging.getLogger("cqsa_arrays")
 
@@ -30,7 +30,7 @@ def refuse_booleans_as_bias(checked: Pass) -> None:
         return
     types = _unapplied_types(checked, "bias")
     marks = [mark for kind, mark in _BOOLEAN_MARKS.items() if kind in types]
-    if marks and _is_new(checked):
+    if marks and is_new(checked.request):
         found = f"integers with the attribute {marks[0]}"
         sentence = (
             f"it holds booleans that are stored as integers (attribute {marks[0]}), which would be added to the"
@@ -43,16 +43,12 @@ def refuse_booleans_as_bias(checked: Pass) -> None:
 def warn_of_lost_signs(checked: Pass, shown_names: Mapping[str, str] | None = None) -> None:
     """Warn of inputs that are read as unsigned, but are signed for xarray. Warnings use any ``shown_names``."""
     for name in checked.inputs.named:
-        if name not in MASKS and "signed" in _unapplied_types(checked, name) and _is_new(checked):
+        if name not in MASKS and "signed" in _unapplied_types(checked, name) and is_new(checked.request):
             logger.warning(
                 "%s has unsigned integers with the attribute _Unsigned = 'false'. They are read as unsigned, as in"
                 " netCDF4. If they are signed, open the file with xarray, and pass its variable",
                 shown_names[name] if shown_names else name,
             )  # fmt: skip
-
-
-def _is_new(checked: Pass) -> bool:
-    return not checked.request.resumes and unfinished_call(checked.request) is None
 
 
 def _unapplied_types(checked: Pass, name: str) -> set[UnappliedType | None]:

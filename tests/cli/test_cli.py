@@ -51,10 +51,10 @@ def command(capsys, monkeypatch, made):
 
 
 def test_attend_says_what_it_did_and_how_to_check_it(command):
-    done = command("attend in.h5 -o one.h5 --memory 8MiB --causal --dtype float64 --threads 1")
+    done = command("attend in.h5 -o one.h5 --memory 8MiB --causal --dtype float16 --threads 1")
     assert (done.code, done.err) == (0, "")
     first, second, third = done.out.splitlines()
-    assert first == "one.h5: /out hnd(2, 500, 16) float64, and /lse"
+    assert first == "one.h5: /out hnd(2, 500, 16) float16, and /lse"
     assert re.fullmatch(
         r"[\d.]+ s, [\d.]+ GFLOP/s, \w+ cover, 1 task, read [\d.]+ \wiB of inputs,"
         r" moved .* of partial results, used at most .* of memory on cpu",
@@ -194,6 +194,8 @@ def test_verify_reports_errors_rows_and_seed(command):
     )
     for words in ("worst row", "worst element", "0 NaN, 0 inf", "log-sum-exp"):
         assert words in done.out
+    assert "unlike the reference (counted only in the rows that were checked)" in done.out
+    assert "unlike the reference\n" in command("verify out.h5 --rows all").out
 
 
 def test_verify_json_and_all_rows(command):
