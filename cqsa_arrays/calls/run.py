@@ -21,6 +21,7 @@ from ..storage import ArraySink, MatchedArray, OutputFile, Sink, check_target, d
 from ..storage.coordinates.variable import Variable
 from ..storage.integrity.changes import ChangeWatch
 from ..storage.integrity.coordinate_hash import coordinate_hash, hash_attributes
+from ..storage.libraries.recomputation import watching_recomputation
 from ..storage.writing.output import require_output_space
 from ..storage.writing.partfile import PART_SUFFIX, remove_leftover, warn_of_image_name
 from ..storage.writing.target_sink import target_sink
@@ -71,7 +72,7 @@ def run_call(request: Request) -> dict[str, Any]:
 def _check_plan_run(request: Request, description: CallDescription | None) -> dict[str, Any]:
     if description is not None:
         request = detached(request, description)
-    with ExitStack() as opened:
+    with watching_recomputation(), ExitStack() as opened:
         passes = check_call(request, opened)
         check_likely_mistakes(request, passes)
         protect_input_files(request, passes)
@@ -187,7 +188,7 @@ def work_on(request: Request, share: Share, stop: Stop | None = None) -> tuple[E
     """
     request = checked_request(request)
     warn_of_image_name(request.out)
-    with ExitStack() as opened:
+    with watching_recomputation(), ExitStack() as opened:
         passes = check_call(request, opened)
         check_likely_mistakes(request, passes)
         protect_input_files(request, passes)

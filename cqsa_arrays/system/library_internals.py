@@ -9,9 +9,11 @@ have no public way to them that never loads or copies the array.
 
 from __future__ import annotations
 
+import itertools
 import logging
+import math
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -187,6 +189,40 @@ def dask_inlined(array: Any) -> Iterator[Any]:
         for argument, _ in getattr(layer, "indices", ()):
             if hasattr(argument, "shape") and not isinstance(argument, (np.ndarray, np.generic)):
                 yield argument
+
+
+def dask_shared_elements(array: Any, axis: int, indices: Iterable[int]) -> float:
+    """Estimate the elements produced by the tasks that the chunks at each of these ``indices`` along ``axis`` need.
+
+    Nothing is computed. Chunks in memory are no tasks. The result is 0 for an array that is built from expressions.
+    """
+    from dask.core import istask
+
+    layers = _dask_layers(array)
+    if not layers:
+        return 0
+    shared = set.intersection(*(_dask_needed_keys(array, axis, index) for index in indices))
+    elements = 0.0
+    for key in shared:
+        layer = layers.get(key[0]) if isinstance(key, tuple) else None
+        if layer is None or not layer.collection_annotations:  # it is not the layer of an array
+            continue
+        if len(layer) == 1:  # if a single chunk of a file is divided, Dask reads only the part that a slice needs
+            continue
+        if layer.is_materialized() and not istask(layer[key]):
+            continue
+        layer_elements = math.prod(layer.collection_annotations.get("shape", (0,)))
+        if not math.isnan(layer_elements):  # Dask's unknown lengths are NaN
+            elements += layer_elements / len(layer)
+    return elements
+
+
+def _dask_needed_keys(array: Any, axis: int, index: int) -> set[Any]:
+    """Return the keys of the graph that the chunks at ``index`` along ``axis`` need."""
+    ranges = [range(count) for count in array.numblocks]
+    ranges[axis] = range(index, index + 1)
+    keys = {(array.name, *position) for position in itertools.product(*ranges)}
+    return set(array.dask.cull(keys))
 
 
 def _dask_layers(array: Any) -> Any:

@@ -155,6 +155,14 @@ def test_dask_inlined_are_the_arguments_of_from_array(dask_array, dataset):
     assert inlined is dataset
 
 
+def test_dask_shared_elements_are_those_of_the_tasks_that_all_the_chunks_need(dask_array):
+    weights = dask_array.ones((3, 5), chunks=(3, 1))
+    x = dask_array.ones((8, 3, 5), chunks=(2, 3, 1))
+    assert internals.dask_shared_elements(x * weights, 0, (0, 3)) == weights.size
+    assert internals.dask_shared_elements(x * weights.persist(), 0, (0, 3)) == 0
+    assert internals.dask_shared_elements(x * weights, 2, (0, 4)) == 0
+
+
 def test_dask_prototype_is_the_original_or_has_the_type_of_the_chunks(dask_array, dataset):
     assert internals.dask_prototype(dask_array.from_array(dataset, chunks=2)) is dataset
     assert isinstance(internals.dask_prototype(dask_array.ma.masked_array(X, X > 3) + 1), np.ma.MaskedArray)

@@ -25,6 +25,7 @@ from ...calls.unapplied_types import warn_of_lost_signs
 from ...scoring.scores.score import Distance
 from ...storage.grids.patches import Patches
 from ...storage.integrity.changes import ChangeWatch
+from ...storage.libraries.recomputation import watching_recomputation
 from ...storage.metadata.pairing import Axis
 from ...system.errors import ArgumentError
 from ...system.units import counted
@@ -256,7 +257,7 @@ def matrix_of(request: Request) -> KernelMatrix:
     """Return the matrix of the points q and k. Without k, it is that of q with itself."""
     x, y, options = request.q, request.k, request.options
     request = replace(request, k=x if y is None else y, reduction=LogSumExp())
-    with ExitStack() as stack:
+    with watching_recomputation(), ExitStack() as stack:
         checked = _checked_points(request, stack)
         watch = ChangeWatch(stack)
         watch.add(checked.inputs)

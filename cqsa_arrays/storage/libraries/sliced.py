@@ -47,6 +47,7 @@ from .dlpack import DLPACK_ERRORS, host_view
 from .gpu_import import as_numpy, is_on_gpu
 from .netcdf_cache import input_cache
 from .overlap import share_elements
+from .recomputation import watch_for
 from .tensors import refuse_unreadable
 from .transposed import transposed_selection
 from .views import RowSliced, viewed_dataset
@@ -352,9 +353,12 @@ class SlicedInput(Source):
     Only slices are ever computed. ``identity`` says where it is in a file, if that is known.
     """
 
+    _token_axis: int | None = None  # boxes have none
+
     def __init__(self, array: Any, dtype: np.dtype, label: str, identity: dict[str, object] | None) -> None:
         self.array = array  # as the caller passed it
         self._label = label
+        self._recomputation_watch = watch_for(array)
         self.held_bytes = LIBRARY_BYTES
         self.dtype = dtype
         described = array if is_sparse(array) else sliceable(array, label)  # a matrix is converted at its first read
@@ -430,6 +434,8 @@ class SlicedInput(Source):
 
         Slices that cut chunks need all of netCDF's cache, because the next ones come back to these chunks.
         """
+        if self._recomputation_watch is not None:
+            self._recomputation_watch.count_slice(self.array, self._label, self._token_axis)
         cache = self.netcdf_cache if self._reads_stored_chunks and not cuts_chunks else None
         with self._lock, nullcontext() if cache is None else cache.limited():
             return _stored_slice(self._array, key, self._label)
@@ -478,6 +484,7 @@ class SlicedSource(SlicedInput, ChunkedTokens):
         self.positions = positions or {}
         self.held_bytes += sum(indices.nbytes for indices in self.positions.values())
         self.layout = layout
+        self._token_axis = layout.name.index("n") if "n" in layout.name else None
         self.shape = layout.logical_shape(self._array_shape)
         self._lean_chunks = self.chunks  # without room for large reads
         if positions:

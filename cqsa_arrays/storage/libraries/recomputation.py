@@ -1,0 +1,89 @@
+"""Warn of a Dask array such as ``x - x.mean(0)``, for which Dask computes the reduction again in every slice."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from ...system.library_internals import dask_shared_elements, xarray_contents
+from ..metadata.conventions import library_of
+
+logger = logging.getLogger("cqsa_arrays")
+
+# The graph of an array is examined after this many slices. Fewer slices repeat too little work to be worth a warning.
+SLICES_BEFORE_CHECK = 5
+# With fewer chunks along an axis, distant ones may have a common neighbour, which ``map_overlap`` reads for each.
+MIN_CHUNKS = 5
+
+
+class RecomputationWatch:
+    """Counts the slices that one call takes of its Dask arrays, from any thread. It warns at most once."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._slices: Counter[str] = Counter()
+        self._has_warned = False
+
+    def count_slice(self, array: Any, label: str, axis: int | None) -> None:
+        """Count a slice of a watched ``array``. Slices advance along ``axis``; None stands for all axes."""
+        lazy = _dask_array_in(array)
+        with self._lock:
+            self._slices[lazy.name] += 1
+            if self._has_warned or self._slices[lazy.name] != SLICES_BEFORE_CHECK:
+                return
+            if not _is_recomputed(lazy, axis):
+                return
+            self._has_warned = True
+        logger.warning(
+            "%s is slow to read, because Dask computes much of its source again for each slice. If it contains a"
+            " reduction, compute that first, as in x - x.mean(0).compute(). Or store the array, and pass its file",
+            label,
+        )
+
+
+_WATCH: ContextVar[RecomputationWatch | None] = ContextVar("recomputation_watch", default=None)
+
+
+@contextmanager
+def watching_recomputation() -> Iterator[None]:
+    """Give the inputs that are opened in this block one watch, which all passes of a call share."""
+    token = _WATCH.set(RecomputationWatch())
+    try:
+        yield
+    finally:
+        _WATCH.reset(token)
+
+
+def watch_for(array: Any) -> RecomputationWatch | None:
+    """Return the watch of the current call; None outside a call, or if Dask does not compute ``array``."""
+    return None if _dask_array_in(array) is None else _WATCH.get()
+
+
+def _dask_array_in(array: Any) -> Any:
+    """Return the Dask array that ``array`` is, or that xarray has wrapped; None if there is none."""
+    inner = xarray_contents(array) if library_of(array) == "xarray" else array
+    return inner if library_of(inner) == "dask" and hasattr(inner, "numblocks") else None
+
+
+def _is_recomputed(array: Any, axis: int | None) -> bool:
+    """Whether the tasks that distant chunks share produce at least half as many elements as ``array`` has.
+
+    The number of these tasks would not tell: all chunks of ``x @ weights`` share many, but small ones.
+    """
+    try:
+        if axis is None:
+            axis = array.numblocks.index(max(array.numblocks))
+        chunks = array.numblocks[axis]
+        if chunks < MIN_CHUNKS:
+            return False
+        distant = (0, chunks // 2, chunks - 1)  # the ends alone are neighbours if the array wraps around
+        return bool(2 * dask_shared_elements(array, axis, distant) >= math.prod(array.shape))
+    except Exception:  # a graph may hold layers of any library, and advice must not end the call
+        logger.debug("the graph of a Dask array cannot be examined", exc_info=True)
+        return False
