@@ -36,6 +36,11 @@ def with_spare_memory(problem: Problem, chosen: Candidate, machine: Machine, bud
     return _with_large_staging(problem, chosen, budget)
 
 
+def without_large_staging(problem: Problem, chosen: Candidate) -> Candidate:
+    """Return ``chosen`` with the small staging buffers and output pieces, for a system that refuses the large ones."""
+    return _resized(problem, chosen, replace(chosen.residency, large_staging=False))
+
+
 def _with_patch_threads(problem: Problem, chosen: Candidate, budget: Budget) -> Candidate:
     """Add the threads that make patches for the CPU. All inputs share them."""
     blocks_bytes = [chosen.buffer(name).slot_bytes for name, operand in problem.inputs if operand.patches is not None]
@@ -85,17 +90,21 @@ def _with_large_staging(problem: Problem, chosen: Candidate, budget: Budget) -> 
 
 def _resized_if_it_fits(problem: Problem, chosen: Candidate, sizes: Residency, budget: Budget) -> Candidate:
     """Return ``chosen`` with the buffers and memory tables of ``sizes``; unchanged if those exceed a budget."""
+    resized = _resized(problem, chosen, sizes)
+    if fits_budget(resized, budget) and _spare_device_bytes(resized, budget) >= 0:
+        return resized
+    return chosen
+
+
+def _resized(problem: Problem, chosen: Candidate, sizes: Residency) -> Candidate:
     buffers = all_buffers(problem, sizes, chosen.states, gpu=True)
-    resized = replace(
+    return replace(
         chosen,
         residency=sizes,
         buffers=buffers,
         terms=terms_of(problem, sizes, buffers, gpu=True),
         host_terms=host_terms(problem, sizes, buffers),
     )
-    if fits_budget(resized, budget) and _spare_device_bytes(resized, budget) >= 0:
-        return resized
-    return chosen
 
 
 def _spare_device_bytes(candidate: Candidate, budget: Budget) -> int:

@@ -1,6 +1,7 @@
-"""A run goes on with the same bits if the system refuses to lock memory for its states."""
+"""A run goes on with the same bits if the system refuses to lock memory for its states or for large buffers."""
 
 import queue
+import weakref
 from collections import defaultdict
 from unittest.mock import Mock
 
@@ -9,6 +10,7 @@ import pytest
 from support.cases.gpu_cases import normal
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.planner import buffers, spare
 
 cupy = pytest.importorskip("cupy")
 from cqsa_arrays.engine.cuda import arena  # noqa: E402 - these import CuPy
@@ -65,6 +67,60 @@ def test_states_pass_to_their_file_through_ordinary_memory(limit_locking):
     refused = limit_locking(0)
     np.testing.assert_array_equal(cqsa.attention(q, k, v, **settings), expected)
     assert len(refused) == 1
+
+
+def allow_locking(monkeypatch, max_bytes):
+    """Grant only ``max_bytes`` of page-locked memory at a time. Return the refused sizes."""
+    unlimited = cupy.cuda.PinnedMemory
+    granted = weakref.WeakKeyDictionary()
+    refused = []
+
+    def pinned_memory(size_bytes):
+        if sum(granted.values()) + size_bytes > max_bytes:
+            refused.append(size_bytes)
+            raise cupy.cuda.runtime.CUDARuntimeError(2)
+        memory = unlimited(size_bytes)
+        granted[memory] = size_bytes
+        return memory
+
+    monkeypatch.setattr(arena, "_SPARE", defaultdict(queue.LifoQueue))
+    monkeypatch.setattr(cupy.cuda, "PinnedMemory", pinned_memory)
+    return refused
+
+
+# 48 MiB hold the small buffers and no more. 128 MiB hold the large ones for uploads, but then none for the output.
+@pytest.mark.mock_ci
+@pytest.mark.usefixtures("no_race")
+@pytest.mark.parametrize(("source", "max_mib", "refusals"), [("array", 48, 1), ("file", 128, 1), ("file", 192, 0)])
+def test_small_staging_buffers_replace_large_ones(monkeypatch, source, max_mib, refusals):
+    x = normal(1, 1, 3000, 8)
+    np.save("x.npy", x)
+    inputs = [x if source == "array" else "x.npy"] * 3
+    settings = {"mask": cqsa.window(9, 0), "device": "cuda:0", "memory": "1GiB"}
+    expected = cqsa.attention(*inputs, out="small.h5", **settings)
+    monkeypatch.setattr(spare, "LARGE_JOB_BYTES", 0)
+    monkeypatch.setattr(spare, "MIN_LARGE_PIECES", 0)
+    refused = allow_locking(monkeypatch, max_mib << 20)
+    np.testing.assert_array_equal(cqsa.attention(*inputs, out="large.h5", **settings)[...], expected[...])
+    assert len(refused) == refusals
+
+
+@pytest.mark.mock_ci
+@pytest.mark.parametrize("cover", ["cqs", "rectangular"])
+def test_finished_rows_are_cut_to_the_small_buffers(monkeypatch, cover):
+    q, k = normal(2, 1, 9000, 4)
+    v = normal(1, 1, 9000, 128)
+    settings = {"mask": cqsa.window(1, 0), "device": "cuda:0", "memory": "1GiB"}
+    settings["options"] = cqsa.Options(cover=cover, chunks=1 if cover == "cqs" else None)
+    expected = cqsa.attention(q, k, v, out="small.h5", **settings)
+    monkeypatch.setattr(spare, "LARGE_JOB_BYTES", 0)
+    monkeypatch.setattr(spare, "MIN_LARGE_PIECES", 0)
+    assert (
+        cqsa.plan(q, k, v, out="large.h5", **settings).chosen.buffer("locked output").slot_bytes > buffers.STAGING_BYTES
+    )
+    refused = allow_locking(monkeypatch, 48 << 20)
+    np.testing.assert_array_equal(cqsa.attention(q, k, v, out="large.h5", **settings)[...], expected[...])
+    assert refused == [buffers.LARGE_STAGING_BYTES]
 
 
 @pytest.mark.mock_ci

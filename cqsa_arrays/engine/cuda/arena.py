@@ -6,7 +6,7 @@ import queue
 import threading
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import cupy
@@ -237,10 +237,13 @@ class StagingPool:
             self._loans.release()
 
     def fill(self) -> None:
-        """Make all buffers now, before other uses take the page-locked memory that the system allows."""
-        with ExitStack() as loans:
-            for _ in range(self._count):
-                loans.enter_context(self.lent())
+        """Make all buffers now, before other uses take the page-locked memory that the system allows.
+
+        No buffer may be lent. Raises DeviceError if the system refuses one.
+        """
+        buffers = [self._unused() for _ in range(self._count)]
+        for buffer in buffers:
+            self._free.put(buffer)
 
     def _unused(self) -> StagingBuffer:
         for buffers in self._free, self._spare:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Collection
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from itertools import cycle
 from typing import Any, NamedTuple, cast
 
@@ -19,10 +20,12 @@ from ...planner.kernel import Part
 from ...planner.memory_table import READER_THREADS
 from ...planner.protocols import OnGpu
 from ...planner.sizes import MEMORY
+from ...planner.spare import without_large_staging
 from ...scoring.ranges import Range
 from ...storage import ArraySink, Sink
 from ...storage.inputs import Inputs
 from ...system.cupy_internals import cublas_handle
+from ...system.errors import DeviceError
 from ...system.gpu_scope import gpu_scope
 from ...system.maps import allocate
 from ...system.trace import add_span, now
@@ -56,6 +59,14 @@ class _Launch(NamedTuple):
     held: object
 
 
+class _Staging(NamedTuple):
+    """The page-locked buffers for ``uploads`` and, if threads write them, for ``outputs``. ``plan`` has their sizes."""
+
+    plan: Plan
+    uploads: StagingPool
+    outputs: StagingPool | None
+
+
 class DeviceResident(Resident):
     """The resources of a run on a GPU. Its methods queue work, and wait at most until copies are on their stream.
 
@@ -74,7 +85,6 @@ class DeviceResident(Resident):
             return arena.take(chosen.buffer(name))
 
         problem = plan.problem
-        chosen = plan.chosen
         self.problem = problem
         self.read_ahead_bytes = READ_AHEAD_BYTES if problem.on_disk_bytes else None
         self._device = device = stack.enter_context(gpu_scope(int(plan.device.removeprefix("cuda:"))))
@@ -82,17 +92,15 @@ class DeviceResident(Resident):
         if gpu_reduction.uses_cublas:
             cublas_handle()  # takes its memory now, when a smaller plan can still make up for it
 
+        plan, staging, output_staging = _plan_with_staging(plan)
+        chosen = plan.chosen
+
         # Inputs.
         accesses = {name: access_to(inputs[name], in_place=operand.in_place) for name, operand in problem.inputs}
         # The compiled loops that copy finished rows to the host, if the output takes their bytes unchanged.
         transfers = open_transfers() if needs_output_slots(problem) and _takes_bytes(sink) else None
         arena = stack.enter_context(Arena())
-        planned_staging = chosen.buffer("pieces")  # page-locked; the first axis counts the buffers
-        staging_count = max(1, planned_staging.shape[0])
-        staging = stack.enter_context(closing(StagingPool(staging_count, planned_staging.slot_bytes)))
-        locks_states = chosen.states != MEMORY  # they can do without page-locked memory, so they come last
-        if locks_states and planned_staging.size_bytes:
-            staging.fill()
+        stack.enter_context(closing(staging))
         stack.callback(device.synchronize)  # even after an error, no memory is released while the device uses it
         self._upload = upload = _upload_pipeline(accesses.values(), staging, stack)
         arena.allocate(plan.workspace_bytes)  # takes about as long as the copy threads take to start
@@ -117,12 +125,9 @@ class DeviceResident(Resident):
         # Outputs.
         self._writer: OutputWriter | None = None
         self._results: DeviceResults
-        if needs_output_slots(problem):  # threads copy finished rows off the device, and write them
+        if output_staging is not None:  # threads copy finished rows off the device, and write them
             workers = stack.enter_context(reusable_workers(OUTPUT_SLOTS, "output"))
-            buffers = StagingPool(OUTPUT_SLOTS, chosen.buffer("locked output").slot_bytes)
-            if locks_states:
-                buffers.fill()
-            self._writer = stack.enter_context(closing(OutputWriter(sink, transfers, workers, buffers)))
+            self._writer = stack.enter_context(closing(OutputWriter(sink, transfers, workers, output_staging)))
             results_class = OutputTiles if plan.no_states else OutputSlices
             self._results = results_class(plan, self._kernel, self._writer, slots_of("output"))
         else:  # rows are finished in the result on the device, or copied from their states
@@ -201,6 +206,33 @@ class DeviceResident(Resident):
         while self.catch_up():
             pass
         self.synchronize()
+
+
+def _plan_with_staging(plan: Plan) -> _Staging:
+    """Return the staging buffers of ``plan``. If the system refuses large ones, the plan changes to small ones.
+
+    Large buffers are all made now, because blocks and finished rows are cut to their size.
+    """
+    if plan.chosen.residency.large_staging:
+        with suppress(DeviceError):  # this frees those that were granted
+            return _staging_of(plan, locks_now=True)
+        plan = replace(plan, chosen=without_large_staging(plan.problem, plan.chosen))
+    # States on the host can do without page-locked memory, so they come last.
+    return _staging_of(plan, locks_now=plan.chosen.states != MEMORY)
+
+
+def _staging_of(plan: Plan, *, locks_now: bool) -> _Staging:
+    """Return the pools that ``plan`` needs. Unless ``locks_now``, each buffer is made when it is first used."""
+    pieces = plan.chosen.buffer("pieces")  # the first axis counts the buffers
+    uploads = StagingPool(max(1, pieces.shape[0]), pieces.slot_bytes)
+    if locks_now and pieces.size_bytes:
+        uploads.fill()
+    if not needs_output_slots(plan.problem):
+        return _Staging(plan, uploads, None)
+    outputs = StagingPool(OUTPUT_SLOTS, plan.chosen.buffer("locked output").slot_bytes)
+    if locks_now:
+        outputs.fill()
+    return _Staging(plan, uploads, outputs)
 
 
 def _upload_pipeline(accesses: Collection[Access], staging: StagingPool, stack: ExitStack) -> UploadPipeline:
