@@ -7,8 +7,8 @@ without the path divided by the time with it. A row shows the median, the least 
 "difference" is the largest relative difference between the results with and without the path.
 
 The last line names the paths that gain less than a tenth in all their calls. If a call is refused, a kernel has
-failed, or a difference is above 0.01, that line is left out and the exit code is 1. Each run overwrites
-DIR/gpu_fast_paths.json, even with --only.
+failed or has been replaced, or a difference is above 0.01, that line is left out and the exit code is 1. Each run
+overwrites DIR/gpu_fast_paths.json, even with --only.
 
 The calls are chosen for a Hopper GPU, and the largest has 4 GiB of inputs. On other GPUs, "hopper.cu" and "wgmma in
 gradients" time the same kernel twice. Those GPUs need half.cu, whatever it gains on Hopper.
@@ -34,7 +34,7 @@ from benchmarks.gpu.timing import Call, take_turn
 from benchmarks.report import ROOT, machine, store, table
 from cqsa_arrays.calls import call_cache, whole_call
 from cqsa_arrays.kernels.cuda import cubin
-from cqsa_arrays.kernels.cuda.failures import failures_on
+from cqsa_arrays.kernels.cuda.failures import failures_on, has_used_substitute
 from cqsa_arrays.system.caches import clear_plan_caches
 from cqsa_arrays.system.devices import describe_gpu
 
@@ -156,7 +156,9 @@ def main() -> int:
     failures = failures_on(0)  # another kernel has taken over, so both sides may have timed the same code
     for failure in failures:
         print("A kernel has failed:", failure.cause)
-    if failures or not all(map(is_sound, rows)):
+    if has_used_substitute():
+        print("A substitute has computed: see the warning above.")
+    if failures or has_used_substitute() or not all(map(is_sound, rows)):
         return 1
     print("Paths that gain less than a tenth:", ", ".join(paths_without_gain(rows)) or "none")
     return 0

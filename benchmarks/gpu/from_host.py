@@ -10,7 +10,8 @@ CUDA has started before any time is taken, and small calls in many processes hav
 
 "paged" is the baseline's time over that of "cuda", and "choice" is the better device's time over that of "auto". Both
 should be 1 or more. A call falls short if it is refused, if the devices disagree, if "paged" is below 0.5 and loses
-0.1 s, or if "choice" is below 0.67 and loses 0.2 s. The exit code is then 1.
+0.1 s, or if "choice" is below 0.67 and loses 0.2 s. The exit code is then 1. It is also 1 if a substitute has
+replaced a kernel, or if the host had to make the patches because the GPU could not.
 
 DIR should be in RAM, such as /dev/shm, or else the disk is measured.
 """
@@ -36,6 +37,7 @@ import cqsa_arrays as cqsa
 from benchmarks.gpu.host_call_drawing import Call, draw_call
 from benchmarks.gpu.preparation import compile_kernels, normal
 from benchmarks.report import ROOT, machine, store, table
+from cqsa_arrays.kernels.cuda.failures import has_used_substitute
 from cqsa_arrays.system.devices import describe_gpu
 from cqsa_arrays.system.platforms import host
 
@@ -226,6 +228,9 @@ def main() -> int:
     table(summary(rows))
     short_numbers = [row["number"] for row in rows if row["falls short"]]
     print(f"{len(short_numbers)} of {len(rows)} calls fall short", *short_numbers)
+    if has_used_substitute():
+        print("A substitute has computed: see the warning above.")
+        return 1
     return int(bool(short_numbers))
 
 

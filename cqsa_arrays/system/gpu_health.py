@@ -131,12 +131,22 @@ def cublas_obstacle() -> Obstacle | None:
     return None
 
 
+def copy_obstacle(error: Exception) -> Obstacle:
+    """Return why CuPy cannot make patches with its own kernel, which has failed to start with ``error``."""
+    remedy = WRITABLE_CACHE if is_cache_error(error) else _installation_advice("CuPy needs CUDA's headers")
+    return Obstacle(f"CuPy cannot compile or launch its copy of patches ({_summary(error)})", remedy)
+
+
 def _missing_library(library: str, error: Exception) -> Obstacle:
+    return Obstacle(f"{library} cannot be loaded ({_summary(error)})", _installation_advice("Install it"))
+
+
+def _installation_advice(opening: str) -> str:
+    """Say how to install CUDA's compiler, headers and libraries for this CuPy."""
     import cupy
 
     requirement = CUPY_REQUIREMENTS.get(cupy.cuda.runtime.runtimeGetVersion() // 1000)
-    remedy = f"Install it: pip install '{requirement}'." if requirement else REINSTALL
-    return Obstacle(f"{library} cannot be loaded ({_summary(error)})", remedy)
+    return f"{opening}: pip install '{requirement}'." if requirement else REINSTALL
 
 
 def is_cache_error(error: BaseException | None) -> bool:

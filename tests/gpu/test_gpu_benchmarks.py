@@ -44,7 +44,7 @@ def test_when_a_drawn_call_falls_short(from_host, cuda_s, cpu_s, auto_s, whole_s
     assert from_host.shortfalls(measurement, judges_times=False) == [fault for fault in expected if fault == "wrong"]
 
 
-def test_a_refused_call_is_stored_and_fails_the_run(from_host, tmp_path, monkeypatch):
+def test_a_refused_call_or_a_substitute_fails_the_run(from_host, tmp_path, monkeypatch):
     def measure(call, directory):
         if call.number == 32:
             raise cqsa.DeviceError("no room")
@@ -60,6 +60,8 @@ def test_a_refused_call_is_stored_and_fails_the_run(from_host, tmp_path, monkeyp
     stored = json.loads((tmp_path / "gpu_from_host.json").read_text())
     assert [(row["number"], row["falls short"]) for row in stored["rows"]] == [(32, "refused: no room"), (5, "")]
     assert {row["ratio"]: row["median"] for row in stored["summary"]} == {"paged": 2, "choice": 0.8, "CPU over GPU": 4}
+    monkeypatch.setattr(from_host, "has_used_substitute", lambda: True)
+    assert run("5") == 1
 
 
 def test_two_jobs_share_one_input(jobs, tmp_path, monkeypatch):

@@ -1,5 +1,7 @@
 """Patches that a GPU makes from boxes of cells have the bits of those that the host makes."""
 
+from contextlib import closing
+
 import numpy as np
 import pytest
 from support import mock_cuda
@@ -16,6 +18,8 @@ from support.mock_cuda.linking import FUNCTIONS
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.planner import spare
+from cqsa_arrays.scoring.ranges import Range
+from cqsa_arrays.system.workers import reusable_workers
 
 pytestmark = pytest.mark.usefixtures("gpu", "no_race", "folder", "no_thread_is_left")
 
@@ -30,6 +34,36 @@ def test_slots_have_the_bytes_of_the_host(seed):
 def test_slots_of_images_have_the_bytes_of_the_host():
     reached = check_random_slots(0, 15, max_rank=2, row_types=["float32"])
     assert min(reached.values()) >= 1, reached
+
+
+@pytest.mark.mock_ci
+@pytest.mark.parametrize("method", ["fill", "can_fill"])
+def test_a_slot_is_overwritten_only_after_its_last_use(monkeypatch, method):
+    """The mock runs that use only when something waits for it."""
+    import cupy
+
+    from cqsa_arrays.engine.cuda.arena import StagingPool
+    from cqsa_arrays.engine.cuda.patches import DevicePatches
+    from cqsa_arrays.engine.cuda.upload import Slot, UploadPipeline
+
+    monkeypatch.setattr("cqsa_arrays.engine.cuda.patch_self_test._PASSED", set())
+    rows = cqsa.patches(np.ones((6, 7), "f4"), 3)
+    old_block = np.full(len(rows) * 9, 5, "f4")
+    slot = Slot(cupy.asarray(old_block), cupy.cuda.Event(disable_timing=True))
+    seen = cupy.empty_like(slot.memory)
+    box = cupy.empty(4096, "u1")
+    cupy.cuda.Device().synchronize()
+    user, copy_stream = (cupy.cuda.Stream(non_blocking=True) for _ in range(2))
+    seen.data.copy_from_device_async(slot.memory.data, seen.nbytes, user)
+    with reusable_workers(2, "reader") as readers, closing(rows.source()) as source:
+        upload = UploadPipeline(cupy.cuda.Device(), StagingPool(2, 1 << 20), copy_stream, None, readers, box=box)
+        maker = DevicePatches(source, source.dtype, 14, upload)
+        getattr(maker, method)(slot, (user.record(),), Range(0, len(rows)))
+        slot.wait_enqueued()
+        copy_stream.synchronize()
+    user.synchronize()
+    assert not np.array_equal(slot.memory.get(), old_block)
+    np.testing.assert_array_equal(seen.get(), old_block)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -62,6 +96,7 @@ def uploads(monkeypatch):
             sizes.append(width * height)
 
     monkeypatch.setattr("cqsa_arrays.engine.cuda.self_test._self_test", lambda *_: True)
+    monkeypatch.setattr("cqsa_arrays.engine.cuda.patches.copy_passes", lambda *_: True)
     monkeypatch.setitem(FUNCTIONS, "cuLaunchKernel", lambda *_: None)
     monkeypatch.setattr(memory, "cudaMemcpy2DAsync", count)
     return sizes

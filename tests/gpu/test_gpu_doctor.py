@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from support import mock_cuda
 from support.call_sequences import empty_caches
+from support.cases.device_patch_cases import blocks_made_on_gpu
 from support.command_line import run_command
 
 from cqsa_arrays.verification import device_check
@@ -35,7 +36,9 @@ def test_the_sliding_job_fails_if_a_slot_is_not_refilled(gpu, no_race, monkeypat
 
     if keeps_old_planes:
         monkeypatch.setattr(DevicePages, "_fill", fill_as_at_first)
-    measurement, _ = device_check._measurement(device_check.SLIDING_CASE, "float32", gpu, measure=False)
+    with blocks_made_on_gpu() as blocks:
+        measurement, _ = device_check._measurement(device_check.SLIDING_CASE, "float32", gpu, measure=False)
+    assert blocks
     assert measurement.kernel.endswith("window.cu")
     assert bool(measurement.failure) == keeps_old_planes
 

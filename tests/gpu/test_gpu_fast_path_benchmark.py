@@ -52,6 +52,7 @@ def work_of(fast_paths, large_device, monkeypatch):
     monkeypatch.setitem(FUNCTIONS, "cuLaunchKernel", lambda function, blocks, *_: grids.update([blocks]))
     monkeypatch.setattr("cqsa_arrays.engine.cuda.self_test._run_trial", lambda *_: True)
     monkeypatch.setattr("cqsa_arrays.engine.cuda.self_test._CLEARED", set())
+    monkeypatch.setattr("cqsa_arrays.engine.cuda.patches.copy_passes", lambda *_: True)
     monkeypatch.setattr("cqsa_arrays.engine.pace.Pace.rows", lambda _, work: len(work.rows))  # not by the clock
 
     def work_of_case(case, switch):
@@ -114,7 +115,7 @@ def test_one_call_that_gains_is_enough_for_a_path(run):
     assert [rows[2]["with, ms"], rows[2]["without, ms"]] == pytest.approx([4, 8])
 
 
-@pytest.mark.parametrize("fault", ["other results", "NaN", "refusal", "failed kernel"])
+@pytest.mark.parametrize("fault", ["other results", "NaN", "refusal", "failed kernel", "substitute"])
 def test_after_a_fault_all_rows_are_stored_but_no_path_is_judged(fast_paths, run, monkeypatch, fault):
     def results_of(case, switch):
         factor = 1.0
@@ -127,6 +128,7 @@ def test_after_a_fault_all_rows_are_stored_but_no_path_is_judged(fast_paths, run
     monkeypatch.setattr(fast_paths, "results_of", results_of)
     if fault == "failed kernel":
         monkeypatch.setattr(fast_paths, "failures_on", lambda index: [SimpleNamespace(cause="it does not compile")])
+    monkeypatch.setattr(fast_paths, "has_used_substitute", lambda: fault == "substitute")
     exit_code, output, rows = run()
     assert exit_code == 1
     assert "less than a tenth" not in output

@@ -53,6 +53,21 @@ def test_no_thread_opens_the_first_gpu():
     """)
 
 
+def test_readers_make_patches_on_their_own_gpu():
+    """All inputs are such patches, so nothing else has selected the GPU in a reader before its first box."""
+    run("""
+        from support.cases.device_patch_cases import boxes_of_at_most
+        cupy.cuda.Device(1).use()
+        rows = cqsa.patches(x[0], 3, dtype="float32")
+        arguments = {"mask": cqsa.grid_window(x[0].shape, 1), "score": cqsa.gaussian(3)}
+        expected = cqsa.attention(rows, rows, rows, **arguments, device="cpu")
+        with boxes_of_at_most(4096) as blocks:
+            check(cqsa.attention(rows, rows, rows, **arguments, device="cuda:1"))
+        assert blocks
+        assert device_at(1).is_open and not device_at(0).is_open
+    """)
+
+
 def test_the_command_does_not_open_the_first_gpu():
     run("""
         from cqsa_arrays.cli import main

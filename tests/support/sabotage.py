@@ -3,7 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 
-from cqsa_arrays.engine.cuda import self_test
+from cqsa_arrays.engine.cuda import patch_self_test, self_test
 from cqsa_arrays.kernels.cuda import cubin
 from cqsa_arrays.kernels.cuda.cache import cache_file
 from cqsa_arrays.kernels.cuda.source import flattened
@@ -12,6 +12,8 @@ from cqsa_arrays.kernels.cuda.source import flattened
 def as_in_a_new_process():
     cubin.load.cache_clear()
     self_test._CLEARED.clear()
+    patch_self_test._PASSED.clear()
+    patch_self_test._FAILED.clear()
 
 
 class Sabotage:

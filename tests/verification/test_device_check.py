@@ -69,13 +69,14 @@ def test_a_case_is_valid_at_every_size_that_a_fast_machine_reaches(case, monkeyp
 
 
 @pytest.mark.parametrize("model", ["h200", "a100", "t4"])
-def test_the_sliding_job_reuses_its_slots_on_a_gpu(model):
+def test_the_sliding_job_reuses_its_slots_and_makes_its_patches_on_a_gpu(model):
     request = device_check._request(named("sliding planes"), "float32", None)
     options = replace(request.options, durable=True)
     [plan] = plan_call(replace(request, device=f"cuda:{model}", out="out.h5", options=options))
     assert plan.kernel.startswith("window.cu")
     assert plan.chosen.residency.slides
     assert plan.chosen.residency.key_slots < plan.chosen.key_parts
+    assert plan.chosen.residency.box_bytes
 
 
 def test_the_sliding_job_passes_and_one_wrong_cell_fails_it(monkeypatch):

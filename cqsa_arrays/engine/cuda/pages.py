@@ -157,6 +157,7 @@ class DevicePages(Blocks):
         slot.used = {}
         slot.waiting_streams.clear()
         upload = self._upload
+        _, _, tokens = place
         if self._access in (Access.PINNED, Access.PEER):
             for event in used:
                 upload.copy_stream.wait_event(event)
@@ -165,8 +166,7 @@ class DevicePages(Blocks):
         elif self._access is Access.COPIED:
             parts = self._parts(place, _UNLIMITED)
             upload.request(slot, used, [copy for part in parts for copy in self._block_copies(slot, part)])
-        elif self._device_patches is not None:
-            _, _, tokens = place
+        elif self._device_patches is not None and self._device_patches.can_fill(slot, used, tokens):
             self._device_patches.fill(slot, used, tokens)
         else:
             parts = self._parts(place, upload.staging.buffer_bytes)

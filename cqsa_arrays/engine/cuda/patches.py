@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 
 import cupy
 import numpy as np
 from cupy.cuda import Event, runtime
+from numpy.lib.stride_tricks import sliding_window_view
 
 from ...planner.patch_boxes import box_cells
 from ...scoring.ranges import Range
@@ -15,6 +17,7 @@ from ...storage.boxes.tiles import Box
 from ...storage.grids.boxes import boxes_of
 from ...storage.grids.source import PatchSource, copyable_patches
 from ...system.gpu_scope import select_gpu
+from .patch_self_test import CopyNotStartedError, copy_passes
 from .upload import Slot, UploadPipeline
 
 
@@ -30,6 +33,41 @@ class DevicePatches:
         self._dtype = dtype
         self._max_cells = max_cells
         self._upload = upload
+
+    def can_fill(self, slot: Slot, used: tuple[Event, ...], block: Range) -> bool:
+        """Whether CuPy's copy works for all boxes of ``block``. A trial overwrites ``slot`` after the events ``used``.
+
+        CuPy compiles a kernel for each size of elements and each number of axes that it cannot join. A box with at
+        most two cells along each axis needs the same kernel as a longer one, and fits wherever that one fits.
+        """
+        geometry = self._geometry
+        boxes = boxes_of(block, geometry.grid, self._max_cells)
+        small_shapes = {tuple(min(len(axis), 2) for axis in box) for _, box in boxes}
+        for box_shape in sorted(small_shapes):
+            kind = self._dtype.itemsize, box_shape, geometry.padded_shape(box_shape)
+            if not copy_passes(self._upload.device.id, kind, partial(self._trial, slot, used, box_shape)):
+                return False
+        return True
+
+    def _trial(self, slot: Slot, used: tuple[Event, ...], box_shape: tuple[int, ...]) -> bool:
+        """Make the patches of a box of random bits in ``slot``. Return whether they are those that NumPy makes."""
+        padded_shape = self._geometry.padded_shape(box_shape)
+        random_bytes = np.random.default_rng(box_shape).bytes(math.prod(padded_shape) * self._dtype.itemsize)
+        padded = np.frombuffer(random_bytes, f"u{self._dtype.itemsize}").reshape(padded_shape)
+        windows = sliding_window_view(padded, (*self._geometry.sizes, padded_shape[-1]))
+        made = np.empty(windows.nbytes, np.uint8)
+
+        stream = self._upload.copy_stream
+        rows_start = slot.memory.data
+        try:
+            self._send(padded, box_shape, rows_start, used, Event(disable_timing=True))
+        except Exception as error:  # CuPy passes on whatever its compiler and its cache raise
+            raise CopyNotStartedError from error
+        else:
+            runtime.memcpyAsync(made.ctypes.data, rows_start.ptr, made.nbytes, runtime.memcpyDeviceToHost, stream.ptr)
+        finally:
+            stream.synchronize()  # before the host's arrays are freed; a GPU that has crashed raises its own error
+        return made.tobytes() == windows.tobytes()
 
     def fill(self, slot: Slot, used: tuple[Event, ...], block: Range) -> None:
         """Start to write the patches of the cells ``block`` to ``slot``, after the events ``used``."""

@@ -124,6 +124,11 @@ def warn_of_substitute(failure: GpuKernelError, substitute: str) -> None:
     _warn_once(f"{failure.cause}. {substitute} {COMPUTES_INSTEAD}. {failure.advice}")
 
 
+def has_used_substitute() -> bool:
+    """Whether this process has warned of a substitute. The record of failures lacks those of the installation."""
+    return _warn_once.cache_info().currsize > 0
+
+
 @lru_cache
 def _warn_once(message: str) -> None:
     logger.warning("%s", message)

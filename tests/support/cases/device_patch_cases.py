@@ -100,8 +100,8 @@ class StopAt(Stop):
 
 
 @contextmanager
-def boxes_of_at_most(size_bytes):
-    """Let a GPU make patches from boxes of this size, however small. Yields a list of the blocks that it makes."""
+def blocks_made_on_gpu():
+    """Yield a list of the blocks whose patches a GPU makes."""
     from cqsa_arrays.engine.cuda.patches import DevicePatches
 
     blocks = []
@@ -111,10 +111,17 @@ def boxes_of_at_most(size_bytes):
         blocks.append(block)
         usual_fill(self, slot, used, block)
 
+    with patch.object(DevicePatches, "fill", fill):
+        yield blocks
+
+
+@contextmanager
+def boxes_of_at_most(size_bytes):
+    """Let a GPU make patches from boxes of this size, however small. Yields a list of the blocks that it makes."""
     with (
         patch.object(spare, "MAX_BOX_BYTES", size_bytes),
         patch.object(patch_boxes, "MIN_PATCH_BYTES", 0),
-        patch.object(DevicePatches, "fill", fill),
+        blocks_made_on_gpu() as blocks,
     ):
         yield blocks
 

@@ -555,9 +555,10 @@ def simulated_gpu(seed: int):
     before = {name: _forget_module(name) for name in concerned()}
     begin(seed)
     sys.modules.update(modules())
-    from cqsa_arrays.engine.cuda import self_test, transfer
+    from cqsa_arrays.engine.cuda import patches, self_test, transfer
 
     self_test._self_test = lambda *_: True  # there is no kernel to test, and tests count launches and memory
+    patches.copy_passes = lambda *_: True
     transfer._driver = lambda names: driver()
     forget_devices()
     try:
