@@ -66,7 +66,7 @@ def test_other_calls_give_none(name, caplog):
 
 def test_verify_gives_none_for_the_float64_results_of_several_passes(caplog):
     gradients = cqsa.attention_backward(X, X, X, X, out=tuple(np.empty((3, *X.shape))))
-    assert cqsa.verify(tuple(gradients), cqsa.attention_backward, X, X, X, X).passed
+    assert cqsa.verify(tuple(gradients), cqsa.attention_backward, X, X, X, X, dtype="float64").passed
     assert caplog.messages == []
 
 

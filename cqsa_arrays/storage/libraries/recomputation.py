@@ -33,6 +33,8 @@ class RecomputationWatch:
     def count_slice(self, array: Any, label: str, axis: int | None) -> None:
         """Count a slice of a watched ``array``. Slices advance along ``axis``; None stands for all axes."""
         lazy = _dask_array_in(array)
+        if lazy is None:  # xarray has loaded it since the call began
+            return
         with self._lock:
             self._slices[lazy.name] += 1
             if self._has_warned or self._slices[lazy.name] != SLICES_BEFORE_CHECK:

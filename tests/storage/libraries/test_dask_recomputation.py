@@ -71,6 +71,7 @@ RECOMPUTED = {
     "chunks of columns": lambda: centred(lazy(chunks=(CHUNK_ROWS, 8))),
     "scaled": lambda: lazy() / abs(lazy()).max(),
     "selected rows": lambda: centred(lazy()[da.from_array(X[:, 0] > 1, CHUNK_ROWS)].compute_chunk_sizes()),
+    "mean of an unknown number of rows": lambda: lazy() - lazy()[lazy()[:, 0] > 1].mean(0),
     "DataArray": centred_in_xarray,
     "Variable": lambda: centred_in_xarray().variable,
 }
@@ -129,6 +130,22 @@ def test_a_few_slices_give_none(caplog, verdicts):
     cqsa.rms_norm(centred(lazy(chunks=(20_000, -1))))
     assert verdicts == []
     assert caplog.messages == []
+
+
+def test_the_common_neighbour_of_a_few_chunks_is_not_taken_for_a_reduction():
+    assert not recomputation._is_recomputed(smoothed("reflect", chunk_rows=20_000), 0)
+
+
+def test_a_data_array_may_be_loaded_during_the_call():
+    x = xr.DataArray(lazy(), dims=("time", "feature"))
+
+    def load_and_negate(rows):
+        if len(rows) > 100:  # not in the trial before the call opens its inputs
+            x.load()
+        return -rows
+
+    out = cqsa.map_rows(load_and_negate, x, memory="12MiB", out=np.empty_like(X))
+    np.testing.assert_array_equal(out, -X)
 
 
 def test_the_examination_computes_nothing():
