@@ -54,7 +54,7 @@ class _LockingAdvice(Choice):
         option = Choice(self.name, self.value, rare=True)
         return (
             f"{setting} to cqsa.open or cqsa.verify, or {option} to an operation that names the file. To"
-            f" cqsa.patches, pass the array from cqsa.open(..., {setting})"
+            f" other functions, such as cqsa.patches, pass the array from cqsa.open(..., {setting})"
         )
 
 

@@ -84,9 +84,13 @@ def test_each_function_is_given_advice_that_it_takes(inputs):
         with pytest.raises(StorageError, match=r"pass locking=False to cqsa\.open"):
             cqsa.open(inputs)
         q = cqsa.open(f"{inputs}:/q", locking=False)
-        with pytest.raises(StorageError, match=r"To cqsa\.patches, pass the array from cqsa\.open\(\.+, locking=False"):
+        by_array = r"To other functions, such as cqsa\.patches, pass the array from cqsa\.open\(\.+, locking=False"
+        with pytest.raises(StorageError, match=by_array):
             cqsa.patches(f"{inputs}:/q", 3)
         assert np.array_equal(cqsa.patches(q, 3)[:5], cqsa.patches(X, 3)[:5])
+        with pytest.raises(StorageError, match=by_array):
+            cqsa.compare(f"{inputs}:/q", X)
+        assert cqsa.compare(q, X).passed
         with pytest.raises(StorageError, match=r"pass locking=False to cqsa\.open or cqsa\.verify"):
             cqsa.verify("out.h5")
         assert cqsa.verify("out.h5", locking=False).passed
