@@ -30,7 +30,10 @@ from ..system.errors import (
     JobStopped,
     KernelError,
     StopReason,
+    ThreadError,
+    is_refused_thread,
     one_line,
+    thread_error,
 )
 from ..system.gpu_scope import stay_on_next_gpu
 from ..system.platforms import host
@@ -124,7 +127,9 @@ def _main(argv: Sequence[str] | None, began: float) -> int:
     except BrokenPipeError:
         return OUTPUT_CLOSED  # the reader has ended, as in `cqsa info x.h5 | head`
     except Exception as error:
-        if process.memory_was_refused(error):
+        if is_refused_thread(error):  # that of another library
+            message = message_for(thread_error(), parser, arguments).removesuffix(".")
+        elif process.memory_was_refused(error):
             message = process.refusal_message(error)
         elif isinstance(error, OSError):  # from a disk or directory, and not wrapped in a CqsaError
             where = "" if error.filename is None else f"{error.filename}: "
@@ -166,6 +171,8 @@ def _can_pass(error: BaseException | None) -> bool:
     """Whether the same command may succeed later, as after a full disk, a failed read or a lack of memory."""
     if isinstance(error, (ArgumentError, BudgetError, KernelError)):
         return False
+    if isinstance(error, ThreadError) or is_refused_thread(error):
+        return True
     if isinstance(error, DeviceError):  # without a cause, the device was refused before it could fail
         return isinstance(error, DeviceMemoryError) or error.__cause__ is not None
     if isinstance(error, CqsaError):

@@ -25,8 +25,8 @@ STACK_BYTES = 1 << 20
 LIBRARIES_BYTES = 96 << 20
 # ulimit -v also counts their code. If addresses run out during an import, even the error may not be reported.
 LIBRARIES_ADDRESS_BYTES = 108 << 20
-# Messages of errors that mean refused memory but are not MemoryError: from loading libraries and starting threads.
-REFUSALS = ("failed to map segment", "cannot allocate memory", "can't start new thread")
+# Messages of errors that mean refused memory but are not MemoryError, as from loading libraries.
+REFUSALS = ("failed to map segment", "cannot allocate memory")
 
 
 class Termination:

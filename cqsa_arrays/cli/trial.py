@@ -13,7 +13,7 @@ from functools import partial
 
 from ..planner import INPUTS
 from ..storage import dataset, describe, split_reference
-from ..system.errors import StorageError
+from ..system.errors import StorageError, thread_error
 from ..system.platforms import host
 from ..verification.api import opened_inputs
 from .parser import has_declared_inputs, input_references
@@ -49,6 +49,8 @@ def try_inputs(arguments: Namespace) -> None:
 def run_in_child(place: str, read: Callable[[], object]) -> None:
     """Call ``read`` in a child process. Raises StorageError, naming ``place``, if the child crashes or hangs.
 
+    Raises ThreadError if the system refuses the child.
+
     The result and exceptions of ``read`` are ignored: the caller will read the file again.
     """
     import h5py  # noqa: F401 - once here, not in every child
@@ -57,7 +59,10 @@ def run_in_child(place: str, read: Callable[[], object]) -> None:
         logging.disable(logging.WARNING)  # the caller will log the same warnings
         read()
 
-    failure = host.failure_in_child(read_quietly, CPU_SECONDS)
+    try:
+        failure = host.failure_in_child(read_quietly, CPU_SECONDS)
+    except BlockingIOError as error:  # EAGAIN from fork
+        raise thread_error(f"a new process for a trial read of {place}") from error
     if failure is not None:
         remedy = "Restore it from a copy, or write it again."
         raise StorageError(f"{place} is damaged: HDF5 {failure} while reading its structure. {remedy}")

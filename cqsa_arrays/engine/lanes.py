@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import CancelledError, ThreadPoolExecutor
+from concurrent.futures import CancelledError
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
@@ -22,9 +22,9 @@ from ..planner import Group, Plan
 from ..scoring.ranges import Range
 from ..scoring.state_layout import State
 from ..storage.inputs import Inputs
-from ..system.gpu_scope import stay_on_next_gpu
 from ..system.maps import allocate
 from ..system.ordered import results_in_order
+from ..system.workers import Pool
 from .checkpoint import NoCheckpoint
 from .executor import RunReport, run
 from .progress import Progress
@@ -83,7 +83,7 @@ def run_lanes(plan: Plan, inputs: Inputs, results: OutputResults, progress: Prog
         merged_file = stack.enter_context(closing(_scratch_states(plan))) if plan.lanes_share_rows else None
         reports: Iterator[RunReport]
         if len(devices) > 1:
-            pool = stack.enter_context(ThreadPoolExecutor(len(devices), "cqsa-device", initializer=stay_on_next_gpu))
+            pool = stack.enter_context(closing(Pool(len(devices), "device")))
             stack.callback(cancelled.set)  # after an error, the other devices stop soon
             futures = (pool.submit(run_lane, lane) for lane in range(plan.lanes))
             reports = results_in_order(futures, ahead=len(devices))  # no more, because unmerged states may be large

@@ -13,7 +13,6 @@ from ..storage.boxes.memory import HostBoxes, MappedBoxes
 from ..storage.grids.boxes import whole_boxes
 from ..storage.grids.source import ROWS, patches_in
 from ..system.arithmetic import ceil_div
-from ..system.library_internals import holds_h5py_lock
 from ..system.limits import room_bytes
 from ..system.workers import Batch, Workers
 from .pages import Pages
@@ -25,7 +24,7 @@ MIN_PIECE_BYTES = 1 << 20
 def suits_patch_threads(source: TokenSource) -> bool:
     """Whether ``source`` has a patch in each row, and other threads can read its array while this one waits."""
     patches = patches_in(source)
-    if patches is None or patches.layout != ROWS or holds_h5py_lock():
+    if patches is None or patches.layout != ROWS:
         return False
     if room_bytes() is not None:  # ``ulimit -v`` counts the stack and the heap that each thread reserves
         return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import AbstractContextManager
 from enum import StrEnum
 from typing import Any, Self
@@ -164,6 +165,30 @@ class StorageError(CqsaError, OSError):
     """A file, or an array in a file, cannot be read or written."""
 
 
+class ThreadError(CqsaError, RuntimeError):
+    """The system has refused a thread or a process that the work cannot do without."""
+
+
+def thread_error(refused: str = "a new thread") -> ThreadError:
+    """Return the error for what the system has ``refused`` to start, with the limits that can be the cause."""
+    return ThreadError(
+        f"the system refused {refused} (Python's threads in this process: {threading.active_count()}). Raise the limit"
+        " on threads and processes (ulimit -u, or pids.max in a container), or use fewer threads with ",
+        Choice("threads", ..., rare=True), ". The stack of a thread also counts towards ulimit -v and -d.",
+    )  # fmt: skip
+
+
+def is_refused_thread(error: BaseException | None) -> bool:
+    """Whether ``error`` is Python's report that the system has refused a thread. Only its message tells."""
+    return isinstance(error, RuntimeError) and str(error).startswith("can't start new thread")
+
+
+def raise_if_refused_thread(error: BaseException | None) -> None:
+    """Raise ThreadError if a library has failed with ``error`` for lack of a thread, and not for a fault of its data."""
+    if is_refused_thread(error):
+        raise thread_error() from error
+
+
 class StopReason(StrEnum):
     """Why a job was asked to stop. The value is the message of its ``JobStopped``."""
 
@@ -183,6 +208,8 @@ class JobBusyError(CqsaError):
 class as_storage_error(AbstractContextManager[None]):
     """Raise errors of these ``kinds`` as StorageError: "subject: reason. remedy". Our own errors pass unchanged.
 
+    A thread that the system refuses to a library, such as Zarr, is raised as ThreadError.
+
     This is a class because calls catch its errors and go on. In Python 3.12 and early 3.13, a ``contextmanager`` that
     handles an error leaves a reference cycle, which keeps the arrays and files of all callers until it is collected.
     """
@@ -196,6 +223,7 @@ class as_storage_error(AbstractContextManager[None]):
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        raise_if_refused_thread(error)
         if isinstance(error, self._kinds) and not isinstance(error, CqsaError):
             reason = getattr(error, "strerror", None) or error
             raise StorageError(f"{self._subject}: {reason}. {self._remedy}".rstrip()) from error

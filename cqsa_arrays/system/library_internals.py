@@ -254,7 +254,7 @@ def h5py_lock() -> Any:
 
 def holds_h5py_lock() -> bool:
     """Whether this thread holds that lock, as in a callback of ``visititems``. Other threads would wait for it."""
-    return "h5py" in sys.modules and bool(h5py_lock()._is_owned())
+    return "h5py._objects" in sys.modules and bool(h5py_lock()._is_owned())
 
 
 def h5netcdf_dataset(variable: Any) -> Any:

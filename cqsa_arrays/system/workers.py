@@ -7,10 +7,14 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
+from contextvars import Context
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
+from .errors import thread_error
 from .gpu_scope import stay_on_next_gpu
+from .library_internals import holds_h5py_lock
 from .platforms import host
 from .trace import span
 
@@ -86,53 +90,91 @@ class Batch:
 
 
 class Pool:
-    """At most ``threads`` threads, which also accept work while the interpreter shuts down.
+    """At most ``threads`` threads. If the system refuses one, the others do the work, or else the caller does.
+
+    The caller also does it while it holds h5py's lock, for which a thread that reads a file would wait forever.
 
     Once the main thread has ended, an executor accepts no more work, although other threads go on and exit handlers are
-    called. Each call then gets a thread of its own or, if Python cannot start one, runs in the caller.
+    called. Each call then gets a thread of its own, if Python can still start one.
     """
 
     def __init__(self, threads: int, name: str) -> None:
+        self.was_refused = False  # whether the system has refused a thread
         self._executor = ThreadPoolExecutor(threads, thread_name_prefix=f"cqsa-{name}", initializer=stay_on_next_gpu)
         self._name = f"cqsa-{name}"
+        self._has_thread = False
         self._closed = False
 
     def submit(self, work: Callable[..., T], *arguments: Any, by_caller: bool = True) -> Future[T]:
-        """Run ``work(*arguments)`` in one of the threads.
+        """Run ``work(*arguments)`` once, in one of the threads or in the caller.
 
-        If no thread can be started, the caller runs it, unless ``by_caller`` is false. Raises RuntimeError if it cannot
-        run, or after ``close``.
+        If ``by_caller`` is false, a refused thread raises ThreadError instead, and the work does not run. Raises
+        RuntimeError after ``close``.
         """
+        if self._closed:
+            raise RuntimeError(f"{self._name} takes no work after shutdown")
+        call = partial(work, *arguments)
+        # Each further refusal would leave an entry in the executor's queue, which no thread empties.
+        has_given_up = self.was_refused and not self._has_thread
+        if by_caller and (has_given_up or holds_h5py_lock()):
+            return _run_in_caller(call)
+
+        future: Future[T] = Future()  # an executor that fails to start a thread does not return its own
+        if self._start(partial(_run, call, future)):
+            return future
+        self.was_refused = True
+        if by_caller and self._has_thread:  # an executor queues the work before it starts a thread
+            return future
+        if not future.cancel():  # a thread has begun it meanwhile
+            return future
+        if not by_caller:
+            raise thread_error()
+        return _run_in_caller(call)
+
+    def _start(self, run: Callable[[], None]) -> bool:
+        """Give ``run`` to a thread. Return False if that took a new thread, which the system has refused."""
         try:
-            return self._executor.submit(work, *arguments)
+            self._executor.submit(run)
         except RuntimeError as error:
-            # Only its message tells a pool that has been shut down from other causes of RuntimeError.
-            if self._closed or not str(error).startswith("cannot schedule new futures"):
-                raise
-        return _run_in_new_thread(self._name, by_caller, work, *arguments)
+            # Only its message tells an executor that has been shut down from one that lacks a thread.
+            if str(error).startswith("cannot schedule new futures"):
+                return self._start_at_exit(run)
+            return False
+        self._has_thread = True
+        return True
+
+    def _start_at_exit(self, run: Callable[[], None]) -> bool:
+        self._has_thread = False  # those of the executor take no more work
+        try:
+            threading.Thread(target=run, name=self._name).start()
+        except RuntimeError:
+            return False
+        return True
 
     def close(self, *, cancel: bool = False) -> None:
-        """Stop the threads. With ``cancel``, work that has not started is dropped."""
+        """Stop the threads. With ``cancel``, work that has not started is dropped, and must not be waited for."""
         self._closed = True
         self._executor.shutdown(cancel_futures=cancel)
 
 
-def _run_in_new_thread(name: str, by_caller: bool, work: Callable[..., T], *arguments: Any) -> Future[T]:
-    """Like ``Pool.submit``, without an executor."""
-    future: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work(*arguments))
-        except BaseException as error:  # noqa: BLE001 - raised by ``future.result()``
-            future.set_exception(error)
-
+def _run(call: Callable[[], T], future: Future[T]) -> None:
+    """Give ``future`` the result or the error of ``call``, unless it has been cancelled."""
+    if not future.set_running_or_notify_cancel():
+        return
     try:
-        threading.Thread(target=run, name=name).start()
-    except RuntimeError:
-        if not by_caller:
-            raise
-        run()
+        future.set_result(call())
+    except BaseException as error:  # noqa: BLE001 - raised by ``future.result()``
+        future.set_exception(error)
+        del future  # the error refers to this frame, and a cycle would keep its arrays until it is collected
+
+
+def _run_in_caller(call: Callable[[], T]) -> Future[T]:
+    """Return a future with the result or the error of ``call``. An interrupt is raised at once."""
+    future: Future[T] = Future()
+    try:
+        future.set_result(Context().run(call))  # a new context drops the caller's np.errstate, as a thread would
+    except Exception as error:  # noqa: BLE001 - raised by ``future.result()``
+        future.set_exception(error)
     return future
 
 
@@ -160,9 +202,14 @@ class Workers:
             raise
         return batch
 
-    def submit(self, work: Callable[..., None], *arguments: Any) -> Future[None]:
-        """Run ``work(*arguments)`` in one of the threads, never in the caller."""
-        return self._pool.submit(work, *arguments, by_caller=False)
+    def submit(self, work: Callable[..., None], *arguments: Any, by_caller: bool = False) -> Future[None]:
+        """Do what ``Pool.submit`` does, by default never in the caller."""
+        return self._pool.submit(work, *arguments, by_caller=by_caller)
+
+    @property
+    def was_refused(self) -> bool:
+        """Whether the system has refused one of the threads."""
+        return self._pool.was_refused
 
     def close(self) -> None:
         """Stop the threads."""
@@ -177,7 +224,7 @@ host.at_fork(after_in_child=_KEPT.clear)
 
 @contextmanager
 def reusable_workers(threads: int, name: str) -> Iterator[Workers]:
-    """Workers that are kept for reuse afterwards, unless there is an error.
+    """Workers that are kept for reuse afterwards, unless there is an error or the system is short of threads.
 
     After an error, or an interrupt anywhere, the threads end first, once they have finished the work still running.
     """
@@ -187,5 +234,5 @@ def reusable_workers(threads: int, name: str) -> Iterator[Workers]:
     except BaseException:
         workers.close()
         raise
-    if _KEPT.setdefault((threads, name), workers) is not workers:  # several runs at the same time
+    if workers.was_refused or _KEPT.setdefault((threads, name), workers) is not workers:
         workers.close()

@@ -4,7 +4,6 @@ import os
 import threading
 import time
 from contextlib import closing, suppress
-from functools import partial
 from unittest.mock import Mock
 
 import numpy as np
@@ -94,7 +93,7 @@ def test_long_parts_are_not_queued_so_that_a_job_stops_in_time(parts_in_flight, 
 
 
 def test_more_threads_than_slots_as_when_the_interpreter_ends(monkeypatch):
-    monkeypatch.setattr(workers.Pool, "submit", staticmethod(partial(workers._run_in_new_thread, "late", True)))
+    monkeypatch.setattr(workers.Pool, "_start", workers.Pool._start_at_exit)
     part, waits = Mock(), []
 
     def first_task(slot):

@@ -216,7 +216,7 @@ def chained(error: Exception, cause: Exception) -> Exception:
         (MemoryError(), True),
         (OSError(12, "Cannot allocate memory"), True),
         (ImportError("libx.so: failed to map segment from shared object"), True),
-        (RuntimeError("can't start new thread"), True),
+        (RuntimeError("can't start new thread"), False),
         (chained(OSError("cannot find or load it"), OSError(12, "Cannot allocate memory")), True),
         (RuntimeError("anything else"), False),
         (OSError(2, "No such file or directory"), False),

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import NamedTuple, Self
 
-from ...system.errors import StorageError
+from ...system.errors import StorageError, thread_error
 from ...system.platforms import host
 from ..records.folder import NAME, WORKER, JobFolder, Listing
 from ..records.record_file import GONE, Fields, failed, link_once, read_file
@@ -169,12 +169,19 @@ class Worker:
                 # Try again if another process has just removed the folder.
                 if not isinstance(error, FileNotFoundError) or retries_left == 0:
                     raise failed(self.folder.path, error) from error
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError as error:  # without a heartbeat, others would take this worker's lanes
+            self._remove_file()
+            raise thread_error("a new thread for the job's heartbeat") from error
         return self
 
     def __exit__(self, *_error: object) -> None:
         self._stop_beating.set()
         self._thread.join()
+        self._remove_file()
+
+    def _remove_file(self) -> None:
         with suppress(OSError):
             host.remove(self.path)
 

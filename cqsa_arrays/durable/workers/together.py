@@ -6,13 +6,12 @@ import logging
 import os
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 
 from ...system.errors import DeviceMemoryError, JobStopped, StopReason
-from ...system.gpu_scope import stay_on_next_gpu
 from ...system.waits import result_of
+from ...system.workers import Pool
 from ..running import begin_smaller, run_durable
 from ..setup import BEGIN, Setup, Share
 from .free_lanes import Ended
@@ -43,16 +42,15 @@ def run_together(setups: Sequence[Setup], stop: Stop) -> Ended:
         """Run one worker. Return None if it fails."""
         try:
             return run_durable(worker, stop)
+        except KeyboardInterrupt:  # the pool may run this in the caller
+            raise
         except BaseException as error:  # noqa: BLE001  # raised below, unless the others finish the job
             errors.append(error)
             if len(errors) < len(setups) and not isinstance(error, JobStopped):
                 logger.warning("%s has left the job to the others: %s", worker.plan.device, error)
             return None
 
-    with (
-        closing(first.progress(begun.done_pairs)) as bar,
-        ThreadPoolExecutor(len(setups), "cqsa-device", initializer=stay_on_next_gpu) as pool,
-    ):
+    with closing(first.progress(begun.done_pairs)) as bar, closing(Pool(len(setups), "device")) as pool:
         workers = [
             replace(setup, progress=lambda _: bar, share=share, restart=False, moves=False, resumes=True)
             for setup in setups

@@ -39,8 +39,8 @@ class OutputWriter:
     _in_flight: list[Future[None]] = field(default_factory=list)
 
     def submit(self, write_slice: Callable[..., None], *arguments: Any) -> None:
-        """Have one of the threads call ``write_slice``."""
-        self._in_flight.append(self.workers.submit(write_slice, *arguments))
+        """Have one of the threads call ``write_slice``. It waits only for the GPU, so the caller can do it too."""
+        self._in_flight.append(self.workers.submit(write_slice, *arguments, by_caller=True))
 
     def write(self, buffer: StagingBuffer, place: BlockRanges, outputs: Mapping[str, Any], ready: Event | None) -> None:
         """Copy finished rows, (batch, heads, rows, Dv) and contiguous in some order of axes, to their ``place``.

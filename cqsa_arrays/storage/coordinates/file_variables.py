@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...system.disks import absolute_path
-from ...system.errors import StorageError
+from ...system.errors import StorageError, raise_if_refused_thread
 from ..libraries.chunk_shapes import chunks_of
 from ..libraries.dataset_names import name_in_file
 from ..libraries.dataset_storage import attribute_names, has_external_files, is_virtual, prepare_properties
@@ -359,9 +359,11 @@ def _open_zipped(archive: str, path: str) -> Any:
 def _open_in_store(store: Any, path: str) -> Any:
     import zarr
 
-    with suppress(*READ_ERRORS, KeyError):  # there is no array
+    try:
         return zarr.open_array(zarr.storage.StorePath(store, path.lstrip("/")))
-    return None
+    except (*READ_ERRORS, KeyError) as error:
+        raise_if_refused_thread(error)
+        return None  # there is no array
 
 
 def enclosing_groups(path: str) -> Iterator[str]:

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from ...system.errors import ArgumentError, CqsaError, StorageError
+from ...system.errors import ArgumentError, CqsaError, StorageError, raise_if_refused_thread
 from ...system.lazy_loading import LazyModule
 from ...system.units import counted
 from ..opening.inspection import array_names
@@ -75,6 +75,7 @@ def _library_errors(path: str, image_format: ImageFormat) -> Iterator[None]:
     except CqsaError:
         raise
     except Exception as error:
+        raise_if_refused_thread(error)
         reason = str(error).rstrip(".") or type(error).__name__
         remedy = "If it is damaged, copy or write it again."
         if image_format == TIFF and not isinstance(error, EOFError) and not _is_installed("imagecodecs"):

@@ -8,7 +8,7 @@ import sys
 import threading
 import zlib
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import wait
 
 import numpy as np
 import pytest
@@ -268,7 +268,7 @@ def test_an_error_leaves_no_file_open(gpus, monkeypatch, tmp_path) -> None:
     """Lanes that share rows leave their states in files without names."""
     usual, submitted, open_files = in_memory._merge_lane, [], []
 
-    class Recording(ThreadPoolExecutor):
+    class Recording(in_memory.Pool):
         def submit(self, *arguments):
             submitted.append(super().submit(*arguments))
             return submitted[-1]
@@ -280,7 +280,7 @@ def test_an_error_leaves_no_file_open(gpus, monkeypatch, tmp_path) -> None:
             raise MemoryError
         usual(*arguments)
 
-    monkeypatch.setattr(in_memory, "ThreadPoolExecutor", Recording)
+    monkeypatch.setattr(in_memory, "Pool", Recording)
     monkeypatch.setattr(in_memory, "_merge_lane", merge)
     with pytest.raises(MemoryError):
         cqsa.attention(*qkv(), device=TWO, options=Options(lanes=31, chunks=31, scratch=tmp_path))
