@@ -89,15 +89,14 @@ class PatchPages(Pages):
         """Wait until all blocks are complete, or raise the error of one."""
         try:
             while self._batches:
-                self._batches.popleft().wait()
+                self._batches[0].wait()
+                self._batches.popleft()  # after an error, ``close`` drops it, and with it those of other pages
         except BaseException:
             self.close()
             raise
 
     def close(self) -> None:
         """Stop making patches. No block stays resident, because any may be incomplete."""
-        for batch in self._batches:
-            batch.waiting.clear()
         while self._batches:
             self._batches.popleft().drop()
         self._evict_all()

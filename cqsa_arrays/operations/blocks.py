@@ -165,4 +165,4 @@ class HostTasks:
     def close(self) -> None:
         with self._stack:
             for batch in self._batches:
-                batch.waiting.clear()
+                batch.drop()

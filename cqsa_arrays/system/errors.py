@@ -184,7 +184,7 @@ def is_refused_thread(error: BaseException | None) -> bool:
 
 
 def raise_if_refused_thread(error: BaseException | None) -> None:
-    """Raise ThreadError if a library has failed with ``error`` for lack of a thread, and not for a fault of its data."""
+    """Raise ThreadError if a library has failed with ``error`` for lack of a thread, not for a fault of its data."""
     if is_refused_thread(error):
         raise thread_error() from error
 

@@ -30,35 +30,74 @@ def stack_bytes() -> int:
     return size_bytes or DEFAULT_STACK_BYTES
 
 
+class BatchDropped(BaseException):
+    """Ends the work on a batch that nobody needs any more. Like an interrupt, it passes handlers of errors."""
+
+
+@dataclass(slots=True)
+class _DropFlag:
+    """Shared by batches that are dropped together."""
+
+    is_set: bool = False
+
+
+class _Thread(threading.local):
+    drop_flags: tuple[_DropFlag, ...] = ()  # those of the batch on which it works
+
+
+_thread = _Thread()
+
+
+def raise_if_dropped() -> None:
+    """Raise BatchDropped if this thread works for a batch that has been dropped. A long item calls this often."""
+    for flag in _thread.drop_flags:
+        if flag.is_set:
+            raise BatchDropped
+
+
 @dataclass(slots=True)
 class Batch:
-    """Items that several threads process. ``left`` counts the unfinished ones; ``then`` is called after the last."""
+    """Items that several threads process. ``left`` counts the unfinished ones; ``then`` is called after the last.
+
+    ``drop_flag`` is that of its ``Workers``. If an item of another batch has started it, it also stops for the
+    ``outer_flags`` of that batch.
+    """
 
     waiting: deque[Any]
     then: Callable[[], None]
     left: int
-    name: str = "work"
+    name: str
+    drop_flag: _DropFlag
+    outer_flags: tuple[_DropFlag, ...]
     futures: list[Future[None]] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def work_through(self, work: Callable[[Any], None]) -> None:
-        """Process items until none is waiting. Each of the threads calls this."""
+        """Process items until none is waiting, or the batch is dropped. Each of the threads calls this."""
+        previous_flags = _thread.drop_flags  # the caller may do this within an item of another batch
+        try:
+            _thread.drop_flags = (self.drop_flag, *self.outer_flags)
+            self._process_items(work)
+        except BatchDropped:  # no error, so that it cannot hide one
+            pass
+        finally:
+            self.waiting.clear()
+            _thread.drop_flags = previous_flags
+
+    def _process_items(self, work: Callable[[Any], None]) -> None:
         while self.waiting:
             try:
                 item = self.waiting.popleft()
             except IndexError:  # another thread took the last one
                 return
-            try:
-                with span(self.name):
-                    work(item)
-                with self._lock:
-                    self.left -= 1
-                    is_last = self.left == 0
-                if is_last:
-                    self.then()
-            except BaseException:
-                self.waiting.clear()
-                raise
+            raise_if_dropped()
+            with span(self.name):
+                work(item)
+            with self._lock:
+                self.left -= 1
+                is_last = self.left == 0
+            if is_last:
+                self.then()
 
     @property
     def over(self) -> bool:
@@ -66,7 +105,11 @@ class Batch:
         return all(future.done() for future in self.futures)
 
     def drop(self) -> None:
-        """Start no further items, and return when the running ones have ended, with or without an error."""
+        """Stop this batch, and return when its running items have ended, with or without an error.
+
+        The other batches that its ``Workers`` have started stop too: they may hold a lock or a thread that it awaits.
+        """
+        self.drop_flag.is_set = True
         self.waiting.clear()
         try:
             wait(self.futures)
@@ -74,19 +117,22 @@ class Batch:
             wait(self.futures)
 
     def wait(self) -> None:
-        """Return when all items are done.
+        """Return when all items are done. Raises BatchDropped if it was dropped before that.
 
-        After an error or an interrupt, no further item is started. The error is raised once all threads have stopped.
+        After an error, no further item is started, and an interrupt drops the batch. Either is raised once all threads
+        have stopped.
         """
         try:
             # Wait with a timeout: a signal that arrives just before a thread blocks does not wake it.
             while wait(self.futures, timeout=1.0).not_done:
                 pass
-        finally:
-            self.waiting.clear()
-            wait(self.futures)
+        except BaseException:
+            self.drop()
+            raise
         for future in self.futures:
             future.result()
+        if self.left:
+            raise BatchDropped
 
 
 class Pool:
@@ -185,6 +231,7 @@ class Workers:
         self.threads = threads
         self._name = name
         self._pool = Pool(threads, name)
+        self._drop_flag = _DropFlag()
 
     def run(self, items: Iterable[T], work: Callable[[T], None]) -> None:
         """Call ``work(item)`` for every item. Returns when all are done, or raises, as ``Batch.wait`` does."""
@@ -193,7 +240,9 @@ class Workers:
     def start(self, items: Iterable[T], work: Callable[[T], None], then: Callable[[], None] = lambda: None) -> Batch:
         """Start ``work(item)`` for every item, after those of earlier calls. The last thread then calls ``then()``."""
         waiting = deque(items)
-        batch = Batch(waiting, then, len(waiting), self._name)
+        if self._drop_flag.is_set:  # it stays set for the earlier batches
+            self._drop_flag = _DropFlag()
+        batch = Batch(waiting, then, len(waiting), self._name, self._drop_flag, _thread.drop_flags)
         try:
             for _ in range(min(self.threads, len(waiting))):
                 batch.futures.append(self._pool.submit(batch.work_through, work))

@@ -108,8 +108,6 @@ class UploadPipeline:
         """Start no further copy or read, and wait for those in progress."""
         if self.copy_threads is not None:
             self.copy_threads.end()
-        for batch in self.reading:
-            batch.waiting.clear()
         try:
             for batch in self.reading:
                 batch.drop()

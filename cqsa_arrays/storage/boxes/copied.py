@@ -25,6 +25,7 @@ import numpy as np
 from ...system.arithmetic import ceil_div, round_up
 from ...system.errors import StorageError
 from ...system.platforms import host
+from ...system.workers import raise_if_dropped
 from ..rawfile import RawFile
 from ..reading.chunk_cache import temporary_file
 from ..reading.disk_allowance import DiskAllowance
@@ -106,10 +107,11 @@ class TemporaryCopy:
             assert self._division is not None
             for part in split(box, self._division.band):
                 band = enclosing(part, self._division.band, source.shape)
-                if self._store(source, band):
+                if self._store(source, band, raise_if_dropped):
                     self._read_stored(band, part, elements[within(part, box)])
                 else:
                     for piece in split(part, self._division.tile):
+                        raise_if_dropped()
                         elements[within(piece, box)] = source.read_tile(piece)
         return elements
 
@@ -178,25 +180,29 @@ class TemporaryCopy:
         stored = StridedArray(shape_of(band), out.dtype, self._offsets[band])
         stored.read(moved(part, [axis.start for axis in band]), out, self._file.read_into)
 
-    def _store(self, source: BoxSource, band: Box, check: Callable[[], None] = lambda: None) -> bool:
-        """Copy ``band`` to the file, unless it is there. Return False if the file has no room."""
+    def _store(self, source: BoxSource, band: Box, check: Callable[[], None]) -> bool:
+        """Copy ``band`` to the file, unless it is there. Return False if the file has no room.
+
+        ``check`` is called before each tile and page, and may raise. The band's place then stays free.
+        """
         if band in self._offsets:
             self._offsets.move_to_end(band)
             return True
-        if self._free_offsets:
-            offset = self._free_offsets[0]
-            self._free_offsets = self._free_offsets[1:]
-        elif self._offsets:
-            _, offset = self._offsets.popitem(last=False)
-        else:
-            return False
+        if not self._free_offsets:
+            if not self._offsets:
+                return False
+            _, evicted = self._offsets.popitem(last=False)
+            band_bytes = self._free_offsets.step
+            self._free_offsets = range(evicted, evicted + band_bytes, band_bytes)
+        offset = self._free_offsets[0]
         stored = StridedArray(shape_of(band), source.box_dtype, offset)
         try:
             self._append_to_pages(source, band, stored, check)
-            self._sort_pages(shape_of(band), source.box_dtype, stored)
+            self._sort_pages(shape_of(band), source.box_dtype, stored, check)
         except _DiskFullError:  # give the space back, and do without
             self._remove_file()
             return False
+        self._free_offsets = self._free_offsets[1:]
         self._offsets[band] = offset
         return True
 
@@ -216,10 +222,11 @@ class TemporaryCopy:
                 filled_bytes[position] += self._write(elements[within(piece, in_band)], end)
             del elements  # before the next tile is read
 
-    def _sort_pages(self, band_shape: Shape, dtype: np.dtype, stored: StridedArray) -> None:
+    def _sort_pages(self, band_shape: Shape, dtype: np.dtype, stored: StridedArray, check: Callable[[], None]) -> None:
         assert self._division is not None
         assert self._file is not None
         for page in split(whole(band_shape), self._division.page):
+            check()
             pieces = list(split(page, self._division.tile))
             if len(pieces) == 1:
                 continue

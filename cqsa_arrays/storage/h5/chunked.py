@@ -13,7 +13,7 @@ from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
 from ...system.errors import StorageError
 from ...system.maps import allocate, heap_bytes
-from ...system.workers import reusable_workers
+from ...system.workers import raise_if_dropped, reusable_workers
 from ..boxes.tiles import tile_shape
 from ..dtypes import check_widening, copy_elements
 from ..rawfile import RawFile, coalesce
@@ -111,6 +111,7 @@ class Hdf5Input(Source):
         while not failed and (chunks := list(itertools.islice(indices, CHUNKS_PER_BATCH))):
             if threads == 1:
                 for index in chunks:
+                    raise_if_dropped()
                     copy_chunk(index)
             else:
                 with reusable_workers(threads, "inflate") as workers:
@@ -240,6 +241,7 @@ class ChunkedSource(Hdf5Input, ChunkedTokens):
             stage_bytes = min(grid.box_bytes, len(batch) * len(heads) * len(tokens) * grid.row_bytes)
             stage = _new_stage(stage_bytes, self.dtype)
             for box, target in grid.targets(batch, heads, tokens, out):
+                raise_if_dropped()
                 copy_elements(target, self._read_box((*box, Range(0, self.shape[3])), stage))
         self.bytes_read += out.size * self.dtype.itemsize
 

@@ -20,7 +20,7 @@ import numpy as np
 from ...scoring.ranges import Range
 from ...system.arithmetic import ceil_div
 from ...system.errors import StorageError
-from ...system.workers import reusable_workers
+from ...system.workers import raise_if_dropped, reusable_workers
 from ..dtypes import SLICE_BYTES
 from ..layout import Shape4
 from ..rawfile import RawFile
@@ -191,6 +191,7 @@ class ChunkCache:
     def _for_each_chunk(self, action: Callable[[Range], None]) -> None:
         if self.threads == 1:
             for columns in self._columns:
+                raise_if_dropped()
                 action(columns)
         else:
             with reusable_workers(self.threads, "inflate") as workers:
@@ -206,9 +207,12 @@ class ChunkCache:
     def _store(self, slab: Slab) -> bool:
         """Decode the chunks of ``slab`` into the file; return False if it has no room."""
         free_slots = self._available_slots()
-        if not (free_slots or self._slots):
-            return False
-        slot = free_slots.pop() if free_slots else self._slots.popitem(last=False)[1]
+        if not free_slots:
+            if not self._slots:
+                return False
+            _, evicted = self._slots.popitem(last=False)
+            free_slots.append(evicted)
+        slot = free_slots[-1]  # it stays free if the decoding fails or is stopped
         if slot * self._slot_bytes >= self.expected_bytes:
             self._expect_more_heads()
         file = self._file
@@ -233,7 +237,7 @@ class ChunkCache:
             self._slots.clear()
             self.close()
             return False
-        self._slots[self._number(slab)] = slot
+        self._slots[self._number(slab)] = free_slots.pop()
         return True
 
     def _expect_more_heads(self) -> None:
