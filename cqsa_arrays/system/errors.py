@@ -15,6 +15,8 @@ START_OVER = Phrase.of("Start the job over with ", _RESTART, ".")
 OR_START_OVER = Phrase.of("Otherwise, start the job over with ", _RESTART, ".")
 # The advice for a full disk, after which a job can continue.
 FREE_SPACE = "Free some space, or write to another disk."
+# How Python says that it gets no thread: at a limit of the system, and while it ends.
+_REFUSED_THREAD = ("can't start new thread", "can't create new thread")
 
 
 class CqsaError(Exception):
@@ -180,7 +182,7 @@ def thread_error(refused: str = "a new thread") -> ThreadError:
 
 def is_refused_thread(error: BaseException | None) -> bool:
     """Whether ``error`` is Python's report that the system has refused a thread. Only its message tells."""
-    return isinstance(error, RuntimeError) and str(error).startswith("can't start new thread")
+    return isinstance(error, RuntimeError) and str(error).startswith(_REFUSED_THREAD)
 
 
 def raise_if_refused_thread(error: BaseException | None) -> None:

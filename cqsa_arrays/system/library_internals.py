@@ -1,4 +1,4 @@
-"""Every use of an undocumented attribute of pandas, xarray, Dask, h5py, h5netcdf, netCDF4, PyTorch or threadpoolctl.
+"""Each use of an undocumented attribute of pandas, xarray, Dask, Zarr, PyTorch, threadpoolctl or an HDF5 library.
 
 ``cupy_internals`` has those of CuPy, and ``compiled`` those of Numba. Most of these functions find the memory or the
 file behind an array, so that a call does not overwrite its own input, and notices if that input changes. The libraries
@@ -235,6 +235,19 @@ def dask_prototype(array: Any) -> Any:
     if not hasattr(array, "_meta"):
         return None
     return array.dask.get(_DASK_ORIGINAL + str(getattr(array, "name", "")), array._meta)
+
+
+# ---- Zarr
+
+
+def reset_zarr_loop_without_thread() -> None:
+    """Let Zarr make its event loop again if the system has refused its thread. Else its next call waits forever."""
+    with suppress(ImportError):
+        from zarr.core.sync import iothread, reset_resources_after_fork
+
+        [thread] = iothread
+        if thread is not None and thread.ident is None:
+            reset_resources_after_fork()
 
 
 # ---- HDF5 and netCDF

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
-from .errors import thread_error
+from .errors import is_refused_thread, thread_error
 from .gpu_scope import stay_on_next_gpu
 from .library_internals import holds_h5py_lock
 from .platforms import host
@@ -182,10 +182,11 @@ class Pool:
         try:
             self._executor.submit(run)
         except RuntimeError as error:
-            # Only its message tells an executor that has been shut down from one that lacks a thread.
-            if str(error).startswith("cannot schedule new futures"):
+            if is_refused_thread(error):
+                return False
+            if str(error).startswith("cannot schedule new futures"):  # only its message tells that Python is ending
                 return self._start_at_exit(run)
-            return False
+            raise
         self._has_thread = True
         return True
 

@@ -18,7 +18,8 @@ import numpy as np
 
 from ...system.arithmetic import ceil_div
 from ...system.disks import absolute_path
-from ...system.errors import ArgumentError, raise_if_refused_thread
+from ...system.errors import ArgumentError, is_refused_thread, thread_error
+from ...system.library_internals import reset_zarr_loop_without_thread
 from ..boxes.sliced import SlicedBoxes
 from ..boxes.source import BoxSource
 from ..converted import decoded
@@ -363,7 +364,9 @@ def open_array(file: str, name: str, argument: str) -> Any:
         else:
             array = zarr.open_array(store, mode="r")
     except (*READ_ERRORS, TypeError, KeyError, ArithmeticError) as error:
-        raise_if_refused_thread(error)
+        if is_refused_thread(error):
+            reset_zarr_loop_without_thread()
+            raise thread_error() from error
         raise damaged(store, error) from error
     if 0 in (*array.chunks, *(array.shards or ())) and 0 not in array.shape:
         raise damaged(store, _EMPTY_CHUNKS)
