@@ -57,6 +57,7 @@ def errors_of_all_kinds() -> list[errors.CqsaError]:
         errors.DeviceError("cuda:0 fails"),
         errors.KernelError("the vector kernel does not compile"),
         errors.GpuKernelError("the kernel cannot be loaded"),
+        errors.thread_error(),
         errors.CompilerError("NVRTC cannot open its second library"),
         errors.DeviceMemoryError("1 GiB left of 2", 1 << 30),
         errors.JobBusyError("lane 1 is computed by process 7"),
