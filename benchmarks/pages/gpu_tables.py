@@ -128,19 +128,40 @@ def read_and_write_s() -> float:
     return find("gpu_billion", step="only reading the input and writing the output")["s"]
 
 
+def step_of(result: str, output: str, device: str) -> dict:
+    """Return the stored step that writes ``output`` on ``device``."""
+    words = f"-o {output} ", f"--device {device}"
+    [step] = (step for step in select(result) if all(word in step["step"] for word in words))
+    return step
+
+
 def billion() -> str:
-    def job_row(result: str, label: str) -> Row:
+    def job_row(result: str, label: str, cpu_s: float) -> Row:
         job = read_linear_job(result)
-        times = map(duration, (job.unbroken_s, job.resumed.seconds, job.resumed.verify_s))
+        times = map(duration, (job.unbroken_s, cpu_s, job.resumed.seconds, job.resumed.verify_s))
         return Row(result, label, *times, f"{max(job.peak_mib, job.resumed.peak_mib)} MiB")
 
     baseline = "For comparison, only reading that input and writing as many bytes as its output has"
+    voxels_cpu_s = step_of("gpu_voxels", "begun.h5", "cpu")["whole s"]
+    window_cpu_s = step_of("gpu_billion", "out.h5", "cpu")["s"]
+    few_on_gpu = step_of("gpu_few_queries", "gpu.h5", "cuda")
+    few_on_cpu = step_of("gpu_few_queries", "cpu.h5", "cpu")
+    few_verify = find("gpu_few_queries", step="`cqsa verify gpu.h5`")
     rows = [
-        job_row("gpu_voxels", "Non-local means of 1024³ voxels, in 4 GiB of GPU memory"),
-        job_row("gpu_billion", "Window of 128 over 2<sup>30</sup> tokens, in 1 GiB of GPU memory"),
-        Row("gpu_billion", baseline, duration(read_and_write_s()), None, None, None),
+        job_row("gpu_voxels", "Non-local means of 1024³ voxels, in 4 GiB of GPU memory", voxels_cpu_s),
+        job_row("gpu_billion", "Window of 128 over 2<sup>30</sup> tokens, in 1 GiB of GPU memory", window_cpu_s),
+        Row("gpu_billion", baseline, duration(read_and_write_s()), None, None, None, None),
+        Row(
+            "gpu_few_queries",
+            "16 queries against 2<sup>30</sup> keys, in 1 GiB of GPU memory",
+            duration(few_on_gpu["s"]),
+            duration(few_on_cpu["s"]),
+            None,
+            duration(few_verify["s"]),
+            f"{few_on_gpu['peak MiB']} MiB",
+        ),
     ]
-    return table(("Job", "Time", "Killed once and resumed", "Time of `cqsa verify`", "Peak RAM"), rows)
+    return table(("Job", "Time", "On 16 cores", "Killed once and resumed", "Time of `cqsa verify`", "Peak RAM"), rows)
 
 
 def streaming() -> str:
