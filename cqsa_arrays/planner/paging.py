@@ -32,8 +32,6 @@ from .sizes import MEMORY
 PYTHON_FACTOR = 2.5
 # Times and reads within this factor count as equal: the estimates cannot tell smaller differences.
 TOLERANCE = 1.1
-# Under a narrow mask, a plan that reads each input once may be estimated to take this many times as long.
-MAX_SLOWDOWN_OF_ONE_PASS = 2.0
 # Fewer thread blocks leave most of a large GPU idle, and take longer than is estimated.
 MIN_THREAD_BLOCKS = 64
 # A length that does not fit is multiplied by this.
@@ -151,15 +149,12 @@ class _Search:
         if own.seconds < MIN_RUN_S:
             return own.candidate
         rated = [own, *map(self._rated, filter(self._may_replace, self._candidates()))]
+        max_s = TOLERANCE * min(each.seconds for each in rated)
+        rated = [each for each in rated if each.seconds <= max_s]
         if not _is_dense_square(problem):
-            # Under a narrow mask, one pass takes more steps, whose time in Python is estimated generously.
-            max_slowdown = MAX_SLOWDOWN_OF_ONE_PASS if _is_narrow(problem) else TOLERANCE
             max_read_bytes = TOLERANCE * problem.distinct_bytes(ROWS, COLUMNS)
-            rated = _fastest(rated, max_slowdown)
             rated = [each for each in rated if each.read_bytes <= max_read_bytes] or rated
-            rated = _fastest(rated, TOLERANCE)
             rated = [each for each in rated if each.thread_blocks >= MIN_THREAD_BLOCKS] or rated
-        rated = _fastest(rated, TOLERANCE)
         if rated[0] is own:
             return own.candidate
         return min((each.candidate for each in rated), key=lambda candidate: candidate.memory_bytes)
@@ -341,12 +336,6 @@ class _Search:
         rates = self.machine.rates
         rates = replace(rates, disk_read_bytes=rates.copied_bytes, disk_write_bytes=rates.cached_bytes)
         return replace(self.machine, rates=rates)
-
-
-def _fastest(rated: list[_Rated], max_slowdown: float) -> list[_Rated]:
-    """Return those that take at most ``max_slowdown`` times as long as the fastest, in their order."""
-    max_s = max_slowdown * min(each.seconds for each in rated)
-    return [each for each in rated if each.seconds <= max_s]
 
 
 def _tokens_within(seconds: float, tokens: int, total_s: float) -> int:

@@ -80,10 +80,18 @@ def test_a_window_reads_one_array_once(heads):
     assert len(plan.groups) * plan.chosen.query_parts < 500
 
 
-def test_a_window_on_both_sides_reads_one_array_once_in_a_small_budget():
+def test_a_window_on_both_sides_reads_one_array_once():
     x = np.broadcast_to(np.zeros(64, "f2"), (1 << 23, 64))
-    (plan,) = cqsa.log_sum_exp.plan(x, x, mask=cqsa.window(300, 300), device="cuda:h200", memory="64MiB")
+    (plan,) = cqsa.log_sum_exp.plan(x, x, mask=cqsa.window(300, 300), device="cuda:h200", memory="256MiB")
     assert read_bytes(plan) == GIB
+
+
+@pytest.mark.parametrize(("memory", "tiles"), [("16MiB", 8 * 131), ("32MiB", 4 * 131)])
+def test_a_window_in_a_small_budget_takes_fewer_tiles_than_one_pass_would(memory, tiles):
+    """One pass needs twice as many tiles, and takes 1.5 times as long on an H200."""
+    x = np.broadcast_to(np.zeros(64, "f2"), (1, 8, 1 << 20, 64))
+    plan = cqsa.plan(x, x, x, mask=cqsa.window(127, 0), device="cuda:h200", memory=memory)
+    assert len(plan.groups) * plan.chosen.query_parts == tiles
 
 
 def test_lanes_do_not_count_on_the_blocks_of_a_neighbouring_tile():
