@@ -26,7 +26,7 @@ from .plans import plan_for
 from .request import Pass, Request, unfinished_job
 
 # Under a window in a grid, "auto" takes a GPU only if it is estimated to be this many times as fast as the CPU.
-MIN_GRID_SPEEDUP = 1.5
+MIN_GRID_SPEEDUP = 1.2
 # A reduction that ``is_slow_on_cpu`` takes a GPU from this many elements of its inputs on. In linear attention, 16
 # cores need 0.2 to 0.3 s for them, with vectors of 32 as of 128. A shorter call would not repay the start of CUDA.
 MIN_GPU_ELEMENTS = 40_000_000
@@ -85,8 +85,8 @@ def _device_by_work(first: Pass) -> Placement:
     reduction = first.request.reduction
     problem = arguments.build_problem(reduction, first.inputs, describe_result(first), first.attention, None)
     flops = problem.pairs * problem.flops_per_pair
-    copied_bytes = problem.output_bytes + sum(prod(operand.shape) * operand.itemsize for operand in problem.operands)
-    if devices.gpu_pays(flops, copied_bytes):
+    flops_per_byte = _flops_per_copied_byte(problem)
+    if devices.gpu_pays(flops, flops_per_byte):
         gpu = devices.resolve_device("auto", None)
         if gpu is not None and windows_in(first.attention.mask):
             return _faster_device(first, problem, gpu)
@@ -98,9 +98,16 @@ def _device_by_work(first: Pass) -> Placement:
     else:
         reason = (
             f"a GPU pays from {devices.MIN_GPU_FLOPS_PER_BYTE} operations for each copied byte on, and this call has"
-            f" {flops / copied_bytes:.2g}"
+            f" {flops_per_byte:.2g}"
         )
     return Placement("cpu", reason, gpu_would_not_pay=True)
+
+
+def _flops_per_copied_byte(problem: Problem) -> float:
+    """Return the work that a GPU takes off the CPU for each byte that is copied to or from it."""
+    flops = problem.pairs * (problem.flops_per_pair + devices.PAIR_OVERHEAD_FLOPS)
+    input_bytes = sum(prod(operand.shape) * operand.itemsize * operand.box_share for operand in problem.operands)
+    return flops / max(1, input_bytes + problem.output_bytes)
 
 
 def _device_by_elements(first: Pass) -> Placement:

@@ -192,12 +192,13 @@ def estimate_device_s(
     disk_s = disk_read_bytes / rates.disk_read_bytes + moved.output_written_bytes / rates.disk_write_bytes
 
     output_bytes = 0 if problem.result.on_device else problem.output_bytes
-    transfer_s = (moved.input_read_bytes + output_bytes) / rates.transfer_bytes
+    uploaded_bytes = moved.input_read_bytes * _uploaded_share(problem, machine)
+    transfer_s = (uploaded_bytes + output_bytes) / rates.transfer_bytes
     if states == HOST:  # states move both ways at once
         transfer_s += max(moved.state_read_bytes, moved.state_written_bytes) / rates.transfer_bytes
     elif states == DISK:
         transfer_s += _state_file_s(moved, rates)
-    staging_s = moved.input_read_bytes * _staging_byte_s(problem, rates)
+    staging_s = moved.input_read_bytes * _staging_byte_s(problem, machine)
 
     launch_rows = residency.query_heads * min(access.rows_per_step, problem.query_tokens)
     pair_s = rates.device_s(problem.rows.dtype, problem.flops_per_pair)
@@ -217,21 +218,29 @@ def estimate_device_s(
     else:  # nearly all keys are needed in about the first third of a group's time
         wait_s = max(0.0, group_read_s - compute_s / groups / 3)
 
-    first_s = _first_upload_s(problem, residency, access, rates, disk_share)
+    first_s = _first_upload_s(problem, residency, access, machine, disk_share)
     last_s = _last_download_s(problem, residency, rates, output_bytes)
     exposed_s = first_s + last_s + wait_s
     return max(compute_s, disk_s, transfer_s, host_s, staging_s) + exposed_s
 
 
-def _staging_byte_s(problem: Problem, rates: Rates) -> float:
+def _uploaded_share(problem: Problem, machine: Machine) -> float:
+    """Return the bytes that are uploaded for each byte of the inputs; less than 1 if the GPU makes patches."""
+    if not machine.gpu_makes_patches:
+        return 1.0
+    return sum(operand.file_bytes * operand.box_share for operand in problem.operands) / problem.file_bytes
+
+
+def _staging_byte_s(problem: Problem, machine: Machine) -> float:
     """Return the seconds that the host needs to put one byte of the inputs into page-locked memory."""
+    rates = machine.rates
     copying_s = problem.stored_share / rates.copied_bytes
-    making_patches_s = (1 - problem.stored_share) / rates.patch_bytes
+    making_patches_s = (_uploaded_share(problem, machine) - problem.stored_share) / rates.patch_bytes
     return copying_s + making_patches_s
 
 
 def _first_upload_s(
-    problem: Problem, residency: Residency, access: AccessPattern, rates: Rates, disk_share: float
+    problem: Problem, residency: Residency, access: AccessPattern, machine: Machine, disk_share: float
 ) -> float:
     """Return the seconds until the blocks of the first launch arrive. ``disk_share`` of the inputs come from disk."""
     block_bytes = []
@@ -243,7 +252,7 @@ def _first_upload_s(
             vector_bytes = operand.file_bytes / (problem.batch * operand.shape[1] * operand.shape[2])
             block_tokens = min(tokens * problem.tokens_per_row[name], operand.shape[2])  # a mask of the keys has one
             block_bytes.append(vector_bytes * heads * block_tokens)
-    byte_s = (1 - disk_share) * _staging_byte_s(problem, rates) + disk_share / rates.disk_read_bytes
+    byte_s = (1 - disk_share) * _staging_byte_s(problem, machine) + disk_share / machine.rates.disk_read_bytes
     return sum(block_bytes) * byte_s
 
 

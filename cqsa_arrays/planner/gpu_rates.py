@@ -265,7 +265,8 @@ def estimated_on(gpu: Gpu, problem: Problem, candidate: Candidate, machine: Mach
     rates = replace(machine.rates, device_flops=flops, device_pair_s=0.0, device_wave_rows=wave_rows)
     reader_share = min(1.0, machine.threads / READER_THREADS)  # a host with few cores makes patches more slowly
     rates = replace(rates, patch_bytes=rates.patch_bytes * reader_share)
-    seconds = expected_s(problem, candidate, replace(machine, rates=rates.computing(speed)))
+    machine = replace(machine, rates=rates.computing(speed), gpu_makes_patches=candidate.residency.box_bytes > 0)
+    seconds = expected_s(problem, candidate, machine)
     sized = _with_parts(problem, candidate, gpu, pair_s / speed)
     return replace(sized, estimated_s=seconds)
 

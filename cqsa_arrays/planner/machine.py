@@ -96,6 +96,7 @@ class Machine:
     ``lean_scratch`` the kernel gets the least memory that it works with; it is then slower for few rows. With
     ``whole_keys``, thread blocks never divide the keys, which saves the memory for their states but changes the bits.
     Otherwise they divide keys that are in place, and with ``divides_copied_keys`` also those that are uploaded.
+    ``gpu_makes_patches`` is set only to estimate a chosen plan that has a box of cells, never to rank candidates.
     """
 
     threads: int
@@ -106,6 +107,7 @@ class Machine:
     lean_scratch: bool = False
     whole_keys: bool = False
     divides_copied_keys: bool = False
+    gpu_makes_patches: bool = False
 
     @property
     def tile_tokens(self) -> int:

@@ -47,6 +47,11 @@ class Operand:
         batch, heads, tokens, dim = self.shape
         return 0 if self.in_place else batch * (heads // self.head_repeats) * tokens * dim * self.itemsize
 
+    @property
+    def box_share(self) -> float:
+        """The bytes that are uploaded for each byte of the input, if a GPU makes patches from boxes of cells."""
+        return 1.0 if self.patches is None else self.stored_share
+
 
 @defaults_for_new_fields
 @dataclass(frozen=True, slots=True)

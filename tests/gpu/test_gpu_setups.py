@@ -44,7 +44,7 @@ def test_small_calls_and_those_bound_by_copies_stay_on_the_cpu_and_do_not_start_
         print(cqsa.plan(large, large, large))
     """)
     assert "the CPU: a GPU pays from 2e+09 operations on, and this call has 5.2e+05" in text
-    assert "the CPU: a GPU pays from 32 operations for each copied byte on, and this call has 0.5" in text
+    assert "the CPU: a GPU pays from 32 operations for each copied byte on, and this call has 0.62" in text
     assert text.count(" on cuda:0") == 1
 
 
