@@ -18,8 +18,8 @@ from .plan import Budget
 from .problem import Problem
 from .sizes import DEVICE_ALIGNMENT, Residency
 
-# A job that reads or writes this much repays the page-locking of large staging buffers.
-LARGE_JOB_BYTES = 1 << 30
+# A job that reads or writes this much repays the page-locking of large staging buffers, which takes about 60 ms.
+LARGE_JOB_BYTES = 8 << 30
 # A step must fill this many of them. Fewer would leave threads idle.
 MIN_LARGE_PIECES = 3
 # More threads that make patches would mostly wait for the GIL.
