@@ -94,9 +94,10 @@ class BlockSums(threading.local):
         return weights, weights.sum(axis=2), value_sums
 
     def add_rounding(
-        self, rounding: ScoreRounding, pairs: Scores, weights: np.ndarray, buckets: np.ndarray, values: np.ndarray
-    ) -> None:
-        """Add the keys to the empty ``rounding``."""
+        self, rounding: ScoreRounding, pairs: Scores, weights: np.ndarray, buckets: np.ndarray, values: np.ndarray,
+        largest_value: float,
+    ) -> None:  # fmt: skip
+        """Add the keys to the empty ``rounding``. ``largest_value`` is ``abs(values).max()``, which may be NaN."""
         rounding.add(pairs.scores, pairs.sizes, weights, buckets, values)
 
     def hashes(self, keys: np.ndarray) -> np.ndarray:

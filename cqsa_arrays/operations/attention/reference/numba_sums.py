@@ -85,14 +85,14 @@ class NumbaSumsAndBounds(NumbaSums):
         return out.reshape(base.shape)
 
     def add_rounding(
-        self, rounding: ScoreRounding, pairs: Scores, weights: np.ndarray, buckets: np.ndarray, values: np.ndarray
-    ) -> None:
+        self, rounding: ScoreRounding, pairs: Scores, weights: np.ndarray, buckets: np.ndarray, values: np.ndarray,
+        largest_value: float,
+    ) -> None:  # fmt: skip
         shift = rounding.largest[..., 0]
         sizes = pairs.sizes if np.shape(pairs.sizes) == weights.shape else np.broadcast_to(pairs.sizes, weights.shape)
         dim = values.shape[1]
-        largest_value = float(np.max([values.max(initial=0), -values.min(initial=0)]))
         if not (largest_value == 0 or 1e-100 < largest_value < 1e100):  # NumPy scales values before it squares them
-            super().add_rounding(rounding, pairs, weights, buckets, values)
+            super().add_rounding(rounding, pairs, weights, buckets, values, largest_value)
             return
         # These have the layouts of ``ScoreRounding``. The loops add without signs, so each group has two buckets.
         lse = np.zeros(shift.shape)
@@ -111,7 +111,7 @@ class NumbaSumsAndBounds(NumbaSums):
             units = np.sign(sums[..., -1].max(axis=0))  # the loops do not scale; 0 means that all terms are 0
             rounding.add_sums(lse, sums, np.moveaxis(groups[::2] - groups[1::2], 1, -1), units)
         else:  # the loops cannot handle some error or term, so drop their sums
-            super().add_rounding(rounding, pairs, weights, buckets, values)
+            super().add_rounding(rounding, pairs, weights, buckets, values, largest_value)
 
     def hashes(self, keys: np.ndarray) -> np.ndarray:
         out = np.empty(len(keys), np.uint64)

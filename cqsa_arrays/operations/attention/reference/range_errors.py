@@ -41,18 +41,18 @@ class RangeErrors:
         cls, pairs: Scores, shift: np.ndarray, weights: np.ndarray, values: np.ndarray, largest_value: float,
         limits: FloatLimits, score_error: float,
     ) -> RangeErrors:  # fmt: skip
-        """Return the record for ``values`` (n, Dv), whose ``weights`` exp(score - ``shift``) are not normalized."""
+        """Return the record for finite ``values`` (n, Dv), with the unnormalized ``weights`` exp(score - ``shift``)."""
         block = cls.none((*shift.shape, values.shape[1]))
         block.largest_value[...] = largest_value
         for errors in (block.below, block.above):
             errors += min(limits.term_step, largest_value) * len(values)
         smallest = np.fmin.reduce(weights, axis=None)
         if smallest < limits.min_weight:
-            block._add_flushed(weights, finite(values), limits.min_weight)
+            block._add_flushed(weights, values, limits.min_weight)
         if smallest < _SUBNORMAL_STEPS * limits.weight_step:
-            block._add_rounded(np.minimum(finite(weights), limits.weight_step), finite(values))
+            block._add_rounded(np.minimum(finite(weights), limits.weight_step), values)
         if smallest < _MIN_SPLIT_WEIGHT and limits.splits_weights:
-            block._add_rounded(split_errors(finite(weights)), finite(values))
+            block._add_rounded(split_errors(finite(weights)), values)
         if pairs.overflows is not None:
             visible = True if pairs.visible is None else pairs.visible
             errors = 2 * score_error * finite(pairs.sizes + np.abs(pairs.scores))

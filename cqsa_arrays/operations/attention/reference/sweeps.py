@@ -138,8 +138,8 @@ class HeadReference:
             buckets = (self.steps.hashes(keys) >> np.uint64(59)).astype(np.int64)
         largest_value = float(max(values.max(), -values.min()))
         are_finite = np.isfinite(largest_value)
-        if not are_finite:
-            largest_value = float(np.abs(finite(values)).max())
+        finite_values = values if are_finite else finite(values)
+        largest_finite = largest_value if are_finite else float(np.abs(finite_values).max())
         sums = []
         for rows, pairs in self._scores(block, keys, score_error):
             # Hidden pairs have the score -inf too, so this hides them and the weightless ones.
@@ -147,14 +147,14 @@ class HeadReference:
             weights, weight_sums, value_sums = self.steps.sums(summed, shift[:, rows], values)
             rounding = self._rounding(shift[:, rows], repeats)
             if rounding is not None:
-                self.steps.add_rounding(rounding, pairs, weights, buckets, values)
+                self.steps.add_rounding(rounding, pairs, weights, buckets, values, largest_value)
             infinities = None
             if not are_finite:
                 infinities = Infinities.of_block(pairs, shift[:, rows], values, score_error)
             range_errors = None
             if self.limits is not None:
                 range_errors = RangeErrors.of_block(
-                    pairs, shift[:, rows], weights, values, largest_value, self.limits, score_error
+                    pairs, shift[:, rows], weights, finite_values, largest_finite, self.limits, score_error
                 )
             sums.append(_Sums(rows, weight_sums, value_sums, rounding, infinities, range_errors))
         return sums
