@@ -14,6 +14,8 @@ from .block_sums import Scores
 _SUBNORMAL_STEPS = 2.0**11
 # So has a larger weight in two float16 parts.
 _MIN_SPLIT_WEIGHT = 2.0**-17
+# A small weight counts for this many keys around it, so that a longer block does not widen the errors.
+_SPAN_KEYS = 4096
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,13 +48,15 @@ class RangeErrors:
         block.largest_value[...] = largest_value
         for errors in (block.below, block.above):
             errors += min(limits.term_step, largest_value) * len(values)
-        smallest = np.fmin.reduce(weights, axis=None)
+        smallest_near = _smallest_in_spans(weights)
+        smallest = np.fmin.reduce(smallest_near)
         if smallest < limits.min_weight:
             block._add_flushed(weights, values, limits.min_weight)
         if smallest < _SUBNORMAL_STEPS * limits.weight_step:
-            block._add_rounded(np.minimum(finite(weights), limits.weight_step), values)
+            steps = np.where(smallest_near < _SUBNORMAL_STEPS * limits.weight_step, limits.weight_step, 0.0)
+            block._add_rounded(np.minimum(finite(weights), steps), values)
         if smallest < _MIN_SPLIT_WEIGHT and limits.splits_weights:
-            block._add_rounded(split_errors(finite(weights)), values)
+            block._add_rounded(np.where(smallest_near < _MIN_SPLIT_WEIGHT, split_errors(finite(weights)), 0.0), values)
         if pairs.overflows is not None:
             visible = True if pairs.visible is None else pairs.visible
             errors = 2 * score_error * finite(pairs.sizes + np.abs(pairs.scores))
@@ -86,3 +90,11 @@ class RangeErrors:
         """Divide the errors by the ``weight_sums`` (..., R) of their rows."""
         for errors in (self.below, self.above):
             errors[...] = finite(errors / weight_sums[..., None])
+
+
+def _smallest_in_spans(weights: np.ndarray) -> np.ndarray:
+    """Return for each key the smallest of the ``weights`` (..., n) in its span of ``_SPAN_KEYS`` keys, (n,)."""
+    keys = weights.shape[-1]
+    of_keys = np.fmin.reduce(weights.reshape(-1, keys), axis=0)
+    of_spans = np.fmin.reduceat(of_keys, np.arange(0, keys, _SPAN_KEYS))
+    return np.repeat(of_spans, min(keys, _SPAN_KEYS))[:keys]

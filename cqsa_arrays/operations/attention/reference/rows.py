@@ -61,7 +61,7 @@ _BLOCK_TOKENS = 4096
 
 # Long checks take larger blocks, so that threads seldom need the GIL. These limit their keys, elements and pairs.
 _LONG_BLOCK_TOKENS = 1 << 15
-_BLOCK_ELEMENTS = 1 << 20
+_BLOCK_ELEMENTS = 1 << 22
 _BLOCK_PAIRS = 1 << 22
 
 LONG_PAIRS = 1 << 24
