@@ -13,7 +13,7 @@ from test_gpu_durable import StopAt, data, run
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.durable import Stop
-from cqsa_arrays.planner import buffers, spare
+from cqsa_arrays.planner import buffers, paging, spare
 
 pytest.importorskip("cupy")
 from cqsa_arrays.engine.cuda.pages import DevicePages
@@ -61,7 +61,10 @@ def assert_agree(on_gpu, on_cpu):
 @pytest.mark.mock_ci(cases="attention-file|top_k-numpy")
 @pytest.mark.parametrize("place", ["numpy", "file"])
 @pytest.mark.parametrize("operation", ["attention", "log_sum_exp", "top_k"])
-def test_a_window_uploads_its_only_array_once(folder, uploads, operation, place):
+def test_a_window_uploads_its_only_array_once(folder, monkeypatch, uploads, operation, place):
+    # Tiles as short as these are chosen for one pass only if twice the time counts as equal.
+    monkeypatch.setattr(paging, "TOLERANCE", 2.0)
+    monkeypatch.setattr("cqsa_arrays.calls.plans.choose_on", paging.choose_on.__wrapped__)
     x = normal(1, 2, 6000, 8)
     source = in_file(x) if place == "file" else x
     mask = cqsa.window(20, 20)
