@@ -30,6 +30,9 @@ MIN_GRID_SPEEDUP = 1.2
 # A reduction that ``is_slow_on_cpu`` takes a GPU from this many elements of its inputs on. In linear attention, 16
 # cores need 0.2 to 0.3 s for them, with vectors of 32 as of 128. A shorter call would not repay the start of CUDA.
 MIN_GPU_ELEMENTS = 40_000_000
+# However short its vectors are, a pair costs a CPU at least this many operations besides its products: a comparison in
+# a search, and more for an exponential.
+PAIR_OVERHEAD_FLOPS = 16
 
 
 class Placement(NamedTuple):
@@ -85,42 +88,48 @@ def _device_by_work(first: Pass) -> Placement:
     reduction = first.request.reduction
     problem = arguments.build_problem(reduction, first.inputs, describe_result(first), first.attention, None)
     flops = problem.pairs * problem.flops_per_pair
-    flops_per_byte = _flops_per_copied_byte(problem)
-    if devices.gpu_pays(flops, flops_per_byte):
-        gpu = devices.resolve_device("auto", None)
-        if gpu is not None and windows_in(first.attention.mask):
-            return _faster_device(first, problem, gpu)
-        return Placement("auto" if gpu else "cpu")
-    if OnGpu.of(reduction).is_slow_on_cpu:
-        return _device_by_elements(first)
+    copied_bytes = problem.output_bytes + sum(prod(operand.shape) * operand.itemsize for operand in problem.operands)
+    if devices.gpu_pays(flops, copied_bytes):
+        return _gpu_if_present(first, problem, cpu_may_take_over=False)
+
+    reason = _why_gpu_is_not_faster(first, problem)
+    if not reason and _widens_16_bits(first):
+        reason = "a GPU would give this result the accuracy of 16 bits"
+    if reason:
+        return Placement("cpu", reason, gpu_would_not_pay=True)
+    # Earlier releases ran such a call on the CPU, so its accuracy and its budgets must stay enough.
+    return _gpu_if_present(first, problem, cpu_may_take_over=True)
+
+
+def _why_gpu_is_not_faster(first: Pass, problem: Problem) -> str:
+    """Return the reason for a call whose products alone do not repay a GPU; "" if the rest of its work does."""
+    if OnGpu.of(problem.reduction).is_slow_on_cpu:
+        elements = sum(prod(source.shape) for source in first.inputs.named.values())
+        if elements < MIN_GPU_ELEMENTS:
+            return f"a GPU pays from {MIN_GPU_ELEMENTS:.0e} elements of the inputs on, and this call has {elements:.2g}"
+        return ""
+
+    flops = problem.pairs * problem.flops_per_pair
     if flops < devices.MIN_GPU_FLOPS:
-        reason = f"a GPU pays from {devices.MIN_GPU_FLOPS:.0e} operations on, and this call has {flops:.2g}"
-    else:
-        reason = (
+        return f"a GPU pays from {devices.MIN_GPU_FLOPS:.0e} operations on, and this call has {flops:.2g}"
+    uploaded_bytes = sum(prod(operand.shape) * operand.itemsize * operand.box_share for operand in problem.operands)
+    flops_per_byte = (flops + problem.pairs * PAIR_OVERHEAD_FLOPS) / (uploaded_bytes + problem.output_bytes)
+    if flops_per_byte < devices.MIN_GPU_FLOPS_PER_BYTE:
+        return (
             f"a GPU pays from {devices.MIN_GPU_FLOPS_PER_BYTE} operations for each copied byte on, and this call has"
             f" {flops_per_byte:.2g}"
         )
-    return Placement("cpu", reason, gpu_would_not_pay=True)
+    return ""
 
 
-def _flops_per_copied_byte(problem: Problem) -> float:
-    """Return the work that a GPU takes off the CPU for each byte that is copied to or from it."""
-    flops = problem.pairs * (problem.flops_per_pair + devices.PAIR_OVERHEAD_FLOPS)
-    input_bytes = sum(prod(operand.shape) * operand.itemsize * operand.box_share for operand in problem.operands)
-    return flops / max(1, input_bytes + problem.output_bytes)
-
-
-def _device_by_elements(first: Pass) -> Placement:
-    """Choose the device of a call with few operations, whose time on the CPU depends on the size of its inputs."""
-    elements = sum(prod(source.shape) for source in first.inputs.named.values())
-    if elements < MIN_GPU_ELEMENTS:
-        reason = f"a GPU pays from {MIN_GPU_ELEMENTS:.0e} elements of the inputs on, and this call has {elements:.2g}"
-        return Placement("cpu", reason, gpu_would_not_pay=True)
-    if _widens_16_bits(first):
-        return Placement("cpu", "a GPU would give this result the accuracy of 16 bits", gpu_would_not_pay=True)
-    if devices.resolve_device("auto", None) is None:
+def _gpu_if_present(first: Pass, problem: Problem, *, cpu_may_take_over: bool) -> Placement:
+    """Look for a GPU. Under a window in a grid, its plan must also be faster than that of the CPU."""
+    gpu = devices.resolve_device("auto", None)
+    if gpu is None:
         return Placement("cpu")
-    return Placement("auto", cpu_may_take_over=True)
+    if windows_in(first.attention.mask):
+        return _faster_device(first, problem, gpu)
+    return Placement("auto", cpu_may_take_over=cpu_may_take_over)
 
 
 def _widens_16_bits(first: Pass) -> bool:
@@ -139,7 +148,7 @@ def _faster_device(first: Pass, on_cpu: Problem, gpu: Gpu) -> Placement:
     cpu_s = _expected_s(request, on_cpu, None)
     gpu_s = _expected_s(request, on_gpu, gpu)
     if cpu_s == inf or MIN_GRID_SPEEDUP * gpu_s < cpu_s:
-        return Placement("auto")
+        return Placement("auto", cpu_may_take_over=True)  # a later pass may not fit the GPU
     on_that_gpu = "does not fit the budget" if gpu_s == inf else f"would take {format_seconds(gpu_s)}"
     return Placement("cpu", f"on {gpu.name} this window in a grid {on_that_gpu}", gpu_would_not_pay=True)
 

@@ -22,9 +22,6 @@ _LEAVE_OUT = "Leave it out to let the library choose."
 # per byte, it needs about as long as the copy. Both are constants, so that the same call gives the same bits.
 MIN_GPU_FLOPS = 2_000_000_000
 MIN_GPU_FLOPS_PER_BYTE = 32
-# However short its vectors are, a pair costs a CPU at least this many further operations: a comparison in a search,
-# and more for an exponential. They count towards the operations per byte.
-PAIR_OVERHEAD_FLOPS = 16
 # cudaDevAttrClockRate, MemoryClockRate, GlobalMemoryBusWidth, SingleToDoublePrecisionPerfRatio and Integrated.
 _ATTRIBUTES = 13, 36, 37, 87, 18
 SHARED_RAM_GB = 100.0  # memory bandwidth in GB/s, if the driver does not report it
@@ -65,9 +62,9 @@ class Gpu:
         return f"cuda:{model_key(self.model) if self.index is None else self.index}"
 
 
-def gpu_pays(flops: int, flops_per_byte: float) -> bool:
-    """Whether ``flops`` operations are worth starting a GPU, and ``flops_per_byte`` the copies to and from it."""
-    return flops >= MIN_GPU_FLOPS and flops_per_byte >= MIN_GPU_FLOPS_PER_BYTE
+def gpu_pays(flops: int, copied_bytes: int) -> bool:
+    """Whether ``flops`` operations are worth starting a GPU, and copying ``copied_bytes`` to and from it."""
+    return flops >= MIN_GPU_FLOPS and flops >= MIN_GPU_FLOPS_PER_BYTE * copied_bytes
 
 
 def resolve_device(device: object, here: int | None) -> Gpu | None:

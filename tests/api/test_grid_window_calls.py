@@ -255,7 +255,7 @@ def test_sliding_planes_are_right_in_any_order_of_the_streams(seed, monkeypatch)
 def test_auto_takes_the_gpu_only_if_its_plan_is_faster(radius, dim, device, monkeypatch):
     x = np.broadcast_to(np.float32(0), (2048 * 2048, dim))
     mask = cqsa.grid_window((2048, 2048), radius)
-    monkeypatch.setattr(devices, "gpu_pays", lambda flops, flops_per_byte: True)
+    monkeypatch.setattr(devices, "gpu_pays", lambda flops, copied_bytes: True)
     with simulated_gpu(1):
         plans = {name: cqsa.plan(x, x, x[:, :1], mask=mask, device=name) for name in ("auto", "cpu", "cuda:0")}
     assert plans["auto"].device == device == min(("cpu", "cuda:0"), key=lambda name: plans[name].expected_s)
