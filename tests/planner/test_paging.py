@@ -82,7 +82,7 @@ def test_a_window_reads_one_array_once(heads):
 
 def test_a_window_on_both_sides_reads_one_array_once():
     x = np.broadcast_to(np.zeros(64, "f2"), (1 << 23, 64))
-    (plan,) = cqsa.log_sum_exp.plan(x, x, mask=cqsa.window(300, 300), device="cuda:h200", memory="256MiB")
+    (plan,) = cqsa.log_sum_exp.plan(x, x, mask=cqsa.window(300, 300), device="cuda:h200", memory="1GiB")
     assert read_bytes(plan) == GIB
 
 
@@ -117,6 +117,12 @@ def test_large_staging_buffers_need_a_large_job_and_room_in_both_budgets():
     small_gpu = replace(roomy.budget, memory_bytes=roomy.memory_bytes - 1)
     assert not with_spare_memory(roomy.problem, small_host.chosen, machine, small_gpu).residency.large_staging
     assert staging_mib(planned(problem(queries=1 << 24, mask=cqsa.window(127, 0), **BILLION))) == [4, 4]
+
+
+@pytest.mark.parametrize(("gib", "is_large"), [(1, False), (4, False), (8, True)])
+def test_a_job_of_a_few_gib_does_not_repay_large_staging_buffers(gib, is_large):
+    one = problem(queries=gib * GIB // 16, mask=cqsa.window(127, 0), **BILLION)
+    assert planned(sharing(one, "q", "k", "v")).chosen.residency.large_staging == is_large
 
 
 def test_threads_change_neither_the_plan_nor_the_memory_of_the_host():
