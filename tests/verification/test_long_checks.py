@@ -188,3 +188,22 @@ def test_progress_is_shown_by_the_command_and_on_request(window_output, monkeypa
     assert main(["verify", window_output, "--rows", "4", "--quiet"]) == 0
     cqsa.verify(window_output, rows=4)
     assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("gpu_weights", ["float16", "float32"])
+def test_a_longer_block_does_not_widen_the_errors_of_small_weights(gpu_weights):
+    rng = np.random.default_rng(0)
+    k, v = rng.normal(size=(2, 1, 1, 20_000, 1))
+    k[0, 0, 5000] = -40  # the only small weight
+
+    def errors_above(block_tokens):
+        rows = reference.reference_rows(
+            Blocks(np.ones((1, 1, 1, 1))), Blocks(k), Blocks(v), np.array([0]), attention=Attention(Full(), PRODUCT),
+            arithmetic="float32", gpu_weights=gpu_weights, block_tokens=block_tokens,
+        )  # fmt: skip
+        return rows.range_errors.above
+
+    in_short_blocks = errors_above(4096)
+    assert in_short_blocks > 1e-14
+    # Split weights have a little more room at the ends of a block, where their neighbours are unknown.
+    assert 0.9 < errors_above(1 << 15) / in_short_blocks < 1.000001
