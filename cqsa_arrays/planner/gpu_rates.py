@@ -60,8 +60,8 @@ FILLED_PAIR_S = 1.0e-12
 TILE_LAUNCH_S = 4e-4
 # The time that the host takes for the bounds of one row in one line of a window in a grid.
 GRID_BOUNDS_S = 5e-8
-# window.cu is limited by the lines of the L1 cache that its loads touch. It was never timed: a multiprocessor of the
-# reference GPU is assumed to serve one line in each cycle.
+# window.cu is limited by the lines of the L1 cache that its loads touch. A multiprocessor of the reference GPU is
+# assumed to serve one line in each cycle.
 CACHE_LINE_S = 1 / (132 * 1.755e9)
 CACHE_LINE_BYTES = 128
 # Walking to a key, and its exponential, take as long as this many lines.

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.planner import spare
 
 ON_H200 = {"device": "cuda:h200", "memory": "4GiB", "options": cqsa.Options(host_memory="64GiB")}
 SHAPE = (1024, 1024, 1024)
@@ -20,6 +21,20 @@ def denoising_plan(*, hides_keys):
 
 def test_a_mask_of_the_keys_adds_little_to_the_estimate():
     assert denoising_plan(hides_keys=True).expected_s < 1.1 * denoising_plan(hides_keys=False).expected_s
+
+
+def test_the_estimate_charges_the_host_for_patches_only_without_a_box_of_cells(monkeypatch):
+    def plan_in(memory):
+        volume = np.broadcast_to(np.float32(0), SHAPE)
+        rows = cqsa.patches(volume, 3)
+        mask = cqsa.grid_window(SHAPE, 1)
+        return cqsa.plan(rows, rows, cqsa.patches(volume, 1), mask=mask, **ON_H200 | {"memory": memory})
+
+    with_box = plan_in(4 << 30)
+    monkeypatch.setattr(spare, "MAX_BOX_BYTES", 0)
+    without_box = plan_in((4 << 30) + 1)  # another budget, so that no cache answers
+    assert with_box.identity == without_box.identity
+    assert with_box.expected_s < without_box.expected_s / 2
 
 
 def test_the_host_holds_a_mask_of_the_keys_only_once():
