@@ -56,10 +56,7 @@ def headline_row(result: str, task: str, time: str, comparison: str) -> tuple[st
     """Return a row of the README's table, with the hardware of its stored result."""
     stored = load(result)
     machine = stored["machine"]
-    if "gpu" in stored:  # a GPU is seldom at hand, so its figures can be several releases old
-        device = f"{hardware(result).removeprefix('NVIDIA ')}, version {machine['cqsa_arrays']}"
-    else:
-        device = f"{machine['cores']} cores"
+    device = hardware(result).removeprefix("NVIDIA ") if "gpu" in stored else f"{machine['cores']} cores"
     if stored.get("file_system") == "tmpfs":
         task += "; files in RAM"
     return task, device, time, comparison
