@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from ..durable.records.call_record import unfinished_passes
 from ..planner import Problem
-from ..planner.protocols import OnGpu
+from ..planner.protocols import OnGpu, StateOutputs
 from ..planner.whole_plan import HasWholeKernel
 from ..scoring.masking.condition import windows_in
 from ..storage import is_on_gpu
@@ -25,8 +25,8 @@ from .out_arrays import dtype_of, given_arrays
 from .plans import plan_for
 from .request import Pass, Request, unfinished_job
 
-# Under a window in a grid, "auto" takes a GPU only if it is estimated to be this many times as fast as the CPU.
-MIN_GRID_SPEEDUP = 1.2
+# If "auto" compares the plans of both devices, it takes a GPU that is estimated to be this many times as fast.
+MIN_GPU_SPEEDUP = 1.2
 # A reduction that ``is_slow_on_cpu`` takes a GPU from this many elements of its inputs on. In linear attention, 16
 # cores need 0.2 to 0.3 s for them, with vectors of 32 as of 128. A shorter call would not repay the start of CUDA.
 MIN_GPU_ELEMENTS = 40_000_000
@@ -90,15 +90,23 @@ def _device_by_work(first: Pass) -> Placement:
     flops = problem.pairs * problem.flops_per_pair
     copied_bytes = problem.output_bytes + sum(prod(operand.shape) * operand.itemsize for operand in problem.operands)
     if devices.gpu_pays(flops, copied_bytes):
-        return _gpu_if_present(first, problem, cpu_may_take_over=False)
+        gpu = devices.resolve_device("auto", None)
+        if gpu is not None and windows_in(first.attention.mask):  # the GPU may wait for its host most of the time
+            return _faster_device(first, problem, gpu)
+        return Placement("auto" if gpu else "cpu")
 
+    # Earlier releases ran all other calls on the CPU, so their accuracy and their budgets must stay enough.
     reason = _why_gpu_is_not_faster(first, problem)
     if not reason and _widens_16_bits(first):
         reason = "a GPU would give this result the accuracy of 16 bits"
     if reason:
         return Placement("cpu", reason, gpu_would_not_pay=True)
-    # Earlier releases ran such a call on the CPU, so its accuracy and its budgets must stay enough.
-    return _gpu_if_present(first, problem, cpu_may_take_over=True)
+    gpu = devices.resolve_device("auto", None)
+    if gpu is None:
+        return Placement("cpu")
+    if OnGpu.of(reduction).is_slow_on_cpu:  # slower than its plan estimates
+        return Placement("auto", cpu_may_take_over=True)
+    return _faster_device(first, problem, gpu)
 
 
 def _why_gpu_is_not_faster(first: Pass, problem: Problem) -> str:
@@ -122,35 +130,29 @@ def _why_gpu_is_not_faster(first: Pass, problem: Problem) -> str:
     return ""
 
 
-def _gpu_if_present(first: Pass, problem: Problem, *, cpu_may_take_over: bool) -> Placement:
-    """Look for a GPU. Under a window in a grid, its plan must also be faster than that of the CPU."""
-    gpu = devices.resolve_device("auto", None)
-    if gpu is None:
-        return Placement("cpu")
-    if windows_in(first.attention.mask):
-        return _faster_device(first, problem, gpu)
-    return Placement("auto", cpu_may_take_over=cpu_may_take_over)
-
-
 def _widens_16_bits(first: Pass) -> bool:
     """Whether the inputs have 16 bits and the result of the call has more."""
     request = first.request
+    input_dtype = first.rows.dtype
+    if input_dtype.itemsize != 2:
+        return False
+    if StateOutputs.of(request.reduction).returns_state:  # statistics have the type of the arithmetic
+        return True
     targets = given_arrays(request.out)
     requested_dtype = dtype_of(targets, request.dtype) if targets else request.dtype
-    input_dtype = first.rows.dtype
-    return input_dtype.itemsize == 2 and arguments.resolve_dtype(requested_dtype, input_dtype).itemsize > 2
+    return arguments.resolve_dtype(requested_dtype, input_dtype).itemsize > 2
 
 
 def _faster_device(first: Pass, on_cpu: Problem, gpu: Gpu) -> Placement:
-    """Compare the plans of both devices. Under a window in a grid, a GPU may wait for its host most of the time."""
+    """Compare the plans of both devices, within the budgets of the call."""
     request = first.request
     on_gpu = arguments.build_problem(request.reduction, first.inputs, on_cpu.result, first.attention, gpu)
     cpu_s = _expected_s(request, on_cpu, None)
     gpu_s = _expected_s(request, on_gpu, gpu)
-    if cpu_s == inf or MIN_GRID_SPEEDUP * gpu_s < cpu_s:
+    if cpu_s == inf or MIN_GPU_SPEEDUP * gpu_s < cpu_s:
         return Placement("auto", cpu_may_take_over=True)  # a later pass may not fit the GPU
     on_that_gpu = "does not fit the budget" if gpu_s == inf else f"would take {format_seconds(gpu_s)}"
-    return Placement("cpu", f"on {gpu.name} this window in a grid {on_that_gpu}", gpu_would_not_pay=True)
+    return Placement("cpu", f"on {gpu.name} this call {on_that_gpu}", gpu_would_not_pay=True)
 
 
 def _expected_s(request: Request, problem: Problem, gpu: Gpu | None) -> float:

@@ -60,6 +60,8 @@ def verify_result(
     options = replace(asked.options, host_memory=NO_LIMIT, lanes=1, cpu_lanes=0, cover="auto", chunks=None)
     unlimited = replace(request, out=None, memory=NO_LIMIT, options=options, dry_run=True)
     passes = planned_passes(unlimited, None, compares_devices=True)
+    if _is_wider_than_planned(arrays, passes[-1]):  # an ``out`` of that type may have kept the call on the CPU
+        passes = planned_passes(replace(unlimited, dtype="float32"), None, compares_devices=True)
     labelled = dict(zip(arrays, result if isinstance(result, tuple) else (result,), strict=False))
     warn_of_result_labels(passes, labelled, "the result")
     with ExitStack() as stack:
@@ -78,6 +80,12 @@ def verify_result(
         if any(declared.copied for declared in request.reduction.inputs):
             outputs |= _forward_statistics(passes[0], computation)
         return check_sample(computation, Inputs(**outputs), rows, seed=seed, tolerance=tolerance, progress=progress)
+
+
+def _is_wider_than_planned(arrays: Mapping[str, Any], last: Job) -> bool:
+    """Whether one of the ``arrays`` of a result has more than the 16 bits that the ``last`` pass would give it."""
+    names = [output.name for output in last.outputs if output.dtype.itemsize == 2 and output.name in arrays]
+    return any(element_type(arrays[name], name).itemsize > 2 for name in names)
 
 
 def request_of(result: Any, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Request:

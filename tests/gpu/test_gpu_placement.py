@@ -2,8 +2,11 @@
 
 import numpy as np
 import pytest
+from support.cases.gpu_cases import normal
 
 import cqsa_arrays as cqsa
+from cqsa_arrays.calls import placement
+from cqsa_arrays.system import devices
 
 pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.mock_ci]
 
@@ -38,8 +41,20 @@ def test_a_wide_result_of_short_16_bit_vectors_keeps_the_accuracy_of_the_cpu():
     keys = zeros(1 << 26, 3, dtype="float16")
     queries = keys[:24]
     assert cqsa.plan(queries, keys, keys, options=OPTIONS).device == "cuda:0"
-    plan = cqsa.plan(queries, keys, keys, dtype="float32", options=OPTIONS)
-    assert (plan.device, plan.device_reason) == ("cpu", "a GPU would give this result the accuracy of 16 bits")
+    [of_statistics] = cqsa.statistics.plan(queries, keys, keys, options=OPTIONS)
+    for plan in cqsa.plan(queries, keys, keys, dtype="float32", options=OPTIONS), of_statistics:
+        assert (plan.device, plan.device_reason) == ("cpu", "a GPU would give this result the accuracy of 16 bits")
+
+
+def test_verify_knows_that_a_wide_out_has_kept_a_call_on_the_cpu(monkeypatch):
+    monkeypatch.setattr(devices, "MIN_GPU_FLOPS", 1)
+    monkeypatch.setattr(placement, "MIN_GPU_SPEEDUP", 0)
+    keys = normal(3000, 3, dtype="float16")
+    queries = keys[:24]
+    assert cqsa.plan(queries, keys, keys).device == "cuda:0"
+    out = cqsa.attention(queries, keys, keys, out=np.empty((24, 3), "float32"))
+    assert cqsa.verify(out, queries, keys, keys).verdict == "passed"
+    assert cqsa.verify(out * np.float32(1.0001), queries, keys, keys).verdict == "failed"
 
 
 def test_short_vectors_return_to_the_cpu_if_only_it_can_keep_the_budget():
@@ -49,4 +64,25 @@ def test_short_vectors_return_to_the_cpu_if_only_it_can_keep_the_budget():
     with pytest.raises(cqsa.BudgetError):
         cqsa.plan(queries, keys, keys, device="cuda:0", options=options)
     plan = cqsa.plan(queries, keys, keys, options=options)
-    assert (plan.device, plan.device_reason) == ("cpu", "no plan for the GPU fits the budget")
+    assert (plan.device, plan.device_reason) == ("cpu", "on cuda:0 this call does not fit the budget")
+
+
+@pytest.mark.parametrize(("memory", "device"), [("16MiB", "cpu"), ("1GiB", "cuda:0")])
+def test_short_vectors_stay_on_the_cpu_if_the_budget_makes_the_gpu_slower(memory, device):
+    keys = zeros(1 << 26, 3)
+    plan = cqsa.plan(
+        keys[:48], keys, keys, mask=lambda query, key: (query + key) % 3 > 0, memory=memory, options=OPTIONS
+    )
+    assert plan.device == device
+
+
+def test_a_narrow_kernel_matrix_returns_to_the_cpu_if_only_it_can_keep_the_budget(folder):
+    rng = np.random.default_rng(0)
+    x = rng.random((8_000_000, 3), "float32")
+    y = rng.random((30, 3), "float32")
+    settings = {"score": cqsa.gaussian(0.3), "options": cqsa.Options(threads=1, host_memory="100MiB")}
+    with pytest.raises(cqsa.BudgetError):
+        cqsa.kernel_matrix(y, x, device="cuda:0", **settings)
+    sums = cqsa.kernel_matrix(y, x, **settings) @ np.ones(len(x), "float32")
+    first_row = np.exp(-np.square(x - y[0]).sum(axis=1, dtype="float64") / (2 * 0.3**2))
+    assert sums[0] == pytest.approx(first_row.sum(), rel=1e-5)

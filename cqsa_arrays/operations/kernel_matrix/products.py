@@ -174,7 +174,8 @@ class Products:
         try:
             return Multiplier(checked)
         except BudgetError as error:
-            raise self._for_whole_matrix(error, checked) from None
+            if not (checked.gpus and checked.cpu_may_take_over):
+                raise self._for_whole_matrix(error, checked) from None
         except GpuKernelError as failure:
             if not (checked.gpus and self._may_leave_gpu):
                 raise
