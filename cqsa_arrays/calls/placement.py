@@ -8,6 +8,7 @@ from math import inf, prod
 from typing import Any, NamedTuple
 
 from ..durable.records.call_record import unfinished_passes
+from ..engine import is_gpu_available
 from ..planner import Problem
 from ..planner.protocols import OnGpu, StateOutputs
 from ..planner.whole_plan import HasWholeKernel
@@ -149,10 +150,13 @@ def _faster_device(first: Pass, on_cpu: Problem, gpu: Gpu) -> Placement:
     on_gpu = arguments.build_problem(request.reduction, first.inputs, on_cpu.result, first.attention, gpu)
     cpu_s = _expected_s(request, on_cpu, None)
     gpu_s = _expected_s(request, on_gpu, gpu)
-    if cpu_s == inf or MIN_GPU_SPEEDUP * gpu_s < cpu_s:
-        return Placement("auto", cpu_may_take_over=True)  # a later pass may not fit the GPU
-    on_that_gpu = "does not fit the budget" if gpu_s == inf else f"would take {format_seconds(gpu_s)}"
-    return Placement("cpu", f"on {gpu.name} this call {on_that_gpu}", gpu_would_not_pay=True)
+    if cpu_s < inf and MIN_GPU_SPEEDUP * gpu_s >= cpu_s:
+        on_that_gpu = "does not fit the budget" if gpu_s == inf else f"would take {format_seconds(gpu_s)}"
+        return Placement("cpu", f"on {gpu.name} this call {on_that_gpu}", gpu_would_not_pay=True)
+    # A dry run opens no GPU, and ``verify`` must find the same device whatever is free by then.
+    if not request.dry_run and gpu.index is not None and not is_gpu_available(gpu.index):
+        return Placement("cpu", f"{gpu.name} is full or in use", gpu_would_not_pay=True)
+    return Placement("auto", cpu_may_take_over=True)  # a later pass may not fit the GPU
 
 
 def _expected_s(request: Request, problem: Problem, gpu: Gpu | None) -> float:

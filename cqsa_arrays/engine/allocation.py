@@ -12,6 +12,7 @@ from ..planner import Plan
 from ..storage.halves import load_conversions
 from ..storage.inputs import Inputs
 from ..system import maps
+from ..system.errors import DeviceError
 from ..system.gpu_capture import refuse_in_capture
 from ..system.gpu_scope import gpu_scope
 from ..system.lazy_loading import LazyModule
@@ -33,6 +34,17 @@ else:
 
 # Growth of the C heap during a run that the plan does not count: objects of Python and HDF5.
 HEAP_BYTES = 8 << 20
+# A GPU with less free memory may have no room for the kernels, their self-tests and a small plan.
+MIN_FREE_GPU_BYTES = 512 << 20
+
+
+def is_gpu_available(index: int) -> bool:
+    """Whether GPU ``index`` can be opened, and has enough free memory to start a run."""
+    try:
+        with gpu_scope(index):
+            return cuda_arena.obtainable_bytes() >= MIN_FREE_GPU_BYTES
+    except DeviceError:  # no room for a context, or another process has the GPU to itself
+        return False
 
 
 @span("load the kernel")

@@ -1,13 +1,17 @@
 """The device that "auto" chooses for large calls whose data are on the host."""
 
+import json
+
+import h5py
 import numpy as np
 import pytest
-from support.cases.gpu_cases import normal
+from support.cases.gpu_cases import assert_close, device_free, normal, sized
 
 import cqsa_arrays as cqsa
 from cqsa_arrays.calls import placement
 from cqsa_arrays.system import devices
 
+cupy = pytest.importorskip("cupy")
 pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.mock_ci]
 
 OPTIONS = cqsa.Options(threads=16)
@@ -86,3 +90,49 @@ def test_a_narrow_kernel_matrix_returns_to_the_cpu_if_only_it_can_keep_the_budge
     sums = cqsa.kernel_matrix(y, x, **settings) @ np.ones(len(x), "float32")
     first_row = np.exp(-np.square(x - y[0]).sum(axis=1, dtype="float64") / (2 * 0.3**2))
     assert sums[0] == pytest.approx(first_row.sum(), rel=1e-5)
+
+
+@pytest.fixture
+def short_vectors(monkeypatch):
+    """The inputs of a small call that only the second count of its operations gives to the GPU."""
+    monkeypatch.setattr(devices, "MIN_GPU_FLOPS", 1)
+    monkeypatch.setattr(placement, "MIN_GPU_SPEEDUP", 0)
+    keys = normal(3000, 3, dtype="float32")
+    inputs = keys[:48], keys, keys
+    assert cqsa.plan(*inputs).device == "cuda:0"
+    return inputs
+
+
+def device_of_job(inputs, path):
+    """Run a job, check its result, and return the device that has computed it."""
+    cqsa.attention(*inputs, out=path, options=cqsa.Options(durable=True))
+    assert_close(cqsa.open(path).out[...], cqsa.attention(*inputs, device="cpu"))
+    with h5py.File(path) as file:
+        return json.loads(file.attrs["plan"])["device"]
+
+
+@pytest.mark.whole_gpu
+def test_short_vectors_stay_on_the_cpu_while_the_gpu_is_full(short_vectors, tmp_path):
+    others = cupy.cuda.Memory(device_free() - sized(32 << 20, 1024))
+    assert device_of_job(short_vectors, tmp_path / "full.h5") == "cpu"
+    assert_close(cqsa.attention(*short_vectors), cqsa.attention(*short_vectors, device="cpu"))
+    assert cqsa.plan(*short_vectors).device == "cuda:0"  # as verify needs it, whatever is free by then
+    del others
+    assert device_of_job(short_vectors, tmp_path / "free.h5") == "cuda:0"
+
+
+@pytest.mark.whole_gpu
+def test_idle_memory_of_the_pool_does_not_make_a_gpu_full(short_vectors, tmp_path):
+    pool = cupy.cuda.MemoryPool()
+    with cupy.cuda.using_allocator(pool.malloc):
+        pool.malloc(device_free() - (256 << 20))
+        assert device_of_job(short_vectors, tmp_path / "out.h5") == "cuda:0"
+    pool.free_all_blocks()
+
+
+def test_short_vectors_stay_on_the_cpu_if_the_gpu_cannot_be_opened(short_vectors, monkeypatch, tmp_path):
+    def refuse(*_):
+        raise cupy.cuda.runtime.CUDARuntimeError(46)  # another process has the GPU in exclusive mode
+
+    monkeypatch.setattr(cupy.cuda.runtime, "memGetInfo", refuse)
+    assert device_of_job(short_vectors, tmp_path / "out.h5") == "cpu"

@@ -38,6 +38,11 @@ def make_room(size_bytes: int) -> None:
             pool.free_all_blocks()
 
 
+def obtainable_bytes() -> int:
+    """Return the free memory of the current device, with the idle blocks of CuPy's pool."""
+    return _free_bytes() + max(int(pool.free_bytes()) for pool in _pools())
+
+
 def _free_bytes() -> int:
     """Return the free memory of the current device. If it shares the RAM, CUDA counts the page cache as used."""
     free_bytes = int(cupy.cuda.runtime.memGetInfo()[0])
