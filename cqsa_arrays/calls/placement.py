@@ -17,7 +17,7 @@ from ..storage import is_on_gpu
 from ..system import devices
 from ..system.devices import Gpu
 from ..system.errors import ArgumentError, BudgetError, DeviceError
-from ..system.gpu_health import cublas_obstacle, has_cupy
+from ..system.gpu_health import cublas_obstacle, full_gpu_obstacle, has_cupy
 from ..system.gpu_scope import USE_THE_CPU
 from ..system.units import format_seconds
 from . import arguments
@@ -107,6 +107,9 @@ def _device_by_work(first: Pass) -> Placement:
         return Placement("cpu")
     if OnGpu.of(reduction).is_slow_on_cpu:  # slower than its plan estimates
         return Placement("auto", cpu_may_take_over=True)
+    options = first.request.options
+    if options.durable and options.lanes > 1:
+        return Placement("cpu", "the workers of this job may have no GPU", gpu_would_not_pay=True)
     return _faster_device(first, problem, gpu)
 
 
@@ -155,7 +158,9 @@ def _faster_device(first: Pass, on_cpu: Problem, gpu: Gpu) -> Placement:
         return Placement("cpu", f"on {gpu.name} this call {on_that_gpu}", gpu_would_not_pay=True)
     # A dry run opens no GPU, and ``verify`` must find the same device whatever is free by then.
     if not request.dry_run and gpu.index is not None and not is_gpu_available(gpu.index):
-        return Placement("cpu", f"{gpu.name} is full or in use", gpu_would_not_pay=True)
+        obstacle = full_gpu_obstacle(gpu.name)
+        devices.warn_of_cpu(obstacle)
+        return Placement("cpu", obstacle.cause, gpu_would_not_pay=True)
     return Placement("auto", cpu_may_take_over=True)  # a later pass may not fit the GPU
 
 

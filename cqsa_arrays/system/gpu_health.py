@@ -45,6 +45,11 @@ FORKED = Obstacle(
 )
 
 
+def full_gpu_obstacle(name: str) -> Obstacle:
+    """Return the obstacle of a GPU that cannot be opened, or has too little free memory."""
+    return Obstacle(f"{name} is full or in use", "nvidia-smi shows which programs use it.")
+
+
 def has_cupy() -> bool:
     """Whether CuPy is installed. This does not import it."""
     return importlib.util.find_spec("cupy") is not None

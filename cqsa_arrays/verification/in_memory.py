@@ -60,13 +60,17 @@ def verify_result(
     options = replace(asked.options, host_memory=NO_LIMIT, lanes=1, cpu_lanes=0, cover="auto", chunks=None)
     unlimited = replace(request, out=None, memory=NO_LIMIT, options=options, dry_run=True)
     passes = planned_passes(unlimited, None, compares_devices=True)
-    if _is_wider_than_planned(arrays, passes[-1]):  # an ``out`` of that type may have kept the call on the CPU
+    # If the CPU was the second choice, a wide ``out`` may have kept the call there.
+    if passes[0].cpu_may_take_over and _is_wider_than_planned(arrays, passes[-1]):
         passes = planned_passes(replace(unlimited, dtype="float32"), None, compares_devices=True)
     labelled = dict(zip(arrays, result if isinstance(result, tuple) else (result,), strict=False))
     warn_of_result_labels(passes, labelled, "the result")
     with ExitStack() as stack:
         job = stack.enter_context(prepared(passes[-1].request))
-        wait_for_inputs(job)
+        if passes[0].cpu_may_take_over:  # perhaps because the planned GPU cannot be opened
+            wait_for_inputs(replace(job, gpus=()))
+        else:
+            wait_for_inputs(job)
         device = "cuda" if any(map(is_on_gpu, request.out)) else job.plan.device
         computation = replace(computation_of(job), device=device, by_numba=_uses_numba(job))
         expected = {output.name: output for planned in passes for output in planned.outputs}

@@ -1,18 +1,22 @@
 """The device that "auto" chooses for large calls whose data are on the host."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 
 import h5py
 import numpy as np
 import pytest
+from support import mock_cuda
 from support.cases.gpu_cases import assert_close, device_free, normal, sized
+from support.mock_cuda.devices import device_at
 
 import cqsa_arrays as cqsa
-from cqsa_arrays.calls import placement
+from cqsa_arrays.calls import call_cache, placement
 from cqsa_arrays.system import devices
 
 cupy = pytest.importorskip("cupy")
 pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.mock_ci]
+on_the_mock = pytest.mark.skipif(not mock_cuda.enabled(), reason="only the mock can be taken or filled so exactly")
 
 OPTIONS = cqsa.Options(threads=16)
 
@@ -97,6 +101,7 @@ def short_vectors(monkeypatch):
     """The inputs of a small call that only the second count of its operations gives to the GPU."""
     monkeypatch.setattr(devices, "MIN_GPU_FLOPS", 1)
     monkeypatch.setattr(placement, "MIN_GPU_SPEEDUP", 0)
+    monkeypatch.setattr(call_cache, "_CALLS", {})  # a repeated call would keep its device
     keys = normal(3000, 3, dtype="float32")
     inputs = keys[:48], keys, keys
     assert cqsa.plan(*inputs).device == "cuda:0"
@@ -130,9 +135,40 @@ def test_idle_memory_of_the_pool_does_not_make_a_gpu_full(short_vectors, tmp_pat
     pool.free_all_blocks()
 
 
-def test_short_vectors_stay_on_the_cpu_if_the_gpu_cannot_be_opened(short_vectors, monkeypatch, tmp_path):
-    def refuse(*_):
-        raise cupy.cuda.runtime.CUDARuntimeError(46)  # another process has the GPU in exclusive mode
+@on_the_mock
+def test_short_vectors_are_computed_and_verified_if_the_gpu_cannot_be_opened(short_vectors, monkeypatch, caplog):
+    devices.warn_of_cpu.cache_clear()
+    monkeypatch.setattr(device_at(0), "is_open", False)
+    monkeypatch.setattr(device_at(0), "is_taken", True)
+    with ThreadPoolExecutor(1) as new_thread:  # it has no context yet
+        out = new_thread.submit(cqsa.attention, *short_vectors).result()
+        report = new_thread.submit(cqsa.verify, out, *short_vectors).result()
+    assert report.verdict == "passed"
+    assert "computing on the CPU, because no GPU can be used: cuda:0 is full or in use" in caplog.text
 
-    monkeypatch.setattr(cupy.cuda.runtime, "memGetInfo", refuse)
-    assert device_of_job(short_vectors, tmp_path / "out.h5") == "cpu"
+
+@on_the_mock
+@pytest.mark.whole_gpu
+def test_a_narrow_kernel_matrix_returns_to_the_cpu_if_the_gpu_becomes_full(short_vectors, caplog):
+    queries, y, _ = short_vectors
+    x = queries[:30]
+    vector = np.ones(len(y), "float32")
+    expected = cqsa.kernel_matrix(x, y, score=cqsa.gaussian(0.3), device="cpu") @ vector
+    matrix = cqsa.kernel_matrix(x, y, score=cqsa.gaussian(0.3))
+    others = cupy.cuda.Memory(device_free() - 1024)
+    assert_close(matrix @ vector, expected)
+    assert "the CPU computes the products of this matrix from now on" in caplog.text
+    del others
+
+
+def test_a_job_of_short_vectors_for_several_workers_needs_no_gpu(short_vectors, tmp_path):
+    plan = cqsa.plan(*short_vectors, out=tmp_path / "out.h5", options=cqsa.Options(durable=True, lanes=2))
+    assert (plan.device, plan.device_reason) == ("cpu", "the workers of this job may have no GPU")
+
+
+def test_verify_accepts_a_result_of_the_gpu_that_was_converted_to_float32(monkeypatch):
+    monkeypatch.setattr(devices, "MIN_GPU_FLOPS", 1)
+    queries = normal(2000, 16, dtype="float16")
+    inputs = queries, queries[:40].copy(), queries[:40].copy()
+    assert (cqsa.plan(*inputs).device, cqsa.plan(*inputs, dtype="float32").device) == ("cuda:0", "cpu")
+    assert cqsa.verify(cqsa.attention(*inputs).astype("float32"), *inputs).verdict == "passed"

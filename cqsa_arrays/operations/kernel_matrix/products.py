@@ -90,10 +90,22 @@ class Products:
                 if is_cupy(vectors.array) and is_capturing():
                     self._prepare_capture(multiplier, vectors, axis)
                 v = vectors.columns(axis)
-            product = self._product(multiplier, v)
+            try:
+                product = self._product(multiplier, v)
+            except (BudgetError, DeviceError) as error:
+                if not (self._checked.gpus and self._checked.cpu_may_take_over):
+                    raise
+                self._move_to_cpu(error)
+                product = self._product(self._multiplier(variant), v)
             if self._may_have_infinite_entries and variant not in self._inspected:
                 self._inspect(variant, v, product)
             return product
+
+    def _move_to_cpu(self, error: Exception) -> None:
+        """Compute all further products on the CPU. The GPU may have become full since "auto" chose it."""
+        logger.warning("the CPU computes the products of this matrix from now on, because the GPU failed: %s", error)
+        self._checked = replace(self._checked, gpus=(), device="cpu")
+        self._multipliers.clear()
 
     def _prepare_capture(self, multiplier: Multiplier, vectors: Vectors, axis: int) -> None:
         """Keep what the captured product reads. Raises DeviceError if it would upload or wait. Nothing is queued."""
