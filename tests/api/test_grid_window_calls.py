@@ -259,7 +259,7 @@ def test_auto_takes_the_gpu_only_if_its_plan_is_faster(radius, dim, device, monk
     with simulated_gpu(1):
         plans = {name: cqsa.plan(x, x, x[:, :1], mask=mask, device=name) for name in ("auto", "cpu", "cuda:0")}
     assert plans["auto"].device == device == min(("cpu", "cuda:0"), key=lambda name: plans[name].expected_s)
-    assert ("window in a grid would take" in str(plans["auto"])) == (device == "cpu")
+    assert ("on cuda:0 this call would take" in str(plans["auto"])) == (device == "cpu")
 
 
 def test_the_other_operations_slide_too(small_tiles, tmp_path):
