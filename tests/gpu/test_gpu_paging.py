@@ -62,8 +62,8 @@ def assert_agree(on_gpu, on_cpu):
 @pytest.mark.parametrize("place", ["numpy", "file"])
 @pytest.mark.parametrize("operation", ["attention", "log_sum_exp", "top_k"])
 def test_a_window_uploads_its_only_array_once(folder, monkeypatch, uploads, operation, place):
-    # Tiles as short as these are chosen for one pass only if twice the time counts as equal.
-    monkeypatch.setattr(paging, "TOLERANCE", 2.0)
+    # One pass over tiles as short as these takes longer. From 2 on, two passes would count as reading as little.
+    monkeypatch.setattr(paging, "TOLERANCE", 1.9)
     monkeypatch.setattr("cqsa_arrays.calls.plans.choose_on", paging.choose_on.__wrapped__)
     x = normal(1, 2, 6000, 8)
     source = in_file(x) if place == "file" else x
